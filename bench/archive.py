@@ -123,7 +123,8 @@ def iter_cpu_per_job(load: Callable[[int], LoadResult], server: BareServer) -> I
     """
     before = read_cpu_seconds(server)
     while True:
-        jobs, now = load(server.port).jobs, read_cpu_seconds(server)
+        jobs = load(server.port).jobs
+        now = read_cpu_seconds(server)
         yield (now - before) / jobs
         before = now
 
@@ -173,13 +174,22 @@ def compare_restores(server: str, megabytes: int) -> bool:
     peak = max(cost.megabytes for result in trials for cost in (result.to_folder, result.to_server))
     into = f"CPU of a restore into a server (which itself takes {theirs:.0f} %), over that load"
     size = max((tier for tier in MEGABYTES if tier <= megabytes), default=min(MEGABYTES))
-    return all([
-        check_at_most("time of a restore into a folder, over the load alone", wall, MAX_TIME_PERCENT[size], "%"),
-        check_at_most(into, ours, MAX_RESTORE_CPU_PERCENT[size], "%"),
-        check_at_most("peak memory of restore", peak, MAX_MEMORY_MB, "MB"),
-        check_at_most("peak memory of archive log", log.megabytes, MAX_MEMORY_MB, "MB"),
-        check_at_most("peak memory of the archiver in a burst", burst, MAX_ARCHIVER_MEMORY_MB, "MB"),
-    ])  # fmt: skip
+    return all(
+        [
+            check_at_most(
+                "time of a restore into a folder, over the load alone",
+                wall,
+                MAX_TIME_PERCENT[size],
+                "%",
+            ),
+            check_at_most(into, ours, MAX_RESTORE_CPU_PERCENT[size], "%"),
+            check_at_most("peak memory of restore", peak, MAX_MEMORY_MB, "MB"),
+            check_at_most("peak memory of archive log", log.megabytes, MAX_MEMORY_MB, "MB"),
+            check_at_most(
+                "peak memory of the archiver in a burst", burst, MAX_ARCHIVER_MEMORY_MB, "MB"
+            ),
+        ]
+    )
 
 
 def make_archive(server: str, store: str, megabytes: int) -> float:

@@ -40,7 +40,9 @@ from sturdis.data.archive.stream.writer.maintenance import (
 from sturdis.data.restore.maintenance import run_maintenance
 from sturdis.model import replies
 
-QUEUES, JOBS, CHANGED = 5, (2_000, 20_000), (100, 1_000)
+QUEUES = 5
+JOBS = (2_000, 20_000)
+CHANGED = (100, 1_000)
 
 MAX_COMMANDS_PER_QUEUE, MAX_COMMANDS_PER_CHANGE = 10, 4
 """Command limits for an export. The per-queue limit includes server-wide overhead."""
@@ -105,7 +107,8 @@ def measure_exports(server: str, jobs: int) -> bool:
         RedisConnection(live.address) as conn,
         closing(ExportBaseline(3_600_000)) as baseline,
     ):
-        store, reached = open_store(folder), at_address(str(live.address))
+        store = open_store(folder)
+        reached = at_address(str(live.address))
 
         def export(changed: int) -> int:
             for number in range(QUEUES if changed else 0):
@@ -114,16 +117,19 @@ def measure_exports(server: str, jobs: int) -> bool:
             export_creation.create_export(reached, store, 60_000, baseline=baseline)
             return count_commands(conn) - before - 1
 
-        full, idle = export(jobs), export(0)
+        full = export(jobs)
+        idle = export(0)
         few, many = map(export, CHANGED)
     print(f"archive: exports of {jobs:,} jobs in {QUEUES} queues; a full one: {full:,} commands")
     per_job = (many - few) / (CHANGED[1] - CHANGED[0])
     changed = f"for each changed job ({few:,} for {CHANGED[0]:,}, {many:,} for {CHANGED[1]:,})"
     unchanged = f"commands for each queue if no job has changed ({idle} in all)"
-    return all([
-        check_at_most(unchanged, idle / QUEUES, MAX_COMMANDS_PER_QUEUE, ""),
-        check_at_most(f"commands {changed}", per_job, MAX_COMMANDS_PER_CHANGE, ""),
-    ])  # fmt: skip
+    return all(
+        [
+            check_at_most(unchanged, idle / QUEUES, MAX_COMMANDS_PER_QUEUE, ""),
+            check_at_most(f"commands {changed}", per_job, MAX_COMMANDS_PER_CHANGE, ""),
+        ]
+    )
 
 
 @contextmanager
@@ -196,16 +202,15 @@ def measure_listings(server: str) -> bool:
     if not outcome.renewed:
         print(f"archive: the round of maintenance made no snapshot: {outcome.notices}")
         return False
-    (started_at, first), (ended_at, last) = times[0], times[-1]
+    (started_at, first) = times[0]
+    (ended_at, last) = times[-1]
     # Only the pauses are sped up, so the time of the listings themselves must not count.
     seconds = min(
         SPEED * (ended_at - started_at), LISTINGS * OBJECTS * integrity.LIST_SECONDS_PER_OBJECT
     )
     routine = ENTRY_BYTES * (last - first) / seconds * MONTH_SECONDS / 1e9
-    rounds, full_listings = (
-        MONTH_STREAM_BYTES / REPLAY_THRESHOLD_BYTES,
-        sum(size > OBJECTS for size in in_round),
-    )
+    rounds = MONTH_STREAM_BYTES / REPLAY_THRESHOLD_BYTES
+    full_listings = sum(size > OBJECTS for size in in_round)
     # The other listings cover restore test results, and each round adds one result.
     entries = full_listings * MONTH_OBJECTS + (len(in_round) - full_listings) * rounds
     by_rounds = ENTRY_BYTES * entries * rounds / 1e9

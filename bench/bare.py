@@ -43,9 +43,7 @@ def run_server(path: str, spec: Spec | None = None) -> Iterator[BareServer]:
         )
         command = [path, str(conf)]
         # Use a new session like `sturdis up` does, because the kernel divides CPU time by session.
-        with subprocess.Popen(
-            command, stdout=subprocess.DEVNULL, start_new_session=True
-        ) as server:  # fmt: skip
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True) as server:
             try:
                 wait_until(lambda: responds_to_ping(port), "PONG", seconds=60, every=POLL_SECONDS)
                 yield BareServer(port, server.pid, Path(folder))

@@ -31,7 +31,8 @@ MAX_GROWTH_RATIO = 1.2
 
 def fill(conn: queues.TimedConnection, size: int) -> None:
     """Write a damaged queue."""
-    key, half = queues.QUEUE.key, size // 2
+    key = queues.QUEUE.key
+    half = size // 2
     conn.call("FLUSHALL", "SYNC")
     for state, start in (("completed", 0), ("wait", half)):
         for first in range(start + 1, start + half + 1, queues.FILL_BATCH_SIZE):

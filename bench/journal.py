@@ -28,24 +28,35 @@ MAX_LOSS_WINDOW_MS = 1_000
 """The maximum time from adding a lost job, or finishing a repeated job, to the data loss. The
 target is 250 ms."""
 
-MAX_COMMANDS_PER_JOB, MAX_COMMANDS_PER_FLOW_JOB, COUNTED_SECONDS = 3, 8, 8
+MAX_COMMANDS_PER_JOB = 3
+MAX_COMMANDS_PER_FLOW_JOB = 8
+COUNTED_SECONDS = 8
 
-DISTANT_QUEUES, ROUND_TRIP_SECONDS, MAX_REMOTE_LOSS_MS = (40, 400), 0.03, 500
+DISTANT_QUEUES = (40, 400)
+ROUND_TRIP_SECONDS = 0.03
+MAX_REMOTE_LOSS_MS = 500
 
-BULL_JOBS, BULL_SECONDS = 2_000, 125
+BULL_JOBS = 2_000
+BULL_SECONDS = 125
 
 MAX_IDLE_PER_SERVER, MAX_IDLE_PER_QUEUE = 30, 0.7
 """Limits on commands per minute while the queues are idle."""
 
 IDLE_QUEUES = (1, 3, 50)
 
-MAX_CPU_PERCENT, PAIRS, PAIR_SECONDS = 110, 4, 5
+MAX_CPU_PERCENT = 110
+PAIRS = 4
+PAIR_SECONDS = 5
 
-MAX_MEMORY_MB, FLOOD_SECONDS = 100, 15
+MAX_MEMORY_MB = 100
+FLOOD_SECONDS = 15
 
-BURST, BULK = 50_000, 1_000
+BURST = 50_000
+BULK = 1_000
 
-HISTORIES, MAX_LISTING_RATIO, LISTINGS = (2_000, 20_000), 1.5, 3
+HISTORIES = (2_000, 20_000)
+MAX_LISTING_RATIO = 1.5
+LISTINGS = 3
 
 WORKLOADS = {"mails": "jobs that end at once", "reminders": "jobs that wait 2 s"}
 
@@ -128,7 +139,8 @@ def measure_commands() -> bool:
                 if queue == "flows"
                 else (FAST_RATE, MAX_COMMANDS_PER_JOB)
             )
-            (few_jobs, few), (many_jobs, many) = count(queue, SLOW_RATE), count(queue, fast)
+            (few_jobs, few) = count(queue, SLOW_RATE)
+            (many_jobs, many) = count(queue, fast)
             for_a_job = (many - few) / (many_jobs - few_jobs)
             constant = (few - for_a_job * few_jobs) / COUNTED_SECONDS
             name = f"for 100 {workload}, besides {constant:.0f} a second"
@@ -298,16 +310,19 @@ def measure_follower() -> bool:
 def has_kept_up(backup_env: TrafficEnv, traffic_name: str) -> bool:
     backup_env.status()  # waits for the journal
     peak = peak_megabytes(backup_env.archiver.pid)
-    return all([
-        check_at_most(f"{traffic_name}: gaps", len(backup_env.gaps), 0, ""),
-        check_at_most(f"{traffic_name}: memory of the archiver", peak, MAX_MEMORY_MB, "MB"),
-    ])  # fmt: skip
+    return all(
+        [
+            check_at_most(f"{traffic_name}: gaps", len(backup_env.gaps), 0, ""),
+            check_at_most(f"{traffic_name}: memory of the archiver", peak, MAX_MEMORY_MB, "MB"),
+        ]
+    )
 
 
 def measure_listing() -> bool:
     """Compare the CPU time of listing a loss after some jobs, and after ten times as many."""
     print("journal: CPU time of `restore STORE --into`, which lists the losses")
-    costs, jobs = [], 0
+    costs = []
+    jobs = 0
     with traffic.site() as backup_env, start_bullmq_load((backup_env.server.port,), 0.1) as load:
         backup_env.app("add", "renewals", 171)
         backup_env.start_archiver()

@@ -101,7 +101,8 @@ def run(*arguments: str) -> bool:
 
 
 def run_scenario(scenario: Scenario, seed: int, options: argparse.Namespace) -> Result:
-    result, began = Result(seed), time.monotonic()
+    result = Result(seed)
+    began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix=f"{scenario}-{seed}-") as name:
         directory = Path(name)
         try:

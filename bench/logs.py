@@ -36,7 +36,8 @@ def generate_log_entries(size: int, share_of_errors: float) -> Iterator[str]:
     while size > 0:
         form = ERROR_TEMPLATE if rng.random() < share_of_errors else rng.choice(NORMAL_TEMPLATES)
         time = f"2026-03-01T12:{rng.randrange(60):02}:{rng.randrange(60):02}.000Z"
-        name, job = "".join(rng.choices(string.ascii_letters, k=8)), rng.getrandbits(96)
+        name = "".join(rng.choices(string.ascii_letters, k=8))
+        job = rng.getrandbits(96)
         entry = form.format(time=time, name=name, id=f"{job:024x}", n=rng.randrange(1, 9))
         size -= len(entry)
         yield entry
@@ -62,7 +63,8 @@ def run() -> bool:
     """Measure a log with an error in 1,000 entries, and one with nothing but errors."""
     results = []
     with tempfile.TemporaryDirectory() as folder:
-        patterns, log = Path(folder, "patterns"), Path(folder, "log")
+        patterns = Path(folder, "patterns")
+        log = Path(folder, "log")
         patterns.write_text(
             "".join(f"{to_grep_pattern(message)}\n" for message in kinds.load_messages())
         )

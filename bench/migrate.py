@@ -30,8 +30,10 @@ RATE = 100.0
 
 def run_migration(language: str, folder: Path) -> str:
     """Migrate from the oldest to the newest server version and summarize the result."""
-    log, printed = folder / "log", folder / "printed"
-    source, target = matrix.ROWS[0].server, matrix.ROWS[-1].server
+    log = folder / "log"
+    printed = folder / "printed"
+    source = matrix.ROWS[0].server
+    target = matrix.ROWS[-1].server
     with (
         two_servers(folder, source, target) as (old, new),
         load(old, log, language, rate=RATE) as jobs,

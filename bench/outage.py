@@ -163,7 +163,8 @@ async def add(port: int, job: str, names: Sequence[str], *, spread: float = 0) -
 def simulate_outage(seconds: float) -> Mapping[str, float | None]:
     """Return each queue's recovery time after an outage, or None if it never recovers."""
     with tempfile.TemporaryDirectory() as name:
-        folder, port = Path(name), ports.ensure_available(0, option="")
+        folder = Path(name)
+        port = ports.ensure_available(0, option="")
         with start_server(folder / "data", *SETTINGS, port=port) as server:
             takers, names = start_workers(folder, port)
             asyncio.run(add(port, "first", names))

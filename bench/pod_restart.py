@@ -40,8 +40,9 @@ def run() -> bool:
         _deploy(cluster, _build_baseline_manifests(bare))
         for namespace in ("bench-bare", "bench-ours"):
             _fill(cluster, namespace)
-        pairs = [(_restart(cluster, "bench-bare"), _restart(cluster, "bench-ours"))
-                 for _ in range(PAIRS)]  # fmt: skip
+        pairs = [
+            (_restart(cluster, "bench-bare"), _restart(cluster, "bench-ours")) for _ in range(PAIRS)
+        ]
     print(f"pod delete to serving: medians of {PAIRS} pairs, {KEYS} keys")
     return check_baseline_ratio("our deployment over the bare manifest", pairs, MAX_RATIO)
 

@@ -52,7 +52,8 @@ def measure_export(server: Server, folder: Path, size: int) -> tuple[bool, float
     """Return whether the benchmark passed, and the export and restore memory in MB."""
     queues.cost_ms(server, "wait", size, lambda: None)
     theirs, _ = client_cost(server, "node", "-e", GET_JOBS, server.port, queues.QUEUE.name, "wait")
-    file, target = folder / f"all-{size}", f"--target=redis://{LOOPBACK}:{server.port}"
+    file = folder / f"all-{size}"
+    target = f"--target=redis://{LOOPBACK}:{server.port}"
     sturdis = (Path(sys.executable).with_name("sturdis"), "queues")
     ours, memory = client_cost(server, *sturdis, "export", "--output", file, target)
     name = f"export of {size:,}: CPU over getJobs() ({ours:,.0f} ms / {theirs:,.0f} ms)"
@@ -69,7 +70,8 @@ def measure_export(server: Server, folder: Path, size: int) -> tuple[bool, float
 
 def measure_partial_restore(server: Server, folder: Path, size: int) -> tuple[bool, float]:
     """Return whether the benchmark passed, and the server's CPU time per job in ms."""
-    file, jobs = folder / f"tenth-{size}", size // 10
+    file = folder / f"tenth-{size}"
+    jobs = size // 10
 
     def remove(conn: queues.TimedConnection) -> None:
         plan = change_rules.plan_change(
@@ -84,7 +86,8 @@ def measure_partial_restore(server: Server, folder: Path, size: int) -> tuple[bo
         assert (
             restore.restore(conn, file, restore.read_summary(file), lambda _back: None).back == jobs
         )
-        cost, trips = sum(conn.steps) / jobs, 100 * len(conn.steps) / jobs
+        cost = sum(conn.steps) / jobs
+        trips = 100 * len(conn.steps) / jobs
         passed = check_at_most(f"restore of {jobs:,}: round trips for 100 jobs", trips, 10, "")
         passed &= queues.check_longest_step(f"restore of every tenth of {size:,}", conn)
         order = conn.call("LRANGE", queues.QUEUE.key("wait"), 0, -1)
@@ -95,7 +98,8 @@ def measure_partial_restore(server: Server, folder: Path, size: int) -> tuple[bo
 def measure_restore(server: Server, folder: Path, sizes: Sequence[int]) -> bool:
     """Benchmark restoring removed jobs, and return whether it passed."""
     restored = [measure_partial_restore(server, folder, size) for size in sizes]
-    small, large = 1000 * restored[0][1], 1000 * restored[-1][1]
+    small = 1000 * restored[0][1]
+    large = 1000 * restored[-1][1]
     growth = f"restore: server CPU for each job, large over small ({large:.0f} / {small:.0f} µs)"
     return all(
         [check_at_most(growth, large / small, 1.5, "x"), *(result[0] for result in restored)]
@@ -108,7 +112,8 @@ def run(sizes: Sequence[int]) -> bool:
         exported = [measure_export(server, Path(name), size) for size in sizes]
     passed = all(result[0] for result in exported)
     for column, task in ((1, "export"), (2, "restore")):
-        small, large = exported[0][column], exported[-1][column]
+        small = exported[0][column]
+        large = exported[-1][column]
         growth = f"{task}: peak memory, large over small ({large:.0f} MB / {small:.0f} MB)"
         passed &= check_at_most(growth, large / small, 1.5, "x")
     return passed

@@ -29,7 +29,8 @@ from sturdis.queues.undo_file import UndoFile
 
 SIZES = (20_000, 200_000)
 QUEUE = Queue("bull", "bench")
-STEP_MS, VALKEY_STEP_MS = 10, 20
+STEP_MS = 10
+VALKEY_STEP_MS = 20
 CLEAN_LIMIT, SAVED_CLEAN_LIMIT = 1.15, 1.05
 """Set just above the measured values to catch regressions; see docs/benchmarks.md."""
 
@@ -134,7 +135,8 @@ def clean_all(conn: RedisConnection, *, saves: bool) -> None:
 
 def check_longest_step(name: str, conn: TimedConnection) -> bool:
     """Print the longest step since the last call and check it against the limit."""
-    steps, conn.steps = conn.steps, []
+    steps = conn.steps
+    conn.steps = []
     usual = statistics.quantiles(steps, n=100, method="inclusive")[-1]
     label = f"{name}: longest step (99 %: {usual:.1f} ms)"
     return check_at_most(label, max(steps), conn.step_limit, "ms")
@@ -176,7 +178,9 @@ def measure_clean(server: Server, conn: TimedConnection, size: int) -> Iterator[
         (False, "clean", f"clean {size:,} --no-export over clean()", CLEAN_LIMIT),
         (True, "read-and-clean", f"clean {size:,} over getJobs() and clean()", SAVED_CLEAN_LIMIT),
     ):
-        theirs, ours, steps = [], [], []
+        theirs = []
+        ours = []
+        steps = []
         for _round in range(ROUNDS):
             theirs.append(cost_ms(server, "completed", size, partial(run_bullmq, server, task)))
             assert server.call("EXISTS", QUEUE.key("completed")) == 0

@@ -73,7 +73,8 @@ def measure(path: str) -> tuple[list[tuple[float, float]], float]:
 
 
 def _measure(address: Address) -> tuple[list[tuple[float, float]], float]:
-    costs, lengths = [], []
+    costs = []
+    lengths = []
     counting = [command for number in range(QUEUES) for command in build_count_commands(number)]
     source = MetricsSource(address, search_seconds=DISCOVERY_INTERVAL_SECONDS)
     with RedisConnection(address) as conn, closing(source):
@@ -85,7 +86,8 @@ def _measure(address: Address) -> tuple[list[tuple[float, float]], float]:
         for _ in range(SCRAPES):
             idle = read_cpu_ms(conn)
             conn.call_all(counting)
-            before, began = read_cpu_ms(conn), time.perf_counter()
+            before = read_cpu_ms(conn)
+            began = time.perf_counter()
             source.read()
             lengths.append(1000 * (time.perf_counter() - began))
             costs.append((before - idle, read_cpu_ms(conn) - before))

@@ -83,7 +83,8 @@ def compare_throughput(
         with supervised.awake():
             return load(supervised.port)
 
-    ratios, best = [], 0.0
+    ratios = []
+    best = 0.0
     for pair in range(-1, pairs):
         first = beside_up() if pair % 2 else None
         base = load(alone)
@@ -134,7 +135,8 @@ def start_bullmq_load(
     ) as process:
         assert process.stdin is not None
         assert process.stdout is not None
-        stdin, stdout = process.stdin, process.stdout
+        stdin = process.stdin
+        stdout = process.stdout
 
         def load(port: int) -> LoadResult:
             print(port, 1000 * seconds, file=stdin, flush=True)
@@ -158,7 +160,8 @@ class SupervisedServer:
     @contextlib.contextmanager
     def awake(self) -> Iterator[None]:
         """Resume the supervisor during the block, and scrape its metrics every second."""
-        over, began = threading.Event(), time.monotonic()
+        over = threading.Event()
+        began = time.monotonic()
         scraping = threading.Thread(target=self._scrape, args=(began, over))
         os.kill(self._up, signal.SIGCONT)
         scraping.start()

@@ -32,7 +32,10 @@ def measure(path: str) -> str:
 
 def measure_peak_disk(client: redis.Redis, folder: Path) -> int:
     """Fill the server, overwrite its keys, and return the peak directory size in bytes."""
-    most, keys, rewrites, rewriting = 0, 0, 0, False
+    most = 0
+    keys = 0
+    rewrites = 0
+    rewriting = False
     full = False
     while rewrites < REWRITES:
         batch = client.pipeline(transaction=False)

@@ -41,23 +41,28 @@ from sturdis.health.watch.history import (
 from sturdis.health.watch.run import DEFAULT_INTERVAL_SECONDS, Watcher, WatchSettings, WatchView
 from sturdis.model.target import TargetRequest
 
-JOBS, QUEUES = 200_000, 10
+JOBS = 200_000
+QUEUES = 10
 PAIRS = 10
 MAX_CPU_PERCENT = 0.5
 NOISE_PERCENT = 10
 """The tolerance for cost growth at ten times the jobs. Identical runs vary this much."""
 
-MANY_QUEUES, MAX_MEMORY_MB = 1_000, 100
+MANY_QUEUES = 1_000
+MAX_MEMORY_MB = 100
 HISTORY_MEGABYTES = 40
 
-FIRST_SEED, SEEDS = 101, 4
+FIRST_SEED = 101
+SEEDS = 4
 APP_CHECK_SECONDS = 3
 
 DEPLOYMENTS = {40: "stop", 45: "start", 90: "stop", 95: "start"}
 """Maps a check number to the action applied to all workers after that check."""
 
 HEALTHY_QUEUES = 12
-JOBS_PER_SECOND, BUSY_SECONDS, BUSY_PERCENT = 1_000, 20, 3
+JOBS_PER_SECOND = 1_000
+BUSY_SECONDS = 20
+BUSY_PERCENT = 3
 
 MEMORY_TEST_ROUNDS = 8
 """Each round adds a reminder, so the notification backlog is full by round six."""
@@ -102,7 +107,8 @@ def start_watched_server(path: str, jobs: int) -> Iterator[Callable[[], tuple[fl
             fill(conn, f"q{number}", jobs // QUEUES)
 
         def one_round() -> tuple[float, int]:
-            before, view = scrape.read_cpu_ms(conn), watcher.run_check()
+            before = scrape.read_cpu_ms(conn)
+            view = watcher.run_check()
             assert len(view.queues) == QUEUES
             return scrape.read_cpu_ms(conn) - before, view.commands
 
@@ -113,7 +119,8 @@ def start_watched_server(path: str, jobs: int) -> Iterator[Callable[[], tuple[fl
 
 def healthy(path: str) -> bool:
     """Count the commands sent for healthy queues over one full inspection cycle."""
-    names, counts = [f"q{number}" for number in range(HEALTHY_QUEUES)], []
+    names = [f"q{number}" for number in range(HEALTHY_QUEUES)]
+    counts = []
     with (
         bare.run_server(path) as server,
         RedisConnection(server.address, reply_seconds=None) as conn,
@@ -128,7 +135,8 @@ def healthy(path: str) -> bool:
                 for name in names:
                     run_jobs(conn, name, 10)
                 counts.append(watcher.run_check().commands)
-    goal, name = 30 + 10 * HEALTHY_QUEUES, f"{HEALTHY_QUEUES} healthy queues"
+    goal = 30 + 10 * HEALTHY_QUEUES
+    name = f"{HEALTHY_QUEUES} healthy queues"
     kept = check_at_most(f"a usual round of {name}", statistics.median(counts), goal, "commands")
     kept &= check_load_estimate(watcher.view.expected_commands, statistics.mean(counts))
     mean = f"the mean, with the {max(counts):,} of the round that examines all"
@@ -137,7 +145,8 @@ def healthy(path: str) -> bool:
 
 def weeks(_path: str, seeds: int = SEEDS) -> bool:
     """Score the alerts of generated weeks, with seeds that the rules were not tuned on."""
-    kept, all_scores = True, []
+    kept = True
+    all_scores = []
     for application in APPLICATIONS:
         scores = score.trials(application, range(FIRST_SEED, FIRST_SEED + seeds))
         all_scores += scores
@@ -170,7 +179,8 @@ def check_load_estimate(estimate: float, measured: float) -> bool:
 
 def application(_path: str, every: int = APP_CHECK_SECONDS) -> bool:
     """Count the commands sent for a real application over one full inspection cycle."""
-    totals, stop = [], threading.Event()
+    totals = []
+    stop = threading.Event()
 
     def count(view: WatchView) -> None:
         assert not [notice for notice in view.told if notice.kind != "digest"], view.told
@@ -204,7 +214,8 @@ def busy(path: str) -> bool:
 
         def load() -> float:
             """Run the workload and return the server's CPU utilization as a percentage."""
-            began, before = time.monotonic(), scrape.read_cpu_ms(conn)
+            began = time.monotonic()
+            before = scrape.read_cpu_ms(conn)
             for tenth in range(1, 10 * BUSY_SECONDS + 1):
                 run_jobs(conn, "mails", JOBS_PER_SECOND // 10)
                 threading.Event().wait(began + tenth / 10 - time.monotonic())
@@ -285,7 +296,8 @@ def memory(path: str) -> bool:
         kept = measure_history_size(server.folder / "state" / "history.db")
         for number in range(MANY_QUEUES):
             fill(conn, f"queue-{number:04}", JOBS // MANY_QUEUES)
-        receiver.status, peaks = 500, []
+        receiver.status = 500
+        peaks = []
         options = ("--notify", f"json://{receiver.place}", "--repeat", "1ms")
         with start_watch(server, *options) as (watch, page):
             failures = (line for line in watch.stderr if "is retried" in line)
@@ -311,7 +323,9 @@ def measure_history_size(file: Path) -> bool:
         RoundMetrics(waiting=12_345, oldest=678, completed=900, failed=12, seconds=60.1, workers=3),
     )
     ages = {age for span in (WEEK, DAY, HOUR) for age in range(0, span, RESOLUTION_BY_SPAN[span])}
-    kept, now, sizes = HistoryDatabase(file, DEFAULT_INTERVAL_SECONDS), time.time(), []
+    kept = HistoryDatabase(file, DEFAULT_INTERVAL_SECONDS)
+    now = time.time()
+    sizes = []
     for end in (now - WEEK, now):
         for age in sorted(ages, reverse=True):
             kept.record(end - age, queues, MemoryReading(1 << 30, 1 << 31))

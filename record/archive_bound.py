@@ -29,12 +29,14 @@ def main(words: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m record.archive_bound")
     parser.add_argument("--trials", type=int, default=10)
     trials = parser.parse_args(words).trials
-    accepted, refused = [], []
+    accepted = []
+    refused = []
     with (
         tempfile.TemporaryDirectory() as folder,
         start_server(Path(folder, "live"), *BOUNDED) as server,
     ):
-        store_path, away = Path(folder, "archive"), Path(folder, "away")
+        store_path = Path(folder, "archive")
+        away = Path(folder, "away")
         with (
             archiving(
                 server,

@@ -62,7 +62,8 @@ def main(words: list[str]) -> int:
 
 def run_trial(folder: Path, every: str, language: str) -> Trial:
     """Kill the server and the backup process, restore, and count the lost jobs."""
-    log, store = folder / "log", open_store((folder / "archive").as_uri())
+    log = folder / "log"
+    store = open_store((folder / "archive").as_uri())
     with start_server(folder / "live", *SETTINGS) as server:
         target = f"redis://{LOOPBACK}:{server.port}"
         command = (*STURDIS, "archive", "run", target, str(store), "--every", every, "--json")

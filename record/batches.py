@@ -114,7 +114,8 @@ def summarize_run(
     wanted: BatchRequest, scenario: Scenario, ended: DrillOutcome, seconds: float
 ) -> Batch:
     """Build a batch record from the outcome of a drill."""
-    account, timing = ended.account, ended.timing
+    account = ended.account
+    timing = ended.timing
     lost: list[LostJob] = []
     excused: list[LostJob] = []
     for loss in ledger.find_lost_jobs(account) if account else ():

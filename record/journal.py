@@ -63,7 +63,8 @@ def plan(seed: int) -> Iterator[Round]:
     rng = random.Random(seed)  # noqa: S311  no secret
     kinds = [*traffic.LOSS_KINDS, HEALTHY, HEALTHY]
     rng.shuffle(kinds)
-    with_burst, with_kill = rng.randrange(len(kinds)), rng.sample(range(len(kinds)), KILLS)
+    with_burst = rng.randrange(len(kinds))
+    with_kill = rng.sample(range(len(kinds)), KILLS)
     for number, kind in enumerate(kinds):
         accident = rng.uniform(3, 6)
         steps = [(accident + rng.uniform(0, 2), "end")]
@@ -88,7 +89,8 @@ def plan(seed: int) -> Iterator[Round]:
 
 def run_trial(seed: int, package: str) -> int:
     """Play the rounds of a seed on one server and one store; return the number of faults."""
-    ledger, faults = Ledger(), 0
+    ledger = Ledger()
+    faults = 0
     with traffic.site(package) as backup_env:
         backup_env.open_queues()
         backup_env.start_archiver()
@@ -104,7 +106,8 @@ def run_trial(seed: int, package: str) -> int:
 def run_round(backup_env: TrafficEnv, planned: Round) -> LossEvent | None:
     """Start the traffic of a round, and take its steps."""
     backup_env.app("produce", planned.rate, traffic.MIX)
-    accident, elapsed = None, 0.0
+    accident = None
+    elapsed = 0.0
     for seconds, step in planned.steps:
         clock.sleep(seconds - elapsed)
         elapsed = seconds
@@ -138,7 +141,8 @@ def evaluate_round(
     for outcome, jobs in (("lost", lost), ("repeated", repeated)):
         earlier = [job for job in jobs if not _is_recent(job, accident)]
         outside = [job for job in earlier if not job.is_in(backup_env.gaps)]
-        recent, in_gaps = len(jobs) - len(earlier), len(earlier) - len(outside)
+        recent = len(jobs) - len(earlier)
+        in_gaps = len(earlier) - len(outside)
         _print(f"  {outcome}: {recent:,} of the last second, {in_gaps:,} in recorded gaps")
         if outside:
             oldest = min(outside, key=lambda job: job.time)

@@ -55,7 +55,8 @@ def replace_section(page: str, name: str, lines: Sequence[str]) -> str:
     Raises:
         ValueError: The page lacks them.
     """
-    begin, end = f"<!-- {name}:begin -->\n", f"<!-- {name}:end -->"
+    begin = f"<!-- {name}:begin -->\n"
+    end = f"<!-- {name}:end -->"
     before, begin_marker, rest = page.partition(begin)
     _old, end_marker, after = rest.partition(end)
     if not begin_marker or not end_marker:
@@ -81,10 +82,8 @@ def host_line(batches: Sequence[Batch]) -> str:
     hosts = [batch.host for batch in batches if batch.host]
     if not hosts:
         return "Nothing is on record yet."
-    loads, days = (
-        [entry.load for entry in hosts],
-        sorted({entry.day for entry in batches if entry.day}),
-    )
+    loads = [entry.load for entry in hosts]
+    days = sorted({entry.day for entry in batches if entry.day})
     servers = ", ".join(sorted({batch.server for batch in batches}))
     return (
         f"Taken {days[0]} to {days[-1]} on {hosts[0].cpus} cores ({hosts[0].machine}), at load "

@@ -43,10 +43,14 @@ RATES = {"kill-9": 10.0, "power-cut": 20.0}
 """Jobs added per second. A fault must affect jobs to be a meaningful test."""
 
 COMPARISON_DRILLS = (
-    BatchSeries("kill-9", 10, 1), BatchSeries("power-cut", 10, 1), BatchSeries("torn-multi", 1, 1),
-    BatchSeries("failed-fsync", 3, 1), BatchSeries("disk-full", 3, 1), BatchSeries("memory-kernel", 1, 1),
+    BatchSeries("kill-9", 10, 1),
+    BatchSeries("power-cut", 10, 1),
+    BatchSeries("torn-multi", 1, 1),
+    BatchSeries("failed-fsync", 3, 1),
+    BatchSeries("disk-full", 3, 1),
+    BatchSeries("memory-kernel", 1, 1),
     BatchSeries("volume-lost", 1, 1),
-)  # fmt: skip
+)
 """Drills that are run on each configuration."""
 
 COMPARISON_SERVER = "redis-8.0"

@@ -32,7 +32,8 @@ def main() -> int:
         server=options.server,
     )
     seeds = range(options.first_seed, options.first_seed + options.count)
-    failures, jobs = [], 0
+    failures = []
+    jobs = 0
     for start in range(0, len(seeds), BATCH_SIZE):
         failed, compared = round_trip.run(trial, [*map(Program, seeds[start : start + BATCH_SIZE])])
         failures += failed

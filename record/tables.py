@@ -25,7 +25,8 @@ def upper_bound(seen: int, trials: int, confidence: float = CONFIDENCE) -> float
         raise ValueError(f"{seen} of {trials}")
     if seen == trials:
         return 1.0
-    low, high = seen / trials, 1.0
+    low = seen / trials
+    high = 1.0
     for _ in range(BISECTION_STEPS):
         middle = (low + high) / 2
         if binomial_cdf(seen, trials, middle) > 1 - confidence:
@@ -41,12 +42,16 @@ def binomial_cdf(seen: int, trials: int, share: float) -> float:
         return 1.0
     if share >= 1:
         return 1.0 if seen >= trials else 0.0
-    hit, missed = log(share), log1p(-share)
+    hit = log(share)
+    missed = log1p(-share)
     logarithms = (
-        lgamma(trials + 1) - lgamma(count + 1) - lgamma(trials - count + 1)
-        + count * hit + (trials - count) * missed
+        lgamma(trials + 1)
+        - lgamma(count + 1)
+        - lgamma(trials - count + 1)
+        + count * hit
+        + (trials - count) * missed
         for count in range(seen + 1)
-    )  # fmt: skip
+    )
     return min(1.0, sum(map(exp, logarithms)))
 
 
@@ -91,7 +96,8 @@ def to_server_id(server: str) -> str:
 
 
 def _format_bound(group: Sequence[Batch]) -> str:
-    lost, rounds = sum(batch.rounds_lost for batch in group), sum(batch.met for batch in group)
+    lost = sum(batch.rounds_lost for batch in group)
+    rounds = sum(batch.met for batch in group)
     return format_percent(upper_bound(lost, rounds))
 
 

@@ -38,7 +38,9 @@ EXPECTED_ALERTS = {
 }
 """The expected alert ID and evidence text for each queue, or None for no alert."""
 
-HEALTHY_SECONDS, BROKEN_SECONDS, RECOVERY_SECONDS = 70, 110, 160
+HEALTHY_SECONDS = 70
+BROKEN_SECONDS = 110
+RECOVERY_SECONDS = 160
 
 EXPECTED = ("dead-letters:workers=none", "thumbnails:workers=on-demand")
 """The only expectations configured for the healthy application."""
@@ -67,7 +69,9 @@ def start_watched_app(
 
 def watch_for(watcher: Watcher, seconds: float) -> list[WatchView]:
     """Run the watcher for `seconds`, print its notifications, and return the results."""
-    stop, views, end = threading.Event(), [], time.monotonic() + seconds
+    stop = threading.Event()
+    views = []
+    end = time.monotonic() + seconds
 
     def show(view: WatchView) -> None:
         views.append(view)

@@ -70,7 +70,8 @@ async def capture_doctor_output(url: str) -> str:
     # Workers that connect right after a start make doctor suspect a restart with data loss.
     await asyncio.sleep(MAX_RECONNECT_SECONDS + 10)
     options = {"connection": url}
-    mails, invoices = Queue("mails", options), Queue("invoices", options)
+    mails = Queue("mails", options)
+    invoices = Queue("invoices", options)
     worker = Worker("mails", lambda _job, _token: asyncio.sleep(0), options)
     try:
         for number in range(42):

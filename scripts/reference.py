@@ -99,7 +99,8 @@ def _render_command(ctx: click.Context, described: dict[Row, str]) -> Iterator[s
     path = ctx.command_path.removeprefix("sturdis ")
     yield f"    {_format_synopsis(ctx, described)}"
     yield from text
-    items, repeated = [], {}
+    items = []
+    repeated = {}
     for row in _list_option_rows(command.params, ctx):
         if row not in described:
             items.append(_format_option(row))
@@ -168,7 +169,8 @@ def render_metrics() -> Iterator[str]:
 def _render_key_rows(section: msgspec.Struct, path: str = "") -> Iterator[str]:
     """Yield a table row for each key: its default, and its description up to "Default"."""
     for field in msgspec.structs.fields(section):
-        key, value = path + field.encode_name, getattr(section, field.name)
+        key = path + field.encode_name
+        value = getattr(section, field.name)
         if isinstance(value, msgspec.Struct):
             yield from _render_key_rows(value, f"{key}.")
             continue

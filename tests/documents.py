@@ -91,7 +91,8 @@ def examples(path: Path) -> list[Example]:
         if block["options"] is not None:
             results += _hidden_server(block["options"])
         elif block["opening"] in {"```console", "<!-- test"}:
-            tags, hidden = frozenset(block["words"].split()), block["opening"] != "```console"
+            tags = frozenset(block["words"].split())
+            hidden = block["opening"] != "```console"
             for part in re.split(r"(?m)^\$ ", block["body"])[1:]:
                 command, _, printed = part.partition("\n")
                 results.append(Example(command, printed.rstrip("\n"), tags, hidden))
@@ -149,9 +150,16 @@ def run(example: Example, folder: Path, environ: dict[str, str]) -> str:
 
 def _bash(command: str, folder: Path, environ: dict[str, str]) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        ["bash", "-c", command], cwd=folder, env=environ, text=True, timeout=TIMEOUT_SECONDS,
-        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
-    )  # fmt: skip
+        ["bash", "-c", command],
+        cwd=folder,
+        env=environ,
+        text=True,
+        timeout=TIMEOUT_SECONDS,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        check=False,
+    )
 
 
 @contextlib.contextmanager
@@ -159,10 +167,15 @@ def run_in_background(example: Example, folder: Path, environ: dict[str, str]) -
     """Run one example until the block ends; give what it printed up to its last expected line."""
     last = example.printed.splitlines()[-1]
     with subprocess.Popen(
-        ["bash", "-c", f"exec {example.command}"], cwd=folder, env=environ, text=True,
-        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        ["bash", "-c", f"exec {example.command}"],
+        cwd=folder,
+        env=environ,
+        text=True,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
         start_new_session=True,
-    ) as process:  # fmt: skip
+    ) as process:
         watchdog = threading.Timer(TIMEOUT_SECONDS, process.kill)
         watchdog.start()
         assert process.stdout is not None

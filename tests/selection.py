@@ -54,7 +54,8 @@ def _marked(name: str):
 
 
 def _deselect(config: pytest.Config, items: list[pytest.Item], is_unwanted) -> int:
-    selected, deselected = [], []
+    selected = []
+    deselected = []
     for item in items:
         (deselected if is_unwanted(item) else selected).append(item)
     config.hook.pytest_deselected(items=deselected)

@@ -17,7 +17,8 @@ int SLOWED(int file) {
 
 def library(folder: Path, slowed: str, milliseconds: int) -> Path:
     """Compile what slows down `slowed`, fsync or fdatasync, of a program that preloads it."""
-    source, library_path = folder / f"slow-{slowed}.c", folder / f"slow-{slowed}.so"
+    source = folder / f"slow-{slowed}.c"
+    library_path = folder / f"slow-{slowed}.so"
     source.write_text(SOURCE)
     defined = (f"-DSLOWED={slowed}", f"-DMILLISECONDS={milliseconds}")
     subprocess.run(["cc", "-shared", "-fPIC", *defined, "-o", library_path, source], check=True)

@@ -35,9 +35,13 @@ def run_step(folder, command=CLUSTER_TESTS, **files):
     (folder / "ran").touch()
     result = subprocess.run(
         command,
-        cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)},
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
-    )  # fmt: skip
+        cwd=folder,
+        env=os.environ | {"PYTHONPATH": str(ROOT)},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
     return result.returncode, result.stdout, (folder / "ran").read_text().split()
 
 

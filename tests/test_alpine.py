@@ -44,7 +44,8 @@ def test_the_dependencies_are_those_that_have_wheels(host, left_out, tmp_path):
     build = [sys.executable, "-B", "-c", BUILD, tmp_path]
     subprocess.run(build, cwd=ROOT, env=os.environ | environ, check=True)
 
-    (prepared,), (built,) = tmp_path.glob("*.dist-info"), tmp_path.glob("*.whl")
+    (prepared,) = tmp_path.glob("*.dist-info")
+    (built,) = tmp_path.glob("*.whl")
     with zipfile.ZipFile(built) as wheel:
         metadata, record = (
             wheel.read(f"{prepared.name}/{name}") for name in ("METADATA", "RECORD")

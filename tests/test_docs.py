@@ -131,8 +131,12 @@ def test_every_error_code_is_raised_somewhere():
 
 def test_every_exit_status_is_documented():
     statuses = {family.exit_status for family in errors.FAMILIES.values()} | {
-        errors.OK, errors.CHECK_FAILED, errors.UNDETERMINED, errors.BUG, errors.INTERRUPTED,
-    }  # fmt: skip
+        errors.OK,
+        errors.CHECK_FAILED,
+        errors.UNDETERMINED,
+        errors.BUG,
+        errors.INTERRUPTED,
+    }
     documented = re.findall(r"(?m)^(?:\||###) (\d+)(?::| \|)", read_text("docs/exit-codes.md"))
     assert {int(status) for status in documented} == statuses
 

@@ -70,5 +70,6 @@ def test_there_is_no_record_before_the_first_batch(tmp_path):
 
 def test_record_has_1000_kills_and_300_power_cuts():
     assert {many.drill: many.rounds * many.batches for many in plan.RECORD} == {
-        "kill-9": 1000, "power-cut": 300,
-    }  # fmt: skip
+        "kill-9": 1000,
+        "power-cut": 300,
+    }

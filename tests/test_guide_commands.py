@@ -40,7 +40,9 @@ class Reader:
     """Types a guide's commands, against a server with the jobs of guide_jobs.mjs."""
 
     def __init__(self, folder, stack):
-        self.folder, self.stack, self.placeholders = folder, stack, {}
+        self.folder = folder
+        self.stack = stack
+        self.placeholders = {}
         self.environ = stack.enter_context(documents.work_folder(folder))
         self.server = self.start_server(URL)
         self.environ["REDIS_URL"] = self.placeholders[URL]
@@ -61,9 +63,12 @@ class Reader:
     def run(self, command, exit_code=0):
         """Run a command on a terminal, confirm its plan, and return its output."""
         code, output = run_in_terminal(
-            ["bash", "-c", self.fill_in(command)], columns=200, answers=[(r"\[y/N\]", "y\n")],
-            cwd=self.folder, **{**self.environ, "NO_COLOR": "1"},
-        )  # fmt: skip
+            ["bash", "-c", self.fill_in(command)],
+            columns=200,
+            answers=[(r"\[y/N\]", "y\n")],
+            cwd=self.folder,
+            **{**self.environ, "NO_COLOR": "1"},
+        )
         assert code == exit_code, f"$ {command}\n{output}"
         return output
 

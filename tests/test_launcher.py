@@ -46,7 +46,8 @@ class Project:
     """A Node project with a workspace, whose package managers know only the empty registry."""
 
     def __init__(self, folder, registry):
-        self.folder, self.registry = folder / "project", registry
+        self.folder = folder / "project"
+        self.registry = registry
         workspace = self.folder / "app"
         workspace.mkdir(parents=True)
         common = {"version": "1.0.0", "private": True, "scripts": SCRIPTS}
@@ -80,9 +81,14 @@ class Project:
 
     def run(self, line):
         return subprocess.run(
-            ["sh", "-c", line], cwd=self.folder, env=self.environ, stdin=subprocess.DEVNULL,
-            capture_output=True, text=True, check=False,
-        )  # fmt: skip
+            ["sh", "-c", line],
+            cwd=self.folder,
+            env=self.environ,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
 
 
 @pytest.fixture

@@ -97,7 +97,8 @@ class Meter(TcpProxy):
 @contextlib.contextmanager
 def write_continuously(server):
     """Write as an application does, since the server checks its memory at each command."""
-    refusals, stop = [], threading.Event()
+    refusals = []
+    stop = threading.Event()
 
     def write():
         with RedisConnection(Address(LOOPBACK, server.port), reply_seconds=60) as conn:
@@ -157,7 +158,8 @@ def test_no_reading_command_harms_a_nearly_full_server(seed, row, home):
         server.call("DEL", *server.call("KEYS", "bull:mails:*"))  # so that there is a loss to read
         server.call("CONFIG", "SET", "maxmemory-policy", POLICIES[seed % 2])
         with write_continuously(server) as refusals:
-            digest, meter.largest = server.call("DEBUG", "DIGEST"), 0
+            digest = server.call("DEBUG", "DIGEST")
+            meter.largest = 0
             leave_free(server, free)
 
             def measure_impact():

@@ -22,7 +22,8 @@ def test_long(): pass
 def test_every_form(): pass
 """
 
-SLOW, EXHAUSTIVE = "1 slow test", "1 exhaustive test"
+SLOW = "1 slow test"
+EXHAUSTIVE = "1 exhaustive test"
 
 
 @pytest.mark.parametrize(
@@ -40,8 +41,11 @@ def test_summary_names_what_was_left_out(tmp_path, options, thorough, passed, na
     plugins = ("--disable-plugin-autoload", "-p", "tests.selection", "-p", "tests.summary")
     printed = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", *plugins, *options],
-        cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT), "THOROUGH": thorough},
-        capture_output=True, text=True, check=True,
-    ).stdout  # fmt: skip
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(ROOT), "THOROUGH": thorough},
+        capture_output=True,
+        text=True,
+        check=True,
+    ).stdout
     assert f"\n{passed} passed" in printed
     assert [kind for kind in (SLOW, EXHAUSTIVE) if f"not run: {kind};" in printed] == named

@@ -29,9 +29,14 @@ QUEUE = "письма"
 
 def run_on_windows(folder, *args, status=(0,)):
     result = subprocess.run(
-        [*COMMAND, *args], cwd=folder, input="", capture_output=True, encoding="utf-8",
-        env=os.environ | {"PYTHONIOENCODING": "cp1252", "KUBECONFIG": "missing"}, check=False,
-    )  # fmt: skip
+        [*COMMAND, *args],
+        cwd=folder,
+        input="",
+        capture_output=True,
+        encoding="utf-8",
+        env=os.environ | {"PYTHONIOENCODING": "cp1252", "KUBECONFIG": "missing"},
+        check=False,
+    )
     assert result.returncode in status, result.stdout + result.stderr
     return result.stdout
 

@@ -72,9 +72,13 @@ def test_a_suggested_command_runs_in_a_new_terminal(way, tmp_path):
     elif way == "shadowed":  # a stand-in for another version
         write_executable(tmp_path / "sturdis", "exit 99")
     result = subprocess.run(
-        [*started, "docter"], env=environ, cwd=SCRIPTS.parent, capture_output=True, text=True,
+        [*started, "docter"],
+        env=environ,
+        cwd=SCRIPTS.parent,
+        capture_output=True,
+        text=True,
         check=False,
-    )  # fmt: skip
+    )
     suggested = result.stderr.splitlines()[-1].strip()
     assert suggested.startswith("sturdis ") is (way == "linked")
     output = subprocess.check_output(["sh", "-c", suggested], env=new_terminal, cwd=tmp_path)

@@ -42,10 +42,14 @@ def test_screens_match_their_snapshots(tmp_path):
         for name, line in SCREENS.items():
             backup_env.catch_up()
             result = subprocess.run(
-                [*STURDIS, *line.replace("URL", backup_env.url).split()], cwd=tmp_path, text=True,
-                stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+                [*STURDIS, *line.replace("URL", backup_env.url).split()],
+                cwd=tmp_path,
+                text=True,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
                 check=False,
-            )  # fmt: skip
+            )
             text = re.sub(
                 r"\b[0-9a-f]{8}\b(:\d+)?", "ID", normalize_output(result.stdout, tmp_path)
             )

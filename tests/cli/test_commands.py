@@ -165,15 +165,17 @@ def test_each_fix_names_only_its_queue_and_job(name):
 @pytest.mark.parametrize("name", ODD)
 def test_a_suggested_name_stays_a_name(name):
     queue = Queue("-p", "mails")
-    show, promote, find, resume, clean, probe, delete = parse_via_shell([
-        queue_command(HERE, "show", queue, name),
-        queue_command(HERE, "promote", queue, name),
-        queue_command(HERE, "find", queue, "--state", "failed"),
-        HERE.sturdis("queues resume", name),
-        HERE.format_rerun("queues clean", "mails", name),
-        HERE.format_rerun("probe", name),
-        HERE.redis("del", "key", name, db=3),
-    ])  # fmt: skip
+    show, promote, find, resume, clean, probe, delete = parse_via_shell(
+        [
+            queue_command(HERE, "show", queue, name),
+            queue_command(HERE, "promote", queue, name),
+            queue_command(HERE, "find", queue, "--state", "failed"),
+            HERE.sturdis("queues resume", name),
+            HERE.format_rerun("queues clean", "mails", name),
+            HERE.format_rerun("probe", name),
+            HERE.redis("del", "key", name, db=3),
+        ]
+    )
     assert {show["queue"], promote["queue"], find["queue"]} == {queue.base}
     assert (show["job"], promote["ids"], resume["queue"]) == (name, (name,), name)
     assert (clean["queues"], probe["queues"]) == (("mails", name), (name,))
@@ -185,12 +187,14 @@ def test_a_suggested_name_stays_a_name(name):
 
 @pytest.mark.parametrize("path", ODD)
 def test_a_suggested_path_stays_a_path(path):
-    restore, repair, undo, up = parse_via_shell([
-        HERE.sturdis("queues restore", path) + " --new-ids",
-        DEFAULT_COMMANDS.sturdis("repair", path, "--dry-run"),
-        DEFAULT_COMMANDS.sturdis("repair", "--undo", path),
-        DEFAULT_COMMANDS.sturdis("up", "--data", path),
-    ])  # fmt: skip
+    restore, repair, undo, up = parse_via_shell(
+        [
+            HERE.sturdis("queues restore", path) + " --new-ids",
+            DEFAULT_COMMANDS.sturdis("repair", path, "--dry-run"),
+            DEFAULT_COMMANDS.sturdis("repair", "--undo", path),
+            DEFAULT_COMMANDS.sturdis("up", "--data", path),
+        ]
+    )
     assert (restore["new_ids"], repair["dry_run"], undo["undo"]) == (True, True, True)
     assert {*map(Path, (restore["file"], repair["data"], undo["data"], up["data"]))} == {Path(path)}
 

@@ -39,7 +39,10 @@ EXIT_CODES = {"verify": (0, 1, 3), "doctor": (0, 1, 3), "probe": (1,), "restore"
 @pytest.mark.pure
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_example_is_accepted(example):
-    command, ctx, name, args = main.group, None, "sturdis", shlex.split(example)
+    command = main.group
+    ctx = None
+    name = "sturdis"
+    args = shlex.split(example)
     while isinstance(command, click.Group):
         ctx = command.make_context(name, [*args], ctx, obj=Output())
         if not command.get_command(ctx, args[0]):

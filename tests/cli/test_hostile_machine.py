@@ -23,7 +23,8 @@ def test_simultaneous_signals_count_once():
     with host.handle_stop_signals(events.append, lambda: next(moments)):
         for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGTERM, signal.SIGINT):
             signal.raise_signal(number)
-    terminate, interrupt = StopRequested(signal.SIGTERM), StopRequested(signal.SIGINT)
+    terminate = StopRequested(signal.SIGTERM)
+    interrupt = StopRequested(signal.SIGINT)
     assert events == [terminate, terminate, interrupt]
 
 

@@ -39,9 +39,12 @@ def test_a_prompt_answers_and_remembers_no_password(tmp_path):
     with start_server(tmp_path / "data") as server:
         url = f"redis://127.0.0.1:{server.port}"
         with subprocess.Popen(
-            [*STURDIS, "cli", "--target", url], stdin=follower, stdout=follower, stderr=follower,
+            [*STURDIS, "cli", "--target", url],
+            stdin=follower,
+            stdout=follower,
+            stderr=follower,
             env=environ,
-        ) as process:  # fmt: skip
+        ) as process:
             os.close(follower)
             output = b""
             for line in [*lines, "exit"]:

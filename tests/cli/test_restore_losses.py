@@ -109,10 +109,14 @@ def test_reports_a_parent_that_can_never_run_until_it_is_acknowledged(backup_env
 @pytest.mark.parametrize(
     "options",
     [
-        ("--to", "latest"), ("--queue", "mails"), ("--all-queues",), ("--only",), ("--replace",),
+        ("--to", "latest"),
+        ("--queue", "mails"),
+        ("--all-queues",),
+        ("--only",),
+        ("--replace",),
         ("--into", "directory"),
     ],
-)  # fmt: skip
+)
 def test_loss_excludes_other_selections(tmp_path, options):
     result = sturdis("restore", str(tmp_path), "--loss", "all", *options, cwd=tmp_path)
     assert error_code(result) == "usage"

@@ -103,10 +103,14 @@ def test_screens_match_their_snapshots(tmp_path):
         for name, line in SCREENS.items():
             result = subprocess.run(
                 [preloaded.get_script_directory() / "sturdis", *arguments(name)],
-                cwd=tmp_path, text=True, check=False,
-                stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+                cwd=tmp_path,
+                text=True,
+                check=False,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
                 env=os.environ | {"COLUMNS": "80"},
-            )  # fmt: skip
+            )
             screens[f"{name}.txt"] = (
                 f"$ sturdis {line}\n{normalize_output(result.stdout, tmp_path)}"
             )

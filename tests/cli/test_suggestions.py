@@ -73,7 +73,8 @@ def test_a_word_with_a_port_is_still_an_address(capsys, word):
 @pytest.mark.tier("embedded")
 def test_addresses_after_queues_still_work(tmp_path):
     with start_server(tmp_path) as server:
-        url, port = url_of(server), server.port
+        url = url_of(server)
+        port = server.port
         lines = (url, f"127.0.0.1:{port}", f"ls {url}", f"{url} ls")
         for line in lines:
             result = sturdis("queues", "--json", *line.split())

@@ -82,7 +82,8 @@ def deploy_with_backup(cluster, bucket, folder, more, pods):
 
 def call(deployed, *commands):
     """Run commands on the master, retrying during a failover, and return the last reply."""
-    request, replies = ClusterRequest(deployed.cluster.context, None), []
+    request = ClusterRequest(deployed.cluster.context, None)
+    replies = []
 
     def is_answered():
         with contextlib.suppress(SturdisError), open_server(request, deployed.spec) as server:

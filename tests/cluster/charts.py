@@ -46,13 +46,19 @@ def valkey_helm() -> list[Manifest]:
 
     Its configuration is written at each start, to a file that the server can change.
     """
-    name, labels = f"{RELEASE}-valkey", _build_labels("valkey")
+    name = f"{RELEASE}-valkey"
+    labels = _build_labels("valkey")
     write = "mkdir -p /data/conf && echo 'protected-mode no\ndir /data' > /data/conf/valkey.conf"
     ready = {"exec": {"command": ["sh", "-c", "valkey-cli ping"]}, "periodSeconds": 1}
     server = pods.container(
-        name, VALKEY, "valkey-server", "/data/conf/valkey.conf",
-        ports=[{"name": "tcp", "containerPort": 6379}], startupProbe=ready, volumeMounts=[DATA],
-    )  # fmt: skip
+        name,
+        VALKEY,
+        "valkey-server",
+        "/data/conf/valkey.conf",
+        ports=[{"name": "tcp", "containerPort": 6379}],
+        startupProbe=ready,
+        volumeMounts=[DATA],
+    )
     written = pods.container("init", VALKEY, "sh", "-c", write, volumeMounts=[DATA])
     pod = pods.spec(server, initContainers=[written], volumes=NO_VOLUME)
     return [
@@ -66,7 +72,8 @@ def bitnami(password: str, certificate: str) -> list[Manifest]:
 
     `certificate` names the Secret with the chart's certificate.
     """
-    name, secret = f"{RELEASE}-redis", {"redis-password": password}
+    name = f"{RELEASE}-redis"
+    secret = {"redis-password": password}
     headless = f"{name}-headless"
     manifests = [
         _object("Secret", name, _build_labels("redis"), stringData=secret),
@@ -139,7 +146,8 @@ def redis_ha() -> list[Manifest]:
 
     Clients ask the sentinels for the master.
     """
-    name, labels = f"{RELEASE}-redis-ha", {"app": "redis-ha", "release": RELEASE}
+    name = f"{RELEASE}-redis-ha"
+    labels = {"app": "redis-ha", "release": RELEASE}
     ports = [
         {"name": "tcp-server", "port": 6379, "targetPort": "redis"},
         {"name": "tcp-sentinel", "port": 26379, "targetPort": "sentinel"},

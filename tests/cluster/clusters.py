@@ -211,8 +211,12 @@ class Shell:
 
     def __call__(self, command: str) -> str:
         result = subprocess.run(
-            ["bash", "-o", "pipefail", "-c", command], env=self._environ, text=True, timeout=90,
-            capture_output=True, check=False,
-        )  # fmt: skip
+            ["bash", "-o", "pipefail", "-c", command],
+            env=self._environ,
+            text=True,
+            timeout=90,
+            capture_output=True,
+            check=False,
+        )
         assert result.returncode == 0, result.stdout + result.stderr
         return result.stdout

@@ -53,7 +53,8 @@ class Repository:
 
 def create_repository(folder: Path) -> Repository:
     """Create an empty repository with a bare origin."""
-    origin, work = folder / "origin.git", folder / "work"
+    origin = folder / "origin.git"
+    work = folder / "work"
     work.mkdir()
     repo = Repository(work)
     repo.git("init", "--quiet", "--bare", "--initial-branch=main", str(origin))

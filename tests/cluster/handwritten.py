@@ -12,7 +12,9 @@ PASSWORD = "hunter2"
 SECRET = "application"
 """The Secret from which the server and its clients take the password."""
 
-REDIS_7, REDIS_8, VALKEY = "redis:7.0.15", "redis:8.0.2", "valkey/valkey:9.1.2"
+REDIS_7 = "redis:7.0.15"
+REDIS_8 = "redis:8.0.2"
+VALKEY = "valkey/valkey:9.1.2"
 
 
 @dataclass(frozen=True)
@@ -74,10 +76,14 @@ class HandwrittenDeployment:
         elif self.password == "argument":
             args += ["--requirepass", PASSWORD]
         server = pods.container(
-            "redis", self.image, program, *args, env=variables,
+            "redis",
+            self.image,
+            program,
+            *args,
+            env=variables,
             volumeMounts=[{"name": self.volume, "mountPath": "/data"}],
             resources={"requests": {"cpu": "100m"}},
-        )  # fmt: skip
+        )
         if self.user == 0:
             del server["securityContext"]
         return server

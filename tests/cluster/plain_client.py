@@ -79,9 +79,13 @@ class PlainClient:
         """Return when jobs have been added and processed after `since`."""
         for kind in ("added", "done"):
             wait_until(
-                lambda kind=kind: sum(timestamp > since for timestamp in self.events(kind).values()) > 20,
-                f"jobs to be {kind}", seconds=seconds, every=1,
-            )  # fmt: skip
+                lambda kind=kind: (
+                    sum(timestamp > since for timestamp in self.events(kind).values()) > 20
+                ),
+                f"jobs to be {kind}",
+                seconds=seconds,
+                every=1,
+            )
 
     def longest_pause(self, since: float, kind: str = "added") -> float:
         """Return the longest time without an acknowledged job, in seconds."""

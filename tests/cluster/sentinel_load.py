@@ -98,7 +98,8 @@ def run_sentinel_load(
 
     `at_rest` is called after the queue has drained and before the final check.
     """
-    request, log = ClusterRequest(deployed.cluster.context), folder / "log"
+    request = ClusterRequest(deployed.cluster.context)
+    log = folder / "log"
     login = find_login(request, deployed.spec)
     with connect(request, deployed.spec) as (cluster, spec), Journal(folder / "undo") as journal:
         password = kubernetes_pod.read_secret_password(

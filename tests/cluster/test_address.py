@@ -74,7 +74,8 @@ def wait_steady(deployed):
 def deployed(cluster, tmp_path_factory):
     folder = tmp_path_factory.mktemp("address")
     with cluster.namespace(f"sturdis-{os.urandom(4).hex()}") as namespace:
-        crt, key = folder / "tls.crt", folder / "tls.key"
+        crt = folder / "tls.crt"
+        key = folder / "tls.key"
         name = f"subjectAltName=DNS:redis.{namespace}.svc.cluster.local"
         make = ("req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=redis")
         processes.run("openssl", *make, "-addext", name, "-keyout", key, "-out", crt)
@@ -222,7 +223,8 @@ def test_a_drained_node_hands_over(cluster, namespace, tmp_path, report_metrics)
     (client_node,) = {node.name for node in places.NODES} - set(nodes.values())
     client = PlainClient(cluster, namespace)
     client.start(SECRET, nodeName=client_node)
-    pod, started_at = get_master(deployed), time.time()
+    pod = get_master(deployed)
+    started_at = time.time()
     ours = "--pod-selector=app.kubernetes.io/managed-by=sturdis"
     try:
         cluster.kubectl("drain", nodes[pod], ours, "--delete-emptydir-data", "--timeout=120s")

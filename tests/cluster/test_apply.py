@@ -89,7 +89,8 @@ def test_a_deployment_with_passwords_serves_and_shows_none(applying):
         (applying.folder / key).write_text(f"a-password-of-{number}")
     files = [f"--from-file={key}={applying.folder / key}" for key in KEYS]
     applying.kubectl("create", "secret", "generic", "redis-access", *files[:2])
-    incomplete, before = applying.refused(), applying.get("secret", "redis-access")["data"]
+    incomplete = applying.refused()
+    before = applying.get("secret", "redis-access")["data"]
     assert "is missing the key sturdis-password" in incomplete["what"]
     (command,) = extract_commands(incomplete["do"])
     assert run_in_shell(command, applying.folder).returncode == 0

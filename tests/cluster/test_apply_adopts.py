@@ -116,9 +116,12 @@ def test_adoption_resumes_after_any_step(applying):
     for _step in range(20):
         try:
             applied = run.apply(
-                ClusterRequest(applying.cluster.context), applying.read(), adopt=True, done=stop,
+                ClusterRequest(applying.cluster.context),
+                applying.read(),
+                adopt=True,
+                done=stop,
                 agree=lambda _plan: True,
-            )  # fmt: skip
+            )
         except KeyboardInterrupt:
             continue
         break

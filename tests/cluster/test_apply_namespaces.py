@@ -46,7 +46,8 @@ def test_applies_without_permission_to_change_the_namespace(applying):
 @pytest.fixture
 def strict(applying) -> Iterator[str]:
     """Give the words of a policy by which nothing of ours may be in namespace `default`."""
-    name, message = applying.namespace, "nothing is deployed to default"
+    name = applying.namespace
+    message = "nothing is deployed to default"
     rule = {
         "apiGroups": ["apps"],
         "apiVersions": ["v1"],

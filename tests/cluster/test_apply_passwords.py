@@ -63,7 +63,8 @@ def test_verify_finds_the_secret_without_the_spec(applying):
 
 @pytest.mark.thorough
 def test_both_passwords_work_without_a_restart(applying):
-    old, new = password(applying), secrets.token_hex(12)
+    old = password(applying)
+    new = secrets.token_hex(12)
     pod = applying.get("pod", "redis-0")["metadata"]["uid"]
     patch = {"stringData": {"password": new, "previous-password": old}}
     applying.kubectl("patch", "secret", SECRET, f"--patch={json.dumps(patch)}")

@@ -200,7 +200,8 @@ def test_rejects_secret_with_an_empty_password(applying):
 @pytest.fixture
 def policy(applying) -> Iterator[str]:
     """Give the words of a policy that lets no StatefulSet into the namespace."""
-    name, message = applying.namespace, "sets are made by the platform team"
+    name = applying.namespace
+    message = "sets are made by the platform team"
     rule = {
         "apiGroups": ["apps"],
         "apiVersions": ["v1"],

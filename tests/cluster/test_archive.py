@@ -32,7 +32,8 @@ def archived(
 ) -> Iterator[RunningDeployment]:
     """Give a deployment that is archived; the one with a password has an encrypted archive."""
     prefix = f"redis-{request.param}"
-    lines, keys = SPEC % prefix, [Key(tmp_path / "key")] if request.param else []
+    lines = SPEC % prefix
+    keys = [Key(tmp_path / "key")] if request.param else []
     if keys:
         lines = lines.replace("secret:", "keySecret: archive-key, secret:")
     how = {"lines": lines, "password": request.param}

@@ -140,9 +140,11 @@ def test_reports_exceeded_startup_timeout(cluster, tmp_path):
 def test_pod_that_fits_no_node_names_the_resource(cluster, tmp_path):
     with deployments.temporary_deployment(cluster, tmp_path) as deployment:
         patch_container(
-            deployment, ("resources/limits/memory", "900Gi"), ("resources/requests/memory", "900Gi"),
+            deployment,
+            ("resources/limits/memory", "900Gi"),
+            ("resources/requests/memory", "900Gi"),
             ready=False,
-        )  # fmt: skip
+        )
         unscheduled = "{.status.conditions[?(@.type=='PodScheduled')].reason}=Unschedulable"
         deployment.kubectl("wait", f"pod/{POD}", f"--for=jsonpath={unscheduled}", "--timeout=60s")
         finding = doctor(deployment).find("pod.unscheduled")

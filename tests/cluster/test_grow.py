@@ -35,7 +35,8 @@ def growing(cluster, tmp_path) -> Iterator[GrowRunner]:
 
 
 def test_volume_grows_under_load_without_a_restart(growing, capsys):
-    pod, run_id = growing.pod(), growing.run_id()
+    pod = growing.pod()
+    run_id = growing.run_id()
     with growing.written_to() as writer:
         writer.writes(50)
         growing.sized("2Gi")
@@ -172,7 +173,8 @@ def cut_off(growing: GrowRunner, behind: str) -> None:
 )
 @pytest.mark.thorough
 def test_interrupted_run_resumes_without_a_restart(growing, behind, rest):
-    pod, run_id = growing.pod(), growing.run_id()
+    pod = growing.pod()
+    run_id = growing.run_id()
     growing.sized("2Gi", memory={"limit": "192Mi"})  # for which apply would restart it
     cut_off(growing, behind)
     report = growing.grow()
@@ -194,7 +196,8 @@ def mark_as_argo_managed(growing: GrowRunner) -> None:
 
 def test_argo_cd_objects_are_untouched_and_the_commit_is_described(growing):
     mark_as_argo_managed(growing)
-    pod, before = growing.pod(), growing.stateful_set()["metadata"]
+    pod = growing.pod()
+    before = growing.stateful_set()["metadata"]
     growing.sized("2Gi")
     result = growing.try_grow("--yes")
     assert result.returncode == 0, result.stderr

@@ -57,7 +57,8 @@ def test_doctor_finds_nothing_from_outside_or_inside(cluster, namespace, tmp_pat
 @pytest.mark.xdist_group("archive")
 @pytest.mark.thorough
 def test_apply_proves_a_new_archive_once(cluster, bucket, namespace, tmp_path):
-    applying, store = ApplyRunner(cluster, namespace, tmp_path), f"s3://{BUCKET}/{namespace}"
+    applying = ApplyRunner(cluster, namespace, tmp_path)
+    store = f"s3://{BUCKET}/{namespace}"
     create_secret(applying, "bucket", bucket.environ())
     file = applying.spec(archive={"store": store, "secret": "bucket"}, tools={"image": STURDIS})
     assert "first restore test" in applying.run("--yes").stdout

@@ -18,7 +18,8 @@ KEYS = ("password", "exporter-password", "sturdis-password")
 
 @pytest.mark.parametrize("profile", ["full", "plain"])
 def test_release_passes_verify_and_grows_as_advised(cluster, namespace, tmp_path, profile):
-    release, spec = GrowRunner(cluster, namespace, tmp_path), tmp_path / "sturdis.yaml"
+    release = GrowRunner(cluster, namespace, tmp_path)
+    spec = tmp_path / "sturdis.yaml"
     environments = {"prod": {"profile": profile, "persistence": {"fsync": "always"}}}
     spec.write_text(json.dumps({"namespace": namespace, "environments": environments}))
     rendered = release.sturdis("render", "--helm", "--spec", str(spec), "-o", str(tmp_path))

@@ -37,8 +37,11 @@ def query_cluster(*files: Path, context: str | None = None) -> str:
     joined = os.pathsep.join(map(str, files))
     result = subprocess.run(
         [sys.executable, "-c", ASK.format(context=context)],
-        env={**os.environ, "KUBECONFIG": joined}, capture_output=True, text=True, check=False,
-    )  # fmt: skip
+        env={**os.environ, "KUBECONFIG": joined},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert not result.stderr, result.stderr
     return result.stdout.strip()
 

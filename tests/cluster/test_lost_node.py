@@ -57,10 +57,12 @@ def test_plain_client_resumes_within_two_minutes_without_loss(
     client = PlainClient(cluster, namespace)
     client.start(nodeSelector=STEADY)
     with moved_by_longhorn(deployed):
-        node, started_at = get_node_name(deployed), time.time()
+        node = get_node_name(deployed)
+        started_at = time.time()
         machine.crash(node)
         client.wait_flowing(time.time(), seconds=2 * GOAL_SECONDS)
-    gap, missing = client.longest_gap(started_at), client.lost(POD)
+    gap = client.longest_gap(started_at)
+    missing = client.lost(POD)
     report_metrics(
         f"one server, its node crashes, nobody acts: gap {gap:.0f}s, {len(missing)} jobs lost"
     )
@@ -76,7 +78,8 @@ def test_a_node_that_is_cut_off_loses_the_jobs_of_its_own_clients(
     """A client beside the old server goes on adding jobs, which the new server never reads."""
     deployed = deploy(cluster, namespace, tmp_path, **UNATTENDED)
     node = get_node_name(deployed)
-    outside, beside = PlainClient(cluster, namespace), PlainClient(cluster, namespace, "beside")
+    outside = PlainClient(cluster, namespace)
+    beside = PlainClient(cluster, namespace, "beside")
     outside.start(nodeSelector=STEADY)
     beside.start(nodeName=node, tolerations=[{"operator": "Exists"}])
     with moved_by_longhorn(deployed):
@@ -89,7 +92,8 @@ def test_a_node_that_is_cut_off_loses_the_jobs_of_its_own_clients(
         machine.bring_back(node)
         healed = time.time()
         beside.wait_flowing(healed + 60, seconds=2 * GOAL_SECONDS)
-    added, missing = beside.events("added"), beside.lost(POD)
+    added = beside.events("added")
+    missing = beside.lost(POD)
     meanwhile = sum(started_at < timestamp < healed for timestamp in added.values())
     report_metrics(
         f"one server, its node is cut off for {healed - started_at:.0f}s: a client elsewhere waited "

@@ -92,7 +92,8 @@ class Migration:
     @contextlib.contextmanager
     def pods(self, folder: Path, *languages: str) -> Iterator[tuple[api.Cluster, LoadPods]]:
         """Give pods for loads."""
-        request, spec = ClusterRequest(self.applying.cluster.context), self.applying.read()
+        request = ClusterRequest(self.applying.cluster.context)
+        spec = self.applying.read()
         images = {language: f"cluster.test/bullmq-{language}:1" for language in languages}
         with (
             api.connect(request, spec) as (cluster, resolved_spec),
@@ -320,7 +321,8 @@ def test_copies_default_redis_ha_once_clients_stop(applying, tmp_path):
     moving = Migration(applying, Address(f"queue-redis-ha.{applying.namespace}.svc"))
     hosts = (f"queue-redis-ha-announce-{number}.{applying.namespace}.svc" for number in range(3))
     sentinels = Sentinels("mymaster", tuple(Address(host, 26379) for host in hosts))
-    log, new = tmp_path / "log", Address(f"redis.{applying.namespace}.svc")
+    log = tmp_path / "log"
+    new = Address(f"redis.{applying.namespace}.svc")
     assert "add --copy" in moving.run("--yes").stderr
     with (
         moving.pods(tmp_path, "node", "python") as (cluster, load_pods),

@@ -68,9 +68,10 @@ def server(
             deployed.cluster, deployed.namespace, folder, WAITS
         ) as instance:
             processes.wait(
-                "the first scrape", lambda: bool(instance.query("redis_up == 1")),
+                "the first scrape",
+                lambda: bool(instance.query("redis_up == 1")),
                 seconds=SCRAPES_SECONDS,
-            )  # fmt: skip
+            )
             yield instance
     finally:
         monitoring.stop()
@@ -128,9 +129,10 @@ def test_every_query_of_the_dashboard_has_data(deployed, server):
         for query, panel in queries.items():
             # The kubelet looks at its volumes once a minute.
             processes.wait(
-                f"the panel {panel!r} has data: {query}", partial(server.query, query),
+                f"the panel {panel!r} has data: {query}",
+                partial(server.query, query),
                 seconds=SCRAPES_SECONDS,
-            )  # fmt: skip
+            )
     finally:
         deployed.kubectl(*redis, "del", "bull:ill:id", "bull:ill:delayed", "bull:ill:failed")
 

@@ -61,7 +61,8 @@ def test_healthy_missing_or_unrelated_node_cannot_be_declared_off(cluster, deplo
 
 
 def test_node_with_a_dead_kubelet_is_not_considered_off(cluster, deployed):
-    node, before = get_node_name(deployed), get_pod_uid(deployed)
+    node = get_node_name(deployed)
+    before = get_pod_uid(deployed)
     with suspend_process(find_kubelet_pid(node)):
         wait_until_unreachable(cluster, node)
         finding = doctor(deployed).find("node.kubelet")
@@ -82,7 +83,9 @@ def test_two_servers_on_one_volume_lose_acknowledged_writes(
     report_metrics: Callable[[str], None],
 ) -> None:
     """The danger that the word of a person is there for, made on purpose."""
-    node, before, old = get_node_name(deployed), get_pod_uid(deployed), find_server_pid(deployed)
+    node = get_node_name(deployed)
+    before = get_pod_uid(deployed)
+    old = find_server_pid(deployed)
     machine.cut(node)
     wait_until_unreachable(cluster, node)
     assert_needs_confirmation(deployed, node)

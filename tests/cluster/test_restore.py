@@ -59,7 +59,8 @@ def runbook(deployed):
 def run_interactive(words, reply=b""):
     """Run a command on a terminal, answer its question, and return what it showed."""
     leader, follower = pty.openpty()
-    output, ends = b"", dict.fromkeys(("stdin", "stdout", "stderr"), follower)
+    output = b""
+    ends = dict.fromkeys(("stdin", "stdout", "stderr"), follower)
     with subprocess.Popen([*STURDIS, *words], **ends) as process:
         os.close(follower)
         with contextlib.suppress(OSError):  # how Linux tells that the other side is closed
@@ -132,9 +133,10 @@ def test_a_group_is_archived_across_a_failover_and_restores_all_volumes(cluster,
         cli = "REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli -p 26379 --user sturdis sentinel"
         name = deployed.kubectl(*sentinel, f"{cli} masters").split()[1]
         wait_until(
-            lambda: "OK" in deployed.kubectl(*sentinel, f"{cli} failover {name}"), "a failover",
+            lambda: "OK" in deployed.kubectl(*sentinel, f"{cli} failover {name}"),
+            "a failover",
             every=1,
-        )  # fmt: skip
+        )
         cluster.wait_ready(deployed.namespace, *PODS)
 
         def has_new_master():

@@ -41,9 +41,12 @@ def create_user(cluster: Cluster, namespace: str, role: str, file: Path) -> Path
     kubectl("create", "serviceaccount", f"{ACCOUNT}-{role}")
     kubectl("apply", "-f", str(ROLES / f"{role}.yaml"))
     kubectl(
-        "create", "rolebinding", f"sturdis-{role}", f"--role=sturdis-{role}",
+        "create",
+        "rolebinding",
+        f"sturdis-{role}",
+        f"--role=sturdis-{role}",
         f"--serviceaccount={namespace}:{ACCOUNT}-{role}",
-    )  # fmt: skip
+    )
     kubectl("apply", "-f", str(ROLES / "nodes.yaml"))
     kubectl(
         "create", "clusterrolebinding", f"{namespace}-{role}", "--clusterrole=sturdis-nodes",

@@ -120,7 +120,8 @@ def damage_the_aof(shell: Shell) -> None:
 
 def follow_the_readme(folder: Path, application: gitops.Application, commit: str) -> None:
     """Run each of its commands in order, and compare the output. They create the Application."""
-    cluster, shell = application.cluster, Shell(application.cluster)
+    cluster = application.cluster
+    shell = Shell(application.cluster)
     application_file = folder / "apps/infrastructure/redis.yaml"
     rendered = application_file.read_text()
     shutil.copy(ROOT / "apps/infrastructure/redis.yaml", application_file)  # with the placeholder
@@ -167,7 +168,8 @@ def assert_sturdis_finds_the_spec(folder: Path, cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("profile", ["plain", "full"])
 def test_every_command_and_the_connection_work_as_typed(cluster, tmp_path, profile):
-    repository, shell = gitops.create_repository(tmp_path), Shell(cluster)
+    repository = gitops.create_repository(tmp_path)
+    shell = Shell(cluster)
     commit = push_fork(repository, profile)
     application = gitops.Application(cluster, "redis")
     connections = {plain_client.POD: CONNECTION}

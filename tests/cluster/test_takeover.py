@@ -47,12 +47,17 @@ CASES = [
     pytest.param(
         Case(
             HandwrittenDeployment(user=1000, data_megabytes=90, image=REDIS_7, password="argument"),
-            "full", "adopt", "never",
+            "full",
+            "adopt",
+            "never",
         ),
         id="too-large-with-password",
     ),
-    *(pytest.param(generate_case(n), id=f"seed-{n}", marks=pytest.mark.thorough) for n in range(12)),
-]  # fmt: skip
+    *(
+        pytest.param(generate_case(n), id=f"seed-{n}", marks=pytest.mark.thorough)
+        for n in range(12)
+    ),
+]
 
 
 def true_reasons(old):
@@ -72,7 +77,8 @@ def true_reasons(old):
 
 class Takeover:
     def __init__(self, applying: ApplyRunner, case: Case):
-        self.applying, self.case = applying, case
+        self.applying = applying
+        self.case = case
         self.sections = {"profile": case.profile, "access": {}}
         self.refusals = []
         self.old_pods = {self.pod()["metadata"]["uid"]}

@@ -16,7 +16,8 @@ from tests.support.running import sturdis
 
 pytestmark = [pytest.mark.tier("gitops"), pytest.mark.xdist_group("namespace redis or Argo CD")]
 
-NAMESPACE, ROOT = "sturdis-takeover", "apps/infrastructure/redis"
+NAMESPACE = "sturdis-takeover"
+ROOT = "apps/infrastructure/redis"
 FLAGS = ("--appendonly yes", "--maxmemory-policy noeviction", "--protected-mode no", "--dir /data")
 
 SPEC = f"""\
@@ -78,7 +79,8 @@ def has_failed(status):
 
 def test_the_printed_steps_restart_it_once_and_lose_no_job(cluster, tmp_path, report_metrics):
     repository = gitops.create_repository(tmp_path)
-    folder, deployed = repository.folder, RunningDeployment(cluster, NAMESPACE, repository.spec)
+    folder = repository.folder
+    deployed = RunningDeployment(cluster, NAMESPACE, repository.spec)
     push_handwritten(repository)
 
     def type_step(pattern):
@@ -92,9 +94,11 @@ def test_the_printed_steps_restart_it_once_and_lose_no_job(cluster, tmp_path, re
         gitops.apply_application(cluster, repository, "redis") as application,
     ):
         application.settled(repository.git("rev-parse", "HEAD"))
-        first, second = PlainClient(cluster, NAMESPACE), PlainClient(cluster, NAMESPACE, "second")
+        first = PlainClient(cluster, NAMESPACE)
+        second = PlainClient(cluster, NAMESPACE, "second")
         first.start()
-        started_at, old = time.time(), deployed.get("pod", POD)["metadata"]["uid"]
+        started_at = time.time()
+        old = deployed.get("pod", POD)["metadata"]["uid"]
 
         repository.spec.write_text(SPEC)
         render_result = sturdis("render", cwd=folder)

@@ -13,7 +13,9 @@ from sturdis.errors import DataError
 from sturdis.model.servers import ServerBinary
 from tests.cluster.applying import ApplyRunner, get_changes
 
-REDIS_7, REDIS_8, VALKEY = "redis:7.0.15", "redis:8.0.2", "valkey/valkey:9.1.2"
+REDIS_7 = "redis:7.0.15"
+REDIS_8 = "redis:8.0.2"
+VALKEY = "valkey/valkey:9.1.2"
 KEYS = 200
 LOOKS = 1000
 """Most looks at a pod until its server has ended."""
@@ -96,7 +98,8 @@ def test_irreversible_upgrade_keeps_data_and_warns(applying, new):
 def test_apply_and_start_script_both_reject_a_forbidden_upgrade(applying, old, new):
     set_image(applying, old)
     applying.apply()
-    expected_digest, pod = fill(applying), applying.get("pod", "redis-0")["metadata"]["uid"]
+    expected_digest = fill(applying)
+    pod = applying.get("pod", "redis-0")["metadata"]["uid"]
     set_image(applying, new)
     error = applying.refused()
     assert error["code"] == "data.newer_server"

@@ -106,24 +106,47 @@ def test_password_clears_all_warnings_and_is_never_shown(guarded):
 @pytest.mark.parametrize(
     ("what", "patch", "told"),
     [
-        ("service/redis", '{"spec": {"selector": {"app.kubernetes.io/name": "other"}}}',
-         {"cluster.service": "its selector", "cluster.address": "Connection refused",
-          "cluster.drift": "service/redis: spec.selector[app.kubernetes.io/name] other"}),
-        ("service/redis", '{"spec": {"ports": [{"name": "redis", "port": 6380}]}}',
-         {"cluster.service": "no port 6379", "cluster.address": "redis"}),
-        ("servicemonitor/redis", '{"spec": {"endpoints": [{"port": "metricz"}]}}',
-         {"cluster.monitor": "no port metricz"}),
-        ("servicemonitor/redis", '{"spec": {"selector": {"matchLabels": {"a": "b"}}}}',
-         {"cluster.monitor": "a=b"}),
-        ("service/redis-headless",
-         '{"spec": {"ports": [{"name": "metrics", "port": 9121, "targetPort": "other"}]}}',
-         {"cluster.monitor": "no port metrics that routes to the pod"}),
-        ("prometheusrule/redis", '{"metadata": {"labels": {"app.kubernetes.io/name": "x"}}}',
-         {"cluster.drift": "prometheusrule/redis: metadata.labels[app.kubernetes.io/name] x"}),
-        ("configmap/redis-config", '{"data": {"redis.conf": "appendonly no"}}',
-         {"cluster.drift": "configmap/redis-config: data[redis.conf] appendonly no"}),
+        (
+            "service/redis",
+            '{"spec": {"selector": {"app.kubernetes.io/name": "other"}}}',
+            {
+                "cluster.service": "its selector",
+                "cluster.address": "Connection refused",
+                "cluster.drift": "service/redis: spec.selector[app.kubernetes.io/name] other",
+            },
+        ),
+        (
+            "service/redis",
+            '{"spec": {"ports": [{"name": "redis", "port": 6380}]}}',
+            {"cluster.service": "no port 6379", "cluster.address": "redis"},
+        ),
+        (
+            "servicemonitor/redis",
+            '{"spec": {"endpoints": [{"port": "metricz"}]}}',
+            {"cluster.monitor": "no port metricz"},
+        ),
+        (
+            "servicemonitor/redis",
+            '{"spec": {"selector": {"matchLabels": {"a": "b"}}}}',
+            {"cluster.monitor": "a=b"},
+        ),
+        (
+            "service/redis-headless",
+            '{"spec": {"ports": [{"name": "metrics", "port": 9121, "targetPort": "other"}]}}',
+            {"cluster.monitor": "no port metrics that routes to the pod"},
+        ),
+        (
+            "prometheusrule/redis",
+            '{"metadata": {"labels": {"app.kubernetes.io/name": "x"}}}',
+            {"cluster.drift": "prometheusrule/redis: metadata.labels[app.kubernetes.io/name] x"},
+        ),
+        (
+            "configmap/redis-config",
+            '{"data": {"redis.conf": "appendonly no"}}',
+            {"cluster.drift": "configmap/redis-config: data[redis.conf] appendonly no"},
+        ),
     ],
-)  # fmt: skip
+)
 @pytest.mark.thorough
 def test_detects_manual_changes(changed, what, patch, told):
     changed.kubectl("patch", what, "--type=merge", "-p", patch)
@@ -274,9 +297,11 @@ def test_missing_cluster_is_an_error_with_advice(cluster, tmp_path):
     unknown = sturdis("verify", "--context", "no-such-context")
     assert (unknown.returncode, error_code(unknown)) == (18, "cluster.unknown_context")
     nowhere = sturdis(
-        "verify", "--context", cluster.context,
+        "verify",
+        "--context",
+        cluster.context,
         env={"PATH": "", "HOME": str(tmp_path), "KUBECONFIG": str(tmp_path / "none")},
-    )  # fmt: skip
+    )
     assert nowhere.returncode == 18
     assert error_code(nowhere).startswith("cluster.")
 

@@ -40,7 +40,8 @@ def test_reports_changed_secret_with_its_key(guarded):
     assert (result.returncode, error_code(result)) == (14, "access.denied")
     assert f"secret/{SECRET}" in result.stderr
     assert "sturdis-password" in result.stderr
-    context, namespace = guarded.cluster.context, guarded.namespace
+    context = guarded.cluster.context
+    namespace = guarded.namespace
     assert f"kubectl --context {context} -n {namespace} delete pod {POD}" in result.stderr
     assert "unix:" not in result.stderr
     assert "REDISCLI_AUTH" not in result.stderr

@@ -75,7 +75,8 @@ def test_printed_undo_works_and_keeps_new_ids(cluster, bucket, tmp_path):
         write(deployed, *add_jobs("mails", 1))  # it takes the id of a lost job
 
         # The reader has the spec at hand, and the cluster as the current context.
-        folder, kubeconfig = tmp_path / "laptop", tmp_path / "kubeconfig"
+        folder = tmp_path / "laptop"
+        kubeconfig = tmp_path / "kubeconfig"
         folder.mkdir()
         (folder / "sturdis.yaml").write_text(deployed.file.read_text())
         kubeconfig.write_text(cluster.kubectl("config", "view", "--minify", "--flatten"))

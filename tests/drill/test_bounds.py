@@ -22,10 +22,15 @@ def binomial_cdf(seen: int, trials: int, share: Fraction) -> Fraction:
 @pytest.mark.parametrize(
     ("seen", "trials", "bound"),
     [
-        (0, 1000, 0.0029912), (0, 300, 0.0099361), (0, 60, 0.0487029), (1, 1000, 0.0047350),
-        (3, 300, 0.0256414), (0, 1, 0.95), (1, 1, 1.0),
+        (0, 1000, 0.0029912),
+        (0, 300, 0.0099361),
+        (0, 60, 0.0487029),
+        (1, 1000, 0.0047350),
+        (3, 300, 0.0256414),
+        (0, 1, 0.95),
+        (1, 1, 1.0),
     ],
-)  # fmt: skip
+)
 def test_bounds_match_known_values(seen, trials, bound):
     assert tables.upper_bound(seen, trials) == pytest.approx(bound, abs=5e-7)
 

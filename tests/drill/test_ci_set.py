@@ -32,9 +32,10 @@ ELSEWHERE = ("torn-multi", "kill-9")
 """Run by test_torn_multi.py and test_kill9.py, on every server."""
 
 NO_OTHER_SERVER = (
-    ("server-downgrade", "redis-7.0"), ("server-upgrade", "redis-8.0"),
+    ("server-downgrade", "redis-7.0"),
+    ("server-upgrade", "redis-8.0"),
     ("server-upgrade", "valkey-9.1"),
-)  # fmt: skip
+)
 """No server of the matrix is older, or reads what these write."""
 
 ENDS_WITHIN = 300
@@ -135,14 +136,16 @@ def test_each_server_has_ten_drills_or_more_and_each_drill_a_server():
     ("drill", "row"),
     [
         pytest.param(
-            drill, row, id=f"{drill}-{row}",
+            drill,
+            row,
+            id=f"{drill}-{row}",
             marks=[pytest.mark.tier(row.tier), pytest.mark.xdist_group(f"{drill} {row}")]
             + ([] if drill in IN_CI else [pytest.mark.thorough]),
         )
         for drill in DRILLS
         for row in select_rows(drill)
     ],
-)  # fmt: skip
+)
 def test_each_fault_stays_within_its_allowed_loss(drill, row, tmp_path, report_metrics):
     result = run(drill, row, tmp_path)
     if not tiers.lacks("proc"):

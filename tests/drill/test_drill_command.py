@@ -222,13 +222,15 @@ def test_undo_command_cleans_up_a_killed_drill(tmp_path):
         (["kill-9", "--server", "/no/such/server"], "server.missing", ""),
         (["kill-9", "--configuration", "sed"], "usage", 'did you mean "seed"?'),
         pytest.param(
-            ["kill-9", "--modules", "."], "drill.load_failed", "bullmq is not installed in",
+            ["kill-9", "--modules", "."],
+            "drill.load_failed",
+            "bullmq is not installed in",
             marks=pytest.mark.tier("node"),
         ),
         (["kill-9", "-n", "redis"], "usage", "--namespace requires --context"),
         (["kill-9", "--hooks", "hooks.yaml"], "usage", "--hooks requires --context"),
     ],
-)  # fmt: skip
+)
 def test_rejects_unrunnable_drill_without_changes(arguments, code, says):
     result = drill("run", *arguments)
     assert error_code(result) == code, result.stderr

@@ -44,7 +44,8 @@ def test_every_record_of_a_run_has_version_1():
 
 @pytest.mark.parametrize("pattern", REPORTED)
 def test_a_newer_run_is_refused_and_the_others_are_still_reported(pattern):
-    older, newer = stored_run("01"), stored_run("02")
+    older = stored_run("01")
+    newer = stored_run("02")
     path = next(newer.glob(pattern))
     path.write_bytes(NEWER)
     with pytest.raises(FormatError) as exc_info:

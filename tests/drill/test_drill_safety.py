@@ -43,8 +43,10 @@ def test_password_is_never_stored_or_printed(tmp_path):
 def test_failed_undo_does_not_block_other_undos(tmp_path):
     paths = [tmp_path / name for name in "ab"]
     steps: list[undo.UndoStep] = [
-        RemoveFolder(str(paths[0])), RunHookCommand(("false",)), RemoveFolder(str(paths[1])),
-    ]  # fmt: skip
+        RemoveFolder(str(paths[0])),
+        RunHookCommand(("false",)),
+        RemoveFolder(str(paths[1])),
+    ]
     lefts = [store.create_run_dir("left", seed) for seed in range(4)]
     for folder, step in zip(lefts, steps, strict=False):
         (folder / journal.JOURNAL_FILENAME).write_bytes(undo.encode(undo.StepRecorded(1, step)))

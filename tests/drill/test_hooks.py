@@ -94,7 +94,8 @@ def test_empty_file_provides_no_abilities():
     ],
 )
 def test_command_without_a_pod_targets_the_node(command, is_of_node):
-    kill, cut = Hooks(kill=command), Hooks(partition=command, partition_end=("heal", "{pod-uid}"))
+    kill = Hooks(kill=command)
+    cut = Hooks(partition=command, partition_end=("heal", "{pod-uid}"))
     for fault, expected in ((KillOptions(), kill), (Partition(), cut)):
         assert target.affects_node(make_scenario(fault), expected) is is_of_node
     assert target.affects_node(make_scenario(NodeCrash()), kill)

@@ -138,13 +138,18 @@ def test_jobs_are_identified_by_uuid():
 
 def test_unacknowledged_jobs_are_never_counted_as_lost():
     left = make_drill(
-        AddAttempted(1, "doubt", "queue", "plain"), AddOutcomeUnknown(2, "doubt", "Connection closed"),
-        AddAttempted(1, "doubt-there", "queue", "plain"), AddOutcomeUnknown(2, "doubt-there", "timeout"),
+        AddAttempted(1, "doubt", "queue", "plain"),
+        AddOutcomeUnknown(2, "doubt", "Connection closed"),
+        AddAttempted(1, "doubt-there", "queue", "plain"),
+        AddOutcomeUnknown(2, "doubt-there", "timeout"),
         AddAttempted(1, "no-answer", "queue", "plain"),
-        AddAttempted(1, "refused", "queue", "plain"), AddRejected(2, "refused", "OOM command not allowed"),
-        AddAttempted(1, "refused-there", "queue", "plain"), AddRejected(2, "refused-there", "OOM command"),
-        started("doubt-there"), ScannedJob("refused-there", "2", JobState.WAIT),
-    )  # fmt: skip
+        AddAttempted(1, "refused", "queue", "plain"),
+        AddRejected(2, "refused", "OOM command not allowed"),
+        AddAttempted(1, "refused-there", "queue", "plain"),
+        AddRejected(2, "refused-there", "OOM command"),
+        started("doubt-there"),
+        ScannedJob("refused-there", "2", JobState.WAIT),
+    )
     accounting = account(left)
     assert accounting.unpromised == UnacknowledgedCounts(
         in_doubt=3, in_doubt_there=1, rejected=2, rejected_there=1
@@ -155,9 +160,10 @@ def test_unacknowledged_jobs_are_never_counted_as_lost():
 def test_reports_parent_started_before_its_children():
     family = (
         *acknowledged("parent"),
-        AddAttempted(9, "child", "queue", "child", parent="parent"), AddAcknowledged(10, "child", "2"),
+        AddAttempted(9, "child", "queue", "child", parent="parent"),
+        AddAcknowledged(10, "child", "2"),
         started("parent", 50),
-    )  # fmt: skip
+    )
     assert account(make_drill(*family, done("child", 50))).parents_early == ()
     assert account(make_drill(*family, done("child", 51))).parents_early == ("parent",)
     assert account(make_drill(*family)).parents_early == ("parent",)
@@ -196,12 +202,17 @@ def test_partial_line_is_not_an_event(event, data):
 def test_only_a_failed_child_blocks_its_parent(state, fate):
     child = AddAttempted(9, "child", "queue", "child", parent="parent")
     left = make_drill(
-        *acknowledged("parent"), child, AddAcknowledged(10, "child", "2"), done("child", job_id="2"),
-        ScannedJob("parent", "1", JobState.WAITING_CHILDREN), ScannedJob("child", "2", state, "Missing lock"),
-    )  # fmt: skip
+        *acknowledged("parent"),
+        child,
+        AddAcknowledged(10, "child", "2"),
+        done("child", job_id="2"),
+        ScannedJob("parent", "1", JobState.WAITING_CHILDREN),
+        ScannedJob("child", "2", state, "Missing lock"),
+    )
     assert {job.uuid: job.fate for job in account(left).entries} == {
-        "parent": fate, "child": JobOutcome.PROCESSED,
-    }  # fmt: skip
+        "parent": fate,
+        "child": JobOutcome.PROCESSED,
+    }
 
 
 def test_records_older_job_confused_by_id_reuse_after_a_kill():

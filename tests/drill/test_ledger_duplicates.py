@@ -50,8 +50,15 @@ def test_duplicate_start_has_a_cause(again, causes):
 
 def test_duplicated_job_is_counted_once():
     left = make_drill(
-        *acknowledged("a"), ONCE, done("a", 30), started("a", 40, starts=2),
-        started("a", 60, starts=3), done("a", 70, starts=3),
-        *acknowledged("b"), started("b", 20), started("b", 40, starts=2), done("b", 50, starts=2),
-    )  # fmt: skip
+        *acknowledged("a"),
+        ONCE,
+        done("a", 30),
+        started("a", 40, starts=2),
+        started("a", 60, starts=3),
+        done("a", 70, starts=3),
+        *acknowledged("b"),
+        started("b", 20),
+        started("b", 40, starts=2),
+        done("b", 50, starts=2),
+    )
     assert ledger.build_ledger(left.events, left.survey).done_twice == 1

@@ -89,13 +89,15 @@ def test_loss_is_judged_by_age_and_fsyncs(age, delayed, pending, longest_fsync, 
 
 
 def test_a_loss_belongs_to_the_first_kill_after_it():
-    fine, slow = killed(1, 10_000), killed(2, 12_000, pending=True)
+    fine = killed(1, 10_000)
+    slow = killed(2, 12_000, pending=True)
     assert judge(*make_lost_job(9_900), *fine, *slow).verdict is Verdict.FAIL
     assert judge(*make_lost_job(11_900), *fine, *slow).verdict is Verdict.PASS
 
 
 def test_a_loss_belongs_to_the_first_kill_after_the_job_was_last_seen():
-    slow, fine = killed(1, 10_000, pending=True), killed(2, 12_000)
+    slow = killed(1, 10_000, pending=True)
+    fine = killed(2, 12_000)
     assert judge(*make_lost_job(9_900), *slow, *fine).verdict is Verdict.PASS
     begun_late = started("lost", 10_300)  # which a worker had fetched before the first kill
     assert judge(*make_lost_job(9_900), begun_late, *slow, *fine).verdict is Verdict.PASS
@@ -105,7 +107,8 @@ def test_a_loss_belongs_to_the_first_kill_after_the_job_was_last_seen():
 
 
 def test_reply_during_downtime_belongs_to_the_previous_kill():
-    slow, fine = killed(1, 10_000, pending=True), killed(2, 90_000)
+    slow = killed(1, 10_000, pending=True)
+    fine = killed(2, 90_000)
     assert judge(*make_lost_job(10_050), *slow, *fine).verdict is Verdict.PASS
     assert judge(*make_lost_job(10_150), *slow, *fine).verdict is Verdict.FAIL
 
@@ -117,10 +120,8 @@ def test_a_loss_without_a_kill_after_it_is_never_excused():
 
 def test_excuses_loss_of_jobs_in_the_destroyed_bytes():
     kill = killed(1, 10_000)
-    named, others = (
-        DataDestroyed(10_010, 1, 99, ("lost",)),
-        DataDestroyed(10_010, 1, 99, ("other",)),
-    )
+    named = DataDestroyed(10_010, 1, 99, ("lost",))
+    others = DataDestroyed(10_010, 1, 99, ("other",))
     assert judge(*make_lost_job(5000), *kill, named).found == (
         (
             Verdict.PASS,
@@ -133,7 +134,8 @@ def test_excuses_loss_of_jobs_in_the_destroyed_bytes():
 
 
 def test_total_data_loss_excuses_jobs_before_the_next_start():
-    kill, all_of_it = killed(1, 10_000), DataDestroyed(10_010, 1, 99, everything=True)
+    kill = killed(1, 10_000)
+    all_of_it = DataDestroyed(10_010, 1, 99, everything=True)
     assert judge(*make_lost_job(10_050), *kill, all_of_it).verdict is Verdict.PASS
     assert judge(*make_lost_job(10_150), *kill, all_of_it).verdict is Verdict.FAIL
     # a worker that had it before may fail it later

@@ -247,7 +247,8 @@ def test_load_exits_when_its_parent_dies(language, server, tmp_path):
 @languages
 @pytest.mark.tier("redis-server")
 def test_a_load_reaches_a_server_over_tls(language, tmp_path):
-    log, authority = tmp_path / "log", Authority(tmp_path / "ca")
+    log = tmp_path / "log"
+    authority = Authority(tmp_path / "ca")
     files = authority.certificate("server", LOOPBACK)
     with start_tls_server(tmp_path / "data", authority, files, clients="yes") as server:
         client_tls = Tls(authority.ca, *authority.certificate("client", "client"))
@@ -270,7 +271,8 @@ def test_a_load_reaches_a_server_at_a_socket(language, tmp_path):
 @pytest.mark.slow
 @languages
 def test_password_stays_out_of_logs_and_arguments(language, server, tmp_path):
-    log, word = tmp_path / "log", "not-to-be-seen"
+    log = tmp_path / "log"
+    word = "not-to-be-seen"
     server.call("CONFIG", "SET", "requirepass", word)
     address = Address(LOOPBACK, server.port, password=word)
     with load(address, log, language) as adds:

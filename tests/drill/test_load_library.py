@@ -24,8 +24,12 @@ def test_pod_library_has_all_imports_of_the_python_load(tmp_path):
     library = tmp_path / load_pods.LIBRARY_ZIP_NAME
     library.write_bytes(b64decode(packed[load_pods.LIBRARY_ZIP_NAME]))
     result = subprocess.run(
-        [sys.executable, "-c", LIST], env=os.environ | {"PYTHONPATH": str(library)},
-        cwd=tmp_path, capture_output=True, text=True, check=False,
-    )  # fmt: skip
+        [sys.executable, "-c", LIST],
+        env=os.environ | {"PYTHONPATH": str(library)},
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert result.returncode == 0, result.stderr
     assert sorted(json.loads(result.stdout)) == sorted(load_pods.LIBRARY_FILES)

@@ -133,9 +133,13 @@ def test_power_cut_does_not_excuse_jobs_older_than_the_window():
 @pytest.mark.parametrize(("took", "told"), [(("lost",), Verdict.PASS), ((), Verdict.FAIL)])
 def test_job_with_destroyed_bytes_is_lost_even_if_a_worker_starts_it(took, told):
     parts = (
-        *make_lost_job(9_600), *kill(), cut(*took), drills.started("lost", 10_500, starts=2),
-        *kill(at=20_000, number=2), cut(at=20_000, number=2),
-    )  # fmt: skip
+        *make_lost_job(9_600),
+        *kill(),
+        cut(*took),
+        drills.started("lost", 10_500, starts=2),
+        *kill(at=20_000, number=2),
+        cut(at=20_000, number=2),
+    )
     seen = make_drill(*parts)
     (loss,) = ledger.find_lost_jobs(build_ledger(seen.events, seen.survey))
     assert (loss.kill is not None and loss.kill.round == 1) is bool(took)
@@ -197,8 +201,11 @@ def make_reused_id_events(
     """A job with the id of one of before the kill, at which a worker was seen, or was not."""
     went_on = () if went_on_at is None else (drills.done("old", went_on_at, job_id="7"),)
     return (
-        *drills.acknowledged("old", 9_600, "7"), *kill("old"), *make_lost_job(add_at, "7"), *went_on,
-    )  # fmt: skip
+        *drills.acknowledged("old", 9_600, "7"),
+        *kill("old"),
+        *make_lost_job(add_at, "7"),
+        *went_on,
+    )
 
 
 def test_reports_loss_caused_by_id_reuse():

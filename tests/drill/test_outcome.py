@@ -66,9 +66,11 @@ def test_loss_must_be_explained_and_allowed(allowed, parts, expected):
 
 def test_id_reuse_losses_must_be_allowed_or_expected():
     parts = (
-        *drills.acknowledged("old", 9_500, "7"), *drills.killed(1, 10_000, pending=True),
-        *drills.acknowledged("new", 10_200, "7"), drills.done("old", 10_300, job_id="7"),
-    )  # fmt: skip
+        *drills.acknowledged("old", 9_500, "7"),
+        *drills.killed(1, 10_000, pending=True),
+        *drills.acknowledged("new", 10_200, "7"),
+        drills.done("old", 10_300, job_id="7"),
+    )
     outcome = conclude_drill(*parts, expected=PassCriteria(AllowedLoss.NONE))
     assert (outcome.verdict, outcome.reasons[0]) == (
         Verdict.FAIL,

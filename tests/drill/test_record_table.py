@@ -36,9 +36,16 @@ def test_the_batches_of_a_drill_are_one_row():
 
 def test_lossy_round_widens_the_bound_and_excused_loss_is_shown():
     bad = msgspec.structs.replace(
-        KILLS, seed=2, verdict=Verdict.FAIL, lost=3, rounds_lost=1, excused=2, rounds_excused=1,
-        oldest=1200, duplicates={"redelivery": 4, "replay": 1, "double add": 2},
-    )  # fmt: skip
+        KILLS,
+        seed=2,
+        verdict=Verdict.FAIL,
+        lost=3,
+        rounds_lost=1,
+        excused=2,
+        rounds_excused=1,
+        oldest=1200,
+        duplicates={"redelivery": 4, "replay": 1, "double add": 2},
+    )
     head, _line, row = tables.summary_rows([KILLS, bad], tables.RECORD_COLUMNS)
     by_column = dict(zip(split_cells(head), split_cells(row), strict=True))
     assert (by_column["LOST"], by_column["excused"], by_column["oldest"]) == ("3", "2", "1.20s")
@@ -64,13 +71,26 @@ def test_compares_configurations_and_marks_those_not_run():
         KILLS, configuration="seed", lost=5, excused=1, verdict=Verdict.FAIL
     )
     torn = Batch(
-        drill="torn-multi", server="redis 7.0.15", seed=1, rounds=1, verdict=Verdict.FAIL, acknowledged=0, lost=0, rounds_lost=0, excused=0, rounds_excused=0,
-        configuration="seed", reasons=("lost 69 of 88 cuts; expected 0", "another"),
-    )  # fmt: skip
+        drill="torn-multi",
+        server="redis 7.0.15",
+        seed=1,
+        rounds=1,
+        verdict=Verdict.FAIL,
+        acknowledged=0,
+        lost=0,
+        rounds_lost=0,
+        excused=0,
+        rounds_excused=0,
+        configuration="seed",
+        reasons=("lost 69 of 88 cuts; expected 0", "another"),
+    )
     ours = msgspec.structs.replace(
-        torn, configuration="deployment", verdict=Verdict.PASS, reasons=(),
+        torn,
+        configuration="deployment",
+        verdict=Verdict.PASS,
+        reasons=(),
         figures={"a": 88.0, "b": 0.0, "unseen": None},
-    )  # fmt: skip
+    )
     rows = tables.comparison_rows([KILLS, seed, torn, ours], ("deployment", "seed", "c"))
     assert rows[2:] == [
         "| kill-9 | 0/1,000 | 6/1,000 fail | not run |",

@@ -53,14 +53,19 @@ def build_report(*parts) -> DrillReport:
 def build_sample_report() -> DrillReport:
     return build_report(
         PhaseEvent(0, PhaseName.STEADY, 0, 90),
-        *drills.acknowledged("fine", 50), drills.started("fine", 60), drills.done("fine", 70),
+        *drills.acknowledged("fine", 50),
+        drills.started("fine", 60),
+        drills.done("fine", 70),
         *drills.killed(1, 1000),
         PhaseEvent(1000, PhaseName.FAULT, 1, 1010),
         *drills.acknowledged("lost", 950),
-        *drills.acknowledged("twice", 150), drills.started("twice", 160),
-        drills.started("twice", 1300, starts=2), drills.done("twice", 1310, starts=2),
-        AddOutcomeUnknown(999, "x", "gone"), AddRejected(1001, "y", "LOADING"),
-    )  # fmt: skip
+        *drills.acknowledged("twice", 150),
+        drills.started("twice", 160),
+        drills.started("twice", 1300, starts=2),
+        drills.done("twice", 1310, starts=2),
+        AddOutcomeUnknown(999, "x", "gone"),
+        AddRejected(1001, "y", "LOADING"),
+    )
 
 
 def test_each_lost_and_each_doubled_job_is_listed_with_its_cause():

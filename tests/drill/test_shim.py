@@ -220,7 +220,8 @@ def test_power_cut_reverts_renames_in_order(tmp_path):
 
 @pytest.mark.slow
 def test_power_cut_keeps_synced_bytes_and_part_of_the_rest(tmp_path):
-    sizes, zeros = set(), 0
+    sizes = set()
+    zeros = 0
     for seed in range(12):
         program = Program(tmp_path / str(seed))
         increment = program.data / INCREMENT

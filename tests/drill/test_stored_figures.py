@@ -16,9 +16,11 @@ STEADY = PhaseEvent(0, PhaseName.STEADY, 0, 90)
 
 LEFT = drills.make_drill(
     STEADY,
-    *drills.acknowledged("done", 50), drills.started("done", 60), drills.done("done", 70),
+    *drills.acknowledged("done", 50),
+    drills.started("done", 60),
+    drills.done("done", 70),
     *drills.acknowledged("lost", 80, job_id="2"),
-)  # fmt: skip
+)
 ACCOUNT = build_ledger(LEFT.events, LEFT.survey)
 
 

@@ -14,7 +14,8 @@ from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = pytest.mark.tier("embedded")
 
-PREFIX, QUEUE = "drill[*]?", "one"
+PREFIX = "drill[*]?"
+QUEUE = "one"
 KEY = f"{PREFIX}:{QUEUE}"
 
 
@@ -61,8 +62,9 @@ def test_a_uuid_added_twice_is_found_under_both_job_ids(server, address):
     put(server, "2", "a", JobState.WAIT)
     jobs = final_scan.scan_jobs(address, PREFIX, [QUEUE]).jobs
     assert [(job.job_id, job.state) for job in jobs] == [
-        ("1", JobState.COMPLETED), ("2", JobState.WAIT),
-    ]  # fmt: skip
+        ("1", JobState.COMPLETED),
+        ("2", JobState.WAIT),
+    ]
 
 
 def test_other_hashes_and_other_jobs_are_left_out(server, address):

@@ -30,13 +30,14 @@ pytestmark = [
         "server",
         [
             pytest.param(
-                *row.values, id=row.id,
+                *row.values,
+                id=row.id,
                 marks=[*row.marks, pytest.mark.xdist_group(f"torn {row.id}")],
             )
             for row in SERVERS
         ],
     ),
-]  # fmt: skip
+]
 
 
 @pytest.fixture(scope="session")
@@ -125,7 +126,8 @@ def test_torn_multi_without_the_guard_later_writes_are_lost(server, written, rep
 @pytest.mark.in_turns
 def test_torn_multi_every_cut_of_the_file_ends_at_a_whole_unit(server, written, report_metrics):
     recording, home = written(server)
-    intact, ends = recording.increment, find_unit_ends(recording.increment)
+    intact = recording.increment
+    ends = find_unit_ends(recording.increment)
     assert ends[-1] == len(intact) > trials.MIN_AOF_BYTES
     for before, end, following in zip((0, *ends), ends, (*ends[1:], len(intact) + 1), strict=False):
         for cut in range(end, following):
@@ -148,9 +150,12 @@ def test_torn_multi_every_cut_of_the_file_ends_at_a_whole_unit(server, written, 
 
 def find_unit_ends(intact: bytes) -> list[int]:
     """Give where each unit ends in a file that is whole, read in the simplest way."""
-    ends, offset, open_ = [0], 0, False
+    ends = [0]
+    offset = 0
+    open_ = False
     while offset < len(intact):
-        line, offset = intact[offset : intact.index(b"\n", offset)], intact.index(b"\n", offset) + 1
+        line = intact[offset : intact.index(b"\n", offset)]
+        offset = intact.index(b"\n", offset) + 1
         start = offset
         for _ in range(int(line[1:]) if line.startswith(b"*") else 0):
             length = int(intact[offset + 1 : intact.index(b"\r", offset)])

@@ -83,7 +83,8 @@ def test_failed_step_stays_open_and_others_are_undone(tmp_path):
 
 
 def test_reports_invalid_line_and_undoes_the_rest(tmp_path):
-    run, directories = tmp_path / "runs/one", [tmp_path / name for name in "ab"]
+    run = tmp_path / "runs/one"
+    directories = [tmp_path / name for name in "ab"]
     for folder in directories:
         folder.mkdir()
     run.mkdir(parents=True)

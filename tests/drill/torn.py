@@ -39,7 +39,8 @@ class StartScriptTrial(AofTrial):
         subprocess.run(command, capture_output=True, check=False)
 
     def command(self, settings: Mapping[str, str]) -> Sequence[str]:
-        conf, script = self.home / "redis.conf", self.home / "start.sh"
+        conf = self.home / "redis.conf"
+        script = self.home / "start.sh"
         conf.write_text("".join(f'{name} "{value}"\n' for name, value in settings.items()))
         script.write_text(
             pod_scripts.render_start_script(Spec(), ScriptPaths(str(self.data), str(conf)))

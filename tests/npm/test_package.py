@@ -24,7 +24,8 @@ def test_npm_downloads_only_the_package_of_this_platform(project):
 
 
 def test_files_install_as_the_manual_says_and_need_no_registry(tmp_path):
-    ours, colleagues = tmp_path / "ours", tmp_path / "colleagues"
+    ours = tmp_path / "ours"
+    colleagues = tmp_path / "colleagues"
     shutil.copytree(FILES, ours / "vendor")
     (ours / "package.json").write_text("{}")
     manual = (documents.ROOT / "docs/install.md").read_text()

@@ -55,7 +55,8 @@ def _get_parse_error(entry):
     """Return why a command line does not parse; empty if it does. No command is run."""
     from sturdis import errors  # noqa: PLC0415  71b5e86 had it elsewhere
 
-    command, args = group, [VALUES.get(word, word) for word in entry.split()[2:]]
+    command = group
+    args = [VALUES.get(word, word) for word in entry.split()[2:]]
     while isinstance(command, click.Group):
         command = command.get_command(click.Context(command), args.pop(0))
     if command is None:

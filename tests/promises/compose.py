@@ -27,7 +27,8 @@ def prepare(folder):
 @contextlib.contextmanager
 def running(build):
     """Run the stack on the volumes in `compose-volumes`; yield a caller of functions in `jobs`."""
-    model, engine_dir = load_project(build.folder / "compose"), build.folder / "engine"
+    model = load_project(build.folder / "compose")
+    engine_dir = build.folder / "engine"
     volumes = build.folder / "compose-volumes"
     with engine(engine_dir) as docker:
         if volumes.exists():

@@ -42,8 +42,10 @@ def _add(url, package, queue, *steps):
     subprocess.run(
         [shutil.which("node"), SUPPORT / "naming.mjs", str(urlsplit(url).port), package],
         input=json.dumps([{"queue": queue, "steps": steps}]) + "\n",
-        stdout=subprocess.DEVNULL, text=True, check=True,
-    )  # fmt: skip
+        stdout=subprocess.DEVNULL,
+        text=True,
+        check=True,
+    )
 
 
 def _write_bull_export(build):

@@ -81,7 +81,8 @@ def _signature(value):
     if not hasattr(value, "__struct_fields__"):
         return list(inspect.signature(value).parameters.values())
     # msgspec's own signature evaluates annotations, and fails on those imported for mypy only.
-    fields, defaults = value.__struct_fields__, value.__struct_defaults__
+    fields = value.__struct_fields__
+    defaults = value.__struct_defaults__
     defaults = (NODEFAULT,) * (len(fields) - len(defaults)) + defaults
     kinds = {True: Parameter.POSITIONAL_OR_KEYWORD, False: Parameter.KEYWORD_ONLY}
     return [

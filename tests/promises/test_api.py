@@ -30,12 +30,14 @@ from tests.support.archives import archiving, wait_until_stored
 from tests.support.servers import LOOPBACK, start_server
 from tests.support.watching import build_waiting_queue
 
-DOCUMENTED = sorted({
-    match.groups()
-    for release in ("0.2.0", "0.3.0", "0.4.0")
-    for entry in releases.read(release, "python")
-    if (match := re.match(r"(sturdis\.[\w.]+):(\w+)", entry))
-})  # fmt: skip
+DOCUMENTED = sorted(
+    {
+        match.groups()
+        for release in ("0.2.0", "0.3.0", "0.4.0")
+        for entry in releases.read(release, "python")
+        if (match := re.match(r"(sturdis\.[\w.]+):(\w+)", entry))
+    }
+)
 """The module and name of everything that the manual offered before `sturdis.api`."""
 
 

@@ -82,9 +82,11 @@ def test_new_record_has_only_documented_names():
     recorded = [*python_api.entries(ROOT / "docs")]
     names = {entry.partition("(")[0] for entry in recorded}
     assert names >= {
-        "sturdis.api:verify", "sturdis.api:parse_address", "sturdis.api:ClusterRequest",
+        "sturdis.api:verify",
+        "sturdis.api:parse_address",
+        "sturdis.api:ClusterRequest",
         "sturdis.api:Verdict.FAIL",
-    }  # fmt: skip
+    }
     assert {name.partition(":")[0] for name in names} == {"sturdis", "sturdis.api"}
     assert not [*python_api.find_broken_entries(recorded)]
 

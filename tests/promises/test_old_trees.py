@@ -63,7 +63,8 @@ def test_a_policy_of_one_environment_is_noticed(build):
 
 
 def test_apply_warns_of_an_old_policy_only():
-    facts, policy = make_running_facts(SPEC), load_old_policy()
+    facts = make_running_facts(SPEC)
+    policy = load_old_policy()
     assert list(plan.policy_warnings(SPEC, facts)) == []
     clients, metrics = plan.policy_warnings(
         SPEC, replace(facts, live={**facts.live, get_ref(policy): policy})

@@ -171,7 +171,8 @@ def test_an_archive_restores_all_its_keys(stored):
     stored.run("restore", store, "--into", "restored", *EMBEDDED)
     with stored.up("--data", "restored", *EMBEDDED) as variables:
         actual = jobs.contents(variables["REDIS_URL"])
-    expected, counter = stored.expected("archive"), f"bull:{jobs.QUEUE}:id"
+    expected = stored.expected("archive")
+    counter = f"bull:{jobs.QUEUE}:id"
     assert int(actual[counter]) >= int(expected.pop(counter))  # raised, so that no id is reused
     stored.hold(find_differences(expected, actual, "archive"))
 

@@ -86,7 +86,8 @@ def test_every_module_that_may_store_data_is_listed():
     sources = source_by_module()
     listed = modules_with_formats().union(*map(str.split, NOT_STORED.values()))
     storing_modules = {module for module, source in sources.items() if STORES_DATA.search(source)}
-    unlisted, removed = sorted(storing_modules - listed), sorted(listed - sources.keys())
+    unlisted = sorted(storing_modules - listed)
+    removed = sorted(listed - sources.keys())
     assert not unlisted, f"add {unlisted} to FORMATS or NOT_STORED in stored_formats.py"
     assert not removed, f"stored_formats.py lists {removed}, which do not exist"
 
@@ -121,7 +122,8 @@ def test_every_versioned_or_decoded_class_is_part_of_a_format():
     for stored in FORMATS.values():
         collect_classes(inspect.multi_type_info(stored.types_by_path().values()), covered)
     covered = {base for cls in covered for base in cls.__mro__}
-    storing, stored_classes = modules_with_formats(), set()
+    storing = modules_with_formats()
+    stored_classes = set()
     for module, source in source_by_module().items():
         if module not in storing and "    format: " not in source:
             continue

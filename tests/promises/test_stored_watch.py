@@ -17,9 +17,14 @@ from tests.support.servers import wait_until
 from tests.support.watching import build_waiting_queue, hook
 
 WORKING_VALUES = {
-    "burst", "first", "first_untold_failure", "is_new", "lives", "rounds_with_arrivals",
+    "burst",
+    "first",
+    "first_untold_failure",
+    "is_new",
+    "lives",
+    "rounds_with_arrivals",
     "visible_since",
-}  # fmt: skip
+}
 """What rules of 0.3.0 that are gone kept from round to round. No count or baseline is among it."""
 
 

@@ -21,7 +21,8 @@ def write(build):
         return [notice["finding"]["id"] for notices in outbox.values() for notice in notices]
 
     with build.up("--ephemeral", *EMBEDDED) as variables, hook() as webhook:
-        url, webhook.status = variables["REDIS_URL"], 503
+        url = variables["REDIS_URL"]
+        webhook.status = 503
         with redis.Redis.from_url(url) as client:
             for command in (
                 *build_waiting_queue("mails", 20),

@@ -124,10 +124,8 @@ def watch_history(written):
 
 
 def stream_object_names(_written):
-    chain, position = (
-        layout.chain_name(REPLICATION_ID, TIME_MS),
-        layout.StreamPosition(1, 2, TIME_MS),
-    )
+    chain = layout.chain_name(REPLICATION_ID, TIME_MS)
+    position = layout.StreamPosition(1, 2, TIME_MS)
     return _examples(
         marker_name=layout.MARKER_FILENAME,
         chain_name=chain,

@@ -70,7 +70,8 @@ def test_follows_sentinel_failover(tmp_path):
 @pytest.mark.slow
 def test_shows_queues_of_all_cluster_masters_or_refuses(tmp_path):
     with running_cluster(tmp_path, binaries.find_embedded()) as servers:
-        target, names = f"redis://{LOOPBACK}:{servers[0].port}", ("{a}", "{b}")
+        target = f"redis://{LOOPBACK}:{servers[0].port}"
+        names = ("{a}", "{b}")
         for name in names:
             find_key_owner(servers, name).call(
                 "HSET", f"bull:{name}:meta", "version", "bullmq:6.7.0"
@@ -113,9 +114,12 @@ def test_pod_requires_password_and_serves_under_its_path(server, tmp_path):
     (tmp_path / "page").write_text("right\n")
     redis = {"host": LOOPBACK, "port": server.port}
     process = subprocess.Popen(
-        board.build_command(MODULES), env=make_pod_environment(redis, tmp_path),
-        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True,
-    )  # fmt: skip
+        board.build_command(MODULES),
+        env=make_pod_environment(redis, tmp_path),
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
     with process:
         assert process.stdout is not None
         url = f"http://{LOOPBACK}:{int(process.stdout.readline())}"
@@ -138,9 +142,13 @@ def test_exits_on_a_stale_server_password(tmp_path):
         (tmp_path / "redis").write_text("outdated")
         redis = {"host": LOOPBACK, "port": server.port, "hasPassword": True}
         result = subprocess.run(
-            board.build_command(MODULES), env=make_pod_environment(redis, tmp_path), stdin=subprocess.DEVNULL,
-            capture_output=True, text=True, check=False,
-        )  # fmt: skip
+            board.build_command(MODULES),
+            env=make_pod_environment(redis, tmp_path),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
     assert result.returncode == 1
     assert "WRONGPASS" in result.stderr
     assert "outdated" not in result.stderr

@@ -25,7 +25,8 @@ from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("older-bullmq")]
 
-started, link = empty_server.started, empty_server.link
+started = empty_server.started
+link = empty_server.link
 
 PAGES = Queue("bull", "pages")
 LIKE_MARKERS = [b"0:0", b"0:7", b"1:0", b"0:1700000000000"]
@@ -37,8 +38,10 @@ def add(link, ids):
     subprocess.run(
         [tiers.program("node"), SUPPORT / "naming.mjs", str(link.address.port), "bull"],
         input=json.dumps([{"queue": PAGES.name, "steps": steps}]) + "\n",
-        capture_output=True, text=True, check=True,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=True,
+    )
 
 
 def list_waiting(link):

@@ -211,7 +211,8 @@ def list_waiting(link: RedisConnection, queue: Queue) -> list[str]:
 
 def test_keeps_queue_keys_named_like_job_keys(link):
     """The job `b` of the queue `a`, and the queue `b` with the prefix `bull:a`."""
-    queue, other = Queue("bull", "a"), Queue("bull:a", "b")
+    queue = Queue("bull", "a")
+    other = Queue("bull:a", "b")
     fail(link, queue, "b")
     fail(link, other, "1", "processed", "logs")
     before = dump_queue(link, other)
@@ -267,7 +268,8 @@ def test_jobs_stay_visible_to_older_bullmq(server, link, depends):
 
 @pytest.mark.slow
 def test_restoring_a_prioritized_job_on_older_bullmq_needs_the_release(server, link, tmp_path):
-    queue, file = Queue("bull", "mails"), tmp_path / "jobs"
+    queue = Queue("bull", "mails")
+    file = tmp_path / "jobs"
     link.call("HSET", queue.key("meta"), "opts.maxLenEvents", 10_000)
     link.call("HSET", queue.key("1"), "opts", "{}", "timestamp", 1, "priority", 7, "name", "x")
     link.call("RPUSH", queue.key("wait"), 1)
@@ -343,7 +345,8 @@ def test_cleans_only_the_addressed_database(tmp_path):
 
 
 def test_the_next_job_of_a_scheduler_waits_for_its_time(link):
-    queue, job = Queue("bull", "nightly"), "repeat:report:4000000000000"
+    queue = Queue("bull", "nightly")
+    job = "repeat:report:4000000000000"
     for name in (job, "once"):
         link.call("HSET", queue.key(name), "name", "x", "opts", "{}", "timestamp", 1)
         link.call("ZADD", queue.key("delayed"), 2, name)
@@ -459,7 +462,8 @@ def add_waiting_jobs(link: RedisConnection, queue: Queue, count: int) -> dict[by
 
 def test_interrupted_restore_adds_a_waiting_job_once(link, tmp_path):
     """Those that are back may be done before it is repeated."""
-    queue, file = Queue("bull", "mails"), tmp_path / "jobs"
+    queue = Queue("bull", "mails")
+    file = tmp_path / "jobs"
     with UndoFile(file) as export:
         places = add_waiting_jobs(link, queue, 3)
         list(
@@ -493,7 +497,8 @@ def test_interrupted_restore_adds_a_waiting_job_once(link, tmp_path):
 
 def test_job_only_saved_by_a_killed_remove_is_not_restored(link, tmp_path):
     """A worker has done it by then."""
-    queue, file = Queue("bull", "mails"), tmp_path / "jobs"
+    queue = Queue("bull", "mails")
+    file = tmp_path / "jobs"
     with UndoFile(file) as export:
         places = add_waiting_jobs(link, queue, 150)
         steps = changes.change_jobs(
@@ -516,7 +521,8 @@ def test_job_only_saved_by_a_killed_remove_is_not_restored(link, tmp_path):
 
 
 def test_restored_parent_gets_result_of_a_finished_child(link, tmp_path):
-    queue, file = Queue("bull", "parents"), tmp_path / "jobs"
+    queue = Queue("bull", "parents")
+    file = tmp_path / "jobs"
     fail(link, queue, "1")
     for child in ("7", "8"):
         link.call("SADD", queue.key("1:dependencies"), f"bull:children:{child}")

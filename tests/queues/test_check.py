@@ -22,7 +22,8 @@ from tests.support.servers import LOOPBACK
 
 pytestmark = pytest.mark.tier("embedded")
 
-started, link = empty_server.started, empty_server.link
+started = empty_server.started
+link = empty_server.link
 
 
 def damage(link):
@@ -240,7 +241,8 @@ def test_a_job_that_moves_after_the_check_is_left_alone(link, tmp_path):
 @pytest.mark.slow
 def test_long_lists_are_walked_and_repaired_on_a_full_server(link, tmp_path):
     add(link, "first")
-    ids, timestamp = range(1, 6_001), now_ms()
+    ids = range(1, 6_001)
+    timestamp = now_ms()
     link.call_all(
         [("HSET", f"bull:q:{n}", "timestamp", timestamp, "opts", "{}") for n in ids if n % 100]
     )

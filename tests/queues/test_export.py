@@ -26,7 +26,8 @@ pytestmark = pytest.mark.tier("embedded")
 
 PACKAGES = ["bullmq", "bullmq-5", "bullmq-4", "bull"]
 
-started, link = empty_server.started, empty_server.link
+started = empty_server.started
+link = empty_server.link
 
 
 @contextlib.contextmanager
@@ -121,7 +122,8 @@ def test_every_job_is_exported_once_while_workers_move_it(link, package, tmp_pat
 
 def test_paging_skips_nothing_while_the_list_shifts(link):
     link.call("RPUSH", "list", *range(1000))
-    walk, seen = ListScanner(link, "list", page=50), []
+    walk = ListScanner(link, "list", page=50)
+    seen = []
     for step, page in enumerate(walk):
         seen += map(int, page)
         if step == 1:
@@ -176,7 +178,8 @@ def test_names_that_are_not_utf8_are_listed_exported_removed_and_restored(link, 
 
 def test_a_periodic_export_has_a_queue_whose_name_is_not_utf8(link, tmp_path):
     add_to(link, b"bull:caf\xe9", b"1", b"2")
-    url, store = f"redis://{LOOPBACK}:{link.address.port}", str(tmp_path / "store")
+    url = f"redis://{LOOPBACK}:{link.address.port}"
+    store = str(tmp_path / "store")
     export_creation.create_export(at_address(url), open_store(store), 3_600_000)
     link.call("FLUSHALL")
     result = sturdis("restore", store, "--queue", "caf\udce9", "--into", url, "--yes")

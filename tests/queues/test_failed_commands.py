@@ -112,7 +112,8 @@ def test_job_moves_atomically(link, action, part, release, fault):
 def test_undo_restores_jobs_of_a_failed_removal(link, state, fault, tmp_path):
     part = state.removesuffix("ing")
     for number, failing in enumerate(iter_failing_connections(link, fault, part)):
-        file, before = tmp_path / str(number), read_states(link)
+        file = tmp_path / str(number)
+        before = read_states(link)
         with UndoFile(file) as export:
             error = try_change(link=failing, action="remove", state=state, release=6, export=export)
         if fault == "full":

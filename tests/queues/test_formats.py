@@ -12,7 +12,9 @@ from tests.support.servers import LOOPBACK, start_server
 pytestmark = pytest.mark.tier("embedded")
 
 NEWER = '{"format": 3, "shape": "unknown"}'
-META, WAIT, HISTORY = "bull:mails:meta", "bull:mails:wait", "bull:mails:sturdis:removed"
+META = "bull:mails:meta"
+WAIT = "bull:mails:wait"
+HISTORY = "bull:mails:sturdis:removed"
 
 
 @pytest.fixture(scope="module")

@@ -122,7 +122,8 @@ def test_the_plan_and_the_result_say_which_jobs_stay_and_why(link, run):
 def test_jobs_that_change_after_the_plan_are_named(link):
     for job in "123":
         add(link, job, "wait", "{}", "parentKey", "bull:orders:1")
-    plan, stayed = change_rules.plan_change(link, QUEUE, "remove", JobSearch(["waiting"])), {}
+    plan = change_rules.plan_change(link, QUEUE, "remove", JobSearch(["waiting"]))
+    stayed = {}
     link.call("RPOPLPUSH", QUEUE.key("wait"), QUEUE.key("active"))
     link.call("SADD", "bull:orders:1:dependencies", QUEUE.key("2"))
     assert [*change_rules.apply_plan(link, plan, UndoFile(None), stayed)][-1] == 1
@@ -233,7 +234,8 @@ def test_the_list_is_whole_and_in_order_after_every_step(link, share):
         gone = set(step.changed)
         model = [job for job in model if job not in gone]
         assert list_waiting(link) == model
-        taken, new = rng.choice((0, 5, 500)), [b"%d-%d" % (number, index) for index in range(100)]
+        taken = rng.choice((0, 5, 500))
+        new = [b"%d-%d" % (number, index) for index in range(100)]
         link.call("LTRIM", QUEUE.key("wait"), 0, -taken - 1)
         del model[:taken]
         if rng.random() < 0.5:
@@ -252,7 +254,8 @@ def test_concurrent_changes_skip_no_job(link, leaving):
     """Between pages, jobs come at the head, and so many leave around the last one that was read."""
     rng = random.Random(leaving)  # noqa: S311
     link.call("RPUSH", QUEUE.key("wait"), *range(1, 14_001))
-    seen, gone = {}, set()
+    seen = {}
+    gone = set()
     for number, places in enumerate(lists.iter_job_positions(link, QUEUE, "waiting", 1_000)):
         seen |= places
         if number in {1, 3, 5}:
@@ -281,10 +284,8 @@ def test_with_a_worker_each_job_is_removed_or_runs_once_in_order(server, link, t
     link.call("EVAL", FILL, 0, 1_501)
     all_jobs = list_waiting(link)
     to_remove = dict.fromkeys(all_jobs[1::2], b"")
-    command, folder = (
-        [tiers.program("node"), "-e", WORKER, str(server.port)],
-        Path(__file__).parents[1] / "bullmq",
-    )
+    command = [tiers.program("node"), "-e", WORKER, str(server.port)]
+    folder = Path(__file__).parents[1] / "bullmq"
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE) as worker:
         try:
             processed_jobs = [worker.stdout.readline().strip()]

@@ -21,7 +21,8 @@ from tests.support.queue_repairs import QUICK, fix, undo
 
 pytestmark = [pytest.mark.tier("node"), pytest.mark.tier("older-bullmq")]
 
-started, link = empty_server.started, empty_server.link
+started = empty_server.started
+link = empty_server.link
 
 SEEDS = range(4)
 EVERY_FIX = RepairChoices(
@@ -56,7 +57,8 @@ def draw_queue(rng, name):
     taken = {suffix.decode() for suffix in RESERVED_SUFFIXES}
     steps = []
     for _step in range(25):
-        action, drawn = rng.choice([*OF_JOBS, *FAMILIES]), draw_name(rng)
+        action = rng.choice([*OF_JOBS, *FAMILIES])
+        drawn = draw_name(rng)
         if action in FAMILIES:
             keys = {FAMILIES[action] + drawn}
         elif drawn.isdigit():

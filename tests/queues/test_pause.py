@@ -11,7 +11,8 @@ from sturdis.queues import change_rules
 from tests.support import empty_server
 from tests.support.queue_exports import add, queues
 
-started, link = empty_server.started, empty_server.link
+started = empty_server.started
+link = empty_server.link
 
 pytestmark = pytest.mark.tier("embedded")
 

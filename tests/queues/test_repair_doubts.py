@@ -18,7 +18,8 @@ from tests.support.running import error_code
 
 pytestmark = pytest.mark.tier("embedded")
 
-started, link = empty_server.started, empty_server.link
+started = empty_server.started
+link = empty_server.link
 
 QUEUE = Queue("bull", "q")
 STAGING = Queue("staging:bull", "mails")
@@ -129,7 +130,8 @@ def test_lost_job_that_moved_deep_into_a_list_is_left_alone(link, tmp_path, choi
 
 
 def test_names_legacy_duplicate_by_key_and_promises_no_lost_next_job(link):
-    due, legacy = now_ms() + 3_600_000, "ab" * 16
+    due = now_ms() + 3_600_000
+    legacy = "ab" * 16
     for name in ("digest", legacy):
         link.call("ZADD", "bull:q:repeat", due, name)
         link.call("HSET", f"bull:q:repeat:{name}", "name", "digest", "pattern", "0 5 * * *")

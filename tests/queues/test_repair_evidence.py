@@ -20,7 +20,8 @@ from tests.support.running import error_code, sturdis
 
 pytestmark = pytest.mark.tier("embedded")
 
-started, link = empty_server.started, empty_server.link
+started = empty_server.started
+link = empty_server.link
 
 QUEUE = Queue("bull", "q")
 HOUR_MS = 3_600_000
@@ -42,22 +43,28 @@ def collect_undo_failures(link, path):
 def test_application_keys_are_noted_and_kept(link, tmp_path):
     add(link, 1)
     finished = ("timestamp", 1, "finishedOn", 2, "opts")
-    link.call_all([
-        ("HSET", "bull:q:batch-7", "progress", 40),
-        ("RPUSH", "bull:q:audit:logs", "started"),
-        ("RPUSH", "bull:q:200000:logs", "above the counter"),
-        ("RPUSH", "bull:q:007:logs", "no counter writes that"),
-        ("HSET", "bull:q:archive:1", *finished, "{}"),
-        ("HSET", "bull:q:copy", *finished, '{"jobId":"original"}'),
-        ("RPUSH", "bull:orders:17:logs", "never a queue"),
-        ("SET", "bull:q:de:title", "Einfuhr"),
-        ("SET", "bull:q:de:count", 99),
-        ("HSET", "bull:q:99", *finished, "{}"), ("ZADD", "bull:q:completed", 2, 99),
-        ("HSET", "bull:q:2026:failed", "January", 3),
-        ("HSET", "bull:q:8", "data", "{}"), ("PEXPIRE", "bull:q:8", HOUR_MS),
-        ("RPUSH", "bull:q:9:logs", "line"), ("PEXPIRE", "bull:q:9:logs", HOUR_MS),
-        ("HSET", "bull:q:10", *finished, "{}"), ("PEXPIRE", "bull:q:10", HOUR_MS),
-    ])  # fmt: skip
+    link.call_all(
+        [
+            ("HSET", "bull:q:batch-7", "progress", 40),
+            ("RPUSH", "bull:q:audit:logs", "started"),
+            ("RPUSH", "bull:q:200000:logs", "above the counter"),
+            ("RPUSH", "bull:q:007:logs", "no counter writes that"),
+            ("HSET", "bull:q:archive:1", *finished, "{}"),
+            ("HSET", "bull:q:copy", *finished, '{"jobId":"original"}'),
+            ("RPUSH", "bull:orders:17:logs", "never a queue"),
+            ("SET", "bull:q:de:title", "Einfuhr"),
+            ("SET", "bull:q:de:count", 99),
+            ("HSET", "bull:q:99", *finished, "{}"),
+            ("ZADD", "bull:q:completed", 2, 99),
+            ("HSET", "bull:q:2026:failed", "January", 3),
+            ("HSET", "bull:q:8", "data", "{}"),
+            ("PEXPIRE", "bull:q:8", HOUR_MS),
+            ("RPUSH", "bull:q:9:logs", "line"),
+            ("PEXPIRE", "bull:q:9:logs", HOUR_MS),
+            ("HSET", "bull:q:10", *finished, "{}"),
+            ("PEXPIRE", "bull:q:10", HOUR_MS),
+        ]
+    )
     before = dump_exported_keys(link)
     assert count_problems(link) == {
         (ProblemKind.UNPROVEN, "q"): 6,

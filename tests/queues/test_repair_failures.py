@@ -21,7 +21,8 @@ from tests.support.queue_repairs import QUICK, add, undo
 
 pytestmark = pytest.mark.tier("embedded")
 
-started, link = empty_server.started, empty_server.link
+started = empty_server.started
+link = empty_server.link
 
 DUE = 1_700_000_000_000
 
@@ -94,7 +95,9 @@ def snapshot(link):
 def test_fix_and_undo_are_atomic(link, tmp_path, scene, fault):
     fill, choices = SCENES[scene]
     fill(link)
-    reset, before, outlines = snapshot(link), dump_exported_keys(link), [outline(link)]
+    reset = snapshot(link)
+    before = dump_exported_keys(link)
+    outlines = [outline(link)]
 
     def require_whole():
         # A script that is broken off cannot take anything back; only the undo helps then.

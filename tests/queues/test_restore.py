@@ -75,7 +75,8 @@ def test_the_list_is_whole_and_in_order_after_every_step(link, tmp_path, removed
 @pytest.mark.parametrize("removes", [False, True], ids=["at the ends", "in the middle too"])
 def test_no_job_is_lost_or_doubled_while_others_change_the_list(link, tmp_path, removes):
     file = simulate_removal(link, tmp_path / "jobs", range(50, SIZE + 1, 50))
-    taken, added = [], []
+    taken = []
+    added = []
 
     def change(command):
         if "append" in command or ("replace" in command and len(added) < 12):

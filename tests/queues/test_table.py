@@ -127,8 +127,9 @@ def test_one_queue_is_shown_with_the_reasons_of_its_failures(server, prefix, nam
     result = sturdis("queues", "show", name, "--target", address, "--json")
     report = json.loads(result.stdout)
     assert {state: jobs for state, jobs in report["jobs"].items() if jobs} == {
-        "completed": 2, "failed": 4,
-    }  # fmt: skip
+        "completed": 2,
+        "failed": 4,
+    }
     assert [(group["jobs"], group["reason"]) for group in report["failures"]] == [
         (4, "no route to 10.0.0.5")
     ]

@@ -16,9 +16,14 @@ MAILS = Queue("bull", "mails")
 def make_stats(queue: Queue = MAILS, **overrides) -> QueueStats:
     counts = {"waiting": overrides.pop("waiting", 0), "active": overrides.pop("active", 0)}
     defaults = {
-        "is_paused": False, "events": 0, "due": 0, "added_ms": 0, "failed": 0, "completed": 0,
+        "is_paused": False,
+        "events": 0,
+        "due": 0,
+        "added_ms": 0,
+        "failed": 0,
+        "completed": 0,
         "counter": 0,
-    }  # fmt: skip
+    }
     return QueueStats(queue, **{**defaults, **overrides}, counts=counts)
 
 
@@ -55,9 +60,12 @@ def test_queues_with_problems_come_first():
     queue_stats = [make(Queue("bull", name)) for name, make in names.items()]
     rows = table.build_rows(make_sample(*queue_stats, workers={}))
     assert [(row.queue.name, row.state) for row in rows] == [
-        ("alone", "no workers"), ("ill", "failing"), ("held", "paused"), ("late", "behind"),
+        ("alone", "no workers"),
+        ("ill", "failing"),
+        ("held", "paused"),
+        ("late", "behind"),
         ("idle", ""),
-    ]  # fmt: skip
+    ]
 
 
 def test_workers_that_cannot_be_seen_are_not_missing():

@@ -88,7 +88,9 @@ def test_reading_tasks_cover_all_masters(cluster, node):
 
 @pytest.mark.slow
 def test_changing_tasks_reach_the_master_of_each_queue(cluster, tmp_path):
-    target_url, other, saved = url(cluster[2]), cluster[1], str(tmp_path / "saved.jsonl")
+    target_url = url(cluster[2])
+    other = cluster[1]
+    saved = str(tmp_path / "saved.jsonl")
     assert run_json("queues", "clean", target_url, "--yes", "--export", saved)["jobs"] == 2
     assert other.call("EXISTS", "bull:{a}:2") == 0
     assert run_json("queues", "restore", saved, target_url, "--yes")["jobs"] == 2
@@ -123,7 +125,8 @@ def test_reports_partial_result_when_nodes_cannot_be_listed(cluster):
 
 def test_a_queue_whose_slot_migrates_is_read_but_not_changed(cluster):
     target, source = cluster[:2]
-    slot, ids = get_key_slot("{a}"), [as_text(node.call("CLUSTER", "MYID")) for node in cluster[:2]]
+    slot = get_key_slot("{a}")
+    ids = [as_text(node.call("CLUSTER", "MYID")) for node in cluster[:2]]
     target.call("CLUSTER", "SETSLOT", slot, "IMPORTING", ids[1])
     source.call("CLUSTER", "SETSLOT", slot, "MIGRATING", ids[0])
     try:
@@ -143,7 +146,8 @@ def test_a_queue_whose_slot_migrates_is_read_but_not_changed(cluster):
 def test_a_dead_master_makes_every_result_partial(tmp_path):
     with running_cluster(tmp_path, binaries.find_embedded()) as servers:
         fill(servers)
-        target_url, dead = url(servers[0]), f"{LOOPBACK}:{servers[1].port}"
+        target_url = url(servers[0])
+        dead = f"{LOOPBACK}:{servers[1].port}"
         servers[0].call("CONFIG", "SET", "cluster-require-full-coverage", "no")
         servers[0].call("CONFIG", "SET", "cluster-node-timeout", 600_000)  # or it stops serving
         servers[1].kill()

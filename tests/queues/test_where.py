@@ -130,6 +130,9 @@ print("done")
 
     result = subprocess.run(
         [sys.executable, "-c", script, *HOSTILE],
-        capture_output=True, text=True, check=False, preexec_fn=limit,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=False,
+        preexec_fn=limit,
+    )
     assert result.stdout == "done\n", result.stderr

@@ -60,8 +60,10 @@ def runs(count: int, values: int) -> dict[str, str]:
     """Return the series of a server that was started `count` times, `values` scrapes each."""
     kept = f"1x{values - 1} stale"
     after = ["", *(f"_x{values * number} " for number in range(1, count))]
-    return {f'redis_instance_info{{run_id="{chr(ord("a") + number)}"}}': f"{gap}{kept}"
-            for number, gap in enumerate(after)}  # fmt: skip
+    return {
+        f'redis_instance_info{{run_id="{chr(ord("a") + number)}"}}': f"{gap}{kept}"
+        for number, gap in enumerate(after)
+    }
 
 
 def errors(kind: str, values: str) -> dict[str, str]:
@@ -139,9 +141,13 @@ VOLUME = (
 )
 
 DISCOVERED_QUEUE_ALERTS = (
-    "RedisQueueNotServed", "RedisQueueBehind", "RedisQueueFailing", "RedisDelayedJobsOverdue",
-    "RedisFlowParentsStuck", "RedisSchedulerDead",
-)  # fmt: skip
+    "RedisQueueNotServed",
+    "RedisQueueBehind",
+    "RedisQueueFailing",
+    "RedisDelayedJobsOverdue",
+    "RedisFlowParentsStuck",
+    "RedisSchedulerDead",
+)
 """Alerts for automatically discovered queues."""
 
 EVERY = 'filename="/config/every-queue.lua"'
@@ -231,7 +237,14 @@ def refusals() -> Iterator[Case]:
 
 CASES = (
     Case("all is well", {}, 40),
-    *SERVING, *CONNECTIONS, *APPEND_ONLY_FILE, *MEMORY, *VOLUME, *ARCHIVE, *EVERY_QUEUE,
+    *SERVING,
+    *CONNECTIONS,
+    *APPEND_ONLY_FILE,
+    *MEMORY,
+    *VOLUME,
+    *ARCHIVE,
+    *EVERY_QUEUE,
     *QUEUE,
-    *counters(), *refusals(),
-)  # fmt: skip
+    *counters(),
+    *refusals(),
+)

@@ -136,10 +136,16 @@ def _findings_of_logs() -> list[tuple[Diagnosis, ...]]:
 
 def with_flush_in_backup(result: Diagnoses, kind: str = "flush") -> Diagnoses:
     loss = OpenLoss(
-        time_ms=int(1000 * (result.examined_at or 1e9)) - 14_000, point="1:2", kind=kind,
-        queues=tuple(result.queues[:1]), jobs=18, is_certain=True, is_of_all_queues=True,
-        description="a flush deleted 18 jobs", advice=f"{RESTORE} --all-queues",
-    )  # fmt: skip
+        time_ms=int(1000 * (result.examined_at or 1e9)) - 14_000,
+        point="1:2",
+        kind=kind,
+        queues=tuple(result.queues[:1]),
+        jobs=18,
+        is_certain=True,
+        is_of_all_queues=True,
+        description="a flush deleted 18 jobs",
+        advice=f"{RESTORE} --all-queues",
+    )
     advice = BackupCommandBuilder("backup", "redis://h:1")
     status = BackupStatus(
         summary=(), proof=None, faults=(), losses=[loss], notes=(), advice=advice, values={}

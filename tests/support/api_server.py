@@ -25,7 +25,8 @@ def _plural(kind: str) -> str:
 
 
 def _build_response(url: str, held: Sequence[Manifest]) -> Manifest:
-    path, query = urlsplit(url).path, parse_qs(urlsplit(url).query)
+    path = urlsplit(url).path
+    query = parse_qs(urlsplit(url).query)
     if path == "/version":
         return {"major": "1", "minor": "31", "gitVersion": "v1.31.0"}
     if path == "/api":

@@ -20,7 +20,8 @@ def command(*args: bytes) -> bytes:
     return b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in args)
 
 
-MULTI, EXEC = command(b"MULTI"), command(b"EXEC")
+MULTI = command(b"MULTI")
+EXEC = command(b"EXEC")
 COMMANDS = st.builds(
     lambda name, payloads: command(name, *payloads),
     NAMES,

@@ -114,7 +114,8 @@ def archiving(
 @contextlib.contextmanager
 def maintained(url, store, policy):
     """Run `archive run`, and yield a function that returns the next notice of a kind."""
-    notices, stop = queue.SimpleQueue(), threading.Event()
+    notices = queue.SimpleQueue()
+    stop = threading.Event()
     arguments = (url, str(store), notices.put, stop)
     thread = threading.Thread(target=archive.run, args=arguments, kwargs={"maintenance": policy})
 
@@ -133,10 +134,8 @@ def maintained(url, store, policy):
 
 def end_with_clock_ahead(store: Store) -> int:
     """Store the last segment that an idle archiver writes with its clock two hours ahead."""
-    position, time_ms = (
-        succession.find_resume_position(store, segments.load_chains(store)),
-        clock.now_ms() + 7_200_000,
-    )
+    position = succession.find_resume_position(store, segments.load_chains(store))
+    time_ms = clock.now_ms() + 7_200_000
     body = wire.encode_select(position.db)
     head = StreamSegmentHeader(
         number=position.number,

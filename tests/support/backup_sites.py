@@ -32,7 +32,9 @@ class BackupEnv:
     """The per-queue rules to pass to the next backup process."""
 
     def __init__(self, folder, stack):
-        self.folder, self._stack, self.address = folder, stack, str(folder / "store")
+        self.folder = folder
+        self._stack = stack
+        self.address = str(folder / "store")
         self.store = open_store(self.address)
         self.server = stack.enter_context(start_server(folder / "live", *SETTINGS))
         self.url = f"redis://{LOOPBACK}:{self.server.port}"
@@ -60,7 +62,8 @@ class BackupEnv:
 
     def plant(self, name, jobs, db=0):
         """Write waiting jobs as BullMQ does, for tests that need no worker."""
-        base, now = f"bull:{name}", clock.now_ms()
+        base = f"bull:{name}"
+        now = clock.now_ms()
         script = """
             redis.call('HSET', ARGV[1] .. ':meta', 'opts.maxLenEvents', 10000)
             for _ = 1, ARGV[2] do

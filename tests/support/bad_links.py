@@ -20,7 +20,10 @@ class FaultyProxy(TcpProxy):
 
     def __init__(self, target, fault="", *, after=0, times=1, rate=1 << 20):
         super().__init__(target)
-        self.fault, self.after, self.times, self.rate = fault, after, times, rate
+        self.fault = fault
+        self.after = after
+        self.times = times
+        self.rate = rate
         self.hits = self.connections = 0
         self.answered = 0
         """Bytes that the server sent."""

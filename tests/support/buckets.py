@@ -24,7 +24,9 @@ MINIO = CACHE / "sturdis/minio/minio"
 AZURITE = CACHE / "sturdis/azurite/node_modules/.bin/azurite-blob"
 """Installed by scripts/azurite."""
 
-KEY, SECRET, BUCKET = "tests", "of-the-tests", "jobs"
+KEY = "tests"
+SECRET = "of-the-tests"
+BUCKET = "jobs"
 
 
 def check_minio() -> str:
@@ -45,9 +47,12 @@ class S3Server:
     def environ(self, **others: str) -> dict[str, str]:
         """Return the environment variables that clients need to connect."""
         return {
-            "AWS_ENDPOINT_URL": f"http://{self.host}:{self.port}", "AWS_REGION": "us-east-1",
-            "AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET, **others,
-        }  # fmt: skip
+            "AWS_ENDPOINT_URL": f"http://{self.host}:{self.port}",
+            "AWS_REGION": "us-east-1",
+            "AWS_ACCESS_KEY_ID": KEY,
+            "AWS_SECRET_ACCESS_KEY": SECRET,
+            **others,
+        }
 
     def request(self, curl: str, method: str, path: str, *options: str) -> str:
         """Send a signed request that obstore has no call for, and return the reply."""
@@ -115,7 +120,8 @@ def check_azurite() -> str:
 @contextlib.contextmanager
 def azurite(folder: Path) -> Iterator[dict[str, str]]:
     """Run Azurite with one container, and yield the environment variables for clients."""
-    port, key = ports.free_port(), base64.b64encode(SECRET.encode()).decode()
+    port = ports.free_port()
+    key = base64.b64encode(SECRET.encode()).decode()
     endpoint = f"http://{LOOPBACK}:{port}/{KEY}"
     command = [
         str(AZURITE), "--blobHost", LOOPBACK, "--blobPort", str(port), "--inMemoryPersistence",

@@ -125,7 +125,8 @@ class Engine:
         hosts.write_text(f"127.0.0.1 localhost {' '.join(model['services'])}\n")
         yield from ("--ro-bind", str(hosts), "/etc/hosts")
         for config in service.get("configs", ()):
-            file, content = self.folder / config["source"], model["configs"][config["source"]]
+            file = self.folder / config["source"]
+            content = model["configs"][config["source"]]
             if not file.exists() or file.read_text() != content["content"]:
                 file.write_text(content["content"])
             yield from ("--ro-bind", str(file), config["target"])

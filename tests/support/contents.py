@@ -41,7 +41,8 @@ def read_value(conn: RedisConnection, key: bytes) -> object:
 
 def _read_stream(conn: RedisConnection, key: bytes) -> tuple[object, object]:
     """Return the entries and groups, without pending entries whose message was deleted."""
-    entries, groups = conn.call("XRANGE", key, "-", "+"), []
+    entries = conn.call("XRANGE", key, "-", "+")
+    groups = []
     ids = {entry_id for entry_id, _fields in entries}
     for group in map(reply_to_dict, conn.call("XINFO", "GROUPS", key)):
         pending = conn.call("XPENDING", key, group["name"], "-", "+", 1000)

@@ -166,10 +166,8 @@ def _make_rewriter(rewrite: Callable[[str], str]) -> ReplyRewriter:
 
 
 def _rewrite_client_list(text: str) -> str:
-    template, lines = (
-        replies.parse_subfields(read_recording("client-list").splitlines()[-1], between=" "),
-        [],
-    )
+    template = replies.parse_subfields(read_recording("client-list").splitlines()[-1], between=" ")
+    lines = []
     for line in text.splitlines():
         real = replies.parse_subfields(line, between=" ")
         fields = template | {name: real.get(name, "") for name in CLIENT_FIELDS}
@@ -183,7 +181,8 @@ class _Dragonfly(socketserver.ThreadingTCPServer):
 
     def __init__(self, server: Server, folder: Path, mode: str) -> None:
         super().__init__((LOOPBACK, 0), _Forwarder)
-        self.server, self.mode = server, mode
+        self.server = server
+        self.mode = mode
         self.scripts: dict[bytes, bytes] = {}
         self.settings = dict(
             line.partition("\t")[::2] for line in read_recording("config-get-all").splitlines()
@@ -251,7 +250,8 @@ class _Dragonfly(socketserver.ThreadingTCPServer):
         return limit < MAXMEMORY and int(self.server.info("memory")["used_memory"]) > limit
 
     def _set(self, words: CommandArgs) -> tuple[CommandArgs, ReplyRewriter]:
-        name, value = words[2].decode().replace("-", "_"), words[3].decode()
+        name = words[2].decode().replace("-", "_")
+        value = words[3].decode()
         if name not in self.settings:
             return _error(f"ERR Unknown option or number of arguments for CONFIG SET - '{name}'")
         if name == "maxmemory" and value.endswith("mb"):
@@ -342,7 +342,8 @@ class _Forwarder(socketserver.BaseRequestHandler):
     server: _Dragonfly
 
     def handle(self) -> None:
-        reader, rewriters = hiredis.Reader(), deque[ReplyRewriter]()
+        reader = hiredis.Reader()
+        rewriters = deque[ReplyRewriter]()
         with (
             contextlib.suppress(OSError),
             socket.create_connection((LOOPBACK, self.server.server.port)) as backend,

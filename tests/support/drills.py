@@ -116,6 +116,9 @@ kills = st.lists(times, max_size=3, unique=True).map(
 
 drills: st.SearchStrategy[Drill] = build_strategy(
     lambda asked, events, faults, left: make_drill(*asked, *events, *faults, *left),
-    intents, st.lists(job_events, max_size=15), kills, st.lists(scanned_jobs, max_size=4),
-)  # fmt: skip
+    intents,
+    st.lists(job_events, max_size=15),
+    kills,
+    st.lists(scanned_jobs, max_size=4),
+)
 """A strategy for a drill with four submitted jobs, each with an arbitrary outcome."""

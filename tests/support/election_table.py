@@ -16,8 +16,10 @@ def unstamped(after, exact=1, written=0):
     return line(state="whole", term=0, sequence=0, after=after, exact=exact, written=written)
 
 
-WHOLE, BEHIND = line(), line(sequence=3, after=9000)
-EMPTY, UNSEEN = line("empty", 0, 0), line("unseen", 0, 0, exact=0)
+WHOLE = line()
+BEHIND = line(sequence=3, after=9000)
+EMPTY = line("empty", 0, 0)
+UNSEEN = line("unseen", 0, 0, exact=0)
 DAMAGED_AHEAD = line("damaged", sequence=10)
 FOREIGN = set_lineage("ff", line(term=9))
 
@@ -59,7 +61,8 @@ ELECTIONS = {
 """Each member's replication position, the last master, and the expected winner."""
 
 OLD = PositionStamp(5, 9, "aa")
-LATER, NEXT_TERM = PositionStamp(5, 10, "aa"), PositionStamp(6, 20, "bb", "aa", 9)
+LATER = PositionStamp(5, 10, "aa")
+NEXT_TERM = PositionStamp(6, 20, "bb", "aa", 9)
 
 CONTAINMENT_CASES = {
     "nothing to lose": (None, MemberDataState("empty"), True),
@@ -79,7 +82,9 @@ CONTAINMENT_CASES = {
 }
 """The source's stamp, a member, and whether the source is known to have all of it."""
 
-A, B, C = "10.0.0.1", "10.0.0.2", "10.0.0.3"
+A = "10.0.0.1"
+B = "10.0.0.2"
+C = "10.0.0.3"
 
 NAMED_MASTERS = {
     "all agree": (((1, B), (1, B), (1, B)), B),

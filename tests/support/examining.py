@@ -56,9 +56,13 @@ def run_advised_commands(advice: str, folder: Path) -> None:
         prompts = re.match(r"sturdis queues (retry|remove|promote|repair) ", command)
         command_line = f"{command} --yes" if prompts else command
         result = subprocess.run(
-            ["sh", "-c", command_line], cwd=folder, env=os.environ | {"PATH": path},
-            capture_output=True, text=True, check=False,
-        )  # fmt: skip
+            ["sh", "-c", command_line],
+            cwd=folder,
+            env=os.environ | {"PATH": path},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         allowed = (0, 1) if " repair " in command else (0,)  # 1: other problems remain
         assert result.returncode in allowed, f"{command_line}\n{result.stdout}{result.stderr}"
 

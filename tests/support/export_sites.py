@@ -23,7 +23,9 @@ class ExportBackupEnv:
     """A server, and the store of its exports."""
 
     def __init__(self, server, store):
-        self.server, self.address, self.store = server, str(store), open_store(str(store))
+        self.server = server
+        self.address = str(store)
+        self.store = open_store(str(store))
         self.url = f"redis://{LOOPBACK}:{server.port}"
 
     def export(self, every_ms=HOUR_MS):

@@ -166,7 +166,8 @@ class SimulatedCluster:
 
     def _reconcile(self) -> None:
         """Simulate the controller: adopt the pod, and replace it if its template changed."""
-        live, live_pod = self.stateful_set, self.facts.pod
+        live = self.stateful_set
+        live_pod = self.facts.pod
         if live is None or live_pod is None or "deletionTimestamp" in live["metadata"]:
             return
         assert metadata.selector(self.spec).items() <= live_pod["metadata"]["labels"].items()

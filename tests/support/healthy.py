@@ -17,7 +17,8 @@ QUEUES_PER_LOAD = 3
 
 def collect_false_alarms(link, runs, folder, packages=PACKAGES):
     """Check and repair `runs` times under the healthy.mjs load; return the problems found."""
-    script, alarms = Path(__file__).with_suffix(".mjs"), []
+    script = Path(__file__).with_suffix(".mjs")
+    alarms = []
     with contextlib.ExitStack() as stack:
         loads = []
         for package in packages:

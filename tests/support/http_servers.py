@@ -46,7 +46,8 @@ def fixed_response_server(
 
 @contextlib.contextmanager
 def serving(server):
-    server.seen, server.daemon_threads = [], True
+    server.seen = []
+    server.daemon_threads = True
     thread = threading.Thread(target=server.serve_forever, args=(0.01,))
     thread.start()
     with server:

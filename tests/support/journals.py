@@ -35,14 +35,16 @@ class JournalBackup:
     """A server's address, and the store of its exports."""
 
     def __init__(self, port, address, url=""):
-        self.url, self.address = url or f"redis://{LOOPBACK}:{port}", str(address)
+        self.url = url or f"redis://{LOOPBACK}:{port}"
+        self.address = str(address)
         self.store = open_store(self.address)
         self._notices = SimpleQueue()
 
     @contextmanager
     def running(self, store=None, **options):
         """Run the archiver during the block, which begins once its first export is stored."""
-        stop, self._notices = threading.Event(), SimpleQueue()
+        stop = threading.Event()
+        self._notices = SimpleQueue()
         exporter = ContinuousExporter(
             at_address(self.url), store or self.store, self._notices.put, **options
         )

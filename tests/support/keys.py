@@ -10,7 +10,9 @@ class Key:
 
     def __init__(self, path: Path) -> None:
         identity = pyrage.x25519.Identity.generate()
-        self.path, self.secret, self.public = path, str(identity), str(identity.to_public())
+        self.path = path
+        self.secret = str(identity)
+        self.public = str(identity.to_public())
         path.write_text(f"# public key: {self.public}\n{self.secret}\n")
         self.option = ("--key-file", str(path))
 

@@ -24,9 +24,13 @@ MAILS = Queue("bull", "mails")
 NAME = "bull:bWFpbHM="
 ELSEWHERE = NotVisible("elsewhere")
 HEALTHY_SAMPLE = QueueSample(
-    MAILS, {"waiting": 3, "active": 1, "completed": 5},
-    next_jobs=("7",), counter=9, highest=9, active=frozenset({"6"}),
-)  # fmt: skip
+    MAILS,
+    {"waiting": 3, "active": 1, "completed": 5},
+    next_jobs=("7",),
+    counter=9,
+    highest=9,
+    active=frozenset({"6"}),
+)
 
 IDLE = replace(HEALTHY_SAMPLE, active=frozenset())
 MEMORY_SHARES = (
@@ -40,9 +44,13 @@ MEMORY_SHARES = (
 
 def client(name: str = "", **overrides: Any) -> ClientConnection:
     defaults: dict[str, Any] = {
-        "address": "10.0.0.7:4000", "idle": 1, "command": "get", "flags": "N", "library": "",
+        "address": "10.0.0.7:4000",
+        "idle": 1,
+        "command": "get",
+        "flags": "N",
+        "library": "",
         "pending": 0,
-    }  # fmt: skip
+    }
     return ClientConnection(name=name, **(defaults | overrides))
 
 

@@ -84,7 +84,9 @@ class SimulatedMigration:
 
     def run(self, goal: MigrationGoal, requests: int = NEVER) -> bool:
         """Run toward the goal, and return whether it was reached within the request limit."""
-        self.requests_left, self.steps, self.sent_to = requests, [], None
+        self.requests_left = requests
+        self.steps = []
+        self.sent_to = None
         try:
             while step := plan.next_step(goal, seen := self.look()):
                 self.strays = seen.stray_job_count
@@ -104,7 +106,8 @@ class SimulatedMigration:
         self._write()
 
     def _get_state(self, side: Side) -> MigrationServerStatus:
-        server, other = self.of(side), self.of(side.other)
+        server = self.of(side)
+        other = self.of(side.other)
         synced = server.role is MigrationRole.FOLLOWER and server.writes == other.writes
         resumes = server.can_resume and server.writes == other.writes[: len(server.writes)]
         synced = synced and server.note == other.note
@@ -141,7 +144,8 @@ class SimulatedMigration:
             self._replicate(side)
 
     def _replicate(self, side: Side) -> None:
-        server, other = self.of(side), self.of(side.other)
+        server = self.of(side)
+        other = self.of(side.other)
         server.writes, server.note = list(other.writes), other.note
 
     def _write_note(self, side: Side, note: MigrationMarker | None) -> None:
@@ -167,7 +171,8 @@ class SimulatedMigration:
 
     def _copy(self, side: Side) -> None:
         """Copy one key after another, in any order."""
-        server, closed = self.of(side), self.of(side.other)
+        server = self.of(side)
+        closed = self.of(side.other)
         assert closed.role is MigrationRole.CLOSED
         for key in reversed(closed.writes):
             if key not in server.writes:
@@ -178,7 +183,8 @@ class SimulatedMigration:
         self._write_note(side, replace(server.note, copying=False))
 
     def _close(self, side: Side) -> None:
-        server, other = self.of(side), self.of(side.other)
+        server = self.of(side)
+        other = self.of(side.other)
 
         def close() -> None:
             server.can_resume = MigrationRole.FOLLOWER in {server.role, other.role}
@@ -195,8 +201,11 @@ class SimulatedMigration:
         note = self.of(side).note
         assert note is not None
         old = self.of(side.other)
-        left, old.can_replace = len(old.writes), old.role is MigrationRole.CLOSED
+        left = len(old.writes)
+        old.can_replace = old.role is MigrationRole.CLOSED
         self._write_note(side, replace(note, turn=note.turn + 1, writer=side, left=left))
 
     def _release(self, side: Side) -> None:
-        self.held, self.clients_at, self.sent_to = False, side, side
+        self.held = False
+        self.clients_at = side
+        self.sent_to = side

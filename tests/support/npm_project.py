@@ -99,21 +99,31 @@ class Project:
 
     def run(self, script, *extra_args):
         return subprocess.run(
-            self.command(script, *extra_args), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT, text=True, check=False,
-        )  # fmt: skip
+            self.command(script, *extra_args),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+        )
 
 
 @contextmanager
 def registry(cache):
     """Yield an environment in which npm has only the stand-in, and the paths that it asks for."""
     with ThreadingHTTPServer(("127.0.0.1", 0), StandInRegistry) as server:
-        server.url, server.asked = f"http://127.0.0.1:{server.server_port}", []
+        server.url = f"http://127.0.0.1:{server.server_port}"
+        server.asked = []
         threading.Thread(target=server.serve_forever, daemon=True).start()
         settings = {
-            "registry": server.url, "cache": str(cache), "noproxy": "127.0.0.1", "audit": "false",
-            "fund": "false", "update_notifier": "false", "ignore_scripts": "true",
-        }  # fmt: skip
+            "registry": server.url,
+            "cache": str(cache),
+            "noproxy": "127.0.0.1",
+            "audit": "false",
+            "fund": "false",
+            "update_notifier": "false",
+            "ignore_scripts": "true",
+        }
         environ = {name: to for name, to in os.environ.items() if "npm_config" not in name.lower()}
         try:
             yield environ | {f"npm_config_{key}": to for key, to in settings.items()}, server.asked

@@ -35,8 +35,11 @@ SPEC = Spec(topology="sentinel", failover=Failover(FAILOVER_SECONDS))
 
 class Pod:
     def __init__(self, spec: Spec, number: int, folder: Path, port: int, sentinel_port: int):
-        self.host, self.port, self.sentinel_port = HOSTS[number], port, sentinel_port
-        self.folder, self.parts = folder, folder / "data/appendonlydir"
+        self.host = HOSTS[number]
+        self.port = port
+        self.sentinel_port = sentinel_port
+        self.folder = folder
+        self.parts = folder / "data/appendonlydir"
         self.before_server = folder / "before-server.sh"
         """Runs once, between the start script and the server."""
         self._name = metadata.master_name(spec)
@@ -56,7 +59,8 @@ class Pod:
     def _image(self, shell_name: str) -> shells.Shell:
         shell = shells.shell(shell_name, shutil.which("redis-server"), self.folder, client=True)
         shells.add_tools(shell, shells.SENTINEL_TOOLS)
-        server, once = self.folder / "programs/redis-server", self.before_server
+        server = self.folder / "programs/redis-server"
+        once = self.before_server
         hook = f'case "$*" in *--aclfile*) [ ! -e {once} ] || {{ . {once}; rm {once}; }} ;; esac'
         server.write_text(server.read_text().replace("\n", f"\n{hook}\n", 1))
         return shell
@@ -126,7 +130,8 @@ def wait_until_settled(pods):
     masters = []
 
     def is_settled():
-        infos, views = [pod.info() for pod in pods], [pod.sentinel_view() for pod in pods]
+        infos = [pod.info() for pod in pods]
+        views = [pod.sentinel_view() for pod in pods]
         masters[:] = [pod for pod in pods if {pod.host} == {view.get("ip") for view in views}]
         replicas = [(info.get("master_link_status"), info.get("slave_priority")) for info in infos]
         full_timeout = {str(sentinel_conf.compute_down_after_ms(FAILOVER_SECONDS))}

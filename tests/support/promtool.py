@@ -49,8 +49,10 @@ class AlertTestCase:
         expr_test = {"expr": FIRING, "eval_time": f"{self.minute}m", "exp_samples": expected}
         series = [{"series": name, "values": values} for name, values in self.series.items()]
         return {
-            "interval": "30s", "input_series": series, "promql_expr_test": [expr_test],
-        }  # fmt: skip
+            "interval": "30s",
+            "input_series": series,
+            "promql_expr_test": [expr_test],
+        }
 
 
 def assert_fires(
@@ -65,9 +67,10 @@ def assert_fires(
 
 def _run_rule_tests(trials: Sequence[AlertTestCase], folder: Path) -> str:
     test = {
-        "rule_files": ["rules.json"], "evaluation_interval": "30s",
+        "rule_files": ["rules.json"],
+        "evaluation_interval": "30s",
         "tests": [trial.as_test() for trial in trials],
-    }  # fmt: skip
+    }
     write(folder / "test.json", test)
     result = run("test", "rules", "test.json", folder=folder)
     return result.stdout + result.stderr if result.returncode else ""

@@ -14,8 +14,13 @@ from sturdis.queues.find import JobSearch
 from sturdis.queues.undo_file import UndoFile
 
 VOLATILE_FIELDS = (
-    "timestamp", "processedOn", "finishedOn", "retriedOn", "stacktrace", "sturdis:paused",
-)  # fmt: skip
+    "timestamp",
+    "processedOn",
+    "finishedOn",
+    "retriedOn",
+    "stacktrace",
+    "sturdis:paused",
+)
 """Fields that differ between two queues, or are ours."""
 
 QUEUE = Queue("bull", "mails")

@@ -26,7 +26,9 @@ READS = {
     b"zset": ("ZRANGE", 0, -1, "WITHSCORES"),
 }
 
-QUEUE, WAIT, SIZE = Queue("bull", "mails"), "bull:mails:wait", 9_000
+QUEUE = Queue("bull", "mails")
+WAIT = "bull:mails:wait"
+SIZE = 9_000
 FIELDS = {b"name": b"x", b"opts": b"{}", b"timestamp": b"1"}
 
 

@@ -35,12 +35,14 @@ CACHE_KEY_COUNT = 100_000
 
 
 def add_queue(server: Server, name: str, db: int = 0) -> None:
-    server.call_all([
-        *([("SELECT", db)] if db else []),
-        ("HSET", f"bull:{name}:meta", "version", "bullmq:6.9.0"),
-        ("HSET", f"bull:{name}:1", "opts", "{}", "timestamp", 5),
-        ("LPUSH", f"bull:{name}:wait", 1),
-    ])  # fmt: skip
+    server.call_all(
+        [
+            *([("SELECT", db)] if db else []),
+            ("HSET", f"bull:{name}:meta", "version", "bullmq:6.9.0"),
+            ("HSET", f"bull:{name}:1", "opts", "{}", "timestamp", 5),
+            ("LPUSH", f"bull:{name}:wait", 1),
+        ]
+    )
 
 
 def add_cache(server: Server, keys: int = CACHE_KEY_COUNT) -> None:

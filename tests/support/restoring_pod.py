@@ -53,11 +53,13 @@ class Pod:
         user = "sturdis@" if password else ""
         target = TargetRequest(f"redis://{user}{LOOPBACK}:{self.port}", password)
         notices: queue.SimpleQueue[Notice] = queue.SimpleQueue()
-        stop, defaults = threading.Event(), {"port": self.archive_port, "every": 0.05}
+        stop = threading.Event()
+        defaults = {"port": self.archive_port, "every": 0.05}
         run = threading.Thread(
-            target=serving.run, args=(target, self.store, notices.put, stop),
+            target=serving.run,
+            args=(target, self.store, notices.put, stop),
             kwargs=defaults | options,
-        )  # fmt: skip
+        )
         run.start()
         try:
             yield notices
@@ -69,9 +71,10 @@ class Pod:
         """Start the restore script, which runs before or alongside the server."""
         write_script(self.folder, self.spec, self.port)
         paths = ScriptPaths(
-            str(self.folder / "data"), str(self.folder / "redis.conf"),
+            str(self.folder / "data"),
+            str(self.folder / "redis.conf"),
             str(self.folder / "run/users.acl"),
-        )  # fmt: skip
+        )
         endpoint = ArchiverEndpoint(LOOPBACK, self.archive_port, ports.free_port())
         script = self.folder / "restore.sh"
         script.write_text(pod_scripts.render_restore_script(self.spec, endpoint, paths))

@@ -109,7 +109,9 @@ class RoundTripEnv:
     """The server of a trial. Without a backup, it is the control."""
 
     def __init__(self, trial, folder, stack):
-        self.trial, self.folder, self.stack = trial, folder, stack
+        self.trial = trial
+        self.folder = folder
+        self.stack = stack
         self.store = open_store(str(folder / "store"))
         if trial.twist in ("cluster", "proxy"):
             masters = 1 if trial.twist == "proxy" else 2
@@ -204,9 +206,13 @@ class Journal(Archive):
 
     def export(self):
         self.newest = export_creation.create_export(
-            at_address(self.url), self.store, HOUR_MS, previous=self.newest,
-            baseline=self.baseline, journal=self.recorder,
-        )  # fmt: skip
+            at_address(self.url),
+            self.store,
+            HOUR_MS,
+            previous=self.newest,
+            baseline=self.baseline,
+            journal=self.recorder,
+        )
 
     def catch_up(self):
         wait_until(lambda: self.recorder.sync() is not None, "the journal is stored")
@@ -314,7 +320,8 @@ def run(trial, programs):
         app("open", definitions)
         trips = [*play(backup_env, app)]
         calls = app("calls")
-    failures, jobs = [], 0
+    failures = []
+    jobs = 0
     for number, program in enumerate(programs):
         mismatches = []
         for before, after in trips:

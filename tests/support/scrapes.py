@@ -37,8 +37,11 @@ class ScrapeResult:
 
     def states(self, **queue: str) -> dict[str, float]:
         """Return a queue's job counts by state."""
-        samples = ((dict(labels), value) for (name, labels), value in self.values.items()
-                 if name == "bullmq_job_count")  # fmt: skip
+        samples = (
+            (dict(labels), value)
+            for (name, labels), value in self.values.items()
+            if name == "bullmq_job_count"
+        )
         return {
             labels["state"]: value for labels, value in samples if labels.items() >= queue.items()
         }
@@ -46,7 +49,8 @@ class ScrapeResult:
 
 def read(text: str) -> ScrapeResult:
     """Read a text as Prometheus does."""
-    kinds, values = {}, {}
+    kinds = {}
+    values = {}
     for family in text_string_to_metric_families(text):
         for sample in family.samples:
             kinds[sample.name] = family.type

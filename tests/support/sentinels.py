@@ -76,7 +76,8 @@ def shell(command: str) -> "subprocess.CompletedProcess[str]":
 def sentinel(folder: Path, *lines: str, **masters: int) -> Iterator[Server]:
     """Run one sentinel without Sturdis, for the masters at these ports; `lines` are its own."""
     folder.mkdir()
-    port, conf = ports.free_port(), folder / "sentinel.conf"
+    port = ports.free_port()
+    conf = folder / "sentinel.conf"
     monitors = (
         f"sentinel monitor {name} {LOOPBACK} {master_port} 1"
         for name, master_port in masters.items()

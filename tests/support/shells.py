@@ -30,11 +30,13 @@ SHELLS = (
 
 IMAGES = tuple(
     pytest.param(
-        row.server, shell,
-        id=f"{row}-{shell}", marks=[pytest.mark.tier(row.tier), pytest.mark.tier(shell)],
+        row.server,
+        shell,
+        id=f"{row}-{shell}",
+        marks=[pytest.mark.tier(row.tier), pytest.mark.tier(shell)],
     )
     for row, shell in zip(matrix.ROWS, ("busybox", "dash", "busybox", "dash"), strict=True)
-)  # fmt: skip
+)
 """Every server of the matrix, and each product with both shells."""
 
 
@@ -73,7 +75,8 @@ def shell(name: str, server: str, folder: Path, *, client: bool = False) -> Shel
     of the nearest that is here.
     """
     tiers.need(name)
-    tools, programs = folder / "tools", folder / "programs"
+    tools = folder / "tools"
+    programs = folder / "programs"
     tools.mkdir(parents=True)
     programs.mkdir()
     busybox = shutil.which("busybox") if name == "busybox" else None

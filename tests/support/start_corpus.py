@@ -116,29 +116,62 @@ def make_aof_files(names: str, *entries: str, empty: str = "") -> dict[str, byte
 
 TORN = [
     cut(f"torn-{number}", tail)
-    for number, tail in enumerate((
-        b"*", b"*3", b"*3\r", b"*3\r\n", b"*3\r\n$", b"*3\r\n$3\r\n",
-        SET[:-1], SET[:-2], SET[:-4], BINARY[:-1], BINARY[:40], BINARY[:130],
-        command(b"SET", b"k" * 300_000)[:-7], b"#", b"#TS:17954", STAMP[:-1],
-        MULTI, MULTI + SET, MULTI + SET[:-4], MULTI + SET + EXEC[:-1], MULTI + b"#TS:1",
-        MULTI + BINARY[:-3], MULTI + SET + EXEC[:-3], LONG[:-1], MULTI + SET + LONG[:-9],
-    ))
-]  # fmt: skip
+    for number, tail in enumerate(
+        (
+            b"*",
+            b"*3",
+            b"*3\r",
+            b"*3\r\n",
+            b"*3\r\n$",
+            b"*3\r\n$3\r\n",
+            SET[:-1],
+            SET[:-2],
+            SET[:-4],
+            BINARY[:-1],
+            BINARY[:40],
+            BINARY[:130],
+            command(b"SET", b"k" * 300_000)[:-7],
+            b"#",
+            b"#TS:17954",
+            STAMP[:-1],
+            MULTI,
+            MULTI + SET,
+            MULTI + SET[:-4],
+            MULTI + SET + EXEC[:-1],
+            MULTI + b"#TS:1",
+            MULTI + BINARY[:-3],
+            MULTI + SET + EXEC[:-3],
+            LONG[:-1],
+            MULTI + SET + LONG[:-9],
+        )
+    )
+]
 
 NULS = [
     cut(f"nuls-{number}", tail)
-    for number, tail in enumerate((
-        bytes(1), bytes(512), SET[:-4] + bytes(512), SET[:-1] + bytes(3),
-        MULTI + SET + bytes(4096), STAMP[:7] + bytes(9), STAMP[:7] + bytes(4096),
-        MULTI + STAMP[:7] + bytes(4096), b"*3\r\n$5" + bytes(20), bytes(MAX_TRUNCATE_BYTES),
-        command(b"SET", b"k", bytes(90))[:-30],
-    ))
-]  # fmt: skip
+    for number, tail in enumerate(
+        (
+            bytes(1),
+            bytes(512),
+            SET[:-4] + bytes(512),
+            SET[:-1] + bytes(3),
+            MULTI + SET + bytes(4096),
+            STAMP[:7] + bytes(9),
+            STAMP[:7] + bytes(4096),
+            MULTI + STAMP[:7] + bytes(4096),
+            b"*3\r\n$5" + bytes(20),
+            bytes(MAX_TRUNCATE_BYTES),
+            command(b"SET", b"k", bytes(90))[:-30],
+        )
+    )
+]
 
 DAMAGED = [
     corrupt_case("byte-lost", WHOLE + SET[1:] + SET),
     corrupt_case("length-too-short", WHOLE + SET.replace(b"$1", b"$0") + SET),
-    corrupt_case("length-swallows-commands", WHOLE + SET.replace(b"$1\r\nv", b"$999\r\nv") + SET + SET),
+    corrupt_case(
+        "length-swallows-commands", WHOLE + SET.replace(b"$1\r\nv", b"$999\r\nv") + SET + SET
+    ),
     corrupt_case("length-is-no-number", WHOLE + SET.replace(b"$3", b"$x") + SET),
     corrupt_case("count-too-large", WHOLE + SET.replace(b"*3", b"*4") + SET),
     corrupt_case("line-feed-alone", WHOLE + SET.replace(b"k\r\n", b"k\n") + SET),
@@ -155,9 +188,11 @@ DAMAGED = [
     corrupt_case("stamp-longer-than-servers-read", WHOLE + b"#" + b"x" * 1500 + b"\n"),
     corrupt_case("nothing-known", b"\n" + WHOLE),
     corrupt_case("far-from-the-end", WHOLE + SET[1:] + SET * 50_000),
-    rejected_case("nuls-for-long", "data.long_tail", make_files(WHOLE + bytes(MAX_TRUNCATE_BYTES + 1))),
+    rejected_case(
+        "nuls-for-long", "data.long_tail", make_files(WHOLE + bytes(MAX_TRUNCATE_BYTES + 1))
+    ),
     rejected_case("open-for-long", "data.long_tail", make_files(WHOLE + MULTI + SET * 40_000)),
-]  # fmt: skip
+]
 
 CONFIG = command(b"config", b"set", b"requirepass", b"")
 RESP = command(b"SET", b"k", SET + CONFIG + b"\r\nacl\r\n")
@@ -171,39 +206,53 @@ FOREIGN = [
     corrupt_case("a-library-to-load", WHOLE + MULTI + command(b"Module", b"LOAD", b"/x.so") + EXEC),
     corrupt_case("another-master", WHOLE + command(b"REPLICAOF", b"host", b"6379") + WHOLE),
     corrupt_case("keys-sent-away", WHOLE + command(b"migrate", b"host", b"6379", b"k", b"0", b"9")),
-    corrupt_case("a-zero-byte-behind-a-name", WHOLE + command(b"CONFIG\0x", b"set", b"a", b"b") + SET),
-    valid_case("jobs-of-these-names", make_files(WHOLE + command(b"HSET", b"config", b"name", b"config"))),
+    corrupt_case(
+        "a-zero-byte-behind-a-name", WHOLE + command(b"CONFIG\0x", b"set", b"a", b"b") + SET
+    ),
+    valid_case(
+        "jobs-of-these-names", make_files(WHOLE + command(b"HSET", b"config", b"name", b"config"))
+    ),
     valid_case("text-that-looks-like-commands", make_files(WHOLE + RESP + SET)),
-    valid_case("a-function-with-such-lines", make_files(command(b"FUNCTION", b"LOAD", LIBRARY) + SET)),
-    valid_case("a-script-of-redis-6", make_files(WHOLE + command(b"EVAL", b"return {'\r\nacl\r\n'}", b"0"))),
-]  # fmt: skip
+    valid_case(
+        "a-function-with-such-lines", make_files(command(b"FUNCTION", b"LOAD", LIBRARY) + SET)
+    ),
+    valid_case(
+        "a-script-of-redis-6", make_files(WHOLE + command(b"EVAL", b"return {'\r\nacl\r\n'}", b"0"))
+    ),
+]
 """Commands that no server writes, and what only looks like them."""
 
 SEVERAL = [
     valid_case("two-increments", with_manifest(BASE_LINE + LINE + SECOND_LINE)),
     rejected_case(
-        "earlier-torn", "data.torn_earlier",
+        "earlier-torn",
+        "data.torn_earlier",
         make_files(WHOLE + SET[:-4]) | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: SET},
     ),
     rejected_case(
-        "earlier-open", "data.torn_earlier",
+        "earlier-open",
+        "data.torn_earlier",
         make_files(WHOLE + MULTI) | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: b""},
     ),
     rejected_case(
-        "earlier-damaged", "data.corrupt",
+        "earlier-damaged",
+        "data.corrupt",
         make_files(SET[1:] + WHOLE) | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: SET[:-4]},
     ),
     Case(
         "last-torn",
         make_files() | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: SET + MULTI},
-        make_files() | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: SET}
+        make_files()
+        | {MANIFEST: BASE_LINE + LINE + SECOND_LINE, SECOND: SET}
         | {f"cut/appendonly.aof.2.incr.aof.{len(SET)}": MULTI},
     ),
-]  # fmt: skip
+]
 
 MANIFESTS = [
     valid_case("history", with_manifest(BASE_LINE + b"file gone seq 1 type h\n" + LINE)),
-    valid_case("other-keys", with_manifest(BASE_LINE + LINE[:-1] + b" startoffset 0 endoffset 7\n")),
+    valid_case(
+        "other-keys", with_manifest(BASE_LINE + LINE[:-1] + b" startoffset 0 endoffset 7\n")
+    ),
     valid_case("comment", with_manifest(b"# by hand\n" + BASE_LINE + LINE)),
     valid_case("tabs", with_manifest(b"\t" + BASE_LINE + LINE.replace(b" ", b"\t "))),
     valid_case("returns", with_manifest(BASE_LINE[:-1] + b"\r\n" + LINE)),
@@ -227,12 +276,14 @@ MANIFESTS = [
     bad_manifest_case("sequence-falls", BASE_LINE + SECOND_LINE + LINE),
     # The files fit these manifests, so nothing but the rule itself refuses them.
     rejected_case("two-bases-there", "data.manifest", make_aof_files("b1 b2 i2", "b1", "b2", "i2")),
-    rejected_case("falling-and-there", "data.manifest", make_aof_files("b1 i1 i2 i3", "b1", "i2", "i1", "i3")),
+    rejected_case(
+        "falling-and-there", "data.manifest", make_aof_files("b1 i1 i2 i3", "b1", "i2", "i1", "i3")
+    ),
     bad_manifest_case("path-in-history", BASE_LINE + b"file ../x seq 1 type h\n" + LINE),
     bad_manifest_case("no-kind-twice", BASE_LINE + LINE + LINE.replace(b"type i", b"type x")),
     rejected_case("no-increment", "data.missing_file", with_manifest(ABSENT)),
     rejected_case("no-base-file", "data.missing_file", with_manifest(ABSENT_BASE + LINE)),
-]  # fmt: skip
+]
 
 INCONSISTENT = [
     rejected_case(name, "data.manifest", files)
@@ -242,21 +293,26 @@ INCONSISTENT = [
         ("last-increment-given-up", make_aof_files("b2 i2 i3", "b2", "i2", "hi3")),
         ("base-given-up", make_aof_files("b1 i1", "hb1", "i1")),
         ("base-line-lost", make_aof_files("b2 i2", "i2")),
-        ("base-line-lost-of-redis-6", make_aof_files("i1", "i1")
-            | {"appendonlydir/appendonly.aof": SET}),
+        (
+            "base-line-lost-of-redis-6",
+            make_aof_files("i1", "i1") | {"appendonlydir/appendonly.aof": SET},
+        ),
         ("last-line-lost", make_aof_files("b1 i1", "b1")),
         ("last-line-of-three-lost", make_aof_files("b1 i1 i2", "b1", "i1")),
         ("middle-line-lost", make_aof_files("b1 i1 i2 i3", "b1", "i1", "i3")),
         ("first-increment-lost", make_aof_files("b1 i1 i2", "b1", "i2")),
         ("older-manifest", make_aof_files("b1 i1 b2 i2", "b1", "i1")),
-        ("older-manifest-nothing-written-since", make_aof_files("b1 i1 b2", "b1", "i1", empty="i2")),
+        (
+            "older-manifest-nothing-written-since",
+            make_aof_files("b1 i1 b2", "b1", "i1", empty="i2"),
+        ),
         ("number-of-the-base-too-low", make_aof_files("b2 i2", "b2=1", "i2")),
         ("number-of-the-increment-too-low", make_aof_files("b2 i2", "b2", "i2=1")),
         ("base-of-before", make_aof_files("b1 b2 i2", "b1=2", "i2")),
         ("increment-of-before", make_aof_files("b2 i1", "b2", "i1=2", empty="i2")),
         ("increment-twice", make_aof_files("b1 i1", "b1", "i1", "i1=2", empty="i2")),
     )
-]  # fmt: skip
+]
 """Manifests that a server accepts, but that cause data loss."""
 
 CONSISTENT = [
@@ -266,16 +322,24 @@ CONSISTENT = [
         ("history-not-removed-yet", make_aof_files("b1 b2 i1 i2", "b2", "hb1", "hi1", "i2")),
         ("history-not-named-any-more", make_aof_files("b1 b2 i1 i2", "b2", "i2")),
         ("rewrite-failed", make_aof_files("b1 i1 i2", "b1", "i1", "i2")),
-        ("rewrite-failed-and-the-next-did-not",
-            make_aof_files("b1 i1 i2 b2 i3", "b2", "hb1", "hi1", "hi2", "i3")),
-        ("killed-before-the-new-increment-is-named", make_aof_files("b1 i1", "b1", "i1", empty="i2")),
+        (
+            "rewrite-failed-and-the-next-did-not",
+            make_aof_files("b1 i1 i2 b2 i3", "b2", "hb1", "hi1", "hi2", "i3"),
+        ),
+        (
+            "killed-before-the-new-increment-is-named",
+            make_aof_files("b1 i1", "b1", "i1", empty="i2"),
+        ),
         ("killed-before-the-new-base-is-named", make_aof_files("b1 i1 b2 i2", "b1", "i1", "i2")),
         ("number-higher-than-the-name", make_aof_files("b1 i1", "b1=4", "i1=3")),
         ("line-of-an-empty-base-lost", make_aof_files("i1", "i1") | {PATHS["b1"]: EMPTY_BASE}),
         ("line-of-an-empty-increment-lost", make_aof_files("b1", "b1", empty="i1")),
-        ("others-beside", make_aof_files("b1 i1", "b1", "i1") | {"appendonlydir/notes 1.txt": b"x"}),
+        (
+            "others-beside",
+            make_aof_files("b1 i1", "b1", "i1") | {"appendonlydir/notes 1.txt": b"x"},
+        ),
     )
-]  # fmt: skip
+]
 
 REDIS_6_BASE = f"{BASE[:-4]}.aof"
 SELECT = command(b"SELECT", b"0")
@@ -303,12 +367,23 @@ def forge_rdb_trailer(content: bytes) -> bytes:
 
 
 BASES = [
-    rejected_case("settings-behind-a-base", "data.corrupt", with_base(PORTABLE_RDB + SELECT + CONFIG)),
-    rejected_case("settings-in-a-forged-base", "data.corrupt", with_base(forge_rdb_trailer(PORTABLE_RDB + CONFIG))),
-    rejected_case("settings-behind-a-long-line", "data.corrupt", with_base(forge_rdb_trailer(PORTABLE_RDB + LAX))),
+    rejected_case(
+        "settings-behind-a-base", "data.corrupt", with_base(PORTABLE_RDB + SELECT + CONFIG)
+    ),
+    rejected_case(
+        "settings-in-a-forged-base",
+        "data.corrupt",
+        with_base(forge_rdb_trailer(PORTABLE_RDB + CONFIG)),
+    ),
+    rejected_case(
+        "settings-behind-a-long-line",
+        "data.corrupt",
+        with_base(forge_rdb_trailer(PORTABLE_RDB + LAX)),
+    ),
     rejected_case("settings-in-a-base", "data.corrupt", with_base(SET + CONFIG, REDIS_6_BASE)),
     rejected_case(
-        "settings-in-a-base-of-redis-6", "data.corrupt",
+        "settings-in-a-base-of-redis-6",
+        "data.corrupt",
         with_base(PORTABLE_RDB + SELECT + RESP + CONFIG, REDIS_6_BASE),
     ),
     valid_case("text-in-a-base-of-redis-6", with_base(PORTABLE_RDB + SELECT + RESP, REDIS_6_BASE)),
@@ -318,25 +393,35 @@ BASES = [
         {MANIFEST: OTHER_BASE + LINE, f"{BASE[:-4]}.aof": SET, INCREMENT: SET},
     ),
     valid_case("base-of-redis-6", make_redis_6_files()),
-    Case("base-of-redis-6-torn", make_redis_6_files(MULTI + SET), make_redis_6_files() | {
-        f"cut/{REDIS_6_BASE[14:]}.{len(PORTABLE_RDB + SELECT + SET)}": MULTI + SET
-    }),
-    Case("base-of-commands-torn", {MANIFEST: OTHER_BASE, REDIS_6_BASE: SET + SET[:-4]}, {
-        MANIFEST: OTHER_BASE, REDIS_6_BASE: SET, f"cut/{REDIS_6_BASE[14:]}.{len(SET)}": SET[:-4]
-    }),
+    Case(
+        "base-of-redis-6-torn",
+        make_redis_6_files(MULTI + SET),
+        make_redis_6_files()
+        | {f"cut/{REDIS_6_BASE[14:]}.{len(PORTABLE_RDB + SELECT + SET)}": MULTI + SET},
+    ),
+    Case(
+        "base-of-commands-torn",
+        {MANIFEST: OTHER_BASE, REDIS_6_BASE: SET + SET[:-4]},
+        {MANIFEST: OTHER_BASE, REDIS_6_BASE: SET, f"cut/{REDIS_6_BASE[14:]}.{len(SET)}": SET[:-4]},
+    ),
     rejected_case(
-        "base-of-commands-damaged", "data.corrupt",
+        "base-of-commands-damaged",
+        "data.corrupt",
         {MANIFEST: OTHER_BASE, REDIS_6_BASE: SET[1:] + SET},
     ),
     valid_case("base-without-a-checksum", with_base(RDB_VERSION_4)),
     valid_case("text-in-a-base-without-a-checksum", with_base(b"REDIS0003" + WITH_TEXT[9:-8])),
     valid_case("commands-behind-format-4", with_base(RDB_VERSION_4 + SELECT + SET, REDIS_6_BASE)),
-    rejected_case("settings-behind-format-4", "data.corrupt", with_base(RDB_VERSION_4 + SELECT + CONFIG)),
+    rejected_case(
+        "settings-behind-format-4", "data.corrupt", with_base(RDB_VERSION_4 + SELECT + CONFIG)
+    ),
     rejected_case("commands-named-as-an-rdb", "data.corrupt", with_base(SET)),
     rejected_case("base-emptied", "data.corrupt", make_files() | {BASE: b""}),
     rejected_case("base-of-nuls", "data.corrupt", make_files() | {BASE: bytes(99)}),
-    rejected_case("base-of-the-future", "data.newer_server", make_files() | {BASE: b"REDIS0099\xff"}),
-]  # fmt: skip
+    rejected_case(
+        "base-of-the-future", "data.newer_server", make_files() | {BASE: b"REDIS0099\xff"}
+    ),
+]
 
 FORMS = [
     valid_case("nothing", {}),
@@ -346,15 +431,22 @@ FORMS = [
     valid_case("temporary-files-alone", {"appendonlydir/temp-appendonly.aof.incr": SET}),
     valid_case("snapshot-beside", make_files() | {"dump.rdb": PORTABLE_RDB, "appendonly.aof": SET}),
     rejected_case("snapshot-alone", "data.rdb_only", {"dump.rdb": PORTABLE_RDB}),
-    rejected_case("single-file", "data.single_file", {"appendonly.aof": SET, "dump.rdb": PORTABLE_RDB}),
-    rejected_case("newer-snapshot", "data.single_file", {"appendonly.aof": SET, "dump.rdb": RDB_FROM_2038}),
     rejected_case(
-        "other-names-beside-a-snapshot", "data.manifest",
+        "single-file", "data.single_file", {"appendonly.aof": SET, "dump.rdb": PORTABLE_RDB}
+    ),
+    rejected_case(
+        "newer-snapshot", "data.single_file", {"appendonly.aof": SET, "dump.rdb": RDB_FROM_2038}
+    ),
+    rejected_case(
+        "other-names-beside-a-snapshot",
+        "data.manifest",
         {path.replace("appendonlydir", "aof"): text for path, text in make_files().items()}
         | {"dump.rdb": EMPTY_BASE},
     ),
     rejected_case(
-        "no-manifest-and-a-snapshot", "data.manifest", {BASE: PORTABLE_RDB, "dump.rdb": PORTABLE_RDB}
+        "no-manifest-and-a-snapshot",
+        "data.manifest",
+        {BASE: PORTABLE_RDB, "dump.rdb": PORTABLE_RDB},
     ),
     rejected_case("no-manifest", "data.manifest", {BASE: EMPTY_BASE, INCREMENT: SET}),
     rejected_case("no-manifest-and-keys", "data.manifest", {BASE: PORTABLE_RDB}),
@@ -363,17 +455,21 @@ FORMS = [
         "left-behind",
         make_files(WHOLE + SET[:5])
         | {
-            "temp-rewriteaof-7.aof": SET, "temp-rewriteaof-bg-7.aof": SET, "temp-7.rdb": SET,
+            "temp-rewriteaof-7.aof": SET,
+            "temp-rewriteaof-bg-7.aof": SET,
+            "temp-7.rdb": SET,
             "appendonlydir/temp-appendonly.aof.manifest": LINE,
-            "appendonlydir/temp-appendonly.aof.incr": SET, "temporary": SET,
+            "appendonlydir/temp-appendonly.aof.incr": SET,
+            "temporary": SET,
         },
         make_files()
         | {
             f"{CUT}.{len(WHOLE)}": SET[:5],
-            "appendonlydir/temp-appendonly.aof.incr": SET, "temporary": SET,
+            "appendonlydir/temp-appendonly.aof.incr": SET,
+            "temporary": SET,
         },
     ),
-]  # fmt: skip
+]
 
 KEPT = f"{CUT}.{len(WHOLE)}"
 INTERRUPTED = [
@@ -395,18 +491,28 @@ INTERRUPTED = [
 INCREMENTS = [
     valid_case("whole", make_files()),
     valid_case("empty-increment", make_files(b"")),
-    valid_case("commands-of-newer-servers", make_files(WHOLE + command(b"XNACK", b"s", b"g") + TRANSACTION)),
+    valid_case(
+        "commands-of-newer-servers", make_files(WHOLE + command(b"XNACK", b"s", b"g") + TRANSACTION)
+    ),
     valid_case("wrong-cr", make_files(WHOLE + SET.replace(b"\r", b"X") + TRANSACTION)),
-    valid_case("lost-cr-of-a-length", make_files(WHOLE + SET.replace(b"$1\r", b"$1") + TRANSACTION)),
+    valid_case(
+        "lost-cr-of-a-length", make_files(WHOLE + SET.replace(b"$1\r", b"$1") + TRANSACTION)
+    ),
     valid_case("wrong-lf", make_files(WHOLE + SET.replace(b"k\r\n", b"k\rX") + SET)),
-    valid_case("wrong-lf-behind-a-command", make_files(WHOLE + SET.replace(b"v\r\n", b"v\r\r") + SET)),
+    valid_case(
+        "wrong-lf-behind-a-command", make_files(WHOLE + SET.replace(b"v\r\n", b"v\r\r") + SET)
+    ),
     cut("torn-behind-a-wrong-lf", SET[:-4], before=WHOLE + SET.replace(b"v\r\n", b"v\rX")),
     valid_case("whole-with-a-long-stamp", make_files(WHOLE + b"#" + b"x" * 1021 + b"\n")),
     cut("torn-from-the-first-byte", b"*3\r\n$3\r\nSE", before=b""),
     cut("stamp-torn-at-the-first-byte", b"#TS:1", before=b""),
     cut("nuls-alone", bytes(4096), before=b""),
-    *TORN, *NULS, *DAMAGED, *FOREIGN, *SEVERAL,
-]  # fmt: skip
+    *TORN,
+    *NULS,
+    *DAMAGED,
+    *FOREIGN,
+    *SEVERAL,
+]
 """Cases that involve the server's own AOF checker."""
 
 FOLDERS = [*MANIFESTS, *INCONSISTENT, *CONSISTENT, *BASES, *FORMS, *INTERRUPTED]

@@ -43,7 +43,8 @@ def write_script(folder: Path, spec: Spec, port: int) -> Path:
     """Write what a pod's volumes hold into `folder`, and give the script's path."""
     (folder / "data").mkdir(parents=True, exist_ok=True)
     (folder / "run").mkdir(exist_ok=True)
-    conf, script = folder / "redis.conf", folder / "start.sh"
+    conf = folder / "redis.conf"
+    script = folder / "start.sh"
     archived = spec.archive.store is not None
     setup = ServerSetup(folder=str(folder / "data"), bind=LOOPBACK, port=port, archived=archived)
     # A server writes its title over its environment, which a test looks at.

@@ -24,7 +24,9 @@ def run_in_terminal(command, *, columns=80, answers=(), cwd=None, **variables):
     fcntl.ioctl(follower, termios.TIOCSWINSZ, struct.pack("HHHH", 50, columns, 0, 0))
     inherited = {name: value for name, value in os.environ.items() if name != "NO_COLOR"}
     environ = inherited | {"COLUMNS": str(columns), "TERM": "xterm", **variables}
-    written, pending, answered = b"", [*answers], 0
+    written = b""
+    pending = [*answers]
+    answered = 0
     with subprocess.Popen(
         command, stdin=follower, stdout=follower, stderr=follower, env=environ, cwd=cwd
     ) as process:

@@ -90,8 +90,10 @@ class Ledger:
             entry.has_started = True
             if "ended" in run:
                 entry.ends.append(run["ended"])
-        delayed, failed = Counter(report["delayed"]), {*report["failed"]}
-        lost, repeated = [], []
+        delayed = Counter(report["delayed"])
+        failed = {*report["failed"]}
+        lost = []
+        repeated = []
         for uuid, entry in self.entries.items():
             # A job that was active returns as failed, where its owner finds it.
             copies = len(entry.ends) + delayed[uuid] or int(entry.has_started or uuid in failed)
@@ -116,7 +118,8 @@ class TrafficEnv:
     """A server without replication, an application, and a store; see `site`."""
 
     def __init__(self, stack, folder, package):
-        self._stack, self._folder = stack, folder
+        self._stack = stack
+        self._folder = folder
         self.store = str(folder / "store")
         self.server = self._serve(0)
         self.url = f"redis://{LOOPBACK}:{self.server.port}"

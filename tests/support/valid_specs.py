@@ -22,9 +22,13 @@ QUEUES = st.text(
 MEMORY = st.sampled_from(["512Mi", "1Gi", "1.5Gi", "1e9", 1073741824, "800M"])
 SIZES = st.sampled_from(["20Gi", "30G", "1e11", "1.5Ti", 107374182400])
 IMAGES = st.sampled_from(
-    ["redis:8.0.5", "registry.local:5000/a/redis:7.0.15", "valkey/valkey:9.1.2",
-     "redis@sha256:" + "0" * 64]
-)  # fmt: skip
+    [
+        "redis:8.0.5",
+        "registry.local:5000/a/redis:7.0.15",
+        "valkey/valkey:9.1.2",
+        "redis@sha256:" + "0" * 64,
+    ]
+)
 
 KEYS = st.sampled_from(["team", "example.com/cost", "on", "a_b"])
 VALUES = st.sampled_from(["", "no", "010", "a.b"])

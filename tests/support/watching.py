@@ -74,7 +74,8 @@ def hook(tls: ssl.SSLContext | None = None) -> Iterator[WebhookServer]:
 
 def build_waiting_queue(queue: str, jobs: int, age: int = 3600) -> list[Command]:
     """Return the commands that leave a queue as BullMQ 6 does, with jobs of an age in seconds."""
-    key, added = f"bull:{queue}:", clock.now_ms() - 1000 * age
+    key = f"bull:{queue}:"
+    added = clock.now_ms() - 1000 * age
     fields = ("name", "mail", "data", "{}", "opts", "{}", "timestamp", added)
     ids = range(1, jobs + 1)
     return [

@@ -46,7 +46,8 @@ def _find_entry_script() -> str | None:
 
 def build_install_command(package: str, python: str = "") -> str:
     """Return the command that installs an extra package, optionally for a given Python."""
-    prefix, runner = Path(sys.prefix), _detect_runner(sys.prefix)
+    prefix = Path(sys.prefix)
+    runner = _detect_runner(sys.prefix)
     options = ("--python", python, "--with", package) if python else ("--with", package)
     if (prefix / "uv-receipt.toml").exists():
         return shell_command("uv", "tool", "install", *options, _get_package_specifier())

@@ -145,7 +145,9 @@ def prepare_streams() -> None:
         import ctypes
         import msvcrt
 
-        console, mode, escape_sequences = ctypes.windll.kernel32, ctypes.c_ulong(), 0x4
+        console = ctypes.windll.kernel32
+        mode = ctypes.c_ulong()
+        escape_sequences = 0x4
         for stream in filter(None, (sys.stdout, sys.stderr)):
             handle = ctypes.c_void_p(msvcrt.get_osfhandle(stream.fileno()))
             if console.GetConsoleMode(handle, ctypes.byref(mode)):

@@ -112,7 +112,8 @@ def _build_address(socket: Path, settings: Sequence[str]) -> Address:
 def _connect_when_ready(
     process: ServerProcess, folder: Path, address: Address
 ) -> Iterator[RedisConnection]:
-    pause, waiting = INITIAL_POLL_SECONDS, threading.Event()
+    pause = INITIAL_POLL_SECONDS
+    waiting = threading.Event()
     while True:
         if (conn := _try_connect(address)) is not None:
             reply = conn.call("PING")

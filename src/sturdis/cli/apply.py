@@ -92,12 +92,10 @@ def command(
     target = ClusterRequest(
         context, namespace, commands=make_command_builder(spec_file, environment)
     )
-    progress, line = (
-        _ApplyProgress(
-            output=output, spec=spec, adopt=adopt, dry_run=dry_run, yes=yes, prepare=prepare
-        ),
-        KubernetesProgress(output),
+    progress = _ApplyProgress(
+        output=output, spec=spec, adopt=adopt, dry_run=dry_run, yes=yes, prepare=prepare
     )
+    line = KubernetesProgress(output)
     run_apply = functools.partial(run.apply, adopt=adopt, seconds=seconds, waiting=line.show)
 
     def on_step_done(step: "ApplyStep") -> None:
@@ -262,7 +260,8 @@ def _format_prepare_result(plan: "ApplyPlan") -> str:
 def _format_result(spec: "Spec", applied: "ApplyResult") -> str:
     from sturdis.model.render import objects
 
-    commands, count = applied.plan.commands, len(applied.plan.mutating_steps)
+    commands = applied.plan.commands
+    count = len(applied.plan.mutating_steps)
     changed = f"{pluralize(count, 'object') if count else 'Nothing'} changed"
     if not applied.serves:
         return screen.join_sections(
@@ -296,7 +295,8 @@ def _format_problems_and_notes(spec: "Spec", applied: "ApplyResult") -> Iterator
     from sturdis.model.render import network
 
     if applied.not_archived:
-        why, fix = _describe_backup_problem(applied), applied.not_archived.do
+        why = _describe_backup_problem(applied)
+        fix = applied.not_archived.do
         yield screen.format_problem("error", "", "nothing is being backed up", why=why, fix=fix)
     if applied.crowded:
         yield screen.format_problem("warning", "", applied.crowded[0], fix=applied.crowded[1])

@@ -265,9 +265,14 @@ def run(
         choices, guarded=not no_guard, configuration=configuration, modules=modules
     )
     runs = drill_run.run_drills(
-        drills, choices, seed=seed, rounds=rounds, keep=keep, notify=_make_progress_callback(output),
+        drills,
+        choices,
+        seed=seed,
+        rounds=rounds,
+        keep=keep,
+        notify=_make_progress_callback(output),
         announce=lambda server: output.info(f"Server: {server}"),
-    )  # fmt: skip
+    )
     if output.json:
         output.print_json({"runs": [run_to_dict(run) for run in runs]})
     elif len(runs) > 1:

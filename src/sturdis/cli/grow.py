@@ -77,7 +77,8 @@ def command(
     claims = [metadata.claim_name(spec, number) for number in metadata.pod_numbers(spec)]
     display_spec = structs.replace(spec, namespace=namespace or spec.namespace)
     deployment = _GrowTarget(display_spec, claims, plan.list_affected_files(file, environment))
-    progress, line = _GrowProgress(output, deployment, dry_run, yes), KubernetesProgress(output)
+    progress = _GrowProgress(output, deployment, dry_run, yes)
+    line = KubernetesProgress(output)
     try:
         grow_result = run.grow(
             ClusterRequest(

@@ -127,14 +127,16 @@ def command(
 
     goal = _parse_goal(confirm=confirm, abort=abort, forward=forward, copies=copies)
     subcommand = ("migrate", "--from", source, "--to", target or "ADDRESS")
-    old, spec = place.reach.server(output, source, *subcommand), place.spec
+    old = place.reach.server(output, source, *subcommand)
+    spec = place.spec
     new = _resolve_new_server(
         output, target, place, password_file=to_password_file, subcommand=subcommand
     )
     with _MigrationProgress(
         output=output, forward=forward, dry_run=dry_run, yes=yes, line=StageProgress(output)
     ) as progress:
-        confirm_plan, show_stage = progress.confirm, progress.line.show
+        confirm_plan = progress.confirm
+        show_stage = progress.line.show
         if forward and isinstance(new, TargetRequest):
             run.migrate_and_forward(
                 old,
@@ -146,9 +148,17 @@ def command(
             )
             return 0
         result = run.migrate(
-            old, new, goal, agree=confirm_plan, tell=show_stage, seconds=seconds, grace=grace,
-            copies=copies, forwards=forward, spec=spec,
-        )  # fmt: skip
+            old,
+            new,
+            goal,
+            agree=confirm_plan,
+            tell=show_stage,
+            seconds=seconds,
+            grace=grace,
+            copies=copies,
+            forwards=forward,
+            spec=spec,
+        )
         progress.print_result(result)
     return 1 if result.strays or result.astray else 0
 
@@ -165,7 +175,8 @@ def _resolve_new_server(
     Raises:
         UsageError: Neither or both were specified.
     """
-    where, reach = place.where, place.reach
+    where = place.where
+    reach = place.reach
     if where.is_cluster_selected(target):
         commands = make_command_builder(place.spec_file, place.environment)
         return ConnectionOptions(password_file, DEFAULT_TLS).build_cluster_request(
@@ -298,8 +309,10 @@ _PLAN_TITLES = {"move": "Migration plan", "abort": "Rollback plan", "confirm": "
 
 
 def _format_plan(plan: "MigrationPlan", *, forward: bool) -> str:
-    survey, goal = plan.survey, plan.goal.value
-    old, new = plan.source, plan.target
+    survey = plan.survey
+    goal = plan.goal.value
+    old = plan.source
+    new = plan.target
     if plan.master_name:
         new += f", the master of {plan.master_name}"
     old, new = (
@@ -386,8 +399,10 @@ _RESULT_LABELS = {"move": "Migrated", "abort": "Rolled back", "confirm": "Migrat
 
 
 def _format_result(result: "MigrationResult") -> str:
-    plan, goal = result.plan, result.plan.goal.value
-    current, previous = plan.target, plan.source
+    plan = result.plan
+    goal = result.plan.goal.value
+    current = plan.target
+    previous = plan.source
     if goal == "abort":
         current, previous = previous, current
     name = plan.pod if plan.pod and previous == plan.source else previous

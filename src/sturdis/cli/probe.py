@@ -85,7 +85,8 @@ def command(
 def _verdict_to_dict(verdict: "QueueProbeResult") -> dict[str, object]:
     from sturdis.model.bullmq.queues import parse_queue_name
 
-    queue, nearest = parse_queue_name(verdict.queue), verdict.nearest
+    queue = parse_queue_name(verdict.queue)
+    nearest = verdict.nearest
     return {
         "queue": verdict.queue,  # for compatibility this may include the prefix; `name` does not
         "prefix": queue.prefix,

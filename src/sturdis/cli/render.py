@@ -112,9 +112,13 @@ def command(
         _print_deployment(output, spec_file, environment)
     else:
         plan = run.render(
-            folder or Path(), spec_file=spec_file, environment=environment, agree=confirm, helm=helm,
+            folder or Path(),
+            spec_file=spec_file,
+            environment=environment,
+            agree=confirm,
+            helm=helm,
             commands=make_command_builder(spec_file, None),
-        )  # fmt: skip
+        )
         return _report_changes(output, plan, check)
     return errors.OK
 

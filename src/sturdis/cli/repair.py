@@ -280,7 +280,8 @@ def _describe_appended_commands(plan: "RepairPlan") -> Iterator[str]:
     """Yield the commands that the repair appends: one example of each kind, with a count."""
     kinds: dict[tuple[bytes, bytes], list[CorrectiveCommand]] = {}
     for resolution in plan.resolutions:
-        name, key = resolution.words[0], resolution.words[1]
+        name = resolution.words[0]
+        key = resolution.words[1]
         kinds.setdefault((name, key.rpartition(b":")[2]), []).append(resolution)
     for first, *others in list(kinds.values())[: 2 * MAX_ITEMS_SHOWN]:
         suffix = f" and {pluralize(len(others), 'similar command')}" if others else ""

@@ -75,7 +75,8 @@ def _status_to_dict(status: "LocalServerStatus") -> dict[str, object]:
 def _format_status(status: "LocalServerStatus") -> str:
     from sturdis.text.units import format_duration, human_bytes
 
-    server, members = status.at, _read_member_status(status)
+    server = status.at
+    members = _read_member_status(status)
     if status.trouble:
         headline = screen.format_headline(f"Redis at {server.url} is not responding", "red")
         health = [("Problem", status.trouble)]

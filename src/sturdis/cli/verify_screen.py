@@ -42,7 +42,8 @@ def _format_headline(report: ServerReport, problems: Sequence[Finding]) -> str:
     counts = Counter(finding.verdict for finding in problems)
     failed, unknown, warnings = (counts[verdict] for verdict in _PROBLEM_VERDICTS)
     if failed:
-        text, color = f"{pluralize(failed, 'check')} failed", "red"
+        text = f"{pluralize(failed, 'check')} failed"
+        color = "red"
         if any(finding.loses_jobs for finding in problems):
             text = f"This {'cluster' if report.nodes else 'server'} can lose jobs: {text}"
     elif unknown:
@@ -50,12 +51,11 @@ def _format_headline(report: ServerReport, problems: Sequence[Finding]) -> str:
         color = "yellow"
     elif warnings:
         verb = "is" if warnings == 1 else "are"
-        text, color = (
-            f"No check failed, but there {verb} {pluralize(warnings, 'warning')}",
-            "yellow",
-        )
+        text = f"No check failed, but there {verb} {pluralize(warnings, 'warning')}"
+        color = "yellow"
     else:
-        text, color = "No problems found", "green"
+        text = "No problems found"
+        color = "green"
     if report.accepted:
         text += f" (not counting {pluralize(len(report.accepted), 'ignored finding')})"
     return screen.format_headline(text, color)

@@ -38,9 +38,11 @@ if TYPE_CHECKING:
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest
 
-NOTIFY_ENV_VAR, HEARTBEAT_ENV_VAR = "STURDIS_NOTIFY", "STURDIS_HEARTBEAT"
+NOTIFY_ENV_VAR = "STURDIS_NOTIFY"
+HEARTBEAT_ENV_VAR = "STURDIS_HEARTBEAT"
 
-MIN_INTERVAL_SECONDS, MAX_INTERVAL_SECONDS = 1, 86_400
+MIN_INTERVAL_SECONDS = 1
+MAX_INTERVAL_SECONDS = 86_400
 
 MAX_SILENCE_SECONDS = 7 * 86_400
 
@@ -165,10 +167,8 @@ def command(
             output, silence, [state] if state else _get_state_dirs(target_request(), spec)
         )
     notify_urls, ping_url = resolve_destinations(notify, heartbeat)
-    ignore_rules, deployment = (
-        _load_ignore_rules(output, ignore, spec),
-        build_deployment_info(spec, name, link, board),
-    )
+    ignore_rules = _load_ignore_rules(output, ignore, spec)
+    deployment = build_deployment_info(spec, name, link, board)
     settings = WatchSettings(
         every=every,
         notify=notify_urls,
@@ -234,7 +234,8 @@ def build_deployment_info(
     from sturdis.health.watch.notify.dispatch import DeploymentLabels
 
     if spec is not None:
-        name, page = name or spec.monitoring.watch.name, page or spec.monitoring.watch.url
+        name = name or spec.monitoring.watch.name
+        page = page or spec.monitoring.watch.url
         board = board or spec.monitoring.board.url
     return DeploymentLabels(name or "", page or "", board or "")
 
@@ -330,7 +331,9 @@ class _AlertPrinter:
     """Prints each check's alerts, plus a one-time summary of load and unavailable checks."""
 
     def __init__(self, output: Output, watcher: "Watcher", ignore_rules: Sequence[str]) -> None:
-        self._output, self._ignore_rules, self._has_shown_cost = output, ignore_rules, False
+        self._output = output
+        self._ignore_rules = ignore_rules
+        self._has_shown_cost = False
         view = watcher.view
         output.info(
             f"Watching {view.target} every {view.every:g}s. State directory: {watcher.folder.path}"

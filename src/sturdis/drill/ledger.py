@@ -177,8 +177,13 @@ class JobOutcome(Enum):
 
 
 OUTCOME_PRECEDENCE = (
-    JobOutcome.UNLOGGED, JobOutcome.PENDING, JobOutcome.HELD, JobOutcome.STALLED, JobOutcome.FAILED, JobOutcome.ORPHAN,
-)  # fmt: skip
+    JobOutcome.UNLOGGED,
+    JobOutcome.PENDING,
+    JobOutcome.HELD,
+    JobOutcome.STALLED,
+    JobOutcome.FAILED,
+    JobOutcome.ORPHAN,
+)
 """Precedence of outcomes for a job stored twice in Redis. A gap in the log ranks first."""
 
 ROUNDING_TOLERANCE_MS = 1
@@ -303,9 +308,14 @@ def _build_entries(
             if detail == JobState.WAITING_CHILDREN.value and job.uuid in blocked_parents:
                 outcome = JobOutcome.HELD
             yield AcknowledgedJob(
-                uuid=job.uuid, acknowledged_at=job.acknowledged.at, fate=outcome, seen_at=job.seen_at, detail=detail,
-                asked_at=job.intent.at if job.intent else 0, taken_for=id_collisions.get(job.uuid, ""),
-            )  # fmt: skip
+                uuid=job.uuid,
+                acknowledged_at=job.acknowledged.at,
+                fate=outcome,
+                seen_at=job.seen_at,
+                detail=detail,
+                asked_at=job.intent.at if job.intent else 0,
+                taken_for=id_collisions.get(job.uuid, ""),
+            )
 
 
 def _find_id_collisions(jobs: Sequence[DrillJobHistory], kills: Sequence[int]) -> dict[str, str]:
@@ -321,7 +331,8 @@ def _find_id_collisions(jobs: Sequence[DrillJobHistory], kills: Sequence[int]) -
     older_jobs = {}
     for job in jobs:
         if job.acknowledged:
-            acknowledged_at, job_id = job.acknowledged.at, job.acknowledged.job_id
+            acknowledged_at = job.acknowledged.at
+            job_id = job.acknowledged.job_id
             earlier_kills = [kill for kill in kills if kill <= acknowledged_at]
             candidates = jobs_by_id[_get_queue_name(job), job_id] if earlier_kills else []
             colliding_uuids = (
@@ -483,7 +494,8 @@ def _find_kill_by_evidence(entry: AcknowledgedJob, account: JobLedger) -> Server
     A worker can start a job from its own memory. A job acknowledged long after a kill was sent
     again, so that kill does not explain it. Lost bytes are better evidence than a late reply.
     """
-    late_kill, is_first_kill = None, True
+    late_kill = None
+    is_first_kill = True
     for kill in account.faults:
         if entry.acknowledged_at >= _reply_deadline(kill, account):
             continue
@@ -562,7 +574,8 @@ ID_REUSE_LOSS_METRIC = "lost_to_reused_ids"
 
 def compute_metrics(account: JobLedger, events: Sequence[Event]) -> Measurements:
     """Return the ledger's metrics, which are described in docs/drills.md."""
-    outcomes, unacknowledged = account.outcome_counts, account.unpromised
+    outcomes = account.outcome_counts
+    unacknowledged = account.unpromised
     return {
         "acknowledged": len(account.entries),
         "processed": outcomes[JobOutcome.PROCESSED],

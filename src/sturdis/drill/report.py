@@ -303,10 +303,8 @@ MAX_LOSSES_SHOWN = 10
 
 def format_outcome(outcome: DrillOutcome) -> list[str]:
     """Format a drill's job counts, first lost jobs and verdict reasons as lines of text."""
-    account, lost = (
-        outcome.account,
-        ledger.find_lost_jobs(outcome.account) if outcome.account else (),
-    )
+    account = outcome.account
+    lost = ledger.find_lost_jobs(outcome.account) if outcome.account else ()
     return [
         *(format_ledger(account, outcome.timing) if account else []),
         *(_format_line("Lost", _format_loss(loss)) for loss in lost[:MAX_LOSSES_SHOWN]),

@@ -10,11 +10,14 @@ from sturdis.drill.events import PhaseName
 from sturdis.drill.report import AffectedJob, DrillReport, format_metric, format_timestamp
 from sturdis.text import pages
 
-WIDTH, HEIGHT = 1000, 340
-MARGIN_LEFT, MARGIN_RIGHT = 48, 18
+WIDTH = 1000
+HEIGHT = 340
+MARGIN_LEFT = 48
+MARGIN_RIGHT = 18
 CHART_TOP, CHART_BOTTOM = 30, 220
 """The y coordinates between which throughput is drawn."""
-ERRORS_TOP, ERRORS_BOTTOM = 240, 300
+ERRORS_TOP = 240
+ERRORS_BOTTOM = 300
 
 MAX_TICKS = 12
 MAX_FAULT_LABELS = 12
@@ -77,10 +80,8 @@ TimeScale = Callable[[float], float]
 
 def _render_phases(drill_report: DrillReport, scale_x: TimeScale) -> Iterator[str]:
     for phase in drill_report.phases:
-        left, right = (
-            scale_x(phase.at - drill_report.origin),
-            scale_x(phase.until - drill_report.origin),
-        )
+        left = scale_x(phase.at - drill_report.origin)
+        right = scale_x(phase.until - drill_report.origin)
         number = f" {phase.round}" if phase.round else ""
         title = f"{phase.part.value}{number}: {phase.until - phase.at}ms"
         yield pages.svg_band(
@@ -96,7 +97,8 @@ def _render_phases(drill_report: DrillReport, scale_x: TimeScale) -> Iterator[st
 
 
 def _render_curves(drill_report: DrillReport, scale_x: TimeScale) -> Iterator[str]:
-    buckets, step = drill_report.buckets, drill_report.step
+    buckets = drill_report.buckets
+    step = drill_report.step
     peak = max((max(bucket.acknowledged, bucket.done) for bucket in buckets), default=0)
     if not peak:
         return
@@ -115,7 +117,8 @@ def _render_curves(drill_report: DrillReport, scale_x: TimeScale) -> Iterator[st
 
 
 def _render_errors(drill_report: DrillReport, scale_x: TimeScale) -> Iterator[str]:
-    buckets, step = drill_report.buckets, drill_report.step
+    buckets = drill_report.buckets
+    step = drill_report.step
     peak = max((bucket.refused + bucket.in_doubt for bucket in buckets), default=0)
     yield f'<text x="2" y="{ERRORS_BOTTOM}">errors</text>'
     if not peak:

@@ -138,7 +138,8 @@ class _DrillRunner:
                 return load_survey.scan_jobs(stage.find_server(), stage.run.prefix, DRILL_QUEUES)
 
     def _undo(self, number: int) -> None:
-        stage, started_at = self.stage, self.stage.clock.now()
+        stage = self.stage
+        started_at = self.stage.clock.now()
         with (
             signals.defer_signals(),
             self._track_phase(PhaseName.UNDO, number),
@@ -151,7 +152,8 @@ class _DrillRunner:
 
     def _wait_for_recovery(self, number: int) -> None:
         """Wait until adds succeed again, so that the next fault also happens under load."""
-        min_jobs, timeout = self._scenario.steady.again, self._scenario.serves_again_within
+        min_jobs = self._scenario.steady.again
+        timeout = self._scenario.serves_again_within
         with self._track_phase(PhaseName.RECOVERY, number):
             before = self._log.count(AddAcknowledged)
             if not self._wait_for_counts(before + min_jobs, 0, timeout):
@@ -166,7 +168,8 @@ class _DrillRunner:
 
     def _wait_for_drain(self) -> None:
         """Wait for stalled jobs to be recovered and the queues to drain, or to stop draining."""
-        clock, load = self.stage.clock, self._scenario.load
+        clock = self.stage.clock
+        load = self._scenario.load
         delay = load.longest_delay if load else 0
         settled_at = max(
             self.served_at + DrillTiming.from_scenario(self._scenario).settle_time_ms,
@@ -174,11 +177,13 @@ class _DrillRunner:
         )
         while (now := clock.now()) < settled_at:
             clock.wait((settled_at - now) / 1000)
-        min_pending, deadline = sys.maxsize, settled_at
+        min_pending = sys.maxsize
+        deadline = settled_at
         while pending := self._count_pending():
             # A busy machine drains the backlog slowly, so any progress extends the deadline.
             if pending < min_pending:
-                min_pending, deadline = pending, clock.now() + round(DRAIN_TIMEOUT_SECONDS * 1000)
+                min_pending = pending
+                deadline = clock.now() + round(DRAIN_TIMEOUT_SECONDS * 1000)
             elif clock.now() > deadline:
                 return
             clock.wait(POLL_SECONDS)

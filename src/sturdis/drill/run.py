@@ -149,8 +149,9 @@ def check_options(choices: DrillOptions, seed: int | None, rounds: int | None) -
         UsageError: `usage`.
     """
     for option, value, minimum, maximum in (
-        ("--rounds", rounds, 1, MAX_ROUNDS), ("--seed", seed, 0, MAX_SEED),
-    ):  # fmt: skip
+        ("--rounds", rounds, 1, MAX_ROUNDS),
+        ("--seed", seed, 0, MAX_SEED),
+    ):
         if value is not None and not minimum <= value <= maximum:
             raise UsageError(
                 "usage",
@@ -305,7 +306,8 @@ def run_on_target(
 
     if blockers := target.lacking(run.scenario):
         return verdict.build_skipped_outcome(blockers), None
-    result, cleanup_error = None, None
+    result = None
+    cleanup_error = None
     try:
         with target.stage(run) as stage:
             result = rounds.run_rounds(stage, notify)

@@ -32,7 +32,9 @@ MAX_STORED_RUNS = 50
 RIG_DIRNAME = "rig"
 """Subfolder of a run that holds its server's data and log."""
 
-RESULT_FILENAME, SCAN_FILENAME, LOCK_FILENAME = "run.json", "survey.json", "lock"
+RESULT_FILENAME = "run.json"
+SCAN_FILENAME = "survey.json"
+LOCK_FILENAME = "lock"
 
 
 def get_runs_dir() -> Path:

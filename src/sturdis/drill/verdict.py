@@ -268,12 +268,16 @@ def _evaluate_confirmed_loss(
     loss: LostJob, kill: ServerKilled, timing: DrillTiming
 ) -> tuple[Verdict, str]:
     """Evaluate a lost job that is known to have been unwritten, unsynced or unreplicated."""
-    cut, fault = loss.cut, _describe_fault(loss, kill)
-    max_age, where = timing.loss_window_ms, "before being written to disk"
+    cut = loss.cut
+    fault = _describe_fault(loss, kill)
+    max_age = timing.loss_window_ms
+    where = "before being written to disk"
     if cut:
-        max_age, where = compute_loss_window(cut.longest_fsync), "before being fsynced"
+        max_age = compute_loss_window(cut.longest_fsync)
+        where = "before being fsynced"
     elif kill.most_lag is not None:
-        max_age, where = kill.most_lag, "before being replicated"
+        max_age = kill.most_lag
+        where = "before being replicated"
     if loss.late:
         return _ambiguous_timing_verdict(fault)
     if loss.age > max_age:

@@ -7,7 +7,8 @@ LONGER_LOCKS = (
 CLOSE_WORKERS = "await worker.close() on SIGTERM"
 
 
-QUEUES_SHOWN, NOTES_SHOWN = 5, 8
+QUEUES_SHOWN = 5
+NOTES_SHOWN = 8
 
 REMOVE_MISSING = (
     "if redis.call('exists', KEYS[3]) == 1 then return 0 end "

@@ -149,7 +149,8 @@ def undo_drills(tell: Callable[[UndoStep], None] = lambda _step: None) -> None:
 
 def _build_options(request: DrillRequest) -> DrillOptions:
     """Return the drill options, targeting the request's cluster if it has one."""
-    choices, cluster = request.choices, request.cluster
+    choices = request.choices
+    cluster = request.cluster
     if cluster is None:
         return choices
     choices = replace(

@@ -8,9 +8,14 @@ from sturdis.cli.shared.terminal import colorize, get_text_width
 from sturdis.text.pasteable import commands_last, wrap_line
 
 COLOURS = {
-    "pass": "green", "warn": "yellow", "unknown": "yellow", "fail": "red",
-    "minor": "yellow", "serious": "yellow", "critical": "red",
-}  # fmt: skip
+    "pass": "green",
+    "warn": "yellow",
+    "unknown": "yellow",
+    "fail": "red",
+    "minor": "yellow",
+    "serious": "yellow",
+    "critical": "red",
+}
 """The colour of each verdict and severity."""
 
 INDENT = "  "
@@ -71,7 +76,8 @@ def entry(finding: Entry | str, cause_line: int = sys.maxsize) -> str:
     """
     if isinstance(finding, str):
         return remarks([finding])
-    width, label = get_text_width(sys.stdout), finding.label
+    width = get_text_width(sys.stdout)
+    label = finding.label
     lines = wrap_line(f"{label}[{finding.id}]: {finding.text}", width, INDENT)
     lines[0] = colorize(label, COLOURS.get(label, "white")) + lines[0][len(label) :]
     evidence, why, advice = (

@@ -34,7 +34,8 @@ from sturdis.queues.undo_file import UndoFile
 from sturdis.text import units
 from sturdis.text.invocation import sturdis
 
-EXAMPLES, PAGE = 8, 500
+EXAMPLES = 8
+PAGE = 500
 
 EVENTS_SCHEMA = ""
 
@@ -234,10 +235,8 @@ def find_missing(
 ) -> Generator[Missing, None, None]:
     """Yield backed-up jobs that were missing from the server after a gap, oldest first."""
     with temporary_folder("missing") as folder:
-        path, policy = (
-            folder / "missing.jsonl",
-            rules.RestorePolicy(removed=True, rerun_active=True),
-        )
+        path = folder / "missing.jsonl"
+        policy = rules.RestorePolicy(removed=True, rerun_active=True)
         groups = missing.search(request, live, None, tell).ids
         if (
             not groups

@@ -56,7 +56,8 @@ def find_queues(
     """
     names = find_names(link, db, sample=sample, seconds=seconds)
     sorted_names = names.names
-    deadline, offset = time.monotonic() + look_seconds, 0
+    deadline = time.monotonic() + look_seconds
+    offset = 0
     snapshots: list[queues.QueueSnapshot] = []
     while offset < len(sorted_names) and time.monotonic() < deadline:
         snapshots += snapshot_queues(
@@ -80,7 +81,8 @@ def find_names(
     total, scan_reply = execute_pipeline(link, [("DBSIZE",), ("SCAN", 0, "COUNT", sample)])
     keys = as_byte_strings(scan_reply[1] if isinstance(scan_reply, tuple) else ())[: 2 * sample]
     candidates = {queue for key in keys for queue in queues.iter_candidate_queues(key, db)}
-    deadline, searched = time.monotonic() + seconds, 0
+    deadline = time.monotonic() + seconds
+    searched = 0
     for batch in scan_queue_names(link, db):
         candidates.update(batch)
         searched += DEFAULT_SCAN_COUNT

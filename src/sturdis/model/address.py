@@ -227,10 +227,12 @@ def from_host_and_port(host: str | None, port: str | None) -> str:
     Raises:
         UsageError: `usage.address`.
     """
-    host, port = _clean(host or ""), _clean(port or "")
+    host = _clean(host or "")
+    port = _clean(port or "")
     if "://" in port:
         service = parse(port, origin="REDIS_PORT")
-        host, port = host or service.host, str(service.port)
+        host = host or service.host
+        port = str(service.port)
     try:
         number = _parse_port(port)
     except _InvalidAddressError as error:
@@ -262,7 +264,8 @@ def _parse(text: str) -> Address:
     scheme_match = _SCHEME_PATTERN.match(text)
     if scheme_match is None:
         return _parse(_add_scheme(text))
-    scheme, rest = (scheme_match[1] or scheme_match[2]).lower(), text[scheme_match.end() :]
+    scheme = (scheme_match[1] or scheme_match[2]).lower()
+    rest = text[scheme_match.end() :]
     if _SCHEME_PATTERN.match(rest):
         raise _InvalidAddressError("the address has two schemes")
     if scheme in _SOCKET_SCHEMES:
@@ -326,7 +329,8 @@ def _parse_socket(rest: str) -> Address:
     login = ""
     if not rest.startswith("/") and "@/" in rest:
         end = rest.rindex("@/") + 1
-        login, rest = rest[:end], rest[end:]
+        login = rest[:end]
+        rest = rest[end:]
     if re.search(r"[?&]password=", login):  # the path would be the rest of that password
         raise _InvalidAddressError(
             "the options come before the path. If the password contains an @, write it as %40"
@@ -478,10 +482,8 @@ def _apply_credentials(address: Address, login: str, options: Mapping[str, str])
             raise _InvalidAddressError(
                 f"there is one {name} before the @ and a different one in ?{name}="
             )
-    username, password = (
-        url_user or options.get("username"),
-        url_password or options.get("password"),
-    )
+    username = url_user or options.get("username")
+    password = url_password or options.get("password")
     if re.search("[\ud800-\udfff]", username or ""):
         raise _InvalidAddressError("the username is not valid UTF-8")
     is_lone_user = bool(url_user) and not password and "username" not in options

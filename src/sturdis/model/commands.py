@@ -251,7 +251,8 @@ class Commands:
         # Among other arguments, only its scheme marks the target. A placeholder has none.
         if target and (task or verb in ("cli", "copy", "probe")) and not has_scheme(target[0]):
             target = ["--target", *target]
-        options, rest = options_to_args(self._get_options(name)), _escape_arguments(verb, words)
+        options = options_to_args(self._get_options(name))
+        rest = _escape_arguments(verb, words)
         if self.tls.insecure and name in COMMANDS_WITH_TARGET:
             options.append("--tls-insecure")
         is_in_cluster = self.context or "--context" in rest  # its pod has the keys

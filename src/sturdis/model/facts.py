@@ -189,7 +189,8 @@ def meminfo_sum(memory: Mapping[str, int] | Unavailable, *names: str) -> int | U
 
 def compute_commit_headroom(memory: Mapping[str, int] | Unavailable) -> int | Unavailable:
     """Return `HostFacts.commit_room` from the fields of /proc/meminfo."""
-    limit, used = meminfo_sum(memory, "CommitLimit"), meminfo_sum(memory, "Committed_AS")
+    limit = meminfo_sum(memory, "CommitLimit")
+    used = meminfo_sum(memory, "Committed_AS")
     if isinstance(limit, Unavailable) or isinstance(used, Unavailable):
         return Unavailable("no CommitLimit in /proc/meminfo")
     return max(0, limit - used)

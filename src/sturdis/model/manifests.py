@@ -64,10 +64,27 @@ SERVICE_MONITOR = ResourceKind("monitoring.coreos.com", "v1", "ServiceMonitor", 
 PROMETHEUS_RULE = ResourceKind("monitoring.coreos.com", "v1", "PrometheusRule", "prometheusrules")
 
 KINDS = (
-    NAMESPACE, NODE, POD, SERVICE, SECRET, CONFIG_MAP, EVENT, CLAIM, VOLUME, STATEFUL_SET,
-    DEPLOYMENT, REVISION, CRON_JOB, NETWORK_POLICY, DISRUPTION_BUDGET, STORAGE_CLASS,
-    SERVICE_MONITOR, PROMETHEUS_RULE, DAEMON_SET, JOB,
-)  # fmt: skip
+    NAMESPACE,
+    NODE,
+    POD,
+    SERVICE,
+    SECRET,
+    CONFIG_MAP,
+    EVENT,
+    CLAIM,
+    VOLUME,
+    STATEFUL_SET,
+    DEPLOYMENT,
+    REVISION,
+    CRON_JOB,
+    NETWORK_POLICY,
+    DISRUPTION_BUDGET,
+    STORAGE_CLASS,
+    SERVICE_MONITOR,
+    PROMETHEUS_RULE,
+    DAEMON_SET,
+    JOB,
+)
 """Every kind that Sturdis reads or writes."""
 
 
@@ -429,7 +446,8 @@ def _build_change(path: str, before: Any, after: Any, *, foreign: bool) -> Field
         if is_masked and isinstance(before, str) and old_value != before
         else None
     )
-    old, new = old or _format_value(old_value, path), _format_value(after, path)
+    old = old or _format_value(old_value, path)
+    new = _format_value(after, path)
     if old == new != SECRET_PLACEHOLDER:  # both were cut before they differ
         old, new = _excerpt_first_difference(_format_inline(old_value), _format_inline(after))
     return FieldChange(path, old, new)

@@ -63,7 +63,8 @@ def add_backup_steps(do: str, commands: Commands) -> str:
     )
     export = COMMAND_INDENT + commands.sturdis("queues export", "--output", commands.saved_jobs)
     restore = COMMAND_INDENT + commands.sturdis("queues restore", commands.saved_jobs)
-    start, end = risky[0], risky[-1] + 1
+    start = risky[0]
+    end = risky[-1] + 1
     while end < len(lines) and lines[end].startswith(COMMAND_INDENT):
         end += 1  # the commands of the last risky step
     lines[start] = capitalize(lines[start])  # it may have been the first step

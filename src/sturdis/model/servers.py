@@ -17,7 +17,10 @@ bytes long."""
 
 _MAGIC_PATTERN = re.compile(rb"(REDIS|VALKEY)([0-9]{3,4})")
 _MAGIC_BYTES = 9
-_OPCODE_AUX, _OPCODE_RESIZEDB, _OPCODE_SELECTDB, _OPCODE_EOF = 0xFA, 0xFB, 0xFE, 0xFF
+_OPCODE_AUX = 0xFA
+_OPCODE_RESIZEDB = 0xFB
+_OPCODE_SELECTDB = 0xFE
+_OPCODE_EOF = 0xFF
 _INT_ENCODING_SIZES = {0xC0: 1, 0xC1: 2, 0xC2: 4}
 
 
@@ -460,7 +463,8 @@ def evaluate_image_change(
     """
     if old == new:
         return ServerChange(ServerChangeVerdict.ALLOWED)
-    before, after = running or parse_server_image(old), parse_server_image(new)
+    before = running or parse_server_image(old)
+    after = parse_server_image(new)
     if before is None or after is None:
         unknown = old if before is None else new
         return ServerChange(
@@ -505,24 +509,54 @@ TORN_WRITE_FIX_VERSION = ServerVersion("valkey", (9, 1, 2))
 """The first version that recovers from a partly written transaction. Redis has no such fix."""
 
 KNOWN_BUGS: Sequence[ServerBug] = (
-    ServerBug("redis", (6, 2, 0), MIN_SUPPORTED_VERSION, _TORN_WRITE_MESSAGE, _TORN_WRITE_ADVICE, "valkey#4342", costs_jobs=True),
-    ServerBug("redis", (7, 0, 0), None, _TORN_WRITE_MESSAGE, _TORN_WRITE_ADVICE, "valkey#4342", costs_jobs=True, guarded=True),
     ServerBug(
-        product="valkey", first=(7, 2, 5), fixed=TORN_WRITE_FIX_VERSION.version, what=_TORN_WRITE_MESSAGE, do=_TORN_WRITE_ADVICE, reference="valkey#4342",
-        costs_jobs=True, guarded=True,
+        "redis",
+        (6, 2, 0),
+        MIN_SUPPORTED_VERSION,
+        _TORN_WRITE_MESSAGE,
+        _TORN_WRITE_ADVICE,
+        "valkey#4342",
+        costs_jobs=True,
     ),
     ServerBug(
-        product="valkey", first=(8, 0, 1), fixed=None,
+        "redis",
+        (7, 0, 0),
+        None,
+        _TORN_WRITE_MESSAGE,
+        _TORN_WRITE_ADVICE,
+        "valkey#4342",
+        costs_jobs=True,
+        guarded=True,
+    ),
+    ServerBug(
+        product="valkey",
+        first=(7, 2, 5),
+        fixed=TORN_WRITE_FIX_VERSION.version,
+        what=_TORN_WRITE_MESSAGE,
+        do=_TORN_WRITE_ADVICE,
+        reference="valkey#4342",
+        costs_jobs=True,
+        guarded=True,
+    ),
+    ServerBug(
+        product="valkey",
+        first=(8, 0, 1),
+        fixed=None,
         what="WAITAOF returns before the fsync has finished",
         do="use appendfsync always if writes must be on disk",
-        reference="redis#13793", costs_jobs=False,
+        reference="redis#13793",
+        costs_jobs=False,
     ),
     ServerBug(
-        product="valkey", first=(9, 0, 0), fixed=None,
+        product="valkey",
+        first=(9, 0, 0),
+        fixed=None,
         what="valkey-check-aof rejects the base file that this version writes, and --fix empties it",
-        do="never run valkey-check-aof --fix on the manifest", reference="valkey#4739", costs_jobs=False,
+        do="never run valkey-check-aof --fix on the manifest",
+        reference="valkey#4739",
+        costs_jobs=False,
     ),
-)  # fmt: skip
+)
 """Known server bugs, reproduced on the test matrix and on Valkey 8.0.1 (WAITAOF)."""
 
 
@@ -608,7 +642,8 @@ def find_recommended_upgrade(release: ServerVersion) -> ServerVersion | None:
 
 def find_vulnerabilities(release: ServerVersion) -> tuple[Vulnerability, ...]:
     """Return a version's known vulnerabilities, or an empty tuple if its series is unknown."""
-    line, patch = release.version[:2], release.version[2]
+    line = release.version[:2]
+    patch = release.version[2]
     return tuple(
         vulnerability
         for vulnerability in VULNERABILITIES

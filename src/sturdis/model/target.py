@@ -290,7 +290,8 @@ def _select_address(
     if local_servers or not usable:
         return None, ORIGIN_LOCAL_SERVER
     if usable[0] == HOST_ENV_VAR:
-        host, port = environ[HOST_ENV_VAR], environ.get(PORT_ENV_VAR, "")
+        host = environ[HOST_ENV_VAR]
+        port = environ.get(PORT_ENV_VAR, "")
         return addresses.from_host_and_port(host, port), HOST_ENV_VAR
     return environ[usable[0]], usable[0]
 

@@ -94,7 +94,8 @@ def plan_change(
         UsageError: `usage`: there is no such queue, or none of the named jobs can be changed.
         RefusedError: The user may not read the queue.
     """
-    major, unevaluated = version_detection.detect_version(link, queue, release), UnevaluatedJobs()
+    major = version_detection.detect_version(link, queue, release)
+    unevaluated = UnevaluatedJobs()
     unchanged: dict[bytes, str] = {}
     matches = find.find_jobs(link, queue, search, searched=searched, unevaluated=unevaluated)
     selected = find.build_selection(
@@ -174,7 +175,8 @@ def apply_plan(
 
     `stayed` collects the jobs that were not changed, with the reason for each.
     """
-    positions, stayed = wanted.selected.places, {} if stayed is None else stayed
+    positions = wanted.selected.places
+    stayed = {} if stayed is None else stayed
     pending = {job: state for state, jobs in positions.items() for job in jobs}
     total = 0
     change = JobChanger(
@@ -217,7 +219,8 @@ def execute(
         SturdisError: As for `require_known_version` and `find.change_selected_jobs`.
     """
     require_known_version(link, wanted)
-    total, export_path = 0, file and str(file.absolute())
+    total = 0
+    export_path = file and str(file.absolute())
     entry: dict[str, object] = {"queue": wanted.queue.base, "jobs": 0, "export": export_path}
     with (
         log.record_change(wanted.action, server, entry, warn),

@@ -229,13 +229,16 @@ class JobChanger:
         In that order, a restore puts each job's predecessor back before the job itself.
         """
         key = self.queue.key(lists.STATES_BY_NAME[self._state].part)
-        cursor, pending, margin = ListCursor(self.link, key), set(positions), INITIAL_OFFSET_MARGIN
+        cursor = ListCursor(self.link, key)
+        pending = set(positions)
+        margin = INITIAL_OFFSET_MARGIN
         while pending:
             if not (offsets := cursor.read(pending, BATCH_SIZE)):
                 step = ChangeBatchResult((), ())
             else:
                 self._save({job: positions[job] for job in offsets if job not in self._saved})
-                first, last = min(offsets.values()), max(offsets.values())
+                first = min(offsets.values())
+                last = max(offsets.values())
                 step = self._run([*offsets], max(0, first - margin), last + margin)
                 settled = offsets.keys() - set(step.absent)
                 pending -= settled

@@ -162,7 +162,8 @@ def _plan_job_deletions(
             continue
         share = memory.estimate_job_memory(link, queue, lists.STATES_BY_NAME[state], counts[queue])
         fraction = min(1.0, number / counts[queue])
-        size, error = round(fraction * share.size), round(fraction * share.error)
+        size = round(fraction * share.size)
+        error = round(fraction * share.error)
         yield PlannedDeletion(
             queue=queue, kind=state, count=number, size=size, error=error, before_ms=before_ms
         )
@@ -234,7 +235,8 @@ def _delete(
     link: RedisConnection, part: PlannedDeletion, export: UndoFile, should_stop: Callable[[], bool]
 ) -> Iterator[ChangeBatchResult]:
     """Delete finished jobs, the oldest first, and yield each step."""
-    key, skipped_count = part.queue.key(part.kind), 0
+    key = part.queue.key(part.kind)
+    skipped_count = 0
     while not should_stop():
         if export.path is None:
             step = changes.clean_oldest(

@@ -143,7 +143,8 @@ def _read_schedulers(
     link: RedisConnection, queue: Queue, members: Sequence[bytes], now_ms: int
 ) -> Iterator[SchedulerSummary]:
     for scheduler, job in schedulers.read_schedulers(link, queue, members):
-        kind, late_ms = diagnose_scheduler(scheduler, job, now_ms), now_ms - scheduler.due_ms
+        kind = diagnose_scheduler(scheduler, job, now_ms)
+        late_ms = now_ms - scheduler.due_ms
         if job and not job.is_finished:
             status = "dead" if _is_lost(link, queue, job.id) else "overdue" if kind else "scheduled"
         elif kind is ProblemKind.SCHEDULER_DEAD:

@@ -121,7 +121,8 @@ class ExportJobIndex:
 
     def mark_written(self, queue: Queue, job: bytes) -> str | None:
         """Mark a postponed or new job as written, and return the list that it was in, if any."""
-        state, row = self.get_list_position(queue, job).state, (self._queue_ids[queue], job)
+        state = self.get_list_position(queue, job).state
+        row = (self._queue_ids[queue], job)
         self._database.execute("DELETE FROM parents WHERE queue = ? AND id = ?", row)
         self.add(queue, [job])
         return state

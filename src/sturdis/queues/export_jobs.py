@@ -79,8 +79,12 @@ class JobExporter:
         *,
         progress: Callable[[], None],
     ) -> None:
-        self.link, self.index, self.file, self.tally = link, index, file, tally
-        self.majors, self._progress = majors, progress
+        self.link = link
+        self.index = index
+        self.file = file
+        self.tally = tally
+        self.majors = majors
+        self._progress = progress
         budget.get_budget(link).purpose = "save"
         self._owners = layout.KeyOwnerIndex(majors)
         self._last_positions: dict[Queue, tuple[str, int]] = {}
@@ -148,7 +152,8 @@ class JobExporter:
 
     def read_jobs(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[DecodedJob]]:
         """Yield the jobs that exist, in the order of `ids`."""
-        read, unread = partial(read_jobs, self.link, queue), self.tally.unread
+        read = partial(read_jobs, self.link, queue)
+        unread = self.tally.unread
         if unread is None:
             return read(ids)
         return read_skipping_oversized(read, ids, lambda job: unread.add(queue.key(job)))
@@ -195,7 +200,9 @@ class JobExporter:
     def walk_lists(self, queue: Queue, record: Callable[[str, RankedIds], None]) -> bool:
         """Pass each list job's position to `record`; return whether the walk was complete."""
         paused = [("EXISTS", queue.key("paused"))]  # pausing renames `wait`, until BullMQ 6
-        rank, before, is_complete = 0, execute_pipeline(self.link, paused), True
+        rank = 0
+        before = execute_pipeline(self.link, paused)
+        is_complete = True
         for state, part in LIST_KEY_SUFFIXES.items():
             walk = ListScanner(self.link, queue.key(part))
             for page in walk:
@@ -301,9 +308,13 @@ class JobExporter:
         for job, position in jobs:
             state = job.state or position.state or "waiting"
             line = JobLine(
-                state=state, id=to_text(job.id), fields=job.fields, place=job.score,
-                **common, **job.parts,
-            )  # fmt: skip
+                state=state,
+                id=to_text(job.id),
+                fields=job.fields,
+                place=job.score,
+                **common,
+                **job.parts,
+            )
             if state in LIST_KEY_SUFFIXES:
                 line.place, line.rank = position.ahead, position.rank
             lines.append(line)

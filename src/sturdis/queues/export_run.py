@@ -163,7 +163,8 @@ def write_references(
 
 def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes]) -> None:
     """Write schedulers with their next jobs: only that job makes a scheduler fire again."""
-    link, common = exporter.link, exporter.common_fields(queue)
+    link = exporter.link
+    common = exporter.common_fields(queue)
     for attempts_left in reversed(range(MAX_SCHEDULER_READS)):
         before = read_due_times(link, queue, names)
         ids = {name: {*layout.next_job_ids(name, due)} for name, due in before.items()}
@@ -175,7 +176,8 @@ def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes
         }
         templates = budget.call_all(link, [*reads.values()])
         after = read_due_times(link, queue, names)
-        names, lines = [], []
+        names = []
+        lines = []
         for (name, due), template in zip(before.items(), templates, strict=True):
             if template is budget.REPLY_TOO_LARGE and exporter.tally.unread is not None:
                 exporter.tally.unread.add(reads[name][1])
@@ -199,12 +201,21 @@ def _write_deduplication(exporter: JobExporter, queue: Queue, suffixes: Sequence
     commands = [
         (command_name, queue.key(suffix)) for suffix in suffixes for command_name in ("PTTL", "GET")
     ]
-    replies, common = iter(execute_pipeline(exporter.link, commands)), exporter.common_fields(queue)
-    exporter.file.write([
-        KeyLine(kind="key", key=to_text(key), values=[to_text(job)], expires=ttl_to_expiry_ms(ttl), **common)
-        for key, ttl, job in zip(suffixes, replies, replies, strict=True)
-        if isinstance(job, bytes)
-    ])  # fmt: skip
+    replies = iter(execute_pipeline(exporter.link, commands))
+    common = exporter.common_fields(queue)
+    exporter.file.write(
+        [
+            KeyLine(
+                kind="key",
+                key=to_text(key),
+                values=[to_text(job)],
+                expires=ttl_to_expiry_ms(ttl),
+                **common,
+            )
+            for key, ttl, job in zip(suffixes, replies, replies, strict=True)
+            if isinstance(job, bytes)
+        ]
+    )
 
 
 def _write_metrics(exporter: JobExporter, queue: Queue) -> None:

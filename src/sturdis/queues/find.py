@@ -235,7 +235,9 @@ def _iter_matches(
     on_progress: Callable[[int], None],
     unevaluated: UnevaluatedJobs | None,
 ) -> Iterator[JobMatch]:
-    now_ms, total, yielded = time.time_ns() // 1_000_000, 0, set()
+    now_ms = time.time_ns() // 1_000_000
+    total = 0
+    yielded = set()
     read = partial(reader.read_fields, link, queue, names=search.fields)
     unevaluated = unevaluated or UnevaluatedJobs()
     for state in search.states_to_read:
@@ -283,7 +285,8 @@ def load_full_jobs(
     Raises:
         RefusedError: The user may not read them.
     """
-    read, ids = partial(reader.read_fields, link, queue), [match.job.id for match in found]
+    read = partial(reader.read_fields, link, queue)
+    ids = [match.job.id for match in found]
     batches = (
         reader.read_skipping_oversized(read, ids, unevaluated.skip) if unevaluated else read(ids)
     )

@@ -35,7 +35,8 @@ def find_positions(
         scores = execute_pipeline(link, (("ZSCORE", queue.key(kind.part), job) for job in ids))
         pairs = zip(ids, scores, strict=True)
         return {job: score for job, score in pairs if isinstance(score, bytes)}
-    requested_ids, locations = set(ids), dict[bytes, bytes]()
+    requested_ids = set(ids)
+    locations = dict[bytes, bytes]()
     for positions in lists.iter_job_positions(link, queue, state, LIST_PAGE_SIZE) if ids else ():
         locations |= {job: position for job, position in positions.items() if job in requested_ids}
         if len(locations) == len(requested_ids):

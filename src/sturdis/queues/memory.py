@@ -125,7 +125,8 @@ def estimate_job_memory(
     link: RedisConnection, queue: Queue, state: JobStateInfo, size: int
 ) -> MemoryShare:
     """Estimate the memory of the `size` jobs in a state from a sample."""
-    ids, key = _sample_ids(link, queue, state, size), queue.key
+    ids = _sample_ids(link, queue, state, size)
+    key = queue.key
     hashes = key_sizes(link, [key(job) for job in ids], SAMPLE_ALL_FIELDS)
     others = [key_sizes(link, [key(job + part) for job in ids]) for part in AUXILIARY_KEY_SUFFIXES]
     (state_key_size,) = key_sizes(link, [key(state.part)])
@@ -148,7 +149,8 @@ def _sample_ids(
     link: RedisConnection, queue: Queue, state: JobStateInfo, size: int
 ) -> Sequence[str]:
     """Return the ids of jobs in a state: all, or a random sample."""
-    key, sample_size = queue.key(state.part), providers.sample_size(link.address, SAMPLE_SIZE)
+    key = queue.key(state.part)
+    sample_size = providers.sample_size(link.address, SAMPLE_SIZE)
     if size <= sample_size:
         read = "LRANGE" if state.count == "LLEN" else "ZRANGE"
         (reply,) = execute_pipeline(link, [(read, key, 0, -1)])

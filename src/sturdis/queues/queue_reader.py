@@ -153,6 +153,13 @@ def _read_without_script(
 
 def _snapshot_to_stats(snapshot: QueueSnapshot) -> QueueStats:
     return QueueStats(
-        queue=snapshot.queue, is_paused=snapshot.is_paused, events=snapshot.events, due=snapshot.due, added_ms=snapshot.added_ms or 0,
-        failed=0, completed=0, counter=snapshot.counter, counts=dict(snapshot.counts),
-    )  # fmt: skip
+        queue=snapshot.queue,
+        is_paused=snapshot.is_paused,
+        events=snapshot.events,
+        due=snapshot.due,
+        added_ms=snapshot.added_ms or 0,
+        failed=0,
+        completed=0,
+        counter=snapshot.counter,
+        counts=dict(snapshot.counts),
+    )

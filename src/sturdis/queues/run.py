@@ -88,7 +88,8 @@ def watch_server(
     Raises:
         TargetError: As for `watch`; after the first table, only if no failover is possible.
     """
-    watcher, address = _Watcher(every, search_seconds, progress), server.address
+    watcher = _Watcher(every, search_seconds, progress)
+    address = server.address
     while True:
         try:
             with (
@@ -125,7 +126,8 @@ class _Watcher:
                 SEARCH_INTERVAL_SECONDS, SLEEP_TO_WORK_RATIO * (time.monotonic() - started_at)
             )
             while True:
-                cpu_start, previous = time.process_time(), self.before
+                cpu_start = time.process_time()
+                previous = self.before
                 snapshot = self.before = queue_reader.read_queues(masters, names)
                 if previous is not None:
                     self.has_shown = True

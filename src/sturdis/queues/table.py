@@ -113,7 +113,8 @@ def _build_row(
         finished_count = (
             new_jobs - count_unfinished(counts) + count_unfinished(previous_stats.counts)
         )
-        added, finished = new_jobs / seconds, max(0, finished_count) / seconds
+        added = new_jobs / seconds
+        finished = max(0, finished_count) / seconds
     return QueueRow(
         stats.queue,
         waiting=_count_waiting(stats),

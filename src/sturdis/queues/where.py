@@ -36,11 +36,9 @@ stdlib:
   include_macros: [has]
 """
 
-STRING_VARIABLES, INTEGER_VARIABLES, JSON_VARIABLES = (
-    cel_values.STRING_VARIABLES,
-    cel_values.INTEGER_VARIABLES,
-    cel_values.JSON_VARIABLES,
-)
+STRING_VARIABLES = cel_values.STRING_VARIABLES
+INTEGER_VARIABLES = cel_values.INTEGER_VARIABLES
+JSON_VARIABLES = cel_values.JSON_VARIABLES
 ATTEMPT_COUNT_FIELDS = cel_values.ATTEMPT_COUNT_FIELDS
 
 MISSING_FIELD_ERRORS = ("Key not found", "Applying SELECT", "Index error")
@@ -114,7 +112,9 @@ class _Evaluator:
     """Evaluates an expression, substituting placeholders for characters CEL cannot handle."""
 
     def __init__(self, environment: "cel.Env", expression: str, names: tuple[str, ...]) -> None:
-        self._environment, self._expression, self._names = environment, expression, names
+        self._environment = environment
+        self._expression = expression
+        self._names = names
         self._literals = CharacterReplacer(UNIQUE_PLACEHOLDERS)
         substituted = self._literals.replace_in_expression(expression)
         self._program = self._compile(substituted)
@@ -159,7 +159,8 @@ class _Evaluator:
 
     def _read_variables(self, job: RawJob, state: str) -> tuple[dict[str, object], str]:
         """Return the readable variables, and the error of an unreadable one (empty if none)."""
-        values, read_error = {}, ""
+        values = {}
+        read_error = ""
         for name in self._names:
             try:
                 values[name] = cel_values.get_variable_value(job, state, name)
@@ -174,7 +175,8 @@ class _Evaluator:
             result = program.eval(data=values)
         except RuntimeError as error:
             raise _invalid_expression_error(self._expression, str(error)) from error
-        kind, value = result.type().name(), result.value()
+        kind = result.type().name()
+        value = result.value()
         if kind == "BOOL":
             return bool(value)
         if kind != "ERROR":

@@ -36,4 +36,5 @@ def set_invocation(command: str, namespace: str = "") -> None:
     suggested commands.
     """
     global _command, _pod_namespace
-    _command, _pod_namespace = command, namespace
+    _command = command
+    _pod_namespace = namespace

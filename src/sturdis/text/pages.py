@@ -33,14 +33,16 @@ ChartStep = tuple[float, float, float | None]
 
 def render_page(title: str, style: str, body: Iterable[str], head: str = "") -> str:
     """Return a whole page; `body` and `head` are markup."""
-    return "\n".join([
-        "<!DOCTYPE html>",
-        '<html lang="en"><head><meta charset="utf-8"/>',
-        f'<meta name="viewport" content="width=device-width, initial-scale=1"/>{head}',
-        f"<title>{escape_text(title)}</title><style>{style}</style></head><body>",
-        *body,
-        "</body></html>\n",
-    ])  # fmt: skip
+    return "\n".join(
+        [
+            "<!DOCTYPE html>",
+            '<html lang="en"><head><meta charset="utf-8"/>',
+            f'<meta name="viewport" content="width=device-width, initial-scale=1"/>{head}',
+            f"<title>{escape_text(title)}</title><style>{style}</style></head><body>",
+            *body,
+            "</body></html>\n",
+        ]
+    )
 
 
 def escape_text(value: str) -> str:

@@ -136,7 +136,8 @@ def wrap_line(
         rf"(?P<gap> *)(?P<word>`[^`]+`\S*|\(?{QUOTED_TEXT_PATTERN}\S*"
         rf"|[`(]?(?:{program})(?: {word})+?(?={end})\S*|\S+)"
     )
-    lines, is_first_word = [start], True
+    lines = [start]
+    is_first_word = True
     for match in re.finditer(token_pattern, line):
         if not is_first_word and measure(lines[-1] + match[0]) > width:
             lines.append(indent + match["word"])

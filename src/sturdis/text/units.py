@@ -13,9 +13,19 @@ _QUANTITY_PARTS = re.compile(
 
 _SCALES = {
     "": 1,
-    "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12, "P": 10**15, "E": 10**18,
-    "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40, "Pi": 2**50, "Ei": 2**60,
-}  # fmt: skip
+    "k": 10**3,
+    "M": 10**6,
+    "G": 10**9,
+    "T": 10**12,
+    "P": 10**15,
+    "E": 10**18,
+    "Ki": 2**10,
+    "Mi": 2**20,
+    "Gi": 2**30,
+    "Ti": 2**40,
+    "Pi": 2**50,
+    "Ei": 2**60,
+}
 
 _FRACTIONAL_SUFFIXES = {"n": "billionths", "u": "millionths", "m": "thousandths"}
 
@@ -148,7 +158,8 @@ def canonical_bytes(count: int) -> str:
 def _format_with_suffix(count: int, step: int, suffixes: tuple[str, ...]) -> str:
     power = 0
     while count and not count % step:
-        count, power = count // step, power + 1
+        count = count // step
+        power = power + 1
     return f"{count}{suffixes[power]}"
 
 
@@ -165,17 +176,21 @@ def human_bytes(count: int) -> str:
 
 
 def _scale_to_binary_unit(count: int) -> tuple[str, str]:
-    number, unit = float(count), ""
+    number = float(count)
+    unit = ""
     for next_unit in ("Ki", "Mi", "Gi", "Ti", "Pi"):
         if number < 1024:  # noqa: PLR2004  the binary step
             break
-        number, unit = number / 1024, next_unit
+        number = number / 1024
+        unit = next_unit
     return f"{number:.1f}".removesuffix(".0"), unit
 
 
 def format_duration(seconds: float) -> str:
     """Return a rounded duration: 42s, 7m, 3.5h, 12 days."""
-    minute, hour, day = 60, 3600, 86_400
+    minute = 60
+    hour = 3600
+    day = 86_400
     if seconds < 2 * minute:
         return f"{max(0, seconds):.0f}s"
     if seconds < 2 * hour:
@@ -263,7 +278,8 @@ def _parse_duration_seconds(text: str, bare_unit: float | None) -> Decimal:
 
 
 def _sum_terms(text: str) -> Decimal:
-    total, position = Decimal(0), 0
+    total = Decimal(0)
+    position = 0
     used: set[Decimal] = set()
     while position < len(text):
         term = _DURATION_TERM_PATTERN.match(text, position)

@@ -27,7 +27,8 @@ from tests.support.queue_exports import (
     save,
 )
 
-started, link = empty_server.started, empty_server.link
+started = empty_server.started
+link = empty_server.link
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -72,7 +73,8 @@ def test_orphan_hash_is_restored_after_each_loss(link, tmp_path):
 
 def test_two_restores_place_a_hash_once(link, tmp_path):
     add(link, 1, 2)
-    file, others = export_to_file(link, tmp_path), []
+    file = export_to_file(link, tmp_path)
+    others = []
     link.call("DEL", WAIT)
 
     def overtake(command):  # after the survey, before the first job is written
@@ -121,7 +123,8 @@ def test_reused_ids_are_replaced_once_and_recorded(link, tmp_path):
     add(link, 2, listed=False, finishedOn=3)
     link.call("ZADD", "bull:mails:failed", 3, 2)
     add(link, 3, opts='{"jobId":3}')  # Bull takes numbers as custom ids
-    first, second = export_to_file(link, tmp_path), export_to_file(link, tmp_path, "second")
+    first = export_to_file(link, tmp_path)
+    second = export_to_file(link, tmp_path, "second")
     link.call("FLUSHALL")
     add(link, 1, 2, 3, timestamp=9)
     result = run_restore(link, first)
@@ -229,10 +232,12 @@ def test_restores_expiries_that_have_not_passed(link, tmp_path):
 @pytest.mark.parametrize("seed", [0, 3, 7, 11])
 def test_a_worker_takes_the_restored_jobs_in_their_order(link, tmp_path, seed):
     rng = random.Random(seed)  # noqa: S311
-    survivors, newer = rng.choice([0, 3, 400]), rng.choice([2, 300, 2_500])
+    survivors = rng.choice([0, 3, 400])
+    newer = rng.choice([2, 300, 2_500])
     lost = range(survivors + 1, survivors + 400)
     add(link, *range(1, survivors + 1), *range(1_000, 1_000 + newer))
-    taken, added = [], []
+    taken = []
+    added = []
 
     def work(command):
         if "check" not in command and "settings" not in command:
@@ -296,14 +301,16 @@ def test_rejected_write_never_loses_or_duplicates_a_job(link, tmp_path, action):
         link.call("RPUSH", "bull:mails:2:logs", "begun")
         add_deduplicated(link, 5, "once", 1)
         link.call("SET", "bull:mails:id", 5)
-        before, file = dump_exported_keys(link), export_to_file(link, tmp_path, str(writes))
+        before = dump_exported_keys(link)
+        file = export_to_file(link, tmp_path, str(writes))
         lost = (1, 2, 3, 4, 5) if action == "head" else (2, 3, 5)
         for job in lost:
             link.call_all([("LREM", WAIT, 1, job), ("DEL", f"bull:mails:{job}")])
         link.call("DEL", "bull:mails:2:logs", "bull:mails:de:once")
         batch = 2 if action in ("stage", "replace") else 9
         with Refusing(link.address) as refusing:
-            refusing.action, refusing.writes = action, writes
+            refusing.action = action
+            refusing.writes = writes
             try:
                 restore.restore(
                     refusing, file, restore.read_summary(file), lambda _back: None, batch=batch

@@ -26,7 +26,8 @@ from tests.targets import TargetEnv
 
 pytestmark = pytest.mark.tier("embedded")
 
-QUEUE, JOBS = "{a}", 20
+QUEUE = "{a}"
+JOBS = 20
 WAIT = f"bull:{QUEUE}:wait"
 SETTINGS = ("--appendonly", "yes", *archives.SETTINGS)
 PLACEHOLDER = re.compile(r" (?:ADDRESS|DIR|FILE|QUEUE|STORE|TARGET)\b")

@@ -143,10 +143,8 @@ def test_follows_moved_slot_and_reports_lost_master(tmp_path):
             third.port,
         ]
         assert (connected.kind, connected.unreached) == ("cluster", {})
-        slot, ids = (
-            slots.get_key_slot("b"),
-            [as_text(node.call("CLUSTER", "MYID")) for node in (first, third)],
-        )
+        slot = slots.get_key_slot("b")
+        ids = [as_text(node.call("CLUSTER", "MYID")) for node in (first, third)]
         with connected.link() as conn:
             transaction = [("MULTI",), ("INCR", "{b}1"), ("INCR", "{b}1"), ("EXEC",)]
             replies = conn.call_all([("INCR", "{a}"), *transaction, ("DBSIZE",)])

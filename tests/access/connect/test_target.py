@@ -211,7 +211,8 @@ def test_target_arguments_are_complete_without_the_password(named, tls):
     [("7", [], True), ("7", [1], True), ("7", [1, 7], True), ("7/2", [7], True), ("7", [7], False)],
 )
 def test_advice_reaches_the_same_server_without_the_variable(named, ports, is_repeated):
-    url, local_servers = f"redis://127.0.0.1:{named}", [*map(up, ports)]
+    url = f"redis://127.0.0.1:{named}"
+    local_servers = [*map(up, ports)]
     chosen = target.resolve_target(TargetRequest(), {"STURDIS_TARGET": url}, local_servers)
     assert chosen.commands.address == (url if is_repeated else None)
     resolved = target.resolve_target(TargetRequest(chosen.commands.address), {}, local_servers)

@@ -88,9 +88,12 @@ def test_retries_busy_api_server_after_a_short_delay(environ, ask, busy, printed
     body = b'{"kind": "Pod", "type": "ADDED", "object": {"kind": "Pod"}}'
     with fixed_response_server("application/json", body, busy=busy) as server:
         result = subprocess.run(
-            [sys.executable, "-c", ASKING.format(ask=ask)], env=environ(server),
-            capture_output=True, text=True, check=True,
-        )  # fmt: skip
+            [sys.executable, "-c", ASKING.format(ask=ask)],
+            env=environ(server),
+            capture_output=True,
+            text=True,
+            check=True,
+        )
     assert result.stdout == f"{printed}\n"
 
 
@@ -105,8 +108,11 @@ def test_interrupt_during_imports_stays_an_interrupt(tmp_path):
     )
     result = subprocess.run(
         [*STURDIS, "cli", "--target", "redis://127.0.0.1:1", "ping"],
-        env=os.environ | {"PYTHONPATH": str(tmp_path)}, capture_output=True, text=True, check=False,
-    )  # fmt: skip
+        env=os.environ | {"PYTHONPATH": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     # From Python 3.12 on click sees the interrupt, and ends the line on which a terminal shows ^C.
     expected = "Interrupted.\n" if sys.version_info < (3, 12) else "\nInterrupted.\n"
     assert (result.returncode, result.stdout, result.stderr) == (130, "", expected)

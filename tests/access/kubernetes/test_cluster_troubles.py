@@ -123,9 +123,11 @@ def test_prefers_registry_error_to_back_off():
     message = 'Failed to pull image "redis:8.2.10": not found'
     failed = event("Failed", message, part="spec.containers{redis}")
     other = event(
-        "Failed", "Failed to pull image: of the exporter", part="spec.containers{redis-exporter}",
+        "Failed",
+        "Failed to pull image: of the exporter",
+        part="spec.containers{redis-exporter}",
         lastTimestamp="2026-11-25T12:00:09Z",
-    )  # fmt: skip
+    )
     assert get_only_problem(make_deployment_state(waiting, events=[failed, other])).why == message
 
 
@@ -156,10 +158,8 @@ def test_reports_crash_with_status_and_log():
 
 
 def test_repeated_crash_is_one_problem():
-    first, later = (
-        get_only_problem(make_crashed_state("x", restarts=1)),
-        get_only_problem(make_crashed_state("y", restarts=9)),
-    )
+    first = get_only_problem(make_crashed_state("x", restarts=1))
+    later = get_only_problem(make_crashed_state("y", restarts=9))
     assert first.about == later.about
 
 

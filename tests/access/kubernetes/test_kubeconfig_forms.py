@@ -90,7 +90,8 @@ def api(authority):
 @pytest.fixture
 def configure(api, tmp_path):
     """Return a function that writes the kubeconfig of this process; its paths are relative."""
-    file, before = tmp_path / "config", os.environ.get("KUBECONFIG")
+    file = tmp_path / "config"
+    before = os.environ.get("KUBECONFIG")
 
     def write(user, **changes):
         cluster = {

@@ -66,8 +66,10 @@ def test_identifies_local_server_by_pid_and_uptime(tmp_path):
     assert (older, ended) == (machine.HOST_NOT_VISIBLE, machine.HOST_NOT_VISIBLE)
     free = subprocess.run(
         ["df", "--output=avail", "--block-size=1", tmp_path],
-        capture_output=True, text=True, check=True,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=True,
+    )
     assert isinstance(host.disk_free, int)
     assert host.disk_free == pytest.approx(int(free.stdout.split()[1]), rel=0.2)
     assert isinstance(host.memory_limit, int)
@@ -106,10 +108,8 @@ def test_reads_linux_settings(fake_root):
 )
 def test_the_smallest_limit_counts_in_both_versions_of_cgroups(fake_root, cgroup, limit, expected):
     (fake_root / "proc/42/cgroup").write_text(cgroup)
-    v1_path, v2_path = (
-        "sys/fs/cgroup/memory/pod/memory.limit_in_bytes",
-        "sys/fs/cgroup/pod/memory.max",
-    )
+    v1_path = "sys/fs/cgroup/memory/pod/memory.limit_in_bytes"
+    v2_path = "sys/fs/cgroup/pod/memory.max"
     path = fake_root / (v1_path if "memory" in cgroup else v2_path)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(limit or "max")
@@ -133,8 +133,12 @@ def test_missing_facts_are_unseen_and_the_rest_is_read(fake_root):
     host = inspect_host(fake_root, folder=str(fake_root / "no-such-folder"))
     assert isinstance(host, HostFacts)
     for fact in (
-        host.available, host.commit_room, host.overcommit, host.huge_pages, host.disk_free
-    ):  # fmt: skip
+        host.available,
+        host.commit_room,
+        host.overcommit,
+        host.huge_pages,
+        host.disk_free,
+    ):
         assert isinstance(fact, Unavailable)
         assert fact.reason
     assert host.memory_limit == 1024

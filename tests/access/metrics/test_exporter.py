@@ -101,13 +101,15 @@ def read_info(conn: RedisConnection, section: str) -> dict[str, str]:
 def evict(conn: RedisConnection) -> None:
     """Let the server drop some keys, and put its limit back."""
     used = int(read_info(conn, "memory")["used_memory"])
-    conn.call_all([
-        ("CONFIG", "SET", "maxmemory-policy", "allkeys-random"),
-        ("CONFIG", "SET", "maxmemory", used - 500_000),
-        ("SET", "one", "more"),
-        ("CONFIG", "SET", "maxmemory", 600_000_000),
-        ("CONFIG", "SET", "maxmemory-policy", "noeviction"),
-    ])  # fmt: skip
+    conn.call_all(
+        [
+            ("CONFIG", "SET", "maxmemory-policy", "allkeys-random"),
+            ("CONFIG", "SET", "maxmemory", used - 500_000),
+            ("SET", "one", "more"),
+            ("CONFIG", "SET", "maxmemory", 600_000_000),
+            ("CONFIG", "SET", "maxmemory-policy", "noeviction"),
+        ]
+    )
     assert int(read_info(conn, "stats")["evicted_keys"]) > 0
 
 
@@ -133,11 +135,14 @@ def find_differences(before: ScrapeResult, ours: ScrapeResult, after: ScrapeResu
             for snapshot in (before, after)
             if (name, labels) in snapshot.values
         ]
-        low, high = min(reference), max(reference)
+        low = min(reference)
+        high = max(reference)
         if name == "redis_connected_clients":  # theirs is one of them
-            low, high = low - 1, high - 1
+            low = low - 1
+            high = high - 1
         if name == "redis_start_time_seconds":  # the difference of two times cut to seconds
-            low, high = low - 1, high + 1
+            low = low - 1
+            high = high + 1
         margin = NEAR.get(name, 0) * high
         if not low - margin <= value <= high + margin:
             mismatches.append(f"{name} {sorted(labels)} is {value}, of the exporter {reference}")
@@ -184,8 +189,9 @@ def test_values_match_redis_exporter(server_path, tmp_path):
                 <= after.get_label_sets(name)
             ), name
     assert {dict(labels)["err"] for labels in ours.get_label_sets("redis_errors_total")} >= {
-        "ERR", "WRONGTYPE",
-    }  # fmt: skip
+        "ERR",
+        "WRONGTYPE",
+    }
 
 
 def client_list(conn: RedisConnection) -> bytes:
@@ -196,7 +202,8 @@ def client_list(conn: RedisConnection) -> bytes:
 
 def test_reports_differing_value():
     name = ("redis_db_keys", frozenset({("db", "db0")}))
-    first, second = ScrapeResult({}, {name: 1}), ScrapeResult({}, {name: 2})
+    first = ScrapeResult({}, {name: 1})
+    second = ScrapeResult({}, {name: 2})
     assert find_differences(first, first, first) == []
     assert find_differences(first, second, first) == [
         "redis_db_keys [('db', 'db0')] is 2, of the exporter [1, 1]"

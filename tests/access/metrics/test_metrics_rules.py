@@ -60,9 +60,16 @@ def test_metric_names_are_unique():
 
 
 MAILS = QueueStats(
-    Queue("bull", "mails"), is_paused=True, events=9, due=2, added_ms=1000, failed=3, completed=1,
-    counter=7, counts={"active": 4, "waiting": 2},
-)  # fmt: skip
+    Queue("bull", "mails"),
+    is_paused=True,
+    events=9,
+    due=2,
+    added_ms=1000,
+    failed=3,
+    completed=1,
+    counter=7,
+    counts={"active": 4, "waiting": 2},
+)
 
 
 def test_reports_queue_jobs_by_state():
@@ -113,7 +120,8 @@ def test_prometheus_parser_reads_the_output(value, labels, meaning):
 
 
 def test_samples_are_grouped_under_one_header():
-    counter, gauge = Metric("one", "counter", "1.", ("l",)), Metric("other", "gauge", "2.")
+    counter = Metric("one", "counter", "1.", ("l",))
+    gauge = Metric("other", "gauge", "2.")
     assert format_exposition([counter(1, "a"), gauge(0.5), counter(2, "b")]) == (
         b'# HELP one 1.\n# TYPE one counter\none{l="a"} 1\none{l="b"} 2\n'
         b"# HELP other 2.\n# TYPE other gauge\nother 0.5\n"

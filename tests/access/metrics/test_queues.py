@@ -30,7 +30,8 @@ HOUR_MS = 3_600_000
 async def fill(url: str, prefix: str, name: str) -> dict[str, int]:
     """Bring jobs into every state, and give BullMQ's own count of them."""
     options = {"connection": url, "prefix": prefix}
-    queue, flows = Queue(name, options), FlowProducer(url, {"prefix": prefix})
+    queue = Queue(name, options)
+    flows = FlowProducer(url, {"prefix": prefix})
     worker = Worker(name, None, {**options, "autorun": False})
     await queue.addBulk([{"name": "job", "data": {}} for _ in range(9)])
     for end in ("completed", "completed", "failed", "active"):
@@ -62,9 +63,14 @@ def test_counts_match_python_bullmq(server):
         }
         ours = scrape(up.ready["metrics"])
     assert expected["bull"] == {
-        "active": 1, "completed": 2, "delayed": 4, "failed": 1, "prioritized": 6, "waiting": 7,
+        "active": 1,
+        "completed": 2,
+        "delayed": 4,
+        "failed": 1,
+        "prioritized": 6,
+        "waiting": 7,
         "waiting-children": 1,
-    }  # fmt: skip
+    }
     mails = ours.states(prefix="bull", queue="mails")
     assert mails == {**expected["bull"], "paused": 0}
     assert ours.states(prefix="{b}:team", queue=QUOTED_NAME) == mails
@@ -101,9 +107,12 @@ def get_node_metrics(url: str, name: str, folder: Path) -> ScrapeResult:
     (folder / "fill.mjs").write_text(IN_NODE)
     port = str(address.parse(url).port)
     result = subprocess.run(
-        [tiers.program("node"), "fill.mjs", port, name], cwd=folder, capture_output=True, text=True,
+        [tiers.program("node"), "fill.mjs", port, name],
+        cwd=folder,
+        capture_output=True,
+        text=True,
         check=False,
-    )  # fmt: skip
+    )
     assert result.returncode == 0, result.stderr
     return read(json.loads(result.stdout) + "\n")
 
@@ -179,8 +188,12 @@ def test_tolerates_queue_keys_of_the_wrong_type(tmp_path):
         ours = scrape_source(reader)
     assert ours.value("redis_up") == 1
     assert ours.states(**MAILS) == {
-        "active": 0, "completed": 0, "failed": 1, "prioritized": 0, "waiting-children": 0,
-    }  # fmt: skip
+        "active": 0,
+        "completed": 0,
+        "failed": 1,
+        "prioritized": 0,
+        "waiting-children": 0,
+    }
     assert {dict(labels)["queue"] for labels in ours.get_label_sets("bullmq_job_count")} == {
         "mails"
     }

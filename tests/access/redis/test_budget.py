@@ -26,7 +26,8 @@ from tests.support.servers import LOOPBACK, leave_free, start_server, wait_until
 from tests.support.watching import build_waiting_queue
 from tests.targets import TargetEnv
 
-QUEUE, OTHER = Queue("bull", "reports"), Queue("bull", "mails")
+QUEUE = Queue("bull", "reports")
+OTHER = Queue("bull", "mails")
 LARGE = "x" * 3_000_000
 
 

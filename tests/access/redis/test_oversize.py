@@ -23,7 +23,8 @@ from tests.support.watching import build_waiting_queue
 
 pytestmark = pytest.mark.tier("embedded")
 
-REPORTS, MAILS = Queue("bull", "reports"), Queue("bull", "mails")
+REPORTS = Queue("bull", "reports")
+MAILS = Queue("bull", "mails")
 RESULT = "x" * 40_000
 LIMITS = {
     "maxmemory-clients": "2mb",

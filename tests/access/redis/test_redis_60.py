@@ -152,8 +152,10 @@ CHANGES = {
 @pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_changes_match_bullmq(changed_by_bullmq, change):
-    link, (task, *arguments) = changed_by_bullmq, CHANGES[change]
-    ours, theirs = Queue("bull", f"{change}-ours"), Queue("bull", f"{change}-theirs")
+    link = changed_by_bullmq
+    (task, *arguments) = CHANGES[change]
+    ours = Queue("bull", f"{change}-ours")
+    theirs = Queue("bull", f"{change}-theirs")
     assert dump_queue(link, ours) != dump_queue(link, theirs)
 
     queues_json(link, task, ours.name, *arguments)

@@ -193,7 +193,8 @@ def test_rejected_copy_by_value_leaves_the_target_empty(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
 def test_the_archive_of_bullmq_is_proven_before_and_after_a_new_snapshot(row, tmp_path):
-    store, log = open_store(f"file://{tmp_path}/store"), tmp_path / "log"
+    store = open_store(f"file://{tmp_path}/store")
+    log = tmp_path / "log"
     program = row.server if row.can_run_up else None
     with (
         start_server(tmp_path / "live", *NO_SYNC_DELAY, server=row.server) as live,

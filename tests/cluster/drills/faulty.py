@@ -122,10 +122,12 @@ class TornWriteFault:
         info = self._info()
         os.kill(pid, signal.SIGSTOP)
         killed = ServerKilled(
-            now(), number, pid,
+            now(),
+            number,
+            pid,
             delayed_fsyncs=int(info["aof_delayed_fsync"]),
             fsync_pending=info["aof_pending_bio_fsync"] != "0",
-        )  # fmt: skip
+        )
         self._tear()
         os.kill(pid, signal.SIGKILL)
         return (killed,)
@@ -133,7 +135,8 @@ class TornWriteFault:
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Wait until the container has restarted and is ready."""
         restarts = "{.status.containerStatuses[?(@.name=='redis')].restartCount}"
-        deployed, timeout = self._faulty.deployed, f"--timeout={seconds:.0f}s"
+        deployed = self._faulty.deployed
+        timeout = f"--timeout={seconds:.0f}s"
         condition = f"--for=jsonpath={restarts}={self._restarts + number}"
         deployed.kubectl("wait", f"pod/{NAME}", condition, timeout)
         deployed.kubectl("wait", f"pod/{NAME}", "--for=condition=Ready", timeout)

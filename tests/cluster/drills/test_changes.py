@@ -52,7 +52,8 @@ def test_a_volume_that_grows_costs_no_acknowledged_job(redis, tmp_path, report_m
 
 @pytest.mark.thorough
 def test_verify_restart_does_not_disturb_a_running_load(redis, tmp_path, report_metrics):
-    results, before = [], redis.uid()
+    results = []
+    before = redis.uid()
 
     def verify() -> None:
         results.append(redis.deployed.sturdis("verify", "--restart", "--yes", "--json"))

@@ -99,7 +99,8 @@ def test_deleted_pod_with_a_password_loses_no_job(cluster, tmp_path, report_metr
 
 def assert_untouched(redis: FaultyDeployment) -> None:
     """Nothing is touched that is not marked, or where a right is missing."""
-    before, cluster = redis.uid(), redis.deployed.cluster
+    before = redis.uid()
+    cluster = redis.deployed.cluster
     deployments.grant(cluster, redis.namespace, LIMITED, {"pods": ["get"], "namespaces": ["get"]})
     few = drill(redis, "pod-delete", context=LIMITED)
     assert (few.status, few.run["verdict"]) == (3, "unknown")

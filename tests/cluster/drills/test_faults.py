@@ -47,7 +47,8 @@ def redis(cluster, tmp_path_factory):
 @pytest.mark.thorough
 def test_kill_9_under_a_torn_transaction_costs_no_acknowledged_job(redis, tmp_path, report_metrics):
     twice = msgspec.structs.replace(SCENARIO, rounds=2, observe=0.0)
-    before, repairs = redis.status()["restartCount"], []
+    before = redis.status()["restartCount"]
+    repairs = []
 
     class Noted(TornWriteFault):
         def undo(self, number, seconds):

@@ -51,9 +51,10 @@ def test_killed_drill_is_undone(redis, machine):
     with marked_node(redis) as node:
         machine.watch(node)
         drilling = subprocess.Popen(
-            [*STURDIS, *build_drill_args(redis, "node-crash")], stdout=subprocess.DEVNULL,
+            [*STURDIS, *build_drill_args(redis, "node-crash")],
+            stdout=subprocess.DEVNULL,
             start_new_session=True,
-        )  # fmt: skip
+        )
         silent = "--for=condition=Ready=Unknown"
         cluster.kubectl("wait", f"node/{node}", silent, "--timeout=150s")
         os.kill(drilling.pid, signal.SIGKILL)

@@ -51,7 +51,8 @@ class DrillFiles:
 
     def typed(self, hooks, **fields):
         """Give what is typed to run a drill with these hooks and fields."""
-        hooks_file, file = self.folder / "hooks.yaml", self.folder / "drill.yaml"
+        hooks_file = self.folder / "hooks.yaml"
+        file = self.folder / "drill.yaml"
         images = {"images": {"python": "cluster.test/bullmq-python:1"}}
         hooks_file.write_text(json.dumps(hooks | images))
         description = {"name": "of-a-test", "hypothesis": "It holds.", "undo": "It is mended."}
@@ -69,7 +70,9 @@ def drill_files(redis, tmp_path):
 
 
 def test_injects_no_fault_after_the_label_is_removed(redis, tmp_path):
-    cluster, namespace, broken = redis.deployed.cluster, redis.namespace, []
+    cluster = redis.deployed.cluster
+    namespace = redis.namespace
+    broken = []
 
     class Unlabelled(CallbackFault):
         def prepare(self):
@@ -129,7 +132,8 @@ def test_graceful_shutdown_does_not_count_as_a_kill(redis, drill_files):
 
 @pytest.mark.thorough
 def test_reports_ineffective_partition(drill_files):
-    fault, expect = {"kind": "partition", "seconds": 1}, {"figures": {"unmet": {"equals": 0}}}
+    fault = {"kind": "partition", "seconds": 1}
+    expect = {"figures": {"unmet": {"equals": 0}}}
     drilled = drill_files.drill(make_noop_hooks(drill_files), fault=fault, expect=expect, **STEADY)
     assert (drilled.status, drilled.run["figures"]["unmet"]) == (3, 1)
 

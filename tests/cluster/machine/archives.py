@@ -36,19 +36,24 @@ class Layer:
     def folder(self, inside: str, *, mode: int = 0o755, owner: int = 0) -> None:
         """Add an empty folder, of the user and group `owner`."""
         entry = tarfile.TarInfo(inside)
-        entry.type, entry.mode, entry.uid, entry.gid = tarfile.DIRTYPE, mode, owner, owner
+        entry.type = tarfile.DIRTYPE
+        entry.mode = mode
+        entry.uid = owner
+        entry.gid = owner
         self._add(entry)
 
     def link(self, inside: str, target: str) -> None:
         """Add a symbolic link."""
         entry = tarfile.TarInfo(inside)
-        entry.type, entry.linkname = tarfile.SYMTYPE, target
+        entry.type = tarfile.SYMTYPE
+        entry.linkname = target
         self._add(entry)
 
     def text(self, inside: str, text: str, *, mode: int = 0o644) -> None:
         """Add a small file."""
         entry = tarfile.TarInfo(inside)
-        entry.size, entry.mode = len(text.encode()), mode
+        entry.size = len(text.encode())
+        entry.mode = mode
         self._add(entry, text.encode())
 
     def file(self, inside: str, host: Path) -> None:

@@ -193,8 +193,12 @@ def _build(kit: Toolkit, package: str, target: Path, names: tuple[str, ...]) -> 
     flags = ("-gcflags", kit.compiler, "-ldflags", f"-s -w {_build_version_flags()}")
     result = subprocess.run(
         ["go", "build", *flags, "-o", partial, package],
-        cwd=kit.module, env=environment, capture_output=True, text=True, check=False,
-    )  # fmt: skip
+        cwd=kit.module,
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     if result.returncode:
         raise MachineError(
             f"{first.name} was not built",

@@ -28,7 +28,9 @@ EC_KEY_OPTIONS = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256")
 def make() -> None:
     """Generate all credentials."""
     FOLDER.mkdir(mode=0o700)
-    key, crt, names = FOLDER / "ca.key", CA, FOLDER / "names"
+    key = FOLDER / "ca.key"
+    crt = CA
+    names = FOLDER / "names"
     _openssl("req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", key, "-out", crt,
              "-days", VALIDITY_DAYS, "-subj", "/CN=sturdis-test-ca")  # fmt: skip
     _openssl("genrsa", "-out", FOLDER / "sa.key", "2048")
@@ -46,7 +48,8 @@ def _openssl(*args: str | Path) -> None:
 
 
 def _make_kubeconfigs() -> None:
-    admin, limited = secrets.token_hex(16), secrets.token_hex(16)
+    admin = secrets.token_hex(16)
+    limited = secrets.token_hex(16)
     _write_private_file(TOKENS, f"{admin},admin,1,system:masters\n{limited},{LIMITED},2\n")
     people = {CONTEXT: ("admin", admin), LIMITED: (LIMITED, limited)}
     _write_private_file(KUBECONFIG, json.dumps(_kubeconfig(people), indent=1))

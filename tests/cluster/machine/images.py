@@ -112,13 +112,18 @@ def _write(image: Image, path: Path) -> None:
 
 def _list_system_images(binaries: Path) -> list[Image]:
     """Return the system images, starting with the pause image."""
-    busybox, coredns = _find_binary("busybox"), binaries / "coredns"
+    busybox = _find_binary("busybox")
+    coredns = binaries / "coredns"
     pause = Config(["/bin/sleep", "2147483647"], user="65535")
     return [
         Image(PAUSE, pause, _add_busybox, [busybox]),
-        Image(COREDNS, Config(["/coredns"]), lambda layer: layer.program("coredns", coredns),
-              [coredns]),
-    ]  # fmt: skip
+        Image(
+            COREDNS,
+            Config(["/coredns"]),
+            lambda layer: layer.program("coredns", coredns),
+            [coredns],
+        ),
+    ]
 
 
 def list_test_images() -> list[Image]:
@@ -126,30 +131,68 @@ def list_test_images() -> list[Image]:
     exporter = TRIXIE / "root/usr/bin/prometheus-redis-exporter"
     valkey = Path(servers.find_embedded() or "/missing/valkey-server")
     bare_exporter = Image(
-        RELEASED_EXPORTER, Config(["/redis_exporter"], user="59000:59000"),
-        lambda layer: layer.program("redis_exporter", exporter), [exporter],
-    )  # fmt: skip
+        RELEASED_EXPORTER,
+        Config(["/redis_exporter"], user="59000:59000"),
+        lambda layer: layer.program("redis_exporter", exporter),
+        [exporter],
+    )
     python = Image(
-        PYTHON, Config(command=["python3"], user="1000:1000"), _add_python,
+        PYTHON,
+        Config(command=["python3"], user="1000:1000"),
+        _add_python,
         [_find_binary("busybox"), *python_image.inputs()],
-    )  # fmt: skip
+    )
     return [
-        Image(REDIS, _build_server_config("redis-server"), _add_trixie_redis, [TRIXIE / "packages"]),
-        Image(OLD_REDIS, _build_server_config("redis-server"), _add_host_redis, [_find_binary("redis-server")]),
-        Image(VALKEY, _build_server_config("valkey-server"), lambda layer: _add_valkey(layer, valkey), [valkey]),
+        Image(
+            REDIS, _build_server_config("redis-server"), _add_trixie_redis, [TRIXIE / "packages"]
+        ),
+        Image(
+            OLD_REDIS,
+            _build_server_config("redis-server"),
+            _add_host_redis,
+            [_find_binary("redis-server")],
+        ),
+        Image(
+            VALKEY,
+            _build_server_config("valkey-server"),
+            lambda layer: _add_valkey(layer, valkey),
+            [valkey],
+        ),
         bare_exporter,
-        Image(EXPORTER, bare_exporter.config, _add_busybox, [_find_binary("busybox")], base=bare_exporter),
-        Image(PROXY, Config(command=["haproxy"], user="99:99"),
-              lambda layer: layer.program("usr/local/bin/haproxy", _find_binary("haproxy")),
-              [_find_binary("haproxy")]),
-        Image(NODE, Config(command=["node"], user="1000:1000", folder="/app"), _add_bullmq,
-              [_find_binary("node"), ROOT / "examples/bullmq/package-lock.json"]),
-        python, Image(STURDIS, STURDIS_IMAGE_CONFIG, _add_sturdis, python_image.source(), base=python),
-        Image(BOARD, Config(command=["node"], folder="/app"), _add_bull_board,
-              [_find_binary("node"), ROOT / "tests/bullmq/package-lock.json"]),
-        Image(CLIENT, Config(command=["sh"], user="1000:1000"), _add_client_tools,
-              [_find_binary("busybox"), _find_binary("curl"), _find_binary("redis-cli")]),
-    ]  # fmt: skip
+        Image(
+            EXPORTER,
+            bare_exporter.config,
+            _add_busybox,
+            [_find_binary("busybox")],
+            base=bare_exporter,
+        ),
+        Image(
+            PROXY,
+            Config(command=["haproxy"], user="99:99"),
+            lambda layer: layer.program("usr/local/bin/haproxy", _find_binary("haproxy")),
+            [_find_binary("haproxy")],
+        ),
+        Image(
+            NODE,
+            Config(command=["node"], user="1000:1000", folder="/app"),
+            _add_bullmq,
+            [_find_binary("node"), ROOT / "examples/bullmq/package-lock.json"],
+        ),
+        python,
+        Image(STURDIS, STURDIS_IMAGE_CONFIG, _add_sturdis, python_image.source(), base=python),
+        Image(
+            BOARD,
+            Config(command=["node"], folder="/app"),
+            _add_bull_board,
+            [_find_binary("node"), ROOT / "tests/bullmq/package-lock.json"],
+        ),
+        Image(
+            CLIENT,
+            Config(command=["sh"], user="1000:1000"),
+            _add_client_tools,
+            [_find_binary("busybox"), _find_binary("curl"), _find_binary("redis-cli")],
+        ),
+    ]
 
 
 def _build_server_config(program: str) -> Config:
@@ -247,9 +290,11 @@ CA_BUNDLE_PATH = "etc/ssl/certs/ca-certificates.crt"
 """Required by S3 clients, and included in the Dockerfile's base image."""
 
 STURDIS_IMAGE_CONFIG = Config(
-    entrypoint=["sturdis"], user="65532:65532", folder="/work",
+    entrypoint=["sturdis"],
+    user="65532:65532",
+    folder="/work",
     env={"HOME": "/tmp", "PYTHONDONTWRITEBYTECODE": "1"},  # noqa: S108
-)  # fmt: skip
+)
 """Mirrors the settings in the Dockerfile."""
 
 

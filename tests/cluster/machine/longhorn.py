@@ -44,7 +44,8 @@ PROVISIONER_ANNOTATION = "volume.kubernetes.io/storage-provisioner"
 PROVISIONED_BY_ANNOTATION = "pv.kubernetes.io/provisioned-by"
 
 Setting = create_namespaced_resource("longhorn.io", "v1beta2", "Setting", "settings")
-NAMESPACE, POLICY = "longhorn-system", "node-down-pod-deletion-policy"
+NAMESPACE = "longhorn-system"
+POLICY = "node-down-pod-deletion-policy"
 DO_NOTHING = "do-nothing"
 DELETED_OWNERS = {
     "delete-statefulset-pod": {"StatefulSet"},
@@ -75,9 +76,12 @@ def _create(client: Client, claim: PersistentVolumeClaim) -> None:
     # Mimic a freshly formatted disk, where lost+found shows up in /data.
     (VOLUMES / name / "lost+found").mkdir(mode=0o700, parents=True, exist_ok=True)
     owner = ObjectReference(
-        apiVersion="v1", kind="PersistentVolumeClaim",
-        namespace=claim.metadata.namespace, name=claim.metadata.name, uid=claim.metadata.uid,
-    )  # fmt: skip
+        apiVersion="v1",
+        kind="PersistentVolumeClaim",
+        namespace=claim.metadata.namespace,
+        name=claim.metadata.name,
+        uid=claim.metadata.uid,
+    )
     volume = PersistentVolume(
         metadata=ObjectMeta(name=name, annotations={PROVISIONED_BY_ANNOTATION: DRIVER}),
         spec=PersistentVolumeSpec(
@@ -99,16 +103,15 @@ def _grow(client: Client, claim: PersistentVolumeClaim) -> None:
     assert claim.metadata is not None
     assert claim.spec is not None
     assert claim.status is not None
-    requested, capacity = (
-        _get_requested_size(claim),
-        (claim.status.capacity or {}).get("storage", "0"),
-    )
+    requested = _get_requested_size(claim)
+    capacity = (claim.status.capacity or {}).get("storage", "0")
     if _bytes(requested) <= _bytes(capacity):
         return
     grown = {"spec": {"capacity": {"storage": requested}}}
     client.patch(PersistentVolume, str(claim.spec.volumeName), grown)
     status_patch = {"status": {"capacity": {"storage": requested}, "conditions": []}}
-    name, namespace = str(claim.metadata.name), str(claim.metadata.namespace)
+    name = str(claim.metadata.name)
+    namespace = str(claim.metadata.namespace)
     client.patch(PersistentVolumeClaimStatus, name, status_patch, namespace=namespace)
 
 

@@ -138,7 +138,8 @@ def _remove_cgroups(node: Node) -> None:
 
 def _link_images(node: Node) -> None:
     """Hard-link the read-only image files into a new node."""
-    ours, theirs = STORE / "containerd", node.folder / "containerd"
+    ours = STORE / "containerd"
+    theirs = node.folder / "containerd"
     processes.run("cp", "--archive", "--link", ours, theirs)
     for database in ours.glob("*/*.db"):
         processes.run("cp", "--remove-destination", database, theirs / database.relative_to(ours))

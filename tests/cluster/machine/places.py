@@ -45,7 +45,8 @@ DNS = "10.203.0.10"
 
 POOL_LABEL = "cluster.test/pool"
 """The label that separates stable nodes from the nodes that tests may crash."""
-STABLE_POOL, CRASH_POOL = "steady", "crashed"
+STABLE_POOL = "steady"
+CRASH_POOL = "crashed"
 
 CONTEXT = "test"
 LIMITED = "limited"

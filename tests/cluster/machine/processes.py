@@ -54,13 +54,16 @@ def spawn(
     environment |= {**LOW_CPU_GO_ENV, **(env or {})}
     appended = os.O_WRONLY | os.O_CREAT | os.O_APPEND
     return os.posix_spawnp(
-        DAEMON[0], (*DAEMON, *command), environment, setsid=True,
+        DAEMON[0],
+        (*DAEMON, *command),
+        environment,
+        setsid=True,
         file_actions=[
             (os.POSIX_SPAWN_OPEN, 0, "/dev/null", os.O_RDONLY, 0),
             (os.POSIX_SPAWN_OPEN, 1, str(LOGS / f"{name}.log"), appended, 0o600),
             (os.POSIX_SPAWN_DUP2, 1, 2),
         ],
-    )  # fmt: skip
+    )
 
 
 def iter_member_pids(member: str | None = None) -> Iterator[int]:

@@ -175,15 +175,29 @@ def test_state_keys_follow_a_server(backup_env):
     rng, model = random.Random(1), StateKeys()  # noqa: S311  no secret
     wait, active, failed = (f"bull:q:{state}" for state in ("wait", "active", "failed"))
     for _step in range(1500):
-        job, other, number = rng.randrange(1, 9), rng.randrange(1, 9), rng.randrange(-3, 4)
-        command = rng.choice([
-            ("LPUSH", wait, job, other), ("RPUSH", wait, job, other), ("RPOPLPUSH", wait, active),
-            ("LMOVE", active, wait, "LEFT", "RIGHT"), ("LREM", wait, number, job), ("RPOP", wait),
-            ("LTRIM", active, 0, number), ("LSET", wait, number, job), ("RENAME", active, wait),
-            ("LINSERT", wait, "BEFORE", job, other), ("ZADD", failed, number, job, 1, other),
-            ("ZREM", failed, job, other), ("ZPOPMIN", failed), ("DEL", active),
-            ("ZREMRANGEBYRANK", failed, 0, number), ("ZREMRANGEBYSCORE", failed, "-inf", number),
-        ])  # fmt: skip
+        job = rng.randrange(1, 9)
+        other = rng.randrange(1, 9)
+        number = rng.randrange(-3, 4)
+        command = rng.choice(
+            [
+                ("LPUSH", wait, job, other),
+                ("RPUSH", wait, job, other),
+                ("RPOPLPUSH", wait, active),
+                ("LMOVE", active, wait, "LEFT", "RIGHT"),
+                ("LREM", wait, number, job),
+                ("RPOP", wait),
+                ("LTRIM", active, 0, number),
+                ("LSET", wait, number, job),
+                ("RENAME", active, wait),
+                ("LINSERT", wait, "BEFORE", job, other),
+                ("ZADD", failed, number, job, 1, other),
+                ("ZREM", failed, job, other),
+                ("ZPOPMIN", failed),
+                ("DEL", active),
+                ("ZREMRANGEBYRANK", failed, 0, number),
+                ("ZREMRANGEBYSCORE", failed, "-inf", number),
+            ]
+        )
         reply = backup_env.server.call(*command)
         if (reply and reply != -1 and not isinstance(reply, ErrorReply)) or command[0] == "ZADD":
             args = [str(word).encode() for word in command]  # only changes are replicated
@@ -194,7 +208,8 @@ def test_state_keys_follow_a_server(backup_env):
 
 @pytest.mark.pure
 def test_parts_of_the_index_are_pruned_with_their_stream():
-    old, kept = "20260101T000000.000Z-aaaaaaaa", "20260102T000000.000Z-bbbbbbbb"
+    old = "20260101T000000.000Z-aaaaaaaa"
+    kept = "20260102T000000.000Z-bbbbbbbb"
     chain = Chain(kept, (StreamPosition(1, 10, 1), StreamPosition(9, 500, 2)), ())
     names = [
         layout.index_name(*entry) for entry in ((old, 9), (kept, 10), (kept, 400), (kept, 600))
@@ -233,8 +248,10 @@ def test_large_store_is_listed_rarely_except_after_a_flush(backup_env, tmp_path)
 @pytest.mark.slow
 @pytest.mark.pure
 def test_merged_objects_are_merged_again_and_hold_every_segment(tmp_path):
-    store, name = open_store(str(tmp_path)), "20260101T000000.000Z-aaaaaaaa"
-    merging, previous = SegmentMerger(store, at_once=2, kept_seconds=0), ""
+    store = open_store(str(tmp_path))
+    name = "20260101T000000.000Z-aaaaaaaa"
+    merging = SegmentMerger(store, at_once=2, kept_seconds=0)
+    previous = ""
     for number in range(1, 2 * BATCH_SIZE + 4):
         head = StreamSegmentHeader(
             number=number,

@@ -64,7 +64,8 @@ def test_writes_are_refused_until_the_store_recovers(tmp_path):
 
 def test_reports_server_that_would_not_refuse_writes(tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
-        address, store = f"redis://{LOOPBACK}:{server.port}", (tmp_path / "archive").as_uri()
+        address = f"redis://{LOOPBACK}:{server.port}"
+        store = (tmp_path / "archive").as_uri()
         result = sturdis("archive", "run", "--max-loss", "5", address, store)
     assert error_code(result) == "usage"
     assert "min-replicas-to-write 1 and min-replicas-max-lag 1" in result.stderr
@@ -72,7 +73,8 @@ def test_reports_server_that_would_not_refuse_writes(tmp_path):
 
 @pytest.mark.slow
 def test_up_accepts_writes_once_archived(tmp_path):
-    spec, store = tmp_path / "sturdis.yaml", (tmp_path / "archive").as_uri()
+    spec = tmp_path / "sturdis.yaml"
+    store = (tmp_path / "archive").as_uri()
     spec.write_text("archive: {maxLoss: 5s}\n")
     write = f"until {shlex.join(STURDIS)} cli set greeting hello; do sleep 0.1; done"
     path_args = ("--spec", str(spec), "--archive", store, "--data", str(tmp_path / "live"))

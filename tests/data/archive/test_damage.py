@@ -25,7 +25,8 @@ pytestmark = pytest.mark.tier("embedded")
 @pytest.fixture
 def backup_env(tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
-        folder, url = tmp_path / "archive", f"redis://{LOOPBACK}:{server.port}"
+        folder = tmp_path / "archive"
+        url = f"redis://{LOOPBACK}:{server.port}"
         yield SimpleNamespace(server=server, url=url, folder=folder, store=open_store(str(folder)))
 
 
@@ -136,7 +137,8 @@ def test_a_store_that_refuses_or_is_silent_gives_no_pass(backup_env):
     with archiving(backup_env.server, backup_env.store) as archiver:
         archiver.next(InSync)
         write(backup_env, "a")
-    limited, (chain,) = Limited(str(backup_env.folder)), segments.load_chains(backup_env.store)
+    limited = Limited(str(backup_env.folder))
+    (chain,) = segments.load_chains(backup_env.store)
     with pytest.raises(ArchiveError, match="cannot access the backup"):
         ChainMonitor(limited, chain, 1).require_snapshot()
     corrupt(backup_env)

@@ -28,15 +28,24 @@ KINDS = ("flush", "obliterate", "drain", "clean", "remove", "")
 def generate_candidates(rng):
     candidates = []
     for time_ms in range(1, rng.randint(2, 8)):
-        kind, is_loss = rng.choice(KINDS), rng.random() < 0.5
+        kind = rng.choice(KINDS)
+        is_loss = rng.random() < 0.5
         is_loss &= kind not in ("clean", "remove")
         is_accepted = is_loss and rng.random() < 0.3
-        candidates.append(DeletionCandidate(
-            10 * time_ms, rng.randint(0, 3), is_deletion=is_loss,
-            is_major=bool(is_loss and kind),
-            is_open=is_loss and not is_accepted, is_quiet=not is_loss and kind != "remove",
-            is_accepted=is_accepted, kind=kind, base_ms=10 * time_ms, noticed_ms=10 * time_ms + 5,
-        ))  # fmt: skip
+        candidates.append(
+            DeletionCandidate(
+                10 * time_ms,
+                rng.randint(0, 3),
+                is_deletion=is_loss,
+                is_major=bool(is_loss and kind),
+                is_open=is_loss and not is_accepted,
+                is_quiet=not is_loss and kind != "remove",
+                is_accepted=is_accepted,
+                kind=kind,
+                base_ms=10 * time_ms,
+                noticed_ms=10 * time_ms + 5,
+            )
+        )
     return candidates
 
 
@@ -66,17 +75,30 @@ def test_the_default_of_the_list_is_every_certain_loss_and_never_a_quiet_one():
         sorts = random.Random(seed).choices(("certain", "unknown", "quiet"), k=seed % 9)  # noqa: S311
         losses = [
             OpenLoss(
-                time_ms=number, point=str(number), kind="", queues=(), jobs=1, description="",
-                is_certain=sort == "certain", is_quiet=sort == "quiet", is_of_all_queues=True,
+                time_ms=number,
+                point=str(number),
+                kind="",
+                queues=(),
+                jobs=1,
+                description="",
+                is_certain=sort == "certain",
+                is_quiet=sort == "quiet",
+                is_of_all_queues=True,
                 advice="",
             )
             for number, sort in enumerate(sorts)
-        ]  # fmt: skip
+        ]
         alarms = [loss for loss in losses if not loss.is_quiet]
         status = BackupStatus(
-            summary=(), proof=None, faults=(), notes=(), advice=BackupCommandBuilder("store"), values={},
-            losses=alarms, quiet=[loss for loss in losses if loss.is_quiet],
-        )  # fmt: skip
+            summary=(),
+            proof=None,
+            faults=(),
+            notes=(),
+            advice=BackupCommandBuilder("store"),
+            values={},
+            losses=alarms,
+            quiet=[loss for loss in losses if loss.is_quiet],
+        )
         planned = offer.build_offer(status, obstacle, is_agreed=False)
         assert {*planned.earlier, *planned.losses} == {*losses}
         likeliest = [loss for loss in alarms if loss.is_certain] or alarms[-1:]

@@ -123,7 +123,8 @@ def test_status_from_a_pod_gets_commands_for_the_deployment(backup_env):
 
 def test_deployed_backup_is_unseen_without_exec(tmp_path):
     """The API server is a stand-in, which runs no programs."""
-    spec, healthy = Spec(archive=Archive(store="s3://jobs/redis")), Diagnoses("there", (), ())
+    spec = Spec(archive=Archive(store="s3://jobs/redis"))
+    healthy = Diagnoses("there", (), ())
     arguments = ["archive", "run", "redis://redis:6379", spec.archive.store]
     pod = {
         "kind": "Pod",
@@ -155,7 +156,8 @@ def test_deployed_backup_is_unseen_without_exec(tmp_path):
     ],
 )
 def test_the_note_on_backups_fits_the_tool_that_deploys(annotations, step, tmp_path):
-    healthy, stateful_set = Diagnoses("there", (), ()), {"metadata": {"annotations": annotations}}
+    healthy = Diagnoses("there", (), ())
+    stateful_set = {"metadata": {"annotations": annotations}}
     commands = Commands(spec_file="redis.yaml", environment="stage")
     with serve_objects([], tmp_path) as kubeconfig:
         os.environ["KUBECONFIG"] = str(kubeconfig)  # each test has an environment of its own

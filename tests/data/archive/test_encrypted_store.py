@@ -19,11 +19,9 @@ from tests.support.keys import Key
 pytestmark = pytest.mark.pure
 
 MIB = age.BATCH_BYTES
-EARLY, CHANGE_MS, LATE = (
-    f"{layout.format_compact_time(1000)}/a",
-    2000,
-    f"{layout.format_compact_time(3000)}/a",
-)
+EARLY = f"{layout.format_compact_time(1000)}/a"
+CHANGE_MS = 2000
+LATE = f"{layout.format_compact_time(3000)}/a"
 
 
 @pytest.fixture
@@ -168,7 +166,8 @@ def test_key_of_another_command_does_not_encrypt_a_plain_store(folder, key):
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_a_new_key_replaces_the_old_one_in_any_order(store, folder, key, tmp_path, order):
-    new, safe = Key(tmp_path / "new"), Key(tmp_path / "safe")
+    new = Key(tmp_path / "new")
+    safe = Key(tmp_path / "safe")
     store.create(EARLY, b"early")
     store.upload(layout.LOST_JOBS_FILENAME, (b"summary",))
     both = open_with_keys(folder, *[key, new][::order], recipients=[safe.public])
@@ -217,7 +216,8 @@ def test_keys_come_from_files_and_from_a_variable(key, tmp_path):
 def test_rejects_unusable_key_without_printing_it(key, tmp_path):
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "empty").write_text("# nothing\n")
-    file, own = "STURDIS_KEY_FILE", {"STURDIS_KEY": key.secret}
+    file = "STURDIS_KEY_FILE"
+    own = {"STURDIS_KEY": key.secret}
     for environ, why in (
         ({file: ""}, "the value is empty"),
         ({"STURDIS_KEY": ""}, "the value is empty"),

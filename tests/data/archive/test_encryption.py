@@ -34,13 +34,15 @@ from tests.support.servers import LOOPBACK, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
 
-QUEUE, CARD = "payroll", "card-4111"
+QUEUE = "payroll"
+CARD = "card-4111"
 
 
 @pytest.fixture
 def backup_env(tmp_path):
     with start_server(tmp_path / "live", *SETTINGS, "--rdbcompression", "no") as server:
-        folder, url = tmp_path / "store", f"redis://{LOOPBACK}:{server.port}"
+        folder = tmp_path / "store"
+        url = f"redis://{LOOPBACK}:{server.port}"
         key, new, safe = (Key(tmp_path / name) for name in ("key", "new", "safe"))
         yield SimpleNamespace(
             server=server, url=url, folder=folder, store=str(folder), key=key, new=new, safe=safe
@@ -111,7 +113,8 @@ def restore_and_count_jobs(backup_env, into, *options):
 @pytest.mark.slow
 def test_commands_work_with_the_key_and_objects_hide_queues(backup_env, tmp_path):
     add_job(backup_env)
-    key, store = backup_env.key.option, open_with_keys(backup_env, backup_env.key)
+    key = backup_env.key.option
+    store = open_with_keys(backup_env, backup_env.key)
     with archiving(backup_env.server, store) as archiver:
         assert archiver.next(notices.EncryptionEnabled).recipients == (backup_env.key.public,)
         archiver.next(notices.InSync)
@@ -149,7 +152,8 @@ def test_commands_work_with_the_key_and_objects_hide_queues(backup_env, tmp_path
 @pytest.mark.parametrize("is_wrong", [False, True])
 def test_missing_key_causes_no_damage_report_or_write(backup_env, is_wrong):
     archive_a_job(backup_env, backup_env.key)
-    before, key = read_all_files(backup_env), backup_env.new.option if is_wrong else ()
+    before = read_all_files(backup_env)
+    key = backup_env.new.option if is_wrong else ()
     for args in (
         ("archive", "run", backup_env.url), ("archive", "run", "--adopt", backup_env.url),
         ("archive", "status"), ("archive", "list"), ("archive", "verify"), ("archive", "log"),
@@ -210,7 +214,8 @@ def test_each_rotated_key_restores_its_own_period(backup_env):
     )[0]
     anew, late = archive_a_job(backup_env, backup_env.new, recipients=[backup_env.safe.public])
     assert not anew
-    old, new = backup_env.key.option, backup_env.new.option
+    old = backup_env.key.option
+    new = backup_env.new.option
     assert restore_and_count_jobs(backup_env, "safe", "--to", late, *backup_env.safe.option) == 3
     assert restore_and_count_jobs(backup_env, "old", "--to", early, *old) == 1
     assert restore_and_count_jobs(backup_env, "both", "--to", early, *old, *new) == 1
@@ -302,7 +307,8 @@ def test_newer_chains_work_without_the_old_key(backup_env):
 
 @pytest.mark.slow
 def test_ignores_recipient_named_only_in_the_marker(backup_env):
-    key, stranger = backup_env.key.option, backup_env.safe
+    key = backup_env.key.option
+    stranger = backup_env.safe
     with archiving(backup_env.server, open_with_keys(backup_env, backup_env.key)) as archiver:
         archiver.next(notices.InSync)
         marker = json.loads((backup_env.folder / layout.MARKER_FILENAME).read_bytes())
@@ -332,7 +338,8 @@ def test_ignores_recipient_named_only_in_the_marker(backup_env):
 @pytest.mark.slow
 def test_offline_key_is_dropped_only_by_rotation_and_still_restores(backup_env):
     _anew, point = archive_a_job(backup_env, backup_env.key, recipients=[backup_env.safe.public])
-    before, setting = read_all_files(backup_env), f"add --recipient {backup_env.safe.public} "
+    before = read_all_files(backup_env)
+    setting = f"add --recipient {backup_env.safe.public} "
     for args in (("run", backup_env.url), ("snapshot",)):
         result = sturdis("archive", *args, backup_env.store, *backup_env.key.option)
         assert (error_code(result), setting in result.stderr) == ("archive.key", True)
@@ -348,7 +355,8 @@ def test_offline_key_is_dropped_only_by_rotation_and_still_restores(backup_env):
 
 @pytest.mark.slow
 def test_advice_keeps_the_offline_key_as_a_recipient(backup_env):
-    key, safe = backup_env.key.option, backup_env.safe.public
+    key = backup_env.key.option
+    safe = backup_env.safe.public
     with archiving(
         backup_env.server, open_with_keys(backup_env, backup_env.key, recipients=[safe])
     ) as archiver:
@@ -465,7 +473,9 @@ def test_accepting_a_loss_stores_no_hash_of_the_queue_name(backup_env):
 
 @pytest.mark.slow
 def test_up_shares_its_key_and_restores_a_lost_folder(tmp_path):
-    key, data, store = Key(tmp_path / "key"), tmp_path / "data", str(tmp_path / "store")
+    key = Key(tmp_path / "key")
+    data = tmp_path / "data"
+    store = str(tmp_path / "store")
     options = ("--data", str(data), "--archive", store)
     safe = Key(tmp_path / "safe").public
     with run_local_server(*options, *key.option, "--recipient", safe) as up:

@@ -116,7 +116,8 @@ def test_a_silent_link_is_replaced_and_an_idle_one_is_kept(server, store):
         archiver.next(InSync)
         wait_until(lambda: conn.connections > 3, "the idle link was checked twice")
         assert server.info("stats")["sync_partial_ok"] == "0"
-        conn.fault, conn.after = "silent", 20_000
+        conn.fault = "silent"
+        conn.after = 20_000
         server.call("SET", "key", "x" * 30_000)
         assert "the replication link was silent" in archiver.next(BackupInterrupted).why
         assert not archiver.next(InSync).anew

@@ -55,8 +55,11 @@ def test_snapshot_counts_only_with_its_record():
     snapshot = (f"{CHAIN}/{place}{layout.SNAPSHOT_SUFFIX}", 9)
     record = (f"{CHAIN}/{place}{layout.RECORD_SUFFIX}", 9)
     for objects, expected in (
-        ([begun], ()), ([begun, snapshot], ()), ([record], ()), ([record, snapshot], (place,)),
-    ):  # fmt: skip
+        ([begun], ()),
+        ([begun, snapshot], ()),
+        ([record], ()),
+        ([record, snapshot], (place,)),
+    ):
         (chain,) = layout.group_chains(objects)
         assert chain.snapshots == expected
     assert chain.started_ms == 1_798_029_331_700
@@ -94,7 +97,8 @@ def test_segment_header_fits_the_length_limit():
 
 
 def test_an_object_is_split_into_its_segments():
-    first, second = HEAD.encode_line() + b"body\r\nmore", HEAD.encode_line() + b"#STURDIS x"
+    first = HEAD.encode_line() + b"body\r\nmore"
+    second = HEAD.encode_line() + b"#STURDIS x"
     assert list(layout.split("name", first + second)) == [
         (HEAD, b"body\r\nmore", first),
         (HEAD, b"#STURDIS x", second),

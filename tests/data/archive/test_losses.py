@@ -11,7 +11,8 @@ from sturdis.model.bullmq.queues import Queue
 
 pytestmark = pytest.mark.pure
 
-MAILS, OTHER = Queue("bull", "mails"), Queue("bull", "other")
+MAILS = Queue("bull", "mails")
+OTHER = Queue("bull", "other")
 
 NOW = 1_800_000_000_000
 
@@ -20,7 +21,8 @@ NOW = 1_800_000_000_000
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=20), st.data())
 def test_queue_is_restored_only_when_every_lost_job_is(delays, data):
     jobs = [(b"%d" % number, NOW + delay) for number, delay in enumerate(delays)]
-    lost, restored_ids = LostQueue(Queue("bull", "caf\udce9")), set()
+    lost = LostQueue(Queue("bull", "caf\udce9"))
+    restored_ids = set()
     for job in jobs:
         lost.add(*job)
     ways = st.sampled_from(("same id", "new id", "mark", "reused id"))
@@ -37,7 +39,8 @@ def test_queue_is_restored_only_when_every_lost_job_is(delays, data):
 
 
 def test_staged_job_counts_as_restored_only_once_listed():
-    lost, mark = LostQueue(MAILS), b"7@%d" % NOW
+    lost = LostQueue(MAILS)
+    mark = b"7@%d" % NOW
     lost.add(b"7", NOW)
     for value in (b"staged", b"merging abc"):
         lost.apply_restore_markers([(mark, value), (b"format", b"1")])

@@ -55,7 +55,9 @@ def test_a_download_outlasts_the_timeout_and_resumes_by_range(fault, link, store
 @pytest.mark.slow
 def test_a_download_that_makes_progress_survives_any_number_of_drops(link, store):
     store.create("large", LARGE)
-    link.fault, link.after, link.times = "dropping", 200_000, 1000
+    link.fault = "dropping"
+    link.after = 200_000
+    link.times = 1000
     assert b"".join(store.read("large")) == LARGE
     assert link.hits > 10
 
@@ -94,14 +96,16 @@ def test_each_request_survives_a_broken_connection(fault, link, store):
 )
 def test_an_upload_is_stored_whole(fault, size, link, store):
     content = (LARGE * 3)[:size]
-    link.fault, link.after = fault, 1_000_000
+    link.fault = fault
+    link.after = 1_000_000
     store.upload("large", [content[:100], content[100:]])
     link.fault = ""
     assert b"".join(store.read("large")) == content
 
 
 def test_slow_upload_gets_more_time(link, tmp_path):
-    link.fault, link.rate = "slow", 100_000
+    link.fault = "slow"
+    link.rate = 100_000
     impatient = S3Store(buckets.BUCKET, tmp_path.name, silence=0.5)
     impatient.upload("slow", [LARGE[:200_000]])
     link.fault = ""
@@ -109,7 +113,8 @@ def test_slow_upload_gets_more_time(link, tmp_path):
 
 
 def test_a_store_that_stays_silent_is_an_error(link, tmp_path):
-    link.fault, link.times = "silent", 1000
+    link.fault = "silent"
+    link.times = 1000
     with pytest.raises(ArchiveError) as exc_info:
         S3Store(buckets.BUCKET, tmp_path.name, silence=0.1).objects()
     assert "the request timed out" in exc_info.value.why
@@ -118,7 +123,8 @@ def test_a_store_that_stays_silent_is_an_error(link, tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_backup_proof_and_restore_survive_dropped_connections(link, store, tmp_path):
-    link.fault, link.after = "dropping", 1_000_000
+    link.fault = "dropping"
+    link.after = 1_000_000
     with start_server(tmp_path / "live", *SETTINGS) as server:
         server.call("SET", "large", LARGE)
         with archiving(server, store) as archiver:

@@ -44,7 +44,8 @@ def list_offered_losses(backup_env, *options):
 
 def build_batch_script(name, rng):
     """Return code that fills a queue, works it off, and obliterates it at once."""
-    jobs, workers = rng.choice([3, 40, 200]), rng.randint(1, 5)
+    jobs = rng.choice([3, 40, 200])
+    workers = rng.randint(1, 5)
     job_ms = rng.choice([0, 400, 3000]) * workers // jobs
     return (
         f"{{ const q = queue('{name}'); await q.addBulk(Array({jobs}).fill({{ name: 'row' }}));"
@@ -182,10 +183,8 @@ def test_a_dry_run_lists_the_same_losses(backup_env):
         backup_env.server.call("FLUSHALL")
         for _is_in_use in (False, True):
             backup_env.catch_up()
-            real, dry = (
-                list_offered_losses(backup_env),
-                list_offered_losses(backup_env, "--dry-run"),
-            )
+            real = list_offered_losses(backup_env)
+            dry = list_offered_losses(backup_env, "--dry-run")
             assert [(loss["id"], loss["jobs"]) for loss in dry] == [(real[0]["id"], 3)]
             backup_env.app(build_add_script("newer", 1))
 

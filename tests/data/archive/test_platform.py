@@ -78,7 +78,8 @@ def start_sturdis(*args, **options):
 @embedded
 @pytest.mark.slow
 def test_a_second_archiver_takes_over_when_the_first_ends(backup_env):
-    notices, stop = SimpleQueue(), threading.Event()
+    notices = SimpleQueue()
+    stop = threading.Event()
     arguments = (backup_env.url, backup_env.address, notices.put, stop)
     second = threading.Thread(
         target=run.run, args=arguments, kwargs={"patience": WAIT_TIMEOUT_SECONDS}
@@ -115,7 +116,8 @@ def test_a_second_archiver_ends_when_its_patience_does(backup_env):
 
 @pytest.mark.slow
 def test_the_heartbeat_waits_for_a_current_backup_and_reports_its_failure():
-    answers, notices = iter([False, False, True]), SimpleQueue()
+    answers = iter([False, False, True])
+    notices = SimpleQueue()
     unanswered = []
 
     def beat():
@@ -237,11 +239,21 @@ def test_the_table_of_costs_is_what_the_archiver_estimates():
     )
 
     def estimate_exports(every, full_every, pace):
-        return exports_cost.estimate(ExportRecord(
-            time_ms=0, took_ms=0, every_ms=round(1000 * every), sources=(), masters=1, size=0,
-            sha256="", queues=queues, commands=400, full_every_ms=round(1000 * full_every),
-            journal_ms=pace.window_ms,
-        ))  # fmt: skip
+        return exports_cost.estimate(
+            ExportRecord(
+                time_ms=0,
+                took_ms=0,
+                every_ms=round(1000 * every),
+                sources=(),
+                masters=1,
+                size=0,
+                sha256="",
+                queues=queues,
+                commands=400,
+                full_every_ms=round(1000 * full_every),
+                journal_ms=pace.window_ms,
+            )
+        )
 
     estimates = {
         "replication": cost.estimate_replication_load(1),

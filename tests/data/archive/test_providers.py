@@ -43,7 +43,8 @@ class StandInHandler(BaseHTTPRequestHandler):
         pass
 
     def reply(self):
-        provider, objects = self.server.provider, self.server.objects
+        provider = self.server.provider
+        objects = self.server.objects
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if "WebIdentityToken=of-the-pod" in self.path + body.decode(errors="replace"):
             return 200, ASSUMED
@@ -91,7 +92,9 @@ class StandInHandler(BaseHTTPRequestHandler):
 @contextlib.contextmanager
 def serve_fake_s3(provider="", certificate=None):
     with ThreadingHTTPServer((LOOPBACK, 0), StandInHandler) as server:
-        server.provider, server.objects, server.signers = provider, {}, []
+        server.provider = provider
+        server.objects = {}
+        server.signers = []
         server.region_header = REGION
         if certificate:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -116,10 +119,14 @@ KEYS = {"AWS_ACCESS_KEY_ID": "of-variable", "AWS_SECRET_ACCESS_KEY": "s"}
 @pytest.mark.parametrize(
     ("provider", "guarded"),
     [
-        ("", True), ("no delete", True), ("locked", True), ("no checksum", True),
-        ("501", False), ("ignores", False),
+        ("", True),
+        ("no delete", True),
+        ("locked", True),
+        ("no checksum", True),
+        ("501", False),
+        ("ignores", False),
     ],
-)  # fmt: skip
+)
 def test_stores_objects_and_detects_atomic_create(provider, guarded):
     with serve_fake_s3(provider) as server:
         os.environ.update(KEYS)
@@ -208,9 +215,13 @@ def test_unsupported_google_credentials_are_reported_by_type(kind, source, tmp_p
 
 
 PRINTED = json.dumps(
-    {"Version": 1, "AccessKeyId": "of-process", "SecretAccessKey": "s",
-     "Expiration": "2100-01-01T00:00:00+01:00"}
-)  # fmt: skip
+    {
+        "Version": 1,
+        "AccessKeyId": "of-process",
+        "SecretAccessKey": "s",
+        "Expiration": "2100-01-01T00:00:00+01:00",
+    }
+)
 
 
 def write_profiles(folder, url):
@@ -314,10 +325,15 @@ def test_a_web_identity_gets_a_role_behind_a_private_ca(tmp_path):
 def test_a_mistyped_or_empty_variable_is_named_before_any_request(scheme, name, value):
     nowhere = f"http://{LOOPBACK}:1"
     os.environ.update(
-        AWS_ENDPOINT_URL=nowhere, AWS_ACCESS_KEY_ID="a", AWS_SECRET_ACCESS_KEY="b",
-        GCE_METADATA_HOST=f"{LOOPBACK}:1", GCE_METADATA_IP=f"{LOOPBACK}:1",
-        AZURE_STORAGE_ENDPOINT=nowhere, AZURE_STORAGE_ACCOUNT="a", AZURE_STORAGE_KEY="Yg==",
-    )  # fmt: skip
+        AWS_ENDPOINT_URL=nowhere,
+        AWS_ACCESS_KEY_ID="a",
+        AWS_SECRET_ACCESS_KEY="b",
+        GCE_METADATA_HOST=f"{LOOPBACK}:1",
+        GCE_METADATA_IP=f"{LOOPBACK}:1",
+        AZURE_STORAGE_ENDPOINT=nowhere,
+        AZURE_STORAGE_ACCOUNT="a",
+        AZURE_STORAGE_KEY="Yg==",
+    )
     os.environ[name] = value
     with pytest.raises(ArchiveError) as exc_info:
         open_store(f"{scheme}://bucket/prefix")

@@ -25,7 +25,8 @@ STEP = 100
 @st.composite
 def archives(draw):
     """Draw the names of an archive: chains one after the other, each with some snapshots."""
-    names, now = [layout.MARKER_FILENAME], 0
+    names = [layout.MARKER_FILENAME]
+    now = 0
     for number in range(draw(st.integers(1, 4))):
         now += STEP * draw(st.integers(1, 3))
         chain = layout.chain_name(f"{number:08}", now)

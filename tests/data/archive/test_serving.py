@@ -77,7 +77,8 @@ def pod(tmp_path):
 @pytest.mark.tier("redis-server")
 @pytest.mark.tier("s3")
 def test_lost_volume_is_restored_despite_dropped_connections(pod, tmp_path):
-    value, pod.bucket = os.urandom(2 << 20), f"s3://{buckets.BUCKET}/pod"
+    value = os.urandom(2 << 20)
+    pod.bucket = f"s3://{buckets.BUCKET}/pod"
     with buckets.s3_server(tmp_path / "s3") as bucket, FaultyProxy(bucket.port) as conn:
         os.environ["AWS_ENDPOINT_URL"] = f"http://{LOOPBACK}:{conn.port}"
         with pod.running() as server:
@@ -184,10 +185,12 @@ def test_an_empty_volume_waits_for_an_archive_that_does_not_answer(pod):
 
 
 def test_the_archive_of_another_cluster_is_left_alone(tmp_path):
-    ours, other = tmp_path / "ours.crt", tmp_path / "other.crt"
+    ours = tmp_path / "ours.crt"
+    other = tmp_path / "other.crt"
     ours.write_text("ours")
     other.write_text("other")
-    target, store = TargetRequest(f"redis://{LOOPBACK}:1"), (tmp_path / "archive").as_uri()
+    target = TargetRequest(f"redis://{LOOPBACK}:1")
+    store = (tmp_path / "archive").as_uri()
     owner = serving.build_owner_id(Address(LOOPBACK, 1), ours)
     assert not segments.open_for_writing(open_store(store), owner)
     with pytest.raises(SturdisError) as exc_info:

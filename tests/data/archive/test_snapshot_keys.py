@@ -14,7 +14,8 @@ def to_dict(words):
 
 @pytest.mark.parametrize("program", SERVERS)
 def test_hashes_and_streams_are_read_in_small_chunks(program, tmp_path):
-    small, large = (b"timestamp", b"17", b"opts", b"{}"), (b"data", b"x" * 5000, b"opts", b"{}")
+    small = (b"timestamp", b"17", b"opts", b"{}")
+    large = (b"data", b"x" * 5000, b"opts", b"{}")
     writes = [("SELECT", 2), ("HSET", "small", *small), ("HSET", "large", *large)]
     for number in range(1, 350):
         fields = ("event", "added", "jobId", number, *(("name", "job") * (number % 3 == 0)))

@@ -204,7 +204,8 @@ def test_time_refers_to_the_corrected_clock(server, store):
         archiver.next(InSync)
         before = moment()
         write(server, "SET", "first", 1)
-    ahead_ms, during = end_with_clock_ahead(store), moment()
+    ahead_ms = end_with_clock_ahead(store)
+    during = moment()
     assert "clock was ahead" in resolve_time(during).doubt, (
         "also with no later archiver to record it"
     )
@@ -241,7 +242,8 @@ def test_with_exports_only_a_queue_with_unfinished_jobs_is_lost(state, is_loss, 
 @pytest.mark.slow
 @embedded
 def test_status_of_exports_fails_until_one_is_proven(server, store, tmp_path):
-    stop, policy = Event(), MaintenancePolicy(server=str(tmp_path / "missing"))
+    stop = Event()
+    policy = MaintenancePolicy(server=str(tmp_path / "missing"))
 
     def notify(notice):
         if isinstance(notice, MaintenanceFailed):

@@ -58,10 +58,14 @@ class Site:
     def __init__(self, folder, seed):
         self.folder, self.random = folder, random.Random(seed)  # noqa: S311
         self.store, self.other_store = (open_store(str(folder / name)) for name in ("a", "b"))
-        self._server, self._archiver, self._other = ExitStack(), ExitStack(), ExitStack()
+        self._server = ExitStack()
+        self._archiver = ExitStack()
+        self._other = ExitStack()
         self.server = self._server.enter_context(start_server(folder / "live", *SETTINGS))
         self.target = TargetRequest(f"redis://{LOOPBACK}:{self.server.port}")
-        self.ledger, self.last_ms, self.every = set(), 0, 0.05
+        self.ledger = set()
+        self.last_ms = 0
+        self.every = 0.05
 
     def close(self):
         with self._server, self._archiver, self._other:
@@ -196,15 +200,24 @@ class Site:
 
 
 HEALTHY = (
-    Site.many_writes, Site.slower_archiver, Site.faster_archiver_of_another_store,
-    Site.second_archiver, Site.snapshot_and_prune, Site.proof, Site.restart_with_data,
-    Site.temporary_queue_ends_in_a_gap, Site.clock_was_ahead,
-)  # fmt: skip
+    Site.many_writes,
+    Site.slower_archiver,
+    Site.faster_archiver_of_another_store,
+    Site.second_archiver,
+    Site.snapshot_and_prune,
+    Site.proof,
+    Site.restart_with_data,
+    Site.temporary_queue_ends_in_a_gap,
+    Site.clock_was_ahead,
+)
 
 FAULTS = (
-    Site.archiver_stops, Site.object_is_corrupted, Site.last_segment_vanishes,
-    Site.restart_without_data, Site.flush,
-)  # fmt: skip
+    Site.archiver_stops,
+    Site.object_is_corrupted,
+    Site.last_segment_vanishes,
+    Site.restart_without_data,
+    Site.flush,
+)
 
 
 @pytest.mark.slow

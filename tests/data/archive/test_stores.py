@@ -83,7 +83,8 @@ def test_restores_encrypted_multipart_snapshot(store, tmp_path):
 
 
 def test_one_concurrent_create_wins(store):
-    barrier, winners = threading.Barrier(8), []
+    barrier = threading.Barrier(8)
+    winners = []
 
     def create(number: int) -> None:
         barrier.wait()
@@ -209,16 +210,21 @@ def test_a_google_bucket_that_breaks_the_contract_gets_no_data(bucket):
     # MinIO stands in for it: it speaks the same XML, but ignores x-goog-if-generation-match.
     curl = tiers.program("curl")
     everybody = {
-        "Effect": "Allow", "Principal": "*", "Action": "s3:*",
+        "Effect": "Allow",
+        "Principal": "*",
+        "Action": "s3:*",
         "Resource": ["arn:aws:s3:::open", "arn:aws:s3:::open/*"],
-    }  # fmt: skip
+    }
     policy = json.dumps({"Version": "2012-10-17", "Statement": [everybody]})
     bucket.request(curl, "PUT", "open")
     bucket.request(curl, "PUT", "open?policy=", "--data-binary", policy)
     account = {
-        "gcs_base_url": bucket.environ()["AWS_ENDPOINT_URL"], "disable_oauth": True,
-        "client_email": "", "private_key": "", "private_key_id": "",
-    }  # fmt: skip
+        "gcs_base_url": bucket.environ()["AWS_ENDPOINT_URL"],
+        "disable_oauth": True,
+        "client_email": "",
+        "private_key": "",
+        "private_key_id": "",
+    }
     os.environ.update(GOOGLE_SERVICE_ACCOUNT_KEY=json.dumps(account), GOOGLE_ALLOW_HTTP="true")
     os.environ.update(GCE_METADATA_HOST="127.0.0.1:1", GCE_METADATA_IP="127.0.0.1:1")
     store = open_store("gs://open/prefix")

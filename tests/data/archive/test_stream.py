@@ -40,7 +40,9 @@ def test_takes_only_complete_units_for_any_chunking(units, cuts, end):
 @pytest.mark.slow
 @given(UNITS, CUTS)
 def test_taking_between_chunks_loses_nothing(units, cuts):
-    data, pending, taken = b"".join(units), ReplicationBuffer(0, 0), b""
+    data = b"".join(units)
+    pending = ReplicationBuffer(0, 0)
+    taken = b""
     for piece in split_at(data, cuts):
         pending.feed(piece)
         taken += pending.pop_complete()

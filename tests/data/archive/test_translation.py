@@ -114,7 +114,8 @@ def test_the_dump_of_a_newer_valkey_is_restored(tmp_path):
 
 @pytest.mark.pure
 def test_a_key_with_metadata_of_a_module_is_kept_and_named():
-    metadata, key = b"\xf3\x01abcd\x02\x01" + END_OF_MODULE, record(0, b"key", string(b"value"))
+    metadata = b"\xf3\x01abcd\x02\x01" + END_OF_MODULE
+    key = record(0, b"key", string(b"value"))
     translator = Translator()
     snapshot = b"".join(
         translator.translate_snapshot(rdb(b"REDIS0013", SELECT_0, EXPIRY, metadata, key))

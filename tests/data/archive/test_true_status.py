@@ -46,7 +46,8 @@ class FaultyStore(FolderStore):
 
     def __init__(self, folder):
         super().__init__(str(folder))
-        self.is_failing, self.answers = False, threading.Event()
+        self.is_failing = False
+        self.answers = threading.Event()
         self.answers.set()
 
     def _admit(self):
@@ -79,7 +80,9 @@ class Site:
     """A server, its application and its archiver. `added` has when each job was acknowledged."""
 
     def __init__(self, folder, stack, kind, package):
-        self.kind, self.address, self.added = kind, str(folder / "store"), {}
+        self.kind = kind
+        self.address = str(folder / "store")
+        self.added = {}
         self.server = stack.enter_context(start_server(folder / "live", *SETTINGS))
         self.url = f"redis://{LOOPBACK}:{self.server.port}"
         self.app = stack.enter_context(node_application(self.server.port, package))
@@ -161,22 +164,33 @@ class Site:
 WORK = (Site.adds_jobs, Site.adds_a_queue, Site.adds_jobs_without_events, Site.trims_its_events)
 
 FAULTS = (
-    Site.nothing_fails, Site.archiver_is_killed, Site.store_hangs, Site.jobs_are_refused,
-    Site.server_is_silent, Site.events_are_refused, Site.connections_are_cut, Site.store_fails,
+    Site.nothing_fails,
+    Site.archiver_is_killed,
+    Site.store_hangs,
+    Site.jobs_are_refused,
+    Site.server_is_silent,
+    Site.events_are_refused,
+    Site.connections_are_cut,
+    Site.store_fails,
     Site.archiver_is_stopped,
-)  # fmt: skip
+)
 
 BACKUPS = [("exports", "bullmq", 1), ("exports", "bull", 3), ("stream", "bullmq", 3)]
 """The kind, the library, and of how many seeds one is run."""
 
 CASES = [
-    pytest.param(kind, package, seed, marks=[
-        pytest.mark.xdist_group(f"faults-{kind}-{package}-{seed}"),
-        *([pytest.mark.tier("older-bullmq")] if package == "bull" else []),
-    ])
+    pytest.param(
+        kind,
+        package,
+        seed,
+        marks=[
+            pytest.mark.xdist_group(f"faults-{kind}-{package}-{seed}"),
+            *([pytest.mark.tier("older-bullmq")] if package == "bull" else []),
+        ],
+    )
     for kind, package, share in BACKUPS
     for seed in range(SEEDS // share)
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize(("kind", "package", "seed"), CASES)

@@ -34,7 +34,8 @@ TWO_WRITES = "redis.call('set', KEYS[1], 'v'); redis.call('incr', 'count')"
 @contextlib.contextmanager
 def keep_writing(target: str):
     """Write two keys at a time until the block ends; gives how many pairs were acknowledged."""
-    acknowledged, over = [0], threading.Event()
+    acknowledged = [0]
+    over = threading.Event()
 
     def write() -> None:
         with RedisConnection(address.parse(target)) as conn:

@@ -288,7 +288,8 @@ def test_functions_that_the_target_cannot_load_are_refused_before_the_move(tmp_p
 
 @pytest.mark.slow
 def test_clients_that_keep_their_address_are_forwarded(tmp_path):
-    log, output_path = tmp_path / "log", tmp_path / "printed"
+    log = tmp_path / "log"
+    output_path = tmp_path / "printed"
     with (
         two_servers(tmp_path) as (old, new),
         # A job whose reply ends with the killed command is stalled.
@@ -343,7 +344,8 @@ def test_servers_with_tls_and_passwords_keep_their_own(tmp_path):
 
 def write_server_wrapper(folder: Path) -> str:
     """Give a server program that has a configuration file, as a service of the system has."""
-    conf, script = folder / "redis.conf", folder / "server"
+    conf = folder / "redis.conf"
+    script = folder / "server"
     conf.touch()
     script.write_text(f'#!/bin/sh\nexec {binaries.find_embedded()} {conf} "$@"\n')
     script.chmod(0o700)

@@ -52,10 +52,15 @@ def test_a_move_closes_the_source_before_the_target_accepts_writes():
     assert world.run(MigrationGoal.MOVE)
     require_reached(world, MigrationGoal.MOVE)
     assert [(step.act, step.on) for step in world.steps] == [
-        (StepKind.NOTE, Side.SOURCE), (StepKind.FOLLOW, Side.TARGET), (StepKind.SYNC, Side.TARGET),
-        (StepKind.HOLD, Side.SOURCE), (StepKind.CLOSE, Side.SOURCE), (StepKind.PROMOTE, Side.TARGET),
-        (StepKind.SETTLE, Side.TARGET), (StepKind.RELEASE, Side.TARGET),
-    ]  # fmt: skip
+        (StepKind.NOTE, Side.SOURCE),
+        (StepKind.FOLLOW, Side.TARGET),
+        (StepKind.SYNC, Side.TARGET),
+        (StepKind.HOLD, Side.SOURCE),
+        (StepKind.CLOSE, Side.SOURCE),
+        (StepKind.PROMOTE, Side.TARGET),
+        (StepKind.SETTLE, Side.TARGET),
+        (StepKind.RELEASE, Side.TARGET),
+    ]
     assert world.run(MigrationGoal.MOVE)
     assert [step.act for step in world.steps] == [StepKind.RELEASE]
 
@@ -82,10 +87,14 @@ def test_copies_keys_when_the_target_cannot_replicate():
     assert world.run(MigrationGoal.MOVE)
     require_reached(world, MigrationGoal.MOVE)
     assert [(step.act, step.on) for step in world.steps] == [
-        (StepKind.NOTE, Side.SOURCE), (StepKind.RECEIVE, Side.TARGET), (StepKind.HOLD, Side.SOURCE),
-        (StepKind.CLOSE, Side.SOURCE), (StepKind.COPY, Side.TARGET), (StepKind.SETTLE, Side.TARGET),
+        (StepKind.NOTE, Side.SOURCE),
+        (StepKind.RECEIVE, Side.TARGET),
+        (StepKind.HOLD, Side.SOURCE),
+        (StepKind.CLOSE, Side.SOURCE),
+        (StepKind.COPY, Side.TARGET),
+        (StepKind.SETTLE, Side.TARGET),
         (StepKind.RELEASE, Side.TARGET),
-    ]  # fmt: skip
+    ]
 
 
 @pytest.mark.parametrize("then", GOALS)

@@ -13,7 +13,8 @@ from sturdis.model import providers
 
 pytestmark = pytest.mark.pure
 
-HERE, THERE = ("127.0.0.1", 6380), ("redis.example", 6379)
+HERE = ("127.0.0.1", 6380)
+THERE = ("redis.example", 6379)
 
 
 def make_observed(place: tuple[str, int] = THERE, **fields: str) -> ServerState:
@@ -115,7 +116,8 @@ def make_persistence(file: str, save: str, fsync: str) -> tuple[ServerState, dic
     ],
 )
 def test_rejects_less_durable_target(before, after, why):
-    (source, here), (target, there) = before, after
+    (source, here) = before
+    (target, there) = after
     survey = PreflightFacts(source, target, saving=(here, there))
     if not why:
         preflight.validate_migration(survey)
@@ -165,7 +167,8 @@ def test_copies_keys_if_module_data_would_crash_the_target(source, target, copie
 
 
 def test_keys_of_a_bundled_module_are_refused_for_a_pod():
-    source, pod = replace(make_observed(), modules=REDIS_8), replace(make_observed(), is_pod=True)
+    source = replace(make_observed(), modules=REDIS_8)
+    pod = replace(make_observed(), is_pod=True)
     inventory = Inventory((UnsupportedKeys("ReJSON-RL", 3, "user:1"),))
     with pytest.raises(MigrateError) as exc_info:
         preflight.validate_migration(PreflightFacts(source, pod, inventory=inventory))

@@ -74,7 +74,8 @@ def test_rejects_target_with_data(source, target):
     ("side", "options"), [(0, ()), (1, ()), (0, ("--abort",)), (1, ("--confirm",))]
 )
 def test_rejects_marker_of_a_newer_sturdis(side, options, source, target):
-    marked, marker = (source, target)[side], '{"format": 2, "legs": []}'
+    marked = (source, target)[side]
+    marker = '{"format": 2, "legs": []}'
     marked.call("SET", MARKER_KEY, marker)
     try:
         assert "error[format.newer]" in migrate(source, target, *options).stderr
@@ -170,7 +171,8 @@ def test_rejects_concurrent_migration(source, target):
 
 
 def test_rejects_source_monitored_by_a_sentinel(source, target, tmp_path):
-    conf, program = tmp_path / "sentinel.conf", binaries.find_embedded()
+    conf = tmp_path / "sentinel.conf"
+    program = binaries.find_embedded()
     assert program is not None
     port = ports.free_port()
     conf.write_text(f"port {port}\nsentinel monitor main {LOOPBACK} {source.port} 1\n")

@@ -62,7 +62,8 @@ def list_replicas(group):
 
 @pytest.mark.slow
 def test_no_job_is_lost_under_load_nor_by_a_failover_afterwards(servers, tmp_path):
-    (old, group), log = servers, tmp_path / "log"
+    (old, group) = servers
+    log = tmp_path / "log"
     sentinel = str(group.sentinels.addresses[1])
     with (
         Service(old) as service,

@@ -81,7 +81,8 @@ def _delete_region(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int
 def _swap_blocks(rng: random.Random, data: bytes, at: int) -> tuple[bytes, int, int]:
     size = rng.choice((512, PAGE_SIZE))
     at = min(at, len(data) - 2 * size) // size * size
-    first, second = data[at : at + size], data[at + size : at + 2 * size]
+    first = data[at : at + size]
+    second = data[at + size : at + 2 * size]
     return data[:at] + second + first + data[at + 2 * size :], at, at + 2 * size
 
 
@@ -132,8 +133,11 @@ TAIL_MUTATIONS: Mapping[str, Mutation] = {"cut": _truncate, "nul-tail": _zero_ta
 """Damage that reaches to the end of the last increment."""
 
 BASE_MUTATIONS: Mapping[str, Mutation] = {
-    "base-bit": _flip_bit, "base-cut": _truncate, "base-nuls": _zero_region, "base-garbage": _overwrite_region,
-}  # fmt: skip
+    "base-bit": _flip_bit,
+    "base-cut": _truncate,
+    "base-nuls": _zero_region,
+    "base-garbage": _overwrite_region,
+}
 
 COPY_KINDS = ("copied-before", "copied-after", "copied-between", "left-over")
 """Damage kinds that mix files from before and after a rewrite."""
@@ -183,7 +187,8 @@ def damage(source: Source, kind: str, rng: random.Random) -> DamagedFiles:
         kind = rng.choice(COPY_KINDS)
     if kind in COPY_KINDS:
         return _copy_during_rewrite(source, kind, rng)
-    files, marks = dict(source.files), []
+    files = dict(source.files)
+    marks = []
     for file, offset, blow in sorted(
         _plan_mutations(source, kind, rng), key=lambda mutation: -mutation[1]
     ):
@@ -212,7 +217,8 @@ def _damage_manifest(rng: random.Random, kind: str, data: bytes) -> bytes:
 def _copy_during_rewrite(source: Source, kind: str, rng: random.Random) -> DamagedFiles:
     """Copy a folder file by file while its server rewrites it."""
     assert source.earlier_held is not None
-    before, after = source.earlier, source.files
+    before = source.earlier
+    after = source.files
     if kind == "left-over":  # a kill before the server has removed what it replaced
         return DamagedFiles({**before, **after}, (), source.held)
     if kind == "copied-before":

@@ -83,7 +83,8 @@ def evaluate_case(case: Case, source: Source, folder: Path, mend: RepairFunction
     bare = _load_contents(source, data["bare"])
     fixed = _fix_and_load(source, damaged, data["fixed"])
     following = frozenset(_find_jobs_after_damage(source, damaged))
-    error_code, held = "", None
+    error_code = ""
+    held = None
     broken: list[str] = []
     try:
         mend(data["repaired"], source.server)
@@ -99,9 +100,14 @@ def evaluate_case(case: Case, source: Source, folder: Path, mend: RepairFunction
         "repair": count_damaged_jobs(truth, held),
     }
     outcome = Outcome(
-        case=case, acknowledged=len(truth.jobs), by_fix=frozenset(find_intact_jobs(truth, fixed)), by_repair=frozenset(find_intact_jobs(truth, held)),
-        following=following, harm=harms, refused=error_code,
-    )  # fmt: skip
+        case=case,
+        acknowledged=len(truth.jobs),
+        by_fix=frozenset(find_intact_jobs(truth, fixed)),
+        by_repair=frozenset(find_intact_jobs(truth, held)),
+        following=following,
+        harm=harms,
+        refused=error_code,
+    )
     rules = (*_find_shortfalls(outcome), *broken)
     # as after a bare start: a byte is wrong inside an id, or a SELECT among repeated units
     unseen = (*map(_describe_dangling_id, bare.ghosts), *_describe_stray_keys(bare)) if bare else ()
@@ -146,7 +152,8 @@ def count_damaged_jobs(truth: ServerContents, held: ServerContents | None) -> in
 
 
 def _find_shortfalls(outcome: Outcome) -> Iterator[str]:
-    fixed, repaired = len(outcome.by_fix), len(outcome.by_repair)
+    fixed = len(outcome.by_fix)
+    repaired = len(outcome.by_repair)
     if repaired < fixed:
         yield f"fewer: {repaired} jobs, and --fix keeps {fixed}"
     elif outcome.more_is_due and repaired == fixed:

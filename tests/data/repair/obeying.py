@@ -46,14 +46,18 @@ async def _execute_orders(socket: str, *orders: Iterable[QueueOperation]) -> Non
 def connect(socket: str, db: int = 0) -> "Redis":
     """Create a Redis client configured for BullMQ."""
     return Redis(
-        unix_socket_path=socket, db=db, decode_responses=True,
-        socket_timeout=None, socket_connect_timeout=None,
-    )  # fmt: skip
+        unix_socket_path=socket,
+        db=db,
+        decode_responses=True,
+        socket_timeout=None,
+        socket_connect_timeout=None,
+    )
 
 
 class _Clients:
     def __init__(self, socket: str, db: int) -> None:
-        self._client, self._cache = connect(socket, db), connect(socket, db=1)
+        self._client = connect(socket, db)
+        self._cache = connect(socket, db=1)
         options = {"connection": self._client}
         self._queues = {name: Queue(name, dict(options)) for name in QUEUES}
         self._workers = {

@@ -49,7 +49,8 @@ def generate_phase(seed: int, number: int) -> Iterator[QueueOperation]:
 
 
 def _add(rng: random.Random, queue: str) -> QueueOperation:
-    uuid, text = _uuid(rng), _generate_payload(rng)
+    uuid = _uuid(rng)
+    text = _generate_payload(rng)
     if rng.random() < 0.1:
         return ("flow", queue, uuid, text, _uuid(rng), _uuid(rng))
     return ("add", queue, uuid, text, rng.choice(KINDS))

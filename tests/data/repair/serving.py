@@ -161,9 +161,12 @@ class LoadedServer:
 def _client(socket: str, db: int = 0) -> redis.Redis:
     """Return a client with no retries and no timeouts."""
     return redis.Redis(
-        unix_socket_path=socket, db=db, retry=Retry(NoBackoff(), 0),
-        socket_timeout=None, socket_connect_timeout=None,
-    )  # fmt: skip
+        unix_socket_path=socket,
+        db=db,
+        retry=Retry(NoBackoff(), 0),
+        socket_timeout=None,
+        socket_connect_timeout=None,
+    )
 
 
 async def _add_jobs(socket: str) -> Mapping[str, str]:
@@ -247,7 +250,8 @@ def _parse_elements(reply: Any) -> ServerContents:
 
 def _parse_contents(reply: Sequence[Any], db: int) -> ServerContents:
     """Parse a database's jobs, prefixing queues and digests with a nonzero database number."""
-    jobs, ghosts = {}, []
+    jobs = {}
+    ghosts = []
     of = f"{db}:" if db else ""
     for name, ids, hashes, _counter in reply:
         queue = of + name.decode()

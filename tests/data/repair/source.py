@@ -132,13 +132,15 @@ def load_recording(server: str, name: str, folder: Path) -> Source:
         Path(__file__).with_name("recorded").joinpath(f"{name}.aof.gz").read_bytes()
     )
     middle = next(unit.start for unit in units(text) if unit.start > len(text) // 2)
-    data, view = folder / "data", RECORDED[name]
+    data = folder / "data"
+    view = RECORDED[name]
     increment = "appendonly.aof.1.incr.aof"
     manifest = f"file {increment} seq 1 type i\n".encode()
     _write({increment: text[:middle], MANIFEST_FILENAME: manifest}, data)
     with serving.serve_directory(server, data) as instance:
         assert isinstance(instance, LoadedServer), instance
-        earlier, earlier_held = _read_files(instance, data), instance.held(view)
+        earlier = _read_files(instance, data)
+        earlier_held = instance.held(view)
         during = _capture_rewrite(instance, data)
         files = dict(_read_files(instance, data))
     (last,) = (file for file in files if file.endswith(".incr.aof"))
@@ -166,7 +168,8 @@ def convert_to_redis_6(intact: Source) -> Source:
     text = _TIMESTAMP_PATTERN.sub(b"", intact.files[intact.increments[0]])
     selects = (unit.start for unit in units(text) if text.startswith(SELECT[:18], unit.start))
     middle = next(offset for offset in selects if offset > len(text) // 2)
-    base, increment = LEGACY_AOF_FILENAME, f"{LEGACY_AOF_FILENAME}.1.incr.aof"
+    base = LEGACY_AOF_FILENAME
+    increment = f"{LEGACY_AOF_FILENAME}.1.incr.aof"
     files = {
         base: intact.files[intact.base] + text[:middle],
         increment: text[middle:],

@@ -16,9 +16,13 @@ ROW = matrix.ROWS[0]
 def test_case_reports_what_each_tool_keeps_and_leaves_its_folders(tmp_path):
     command = [sys.executable, "-m", "tests.data.repair.case", "20:garbage:1", "--server", str(ROW)]
     result = subprocess.run(
-        command, cwd=tiers.ROOT, env={**os.environ, "TMPDIR": str(tmp_path)},
-        capture_output=True, text=True, check=False,
-    )  # fmt: skip
+        command,
+        cwd=tiers.ROOT,
+        env={**os.environ, "TMPDIR": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert result.returncode == 0, result.stdout + result.stderr
     fields = dict(line.split(maxsplit=1) for line in result.stdout.splitlines())
     assert int(fields["repair"].split()[1]) > int(fields["--fix"].split()[1])

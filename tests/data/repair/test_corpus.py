@@ -41,12 +41,13 @@ def select_cases(row):
     "row",
     [
         pytest.param(
-            row, id=str(row),
+            row,
+            id=str(row),
             marks=[pytest.mark.tier(row.tier), pytest.mark.xdist_group(f"corpus {row}")],
         )
         for row in matrix.ROWS
     ],
-)  # fmt: skip
+)
 def test_repair_keeps_all_that_fix_keeps_and_what_follows_the_damage(row, report_metrics):
     cases = select_cases(row)
     sources = running.generate_sources(row.server, SEED, {case.shape for case in cases})

@@ -7,10 +7,13 @@ from sturdis.data.repair.filesets import FileSet, StoredFile
 
 pytestmark = pytest.mark.pure
 
-FIRST_BASE, FIRST = "appendonly.aof.1.base.rdb", "appendonly.aof.1.incr.aof"
+FIRST_BASE = "appendonly.aof.1.base.rdb"
+FIRST = "appendonly.aof.1.incr.aof"
 BASE, SECOND, THIRD = (
-    "appendonly.aof.2.base.rdb", "appendonly.aof.2.incr.aof", "appendonly.aof.3.incr.aof",
-)  # fmt: skip
+    "appendonly.aof.2.base.rdb",
+    "appendonly.aof.2.incr.aof",
+    "appendonly.aof.3.incr.aof",
+)
 MANIFEST = (
     b"file appendonly.aof.2.base.rdb seq 2 type b\n"
     b"file appendonly.aof.2.incr.aof seq 2 type i\n"
@@ -42,12 +45,17 @@ def test_trusts_manifest_that_matches_its_files():
 @pytest.mark.parametrize(
     "text",
     [
-        None, b"", MANIFEST[:30], MANIFEST.replace(b"seq 3", b"seq 7"),
-        MANIFEST.replace(b"seq 3 type i", b"seq 3 type h"), MANIFEST.replace(b"2.incr", b"6.incr"),
-        MANIFEST.replace(b"type i", b"type h"), MANIFEST[: MANIFEST.rindex(b"file")],
+        None,
+        b"",
+        MANIFEST[:30],
+        MANIFEST.replace(b"seq 3", b"seq 7"),
+        MANIFEST.replace(b"seq 3 type i", b"seq 3 type h"),
+        MANIFEST.replace(b"2.incr", b"6.incr"),
+        MANIFEST.replace(b"type i", b"type h"),
+        MANIFEST[: MANIFEST.rindex(b"file")],
         MANIFEST[MANIFEST.index(b"\n") + 1 :],
     ],
-)  # fmt: skip
+)
 def test_rebuilds_lost_or_damaged_manifest_from_file_names(text):
     file_set = find(text, *ALL, FIRST, FIRST_BASE)
     assert get_loaded_names(file_set) == list(ALL)
@@ -105,9 +113,9 @@ def test_missing_increment_is_a_gap():
 
 
 def test_legacy_aof_adopted_by_redis_7_is_the_first_base():
-    text = (
-        b"file appendonly.aof seq 1 type b\n" + MANIFEST.splitlines(keepends=True)[1]
-    ).replace(b"2", b"1")  # fmt: skip
+    text = (b"file appendonly.aof seq 1 type b\n" + MANIFEST.splitlines(keepends=True)[1]).replace(
+        b"2", b"1"
+    )
     file_set = find(text, "appendonly.aof", FIRST)
     assert (get_loaded_names(file_set), file_set.problem) == (["appendonly.aof", FIRST], "")
     assert get_loaded_names(find(None, "appendonly.aof", FIRST)) == ["appendonly.aof", FIRST]
@@ -151,9 +159,11 @@ def test_manifest_damage_never_loses_a_file(has_times, left):
         return make_file(name, modified=last, **known)
 
     files = [
-        file(BASE, BEGAN, BEGAN + 0.1), file(SECOND, BEGAN, BEGAN + 0.5),
-        file(THIRD, BEGAN + 0.5, BEGAN + 9), *(file(name, BEGAN - 9, BEGAN - 2) for name in left),
-    ]  # fmt: skip
+        file(BASE, BEGAN, BEGAN + 0.1),
+        file(SECOND, BEGAN, BEGAN + 0.5),
+        file(THIRD, BEGAN + 0.5, BEGAN + 9),
+        *(file(name, BEGAN - 9, BEGAN - 2) for name in left),
+    ]
     for offset, byte in enumerate(MANIFEST):
         before, behind = MANIFEST[:offset], MANIFEST[offset + 1 :]
         wrong = [bytes((byte ^ 1 << bit,)) for bit in range(4)] + [b"", b"\n", b"#"]

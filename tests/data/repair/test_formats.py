@@ -220,16 +220,24 @@ def test_a_damaged_base_is_not_blamed_on_a_newer_server(tmp_path):
 REFUSED_BY_UP = [
     case
     for case in (
-        *start_corpus.BASES, *start_corpus.FORMS, *start_corpus.SEVERAL, *start_corpus.FOREIGN[::4],
-        *start_corpus.DAMAGED[:-3:4], *start_corpus.MANIFESTS[::4], *start_corpus.INCONSISTENT[::4],
+        *start_corpus.BASES,
+        *start_corpus.FORMS,
+        *start_corpus.SEVERAL,
+        *start_corpus.FOREIGN[::4],
+        *start_corpus.DAMAGED[:-3:4],
+        *start_corpus.MANIFESTS[::4],
+        *start_corpus.INCONSISTENT[::4],
     )
     if case.code
-]  # fmt: skip
+]
 
 NOT_REPAIRED = (
-    "base-of-the-future", "snapshot-alone", "single-file", "newer-snapshot",
+    "base-of-the-future",
+    "snapshot-alone",
+    "single-file",
+    "newer-snapshot",
     "other-names-beside-a-snapshot",
-)  # fmt: skip
+)
 """Folders for which `repair` gives the same advice as `up`."""
 
 

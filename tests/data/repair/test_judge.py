@@ -133,9 +133,10 @@ def test_detects_unloadable_result(source_folders, tmp_path):
 def test_detects_double_state_dangling_id_and_stray_key(source_folders, tmp_path):
     original = source_folders["aof-1"]
     queue, job_id = next(
-        key for key, job in original.held.jobs.items()
+        key
+        for key, job in original.held.jobs.items()
         if job.states == ("completed",) and job.uuid.encode() in original.files[original.base]
-    )  # fmt: skip
+    )
     judged = functools.partial(evaluate_repair, source_folders, tmp_path, kind="bit")
     twice = judged(make_appending_repair("LPUSH", f"bull:{queue}:wait", job_id))
     assert any(rule.startswith(f"two states: {queue}:{job_id}") for rule in twice.broken)

@@ -91,9 +91,14 @@ def test_infers_database_from_keys_after_a_gap():
 
 def test_units_of_unknown_database_are_dropped_and_reported():
     text = (
-        HEAD + command(b"SELECT", b"2") + command(b"SET", b"a", b"v")
-        + command(b"SELECT", b"3") + flip_bit(LOST, 5) + command(b"SET", b"new", b"v") + add(4)
-    )  # fmt: skip
+        HEAD
+        + command(b"SELECT", b"2")
+        + command(b"SET", b"a", b"v")
+        + command(b"SELECT", b"3")
+        + flip_bit(LOST, 5)
+        + command(b"SET", b"new", b"v")
+        + add(4)
+    )
     other = b"".join(command(b"SET", b"b", b"v") for _ in range(2))
     lost = text[: -len(add(4))] + other
     mended = mend(lost)

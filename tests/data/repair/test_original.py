@@ -37,7 +37,8 @@ def read_jobs(server):
 
 @pytest.mark.slow
 def test_snapshot_repair_keeps_the_format_and_is_undoable(tmp_path):
-    data, dump = tmp_path / "data", tmp_path / "data/dump.rdb"
+    data = tmp_path / "data"
+    dump = tmp_path / "data/dump.rdb"
     with start_server(data, "--rdbcompression", "no") as server:
         add_jobs(server)
         server.call("SAVE")
@@ -61,7 +62,8 @@ def test_snapshot_repair_keeps_the_format_and_is_undoable(tmp_path):
 
 @pytest.mark.slow
 def test_the_single_file_of_redis_6_is_repaired_too(tmp_path):
-    data, single = tmp_path / "data", tmp_path / "data/appendonly.aof"
+    data = tmp_path / "data"
+    single = tmp_path / "data/appendonly.aof"
     with start_server(tmp_path / "new", "--appendonly", "yes", "--appendfsync", "always") as server:
         add_jobs(server)
     (commands,) = (path.read_bytes() for path in tmp_path.glob("new/appendonlydir/*.incr.aof"))

@@ -42,10 +42,14 @@ def test_detects_resurrected_deleted_key():
 @pytest.mark.parametrize(
     "words",
     [
-        (b"SET", b"old", b"1", b"PXAT", b"1"), (b"PEXPIREAT", b"old", b"1"), (b"LPOP", b"old"),
-        (b"RENAME", b"old", b"other"), (b"SREM", b"old", b"a"), (b"FLUSHALL",),
+        (b"SET", b"old", b"1", b"PXAT", b"1"),
+        (b"PEXPIREAT", b"old", b"1"),
+        (b"LPOP", b"old"),
+        (b"RENAME", b"old", b"other"),
+        (b"SREM", b"old", b"a"),
+        (b"FLUSHALL",),
     ],
-)  # fmt: skip
+)
 def test_does_not_require_keys_that_may_vanish_by_themselves(words):
     assert find_missing({b"gone"} if words[0] != b"FLUSHALL" else set(), command(*words)) == []
 

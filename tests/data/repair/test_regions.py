@@ -21,11 +21,15 @@ PLAIN = st.builds(
 )
 WHOLE = st.lists(
     st.one_of(
-        PLAIN, st.sampled_from([b"#TS:1795458415\r\n"]),
-        st.lists(PLAIN, min_size=2, max_size=4).map(lambda commands: MULTI + b"".join(commands) + EXEC),
+        PLAIN,
+        st.sampled_from([b"#TS:1795458415\r\n"]),
+        st.lists(PLAIN, min_size=2, max_size=4).map(
+            lambda commands: MULTI + b"".join(commands) + EXEC
+        ),
     ),
-    min_size=1, max_size=12,
-)  # fmt: skip
+    min_size=1,
+    max_size=12,
+)
 
 
 def split_regions(text: bytes) -> regions.FileRegions:
@@ -99,7 +103,8 @@ def test_unlisted_command_is_not_damage(name):
 
 
 def test_repeated_lookalike_command_is_not_damage():
-    first, other = command(b"HMSES", b"k", b"v"), command(b"HMSES", b"l", b"w")
+    first = command(b"HMSES", b"k", b"v")
+    other = command(b"HMSES", b"l", b"w")
     assert get_kept_bytes(add(1) + first + add(2) + other) == add(1) + first + add(2) + other
 
 
@@ -110,7 +115,8 @@ def test_lookalike_command_known_to_the_server_is_not_damage():
 
 
 def test_spliced_command_name_is_dropped_with_following_bytes():
-    multi, rest = b"*1\r\n$5\r\nMU", b"ats\r\n$1\r\n1\r\n"
+    multi = b"*1\r\n$5\r\nMU"
+    rest = b"ats\r\n$1\r\n1\r\n"
     assert get_kept_bytes(add(1) + multi + rest + EXEC + add(2)) == add(1) + add(2)
     of_another = b"ats\r\n" + command(b"SET", b"k", b"v") + EXEC
     assert get_kept_bytes(add(1) + multi + of_another + add(2)) == add(1) + add(2)
@@ -166,7 +172,8 @@ def test_classifies_the_tail(text, kind):
 def test_duplicated_region_is_kept_once():
     units = [step(number) for number in range(1, 9) for step in (add, fetch, complete)]
     text = b"".join(units)
-    start, end = len(b"".join(units[:7])) + 50, len(b"".join(units[:15])) + 30
+    start = len(b"".join(units[:7])) + 50
+    end = len(b"".join(units[:15])) + 30
     twice = text[:end] + text[start:]
     lost = [unit for unit in units if unit not in get_kept_bytes(twice)]
     assert get_kept_bytes(twice).count(b"XADD") == len(units) - len(lost)

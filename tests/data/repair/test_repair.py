@@ -279,7 +279,7 @@ def test_job_without_payload_reaches_no_worker(server, tmp_path):
     back = unit(command(b"LPUSH", b"bull:mails:wait", b"7"), command(b"SET", b"x", b"1"))
     data = damaged.make_data_dir(
         tmp_path / "data", server, HEAD + damaged.corrupt_bytes(lost, 0) + late + back
-    )  # fmt: skip
+    )
     plan = damaged.repair(data, server).plan
     assert plan.undecided == ("bull:mails:7: the job's data was lost",)
     assert plan.after["bull:mails"] == {"orphaned": 1, "wait": 7}
@@ -330,7 +330,8 @@ def test_rebuilt_manifest_omits_increment_already_in_the_base(server, tmp_path):
 @pytest.mark.parametrize("server", ONE)
 def test_reports_increment_that_may_be_in_the_base(server, tmp_path):
     data = damaged.make_data_dir(tmp_path / "data", server, SELECT + command(b"SET", b"a", b"1"))
-    base, first = data / BASE, data / INCREMENT
+    base = data / BASE
+    first = data / INCREMENT
     base.rename(base.with_name("appendonly.aof.2.base.rdb"))
     first.rename(first.with_name("appendonly.aof.2.incr.aof"))
     (data / PARTS / "appendonly.aof.3.incr.aof").write_bytes(b"")

@@ -20,8 +20,9 @@ pytestmark = pytest.mark.pure
 BASE = b"bull:mails"
 
 
-def make_queue(counter: int = 9, *, hashes: str = "", without: str = "", started: str = "",
-          **states: str) -> QueueJobs:  # fmt: skip
+def make_queue(
+    counter: int = 9, *, hashes: str = "", without: str = "", started: str = "", **states: str
+) -> QueueJobs:
     """Give a queue; ids are one letter each, and states named with `_` for `-`."""
     ids = {part.replace("_", "-").encode(): _ids(letters) for part, letters in states.items()}
     known = frozenset(_ids(hashes)).union(*ids.values()) if hashes != "none" else frozenset()
@@ -74,15 +75,21 @@ def test_counter_is_raised_above_every_id_found():
 
 @pytest.mark.parametrize(
     "lost",
-    [b"$43\r\nbull:mails:366082767759454c8e61f2ab9d0c7713\r\n", b"bull:mails:3660827\0\0",
-     b"bull:mails:366082", b"bull:others:40\r\n", b"bull:mails:40-x\r\n"],
-)  # fmt: skip
+    [
+        b"$43\r\nbull:mails:366082767759454c8e61f2ab9d0c7713\r\n",
+        b"bull:mails:3660827\0\0",
+        b"bull:mails:366082",
+        b"bull:others:40\r\n",
+        b"bull:mails:40-x\r\n",
+    ],
+)
 def test_partial_id_does_not_raise_the_counter(lost):
     assert resolve_queue(make_queue(5), lost=lost) == resolve_queue(make_queue(5))
 
 
 def test_implausible_id_is_reported_and_ignored():
-    below, beyond = 10**13 - 1, 10**13
+    below = 10**13 - 1
+    beyond = 10**13
     high = QueueJobs(
         db=0,
         base=BASE,
@@ -156,8 +163,9 @@ def test_a_job_that_was_removed_leaves_its_state():
 
 def test_removes_id_without_a_hash():
     assert format_commands(resolve_queue(make_queue(hashes="none", wait="ab")))[:-1] == [
-        "LREM wait 1 a", "LREM wait 1 b",
-    ]  # fmt: skip
+        "LREM wait 1 a",
+        "LREM wait 1 b",
+    ]
 
 
 def test_marker_is_not_a_job():
@@ -194,13 +202,17 @@ def test_started_orphan_becomes_active():
     [
         ({"delay": b"5000"}, {}, InferredJobState(b"delayed", b"%d" % (6000 << 12))),
         ({"priority": b"3"}, {}, InferredJobState(b"wait")),
-        ({"priority": b"3"}, {"has_priorities": True}, InferredJobState(b"prioritized", b"12884901888")),
+        (
+            {"priority": b"3"},
+            {"has_priorities": True},
+            InferredJobState(b"prioritized", b"12884901888"),
+        ),
         ({"processedOn": b"9"}, {}, InferredJobState(b"active")),
         ({}, {"waits": True}, InferredJobState(b"waiting-children", b"1000")),
         ({"processedOn": b"9", "finishedOn": b"10"}, {}, InferredJobState(b"failed", b"10")),
         ({"finishedOn": b"10", "returnvalue": b"0"}, {}, InferredJobState(b"completed", b"10")),
     ],
-)  # fmt: skip
+)
 def test_infers_state_from_the_job_hash(fields, options, state):
     known = {b"timestamp": b"1000", **{name.encode(): value for name, value in fields.items()}}
     values = [known.get(name) for name in HASH_FIELDS]
@@ -219,7 +231,8 @@ def test_ignores_job_orphaned_before_the_damage():
 
 @pytest.mark.parametrize("job_id", [b"7", b"repeat:tick:1700000000000", b"order:7:wait"])
 def test_tracks_jobs_with_any_id(job_id):
-    key, job = BASE + b":" + job_id, JobIdentity(0, BASE, job_id)
+    key = BASE + b":" + job_id
+    job = JobIdentity(0, BASE, job_id)
     fetched = [(b"SET", key + b":lock", b"token"), (b"HSET", key, b"processedOn", b"5")]
     assert dict(job_states.infer_job_states(0, fetched))[job].state == b"active"
     deleted = dict(job_states.infer_job_states(0, [(b"DEL", key, key + b":logs", BASE + b":meta")]))

@@ -109,14 +109,16 @@ def test_the_specified_database_does_not_merge_two_parts():
 def test_no_key_changes_its_database(seed):
     rng = make_rng(seed)
     customers = dict(zip(sorted(rng.sample(range(6), rng.randint(1, 3))), "ABC", strict=False))
-    text, written = b"REDIS0010", {}
+    text = b"REDIS0010"
+    written = {}
     for database, customer in customers.items():
         queue = rng.choice(("bull:orders", f"bull:only-{customer}"))
         names = (f"{queue}:{number}" for number in range(rng.randint(10, 60)))
         text += encode_database(database, f"of {customer}", *names)
         if rng.random() < 0.5:
             written[database] = f"{queue}:99"
-    offset, size = rng.randrange(len(text)), rng.choice((20, 100))
+    offset = rng.randrange(len(text))
+    size = rng.choice((20, 100))
     text = text[:offset] + b"\xf9" * len(text[offset : offset + size]) + text[offset + size :] + END
     assert {
         owner for owner in count_kept_keys(text, written) if owner[1] in "ABC"
@@ -128,5 +130,7 @@ def test_intact_snapshot_is_unchanged():
 
     result = snapshots.examine(text, checksum.verify(text))
     assert (result.state, result.end, b"".join(result.iter_chunks(text))) == (
-        BaseState.WHOLE, len(text), text,
-    )  # fmt: skip
+        BaseState.WHOLE,
+        len(text),
+        text,
+    )

@@ -11,11 +11,18 @@ pytestmark = pytest.mark.pure
 
 ARGUMENTS = st.one_of(
     st.binary(max_size=40),
-    st.sampled_from([
-        b"\r\n", b"a\r\n", b"\r", b"a\r\n$1\r\nb", b"x\r\n*1\r\n$4\r\nEXEC",
-        b"y" * 5000, b"z" * 99_000,
-    ]),
-)  # fmt: skip
+    st.sampled_from(
+        [
+            b"\r\n",
+            b"a\r\n",
+            b"\r",
+            b"a\r\n$1\r\nb",
+            b"x\r\n*1\r\n$4\r\nEXEC",
+            b"y" * 5000,
+            b"z" * 99_000,
+        ]
+    ),
+)
 COMMANDS = st.lists(st.tuples(st.sampled_from([b"SET", b"hset"]), ARGUMENTS, ARGUMENTS))
 
 

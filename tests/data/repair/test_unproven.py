@@ -61,11 +61,12 @@ AFTER_ONE_MORE_WRITE = f"last=$(grep -ls {scratch_server.TEST_KEY} appendonlydir
         ("", AFTER_ONE_MORE_WRITE + "{ echo no; exit 1; }", "no"),
         ("", AFTER_ONE_MORE_WRITE + ': > "$last"', "differs after a test write"),
         (
-            "--rename-command LREM '' --rename-command TOUCH LREM", "",
+            "--rename-command LREM '' --rename-command TOUCH LREM",
+            "",
             "a job is still in two states: bull:mails:",
         ),
     ],
-)  # fmt: skip
+)
 def test_proof_fails_if_the_server_loads_different_data(tmp_path, options, before, why):
     data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     server = write_server_wrapper(tmp_path / "server", options, before)

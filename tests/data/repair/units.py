@@ -29,7 +29,8 @@ def units(data: bytes) -> Iterator[Unit]:
 def _read_command(data: bytes, at: int) -> tuple[list[bytes], int]:
     """Return a command's arguments and end offset. Annotations have no arguments."""
     is_command = data[at : at + 1] == b"*"
-    begun, at = at, data.index(b"\n", at) + 1
+    begun = at
+    at = data.index(b"\n", at) + 1
     args: list[bytes] = []
     for _ in range(int(data[begun + 1 : at]) if is_command else 0):
         text = data.index(b"\n", at) + 1

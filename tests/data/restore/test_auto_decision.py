@@ -24,9 +24,16 @@ CONTACT = ServerContact(
     run_id="old", current_ms=NOW - 9_000, answered_ms=NOW - 9_000, replication_id="a", offset=500
 )
 LOSS = OpenLoss(
-    time_ms=NOW, point="p", kind="restart", queues=(Queue("bull", "mails"),), jobs=7,
-    is_certain=True, is_of_all_queues=True, description="", advice="",
-)  # fmt: skip
+    time_ms=NOW,
+    point="p",
+    kind="restart",
+    queues=(Queue("bull", "mails"),),
+    jobs=7,
+    is_certain=True,
+    is_of_all_queues=True,
+    description="",
+    advice="",
+)
 EARLIER = AutoRestore(
     run_id="old", time_ms=NOW - 30_000, state="restored", cause="restart", losses=()
 )

@@ -31,7 +31,8 @@ def truncate_segment(archive, key):
 
 @pytest.mark.slow
 def test_up_suggests_the_restore_for_a_lost_volume(tmp_path):
-    data, archive = tmp_path / "data", tmp_path / "archive"
+    data = tmp_path / "data"
+    archive = tmp_path / "archive"
     up = ("up", "--port", "0", "--metrics-port", "0", "--data", data, "--archive", archive, "--")
     script = 'set -e; "$0" cli wait 1 0; "$0" cli set lost 1'
     assert sturdis(*map(str, (*up, "sh", "-c", script, PROGRAM))).returncode == 0

@@ -191,7 +191,8 @@ def test_the_next_step_names_the_server_that_was_typed(tmp_path):
     with start_archived_server(REDIS_88, tmp_path) as (live, store):
         live.call("ARSET", "seats", 0, "a")
         wait_until_stored(live)
-    folder, program = tmp_path / "folder", str(REDIS_88.server)
+    folder = tmp_path / "folder"
+    program = str(REDIS_88.server)
     result = sturdis("restore", store, "--into", str(folder), "--server", program, "--yes")
     assert f"up --data {folder} --server {program}\n" in result.stdout
 
@@ -246,7 +247,8 @@ def test_the_archiver_proves_and_gets_its_next_snapshot_from_the_server(tmp_path
 @pytest.mark.tier(NEWER[1].tier)
 def test_server_on_path_without_a_module_still_restores_queues(tmp_path):
     """The stream of a server with RedisJSON is stood in for by a renamed command."""
-    row, store = NEWER[1], open_store(f"file://{tmp_path}/store")
+    row = NEWER[1]
+    store = open_store(f"file://{tmp_path}/store")
     renamed = ("--rename-command", "HSET", "JSON.SET")
     with (
         start_server(tmp_path / "live", *SETTINGS, *renamed, server=row.server) as live,

@@ -32,7 +32,8 @@ def get_chain_end(one: Chain) -> StreamPosition:
     return StreamPosition(last.number + 1, last.offset + 10, last.time_ms + 100)
 
 
-FIRST, SECOND = make_chain("a", 1_000, 5), make_chain("b", 9_000, 3)
+FIRST = make_chain("a", 1_000, 5)
+SECOND = make_chain("b", 9_000, 3)
 BOTH = (FIRST, SECOND)
 
 
@@ -240,7 +241,8 @@ def test_rejects_ambiguous_local_time():
 
 def test_number_is_an_offset_if_archived_and_otherwise_a_time():
     time_ms = 1_800_000_000_000
-    covered, earlier = range(time_ms - 1, time_ms + 1), range(time_ms - 9, time_ms)
+    covered = range(time_ms - 1, time_ms + 1)
+    earlier = range(time_ms - 9, time_ms)
     for number in (time_ms, time_ms // 1000):
         assert plan.parse_numeric_point(number, is_held=False, times_ms=covered) == AtTime(time_ms)
         assert plan.parse_numeric_point(number, is_held=True, times_ms=earlier) == AtOffset(number)

@@ -61,7 +61,8 @@ def test_replaces_databases_and_functions_and_can_be_undone(store, tmp_path):
     with run_server(tmp_path / "live") as (server, conn), run_archiver(server, store):
         conn.call("FUNCTION", "LOAD", LIBRARY % ("old", "old"))
         conn.call_all([("SET", "a", 1), ("SELECT", 15), ("SET", "b", 1, "EX", 9999)])
-        early, point = digest(server), wait_until_stored(server)
+        early = digest(server)
+        point = wait_until_stored(server)
         conn.call_all([("FUNCTION", "FLUSH"), ("FUNCTION", "LOAD", LIBRARY % ("new", "new"))])
         conn.call_all([("FLUSHALL",), ("SET", "b", 2), ("SELECT", 14), ("SET", "c", 2)])
         late = digest(server)
@@ -81,7 +82,8 @@ def test_a_full_server_is_emptied_first_and_its_queues_come_back_paused(store, t
     with run_server(tmp_path / "live", *settings) as (server, conn), run_archiver(server, store):
         conn.call_all([("HSET", "bull:q:meta", "version", "bullmq:6.0.0"), ("SET", "bull:q:id", 7)])
         conn.call_all([("SET", f"k{n}", os.urandom(3900)) for n in range(2500)])
-        point, undo_notices = wait_until_stored(server), []
+        point = wait_until_stored(server)
+        undo_notices = []
         conn.call("SET", "newer", 1)
         result = run_replace(server, store, point, on_undo=undo_notices.append)
         assert (result.empties_first, [result.undo]) == (True, undo_notices)
@@ -94,7 +96,8 @@ def test_missing_swapdb_permission_fails_before_the_plan(store, tmp_path):
     with run_server(tmp_path / "live") as (server, conn), run_archiver(server, store):
         conn.call_all([("SET", "kept", 1), ("ACL", "SETUSER", "default", "-swapdb")])
         wait_until_stored(server)
-        request, plans = RestoreRequest(str(store), plan.Latest()), []
+        request = RestoreRequest(str(store), plan.Latest())
+        plans = []
         with pytest.raises(TargetError) as refusal:
             replace_data(request, TargetRequest(f"redis://{LOOPBACK}:{server.port}"), plans.append)
         assert ("redis://USER@" in refusal.value.do, plans) == (True, [])

@@ -48,9 +48,13 @@ APPLICATION = "on >application ~* &* +@all -swapdb -flushdb"
 LIBRARY = "#!lua name=own\nredis.register_function('own', function() return 1 end)"
 
 READS = {
-    b"string": ("GET",), b"list": ("LRANGE", 0, -1), b"set": ("SMEMBERS",), b"hash": ("HGETALL",),
-    b"zset": ("ZRANGE", 0, -1, "WITHSCORES"), b"stream": ("XRANGE", "-", "+"),
-}  # fmt: skip
+    b"string": ("GET",),
+    b"list": ("LRANGE", 0, -1),
+    b"set": ("SMEMBERS",),
+    b"hash": ("HGETALL",),
+    b"zset": ("ZRANGE", 0, -1, "WITHSCORES"),
+    b"stream": ("XRANGE", "-", "+"),
+}
 
 
 def read_all_data(conn):
@@ -134,7 +138,8 @@ def run_archiver(pod):
 
 def run_queue_commands(pod, conn):
     """Yield the name of each command that changes data, after it has run; `link()` is connected."""
-    target, file = ("--target", get_url(pod.port)), pod.folder / "saved.jobs"
+    target = ("--target", get_url(pod.port))
+    file = pod.folder / "saved.jobs"
 
     def queues(task, *args):
         run("queues", task, *target, *args, cwd=pod.folder)
@@ -214,13 +219,15 @@ def test_every_change_survives_a_restart_of_the_pod(server, shell_name, tmp_path
     steps = chain(
         run_queue_commands(pod, lambda: conn), run_restore_commands(pod, server, lambda: conn)
     )
-    last, expected = "the first start", {"functions": ()}
+    last = "the first start"
+    expected = {"functions": ()}
     while last:
         with run_pod(pod) as conn:
             assert read_all_data(conn) == expected, last
             last = next(steps, "")
             with connect_as_sturdis(pod.port) as reader:
-                before, expected = expected, read_all_data(reader)
+                before = expected
+                expected = read_all_data(reader)
             assert not last or expected != before, f"{last} changed nothing"
 
 
@@ -356,8 +363,9 @@ def test_doctor_finds_a_reverted_restore_and_advice_recovers_jobs(has_address, t
                 observe_server.sample_server(conn.address), DEFAULT_COMMANDS
             )
         assert (finding.what, "30 restored jobs" in finding.seen) == (
-            "a restart has undone a restore", True,
-        )  # fmt: skip
+            "a restart has undone a restore",
+            True,
+        )
         type_advice(finding.do, tmp_path, STURDIS_TARGET=target)
         assert count_waiting(conn) == 34
         wait_until(lambda: b"aof_rewrite_in_progress:0" in conn.call("INFO"), "the rewrite")

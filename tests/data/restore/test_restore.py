@@ -357,9 +357,10 @@ def test_an_older_server_gets_the_keys_by_value(store, tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier("s3")
 def test_writes_are_archived_after_a_bucket_outage(tmp_path):
-    with buckets.s3_server(tmp_path / "s3") as bucket, start_server(
-        tmp_path / "live", *SETTINGS
-    ) as server:  # fmt: skip
+    with (
+        buckets.s3_server(tmp_path / "s3") as bucket,
+        start_server(tmp_path / "live", *SETTINGS) as server,
+    ):
         store = open_store(f"s3://{buckets.BUCKET}/a")
         with archiving(server, store) as archiver:
             archiver.next(InSync)

@@ -51,7 +51,8 @@ def test_list_items_are_matched_by_name():
 
 
 def test_shows_changed_lines_of_a_text():
-    before, after = {"redis.conf": "a 1\nb 2\n"}, {"redis.conf": "a 1\nb 3\n"}
+    before = {"redis.conf": "a 1\nb 2\n"}
+    after = {"redis.conf": "a 1\nb 3\n"}
     assert format_diff(before, after, "data") == ["data[redis.conf]:\n  - b 2\n  + b 3"]
 
 

@@ -237,10 +237,8 @@ def test_dry_run_in_another_namespace_blocks_nothing(code):
 
 def test_read_only_namespace_is_kept_and_differences_are_noted():
     (manifest,) = (manifest for manifest in render_objects(SPEC) if manifest["kind"] == "Namespace")
-    step, forbidden = (
-        ApplyStep(Action.CHANGE, get_ref(manifest), manifest),
-        make_error("cluster.forbidden"),
-    )
+    step = ApplyStep(Action.CHANGE, get_ref(manifest), manifest)
+    forbidden = make_error("cluster.forbidden")
     same = plan.handle_dry_run_failure(
         step, make_live_object(manifest), forbidden, has_namespace=True
     )

@@ -100,9 +100,11 @@ def test_proxy_changes_keep_the_address_available(old, new):
     facts = make_facts(has, desired)
     steps = build_steps(desired, facts)
     assert [line for line in format_changes(steps) if "poddisruptionbudget" not in line] == [
-        f"create {new}/redis-proxy", f"wait for {new}/redis-proxy",
-        "change service/redis", f"remove {old}/redis-proxy",
-    ]  # fmt: skip
+        f"create {new}/redis-proxy",
+        f"wait for {new}/redis-proxy",
+        "change service/redis",
+        f"remove {old}/redis-proxy",
+    ]
     assert "clients reconnect" in topology.describe_downtime(desired, facts, steps)
 
 
@@ -256,10 +258,12 @@ def apply_move(
     found: list[SentinelPodState], move: members.HandoverStep, *, is_cut_short: bool
 ) -> list[SentinelPodState]:
     """Stand-in for the servers: give the members after a move, or after its first half."""
-    first, pods = ADDRESSES[0], move.pods[:1] if is_cut_short else move.pods
+    first = ADDRESSES[0]
+    pods = move.pods[:1] if is_cut_short else move.pods
     changed = []
     for before in found:
-        member, sentinel = before, before.sentinel
+        member = before
+        sentinel = before.sentinel
         assert sentinel is not None
         if move.verb is HandoverAction.PREFER and member.name in pods:
             member = replace(member, is_preferred=True)

@@ -87,7 +87,8 @@ RELEASES = st.sampled_from(
 @given(RELEASES, RELEASES)
 def test_forbids_upgrade_with_an_unreadable_base(old, new):
     """The same tables as `up` and the start script go by, from the other side: the format."""
-    (product, release), (next_product, next_release) = old, new
+    (product, release) = old
+    (next_product, next_release) = new
     prefix = {"redis": "redis:", "valkey": "valkey/valkey:"}
     images = [
         f"{prefix[p]}{r[0]}.{r[1]}.0" for p, r in ((product, release), (next_product, next_release))

@@ -228,7 +228,8 @@ def test_jobs_continue_after_a_failover_behind_a_service(language, tmp_path):
         program.wait("done", 150)
         wait_until_idle(new)
         assert program.end() == 0
-        acknowledged, done = program.told("acknowledged"), program.told("done")
+        acknowledged = program.told("acknowledged")
+        done = program.told("done")
         assert int(old.info("errorstats")["errorstat_READONLY"].removeprefix("count=")) > 0
     assert len(set(acknowledged)) == 150
     assert Counter(done) == Counter(acknowledged)

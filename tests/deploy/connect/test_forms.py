@@ -86,7 +86,8 @@ def test_a_node_of_a_cluster_gets_a_cluster_connection(folder):
 
 
 def test_connects_through_open_sentinel_to_master_with_password(folder):
-    port, conf = ports.free_port(), folder / "sentinel.conf"
+    port = ports.free_port()
+    conf = folder / "sentinel.conf"
     url = f"redis://{LOOPBACK}:{port}"
     with start_server(folder / "master") as master:
         master.call("CONFIG", "SET", "requirepass", "s3cr3t")
@@ -113,7 +114,8 @@ def test_an_unreachable_server_is_unknown_and_a_lone_word_stays_secret():
     with socket.socket() as closed:
         closed.bind((LOOPBACK, 0))
         url = f"redis://s3cr3t@{LOOPBACK}:{closed.getsockname()[1]}"
-        result, as_json = sturdis("connect", url), sturdis("connect", url, "--json")
+        result = sturdis("connect", url)
+        as_json = sturdis("connect", url, "--json")
     assert result.returncode == 0
     assert "username: process.env.REDIS_USERNAME," in result.stdout
     assert "could not check whether this address is a Sentinel" in result.stderr

@@ -29,7 +29,8 @@ def wait_for_progress(log):
 @pytest.mark.tier("node")
 @pytest.mark.tier("embedded")
 def test_clients_survive_sentinel_loss_failover_and_full_restart(tmp_path):
-    data, log = tmp_path / "data", tmp_path / "log"
+    data = tmp_path / "data"
+    log = tmp_path / "log"
     with deployment(data, "--server", "embedded") as deployed:
         by = {"sentinels": deployed.sentinels, **SHORT}
         node = loads.load(deployed.master, log, "node", **by)

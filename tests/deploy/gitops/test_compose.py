@@ -28,10 +28,12 @@ ARCHIVED = CLOSED | {
 }
 PASSWORD = "s3cret-of-the-application"
 VARIABLES = {
-    "REDIS_PASSWORD": PASSWORD, "REDIS_EXPORTER_PASSWORD": "s3cret-of-the-exporter",
-    "REDIS_STURDIS_PASSWORD": "s3cret-of-sturdis", "REDIS_INSTALLATION": "host-1",
+    "REDIS_PASSWORD": PASSWORD,
+    "REDIS_EXPORTER_PASSWORD": "s3cret-of-the-exporter",
+    "REDIS_STURDIS_PASSWORD": "s3cret-of-sturdis",
+    "REDIS_INSTALLATION": "host-1",
     **buckets.S3Server(9000, None).environ(),
-}  # fmt: skip
+}
 
 
 def render(folder, spec, *args, **variables):
@@ -101,7 +103,8 @@ def test_watch_reads_urls_and_password_from_the_environment(tmp_path):
 def test_changed_file_elsewhere_replaces_server_and_keeps_volume(tmp_path):
     render(tmp_path / "one", {})
     render(tmp_path / "two", {"persistence": {"fsync": "always"}})
-    before, after = load_project(tmp_path / "one"), load_project(tmp_path / "two")
+    before = load_project(tmp_path / "one")
+    after = load_project(tmp_path / "two")
     assert before["volumes"]["redis-data"] == after["volumes"]["redis-data"]
     assert before["services"]["redis"]["labels"] != after["services"]["redis"]["labels"]
 
@@ -188,9 +191,11 @@ def start_bucket(docker):
     command = [buckets.MINIO, "server", "--quiet", "--address", "127.0.0.1:9000", "s3"]
     login = {"MINIO_ROOT_USER": buckets.KEY, "MINIO_ROOT_PASSWORD": buckets.SECRET}
     docker.running["s3"] = subprocess.Popen(
-        [*docker.enter, *command], cwd=docker.folder, stdout=subprocess.DEVNULL,
+        [*docker.enter, *command],
+        cwd=docker.folder,
+        stdout=subprocess.DEVNULL,
         env=login | {"HOME": str(docker.folder), "PATH": "/usr/bin:/bin"},
-    )  # fmt: skip
+    )
 
 
 @pytest.mark.slow

@@ -30,7 +30,8 @@ def test_helm_matches_kustomize_except_for_the_namespace(text, tmp_path):
     file = specfile.read(text, source="sturdis.yaml")
     write(chart.render_chart(file), tmp_path)
     write(tree.render_tree(file, None), tmp_path)
-    charts, tree_of = tmp_path / "charts/redis", tmp_path / "apps/infrastructure/redis"
+    charts = tmp_path / "charts/redis"
+    tree_of = tmp_path / "apps/infrastructure/redis"
     folders = {name: f"overlays/{name}" for name in file.environments} or {"base": "base"}
     for name, folder in folders.items():
         result = helm("template", "any", charts, "--set", f"environment={name}")

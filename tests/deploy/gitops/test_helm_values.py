@@ -156,9 +156,12 @@ def test_helm_matches_render(name, charts):
 def test_values_on_the_command_line_take_effect(charts):
     typed = "memory.limit=4Gi,access.passwordSecret=auth,storage.size=50Gi,storage.class=,pod.cpu=2"
     meant = {
-        "memory.limit": "4Gi", "access.passwordSecret": "auth", "storage.size": "50Gi",
-        "storage.class": None, "pod.cpu": 2,
-    }  # fmt: skip
+        "memory.limit": "4Gi",
+        "access.passwordSecret": "auth",
+        "storage.size": "50Gi",
+        "storage.class": None,
+        "pod.cpu": 2,
+    }
     result = template(charts["single"], {}, "--set", f"{typed},enabled=true,global.any=1")
     assert parse_manifests(result) == render_manifests({}, meant)
     assert "maxmemory 2576980377" in result.stdout

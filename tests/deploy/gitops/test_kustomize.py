@@ -61,6 +61,8 @@ def test_kubectl_finds_sturdis_as_a_plugin():
     result = subprocess.run(
         [tiers.kubectl() or "kubectl", "sturdis", "--version"],
         env=os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
-        capture_output=True, text=True, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert result.stdout == f"sturdis {__version__}\n", result.stderr

@@ -55,7 +55,8 @@ def test_second_spec_is_not_a_rename_and_moved_spec_is_not_a_change(render):
 @pytest.mark.slow
 def test_another_spec_replaces_a_tree_only_with_consent(render):
     assert render({"labels": {"team": "jobs"}}, file="kept.yaml").returncode == 0
-    before, result = read_output_files(), render({})
+    before = read_output_files()
+    result = render({})
     assert (result.returncode, read_output_files()) == (2, before)
     assert "--spec kept.yaml" in " ".join(result.stderr.split())
     Path("kept.yaml").unlink()
@@ -118,7 +119,8 @@ def test_a_plain_server_without_the_first_load_is_prepared_before_its_restart(re
 @pytest.mark.parametrize("listed", [(), ("prod",), ("prod", "test"), ("prod", "stage", "test")])
 def test_no_environment_is_removed_without_consent(render, listed):
     render({})
-    before, spec = read_output_files(), {"environments": {name: {} for name in listed}}
+    before = read_output_files()
+    spec = {"environments": {name: {} for name in listed}}
     removed = {"prod", "stage"} - set(listed)
     rendered = render(spec)
     assert set(re.findall(r"the environment (\w+) will be removed", rendered.stderr)) == removed

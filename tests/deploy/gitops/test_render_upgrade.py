@@ -15,7 +15,8 @@ NEVER = "base: redis 7.0.15 cannot read data written by redis 8.0.2"
 @pytest.fixture
 def downgrade_args(tmp_path: Path) -> tuple[str, ...]:
     """Give what is typed for a spec that went back, on a tree of before."""
-    spec, out = tmp_path / "sturdis.yaml", tmp_path / "out"
+    spec = tmp_path / "sturdis.yaml"
+    out = tmp_path / "out"
     given = ("render", "--spec", str(spec), "-o", str(out))
     spec.write_text(SPEC.replace("IMAGE", "redis:8.0.2"))
     assert sturdis(*given).returncode == 0

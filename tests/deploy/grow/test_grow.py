@@ -76,7 +76,8 @@ def test_next_run_completes_after_any_interruptions(
     capacity, storage_steps, restarted, wanted, cuts
 ):
     world = SimulatedCluster(SMALL, capacity, storage_steps, restarted)
-    pod, template = world.pod_uid, world.pod_template
+    pod = world.pod_uid
+    template = world.pod_template
     for cut in cuts:
         world.requests_left = cut
         with contextlib.suppress(CutOffError):

@@ -67,10 +67,8 @@ def test_resize_in_progress_is_not_a_problem():
 
 
 def test_pending_file_system_resize_counts_as_done_only_without_a_pod():
-    waiting, pod = (
-        make_claim(**make_condition("FileSystemResizePending")),
-        SimulatedCluster(SMALL, "1Gi").facts.pod,
-    )
+    waiting = make_claim(**make_condition("FileSystemResizePending"))
+    pod = SimulatedCluster(SMALL, "1Gi").facts.pod
     assert plan.is_expanded(waiting, None, 20 * GI)
     assert not plan.is_expanded(waiting, pod, 20 * GI)
     assert not plan.is_expanded(waiting, None, 40 * GI)

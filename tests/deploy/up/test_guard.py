@@ -340,7 +340,8 @@ def test_refused_start_does_not_block_the_next(tmp_path):
     data = tmp_path / "data"
     with start_server(data, "--appendonly", "yes") as server:
         server.call("SET", "k", "v")
-    manifest, aside = data / MANIFEST, tmp_path / "aside"
+    manifest = data / MANIFEST
+    aside = tmp_path / "aside"
     manifest.rename(aside)
     (data / "server.log").unlink()
     result = sturdis("up", *FREE, "--data", str(data), "--", "true")

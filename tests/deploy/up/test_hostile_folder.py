@@ -159,7 +159,8 @@ def other_user_folders():
     """A folder of another user, and beside it one that is only root's; all users reach both."""
     with tempfile.TemporaryDirectory() as top:
         Path(top).chmod(0o755)
-        hostile, secret = Path(top, "hostile"), Path(top, "secret")
+        hostile = Path(top, "hostile")
+        secret = Path(top, "secret")
         for path, word in ((hostile, b"theirs"), (secret, b"card 4111")):
             parts = path / "appendonlydir"
             parts.mkdir(parents=True)

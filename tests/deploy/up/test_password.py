@@ -125,7 +125,8 @@ def test_reports_too_little_memory_to_start(tmp_path):
 
 def test_password_is_not_sent_to_a_process_that_took_the_port(password_file, tmp_path):
     embedded = binaries.find_embedded()
-    again, go = tmp_path / "again", tmp_path / "go"
+    again = tmp_path / "again"
+    go = tmp_path / "go"
     script = f"""
         [ "$1" = --version ] && exec {embedded} --version
         while [ -e {again} ] && [ ! -e {go} ]; do sleep 0.1; done

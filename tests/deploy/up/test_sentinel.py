@@ -82,7 +82,8 @@ def test_continues_with_the_promoted_master(tmp_path):
         deployed.signal(signal.SIGKILL)
         deployed.wait_for_promotion()
         wait_until(lambda: deployed.call("SET", "k", "new") == "OK", "a replica follows")
-        promoted, name = deployed.master.port, deployed.sentinels.master_name
+        promoted = deployed.master.port
+        name = deployed.sentinels.master_name
         assert deployed.up.stop() == 0
     with deployment(data) as restarted:
         assert (restarted.master.port, restarted.sentinels.master_name) == (promoted, name)
@@ -290,7 +291,9 @@ def test_options_of_a_single_server_are_refused(words, tmp_path):
 @pytest.mark.slow
 @embedded
 def test_archive_status_and_down_follow_a_failover(tmp_path):
-    store, stop, notices = f"file://{tmp_path}/store", threading.Event(), []
+    store = f"file://{tmp_path}/store"
+    stop = threading.Event()
+    notices = []
 
     def times_followed():
         return sum(isinstance(notice, InSync) for notice in notices)

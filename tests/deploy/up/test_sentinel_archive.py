@@ -49,7 +49,8 @@ def find_archived_replica(group):
 
 @pytest.mark.slow
 def test_archive_survives_failover_and_total_data_loss(tmp_path):
-    data, store = tmp_path / "data", (tmp_path / "archive").as_uri()
+    data = tmp_path / "data"
+    store = (tmp_path / "archive").as_uri()
     with deployment(data, "--archive", store) as group:
         write(group, store, "before")
         replica = find_archived_replica(group)

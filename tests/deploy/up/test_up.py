@@ -59,7 +59,8 @@ def test_server_uses_every_configured_setting(server, tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_warns_when_data_leaves_no_room_for_jobs(tmp_path):
-    data, spec = tmp_path / "data", tmp_path / "sturdis.yaml"
+    data = tmp_path / "data"
+    spec = tmp_path / "sturdis.yaml"
     spec.write_text("name: jobs\nmemory: {maxmemory: 8Mi}\n")
     with run_local_server("--data", str(data), "--server", "embedded") as up:
         up.cli("eval", "for i = 1, 9 do redis.call('set', i, string.rep('x', 2^20)) end", "0")

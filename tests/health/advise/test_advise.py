@@ -66,7 +66,8 @@ def test_jobs_between_the_samples_are_counted(tmp_path, program):
 def test_only_reads_the_target_and_benchmarks_a_scratch_server(tmp_path):
     with start_server(tmp_path / "data", *WELL) as server:
         asyncio.run(add(server, 1))
-        keys, changes = server.call("DBSIZE"), server.info("persistence")
+        keys = server.call("DBSIZE")
+        changes = server.info("persistence")
         temporary = tmp_path / ("long" * 20)  # too long for the path of a socket
         temporary.mkdir()
         result = sturdis(

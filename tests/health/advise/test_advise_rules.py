@@ -25,9 +25,19 @@ def make_sample(at: float, counter: int, counts: dict[str, int], **info: object)
 
 
 LOAD = Workload(
-    seconds=10, queues=1, added=100, finished=100, waiting=0, kept=0, commands=5000,
-    processor=0.1, system=0.02, lasting=None, growth=0, mix=(),
-)  # fmt: skip
+    seconds=10,
+    queues=1,
+    added=100,
+    finished=100,
+    waiting=0,
+    kept=0,
+    commands=5000,
+    processor=0.1,
+    system=0.02,
+    lasting=None,
+    growth=0,
+    mix=(),
+)
 
 
 def test_removed_jobs_count_as_finished():

@@ -299,10 +299,12 @@ def test_unwritable_config_file_is_left_to_the_user(tmp_path):
 @pytest.mark.tier(STOCK.tier)
 @pytest.mark.tier("proc")
 def test_advice_is_safe_for_two_servers_in_one_folder(tmp_path):
-    shared, own = tmp_path / "shared", tmp_path / "own"
+    shared = tmp_path / "shared"
+    own = tmp_path / "own"
     shared.mkdir()
     own.mkdir()
-    kind, port = KINDS["stock"], ports.free_port()
+    kind = KINDS["stock"]
+    port = ports.free_port()
     with run_server(kind, shared, ports.free_port()) as server:
         fill(server)
         with run_server(kind, shared, port) as neighbour:
@@ -327,13 +329,16 @@ def test_advice_is_safe_for_two_servers_in_one_folder(tmp_path):
 @pytest.mark.parametrize("how", ["the same file", "included"])
 @pytest.mark.tier("proc")
 def test_shared_config_file_is_not_rewritten(tmp_path, how):
-    conf, others = "appendonly no\n", tmp_path / "others"
+    conf = "appendonly no\n"
+    others = tmp_path / "others"
     others.mkdir()
     kind = Kind(conf=conf)
     if how == "included":
-        other_kind, folder = Kind(conf=f"include {tmp_path}/redis.conf\n"), others
+        other_kind = Kind(conf=f"include {tmp_path}/redis.conf\n")
+        folder = others
     else:
-        other_kind, folder = Kind(("--dir", str(others)), conf), tmp_path
+        other_kind = Kind(("--dir", str(others)), conf)
+        folder = tmp_path
     with (
         run_server(kind, tmp_path, ports.free_port()) as server,
         run_server(other_kind, folder, ports.free_port()) as other,

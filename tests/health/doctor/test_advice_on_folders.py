@@ -137,7 +137,8 @@ def test_custom_named_aof_wins_over_an_old_snapshot(tmp_path):
 
 @pytest.mark.slow
 def test_custom_named_manifest_is_not_reported_missing(tmp_path):
-    data, copy = tmp_path / "data", tmp_path / "copy"
+    data = tmp_path / "data"
+    copy = tmp_path / "copy"
     with start_server(data, *AOF, "--appendfilename", "other.aof") as server:
         fill(server, "key", 9)
     for name in {path.name for path in data.iterdir()} - {"appendonlydir"}:

@@ -32,7 +32,8 @@ from tests.support.running import sturdis
 from tests.support.servers import start_server
 
 CRITICAL, SERIOUS, MINOR = Severity
-NOW, DAY = 1_790_000_000, 86_400
+NOW = 1_790_000_000
+DAY = 86_400
 
 
 def make_diagnosis(name: str, severity: Severity = CRITICAL, **more) -> Diagnosis:
@@ -223,7 +224,8 @@ def test_one_spec_accepts_a_dead_letter_queue_for_all_three_commands(tmp_path):
             server.call("HSET", f"bull:dead:{job}", "timestamp", added * 1000, "opts", "{}")
         server.call("LPUSH", "bull:dead:wait", 1)
         server.call("SET", "bull:dead:id", 2)
-        url, environ = url_of(server), {**os.environ, "REDIS_URL": "redis://:secret@127.0.0.1:1"}
+        url = url_of(server)
+        environ = {**os.environ, "REDIS_URL": "redis://:secret@127.0.0.1:1"}
         assert sturdis("queues", "check", url).returncode == 1
         rules = ["workers.none:dead", "jobs.orphaned:dead", "persistence.*", *HOST_FINDING_IDS]
         (tmp_path / "sturdis.yaml").write_text(json.dumps({"ignore": rules}))

@@ -101,14 +101,17 @@ def test_the_configuration_file_is_left_as_it_is(tmp_path):
 
 
 def test_parses_config_like_the_server(tmp_path):
-    main, more = tmp_path / "main.conf", tmp_path / "more.conf"
+    main = tmp_path / "main.conf"
+    more = tmp_path / "more.conf"
     more.write_text("MaxMemory 2gb\n  appendonly yes\n# appendonly no\n")
     main.write_text(
         f"appendonly no\ninclude\t{tmp_path}/mor*.conf\nmaxmemory-policy 'noeviction'\n"
     )
     assert server_conf.read(main) == {
-        "appendonly": "yes", "maxmemory": str(2 << 30), "maxmemory-policy": "noeviction",
-    }  # fmt: skip
+        "appendonly": "yes",
+        "maxmemory": str(2 << 30),
+        "maxmemory-policy": "noeviction",
+    }
     assert server_conf.includes_file(main, more)
     assert not server_conf.includes_file(more, main)
     main.write_text(f"include {main}\n")

@@ -27,7 +27,7 @@ from tests.support.live_facts import (
     make_info_change,
     make_running_server,
     queue,
-)  # fmt: skip
+)
 
 pytestmark = pytest.mark.pure
 

@@ -26,7 +26,8 @@ NAMES = [
 @pytest.mark.parametrize("server", NAMES)
 def test_reports_unsynced_writes_until_the_advice_is_followed(tmp_path, server):
     with faulty(tmp_path, fault_options.ClockStep(), server) as fault:
-        shim, address = fault.rig.shim, fault.rig.address
+        shim = fault.rig.shim
+        address = fault.rig.address
         assert shim is not None
         ended = threading.Event()
 

@@ -114,7 +114,8 @@ def test_full_memory_is_explained_and_advice_frees_it(server, tmp_path):
     with repeat_in_background(lambda: asyncio.run(faults.add(server, 20))):
         report = diagnose_target(server)
     assert {"errors.rising", "memory.used"} <= list_finding_ids(report)
-    full, rising = get_finding(report, "memory.used"), get_finding(report, "errors.rising")
+    full = get_finding(report, "memory.used")
+    rising = get_finding(report, "errors.rising")
     assert "OOM errors in" in rising.seen
     held = re.search(r"completed jobs in bull:one \((\d+)\): ([\d.]+) MiB", full.seen)
     assert held is not None

@@ -58,9 +58,12 @@ def test_findings_are_unique_and_stably_sorted_by_severity(found):
 @pytest.mark.parametrize(
     ("found", "unseen", "status", "verdict"),
     [
-        (1, 0, 1, "wrong"), (1, 1, 1, "wrong"), (0, 1, 3, "unknown"), (0, 0, 0, "well"),
+        (1, 0, 1, "wrong"),
+        (1, 1, 1, "wrong"),
+        (0, 1, 3, "unknown"),
+        (0, 0, 0, "well"),
     ],
-)  # fmt: skip
+)
 def test_problem_outranks_unknown_in_the_status(found, unseen, status, verdict):
     report = Diagnoses(
         "x", [make_diagnosis("a", Severity.MINOR)] * found, [Unavailable("b")] * unseen
@@ -115,10 +118,12 @@ def test_changed_password_shows_key_time_and_fix():
         ({"used_memory": "640000000"}, "memory.used"),
         ({"rejected_connections": "3"}, "clients"),
         ({"aof_delayed_fsync": "1"}, "persistence.fsync"),
-        ({"role": "slave", "master_host": "x", "master_port": "1", "master_link_status": "up"},
-         "role"),
+        (
+            {"role": "slave", "master_host": "x", "master_port": "1", "master_link_status": "up"},
+            "role",
+        ),
     ],
-)  # fmt: skip
+)
 def test_server_reported_errors_become_findings(fields, name):
     assert get_diagnosis_ids(make_facts(server=make_server_facts(**fields))) == [name]
 

@@ -69,7 +69,8 @@ def test_python_worker_counts_once(server):
     address = Address(LOOPBACK, server.port)
 
     async def count_workers():
-        started, finish = asyncio.Event(), asyncio.Event()
+        started = asyncio.Event()
+        finish = asyncio.Event()
 
         async def process(_job, _token):
             started.set()

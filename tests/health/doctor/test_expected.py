@@ -54,9 +54,11 @@ def test_rejects_a_malformed_statement(text):
 
 def build_finished_job_commands(queue, age, *jobs):
     """Return commands that record (name, outcome) jobs as finished `age` seconds ago."""
-    commands, timestamp = build_waiting_queue(queue, 0)[:1], clock.now_ms() - 1000 * age
+    commands = build_waiting_queue(queue, 0)[:1]
+    timestamp = clock.now_ms() - 1000 * age
     for job, (name, end) in enumerate(jobs, 1):
-        key, entry = f"bull:{queue}:events", f"{timestamp}-*"
+        key = f"bull:{queue}:events"
+        entry = f"{timestamp}-*"
         commands.append(("XADD", key, entry, "event", "added", "jobId", job, "name", name))
         commands.append(("XADD", key, entry, "event", end, "jobId", job))
     return commands
@@ -82,9 +84,13 @@ def url(tmp_path_factory):
 
 
 STATED = (
-    "dead:workers=none", "asleep:workers=on-demand", "overslept:workers=on-demand",
-    "payments:failures=none", "payments:runsEvery=1h", "cron:runsEvery.report=1h",
-)  # fmt: skip
+    "dead:workers=none",
+    "asleep:workers=on-demand",
+    "overslept:workers=on-demand",
+    "payments:failures=none",
+    "payments:runsEvery=1h",
+    "cron:runsEvery.report=1h",
+)
 
 AMISS = {
     "overslept": "workers.none",
@@ -107,7 +113,8 @@ def test_doctor_reports_only_what_is_not_expected(url):
 
 @pytest.mark.tier("embedded")
 def test_watch_obeys_expectations_and_warns_of_misspellings(url, tmp_path):
-    warnings, rules = [], (*STATED, "deda:workers=none", "dead:maxwait=1h")
+    warnings = []
+    rules = (*STATED, "deda:workers=none", "dead:maxwait=1h")
     settings = WatchSettings(state=tmp_path, ignore=tuple(HOST_FINDING_IDS), expect=rules)
     with Watcher(TargetRequest(url), None, settings, warnings.append) as watcher:
         findings = [notice.finding for _round in range(2) for notice in watcher.run_check().told]

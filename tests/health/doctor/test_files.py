@@ -57,8 +57,9 @@ def test_harmless_oddities_are_minor_and_unread_files_are_noted():
     )
     report = run.diagnose_files("/d", files)
     assert [(finding.id, finding.severity) for finding in report.found] == [
-        ("aof.torn", Severity.MINOR), ("aof.stale", Severity.MINOR),
-    ]  # fmt: skip
+        ("aof.torn", Severity.MINOR),
+        ("aof.stale", Severity.MINOR),
+    ]
     assert report.unseen[0].reason.startswith("the time limit was reached with 7 bytes of /d")
     assert run.diagnose_files("/d", ELSEWHERE).exit_status == 3
     assert run.diagnose_files("/d", DataFiles("/d", is_live=False)).exit_status == 0

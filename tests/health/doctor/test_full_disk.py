@@ -34,7 +34,8 @@ def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
         faulty(tmp_path, fault_options.DiskFull(), server) as fault,
         RedisConnection(fault.rig.address) as conn,
     ):
-        rig, url = fault.rig, str(fault.rig.address)
+        rig = fault.rig
+        url = str(fault.rig.address)
         conn.call("SET", "a", "b")  # the rest of its page has room
         filler = rig.data / "filler"
         with contextlib.suppress(OSError), filler.open("wb", buffering=0) as file:

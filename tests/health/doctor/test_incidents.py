@@ -71,7 +71,8 @@ def read_stuck_queue_metrics(server: Server) -> dict[str, list[str]]:
             kind: [key for key in keys if key.startswith(kind)] for kind in ("stuck", "dead")
         }
     with RedisConnection(address) as conn:
-        names, now_ms = [Queue("bull", name) for name in (*INCIDENTS, "healthy")], clock.now_ms()
+        names = [Queue("bull", name) for name in (*INCIDENTS, "healthy")]
+        now_ms = clock.now_ms()
         ours = list(
             queues.add_stuck_counts(
                 conn, list(queues.read_queue_stats(conn, names, now_ms)), now_ms
@@ -142,9 +143,11 @@ def test_failures_that_are_not_retried_are_notes(scene):
 @pytest.mark.slow
 def test_both_exporters_find_the_stuck_parent_and_the_dead_scheduler(scene):
     assert scene.metrics == {
-        "stuck": ["stuck bull:flow"], "parents": ["flow"],
-        "dead": ["dead bull:scheduler"], "schedulers": ["scheduler"],
-    }  # fmt: skip
+        "stuck": ["stuck bull:flow"],
+        "parents": ["flow"],
+        "dead": ["dead bull:scheduler"],
+        "schedulers": ["scheduler"],
+    }
 
 
 @pytest.mark.slow

@@ -30,14 +30,22 @@ def build_job_commands(number):
 
 
 SHARED = [
-    ("HSET", "bull:mails:meta", "version", "bullmq:5.0.0"), *build_job_commands(1), ("SET", "text", "a"),
-    ("SADD", "set", "a"), ("ZADD", "zset", 1.5, "a"), ("RPUSH", "list", "a"),
-]  # fmt: skip
+    ("HSET", "bull:mails:meta", "version", "bullmq:5.0.0"),
+    *build_job_commands(1),
+    ("SET", "text", "a"),
+    ("SADD", "set", "a"),
+    ("ZADD", "zset", 1.5, "a"),
+    ("RPUSH", "list", "a"),
+]
 MOVED_ON = [
     build_job_commands(4)[0],  # in no state, so that no worker takes it
-    *build_job_commands(3), ("LREM", "bull:mails:wait", 0, 1), ("ZADD", "bull:mails:completed", 5, 1),
-    ("HSET", "bull:mails:1", "finishedOn", 5), ("SADD", "set", "b"), ("RPUSH", "list", "b"),
-]  # fmt: skip
+    *build_job_commands(3),
+    ("LREM", "bull:mails:wait", 0, 1),
+    ("ZADD", "bull:mails:completed", 5, 1),
+    ("HSET", "bull:mails:1", "finishedOn", 5),
+    ("SADD", "set", "b"),
+    ("RPUSH", "list", "b"),
+]
 
 
 def run_server(folder):
@@ -122,7 +130,8 @@ def test_only_redundant_copies_of_the_running_deployment_are_removed(tmp_path):
         notes = json.loads(sturdis("doctor", "--json").stdout)["notes"]
         (advice,) = (shlex.split(*advised_commands(note)) for note in notes if "--copies" in note)
         result = sturdis(*advice[1:], "--dry-run", "--yes")
-        status, printed = result.returncode, result.stdout
+        status = result.returncode
+        printed = result.stdout
         assert (status, same.exists()) == (1, True)
         assert "has 1 job that the master does not have" in " ".join(printed.split())
         assert ["bull:mails", "2", "waiting"] in map(str.split, printed.splitlines())

@@ -135,7 +135,8 @@ def test_busy_workers_are_healthy_until_stuck_on_the_same_jobs():
 
 
 def test_detects_worker_that_runs_stall_checks_but_does_not_fetch():
-    mark, history = StuckQueueTimes(waited=60, checked=22), RecentQueueHistory(checked=8)
+    mark = StuckQueueTimes(waited=60, checked=22)
+    history = RecentQueueHistory(checked=8)
     finding = get_only_diagnosis(
         make_running_server(
             queues=queue(IDLE, standstill=mark, history=history), clients=[client()]
@@ -424,7 +425,7 @@ def test_advice_never_deletes_unfinished_jobs():
             "memory.fragmented",
         ),
     ],
-)  # fmt: skip
+)
 def test_reports_connection_costs(live, name):
     assert get_diagnosis_ids(make_running_server(**live)) == [name]
 

@@ -23,7 +23,8 @@ TO_THE_KUBELET = ("log", "exec", "portforward", "metrics")
 @contextmanager
 def api_server(*, hangs: bool, forwarded: list[str]) -> Iterator[str]:
     """Serve a healthy deployment; what must be forwarded to its node hangs, or fails."""
-    state, ended = sights.make_state(), threading.Event()
+    state = sights.make_state()
+    ended = threading.Event()
     objects = {
         "pods/redis-0": state.pod,
         "statefulsets/redis": state.stateful_set,
@@ -33,13 +34,15 @@ def api_server(*, hangs: bool, forwarded: list[str]) -> Iterator[str]:
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             parts = self.path.partition("?")[0].split("/")
-            status, body = 200, {"kind": "Any", "gitVersion": "v1.34.0", "items": []}
+            status = 200
+            body = {"kind": "Any", "gitVersion": "v1.34.0", "items": []}
             if parts[-1] in TO_THE_KUBELET:
                 forwarded.append(parts[-1])
                 if hangs:
                     ended.wait()
                     return
-                status, body = 500, {"kind": "Status", "message": NO_ROUTE}
+                status = 500
+                body = {"kind": "Status", "message": NO_ROUTE}
             elif parts[-2] == "persistentvolumeclaims":
                 body |= state.claim
             else:

@@ -44,9 +44,11 @@ def test_silent_node_shows_pod_time_and_volume():
     assert (finding.id, finding.severity) == ("node.silent", Severity.CRITICAL)
     assert finding.what == "node node1 has stopped reporting, and pod redis-0 is stuck on it"
     for phrase in (
-        "for 7m (since 2026-11-25T11:53:00Z)", "2026-11-25T11:52:20Z", "still shown as running",
+        "for 7m (since 2026-11-25T11:53:00Z)",
+        "2026-11-25T11:52:20Z",
+        "still shown as running",
         f"Volume {VOLUME} is attached to node1",
-    ):  # fmt: skip
+    ):
         assert phrase in finding.seen
     assert "--node-is-off node1" in finding.do
     assert "power" in finding.do, "what to look at before that"
@@ -140,9 +142,10 @@ def test_plan_lists_every_step():
     for phrase in (
         "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute to node node1",
         "evicts the node's 12 pods, including pods of other deployments",
-        "Delete pod redis-0 without waiting", "240s",
+        "Delete pod redis-0 without waiting",
+        "240s",
         "Only you can confirm",
-    ):  # fmt: skip
+    ):
         assert phrase in plan_text
 
 
@@ -185,7 +188,8 @@ def test_keeps_taint_on_an_unready_node():
     assert exc_info.value.code == "cluster.node"
 
 
-SILENCE, NOT_ASKED = PingFromPod("no reply within 12s", ""), Unavailable("no pod was started")
+SILENCE = PingFromPod("no reply within 12s", "")
+NOT_ASKED = Unavailable("no pod was started")
 
 
 @pytest.mark.parametrize(

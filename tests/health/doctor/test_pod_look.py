@@ -42,9 +42,12 @@ def make_pod(limit: str | None = None) -> Manifest:
 
 
 def make_pod_view(
-    *, limit: object = "max", pages: str = "always [madvise] never", disk: str = "10 4096",
+    *,
+    limit: object = "max",
+    pages: str = "always [madvise] never",
+    disk: str = "10 4096",
     asked: str | None = None,
-) -> kubernetes_pod.PodView:  # fmt: skip
+) -> kubernetes_pod.PodView:
     out = SHOWN.format(limit=limit, pages=pages, disk=disk).encode()
     view = kubernetes_pod.parse_inspect_output(ExecResult(0, out, b""), make_pod(asked), "redis")
     assert isinstance(view, kubernetes_pod.PodView)

@@ -55,9 +55,15 @@ def generate_report(seed):
             ]
         )
         base = Diagnosis(
-            id=name, severity=rng.choice([*Severity]), what=f"headline {number}", seen="", why=why, do="",
-            is_over=rng.random() < 0.15, caused_by=rng.choice(["", *CATALOG]),
-        )  # fmt: skip
+            id=name,
+            severity=rng.choice([*Severity]),
+            what=f"headline {number}",
+            seen="",
+            why=why,
+            do="",
+            is_over=rng.random() < 0.15,
+            caused_by=rng.choice(["", *CATALOG]),
+        )
         places = rng.sample(queues, rng.randint(1, len(queues))) if number % 3 else [None]
         for queue in places:
             log = "\n".join(f"line {line} of {number}" for line in range(rng.randint(1, 12)))
@@ -165,11 +171,17 @@ HUNG = SampledJob("6", started=90_000, lock=20)
 UNWELL = {
     "a tenth fails": make_active_queue(failed=7, failures=FailureStats(7, 70, 1)),
     "a third fails": make_active_queue(failed=24, failures=FailureStats(24, 72, 1)),
-    "a backlog grows": make_active_queue((450, 481), history=RecentQueueHistory(completed=make_completed_jobs(3))),
-    "a job hangs": make_active_queue(history=RecentQueueHistory(active=[HUNG], completed=make_completed_jobs(5))),
+    "a backlog grows": make_active_queue(
+        (450, 481), history=RecentQueueHistory(completed=make_completed_jobs(3))
+    ),
+    "a job hangs": make_active_queue(
+        history=RecentQueueHistory(active=[HUNG], completed=make_completed_jobs(5))
+    ),
     "the only job hangs": make_active_queue(history=RecentQueueHistory(active=[HUNG])),
-    "a job stalled": make_active_queue(history=RecentQueueHistory([HistoryEvent(9, "stalled", "1")])),
-}  # fmt: skip
+    "a job stalled": make_active_queue(
+        history=RecentQueueHistory([HistoryEvent(9, "stalled", "1")])
+    ),
+}
 
 
 @pytest.mark.parametrize("incident", UNWELL)
@@ -291,7 +303,8 @@ def make_flush_report():
 )
 def test_screen_matches_its_snapshot(name, result):
     """After an intended change, `UPDATE_SCREENS=1` rewrites the snapshots."""
-    snapshot, screen = SNAPSHOTS / f"{name}.txt", render_output(result()) + "\n"
+    snapshot = SNAPSHOTS / f"{name}.txt"
+    screen = render_output(result()) + "\n"
     if os.environ.get("UPDATE_SCREENS"):
         snapshot.write_text(screen)
     assert screen == snapshot.read_text()

@@ -39,8 +39,10 @@ def test_changes_to_redis_url_server_are_announced_and_logged(tmp_path):
         freed = json.loads(sturdis("doctor", "--free-memory", "--yes", "--json", env=env).stdout)
         deleted = COMPLETED - server.call("ZCARD", "bull:mails:completed")
     assert (freed["origin"], freed["jobs"], freed["coverage"]["complete"]) == (
-        "REDIS_URL", deleted, True,
-    )  # fmt: skip
+        "REDIS_URL",
+        deleted,
+        True,
+    )
     entries = [json.loads(line) for line in log.get_log_path().read_text().splitlines()]
     *_of_earlier_tests, switched, cleaned = (entry for entry in entries if entry["target"] == url)
     assert (switched["task"], switched["origin"]) == ("append-only", "REDIS_URL")

@@ -176,13 +176,15 @@ def test_server_log_shows_a_crash_loop_but_not_planned_restarts(tmp_path, is_kil
 
 
 def test_server_log_does_not_replace_the_advice_that_saves_the_jobs(tmp_path):
-    log, data = tmp_path / "redis.log", tmp_path / "data"
+    log = tmp_path / "redis.log"
+    data = tmp_path / "data"
     with start_server(data, "--save", "3600 1", "--logfile", str(log)) as server:
         subprocess.run(build_command(server, "fill"), check=True)
         subprocess.run(["rm", "-r", str(data)], check=True)
         server.call("BGSAVE")
         wait_until(lambda: server.info("persistence")["rdb_last_bgsave_status"] == "err", "MISCONF")
-        alone, logged = diagnose_target(server), examine_with_log(server, log)
+        alone = diagnose_target(server)
+        logged = examine_with_log(server, log)
     screen = render_output(logged)
     assert screen.startswith("The server's data directory was deleted")
     steps = (step for finding in alone.found for step in format_advice_lines(finding.do))

@@ -105,7 +105,8 @@ def test_any_rising_error_is_a_fact_and_trouble_if_it_hits_queues(word, command)
 @pytest.mark.parametrize("seed", range(20))
 def test_a_scheduler_is_unusual_if_its_rate_or_its_pending_jobs_are(seed):
     rng = random.Random(seed)  # noqa: S311
-    planned, pending = rng.choice([1, 60, 86_400]), rng.choice([1, 1, 3])
+    planned = rng.choice([1, 60, 86_400])
+    pending = rng.choice([1, 1, 3])
     factor = rng.choice([0.1, 0.9, 1, 1.1, 10])
     ids = [f"repeat:tick:{1000 * planned * turn}" for turn in range(9)]
     events = [HistoryEvent((5 - turn) * planned * factor, "active", ids[turn]) for turn in range(5)]

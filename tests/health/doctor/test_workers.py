@@ -116,7 +116,11 @@ def test_explains_why_jobs_wait(tmp_path):
     assert "busy with 1" in notes["bull:busy"]
     assert "rate limit, which expires in" in notes["bull:limited"]
     assert list_finding_ids(report) == {
-        "workers.none", "workers.idle", "queue.paused", "jobs.failing", "bullmq.release",
-    }  # fmt: skip
+        "workers.none",
+        "workers.idle",
+        "queue.paused",
+        "jobs.failing",
+        "bullmq.release",
+    }
     assert "bull:nobody" in get_affected_queues(full, "workers.refused")
     assert get_finding(full, "workers.refused").do.startswith("free memory first")

@@ -77,7 +77,8 @@ def test_paused_and_rate_limited_queues_are_healthy(server):
 
 def test_worker_on_a_long_job_is_healthy(server):
     async def work() -> list[tuple[ProbeStatus, str]]:
-        taken, done = asyncio.Event(), asyncio.Event()
+        taken = asyncio.Event()
+        done = asyncio.Event()
 
         async def process(_job: object, _token: str) -> None:
             taken.set()

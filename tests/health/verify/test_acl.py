@@ -16,8 +16,12 @@ WELL = (
 )  # fmt: skip
 
 KEYS = {
-    "bullmq.retention", "bullmq.events", "bullmq.formats", "bullmq.release", "keys.expiry",
-}  # fmt: skip
+    "bullmq.retention",
+    "bullmq.events",
+    "bullmq.formats",
+    "bullmq.release",
+    "keys.expiry",
+}
 OF_SETTINGS = {"access", "configuration", "persistence.appendfsync"}
 """The checks that judge a setting which INFO does not report."""
 TRIED = {"bullmq.features", "bullmq.job"}

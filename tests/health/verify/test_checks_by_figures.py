@@ -114,10 +114,8 @@ def test_warns_when_keys_without_ttl_exceed_a_tenth_of_memory(stray, limit):
 @given(completed=COUNTS, failed=COUNTS, events=COUNTS, wanted=COUNTS, size=SIZES)
 def test_queue_warning_names_the_exceeded_limit(completed, failed, events, wanted, size):
     facts = with_queue(completed, failed, events=events, events_bytes=size, events_limit=wanted)
-    retention, stream = (
-        get_check_finding(facts, "bullmq.retention"),
-        get_check_finding(facts, "bullmq.events"),
-    )
+    retention = get_check_finding(facts, "bullmq.retention")
+    stream = get_check_finding(facts, "bullmq.events")
     assert (retention.verdict is Verdict.WARN) == (max(completed, failed) > 10_000)
     assert (stream.verdict is Verdict.WARN) == (events > 2 * wanted or size > 10 * 2**20)
     for result in (retention, stream):
@@ -154,10 +152,19 @@ def test_missing_field_is_unknown(name):
 def test_without_any_fact_every_check_is_unknown():
     nothing = Unavailable("nothing answers")
     facts = replace(
-        HEALTHY, ping=nothing, config=nothing, info=nothing, machine=nothing, scrape=nothing,
-        password_required=nothing, round_trip=nothing, job=nothing, features=nothing,
-        sample=nothing, queues=nothing,
-    )  # fmt: skip
+        HEALTHY,
+        ping=nothing,
+        config=nothing,
+        info=nothing,
+        machine=nothing,
+        scrape=nothing,
+        password_required=nothing,
+        round_trip=nothing,
+        job=nothing,
+        features=nothing,
+        sample=nothing,
+        queues=nothing,
+    )
     report = checks.check(Spec(), facts)
     assert {result.verdict for result in report.findings} == {Verdict.UNKNOWN}
     assert all(result.seen == result.seen.strip() != "" and result.do for result in report.findings)

@@ -47,8 +47,12 @@ def make_container_change(**state: Any) -> Callable[[Manifest], None]:
     def change(pod: Manifest) -> None:
         pod["status"]["conditions"][0]["status"] = "False"
         pod["status"]["containerStatuses"][0] = {
-            "name": "redis", "image": "redis:8.2.10", "ready": False, "restartCount": 0, **state,
-        }  # fmt: skip
+            "name": "redis",
+            "image": "redis:8.2.10",
+            "ready": False,
+            "restartCount": 0,
+            **state,
+        }
 
     return change
 
@@ -85,8 +89,13 @@ def test_open_port_warns_with_a_fix():
     ("facts", "check", "verdict", "told"),
     [
         (
-            with_pod(make_container_change(state={"waiting": {"reason": "ImagePullBackOff", "message": "no"}})),
-            "cluster.pod", Verdict.FAIL,
+            with_pod(
+                make_container_change(
+                    state={"waiting": {"reason": "ImagePullBackOff", "message": "no"}}
+                )
+            ),
+            "cluster.pod",
+            Verdict.FAIL,
             "cannot pull the image redis:8.2.10 for container redis: no",
         ),
         (
@@ -96,131 +105,202 @@ def test_open_port_warns_with_a_fix():
                     lastState={"terminated": {"reason": "OOMKilled", "exitCode": 137}},
                 )
             ),
-            "cluster.pod", Verdict.FAIL, "killed because it ran out of memory",
+            "cluster.pod",
+            Verdict.FAIL,
+            "killed because it ran out of memory",
         ),
         (
             with_pod(make_container_change(state={"running": {}})),
-            "cluster.pod", Verdict.FAIL, "Not ready: container redis",
+            "cluster.pod",
+            Verdict.FAIL,
+            "Not ready: container redis",
         ),
         (
             with_pod(put("metadata", "deletionTimestamp", value="2026-11-25T10:00:00Z")),
-            "cluster.pod", Verdict.FAIL, "terminating since 2026-11-25T10:00:00Z",
+            "cluster.pod",
+            Verdict.FAIL,
+            "terminating since 2026-11-25T10:00:00Z",
         ),
         (
             with_pod(put("status", "containerStatuses", 0, "restartCount", value=2)),
-            "cluster.pod", Verdict.WARN, "restarted 2 times",
+            "cluster.pod",
+            Verdict.WARN,
+            "restarted 2 times",
         ),
         (
             with_live(STATEFUL_SET, put("status", value={"updateRevision": "redis-2"})),
-            "cluster.pod", Verdict.WARN, "newer revision",
+            "cluster.pod",
+            Verdict.WARN,
+            "newer revision",
         ),
         (
             with_pod(put("spec", "containers", 0, "image", value="redis:7.2.0")),
-            "cluster.image", Verdict.FAIL, "redis runs redis:7.2.0 instead of redis:8.2.10",
+            "cluster.image",
+            Verdict.FAIL,
+            "redis runs redis:7.2.0 instead of redis:8.2.10",
         ),
         (
             with_pod(put("spec", "containers", 1, "image", value="a.test/exporter:latest")),
-            "cluster.image", Verdict.FAIL, "without a tag, or with `latest`",
+            "cluster.image",
+            Verdict.FAIL,
+            "without a tag, or with `latest`",
         ),
         (
             with_live(STATEFUL_SET, put("spec", "replicas", value=3)),
-            "cluster.drift", Verdict.FAIL, "statefulset/redis: spec.replicas 3, not 1",
+            "cluster.drift",
+            Verdict.FAIL,
+            "statefulset/redis: spec.replicas 3, not 1",
         ),
         (
             with_cluster(live=LIVE | {Ref(CONFIG_MAP, "redis-config", "redis"): None}),
-            "cluster.drift", Verdict.FAIL, "configmap/redis-config does not exist",
+            "cluster.drift",
+            Verdict.FAIL,
+            "configmap/redis-config does not exist",
         ),
         (
-            with_cluster(live=LIVE | {Ref(CONFIG_MAP, "redis-config", "redis"): Unavailable("may not")}),
-            "cluster.drift", Verdict.UNKNOWN, "configmap/redis-config: may not",
+            with_cluster(
+                live=LIVE | {Ref(CONFIG_MAP, "redis-config", "redis"): Unavailable("may not")}
+            ),
+            "cluster.drift",
+            Verdict.UNKNOWN,
+            "configmap/redis-config: may not",
         ),
         (
             with_claim(put("status", "phase", value="Pending")),
-            "cluster.claim", Verdict.FAIL, "data-redis-0 is Pending",
+            "cluster.claim",
+            Verdict.FAIL,
+            "data-redis-0 is Pending",
         ),
         (
             with_claim(put("spec", "storageClassName", value="standard")),
-            "cluster.claim", Verdict.FAIL, "standard instead of longhorn-replicated",
+            "cluster.claim",
+            Verdict.FAIL,
+            "standard instead of longhorn-replicated",
         ),
         (
             with_claim(put("status", "capacity", "storage", value="5Gi")),
-            "cluster.claim", Verdict.FAIL, "being resized to 10 GiB",
+            "cluster.claim",
+            Verdict.FAIL,
+            "being resized to 10 GiB",
         ),
         (
             with_claim(put("spec", "resources", "requests", "storage", value="20Gi")),
-            "cluster.claim", Verdict.WARN, "being resized to 20 GiB",
+            "cluster.claim",
+            Verdict.WARN,
+            "being resized to 20 GiB",
         ),
         (
-            with_cluster(claim=None), "cluster.claim", Verdict.FAIL, "data-redis-0 does not exist",
+            with_cluster(claim=None),
+            "cluster.claim",
+            Verdict.FAIL,
+            "data-redis-0 does not exist",
         ),
         (
             with_cluster(claim=Unavailable("the user may not get it")),
-            "cluster.claim", Verdict.UNKNOWN, "may not get",
+            "cluster.claim",
+            Verdict.UNKNOWN,
+            "may not get",
         ),
         (
             with_live(SERVICE, put("spec", "selector", value={"app": "other"})),
-            "cluster.service", Verdict.FAIL, "its selector app=other",
+            "cluster.service",
+            Verdict.FAIL,
+            "its selector app=other",
         ),
         (
             with_live(SERVICE, put("spec", "selector", value=None)),
-            "cluster.service", Verdict.FAIL, "its selector (none)",
+            "cluster.service",
+            Verdict.FAIL,
+            "its selector (none)",
         ),
         (
             with_live(SERVICE, put("spec", "ports", 0, "port", value=6380)),
-            "cluster.service", Verdict.FAIL, "no port 6379",
+            "cluster.service",
+            Verdict.FAIL,
+            "no port 6379",
         ),
         (
             with_live(SERVICE, put("spec", "ports", 0, "targetPort", value="metrics")),
-            "cluster.service", Verdict.FAIL, "routes to port metrics",
+            "cluster.service",
+            Verdict.FAIL,
+            "routes to port metrics",
         ),
         (
             with_live(SERVICE, put("spec", "clusterIP", value="None")),
-            "cluster.service", Verdict.WARN, "headless",
+            "cluster.service",
+            Verdict.WARN,
+            "headless",
         ),
         (
             with_cluster(live=LIVE | {Ref(SERVICE, "redis", "redis"): None}),
-            "cluster.service", Verdict.FAIL, "service/redis does not exist",
+            "cluster.service",
+            Verdict.FAIL,
+            "service/redis does not exist",
         ),
         (
-            with_cluster(from_another_pod=PingFromPod("Could not connect: Name or service not known", "")),
-            "cluster.address", Verdict.FAIL, "Name or service not known",
+            with_cluster(
+                from_another_pod=PingFromPod("Could not connect: Name or service not known", "")
+            ),
+            "cluster.address",
+            Verdict.FAIL,
+            "Name or service not known",
         ),
         (
             with_cluster(from_another_pod=SKIPPED_WRITE_CHECK),
-            "cluster.address", Verdict.NOT_APPLICABLE, "own pod, redis.redis.svc",
+            "cluster.address",
+            Verdict.NOT_APPLICABLE,
+            "own pod, redis.redis.svc",
         ),
         (
-            with_cluster(from_another_pod=Unavailable("quota"), from_its_own_pod=Unavailable("no exec")),
-            "cluster.address", Verdict.UNKNOWN, "quota",
+            with_cluster(
+                from_another_pod=Unavailable("quota"), from_its_own_pod=Unavailable("no exec")
+            ),
+            "cluster.address",
+            Verdict.UNKNOWN,
+            "quota",
         ),
         (
             with_live(SERVICE_MONITOR, put("spec", "endpoints", 0, "port", value="metricz")),
-            "cluster.monitor", Verdict.FAIL, "no port metricz",
+            "cluster.monitor",
+            Verdict.FAIL,
+            "no port metricz",
         ),
         (
             with_live(SERVICE_MONITOR, put("spec", "selector", "matchLabels", value={"a": "b"})),
-            "cluster.monitor", Verdict.FAIL, "labeled a=b",
+            "cluster.monitor",
+            Verdict.FAIL,
+            "labeled a=b",
         ),
         (
             with_cluster(live=LIVE | {MONITOR: None}),
-            "cluster.monitor", Verdict.FAIL, "servicemonitor/redis does not exist",
+            "cluster.monitor",
+            Verdict.FAIL,
+            "servicemonitor/redis does not exist",
         ),
         (
-            with_cluster(live=LIVE | {MONITOR: NotVisible("the cluster does not know ServiceMonitor")}),
-            "cluster.monitor", Verdict.WARN, "does not know ServiceMonitor",
+            with_cluster(
+                live=LIVE | {MONITOR: NotVisible("the cluster does not know ServiceMonitor")}
+            ),
+            "cluster.monitor",
+            Verdict.WARN,
+            "does not know ServiceMonitor",
         ),
         (
             with_live(
                 SERVICE_MONITOR, put("spec", "namespaceSelector", value={"matchNames": ["x"]})
             ),
-            "cluster.monitor", Verdict.FAIL, "only looks in namespace x",
+            "cluster.monitor",
+            Verdict.FAIL,
+            "only looks in namespace x",
         ),
         (
             with_cluster(services=Unavailable("may not list")),
-            "cluster.monitor", Verdict.UNKNOWN, "may not list",
+            "cluster.monitor",
+            Verdict.UNKNOWN,
+            "may not list",
         ),
     ],
-)  # fmt: skip
+)
 def test_detects_deployment_faults(facts, check, verdict, told):
     result = get_check_finding(facts, check)
     assert (result.verdict, told in result.seen) == (verdict, True), result.seen

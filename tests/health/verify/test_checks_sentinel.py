@@ -24,28 +24,36 @@ AWAY = ReplicaView("redis://r:1", "it is down")
         (WELL, "sentinel.replicas", Verdict.PASS, "2 of 2"),
         (
             replace(WELL, sentinels=(replace(VIEWS[0], master="n:1"), *VIEWS[1:])),
-            "sentinel.master", Verdict.FAIL, "redis://sa:1 reports n:1",
+            "sentinel.master",
+            Verdict.FAIL,
+            "redis://sa:1 reports n:1",
         ),
         (replace(WELL, sentinels=(SILENT,) * 3), "sentinel.master", Verdict.UNKNOWN, "no sentinel"),
         (
             replace(WELL, sentinels=(SILENT, *VIEWS[1:])),
-            "sentinel.quorum", Verdict.WARN, "redis://sa:1: no reply in time",
+            "sentinel.quorum",
+            Verdict.WARN,
+            "redis://sa:1: no reply in time",
         ),
         (
             replace(WELL, sentinels=(SILENT, *VIEWS[1:])),
-            "sentinel.master", Verdict.UNKNOWN, "No answer from redis://sa:1",
+            "sentinel.master",
+            Verdict.UNKNOWN,
+            "No answer from redis://sa:1",
         ),
         (SentinelFacts("q", (SILENT,), ()), "sentinel.replicas", Verdict.UNKNOWN, "no sentinel"),
         (replace(WELL, sentinels=(ALONE,)), "sentinel.quorum", Verdict.FAIL, "0 of 1"),
         (replace(WELL, sentinels=VIEWS[:2]), "sentinel.quorum", Verdict.WARN, "2 of 2"),
         (
             replace(WELL, sentinels=(replace(VIEWS[0], down_after=2_000_000_000), *VIEWS[1:])),
-            "sentinel.quorum", Verdict.WARN, "failover is suspended on redis://sa:1",
+            "sentinel.quorum",
+            Verdict.WARN,
+            "failover is suspended on redis://sa:1",
         ),
         (replace(WELL, replicas=(AWAY,)), "sentinel.replicas", Verdict.FAIL, "0 of 1"),
         (replace(WELL, replicas=()), "sentinel.replicas", Verdict.FAIL, "0 of 0"),
     ],
-)  # fmt: skip
+)
 def test_judges_sentinel_replies(seen, check, verdict, evidence):
     findings = checks.check(Spec(), replace(HEALTHY, sentinels=seen)).findings
     (result,) = (finding for finding in findings if finding.check == check)

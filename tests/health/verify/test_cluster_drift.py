@@ -19,8 +19,16 @@ pytestmark = pytest.mark.pure
         ({"a": 5}, {"a": 0}, ["a 0, not 5"]),
         ({"a": {"b": "x"}}, {"a": {"b": "y"}}, ["a.b y, not x"]),
         ({"a": [{"name": "p", "n": 1}]}, {"a": [{"name": "p", "n": 2}]}, ["a[p].n 2, not 1"]),
-        ({"a": [{"name": "p"}]}, {"a": [{"name": "p"}, {"name": "q"}]}, ["a[q] is set, not nothing"]),  # noqa: E501
-        ({"a": [{"name": "p", "n": 1}, {"name": "p", "n": 2}]}, {"a": [{"name": "p", "n": 1}]}, ["a[1] nothing, not {name: p, n: 2}"]),  # noqa: E501
+        (
+            {"a": [{"name": "p"}]},
+            {"a": [{"name": "p"}, {"name": "q"}]},
+            ["a[q] is set, not nothing"],
+        ),  # noqa: E501
+        (
+            {"a": [{"name": "p", "n": 1}, {"name": "p", "n": 2}]},
+            {"a": [{"name": "p", "n": 1}]},
+            ["a[1] nothing, not {name: p, n: 2}"],
+        ),  # noqa: E501
         ({"a": [1, 2]}, {"a": [1]}, ["a [1], not [1, 2]"]),
         ({"a": [1]}, {"a": [1, 2]}, ["a [1, 2], not [1]"]),
         ({"a": [{"x": 1}]}, {"a": [{"x": 1, "filled": "in"}]}, []),
@@ -28,12 +36,16 @@ pytestmark = pytest.mark.pure
         ({"a": "# new\nx 1\n"}, {"a": "# old\nx 2\n"}, ["a x 2, not x 1"]),
         ({"a": "x 1\ny 1\n"}, {"a": "x 1\nz 1\ny 1\n"}, ["a z 1, not nothing"]),
         ({"a": [{"name": "p", "x": 1}]}, {"a": [{"x": 1}]}, ["a[0].name nothing, not p"]),
-        ({"data": {"a.conf": "x 1\n"}}, {"data": {"a.conf": "requirepass hunter2\n"}}, [f"data[a.conf] {SECRET_PLACEHOLDER}, not x 1"]),  # noqa: E501
+        (
+            {"data": {"a.conf": "x 1\n"}},
+            {"data": {"a.conf": "requirepass hunter2\n"}},
+            [f"data[a.conf] {SECRET_PLACEHOLDER}, not x 1"],
+        ),  # noqa: E501
         ({"selector": {"a": "b"}}, {"selector": {"a": "b", "c": 1}}, ["selector.c 1, not nothing"]),
         ({"labels": {"a": "b"}}, {"labels": {"a": "b", "c": "d"}}, []),
         ({"a": "# new\nx 1\n"}, {"a": "# old\nx 1\n"}, ["a # old, not # new"]),
     ],
-)  # fmt: skip
+)
 def test_a_difference_names_the_field_and_both_values(wanted, live, told):
     assert [str(difference) for difference in find_drift(wanted, live)] == told
 

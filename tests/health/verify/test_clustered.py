@@ -56,8 +56,10 @@ def test_each_master_is_checked_with_its_own_slots(tmp_path, program):
             server.call("SET", "cart:42:id", 1)  # another program's, or refused: not here
             _status, verdicts = get_non_passing("--write", get_url(server))
             assert {check for check, verdict in verdicts.items() if verdict != "n/a"} <= {
-                "slots.served", "server.defects", "access",
-            }  # fmt: skip
+                "slots.served",
+                "server.defects",
+                "access",
+            }
             assert verdicts["slots.served"] == "warn", "no master has a replica"
             assert VERIFY_KEY_PREFIX not in str(server.call("KEYS", "*"))
 

@@ -28,7 +28,8 @@ def parse_transcript(transcript):
     for exchange in re.split(r"(?m)^> ", transcript)[1:]:
         lines = exchange.splitlines()
         length = 2 if lines[0].startswith(("eval #!", "eval --!")) else 1
-        command_line, printed = "\n".join(lines[:length]), "\n".join(lines[length:])
+        command_line = "\n".join(lines[:length])
+        printed = "\n".join(lines[length:])
         script = re.fullmatch(r"eval (.*?) (\d(?: \S+)*)", command_line, re.DOTALL)
         args = ["eval", script[1], *script[2].split()] if script else command_line.split()
         if not command_line.startswith(NOT_IMITATED):

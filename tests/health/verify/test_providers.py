@@ -57,7 +57,8 @@ def test_a_provider_is_recognised_by_its_host_names():
 
 @pytest.mark.pure
 def test_a_provider_is_recognised_by_info_unless_more_is_known():
-    here, info = Address(LOOPBACK), {"os": "Amazon ElastiCache"}
+    here = Address(LOOPBACK)
+    info = {"os": "Amazon ElastiCache"}
     assert providers.detect_provider(here, info).key == "elasticache"
     assert providers.detect_provider(here, {"upstash_version": "1.13.3"}).key == "upstash"
     assert providers.detect_provider(here, {"os": "Linux 6.1.0-amzn2023 x86_64"}) is None
@@ -73,7 +74,8 @@ def test_the_manual_has_a_row_for_each_provider():
 
 def add_jobs(server, queue, completed, waiting=0):
     """Write a queue as BullMQ keeps it; its jobs were completed an hour ago."""
-    key, then = f"bull:{queue}:", round(1000 * time.time()) - 3_600_000
+    key = f"bull:{queue}:"
+    then = round(1000 * time.time()) - 3_600_000
     commands = [
         ("HSET", f"{key}meta", "version", "bullmq:6.7.0"),
         ("SET", f"{key}id", completed + waiting),
@@ -260,7 +262,8 @@ def test_billed_run_announces_its_cost_and_stays_below_it(tmp_path):
             sent[verb] = len(proxy.commands)
             assert sent[verb] <= int(estimate.replace(",", "")) + cost.COSTS[verb].per_queue, verb
         add_jobs(own, "mails", completed=600)
-        proxy.info, proxy.commands = {}, []
+        proxy.info = {}
+        proxy.commands = []
         assert "may bill" not in sturdis("verify", proxy.url).stderr
         assert len(proxy.commands) > 2 * sent["verify"]
 
@@ -308,11 +311,15 @@ def test_sizes_are_estimated_where_memory_usage_is_refused(tmp_path):
         values = [f"{number:0500}" for number in range(200)]
         own.call("SET", "string", "".join(values))
         for value in values:
-            own.call_all([
-                ("HSET", "hash", value[-3:], value), ("RPUSH", "list", value),
-                ("SADD", "set", value), ("ZADD", "zset", 0, value),
-                ("XADD", "stream", "*", "event", value),
-            ])  # fmt: skip
+            own.call_all(
+                [
+                    ("HSET", "hash", value[-3:], value),
+                    ("RPUSH", "list", value),
+                    ("SADD", "set", value),
+                    ("ZADD", "zset", 0, value),
+                    ("XADD", "stream", "*", "event", value),
+                ]
+            )
         keys = ["string", "hash", "missing", "list", "set", "zset", "stream"]
         with RedisConnection(Address(LOOPBACK, proxy.server_address[1])) as conn:
             estimated = fallbacks.key_sizes(conn, keys)

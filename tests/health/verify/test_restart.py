@@ -72,8 +72,11 @@ def test_prompts_on_a_terminal(says, status, restarted):
         leader, follower = pty.openpty()
         process = subprocess.Popen(
             [*STURDIS, "verify", "--restart"],
-            stdin=follower, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
-        )  # fmt: skip
+            stdin=follower,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
         os.write(leader, f"{says}\n".encode())
         _printed, prompt = process.communicate()
         os.close(leader)

@@ -71,8 +71,9 @@ def test_foreign_server_is_not_written_to_or_compared_with_a_spec(tmp_path):
         assert "cmdstat_set" not in server.info("commandstats")
         with_spec = get_non_passing(url, "--write", "--spec", str(tmp_path / "sturdis.yaml"))
         assert with_spec == (
-            1, {"metrics": "n/a", "configuration": "warn", "persistence.appendfsync": "fail"}
-        )  # fmt: skip
+            1,
+            {"metrics": "n/a", "configuration": "warn", "persistence.appendfsync": "fail"},
+        )
         environ = {**os.environ, "REDIS_URL": url}
         assert json.loads(sturdis("verify", "--json", env=environ).stdout)["target"] == url
         assert f"sturdis verify {url} --" in sturdis("verify", "-v", env=environ).stdout

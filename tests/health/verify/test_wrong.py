@@ -268,7 +268,8 @@ int fdatasync(int fd) { return slowly("fdatasync", fd); }
 @pytest.mark.slow
 @pytest.mark.tier("compiler")
 def test_reports_slow_disk(tmp_path):
-    shim, slow = tmp_path / "slow.so", tmp_path / "slow"
+    shim = tmp_path / "slow.so"
+    slow = tmp_path / "slow"
     compiler = ["cc", "-shared", "-fPIC", "-x", "c", "-", "-o", str(shim), "-ldl"]
     subprocess.run(compiler, input=SLOW_FSYNC, text=True, check=True)
     shimmed = ("env", f"LD_PRELOAD={shim}", f"SLOW_WHILE={slow}")

@@ -22,7 +22,9 @@ from sturdis.model.bullmq.schedulers import Scheduler
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.report import Severity
 
-MINUTE, HOUR, DAY = 60, 3600, 86_400
+MINUTE = 60
+HOUR = 3600
+DAY = 86_400
 START = 20_000 * DAY
 MAILS = Queue("bull", "mails")
 
@@ -38,12 +40,20 @@ class Story:
     """A queue whose jobs run in order. `told` collects its notices, and `unusual` its digest."""
 
     def __init__(self, *statements, every=MINUTE):
-        self.now, self.every = START, every
+        self.now = START
+        self.every = every
         self.tally = QueueEventCounter(QueueStatsRecord.create(START, START), every)
         self.expected = expectations.parse(statements)
-        self.waiting, self.delayed, self.added, self.failed = [], 0, 0, 0
-        self.worker_age, self.tracked, self.told, self.unusual = HOUR, {}, [], {}
-        self.errors, self.limited_seconds = {}, 0
+        self.waiting = []
+        self.delayed = 0
+        self.added = 0
+        self.failed = 0
+        self.worker_age = HOUR
+        self.tracked = {}
+        self.told = []
+        self.unusual = {}
+        self.errors = {}
+        self.limited_seconds = 0
         self.history = RecentQueueHistory()
 
     def event(self, kind, job, **fields):

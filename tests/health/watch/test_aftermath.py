@@ -30,7 +30,8 @@ def collect_resolutions(name, *rounds):
     finding = Diagnosis(
         id=name, severity=Severity.SERIOUS, what="trouble", seen="", why="", do=""
     ).with_queue(MAILS)
-    tracked, resolutions = {}, {}
+    tracked = {}
+    resolutions = {}
     for number, facts in enumerate(rounds, 1):
         seen = make_round(60.0 * number, finding, **facts)
         tracked, notices = update_tracked_findings(tracked, seen, seen.diagnoses.found, 1e9)

@@ -110,7 +110,8 @@ def test_a_healthy_round_takes_30_commands_and_10_for_each_queue(link, tmp_path)
 
 
 def test_cheap_read_matches_full_read_as_keys_change(link):
-    glances, mails = QuickSnapshotReader(), [Queue("bull", "mails")]
+    glances = QuickSnapshotReader()
+    mails = [Queue("bull", "mails")]
     changes = (
         build_waiting_queue("mails", 3),
         [("ZADD", "bull:mails:prioritized", 1, 7), ("SET", "bull:mails:limiter", 1)],

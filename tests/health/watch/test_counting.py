@@ -41,7 +41,8 @@ def make_watcher(link, folder, *ignore):
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
 def test_reports_failing_job_name_when_finished_jobs_are_removed(link, tmp_path):
-    queues, findings = ("one-name-removed", "one-name-bull"), {}
+    queues = ("one-name-removed", "one-name-bull")
+    findings = {}
     command = [tiers.program("node"), SUPPORT / "departures.mjs", str(link.address.port), *queues]
     with (
         subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as app,
@@ -51,7 +52,8 @@ def test_reports_failing_job_name_when_finished_jobs_are_removed(link, tmp_path)
         print(*(f"break {queue}" for queue in queues), sep="\n", file=app.stdin, flush=True)
 
         def are_both_reported():
-            stop, rounds = threading.Event(), []
+            stop = threading.Event()
+            rounds = []
 
             def note(view):
                 rounds.append(view)

@@ -88,7 +88,8 @@ def test_ntfy_gets_a_priority_and_the_link(kind, severity, query, priority):
         assert not destination.send(
             AlertMessage("server", [notice], "shop", "https://watch.example/")
         )
-    (headers,), posted = ntfy.headers, json.loads(ntfy.bodies[0])
+    (headers,) = ntfy.headers
+    posted = json.loads(ntfy.bodies[0])
     assert (headers["X-Priority"], headers["X-Click"]) == (priority, "https://watch.example/")
     assert posted["title"].startswith("[shop] ")
     assert "stuck" not in posted["message"]

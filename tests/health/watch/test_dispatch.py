@@ -34,7 +34,9 @@ class StandInPager:
     is_pager = True
 
     def __init__(self):
-        self.open, self.opened, self.refuses = {}, 0, False
+        self.open = {}
+        self.opened = 0
+        self.refuses = False
 
     def send(self, message, incident):
         if self.refuses:
@@ -52,7 +54,8 @@ class StandInPager:
 def start_dispatcher(path, *destinations, start=0):
     """Yield a function that makes rounds with some findings, and returns what they tell."""
     with StateFolder(path) as folder:
-        state, minutes = folder.load("server"), iter(range(start + 1, 10_000))
+        state = folder.load("server")
+        minutes = iter(range(start + 1, 10_000))
         dispatcher = Dispatcher(
             destinations, None, DeploymentLabels(), folder=folder, state=state, warn=print
         )
@@ -61,10 +64,8 @@ def start_dispatcher(path, *destinations, start=0):
         def rounds(count, *findings, events=()):
             sent = []
             for _round in range(count):
-                timestamp, diagnoses = (
-                    60.0 * next(minutes),
-                    Diagnoses("", findings, [], coverage=SearchCoverage()),
-                )
+                timestamp = 60.0 * next(minutes)
+                diagnoses = Diagnoses("", findings, [], coverage=SearchCoverage())
                 seen = CheckRound(
                     timestamp, timestamp, diagnoses, [ServerActivity(2.0, {}, {}, queues=samples)]
                 )
@@ -146,7 +147,8 @@ def test_only_open_problems_are_sent_after_a_silence(tmp_path):
 
 
 def test_silence_hides_no_loss_or_earlier_problems_resolution(tmp_path):
-    restart, loss = Notice("event", 0, RISK), Notice("event", 0, MAILS, lost_jobs=30)
+    restart = Notice("event", 0, RISK)
+    loss = Notice("event", 0, MAILS, lost_jobs=30)
     with start_dispatcher(tmp_path) as rounds:
         rounds(2, MAILS, HOOKS)
         silence.request_silence(tmp_path, 1e9)

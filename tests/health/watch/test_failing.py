@@ -13,7 +13,8 @@ from tests.health.watch.story import DAY, HOUR, START, Story
 
 pytestmark = pytest.mark.pure
 
-NAME_FAILS, ALL_FAIL = "jobs.name_failing", "jobs.failing"
+NAME_FAILS = "jobs.name_failing"
+ALL_FAIL = "jobs.failing"
 
 
 def expect_one_incident(finding):
@@ -124,7 +125,8 @@ def test_the_first_failure_of_a_rare_scheduler_is_told_at_once_and_ends_with_its
 
 
 def test_a_frequent_scheduler_is_told_at_its_third_failure():
-    story, alerted_runs = Story(), []
+    story = Story()
+    alerted_runs = []
     for run, end in enumerate(["completed"] * 50 + ["failed", "completed"] + ["failed"] * 30):
         story.schedulers("sync", period=HOUR)
         story.run("sync", end, f"repeat:sync:{run}")

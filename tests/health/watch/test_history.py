@@ -48,7 +48,8 @@ def test_point_keeps_its_worst_round_and_gaps_are_preserved(tmp_path):
 
 @pytest.mark.slow
 def test_the_file_stops_growing(tmp_path):
-    path, sizes = tmp_path / "history.db", []
+    path = tmp_path / "history.db"
+    sizes = []
     history = HistoryDatabase(path, 6 * HOUR)
     queues = {
         f"queue-{number}": RoundMetrics(

@@ -115,7 +115,8 @@ def test_long_evidence_is_clipped_only_for_a_service_and_after_a_whole_fact(sepa
 
 @pytest.mark.parametrize("separator", [" ", "\n"])
 def test_a_long_explanation_keeps_all_but_its_less_likely_causes(separator):
-    effect, causes = "Jobs wait. " * 90 + separator, ("a crash", "a typo")
+    effect = "Jobs wait. " * 90 + separator
+    causes = ("a crash", "a typo")
     summary = render_summary(why=effect + format_possible_causes(causes))
     assert f"{effect}Possible causes:\n- a crash\n- a typo\nFix: do" in summary
     summary = render_summary(why=effect + format_likely_cause(causes[0], causes[1:]))

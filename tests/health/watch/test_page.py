@@ -505,7 +505,8 @@ def test_the_archive_shows_ranges_gaps_and_the_proof():
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_page_command_undoes_an_accident_between_rounds(tmp_path):
-    store, file = str(tmp_path / "store"), tmp_path / "ticket.html"
+    store = str(tmp_path / "store")
+    file = tmp_path / "ticket.html"
     with start_server(tmp_path / "data", *SETTINGS, *archives.SETTINGS) as server:
         with archives.archiving(server, open_store(store)):
             server.call_all(build_waiting_queue("mails", 20))
@@ -521,7 +522,8 @@ def test_page_command_undoes_an_accident_between_rounds(tmp_path):
 
 def export_until(server, store: str, kind: type) -> None:
     """Run an exporter until it gives a notice of a kind."""
-    notices, stop = SimpleQueue(), threading.Event()
+    notices = SimpleQueue()
+    stop = threading.Event()
     exporter = ContinuousExporter(
         at_address(url_of(server)), open_store(store), notices.put, every=0.05
     )
@@ -545,7 +547,8 @@ def test_the_page_shows_exports_and_the_command_that_undoes_their_loss(tmp_path)
         server.call("FLUSHALL")
         export_until(server, store, JobsLostNotice)
         with make_watcher(server, tmp_path, archive=store) as watcher:
-            view, values = watcher.run_check(), scrape_metrics(watcher)
+            view = watcher.run_check()
+            values = scrape_metrics(watcher)
         section = parse_page(content.render_dashboard(view, None, view.at, PageParams())).findall(
             ".//section"
         )[-1]

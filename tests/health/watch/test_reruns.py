@@ -38,7 +38,8 @@ def select_retried_jobs(advice, failures):
 @pytest.mark.parametrize("seed", range(8))
 def test_a_retry_spares_other_failures_before_during_and_after_the_incident(seed):
     random, story = Random(seed), Story()  # noqa: S311  no secret
-    declined, share = random.choice([0.02, 0.05, 0.2, 0.35]), random.choice([0.4, 1, 1])
+    declined = random.choice([0.02, 0.05, 0.2, 0.35])
+    share = random.choice([0.4, 1, 1])
     broken_names = random.choice([["charge"], ["refund"], ["charge", "refund"]])
 
     def run(rounds, bug_share):
@@ -58,7 +59,9 @@ def test_a_retry_spares_other_failures_before_during_and_after_the_incident(seed
             story.round(after=0)
         return failures
 
-    before, during, after = run(40, 0), run(40, share), run(60, 0)
+    before = run(40, 0)
+    during = run(40, share)
+    after = run(60, 0)
     *alerts, end = story.told
     next_incident = run(5, 1)
     of_the_bug = {job.id for job in during if job.fields[b"failedReason"] == b"a bug"}

@@ -22,13 +22,16 @@ def simulate_rounds(pattern, step=60.0, *, has_store=False):
 
     r: a replica is connected; a: an archiver is; .: none of these.
     """
-    memory, tracked, news = visibility.VisibilityState(), {}, {}
+    memory = visibility.VisibilityState()
+    tracked = {}
+    news = {}
     for number, sign in enumerate(pattern, 1):
         port = {"r": 6380, "a": 0}.get(sign)
         info = {"role": "master", "connected_slaves": str(int(port is not None))}
         info |= {} if port is None else {"slave0": f"ip=127.0.0.1,port={port},state=online"}
         diagnoses = Diagnoses("", [LOADING] * (sign == "!"), [NO_KEY] * (sign in "?!"))
-        timestamp, masters = step * number, [ServerActivity(2.0, info, info)]
+        timestamp = step * number
+        masters = [ServerActivity(2.0, info, info)]
         memory, missed, seen = visibility.compare_visibility(
             memory,
             CheckRound(timestamp, timestamp, diagnoses, masters),

@@ -38,7 +38,8 @@ def simulate_rounds(pattern, finding=STUCK, repeat=1e9):
 
     s and , are x and . in a sample of the keys.
     """
-    tracked, kinds = {}, {}
+    tracked = {}
+    kinds = {}
     for number, sign in enumerate(pattern, 1):
         critical = replace(finding, severity=Severity.CRITICAL)
         findings = {"x": [finding], "s": [finding], "X": [critical]}.get(sign, [])
@@ -109,14 +110,16 @@ def test_flapping_sends_few_alternating_messages(pattern):
 
 
 def test_crash_loop_alerts_three_times_an_hour():
-    restart, sent = replace(RISK, id=events.RESTARTED_ID), []
+    restart = replace(RISK, id=events.RESTARTED_ID)
+    sent = []
     for minute in range(90):
         sent += filter(None, [events.throttle_event(restart, 60.0 * minute, sent)])
     assert [notice.at / 60 for notice in sent] == [0, 1, 2, 60, 61, 62]
 
 
 def test_much_larger_loss_bypasses_the_rate_limit():
-    loss, sent = replace(STUCK, id=events.JOBS_LOST_ID), []
+    loss = replace(STUCK, id=events.JOBS_LOST_ID)
+    sent = []
     for minute, jobs in enumerate((40, 30, 45, 90, 330, 400)):
         sent += filter(None, [events.throttle_event(loss, 60.0 * minute, sent, jobs)])
     assert [notice.lost_jobs for notice in sent] == [40, 30, 45, 330]
@@ -124,7 +127,8 @@ def test_much_larger_loss_bypasses_the_rate_limit():
 
 @pytest.mark.parametrize(("now", "label"), [(True, "Restored or given up"), (False, "Resolved")])
 def test_possibly_accepted_loss_is_not_called_resolved(now, label):
-    tracked, finding = {}, replace(RISK, id="archive", severity=Severity.CRITICAL, now=now or None)
+    tracked = {}
+    finding = replace(RISK, id="archive", severity=Severity.CRITICAL, now=now or None)
     for timestamp, current in enumerate(([finding], [finding], [], [])):
         seen = CheckRound(
             timestamp,
@@ -138,7 +142,8 @@ def test_possibly_accepted_loss_is_not_called_resolved(now, label):
 
 def collect_subject_notes(*rounds):
     """Return the notes of the notices by round; each letter of a round is a failing subject."""
-    tracked, notes = {}, {}
+    tracked = {}
+    notes = {}
     for number, subjects in enumerate(rounds, 1):
         findings = [replace(STUCK, subjects=(subject,)) for subject in subjects]
         seen = CheckRound(
@@ -187,7 +192,8 @@ def collect_endings(name, rounds):
         library="",
         pending=0,
     )
-    tracked, endings = {}, []
+    tracked = {}
+    endings = []
     for number, flags in enumerate(map(str.split, ("found", "found", *rounds)), 1):
         counts = {"waiting": 5 * ("waiting" in flags)}
         sample = QueueSample(MAILS, counts=counts, is_paused="paused" in flags)
@@ -205,7 +211,8 @@ def collect_endings(name, rounds):
     return endings
 
 
-RESOLVED, DOUBTFUL = ["Resolved"], ["Ended, perhaps without a cure"]
+RESOLVED = ["Resolved"]
+DOUBTFUL = ["Ended, perhaps without a cure"]
 
 
 @pytest.mark.parametrize(
@@ -246,7 +253,8 @@ def test_resolution_mentions_open_problem_with_the_same_id():
         do="",
         now=True,
     )
-    tracked, ends = {}, []
+    tracked = {}
+    ends = []
     for timestamp, findings in enumerate([[behind, lost]] * 2 + [[lost]] * 2 + [[]] * 2):
         diagnoses = Diagnoses("server", findings, [], coverage=SearchCoverage())
         seen = CheckRound(timestamp, timestamp, diagnoses, [ServerActivity(2.0, {}, {})])

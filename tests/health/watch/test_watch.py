@@ -165,7 +165,8 @@ def test_the_command_in_the_message_undoes_an_accident(server, tmp_path, acciden
 @pytest.mark.slow
 def test_undo_command_includes_the_archive_key(server, tmp_path):
     server.call_all(build_waiting_queue("mails", 20))
-    key, store = Key(tmp_path / "key"), str(tmp_path / "store")
+    key = Key(tmp_path / "key")
+    store = str(tmp_path / "store")
     with using_keys(key):
         encrypted = open_store(store)
     with hook() as team, archives.archiving(server, encrypted):
@@ -188,7 +189,8 @@ def test_undo_command_includes_the_archive_key(server, tmp_path):
 @pytest.mark.slow
 def test_message_and_restore_say_to_start_a_stopped_archiver_first(server, tmp_path):
     server.call_all(build_waiting_queue("mails", 20))
-    store, warnings = str(tmp_path / "store"), []
+    store = str(tmp_path / "store")
+    warnings = []
     with make_watcher(server, tmp_path, ["workers.none"], archive=store) as watching:
         with archives.archiving(server, open_store(store)):
             archives.wait_until_stored(server)
@@ -239,7 +241,8 @@ def test_processed_jobs_count_as_throughput_and_not_loss(server, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("error_texts", [False, True])
 def test_the_errors_of_jobs_are_quoted_only_on_request(server, tmp_path, error_texts):
-    now, failed = clock.now_ms(), []
+    now = clock.now_ms()
+    failed = []
     for job in range(1, 21):
         fields = ("failedReason", "no mailbox ann@example.com", "finishedOn", now)
         failed += [("HSET", f"bull:mails:{job}", *fields), ("ZADD", "bull:mails:failed", now, job)]
@@ -258,7 +261,8 @@ def build_event_commands(kind, jobs, event_id="*"):
 
 
 def fail_all(server):
-    now, jobs = clock.now_ms(), range(1, 21)
+    now = clock.now_ms()
+    jobs = range(1, 21)
     failed = [("ZADD", "bull:mails:failed", now, job) for job in jobs]
     server.call_all([*build_waiting_queue("mails", 20), ("DEL", "bull:mails:wait"), *failed])
     server.call_all(build_event_commands("failed", jobs))

@@ -89,9 +89,13 @@ class Deployment:
     """Three model servers under the real rules; each step asserts what the rules promise."""
 
     def __init__(self, rng, seen):
-        self.dice, self.seen = rng, seen
+        self.dice = rng
+        self.seen = seen
         self.servers = [Server(), Server(), Server()]
-        self.master, self.named, self.history, self.clock = None, None, 0, 0
+        self.master = None
+        self.named = None
+        self.history = 0
+        self.clock = 0
 
     def write(self):
         if self.master:
@@ -131,7 +135,9 @@ class Deployment:
 
     def wipe(self):
         server = self.freeze_or_kill()
-        server.log, server.base, server.hole = [], 0, None
+        server.log = []
+        server.base = 0
+        server.hole = None
 
     def damage(self):
         server = self.freeze_or_kill()
@@ -158,7 +164,9 @@ class Deployment:
         self.seen["replaced" if is_covered else "kept"] += 1
         assert not is_covered or server.writes <= self.master.writes
         server.log, server.base = list(self.master.log), len(self.master.log)
-        server.follows, server.was_master, server.hole = True, False, None
+        server.follows = True
+        server.was_master = False
+        server.hole = None
 
     def cold_start(self):
         winner = elect([server.holding for server in self.servers], self.named)
@@ -184,10 +192,18 @@ class Deployment:
 
 
 STEPS = {
-    Deployment.write: 8, Deployment.stamp: 4, Deployment.replicate: 8, Deployment.rejoin: 8,
-    Deployment.rewrite: 1, Deployment.freeze_or_kill: 1, Deployment.cut: 1, Deployment.wipe: 0.3,
-    Deployment.damage: 0.3, Deployment.fail_over: 1, Deployment.cold_start: 2,
-}  # fmt: skip
+    Deployment.write: 8,
+    Deployment.stamp: 4,
+    Deployment.replicate: 8,
+    Deployment.rejoin: 8,
+    Deployment.rewrite: 1,
+    Deployment.freeze_or_kill: 1,
+    Deployment.cut: 1,
+    Deployment.wipe: 0.3,
+    Deployment.damage: 0.3,
+    Deployment.fail_over: 1,
+    Deployment.cold_start: 2,
+}
 
 
 @pytest.mark.slow
@@ -204,7 +220,8 @@ def test_no_fault_sequence_discards_writes_or_elects_a_stale_member():
 @pytest.mark.slow
 @given(st.from_regex(r"[a-z][a-z0-9-]{0,40}", fullmatch=True), st.integers(1, 65535))
 def test_a_new_sentinel_conf_names_the_master(name, port):
-    me, peer = SentinelPeer(1, "a" * 40), SentinelPeer(2, "b" * 40)
+    me = SentinelPeer(1, "a" * 40)
+    peer = SentinelPeer(2, "b" * 40)
     host = "127.0.0.1"
     others = ((host, 3), (host, 4))
     setup = SentinelSetup(

@@ -69,12 +69,14 @@ def write(parts: Path, files: Moment, *, with_times: bool) -> None:
 def test_incomplete_live_copy_is_never_started(server, tmp_path):
     parts = tmp_path / "data/appendonlydir"
     with start_server(tmp_path / "data", *AOF, server=server) as run:
-        seen, written = [], []
+        seen = []
+        written = []
         for files in capture_during_rewrites(run, parts):
             seen.append(files)
             written.append(keys(run))
     accepted: dict[tuple[tuple[str, bytes], ...], int] = {}
-    rejected_count, copied = 0, tmp_path / "copied"
+    rejected_count = 0
+    copied = tmp_path / "copied"
     for backwards, with_times in itertools.product((False, True), repeat=2):
         for listed, files in generate_copies(seen, backwards=backwards):
             shutil.rmtree(copied, ignore_errors=True)

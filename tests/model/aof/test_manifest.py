@@ -100,7 +100,7 @@ def test_parses_all_forms_that_servers_accept(text):
         (LINE + LINE, 2, "seq 1 comes after 1"),
         (b"file a seq 1 type b\nfile b seq 2 type b\n", 2, "only one base"),
     ],
-)  # fmt: skip
+)
 def test_rejects_invalid_manifest_with_line_number(text, line, problem):
     with pytest.raises(ManifestError, match=f"line {line}: .*{problem}"):
         manifest.parse(text)

@@ -40,7 +40,8 @@ def test_safe_end_follows_the_last_complete_unit(units, data):
 def test_fast_regex_gives_the_same_result(units, data):
     content = b"".join(units)
     cut = data.draw(st.integers(0, len(content)))
-    slow, fast = scan([content[:cut]]), scan([BIG, content[:cut]])
+    slow = scan([content[:cut]])
+    fast = scan([BIG, content[:cut]])
     assert fast == AofScanResult(
         slow.size + len(BIG), slow.safe_end + len(BIG), slow.tail, slow.fault + len(BIG)
     )

@@ -92,9 +92,12 @@ def test_connection_name_maps_to_its_queue(prefix, name, suffix):
 
 
 EXISTING = (
-    Queue("bull", "mails"), Queue("bull", "mails", 2), Queue("immich_bull", "thumbs"),
-    Queue("bull", "{reports}"), Queue("bull", "billing", 3),
-)  # fmt: skip
+    Queue("bull", "mails"),
+    Queue("bull", "mails", 2),
+    Queue("immich_bull", "thumbs"),
+    Queue("bull", "{reports}"),
+    Queue("bull", "billing", 3),
+)
 
 
 @pytest.mark.parametrize(

@@ -46,11 +46,24 @@ def test_key_may_match_several_queues():
 def make_replies(**seen: Reply) -> list[Reply]:
     """Give the replies to the questions about a queue that has nothing but what is named."""
     nothing: dict[str, Reply] = {
-        "meta": (None,) * 4, "paused_by_bull": None, "limited": None, "due": 0, "first": (),
-        "counter": None, "events": 0, "active": 0, "completed": 0, "delayed": 0,
-        "failed": 0, "paused": 0, "prioritized": 0, "waiting": 0, "waiting_children": 0,
-        "wait_end": (), "paused_end": (),
-    }  # fmt: skip
+        "meta": (None,) * 4,
+        "paused_by_bull": None,
+        "limited": None,
+        "due": 0,
+        "first": (),
+        "counter": None,
+        "events": 0,
+        "active": 0,
+        "completed": 0,
+        "delayed": 0,
+        "failed": 0,
+        "paused": 0,
+        "prioritized": 0,
+        "waiting": 0,
+        "waiting_children": 0,
+        "wait_end": (),
+        "paused_end": (),
+    }
     assert len(nothing) == len(queues.build_snapshot_commands(MAILS, 0))
     return list((nothing | seen).values())
 

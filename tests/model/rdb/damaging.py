@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping
 from sturdis.model.rdb import databases
 from sturdis.model.rdb.salvage import salvage
 
-PAGE, SECTOR = 4096, 512
+PAGE = 4096
+SECTOR = 512
 
 
 def _replace(data: bytes, rng: random.Random, size: int, content: Callable[[int], bytes]) -> bytes:

@@ -26,14 +26,16 @@ RECORDS = {
     "243 of redis": (b"REDIS0013", b"", EXPIRY + METADATA + record(0, b"k", X), [b"x"]),
     "243 of valkey": (b"VALKEY080", SLOT_IMPORT, record(0, b"k", X), [b"x"]),
     "29": (
-        b"REDIS0015", b"",
-        record(29, b"k", b"\0", listpack(b"a", b"bb"), listpack(7, b"x", b"y")), PAIRS,
+        b"REDIS0015",
+        b"",
+        record(29, b"k", b"\0", listpack(b"a", b"bb"), listpack(7, b"x", b"y")),
+        PAIRS,
     ),
     "30": (b"REDIS0015", TEMPLATE, record(30, b"k", listpack(7, b"x", b"y")), PAIRS),
     "31": (b"REDIS0015", b"", record(31, b"k", b"\1\2", A, B, X, Y), PAIRS),
     "32": (b"REDIS0015", TEMPLATE, record(32, b"k", b"\7", X, Y), PAIRS),
     "gcra": (b"REDIS0015", b"", record(33, b"k", b"\x81", (1 << 50).to_bytes(8)), []),
-}  # fmt: skip
+}
 """The header, what precedes the first database, the record of the key `k`, and its elements."""
 
 
@@ -62,17 +64,21 @@ def test_a_record_is_read_and_survives_damage_elsewhere(name):
     [
         pytest.param(name, server, marks=pytest.mark.tier(matrix.BY_NAME[server].tier))
         for name, server in (
-            ("zipmap", "redis-7.0"), ("22 of redis", "redis-7.4"), ("23", "redis-7.4"),
-            ("22 of valkey", "valkey-9.1"), ("243 of redis", "redis-8.8"),
+            ("zipmap", "redis-7.0"),
+            ("22 of redis", "redis-7.4"),
+            ("23", "redis-7.4"),
+            ("22 of valkey", "valkey-9.1"),
+            ("243 of redis", "redis-8.8"),
         )
     ],
-)  # fmt: skip
+)
 def test_a_real_server_loads_the_handmade_record(name, server):
     header, head, content, _elements = RECORDS[name]
     data = rdb(header, head, SELECT_0, content, jobs(range(1)))
     assert bases.load(matrix.BY_NAME[server].server, data).keys() == {
-        (0, b"k"), (0, b"bull:mails:0"),
-    }  # fmt: skip
+        (0, b"k"),
+        (0, b"bull:mails:0"),
+    }
 
 
 def test_a_hash_whose_template_is_lost_is_a_loss():

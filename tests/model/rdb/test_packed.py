@@ -19,7 +19,8 @@ PARTS = st.lists(
 @pytest.mark.slow
 @given(PARTS)
 def test_literals_and_references_are_decompressed(parts):
-    data, plain = b"", b""
+    data = b""
+    plain = b""
     for part in parts:
         if isinstance(part, bytes):
             data += bytes((len(part) - 1,)) + part
@@ -63,16 +64,21 @@ ENTRIES = st.lists(
 @pytest.mark.slow
 @given(ENTRIES)
 def test_a_ziplist_of_older_servers_is_read(entries):
-    body, before, expected = b"", 0, []
+    body = b""
+    before = 0
+    expected = []
     for entry in entries:
         if isinstance(entry, bytes):
             size = len(entry)
             head = bytes((size,)) if size < 64 else (size | 1 << 14).to_bytes(2, "big")
-            encoded, text = head + entry, entry
+            encoded = head + entry
+            text = entry
         elif isinstance(entry, int):
-            encoded, text = bytes((0xF1 + entry,)), b"%d" % entry
+            encoded = bytes((0xF1 + entry,))
+            text = b"%d" % entry
         else:
-            code, number = entry[0], entry[1][: NUMBERS[entry[0]]]
+            code = entry[0]
+            number = entry[1][: NUMBERS[entry[0]]]
             encoded = bytes((code,)) + number
             text = b"%d" % int.from_bytes(number, "little", signed=True)
         size_before = bytes((before,)) if before < 254 else b"\xfe" + before.to_bytes(4, "little")

@@ -22,7 +22,9 @@ NEWEST = [server for server in bases.RELEASES if server.id == "redis-8.8"]
 EXPIRY_BYTES = 9
 """With its opcode, before the type of a key."""
 
-HASH_LISTPACK, ZSET_LISTPACK, HASH_WITH_EXPIRIES = 16, 17, 24
+HASH_LISTPACK = 16
+ZSET_LISTPACK = 17
+HASH_WITH_EXPIRIES = 24
 
 MODULE = 7
 """Its data is opaque, so damage inside it cannot be seen."""
@@ -103,11 +105,13 @@ def test_server_loads_the_salvaged_rdb(server):
 @pytest.mark.parametrize("server", NEWEST)
 def test_damage_anywhere_in_a_large_value_invents_and_moves_no_key(server):
     data = bases.write(server).data
-    truth, rng = records(data), make_rng("large values")
+    truth = records(data)
+    rng = make_rng("large values")
     starts_of_databases = [match.start() for match in re.finditer(rb"\xfe[\0\1\3]\xfb", data)]
     ends = [offset for span in _find_large_values(data).values() for offset in (span[0], span[-1])]
     for offset in (*starts_of_databases, *ends):
-        size, content = rng.choice((PAGE, SECTOR)), rng.choice((bytes, rng.randbytes))
+        size = rng.choice((PAGE, SECTOR))
+        content = rng.choice((bytes, rng.randbytes))
         damaged = _overwrite_block(data, offset, size, content)
         assert not find_spurious_records(records(damaged), truth), (offset, size, content)
 
@@ -138,9 +142,11 @@ def _write_expiring_fields(server, folder, seed, *, jobs):
 @pytest.mark.parametrize("seed", range(3))
 def test_expiring_fields_of_a_damaged_hash_do_not_become_keys(server, seed, tmp_path):
     data, span = _write_expiring_fields(server, tmp_path, seed, jobs=300)
-    truth, rng = records(data), make_rng(seed)
+    truth = records(data)
+    rng = make_rng(seed)
     for offset in (span[0], *rng.sample(span, 4)):
-        size, content = rng.choice((PAGE, SECTOR)), rng.choice((bytes, rng.randbytes))
+        size = rng.choice((PAGE, SECTOR))
+        content = rng.choice((bytes, rng.randbytes))
         damaged = _overwrite_block(data, offset, size, content)
         salvaged = records(damaged)
         assert not find_spurious_records(salvaged, truth), (offset, size, content)
@@ -201,7 +207,8 @@ def test_a_job_with_damaged_text_is_lost_rather_than_changed(server):
     data = bases.write(server).jobs
     position = data.index(b'"text":"') + 8
     damaged = data[:position] + bytes(5) + data[position + 5 :]
-    truth, salvaged = records(data), records(damaged)
+    truth = records(data)
+    salvaged = records(damaged)
     assert salvaged.items() < truth.items()
     assert len(salvaged) == len(truth) - 1
 
@@ -289,7 +296,8 @@ def test_an_rdb_in_a_damaged_value_gives_no_keys(server, tmp_path):
 def test_records_that_were_written_twice_are_kept_once(server):
     data = bases.write(server).jobs
     places = sorted(records(data).values())
-    first, last = places[40][0], places[50][0]
+    first = places[40][0]
+    last = places[50][0]
     twice = data[:last] + data[first:]
     assert not find_spurious_records(records(twice), records(data))
     assert records(twice).keys() == records(data).keys()
@@ -369,7 +377,8 @@ def test_a_damaged_length_hides_no_keys_that_follow(server):
     )
     first = next(n for n, fits in enumerate(begins_as_text) if fits and n >= 30)
     hidden = places[first : first + 7]
-    start, end = hidden[0][0], sum((hidden[-1][0], len(hidden[-1][1])))
+    start = hidden[0][0]
+    end = sum((hidden[-1][0], len(hidden[-1][1])))
     header = b"\x00\x03odd"
     value = end - start - len(header) - 2
     assert 64 <= value < 1 << 14, "or its length is written in other ways"

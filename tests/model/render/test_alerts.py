@@ -44,7 +44,8 @@ def read_runbooks() -> dict[str, str]:
     """Give the text of each runbook by the anchor that leads to it."""
     text = (ROOT / "docs/operations.md").read_text()
     _before, *parts = re.split(r"(?m)^### (Redis\w+)\n", text)
-    names, texts = parts[::2], parts[1::2]
+    names = parts[::2]
+    texts = parts[1::2]
     assert len(set(names)) == len(names)
     return {name: re.split(r"(?m)^## ", text)[0] for name, text in zip(names, texts, strict=True)}
 
@@ -79,7 +80,8 @@ def test_a_rule_names_no_host():
 def test_the_monitor_selects_the_headless_service_and_its_port():
     spec = Spec(name="cache", monitoring=Monitoring(exporter=Exporter(port=9200)))
     monitor = monitoring.build_service_monitor(spec)
-    headless, stable = network.build_headless_service(spec), network.build_client_service(spec)
+    headless = network.build_headless_service(spec)
+    stable = network.build_client_service(spec)
     match_labels = monitor["spec"]["selector"]["matchLabels"].items()
     assert match_labels <= headless["metadata"]["labels"].items()
     assert not match_labels <= stable["metadata"]["labels"].items(), "a pod must be scraped once"

@@ -48,10 +48,8 @@ DEAF_TO_LIMITS = ("sh", "-c", "trap '' XFSZ; exec \"$@\"", "sh")
 @contextlib.contextmanager
 def run_with_exporter(folder: Path, path: str, *before: str) -> Iterator[tuple[Server, str]]:
     """Run a server as the deployment's and the real exporter beside it."""
-    script, every = (
-        folder.with_suffix(".lua"),
-        folder.with_name(pod_scripts.ALL_QUEUES_SCRIPT_FILENAME),
-    )
+    script = folder.with_suffix(".lua")
+    every = folder.with_name(pod_scripts.ALL_QUEUES_SCRIPT_FILENAME)
     script.write_text(pod_scripts.render_queue_script(SPEC))
     every.write_text(pod_scripts.load_all_queues_script())
     with (
@@ -189,7 +187,8 @@ def test_exporter_user_can_read_all_queried_data(server_path, tmp_path):
         paths = ",".join(scripts)
         with exporter(url_of(server), REDIS_EXPORTER_SCRIPT=paths, **login) as as_user:
             fill_a_queue(server)
-            all_of_it, its_own = scrape(metrics), scrape(as_user)
+            all_of_it = scrape(metrics)
+            its_own = scrape(as_user)
     assert {name for name, _labels in its_own.values} == {name for name, _ in all_of_it.values}
     for script in scripts:
         assert its_own.value("redis_script_result", filename=script) == 1

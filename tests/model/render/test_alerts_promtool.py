@@ -34,11 +34,13 @@ def assert_cases_fire(cases: Sequence[Case], folder: Path) -> None:
     odd = alert_cases.QUEUES[1]
     trials = [
         AlertTestCase(
-            promtool.add_deployment_labels(SPEC, {**HEALTHY, **case.series}), case.minute,
-            {alert: get_alert_labels(alert, SPEC, odd) for alert in case.alerts}, case.name,
+            promtool.add_deployment_labels(SPEC, {**HEALTHY, **case.series}),
+            case.minute,
+            {alert: get_alert_labels(alert, SPEC, odd) for alert in case.alerts},
+            case.name,
         )
         for case in cases
-    ]  # fmt: skip
+    ]
     promtool.assert_fires(get_rule_groups(SPEC), trials, folder)
 
 
@@ -78,10 +80,8 @@ def test_alerts_on_missing_master_or_member(tmp_path):
     healthy = {key: value for key, value in HEALTHY.items() if "run_id" not in key}
     master = {'redis_instance_info{role="master",run_id="a"}': "1x200"}
     replica = {'redis_instance_info{role="slave",run_id="a"}': "1x200"}
-    two_replicas, one_replica = (
-        {"redis_connected_slaves": "2x200"},
-        {"redis_connected_slaves": "1x200"},
-    )
+    two_replicas = {"redis_connected_slaves": "2x200"}
+    one_replica = {"redis_connected_slaves": "1x200"}
     cases = (
         (
             "a failover refuses some writes",
@@ -93,16 +93,19 @@ def test_alerts_on_missing_master_or_member(tmp_path):
     )
     trials = [
         AlertTestCase(
-            promtool.add_deployment_labels(spec, healthy | series), 12,
-            {alert: get_alert_labels(alert, spec)} if alert else {}, name,
+            promtool.add_deployment_labels(spec, healthy | series),
+            12,
+            {alert: get_alert_labels(alert, spec)} if alert else {},
+            name,
         )
         for name, series, alert in cases
-    ]  # fmt: skip
+    ]
     promtool.assert_fires(get_rule_groups(spec), trials, tmp_path)
 
 
 def test_alerts_on_quorum_on_one_node(tmp_path):
-    spec, alert = Spec(topology="sentinel"), "RedisQuorumOnOneNode"
+    spec = Spec(topology="sentinel")
+    alert = "RedisQuorumOnOneNode"
     (group,) = get_rule_groups(spec)
     rules = [rule for rule in group["rules"] if rule["alert"] == alert]
     trials = []
@@ -128,11 +131,16 @@ def test_alerts_on_archive_unproven_for_two_days(tmp_path):
     unproven = {"RedisArchiveUnproven": {"namespace": "redis"}}
     two_days = 2 * 24 * 60
     trials = [
-        AlertTestCase(promtool.add_deployment_labels(ARCHIVED, created | series), two_days + minute, fired)
-        for series, minute, fired in (
-            ({}, 4, {}), ({}, 7, unproven), (proven, 7, {}), (proven, 157, unproven),
+        AlertTestCase(
+            promtool.add_deployment_labels(ARCHIVED, created | series), two_days + minute, fired
         )
-    ]  # fmt: skip
+        for series, minute, fired in (
+            ({}, 4, {}),
+            ({}, 7, unproven),
+            (proven, 7, {}),
+            (proven, 157, unproven),
+        )
+    ]
     promtool.assert_fires([{**group, "rules": rules}], trials, tmp_path)
 
 
@@ -177,10 +185,12 @@ BROKEN = {
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "other",
-    [Spec(namespace="other", monitoring=SPEC.monitoring),
-     Spec(name="cache", monitoring=SPEC.monitoring)],
+    [
+        Spec(namespace="other", monitoring=SPEC.monitoring),
+        Spec(name="cache", monitoring=SPEC.monitoring),
+    ],
     ids=["in-another-namespace", "beside-it"],
-)  # fmt: skip
+)
 def test_two_deployments_in_one_prometheus_do_not_mix(other, tmp_path):
     series = promtool.add_deployment_labels(SPEC, HEALTHY) | promtool.add_deployment_labels(
         other, HEALTHY | BROKEN

@@ -119,20 +119,19 @@ def test_the_script_accepts_the_same_proofs(sh):
 
 @pytest.mark.slow
 def test_script_and_python_read_the_same_position(sh, tmp_path):
-    data, stamp = (
-        tmp_path / "data",
-        PositionStamp(
-            term=1798270295,
-            sequence=41,
-            history="aa.0123456789ab",
-            parent="aa.ba9876543210",
-            branch=7,
-        ),
+    data = tmp_path / "data"
+    stamp = PositionStamp(
+        term=1798270295,
+        sequence=41,
+        history="aa.0123456789ab",
+        parent="aa.ba9876543210",
+        branch=7,
     )
     write = len("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$3\r\na\0b\r\n")
 
     def position():
-        own, (line,) = replication_position.read(data), sh('holding_in "$parts"')
+        own = replication_position.read(data)
+        (line,) = sh('holding_in "$parts"')
         for holding in (own, election.parse_member_state(line)):
             yield holding.state, *holding.position, holding.is_exact
 
@@ -154,7 +153,8 @@ def test_script_and_python_read_the_same_position(sh, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("by", ["python", "script"])
 def test_removes_least_valuable_copy_over_the_limit(sh, tmp_path, by):
-    parts, messages = tmp_path / "data" / guard.AOF_DIRNAME, []
+    parts = tmp_path / "data" / guard.AOF_DIRNAME
+    messages = []
     for sequence in (30, 10, 20, 1):
         stamp = PositionStamp(
             50 - sequence, sequence, "aa"

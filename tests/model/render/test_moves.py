@@ -46,8 +46,10 @@ def test_reports_incompatible_server_in_every_environment(image):
     )
     plan = make_plan(old, new)
     assert [problem.partition(":")[0] for problem in plan.problems] == [
-        "base", "overlays/prod", "overlays/stage",
-    ]  # fmt: skip
+        "base",
+        "overlays/prod",
+        "overlays/stage",
+    ]
     assert all(NEVER in problem for problem in plan.problems)
     assert plan_screen.format_message("problem", plan.problems[0]) == f"problem: {plan.problems[0]}"
 

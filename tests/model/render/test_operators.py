@@ -39,7 +39,8 @@ include {additional}
 
 @pytest.mark.parametrize("program", SERVERS)
 def test_extra_settings_take_precedence(tmp_path, program):
-    additional, conf = tmp_path / "additional.conf", tmp_path / "redis.conf"
+    additional = tmp_path / "additional.conf"
+    conf = tmp_path / "redis.conf"
     additional.write_text(operators.render_additional_config(Spec()))
     conf.write_text(OWN.format(additional=additional))
     wrapper = write_executable(tmp_path / "server", f'exec {program} {conf} "$@"')
@@ -147,7 +148,8 @@ def run_sentinel(command: list[str], port: int, **variables: str) -> Iterator[Se
 
 @pytest.mark.tier("redis-server")
 def test_sentinel_is_ready_with_a_master_and_survives_restart(tmp_path):
-    port, master_port = ports.free_port(), ports.free_port()
+    port = ports.free_port()
+    master_port = ports.free_port()
     entry = write_sentinel_entrypoint(tmp_path, port, f"0.0.0.0 {master_port}")
     ready = operators.SENTINEL_READINESS_SCRIPT.replace("$PORT", str(master_port))
     resume = tmp_path / operators.RESUME_KEY

@@ -205,7 +205,8 @@ def test_pods_follow_spec_scheduling_and_fit_a_quota():
 
 def test_labels_reach_the_pods_unless_the_operator_selects_by_them():
     spec = Spec(labels={"team": "mails", "app": "shop", "role": "queue"})
-    redis, dragonfly = operators.render_redis_operator(spec), operators.render_dragonfly(spec)
+    redis = operators.render_redis_operator(spec)
+    dragonfly = operators.render_dragonfly(spec)
     inherited = [item["metadata"] for item in redis.objects]
     inherited.append(dragonfly.objects[-1]["spec"]["podMetadata"])
     for object_metadata in inherited:
@@ -222,10 +223,12 @@ def test_an_archive_that_is_not_rendered_is_named(form):
 
 def test_an_update_waits_until_the_operator_has_linked_each_new_pod():
     _config, replication, _sentinel = operators.render_redis_operator(Spec()).objects
-    settings, probe = replication["spec"]["kubernetesConfig"], replication["spec"]["readinessProbe"]
+    settings = replication["spec"]["kubernetesConfig"]
+    probe = replication["spec"]["readinessProbe"]
     assert settings["updateStrategy"] == {"type": "RollingUpdate"}, "OnDelete never completes"
     assert "podManagementPolicy" not in replication["spec"], "Parallel may not wait"
-    operator_period, sentinel_period = 30, 10
+    operator_period = 30
+    sentinel_period = 10
     unready_after = probe["periodSeconds"] * probe["failureThreshold"]
     assert settings["minReadySeconds"] > operator_period + unready_after + sentinel_period
 

@@ -33,8 +33,9 @@ pod:
 """)
     assert pod["nodeSelector"] == {"disk": "ssd"}
     assert pod["tolerations"] == [
-        {"key": "dedicated", "value": "redis", "effect": "NoSchedule"}, {"operator": "Exists"},
-    ]  # fmt: skip
+        {"key": "dedicated", "value": "redis", "effect": "NoSchedule"},
+        {"operator": "Exists"},
+    ]
     assert list(pod["affinity"]) == ["nodeAffinity"]
     assert pod["priorityClassName"] == "important"
     assert pod["imagePullSecrets"] == [{"name": "registry"}]

@@ -125,7 +125,9 @@ class Container:
         engine = Engine(kind=binaries.inspect(server).product)
         self.spec = Spec(profile="plain", engine=engine, access=Access(password_secret=secret))
         pod = objects.deployment(self.spec)["statefulset.yaml"]["spec"]["template"]["spec"]
-        self.manifest, self.folder, self.port = pod["containers"][0], folder, ports.free_port()
+        self.manifest = pod["containers"][0]
+        self.folder = folder
+        self.port = ports.free_port()
         self.shell = shells.shell(shell_name, server, folder, client=True)
         shells.add_tools(self.shell, ("cut",))
         self.environ = {"PATH": self.shell.path} | (PASSWORDS if secret else {})
@@ -251,7 +253,8 @@ def read_persistent_keys(conn):
 
 def find_harmful_truncations(container, seed, count):
     """Truncate the AOF at random offsets and return those that cause corruption."""
-    parts, intact_dir = container.folder / "appendonlydir", container.folder / "whole"
+    parts = container.folder / "appendonlydir"
+    intact_dir = container.folder / "whole"
     with container.running(), container.link() as conn:
         node = [tiers.program("node"), "--input-type=module", "-e", LOAD, str(container.port)]
         subprocess.run(node, cwd=ROOT / "examples/bullmq", check=True, timeout=120)

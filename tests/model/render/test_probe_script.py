@@ -18,7 +18,9 @@ from tests.support.running import SERVERS
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 from tests.support.shells import SHELLS, Shell
 
-ALIVE_AND_READY, ALIVE, NEITHER = (True, True), (True, False), (False, False)
+ALIVE_AND_READY = (True, True)
+ALIVE = (True, False)
+NEITHER = (False, False)
 
 pytestmark = pytest.mark.parametrize("shell_name", SHELLS, scope="module")
 every_server = pytest.mark.parametrize("server", SERVERS, scope="module")

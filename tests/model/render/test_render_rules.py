@@ -160,12 +160,16 @@ def test_grace_period_exceeds_shutdown_time():
 
 def test_manifests_reference_a_secret_key_per_user_and_no_password():
     spec = Spec(access=Access(password_secret="redis-auth"))  # the Secret's name
-    redis, exporter = get_container(spec, "redis"), get_container(spec, "redis-exporter")
+    redis = get_container(spec, "redis")
+    exporter = get_container(spec, "redis-exporter")
     keys = {variable["name"]: variable["valueFrom"]["secretKeyRef"] for variable in redis["env"]}
     assert keys["REDISCLI_AUTH"] == {"name": "redis-auth", "key": "password"}
     assert set(keys) == {
-        "REDISCLI_AUTH", "PREVIOUS_PASSWORD", "EXPORTER_PASSWORD", "STURDIS_PASSWORD",
-    }  # fmt: skip
+        "REDISCLI_AUTH",
+        "PREVIOUS_PASSWORD",
+        "EXPORTER_PASSWORD",
+        "STURDIS_PASSWORD",
+    }
     assert {"name": "REDIS_USER", "value": "exporter"} in exporter["env"]
     volume = {"name": "run", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}}
     assert volume in render_pod_spec(spec)["volumes"]
@@ -214,8 +218,9 @@ def test_network_policy_admits_labelled_pods_of_named_namespaces():
     label = {"matchLabels": {"redis-client": "true"}}
     shop = {"matchLabels": {"kubernetes.io/metadata.name": "shop"}}
     assert clients["from"] == [
-        {"podSelector": label}, {"namespaceSelector": shop, "podSelector": label},
-    ]  # fmt: skip
+        {"podSelector": label},
+        {"namespaceSelector": shop, "podSelector": label},
+    ]
     assert metrics["ports"][0]["port"] == "metrics"
     (prometheus,) = metrics["from"]
     assert prometheus["podSelector"] == {"matchLabels": {"app.kubernetes.io/name": "prometheus"}}

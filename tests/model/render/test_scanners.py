@@ -53,8 +53,10 @@ def test_kube_score_finds_nothing_critical(overlays):
     for path in overlays.values():
         scored = subprocess.run(
             [kube_score, "score", path, "--output-format", "ci"],
-            capture_output=True, text=True, check=False,
-        )  # fmt: skip
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         assert "[CRITICAL]" not in scored.stdout, scored.stdout
         assert "[OK]" in scored.stdout
         ignored = re.findall(r"kube-score/ignore: (.*)", path.read_text())[0].split(",")

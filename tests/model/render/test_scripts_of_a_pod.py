@@ -192,7 +192,8 @@ def test_tail_is_not_truncated_unless_saved(shell, tmp_path):
 def test_signal_during_the_scan_aborts_the_start(shell, tmp_path):
     data = tmp_path / "data"
     write(data, start_corpus.make_files())
-    waiting, go = tmp_path / "waiting", tmp_path / "go"
+    waiting = tmp_path / "waiting"
+    go = tmp_path / "go"
     os.mkfifo(waiting)
     os.mkfifo(go)
     checker = Path(shell.path.split(":")[0], "valkey-check-aof")

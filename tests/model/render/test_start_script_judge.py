@@ -38,8 +38,11 @@ def awk_scan(shell_name, tmp_path_factory):
     def run_scan(text: bytes) -> AofScanResult:
         result = subprocess.run(
             [*shell.command, "-c", SCRIPT, "sh", str(len(text))],
-            input=text, capture_output=True, check=True, env={"PATH": shell.path},
-        )  # fmt: skip
+            input=text,
+            capture_output=True,
+            check=True,
+            env={"PATH": shell.path},
+        )
         assert not result.stderr
         kind, safe, odd, torn = result.stdout.decode().split()
         assert int(torn) == count_torn_bytes([text]) or kind in ("nuls", "corrupt")

@@ -41,7 +41,8 @@ def test_only_a_master_hands_over_and_loses_no_write(tmp_path):
         assert successor.run(hand_over.PRE_STOP_SCRIPT_NAME).returncode == 0
         assert wait_until_settled(pods) is master
 
-        replies, stopped = [], threading.Event()
+        replies = []
+        stopped = threading.Event()
 
         def write():
             while not stopped.wait(0.01):

@@ -120,7 +120,8 @@ def test_advice_from_the_pod_works_locally(printed, shown):
 
 def build_pod_command(line):
     """Return the command line that the pod gets for one that is typed with --context."""
-    ctx, args = click.Context(main.group), [*line.split(), "--context", "prod", "-n", "jobs"]
+    ctx = click.Context(main.group)
+    args = [*line.split(), "--context", "prod", "-n", "jobs"]
     while isinstance(group := ctx.command, click.Group):
         name = args.pop(0)
         command = group.get_command(ctx, name)

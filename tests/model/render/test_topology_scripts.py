@@ -85,7 +85,8 @@ def test_volume_is_stale_when_the_first_pod_is_standalone(marked, tmp_path):
 @pytest.mark.tier("redis-server")
 @pytest.mark.parametrize("is_up", [True, False])
 def test_member_keeps_its_volume_with_or_without_the_first_pod(is_up, tmp_path):
-    data, port = write_volume(tmp_path / "data", sentinel=ACTIVE, marked=False), ports.free_port()
+    data = write_volume(tmp_path / "data", sentinel=ACTIVE, marked=False)
+    port = ports.free_port()
     before = read_files(data)
     member = start_server(tmp_path / "first", *USER, "--replica-announce-ip", LOOPBACK, port=port)
     with member if is_up else contextlib.nullcontext():
@@ -96,7 +97,8 @@ def test_member_keeps_its_volume_with_or_without_the_first_pod(is_up, tmp_path):
 
 @pytest.mark.tier("redis-server")
 def test_handed_over_volume_waits_for_the_first_pod(tmp_path):
-    data, port = write_volume(tmp_path / "data"), ports.free_port()
+    data = write_volume(tmp_path / "data")
+    port = ports.free_port()
     with start_retirement(data, port, ports.free_port()) as process:
         assert process.stdout is not None
         assert "waiting for redis-0" in process.stdout.readline()

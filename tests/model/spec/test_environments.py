@@ -65,7 +65,8 @@ environments:
     memory: {limit: 4Gi}
     monitoring: {queues: [c], thresholds: {connections: 500}}
 """)
-    base, prod = file.base.spec, file.get_deployment("prod").spec
+    base = file.base.spec
+    prod = file.get_deployment("prod").spec
     assert (prod.memory.limit, prod.memory.maxmemory) == ("4Gi", "1Gi")
     assert (prod.monitoring.queues, prod.monitoring.exporter.port) == (("c",), 9122)
     assert prod.monitoring.thresholds.connections == 500
@@ -236,9 +237,9 @@ SECTIONS = {
     ),
 }
 BASE = st.fixed_dictionaries(
-    {}, optional={"name": st.from_regex(r"[a-z]([-a-z0-9]{0,50}[a-z0-9])?", fullmatch=True)}
-    | SECTIONS,
-)  # fmt: skip
+    {},
+    optional={"name": st.from_regex(r"[a-z]([-a-z0-9]{0,50}[a-z0-9])?", fullmatch=True)} | SECTIONS,
+)
 
 
 def with_nulls(section: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:

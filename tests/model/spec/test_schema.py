@@ -52,9 +52,26 @@ WORDS = [
     "no", "sentinel", "plain", "valkey", "é", "1" * 70, "redis:latest", "a b", "a" * 300,
 ]  # fmt: skip
 OTHERS: list[Any] = [
-    None, True, False, 0, 1, -1, 99, 100, 65535, 65536, 2**63 - 1, 2**63, {}, {"a": 1}, [], ["a"],
-    ["a", 1], [None], ["b:c"],
-]  # fmt: skip
+    None,
+    True,
+    False,
+    0,
+    1,
+    -1,
+    99,
+    100,
+    65535,
+    65536,
+    2**63 - 1,
+    2**63,
+    {},
+    {"a": 1},
+    [],
+    ["a"],
+    ["a", 1],
+    [None],
+    ["b:c"],
+]
 VALUES: st.SearchStrategy[Any] = st.one_of(
     st.sampled_from(WORDS),
     st.sampled_from(OTHERS),

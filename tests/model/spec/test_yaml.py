@@ -23,13 +23,17 @@ NO_VALUE = "which is not allowed here; put it in quotes"
     [
         (
             "persistence:\n  fsync: no\n",
-            ('line 2: persistence.fsync: false is not one of "always" or "everysec"; YAML '
-            "reads an unquoted yes, no, on or off as a boolean, so put it in quotes"),
+            (
+                'line 2: persistence.fsync: false is not one of "always" or "everysec"; YAML '
+                "reads an unquoted yes, no, on or off as a boolean, so put it in quotes"
+            ),
         ),
         (
             "memory:\n  limit: 1e3\n",
-            ("line 2: memory.limit: 1000B is too low: even an empty server needs up to 15Mi "
-            "for an AOF rewrite; use at least 32Mi"),
+            (
+                "line 2: memory.limit: 1000B is too low: even an empty server needs up to 15Mi "
+                "for an AOF rewrite; use at least 32Mi"
+            ),
         ),
         (
             "memory:\n  limit: 1.5e+9\n",
@@ -65,13 +69,17 @@ NO_VALUE = "which is not allowed here; put it in quotes"
         ),
         (
             "- name: redis\n",
-            ('line 1: [{"name": "redis"}] is not of type "object"; the config file must '
-            "contain keys and values, such as name: redis"),
+            (
+                'line 1: [{"name": "redis"}] is not of type "object"; the config file must '
+                "contain keys and values, such as name: redis"
+            ),
         ),
         (
             "redis\n",
-            ('line 1: "redis" is not of type "object"; the config file must contain keys and '
-            "values, such as name: redis"),
+            (
+                'line 1: "redis" is not of type "object"; the config file must contain keys and '
+                "values, such as name: redis"
+            ),
         ),
         ("name: a\nmemory: \x00\n", "line 2: invalid YAML: the character U+0000 is not allowed"),
         ("name: a\n\x1b[2J\n", "line 2: invalid YAML: the character U+001B is not allowed"),
@@ -107,7 +115,7 @@ NO_VALUE = "which is not allowed here; put it in quotes"
             "line 2: invalid YAML: expected the node content, but found '<stream end>'",
         ),
     ],
-)  # fmt: skip
+)
 def test_reports_yaml_pitfalls_with_line_number(text, told):
     assert get_validation_errors(text) == told
 

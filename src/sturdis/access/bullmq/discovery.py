@@ -32,9 +32,12 @@ def find_queues(
                 snapshots.append(require_queue(link, queue))
         return snapshots, FULL_COVERAGE
     search_result = search.search_names(
-        masters, sample=search.SAMPLE_SIZE, own_db_only=masters.entry.has_explicit_db, progress=progress,
+        masters,
+        sample=search.SAMPLE_SIZE,
+        own_db_only=masters.entry.has_explicit_db,
+        progress=progress,
         any_bytes=True,
-    )  # fmt: skip
+    )
     for db, candidates in search_result.databases.items():
         for _name, link, local_names in masters.iter_queue_owners(candidates.names):
             with keyspace.using_database(link, db):
@@ -50,9 +53,11 @@ def rediscover_queues(
     The queues in `known`, from an earlier search, are read directly instead of sampling keys.
     """
     search_result = search.search_names(
-        masters, own_db_only=masters.entry.has_explicit_db, any_bytes=True,
+        masters,
+        own_db_only=masters.entry.has_explicit_db,
+        any_bytes=True,
         least_step=search.MAX_SCAN_COUNT,
-    )  # fmt: skip
+    )
     snapshots: list[QueueSnapshot] = []
     for db, candidates in search_result.databases.items():
         names = dict.fromkeys((*(queue for queue in known if queue.db == db), *candidates.names))

@@ -78,7 +78,8 @@ def read_latest_events(
 
 def take_batch(events: Iterable[Event], number: int) -> list[Event]:
     """Return the first events: `number` of them, or as few as two if they are large."""
-    batch, size = [], 0
+    batch = []
+    size = 0
     for event in islice(events, number):
         batch.append(event)
         size += _event_size(event)
@@ -109,9 +110,11 @@ def read_extent(link: Connection, queue: Queue) -> StreamExtent:
     if size <= MIN_BYTES or size <= budget.reply_limits(link).batch:  # XINFO returns both events
         (reply,) = budget.send(link, [("XINFO", "STREAM", key)], size, reads=True)
     if not isinstance(reply, tuple):  # the key is missing, or XINFO is refused
-        info, is_missing = {}, execute_pipeline(link, [("EXISTS", key)]) == [0]
+        info = {}
+        is_missing = execute_pipeline(link, [("EXISTS", key)]) == [0]
     else:
-        info, is_missing = dict(zip(reply[::2], reply[1::2], strict=True)), False
+        info = dict(zip(reply[::2], reply[1::2], strict=True))
+        is_missing = False
     added = as_int(info[b"entries-added"]) if b"entries-added" in info else None
     if added is not None:
         is_untrimmed = added == info.get(b"length")

@@ -33,7 +33,8 @@ class LineFile(FileIO):
 
     def append(self, lines: Iterable[bytes]) -> int:
         """Write encoded lines, and return their number."""
-        pending, number = bytearray(), 0
+        pending = bytearray()
+        number = 0
         for line in lines:
             pending += line
             number += 1
@@ -73,7 +74,9 @@ class ExportFile(AbstractContextManager["ExportFile"]):
     def __init__(
         self, path: Path, source: ExportSource, name: str = "", advice: str = OUTPUT_FILE_ADVICE
     ) -> None:
-        self.path, self.name, self._advice = path, name or secrets.token_hex(6), advice
+        self.path = path
+        self.name = name or secrets.token_hex(6)
+        self._advice = advice
         self._lines = 0
         with self._translate_errors(), ExitStack() as on_failure:
             self._require_unused_path()

@@ -64,7 +64,8 @@ def _diagnose_dependencies(
     """
     commands: list[Command] = []
     for job, child in pairs:
-        key, dependencies_key = child or queue.key(job), _dependencies_key(queue, job)
+        key = child or queue.key(job)
+        dependencies_key = _dependencies_key(queue, job)
         commands += [
             ("HMGET", key, "timestamp", "finishedOn", "parentKey"),
             ("HEXISTS", key, "failedReason"),

@@ -130,7 +130,8 @@ class EventFollower(AbstractContextManager["EventFollower"]):
 
     def read(self, masters: Masters) -> list[EventBatch]:
         """Return the new events and gaps of each queue that has any, without waiting."""
-        batches, self.unread = [], {}
+        batches = []
+        self.unread = {}
         self._by_slot |= masters.is_cluster
         for link, db, cursors in masters.group_by_location(self.cursors):
             with keyspace.using_database(link, db):
@@ -348,7 +349,8 @@ class Subscription:
 
     def receive(self) -> Iterator[tuple[Queue, Event]]:
         """Yield the events published so far, each with its queue."""
-        messages, self._pending_messages = self._pending_messages, []
+        messages = self._pending_messages
+        self._pending_messages = []
         self.link.send(("PING",))  # its reply follows all earlier messages
         while isinstance(reply := self.link.receive(), tuple) and reply[0] == b"pmessage":
             messages.append(reply)

@@ -40,7 +40,8 @@ def read_restore_markers(link: RedisConnection, queue: Queue, file: str) -> dict
         RefusedError: The user may not read it.
     """
     (content,) = reader.read_keys(link, "hash", [queue.key(to_bytes(HISTORY_KEY))])
-    items, suffix = [*map(to_bytes, content)], b"@" + to_bytes(file)
+    items = [*map(to_bytes, content)]
+    suffix = b"@" + to_bytes(file)
     fields = zip(items[::2], items[1::2], strict=True)
     return {name: value for name, value in fields if name.endswith(suffix) or b"@" not in name}
 

@@ -47,11 +47,9 @@ class NodeQueueCache:
 
     def __init__(self, *, is_node: bool = False) -> None:
         self._databases: dict[int | None, _Database] = {}
-        self._is_node, self._snapshot_reader, self._quick_scan_count = (
-            is_node,
-            QuickSnapshotReader(),
-            0,
-        )
+        self._is_node = is_node
+        self._snapshot_reader = QuickSnapshotReader()
+        self._quick_scan_count = 0
         self.is_complete = False
         """Whether the last full scan read all queues, so that a quick scan is sufficient."""
         self.latest: tuple[FoundQueues, ...] | None = None
@@ -192,7 +190,8 @@ class KnownQueues:
         for node in self._nodes.values():
             node.latest = None
             if is_survey:
-                node.settings, node.takes_many_settings = (), True
+                node.settings = ()
+                node.takes_many_settings = True
                 node.neighbours.clear()
 
     def get_node_cache(self, link: RedisConnection) -> NodeQueueCache:

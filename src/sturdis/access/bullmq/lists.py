@@ -122,19 +122,24 @@ class ListScanner:
     """
 
     def __init__(self, link: RedisConnection, key: str, page: int = PAGE_SIZE) -> None:
-        self._link, self._key, self._page = link, key, budget.clamp_page_size(link, page)
+        self._link = link
+        self._key = key
+        self._page = budget.clamp_page_size(link, page)
         self.is_complete = False
         """Whether the walk reached the tail. It does not if the list is renamed or emptied."""
 
     def __iter__(self) -> Iterator[Sequence[bytes]]:
-        size, start, searches = self._page + PAGE_OVERLAP, 0, 0
+        size = self._page + PAGE_OVERLAP
+        start = 0
+        searches = 0
         previous: set[bytes] = set()
         while True:
             # Try where the previous page should end, then one page earlier, in case jobs were
             # removed.
             page = self._find(previous, start) or self._find(previous, start - self._page)
             if not page and searches < MAX_SEARCHES:
-                page, searches = self._search(previous), searches + 1
+                page = self._search(previous)
+                searches = searches + 1
             if not page:
                 return
             start, entries, known = page
@@ -175,7 +180,8 @@ class ListCursor:
     """
 
     def __init__(self, link: RedisConnection, key: str) -> None:
-        self._link, self._key = link, key
+        self._link = link
+        self._key = key
         self._start = 0
         self._window: list[bytes] = []
         self._size = MAX_WINDOW_SIZE
@@ -223,7 +229,8 @@ class ListWatcher:
     def __init__(
         self, link: RedisConnection, keys: Sequence[str], wanted: Container[object]
     ) -> None:
-        self._link, self._wanted = link, wanted
+        self._link = link
+        self._wanted = wanted
         self._ends: dict[tuple[str, bool], set[bytes]] = {
             (key, is_head): set() for key in keys for is_head in (True, False)
         }
@@ -242,7 +249,8 @@ class ListWatcher:
 
     def _iter_pages(self, key: str, *, is_head: bool) -> Iterator[Sequence[bytes]]:
         """Yield overlapping pages from one end inwards."""
-        size, start = WATCH_PAGE_SIZE + PAGE_OVERLAP, 0
+        size = WATCH_PAGE_SIZE + PAGE_OVERLAP
+        start = 0
         while True:
             span = (start, start + size - 1) if is_head else (-start - size, -start - 1)
             entries = as_byte_strings(execute_pipeline(self._link, [("LRANGE", key, *span)])[0])

@@ -235,7 +235,8 @@ def _batch_by_size(
     for start in range(0, len(ids), PAGE_SIZE):
         page = ids[start : start + PAGE_SIZE]
         commands: list[Command] = [(command_name, key_of(job), *names) for job in page]
-        sizes, limits = budget.estimate_reply_sizes(link, commands), budget.reply_limits(link)
+        sizes = budget.estimate_reply_sizes(link, commands)
+        limits = budget.reply_limits(link)
         for batch in reply_limits.split_by_size(sizes, min(MAX_READ_BYTES, limits.batch)):
             if sizes[batch.start] > limits.item:
                 raise ReplyTooLargeError(commands[batch.start])
@@ -312,7 +313,8 @@ def _derive_state(job: DecodedJob) -> None:
     if not job.has_moved:
         return
     if (finished := job.fields.get("finishedOn", "")).isdecimal():
-        job.state, job.score = "completed" if "returnvalue" in job.fields else "failed", finished
+        job.state = "completed" if "returnvalue" in job.fields else "failed"
+        job.score = finished
     elif job.state in FINISHED_STATES:
         job.state = job.score = ""
 
@@ -432,7 +434,8 @@ def read_keys(link: RedisConnection, kind: RedisType, keys: Sequence[bytes]) -> 
 
 
 def _read_large_log(link: RedisConnection, key: bytes) -> Iterator[Sequence[bytes]]:
-    position, has_more = 0, True
+    position = 0
+    has_more = True
     while has_more:
         lines, has_more = ranges.read_first_page(link, _build_page_command("list", key, position))
         position += len(lines)

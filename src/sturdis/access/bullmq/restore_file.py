@@ -119,7 +119,8 @@ def read_summary(path: Path) -> ExportSummary:
         UsageError: `usage`: the file cannot be read, or has nothing to restore.
         FormatError: `format.newer`: any of its lines has a newer format.
     """
-    saved, exports = ExportSummary(), _CompletenessChecker()
+    saved = ExportSummary()
+    exports = _CompletenessChecker()
     with open_export(path) as file:
         for number, (offset, content) in enumerate(_iter_raw_lines(file), start=1):
             try:
@@ -294,7 +295,8 @@ def _iter_raw_lines(file: BinaryIO) -> Iterator[tuple[int, bytes | BadLineError]
     """Yield each line with its offset, checking the size of long lines before loading them."""
     offset = 0
     while start := file.readline(CHUNK_BYTES):
-        size, chunk = len(start), start
+        size = len(start)
+        chunk = start
         while not chunk.endswith(b"\n") and (chunk := file.readline(CHUNK_BYTES)):
             size += len(chunk)
         if size == len(start):

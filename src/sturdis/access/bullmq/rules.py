@@ -129,11 +129,19 @@ def extract_deferred_job(job: JobLine) -> JobLine | None:
     fields["timestamp"] = job.fields.get("processedOn") or job.fields["timestamp"]
     fields |= {"delay": "0", "priority": "0", "deid": job.deduplication[0]}
     return JobLine(
-        format=job.format, file=job.file, reason=job.reason, major=job.major,
-        prefix=job.prefix, queue=job.queue, db=job.db,
-        id=stored.get("jid") or f"{job.id}-next", state="waiting", place="", fields=fields,
+        format=job.format,
+        file=job.file,
+        reason=job.reason,
+        major=job.major,
+        prefix=job.prefix,
+        queue=job.queue,
+        db=job.db,
+        id=stored.get("jid") or f"{job.id}-next",
+        state="waiting",
+        place="",
+        fields=fields,
         deduplication=[job.deduplication[0], "-1"],
-    )  # fmt: skip
+    )
 
 
 def as_failed(job: JobLine, reason: str, time_ms: int) -> JobLine:

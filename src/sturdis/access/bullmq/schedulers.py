@@ -30,7 +30,9 @@ class SchedulerRunHistory:
     """Lazily reads a queue's latest events to determine which scheduled jobs have started."""
 
     def __init__(self, link: Connection, queue: Queue, pages: int = 2) -> None:
-        self._link, self._queue, self._depth = link, queue, pages * EVENT_PAGE_SIZE
+        self._link = link
+        self._queue = queue
+        self._depth = pages * EVENT_PAGE_SIZE
 
     @cached_property
     def _events(self) -> tuple[Mapping[bytes, bool], float]:

@@ -170,8 +170,10 @@ def _refresh_known_queues(
             return None
         if any(database.searched < database.total for database in latest):
             return None
-        known.latest, known.is_complete = latest, True
-    keys, databases = sum(database.total for database in known.latest), len(known.latest)
+        known.latest = latest
+        known.is_complete = True
+    keys = sum(database.total for database in known.latest)
+    databases = len(known.latest)
     coverage = SearchCoverage(
         keys=keys, keys_searched=keys, databases=databases, databases_searched=databases
     )
@@ -321,7 +323,9 @@ class _NodeSearch:
         any_bytes: bool,
         least_step: int = 0,
     ) -> None:
-        self._link, self._sample, self._least_step = link, sample, least_step
+        self._link = link
+        self._sample = sample
+        self._least_step = least_step
         self.failures: list[str] = []
         started_at = time.monotonic()
         keyspace = info(link, "keyspace")
@@ -368,7 +372,8 @@ class _NodeSearch:
         Raises:
             RefusedError: The user may not list the keys of the connection's own database.
         """
-        scans, link = self.pending[:DATABASE_BATCH_SIZE], self._link
+        scans = self.pending[:DATABASE_BATCH_SIZE]
+        link = self._link
         step = max(1, max(choose_scan_count(self._round_trip), self._least_step) // len(scans))
         batches = [
             _wrap_with_select(scan.db, link.db, scan.build_commands(self._sample, step))
@@ -434,7 +439,8 @@ def search_names(
             )
             node.step()
             nodes[name] = node
-    end, has_walked = time.monotonic() + seconds, False
+    end = time.monotonic() + seconds
+    has_walked = False
     while pending := [name for name in masters.links if nodes[name].pending]:
         if has_walked and time.monotonic() >= end:
             break

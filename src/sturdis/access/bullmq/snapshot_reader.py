@@ -49,7 +49,8 @@ class QuickSnapshotReader:
         due_ms = time.time_ns() // 1_000_000 - late_ms
         commands_by_queue = {name: bullmq.build_snapshot_commands(name, due_ms) for name in names}
         results = self._execute_reads(link, commands_by_queue)
-        snapshots, unconfirmed = [], []
+        snapshots = []
+        unconfirmed = []
         for name, commands in commands_by_queue.items():
             replies = [
                 results[name].get(command, _REPLY_FOR_MISSING_KEY[command[0]])
@@ -80,7 +81,8 @@ class QuickSnapshotReader:
         Commands for keys that were recently absent are skipped, unless one EXISTS finds any of
         those keys.
         """
-        direct, skipped = {}, {}
+        direct = {}
+        skipped = {}
         for name, commands in commands_by_queue.items():
             in_use = self._in_use.get(name)
             direct[name] = [
@@ -94,7 +96,8 @@ class QuickSnapshotReader:
         replies = execute_batches(
             link, ([*direct[name], *probes[name]] for name in commands_by_queue)
         )
-        results, with_new_keys = {}, []
+        results = {}
+        with_new_keys = []
         for name, queue_replies in zip(commands_by_queue, replies, strict=True):
             results[name] = dict(zip(direct[name], queue_replies, strict=False))
             if probes[name] and queue_replies[-1] != 0:

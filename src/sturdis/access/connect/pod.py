@@ -107,7 +107,8 @@ class PodConnection:
 
     def _to_pod_error(self, error: TargetError) -> TargetError:
         socket = self._build_socket_address(self._login if isinstance(self._login, str) else None)
-        pod, container = self._deployment.pod.name, self._deployment.container
+        pod = self._deployment.pod.name
+        container = self._deployment.container
         logs = self._cluster.commands.kubectl("logs", pod, "-c", container)
         return TargetError(
             error.code,

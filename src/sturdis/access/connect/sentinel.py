@@ -85,7 +85,8 @@ def connect_to_master(found: ResolvedTarget, sentinel: Address) -> tuple[LoginRe
     """
     name = str(sentinel.without_login())
     group, master, ids = discover_master(found, sentinel)
-    host, port = master.get("ip", ""), replies.get_int_field(master, "port")
+    host = master.get("ip", "")
+    port = replies.get_int_field(master, "port")
     # The password may apply only to the sentinel.
     address = replace(found.address, host=host, port=port, path="", password_offered=True)
     try:
@@ -112,7 +113,8 @@ def _select_master(sentinel: str, masters: Sequence[Fields], requested_name: str
         return matching[0]
     names = sorted(master["name"] for master in masters)
     if not names:
-        what, advice = "does not monitor any master", "connect to the Redis server directly"
+        what = "does not monitor any master"
+        advice = "connect to the Redis server directly"
     else:
         what = (
             "monitors several masters"

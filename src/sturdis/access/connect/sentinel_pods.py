@@ -70,7 +70,8 @@ def _query_sentinels(
                 address = Address("", username=STURDIS_USER.name, password=login, path=forward.path)
                 view, reported_replicas = sentinels.query_sentinel(pod.name, address, name)
         except ClusterError as error:
-            view, reported_replicas = SentinelView(pod.name, trouble=error.why), ()
+            view = SentinelView(pod.name, trouble=error.why)
+            reported_replicas = ()
         views.append(view)
         replicas = replicas or reported_replicas
     return SentinelFacts(name, tuple(views), replicas)

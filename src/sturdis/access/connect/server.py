@@ -97,7 +97,8 @@ def connect_resolved(found: ResolvedTarget, identity: LoginResult | None = None)
         AccessError: The server refuses the credentials.
     """
     identity = identity or login.identify(found.address)
-    commands, running = found.commands, found.running
+    commands = found.commands
+    running = found.running
     group = running.at.sentinels if running else None
     if identity.mode == "sentinel":
         identity, group = sentinel.connect_to_master(found, identity.address)
@@ -122,9 +123,16 @@ def connect_resolved(found: ResolvedTarget, identity: LoginResult | None = None)
         )
     kind: Kind = "replica" if identity.is_replica else "sentinel" if group else "single"
     server = ConnectedServer(
-        address=address, name=str(address), commands=commands, kind=kind, origin=found.origin, masters=(address,),
-        replica_of=identity.master, sentinels=group, running=running,
-    )  # fmt: skip
+        address=address,
+        name=str(address),
+        commands=commands,
+        kind=kind,
+        origin=found.origin,
+        masters=(address,),
+        replica_of=identity.master,
+        sentinels=group,
+        running=running,
+    )
     logger.debug(
         "using %s (%s, %s), database %d", address.without_login(), identity.mode, kind, address.db
     )

@@ -39,9 +39,12 @@ PAGE_SIZE = "500"
 MERGE_PATCH_TYPE = "application/merge-patch+json"
 APPLY_PATCH_TYPE = "application/apply-patch+yaml"
 ACCESS_REVIEW_KIND = ResourceKind(
-    "authorization.k8s.io", "v1", "SelfSubjectAccessReview", "selfsubjectaccessreviews",
+    "authorization.k8s.io",
+    "v1",
+    "SelfSubjectAccessReview",
+    "selfsubjectaccessreviews",
     namespaced=False,
-)  # fmt: skip
+)
 DELETED_LOG_PREFIX = "unable to retrieve container logs for "
 """The prefix of the text that a kubelet returns instead of a log that it has deleted."""
 

@@ -186,7 +186,8 @@ def _parse_output(plugin: ExecPlugin, output: bytes) -> Credentials:
         status = _DECODER.decode(output).status
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise _plugin_error(plugin, f"did not print a valid ExecCredential: {error}") from None
-    certificate, key = status.client_certificate_data, status.client_key_data
+    certificate = status.client_certificate_data
+    key = status.client_key_data
     if bool(certificate) != bool(key):
         raise _plugin_error(
             plugin, "returned a certificate without a key, or a key without a certificate"

@@ -91,7 +91,8 @@ def get_retry_delay(response: httpx2.Response, until: float) -> int | None:
     nothing. As in client-go, only the status and `Retry-After` count. `until` is the deadline for
     retries, on the monotonic clock.
     """
-    status, header = response.status_code, response.headers.get("Retry-After", "")
+    status = response.status_code
+    header = response.headers.get("Retry-After", "")
     if not header.isdecimal() or (status != TOO_MANY_REQUESTS and status < SERVER_ERROR):
         return None
     seconds = max(1, int(header))

@@ -125,7 +125,9 @@ def rotate_peer_password(cluster: Cluster, pod: Ref, container: str, login: AclC
         ClusterError: `cluster.refused`: the password was not switched in time.
     """
     command = ("sh", "-c", ROTATE_PASSWORD_SCRIPT, "sh", str(REDIS_PORT), login.digest)
-    deadline, pause, last_error = time.monotonic() + ROTATION_TIMEOUT_SECONDS, threading.Event(), ""
+    deadline = time.monotonic() + ROTATION_TIMEOUT_SECONDS
+    pause = threading.Event()
+    last_error = ""
     while time.monotonic() < deadline:
         try:
             result = streams.exec_in_pod(

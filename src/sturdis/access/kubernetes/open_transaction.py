@@ -31,7 +31,8 @@ def find(
     cluster: Cluster, pod: Ref, container: str, folder: str = metadata.DATA_FOLDER
 ) -> str | Unavailable:
     """Describe the transaction that has no EXEC, or return an empty string if there is none."""
-    command, location = ("sh", "-c", SCRIPT, "sh", folder), ""
+    command = ("sh", "-c", SCRIPT, "sh", folder)
+    location = ""
     # Check twice, because a transaction that is still being written also looks open.
     for _attempt in range(2):
         try:
@@ -42,10 +43,8 @@ def find(
             return errors.to_unavailable(error)
         if result.err:
             return Unavailable(result.err.decode(errors="replace").strip())
-        previous_location, location = (
-            location,
-            result.out.decode(errors="replace").partition("\n")[0],
-        )
+        previous_location = location
+        location = result.out.decode(errors="replace").partition("\n")[0]
         if location == previous_location:
             return location
     return ""

@@ -56,7 +56,8 @@ def detect_gitops_tool(manifest: Manifest, applications: Collection[str]) -> str
 
 def _iter_gitops_tools(manifest: Manifest, applications: Collection[str]) -> Iterator[str]:
     meta = manifest["metadata"]
-    labels, annotations = meta.get("labels") or {}, meta.get("annotations") or {}
+    labels = meta.get("labels") or {}
+    annotations = meta.get("annotations") or {}
     managers = {field["manager"] for field in meta.get("managedFields") or ()}
     if tracking := annotations.get(TRACKING_ID):
         yield f"Argo CD, Application {tracking.partition(':')[0]}"

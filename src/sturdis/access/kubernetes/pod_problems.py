@@ -141,7 +141,8 @@ def diagnose_log(log: str) -> LogDiagnosis | None:
     script_errors = list(STURDIS_ERROR_PATTERN.finditer(log))
     if script_errors:
         message = log[script_errors[-1].start() :]
-        why, advice = REASON_PATTERN.search(message), ADVICE_PATTERN.search(message)
+        why = REASON_PATTERN.search(message)
+        advice = ADVICE_PATTERN.search(message)
         what = script_errors[-1]["what"]
         return LogDiagnosis(
             f"{what}: {why['text']}" if why else what,
@@ -334,19 +335,26 @@ def _diagnose_claim(state: DeploymentState, commands: Commands) -> Iterator[Depl
     claim = state.claim
     if claim is None or (claim.get("status") or {}).get("phase") in {None, "Bound"}:
         return
-    name, phase = claim["metadata"]["name"], claim["status"]["phase"]
+    name = claim["metadata"]["name"]
+    phase = claim["status"]["phase"]
     storage = claim["spec"].get("storageClassName") or "none"
     event = find_latest_event(
-        state, claim, "ProvisioningFailed", "FailedBinding", "ExternalProvisioning",
+        state,
+        claim,
+        "ProvisioningFailed",
+        "FailedBinding",
+        "ExternalProvisioning",
         "WaitForFirstConsumer",
-    )  # fmt: skip
+    )
     describe = commands.kubectl("describe", "pvc", name)
     classes = commands.kubectl("get", "storageclass", namespace="")
     if phase == "Lost":
         yield DeploymentProblem(
-            "claim", f"PVC {name} has lost its volume", "the volume no longer exists",
+            "claim",
+            f"PVC {name} has lost its volume",
+            "the volume no longer exists",
             f"do not delete the PVC until you have found the data. Inspect it:\n  {describe}",
-        )  # fmt: skip
+        )
     elif event is None:
         yield DeploymentProblem(
             "claim",
@@ -488,7 +496,8 @@ def diagnose_stopped_archiver(
 def _diagnose_container(
     state: DeploymentState, pod: Manifest, status: Manifest, commands: Commands
 ) -> Iterator[DeploymentProblem]:
-    name, reason = status["name"], _waiting_reason(status)
+    name = status["name"]
+    reason = _waiting_reason(status)
     message = ((status.get("state") or {}).get("waiting") or {}).get("message", reason)
     if reason in IMAGE_PULL_ERRORS:
         event = find_latest_event(state, pod, "Failed", container=name)
@@ -535,7 +544,8 @@ def _waiting_reason(status: Manifest) -> str:
 
 def _last_termination(status: Manifest) -> Manifest:
     """Return how the container last terminated; empty if it is ready or never terminated."""
-    state, last = status.get("state") or {}, status.get("lastState") or {}
+    state = status.get("state") or {}
+    last = status.get("lastState") or {}
     if status.get("ready"):
         return {}
     terminated: Manifest = state.get("terminated") or last.get("terminated") or {}
@@ -549,7 +559,8 @@ def _diagnose_crash(
     termination: Manifest,
     commands: Commands,
 ) -> DeploymentProblem:
-    name, code = status["name"], termination.get("exitCode", "?")
+    name = status["name"]
+    code = termination.get("exitCode", "?")
     restart_note = f" ({pluralize(status.get('restartCount', 0), 'restart')} so far)"
     log = state.logs.get(name, "")
     if termination.get("reason") == "OOMKilled":

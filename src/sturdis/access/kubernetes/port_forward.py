@@ -203,12 +203,11 @@ class _SocketRelay:
 
     def _step(self, selector: selectors.BaseSelector) -> None:
         is_open = not self._finished  # once a side has closed, only flush what was received
-        reads, writes = is_open and len(self._to_pod) < MAX_BUFFER_BYTES, bool(self._to_local)
+        reads = is_open and len(self._to_pod) < MAX_BUFFER_BYTES
+        writes = bool(self._to_local)
         _update_selector(selector, self._local, read=reads, write=writes)
-        reads, writes = (
-            is_open and len(self._to_local) < MAX_BUFFER_BYTES,
-            is_open and bool(self._to_pod),
-        )
+        reads = is_open and len(self._to_local) < MAX_BUFFER_BYTES
+        writes = is_open and bool(self._to_pod)
         _update_selector(selector, self._remote, read=reads, write=writes)
         ready = {key.fileobj: events for key, events in selector.select()}
         if ready.get(self._local, 0) & selectors.EVENT_WRITE:

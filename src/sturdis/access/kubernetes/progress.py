@@ -60,7 +60,8 @@ class ProblemTimer:
 
 def is_serving(state: DeploymentState) -> bool:
     """Return whether a pod of the latest revision accepts connections."""
-    stateful_set, pod = state.stateful_set, state.pod
+    stateful_set = state.stateful_set
+    pod = state.pod
     if stateful_set is None or pod is None or pod["metadata"].get("deletionTimestamp"):
         return False
     return is_observed(stateful_set) and is_current(stateful_set, pod) and is_ready(pod)
@@ -73,7 +74,8 @@ def is_available(state: DeploymentState) -> bool:
     """
     if not is_serving(state) or state.stateful_set is None:
         return False
-    spec, status = state.stateful_set["spec"], state.stateful_set.get("status") or {}
+    spec = state.stateful_set["spec"]
+    status = state.stateful_set.get("status") or {}
     steady = status.get("availableReplicas", 0) >= spec.get("replicas", 1)
     return steady or not spec.get("minReadySeconds")
 
@@ -86,7 +88,8 @@ def is_observed(stateful_set: Manifest) -> bool:
 
 def describe_stage(state: DeploymentState) -> str:
     """Return what the rollout is waiting for, in a few words."""
-    stateful_set, pod = state.stateful_set, state.pod
+    stateful_set = state.stateful_set
+    pod = state.pod
     if stateful_set is None or not is_observed(stateful_set):
         return "Kubernetes has not processed the StatefulSet yet"
     if pod is None:
@@ -99,7 +102,8 @@ def describe_stage(state: DeploymentState) -> str:
 
 
 def _describe_pod_stage(state: DeploymentState, pod: Manifest) -> str:
-    claim, node = state.claim, pod["spec"].get("nodeName")
+    claim = state.claim
+    node = pod["spec"].get("nodeName")
     if claim is not None and (claim.get("status") or {}).get("phase") != "Bound":
         return f"PVC {claim['metadata']['name']} is waiting for a volume"
     if not node:
@@ -112,7 +116,8 @@ def _describe_pod_stage(state: DeploymentState, pod: Manifest) -> str:
 
 def _describe_container_stage(state: DeploymentState, pod: Manifest, status: Manifest) -> str:
     """Return what one container is waiting for; empty if it is ready."""
-    name, phase = status["name"], status.get("state") or {}
+    name = status["name"]
+    phase = status.get("state") or {}
     if status.get("ready"):
         return ""
     if "waiting" in phase:

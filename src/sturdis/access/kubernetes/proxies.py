@@ -12,7 +12,8 @@ def from_environment(server: str, environ: Mapping[str, str]) -> str:
     proxy, and takes networks such as 10.0.0.0/8 in NO_PROXY.
     """
     url = urlsplit(server)
-    host, port = url.hostname or "", url.port or (443 if url.scheme == "https" else 80)
+    host = url.hostname or ""
+    port = url.port or (443 if url.scheme == "https" else 80)
     proxy = _get_env_var(environ, f"{url.scheme}_proxy")
     exempt = ["127.0.0.0/8", "::1", *_get_env_var(environ, "no_proxy").lower().split(",")]
     if not proxy or host == "localhost":

@@ -61,7 +61,9 @@ class Stream:
         Returns:
             The messages, each with its channel; bytes to send back; whether the stream has ended.
         """
-        messages, reply, ended = [], b"", not data
+        messages = []
+        reply = b""
+        ended = not data
         self._frames.receive_data(data or None)
         for event in self._frames.events():
             if isinstance(event, Ping):

@@ -44,7 +44,8 @@ def wait(
     Returns:
         The wanted state; or the progress when the time was over.
     """
-    start, timer = time.monotonic(), ProblemTimer()
+    start = time.monotonic()
+    timer = ProblemTimer()
     progress = RolloutProgress(0.0, *explain(DeploymentState()))
     for state in states:
         if is_done(state):
@@ -164,8 +165,10 @@ class DeploymentWatch:
 
     def _read_logs(self, pod: Manifest | None) -> dict[str, str]:
         for status in () if pod is None else container_statuses(pod):
-            state, last = status.get("state") or {}, status.get("lastState") or {}
-            current, previous = state.get("terminated"), last.get("terminated")
+            state = status.get("state") or {}
+            last = status.get("lastState") or {}
+            current = state.get("terminated")
+            previous = last.get("terminated")
             termination = current or previous
             cached_id = self._logs.get(status["name"], ("", ""))[0]
             if pod is not None and termination and termination.get("containerID", "?") != cached_id:

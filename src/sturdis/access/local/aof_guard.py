@@ -255,7 +255,8 @@ def _save_tail_and_truncate(cut: TruncatedTail, cut_folder: Path) -> Path:
 def _save_tail(content: bytes, cut_folder: Path, name: str) -> Path:
     """Save `content` durably in `cut_folder`, without overwriting earlier files there."""
     cut_folder.mkdir(mode=0o700, exist_ok=True)
-    number, path = 1, cut_folder / name
+    number = 1
+    path = cut_folder / name
     while path.exists():
         if path.read_bytes() == content:  # An interrupted run has already saved it.
             return path

@@ -187,7 +187,8 @@ def find_server_pids(folder: Path) -> tuple[Sequence[int], tuple[int, ...]]:
 
     A server makes its data directory its working directory at startup, even in a container.
     """
-    pids, hidden = [], []
+    pids = []
+    hidden = []
     if not PROC_DIR.is_dir():
         return (), ()
     dir_stat = folder.stat()

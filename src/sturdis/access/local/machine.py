@@ -139,7 +139,8 @@ def _find_old_snapshot(config: Mapping[str, str]) -> OldSnapshot | NotVisible | 
 
 def _get_process_age(root: Path, pid: str) -> float | None:
     """Return the age of a process in seconds, or None if it does not exist."""
-    stat, uptime = _read(root / "proc" / pid / "stat"), _read(root / "proc/uptime")
+    stat = _read(root / "proc" / pid / "stat")
+    uptime = _read(root / "proc/uptime")
     if isinstance(stat, Unavailable) or isinstance(uptime, Unavailable):
         return None
     ticks = int(stat.rpartition(")")[2].split()[START_TIME_FIELD])
@@ -174,9 +175,11 @@ def _cgroup_limits(root: Path, pid: str) -> list[int]:
     for line in [] if isinstance(cgroups, Unavailable) else cgroups.splitlines():
         _number, controllers, path = line.split(":", 2)
         if controllers == "":
-            top, name = root / "sys/fs/cgroup", "memory.max"
+            top = root / "sys/fs/cgroup"
+            name = "memory.max"
         elif "memory" in controllers.split(","):
-            top, name = root / "sys/fs/cgroup/memory", "memory.limit_in_bytes"
+            top = root / "sys/fs/cgroup/memory"
+            name = "memory.limit_in_bytes"
         else:
             continue
         inner = top / path.lstrip("/")

@@ -45,7 +45,8 @@ def create_backup(folder: Path, holding: MemberDataState) -> tuple[str, tuple[st
     Raises:
         DataError: `data.not_writable`.
     """
-    aof_folder, position = folder / AOF_FOLDER, " ".join(map(str, holding.position))
+    aof_folder = folder / AOF_FOLDER
+    position = " ".join(map(str, holding.position))
     is_intact = holding.state == "whole"
     with data_folder.translate_os_errors(folder):
         # Move dump.rdb too: a full sync leaves one, and the guard refuses a folder with only that.

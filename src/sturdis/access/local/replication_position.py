@@ -74,7 +74,8 @@ def find_missing_aof_file(folder: Path) -> Path | None:
 
 def fingerprint_closed_files(folder: Path) -> dict[str, tuple[int, bytes]]:
     """Return the size and last bytes of each AOF part that is no longer appended to."""
-    aof_folder, fingerprints = folder / AOF_FOLDER, {}
+    aof_folder = folder / AOF_FOLDER
+    fingerprints = {}
     with contextlib.suppress(OSError, ValueError):  # what cannot be read is left out
         aof_manifest = manifest.parse(files.read_small(aof_folder / guard.MANIFEST_FILENAME))
         for entry in aof_manifest.active_files[: -1 if aof_manifest.increments else None]:
@@ -141,7 +142,8 @@ def _read_position(parts: Path, cut: int | None) -> MemberDataState:
     if stamp is None and aof_manifest.base is not None:
         with paths[0].open("rb") as base:
             head = base.read(stamps.MAX_STAMP_SEARCH_BYTES)
-        stamp, is_exact = _find_base_stamp(head), not head or servers.is_empty_rdb(head)
+        stamp = _find_base_stamp(head)
+        is_exact = not head or servers.is_empty_rdb(head)
     is_empty = stamp is None and is_exact and not trailing_bytes
     return MemberDataState(
         state="empty" if is_empty else "whole",
@@ -162,7 +164,8 @@ def _find_last_stamp(
         if not end:
             continue
         with path.open("rb") as file, mmap.mmap(file.fileno(), end, prot=mmap.PROT_READ) as data:
-            stamp, start = None, 0
+            stamp = None
+            start = 0
             if (offset := data.rfind(f"\n{stamps.STAMP_PREFIX} ".encode(), 0)) >= 0:
                 start = data.find(b"\n", offset + 1) + 1
                 stamp = stamps.parse(data[offset:start])

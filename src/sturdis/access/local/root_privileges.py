@@ -23,7 +23,8 @@ def run_as_owner(folder: Path) -> Iterator[None]:
         OSError: The folder is not there.
     """
     system.require_posix("working with a server's data directory")
-    group, groups = os.getegid(), os.getgroups()
+    group = os.getegid()
+    groups = os.getgroups()
     is_dropped = _become_owner(folder)
     if is_dropped and not _is_reachable(folder):
         _become_root(group, groups)

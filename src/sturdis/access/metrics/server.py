@@ -183,9 +183,22 @@ SCRAPE_ERROR = Metric(
 )
 
 METRICS = (
-    UP, *(item.metric for item in FIELDS), START_TIME, DB_KEYS, DB_KEYS_EXPIRING, DB_TTL, COMMANDS,
-    COMMAND_DURATION, REJECTED_CALLS, FAILED_CALLS, ERRORS, INSTANCE_INFO, SCRAPES, SCRAPE_SECONDS, SCRAPE_ERROR,
-)  # fmt: skip
+    UP,
+    *(item.metric for item in FIELDS),
+    START_TIME,
+    DB_KEYS,
+    DB_KEYS_EXPIRING,
+    DB_TTL,
+    COMMANDS,
+    COMMAND_DURATION,
+    REJECTED_CALLS,
+    FAILED_CALLS,
+    ERRORS,
+    INSTANCE_INFO,
+    SCRAPES,
+    SCRAPE_SECONDS,
+    SCRAPE_ERROR,
+)
 """All server metrics, in the order of docs/metrics.md."""
 
 _DB_NAME_PATTERN = re.compile(r"db\d+")

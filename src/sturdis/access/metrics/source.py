@@ -88,7 +88,9 @@ class BackgroundQueueSearch:
             try:
                 self._search()
             except RefusedError:  # The user may not read the keys.
-                self._queue_stats, self.is_complete, self.examined = {}, False, 0
+                self._queue_stats = {}
+                self.is_complete = False
+                self.examined = 0
             except SturdisError:  # The scrape hits the same error, and reports it.
                 pass
             self._first_search_done.set()
@@ -99,7 +101,8 @@ class BackgroundQueueSearch:
     def _search(self) -> None:
         """Scan all keys once. New queues appear at once; deleted ones are dropped at the end."""
         current: dict[Queue, QueueStats] = {}
-        started_at, self.examined = time.monotonic(), 0
+        started_at = time.monotonic()
+        self.examined = 0
         for candidates in queues.scan_queue_names(self._link):
             new = tuple(candidates - current.keys())
             current |= {
@@ -172,9 +175,11 @@ class MetricsSource:
 
     def _collect_queue_samples(self, info: Mapping[str, str]) -> list[MetricSample]:
         self._search.start()
-        queue_stats, now_ms = self._search.found(), clock.now_ms()
+        queue_stats = self._search.found()
+        now_ms = clock.now_ms()
         names = [stats.queue for stats in metrics_samples.select_queues(queue_stats)]
-        is_searched, examined = self._search.is_complete, self._search.examined
+        is_searched = self._search.is_complete
+        examined = self._search.examined
         try:
             current = list(
                 add_stuck_counts(
@@ -182,7 +187,9 @@ class MetricsSource:
                 )
             )
         except RefusedError:  # The user may not read the keys.
-            current, is_searched, examined = [], False, 0
+            current = []
+            is_searched = False
+            examined = 0
         sizes = search.parse_database_sizes(info)
         own_keys = sizes.pop(self._db, 0)
         unsearched = sum(sizes.values()) + (0 if is_searched else max(0, own_keys - examined))

@@ -65,7 +65,8 @@ class BoundedSocket:
         return count
 
     def _receive_until(self, end: float, buffer: bytearray) -> int:
-        timeout, remaining = self.inner.gettimeout(), max(0.001, end - time.monotonic())
+        timeout = self.inner.gettimeout()
+        remaining = max(0.001, end - time.monotonic())
         if timeout is not None and timeout <= remaining:
             return self.inner.recv_into(buffer)
         self.inner.settimeout(min(remaining, MAX_STALL_SECONDS))

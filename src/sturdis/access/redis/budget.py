@@ -213,7 +213,8 @@ def send(
 
 def estimate_reply_sizes(link: Connection, commands: Sequence[Command]) -> list[float]:
     """Return an upper bound in bytes for each reply, or 0 if it is always small."""
-    budget, probes = _ensure_budget(link), {}
+    budget = _ensure_budget(link)
+    probes = {}
     # Measuring every field takes more commands, and is needless while all the data would fit.
     limits = compute_reply_limits(budget.memory)
     is_tight = limits.item < limits.used
@@ -290,7 +291,8 @@ def _is_unmeasured(reply: Reply) -> bool:
 
 
 def _compute_size_bound(link: Connection, command: Command, measures: Sequence[Reply]) -> float:
-    name, size = _MEASURED_COMMAND_LOOKUP[command[0]], float(ENTRY_BYTES)
+    name = _MEASURED_COMMAND_LOOKUP[command[0]]
+    size = float(ENTRY_BYTES)
     for measure in measures:
         if isinstance(measure, int):
             size += measure
@@ -311,7 +313,8 @@ def _estimate_metadata_bytes(link: Connection, command: Command) -> float:
     """Estimate the size in bytes of a reply that contains no application data."""
     if command[:2] == ("CLIENT", "LIST") and reply_limits(link).batch < MAX_BYTES:
         return CLIENT_BYTES * infos.get_int_field(_read_info(link, "clients"), "connected_clients")
-    name, size = _MEASURED_COMMAND_LOOKUP[command[0]], 0.0
+    name = _MEASURED_COMMAND_LOOKUP[command[0]]
+    size = 0.0
     if name in _ID_RANGES and isinstance(command[2], int) and isinstance(command[3], int):
         size = ENTRY_BYTES * abs(command[3] - command[2])
     elif name in _SCAN_COMMANDS:

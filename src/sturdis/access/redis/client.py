@@ -172,7 +172,8 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
 
     def _log_in(self) -> None:
         """Authenticate, and select the database."""
-        username, password = self._address.username, self._address.password
+        username = self._address.username
+        password = self._address.password
         if username or password:  # a user may have no password
             secret = (password or "").encode(errors="surrogateescape")
             reply = self.call("AUTH", *([username] if username else []), secret)
@@ -323,7 +324,8 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
     def override_timeout(self, reply_seconds: float) -> Iterator[None]:
         """Use a different reply timeout within the block."""
         with self._translate_errors():
-            sock, timeout = self._active_socket, self._active_socket.inner.gettimeout()
+            sock = self._active_socket
+            timeout = self._active_socket.inner.gettimeout()
         sock.settimeout(reply_seconds)
         try:
             yield
@@ -596,7 +598,8 @@ def scan_batches(
     Raises:
         TargetError: The server does not answer, or `target.refused`.
     """
-    cursor, at_once = b"0", budget.clamp_page_size(link, at_once)
+    cursor = b"0"
+    at_once = budget.clamp_page_size(link, at_once)
     while True:
         (step,) = link.call_all([("SCAN", cursor, *words, "COUNT", at_once)])
         if isinstance(step, ErrorReply):

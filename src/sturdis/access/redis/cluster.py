@@ -43,7 +43,8 @@ def _is_open_after(command: Command, *, was_open: bool) -> bool:
 
 def iter_atomic_ranges(commands: Sequence[Command]) -> Iterator[range]:
     """Yield the index range of each standalone command or MULTI/EXEC block."""
-    start, in_transaction = 0, False
+    start = 0
+    in_transaction = False
     for position, command in enumerate(commands):
         in_transaction = _is_open_after(command, was_open=in_transaction)
         if not in_transaction:

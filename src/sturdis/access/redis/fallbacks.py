@@ -72,9 +72,13 @@ def estimate_key_sizes(link: Connection, keys: Sequence[Key]) -> list[int]:
 
 
 LENGTH_COMMANDS: Mapping[Reply, str] = {
-    b"string": "STRLEN", b"hash": "HLEN", b"list": "LLEN", b"set": "SCARD", b"zset": "ZCARD",
+    b"string": "STRLEN",
+    b"hash": "HLEN",
+    b"list": "LLEN",
+    b"set": "SCARD",
+    b"zset": "ZCARD",
     b"stream": "XLEN",
-}  # fmt: skip
+}
 
 
 def sample_fields(link: Connection, keys: Sequence[Key], most: int) -> list[Sequence[bytes]]:

@@ -92,7 +92,8 @@ class SplittingSender:
     def _reconnect_and_retry(
         self, commands: Sequence[Command], error: TargetError, *, is_last_try: bool
     ) -> list[Reply]:
-        link, before = self._link, self._info
+        link = self._link
+        before = self._info
         if not (isinstance(link, _Reopenable) and before.get("run_id")):
             raise error
         self._info = _reconnect_and_read_info(link)

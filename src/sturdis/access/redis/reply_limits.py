@@ -120,11 +120,13 @@ def parse_client_limit(settings: Mapping[str, str], maxmemory: int) -> float:
 
 def split_by_size(sizes: Sequence[float], limit: int) -> Iterator[slice]:
     """Split items into batches of at most `limit` bytes. A larger item gets its own batch."""
-    start, total = 0, 0.0
+    start = 0
+    total = 0.0
     for index, size in enumerate(sizes):
         if index > start and total + size > limit:
             yield slice(start, index)
-            start, total = index, 0.0
+            start = index
+            total = 0.0
         total += size
     if sizes:
         yield slice(start, len(sizes))

@@ -58,17 +58,25 @@ def run(
     `metrics` is the host and port of the metrics endpoint. `listener` is called with each notice
     after it is printed. `options` are passed to `ContinuousExporter`.
     """
-    store, server = open_store(address), at_address(target, reads_only=True)
-    stop, show = threading.Event(), _make_export_printer(output)
+    store = open_store(address)
+    server = at_address(target, reads_only=True)
+    stop = threading.Event()
+    show = _make_export_printer(output)
 
     def notify(notice: Notice) -> None:
         show(notice)
         listener(notice)
 
     exporter = ContinuousExporter(
-        server, store, notify, every=every, full_every=full_every, adopt=adopt,
-        maintenance=maintenance, **options,
-    )  # fmt: skip
+        server,
+        store,
+        notify,
+        every=every,
+        full_every=full_every,
+        adopt=adopt,
+        maintenance=maintenance,
+        **options,
+    )
     with (
         signals.stop_on_signal(stop),
         _serve_metrics(output, exporter, *metrics) if metrics else nullcontext(),

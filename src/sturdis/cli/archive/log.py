@@ -89,9 +89,11 @@ def log_command(
 def _entry_to_dict(entry: "LoggedCommand") -> dict[str, object]:
     args = [arg.decode(errors="backslashreplace") for arg in entry.command.words]
     return {
-        "time_ms": entry.time_ms, "position": entry.position, "db": entry.command.db,
+        "time_ms": entry.time_ms,
+        "position": entry.position,
+        "db": entry.command.db,
         "command": args,
-    }  # fmt: skip
+    }
 
 
 def _format_entry(entry: "LoggedCommand") -> str:

@@ -32,12 +32,16 @@ def format_table(losses: Sequence[OpenLoss], *, is_numbered: bool = False) -> st
     headers = ("#", "id", "time (UTC)", "cause", "jobs", "queues")
     rows = (
         (
-            str(number), loss.short_id, format_utc(loss.time_ms), loss.cause,
+            str(number),
+            loss.short_id,
+            format_utc(loss.time_ms),
+            loss.cause,
             "unknown" if loss.jobs is None else f"{loss.jobs:,}",
-            units.format_list([queue.short_name for queue in loss.queues], MAX_QUEUES_SHOWN) or "unknown",
+            units.format_list([queue.short_name for queue in loss.queues], MAX_QUEUES_SHOWN)
+            or "unknown",
         )
         for number, loss in enumerate(losses, start=1)
-    )  # fmt: skip
+    )
     first = 0 if is_numbered else 1
     return screen.format_table(headers[first:], (row[first:] for row in rows), right={"#", "jobs"})
 

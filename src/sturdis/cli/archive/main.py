@@ -246,7 +246,8 @@ def prune_command(
     )
 
     def format_plan(expired: "ExpiredObjects") -> str:
-        size, since = units.human_bytes(expired.size), format_time_ms(expired.since_ms)
+        size = units.human_bytes(expired.size)
+        since = format_time_ms(expired.since_ms)
         if not expired.objects:
             return screen.format_headline(
                 f"Nothing to remove: no restore point before {since} can be pruned"
@@ -275,7 +276,8 @@ def prune_command(
             removed | {"since_ms": expired.since_ms, "dry_run": dry_run, "kept": retained_groups}
         )
         return
-    files, size = units.pluralize(len(expired.objects), "file"), units.human_bytes(expired.size)
+    files = units.pluralize(len(expired.objects), "file")
+    size = units.human_bytes(expired.size)
     removed_text = screen.format_headline(f"Removed {files} ({size})", "green")
     notes = (
         f"Kept {units.pluralize(len(group.objects), 'older file')}: {group.why}. "

@@ -108,7 +108,9 @@ def command(
     uses_local_backup = (
         click.get_current_context().get_parameter_source("store") is ParameterSource.DEFAULT
     )
-    live_server, advice, backup = None, BackupCommandBuilder(store), open_backup(store)
+    live_server = None
+    advice = BackupCommandBuilder(store)
+    backup = open_backup(store)
     if target is not None or uses_local_backup:
         target_request = reach.server(output, target, "archive", "missing", store)
         live_server = at_address(target_request, reads_only=True)
@@ -140,10 +142,17 @@ def _print_report(
 def _group_to_dict(group: "MissingJobsKey", ids: list[str]) -> dict[str, object]:
     queue = group.queue
     return {
-        "since_ms": group.gap.since_ms, "until_ms": group.gap.until_ms, "prefix": queue.prefix,
-        "queue": queue.name, "db": queue.db or 0, "state": group.state, "ran": group.ran,
-        "ids": ids, "cause": group.gap.cause, "jobs": len(ids),
-    }  # fmt: skip
+        "since_ms": group.gap.since_ms,
+        "until_ms": group.gap.until_ms,
+        "prefix": queue.prefix,
+        "queue": queue.name,
+        "db": queue.db or 0,
+        "state": group.state,
+        "ran": group.ran,
+        "ids": ids,
+        "cause": group.gap.cause,
+        "jobs": len(ids),
+    }
 
 
 def _iter_unlisted_losses(report: "MissingJobsReport") -> "Iterator[dict[str, object]]":
@@ -154,9 +163,17 @@ def _iter_unlisted_losses(report: "MissingJobsReport") -> "Iterator[dict[str, ob
     listed_keys = {(group.queue, group.gap.cause) for group in report.ids}
     for loss in report.losses:
         values = {
-            "since_ms": loss.time_ms, "until_ms": loss.time_ms, "prefix": "", "queue": "", "db": 0,
-            "state": "unknown", "ran": "unknown", "ids": [], "cause": loss.cause, "jobs": None,
-        }  # fmt: skip
+            "since_ms": loss.time_ms,
+            "until_ms": loss.time_ms,
+            "prefix": "",
+            "queue": "",
+            "db": 0,
+            "state": "unknown",
+            "ran": "unknown",
+            "ids": [],
+            "cause": loss.cause,
+            "jobs": None,
+        }
         if not loss.queues:
             yield values
         for jobs in loss.queues:
@@ -214,7 +231,8 @@ def _format_tables(report: "MissingJobsReport") -> "Iterator[str]":
     from sturdis.data.archive.layout import format_time_ms
 
     for gap, groups in groupby(report.ids.items(), lambda pair: pair[0].gap):
-        since, until = format_time_ms(gap.since_ms), format_time_ms(gap.until_ms)
+        since = format_time_ms(gap.since_ms)
+        until = format_time_ms(gap.until_ms)
         heading = f"Lost between {since} and {until}:"
         if gap.since_ms == gap.until_ms or gap.cause != "restart":
             heading = f"Lost in the {gap.cause} seen at {since}:"

@@ -208,7 +208,8 @@ def _format_restore_notice(
             failed = colorize("restore test failed", "red", sys.stderr)
             return f"{failed}\n{screen.format_bullets(proof.differences)}"
         case notices.RestoreTestFinished(proof=proof):
-            keys_text, jobs = units.pluralize(proof.keys, "key"), units.pluralize(proof.jobs, "job")
+            keys_text = units.pluralize(proof.keys, "key")
+            jobs = units.pluralize(proof.jobs, "job")
             return f"restore test passed: {keys_text} and {jobs} match the server"
         case notices.RestoreFailed(what=what, why=why):
             return _format_with_reason(f"a restore failed, retrying: {what}", why)

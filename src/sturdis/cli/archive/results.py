@@ -124,16 +124,16 @@ def verify(output: Output, backup: Backup) -> int:
     points = [*backup.verify(show_progress)]
     unread = sum(bool(point.unknown) for point in points)
     if any(point.problems or point.damage for point in points if not point.unknown):
-        status, headline = (
-            CHECK_FAILED,
-            screen.format_headline("The backup is damaged or incomplete", "red"),
-        )
+        status = CHECK_FAILED
+        headline = screen.format_headline("The backup is damaged or incomplete", "red")
     elif unread:
         text = f"No damage found, but {_format_point_count(backup, unread)} could not be checked"
-        status, headline = UNDETERMINED, screen.format_headline(text, "yellow")
+        status = UNDETERMINED
+        headline = screen.format_headline(text, "yellow")
     else:
         text = f"No damage found in {_format_point_count(backup, len(points))}"
-        status, headline = OK, screen.format_headline(text, "green")
+        status = OK
+        headline = screen.format_headline(text, "green")
     text = screen.join_sections(
         headline, _format_points_table(points, with_result=True), *_format_problems(points)
     )

@@ -182,8 +182,10 @@ def run_command(
     policy = MaintenancePolicy(
         options.pop("keep"), options.pop("snapshot_every"), options.pop("server")
     )
-    maintenance, metrics = None if options.pop("no_snapshots") else policy, options.pop("metrics")
-    full_every, thrifty = options.pop("full_every"), options.pop("thrifty")
+    maintenance = None if options.pop("no_snapshots") else policy
+    metrics = options.pop("metrics")
+    full_every = options.pop("full_every")
+    thrifty = options.pop("thrifty")
     is_default = ctx.get_parameter_source("every") is ParameterSource.DEFAULT
     every = options["every"] if exports and not is_default else None
     if thrifty and is_default:
@@ -207,11 +209,20 @@ def run_command(
         from sturdis.cli.archive import exports as archive_exports
 
         archive_exports.run(
-            output, source.server(output, "run"), source.store, adopt=options["adopt"], every=every,
-            maintenance=maintenance, metrics=metrics, full_every=full_every, thrifty=thrifty,
-            beat=options["beat"], expect=options["expect"], listener=listener,
+            output,
+            source.server(output, "run"),
+            source.store,
+            adopt=options["adopt"],
+            every=every,
+            maintenance=maintenance,
+            metrics=metrics,
+            full_every=full_every,
+            thrifty=thrifty,
+            beat=options["beat"],
+            expect=options["expect"],
+            listener=listener,
             is_restoring=lambda: restorer is not None and restorer.is_restoring,
-        )  # fmt: skip
+        )
 
 
 def _make_heartbeat(option_value: str | None) -> "HeartbeatSender | None":
@@ -282,23 +293,41 @@ def _run_replication_mode(
             "usage", "--every is too long", why=why, do="use a shorter interval, or add --exports"
         )
     stop = threading.Event()
-    request, store = source.server(output, "run"), source.store
+    request = source.server(output, "run")
+    store = source.store
     notify = _make_stream_printer(output, every, listener)
     with signals.stop_on_signal(stop):
         if serve is None:
             run.run(
-                request, store, notify, stop, every=every, adopt=adopt, max_loss=max_loss,
-                maintenance=policy, expect=expect, beat=beat, patience=TAKEOVER_TIMEOUT_SECONDS,
+                request,
+                store,
+                notify,
+                stop,
+                every=every,
+                adopt=adopt,
+                max_loss=max_loss,
+                maintenance=policy,
+                expect=expect,
+                beat=beat,
+                patience=TAKEOVER_TIMEOUT_SECONDS,
                 refuse_stale_snapshot=max_loss is None,
-            )  # fmt: skip
+            )
         else:
             from sturdis.data.restore import serving
 
             serving.run(
-                request, store, notify, stop, port=serve, authority=cluster_ca, every=every,
-                keep=policy.keep if policy else None, max_loss=max_loss, sentinel=sentinel,
+                request,
+                store,
+                notify,
+                stop,
+                port=serve,
+                authority=cluster_ca,
+                every=every,
+                keep=policy.keep if policy else None,
+                max_loss=max_loss,
+                sentinel=sentinel,
                 expect=expect,
-            )  # fmt: skip
+            )
 
 
 def _make_stream_printer(
@@ -309,7 +338,8 @@ def _make_stream_printer(
     from sturdis.data.archive import cost
     from sturdis.data.archive.notices import InSync
 
-    show, has_started = make_notice_printer(output, segments=True), False
+    show = make_notice_printer(output, segments=True)
+    has_started = False
 
     def notify(notice: "Notice") -> None:
         nonlocal has_started
@@ -363,7 +393,8 @@ def _reject_ineffective_options(values: Mapping[str, object]) -> None:
         name: "its value is zero" for name in ("keep", "snapshot_every") if values[name] == 0
     }
     if ineffective := sorted(passed_options & reasons.keys()):
-        flag, why = _format_flag(ineffective[0]), reasons[ineffective[0]]
+        flag = _format_flag(ineffective[0])
+        why = reasons[ineffective[0]]
         raise UsageError("usage", f"{flag} would have no effect", why=why, do=f"remove {flag}")
 
 

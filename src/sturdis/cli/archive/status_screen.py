@@ -159,7 +159,8 @@ def _format_uncertain_losses(
 
 def _iter_notes(status: BackupStatus, *, has_server: bool) -> Iterator[str]:
     yield from (*status.notes, *status.iter_drain_hints())
-    advice, proof = status.advice, status.proof
+    advice = status.advice
+    proof = status.proof
     if not has_server:
         command = advice.build_archive_command("status")
         yield f"the backup was not compared with the server. To do that, run:\n  {command}"

@@ -39,7 +39,8 @@ def compare(
     from sturdis.access.local.temporary import temporary_folder
     from sturdis.health.doctor.fixes import copies
 
-    paths, results = copies.find_copies(folder), []
+    paths = copies.find_copies(folder)
+    results = []
     with open_server(_disable_dotenv(request), spec, reads_only=True) as server:
         server.require_master("doctor --copies")
         announce_server(output, server)
@@ -118,7 +119,8 @@ def _format_comparison(copy: "CopyComparison") -> str:
     path = escape_unprintable(str(copy.path))
     if copy.is_redundant:
         return screen.format_headline(f"The master has all the data in {path}", "green")
-    title, details = f"{path} could not be fully compared with the master", ""
+    title = f"{path} could not be fully compared with the master"
+    details = ""
     if copy.jobs:
         title = f"{path} has {pluralize(len(copy.jobs), 'job')} that the master does not have"
         rows = [

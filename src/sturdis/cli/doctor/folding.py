@@ -48,7 +48,8 @@ def format_problem(problem: DiagnosedProblem, answer: ReportSummary, *, verbose:
 
 def format_title(fold: FindingGroup, answer: ReportSummary) -> str:
     """Format a finding's title, including the affected queues and node."""
-    first, queue_names = fold[0], _get_queue_names(fold, answer)
+    first = fold[0]
+    queue_names = _get_queue_names(fold, answer)
     where = (
         format_list(queue_names, 3)
         if len(queue_names) <= MAX_DETAILED_QUEUES
@@ -117,7 +118,8 @@ def _merge_steps(advices: Iterable[str], printed_steps: set[str]) -> str:
         ]
     else:
         # A step with a command stays below the line that it belongs to, such as an error's text.
-        merged, seen = [], set()
+        merged = []
+        seen = set()
         for step in (step for advice in advices for step in split_advice_steps(advice)):
             if step.lower() not in seen:
                 merged.append(step)

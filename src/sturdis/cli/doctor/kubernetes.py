@@ -29,7 +29,8 @@ def mark_node_off(
     cluster = _require_cluster_request(request)
     from sturdis.health.doctor import run
 
-    line, confirmed_plans = KubernetesProgress(output), []
+    line = KubernetesProgress(output)
+    confirmed_plans = []
 
     def confirm(plan: "NodeOffPlan") -> None:
         _confirm_node_off(output, plan, yes=yes or dry_run)
@@ -39,9 +40,13 @@ def mark_node_off(
 
     try:
         moved_pod = run.mark_node_offline(
-            cluster, spec, node=node, agree=confirm, waiting=line.show,
+            cluster,
+            spec,
+            node=node,
+            agree=confirm,
+            waiting=line.show,
             done=lambda step: plans.print_completed_step(output, step),
-        )  # fmt: skip
+        )
     except run.DryRunExit:
         return plans.report_dry_run(output, confirmed_plans[0].target, [str(confirmed_plans[0])])
     except KeyboardInterrupt:

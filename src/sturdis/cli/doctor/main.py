@@ -147,10 +147,8 @@ def command(
     options.reject_conflicts(html=html is not None, target=target)
     if queues:
         options.validate_queue_filter(html=html is not None)
-    spec, commands = (
-        load_explicit_spec(spec_file, environment),
-        make_command_builder(spec_file, environment),
-    )
+    spec = load_explicit_spec(spec_file, environment)
+    commands = make_command_builder(spec_file, environment)
     request = (
         _make_placeholder_target()
         if data

@@ -156,7 +156,8 @@ def format_logs_hint(result: Diagnoses) -> str:
 
 
 def _format_next_steps(summary: ReportSummary) -> str:
-    result, log_hint = summary.result, format_logs_hint(summary.result)
+    result = summary.result
+    log_hint = format_logs_hint(summary.result)
     if summary.problems:
         findings = (finding for problem in summary.problems for finding in problem.findings)
         is_open = log_hint and any(finding.has_uncertain_cause for finding in findings)

@@ -58,9 +58,13 @@ _STATUS_LABELS = {
 _STUCK_FINDING_IDS = get_ids_with_trait(FindingTrait.NO_FETCH)
 
 _LOSS_CAUSES = {
-    "flush": "a flush", "restart": "a restart", "rollback": "a rollback", "drain": "a drain",
-    "obliterate": "an obliterate", "eviction": "an eviction",
-}  # fmt: skip
+    "flush": "a flush",
+    "restart": "a restart",
+    "rollback": "a rollback",
+    "drain": "a drain",
+    "obliterate": "an obliterate",
+    "eviction": "an eviction",
+}
 
 
 class ReportSummary:
@@ -93,7 +97,8 @@ class ReportSummary:
             return screen.format_headline(
                 self._summarize_problems(), "red" if is_critical else "yellow"
             )
-        opening, caveats = self._describe_job_status(), list(self._iter_caveats())
+        opening = self._describe_job_status()
+        caveats = list(self._iter_caveats())
         if not caveats:
             return screen.format_headline(
                 opening, "green" if self.result.job_health == "ok" else "yellow"
@@ -104,7 +109,8 @@ class ReportSummary:
         return screen.format_headline(". ".join(filter(None, (opening, statement))), "yellow")
 
     def _summarize_problems(self) -> str:
-        first, others = self.problems[0].first, len(self.problems) - 1
+        first = self.problems[0].first
+        others = len(self.problems) - 1
         if all(problem.first.queue for problem in self.problems):
             count = len(self._problem_queues)
             line = f"{self._format_queue_ratio(count)} {'has' if count == 1 else 'have'} a problem"
@@ -215,7 +221,8 @@ class ReportSummary:
         if not self.problems and parts[1:]:
             # "No problems" would be misleading if something needs attention.
             parts[:1] = [] if attention or server_concerns else ["no current problems found"]
-        target, coverage = result.target, result.coverage
+        target = result.target
+        coverage = result.coverage
         if coverage is not None and coverage.nodes > 1:
             target += f" ({coverage.nodes_searched} of {coverage.nodes} Redis Cluster masters)"
         return screen.wrap_paragraph(f"Checked {target}: {', '.join(parts)}.")

@@ -40,7 +40,10 @@ class FixSession(ExitStack):
         self._dry_run = dry_run
         self.plans: list[str] = []
         """The plans printed during a dry run."""
-        self._output, self._task, self._option, self._yes = output, task, option, yes
+        self._output = output
+        self._task = task
+        self._option = option
+        self._yes = yes
         self._server: ConnectedServer | None = None
         self._details: dict[str, object] = {}
         """The log entry of the plan that is being carried out."""
@@ -237,9 +240,13 @@ def free_memory(
     with FixSession(output, "clean", "--free-memory", yes=yes, dry_run=dry_run) as change:
         try:
             result = run.free_memory(
-                request, spec, agree=change.confirm, reached=change.on_connected,
-                searching=change.on_scan_progress, deleted=change.on_deleted,
-            )  # fmt: skip
+                request,
+                spec,
+                agree=change.confirm,
+                reached=change.on_connected,
+                searching=change.on_scan_progress,
+                deleted=change.on_deleted,
+            )
         except run.DryRunExit:
             return change.report_dry_run()
     if output.json:
@@ -282,7 +289,8 @@ def _cleanup_result_to_dict(result: "FreeMemoryResult") -> dict[str, object]:
 
 
 def _format_cleanup_result(result: "FreeMemoryResult") -> str:
-    title, color = f"Nothing can be deleted safely from {result.target}", "yellow"
+    title = f"Nothing can be deleted safely from {result.target}"
+    color = "yellow"
     usage = f"Memory usage is {result.before}."
     if result.jobs or result.events:
         deleted = (
@@ -294,5 +302,6 @@ def _format_cleanup_result(result: "FreeMemoryResult") -> str:
             f"Memory usage is now {result.after}. Before, it was {human_bytes(result.before.used)}."
         )
     elif result.before.is_below_target:
-        title, color = f"Nothing to delete: the memory of {result.target} is not full", "bold"
+        title = f"Nothing to delete: the memory of {result.target} is not full"
+        color = "bold"
     return screen.join_lines(screen.format_headline(title, color), screen.wrap_paragraph(usage))

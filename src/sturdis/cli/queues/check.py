@@ -74,7 +74,8 @@ def check(
         rules = (*collect_ignore_rules(output, ignore, place.spec), *local_rules)
         measure = checking.can_measure_memory(conn)
         report = checking.check(conn, names=names, measure=measure, progress=progress, ignore=rules)
-    server, commands = connected_server.name, connected_server.commands
+    server = connected_server.name
+    commands = connected_server.commands
     warn_about_unused_rules(output, ignore, _iter_ignore_subjects(report))
     if output.json:
         output.print_json({"target": server, **report_to_dict(report, commands)})

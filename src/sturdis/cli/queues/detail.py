@@ -169,7 +169,8 @@ def _format_workers(detail: QueueDetail) -> str:
         )
         for worker in detail.workers[:MAX_ROWS_SHOWN]
     )
-    total, headers = len(detail.workers), ("address", "name", "library", "connected for")
+    total = len(detail.workers)
+    headers = ("address", "name", "library", "connected for")
     return screen.join_lines(
         screen.format_headline(
             f"{pluralize(total, 'worker')} connected{_format_truncation_note(total)}"

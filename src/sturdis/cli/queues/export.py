@@ -63,9 +63,13 @@ def export(
         progress.track_task(output, "Exporting") as show,
     ):
         export_result = export_run.export(
-            link, file, names, server=server, skips_large=True,
+            link,
+            file,
+            names,
+            server=server,
+            skips_large=True,
             progress=lambda jobs: show("Exporting", jobs, unit="jobs"),
-        )  # fmt: skip
+        )
     for warning in _iter_warnings(export_result):
         output.warning(warning)
     if file.suffix == ".gz":
@@ -103,7 +107,8 @@ def _result_to_dict(export_result: "QueueExportResult") -> dict[str, object]:
 def _format_summary(
     server: str, file: Path, export_result: "QueueExportResult", *, is_search: bool
 ) -> str:
-    counts, coverage = export_result.tally, export_result.coverage
+    counts = export_result.tally
+    coverage = export_result.coverage
     count = len(export_result.queues)
     queues = str(export_result.queues[0]) if count == 1 else pluralize(count, "queue")
     states: Counter[str] = Counter()

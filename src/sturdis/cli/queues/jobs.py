@@ -96,11 +96,18 @@ class SearchOptions:
 
         where = compile_condition(self.where) if self.where else None
         return JobSearch(
-            states=self.states or default, where=where, reason=self.reason, name=self.name, since=self.since,
-            data=[*map(parse_data_filter, self.data)], contains=self.contains,
-            ids=[*dict.fromkeys(map(os.fsencode, ids))], signature=self.signature,
-            failed_after=self.failed_after, failed_before=self.failed_before,
-        )  # fmt: skip
+            states=self.states or default,
+            where=where,
+            reason=self.reason,
+            name=self.name,
+            since=self.since,
+            data=[*map(parse_data_filter, self.data)],
+            contains=self.contains,
+            ids=[*dict.fromkeys(map(os.fsencode, ids))],
+            signature=self.signature,
+            failed_after=self.failed_after,
+            failed_before=self.failed_before,
+        )
 
 
 def _validate_not_empty(_ctx: click.Context, param: click.Parameter, value: object) -> object:
@@ -268,7 +275,8 @@ def find(
     from sturdis.queues import find as finding
     from sturdis.queues import undo_file
 
-    search, unevaluated = what.to_search(STATES), finding.UnevaluatedJobs()
+    search = what.to_search(STATES)
+    unevaluated = finding.UnevaluatedJobs()
     if queue is None:
         return _find_in_all_queues(output, search, limit, target=target, place=place)
     with (
@@ -542,19 +550,25 @@ def remove(
 
 
 def _run_job_action(
-    output: Output, action: "Action", name: str, search: "JobSearch", target: str | None,
-    place: ServerOptions, options: ChangeOptions, version: int | None = None, *, resets: bool = False,
-) -> int:  # fmt: skip
+    output: Output,
+    action: "Action",
+    name: str,
+    search: "JobSearch",
+    target: str | None,
+    place: ServerOptions,
+    options: ChangeOptions,
+    version: int | None = None,
+    *,
+    resets: bool = False,
+) -> int:
     """Show the plan for an action, confirm and execute it, and return the exit code."""
     from msgspec.structs import replace
 
     from sturdis.model.bullmq.queues import parse_queue_name
     from sturdis.queues import change_rules
 
-    queue, search = (
-        parse_queue_name(name),
-        replace(search, states=change_rules.get_search_states(action, search)),
-    )
+    queue = parse_queue_name(name)
+    search = replace(search, states=change_rules.get_search_states(action, search))
     with place.open_connection(output, target, f"queues {action}", name) as (
         link,
         server,
@@ -562,9 +576,14 @@ def _run_job_action(
     ):
         with _track_search_progress(output) as counter:
             plan = change_rules.plan_change(
-                link, queue, action, search,
-                release=version, searched=counter.update, resets_attempts=resets,
-            )  # fmt: skip
+                link,
+                queue,
+                action,
+                search,
+                release=version,
+                searched=counter.update,
+                resets_attempts=resets,
+            )
         if options.dry_run or not plan.selected.count:
             _show_plan(output, server, plan)
             return CHECK_FAILED if plan.selected.count < len(search.ids) else OK
@@ -574,10 +593,8 @@ def _run_job_action(
         output.text(format_plan(plan, file) + "\n", err=True)
         confirm_change(options, "no jobs were changed")
         summary = queue_name_fields(queue) | {"jobs": 0, "export": file and str(file.absolute())}
-        undo_hint, skip_reasons = (
-            format_undo_hint(commands, file) if action == "remove" else "",
-            {**plan.stayed},
-        )
+        undo_hint = format_undo_hint(commands, file) if action == "remove" else ""
+        skip_reasons = {**plan.stayed}
         label = f"{_PROGRESS_LABELS[action]} jobs (Ctrl-C stops safely)"
         with (
             report_on_interrupt(output, action, summary, undo_hint),

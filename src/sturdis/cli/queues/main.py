@@ -55,10 +55,20 @@ def command() -> None:
 
 
 for task in (
-    queue_memory.memory, queue_changes.clean, queue_jobs.find, queue_jobs.retry, queue_jobs.remove,
-    queue_jobs.promote, queue_pause.pause, queue_pause.resume, queue_restore.restore,
-    queue_export.export, queue_check.check, queue_repair.repair, queue_board.board,
-):  # fmt: skip
+    queue_memory.memory,
+    queue_changes.clean,
+    queue_jobs.find,
+    queue_jobs.retry,
+    queue_jobs.remove,
+    queue_jobs.promote,
+    queue_pause.pause,
+    queue_pause.resume,
+    queue_restore.restore,
+    queue_export.export,
+    queue_check.check,
+    queue_repair.repair,
+    queue_board.board,
+):
     command.add_command(task)
 
 
@@ -103,10 +113,8 @@ def list_queues(
                 server, every=SAMPLE_INTERVAL_SECONDS, search_seconds=seconds, progress=progress
             )
             (overview,) = islice(tables, 1)
-    name, max_rows = (
-        server.name,
-        None if shows_all or not is_terminal(sys.stdout) else MAX_QUEUES_SHOWN,
-    )
+    name = server.name
+    max_rows = None if shows_all or not is_terminal(sys.stdout) else MAX_QUEUES_SHOWN
     if output.json:
         output.print_json(_overview_to_dict(name, overview))
     else:

@@ -67,7 +67,8 @@ def memory(
             )
         with Masters(link) as masters:
             usage = measuring.get_total_usage(masters)
-    coverage, shares = report.coverage, report.shares
+    coverage = report.coverage
+    shares = report.shares
     if output.json:
         totals = {"used": usage.used, "maxmemory": usage.limit, "attributed": _sum_sizes(shares)}
         scan_fields = {"keys": report.keys, "keys_measured": report.keys_checked}

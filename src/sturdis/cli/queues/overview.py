@@ -121,7 +121,8 @@ def _format_table(rows: Sequence[QueueRow], max_rows: int | None) -> str:
     names = [row.queue.short_name for row in rows]
     columns = [*COLUMNS] if any(row.parents for row in visible_rows) else [*COLUMNS[:-1]]
     cells = [_format_cells(row) for row in visible_rows]
-    gap, width = screen.COLUMN_GAP, None
+    gap = screen.COLUMN_GAP
+    width = None
     if is_terminal(sys.stdout):
         width = shutil.get_terminal_size().columns
 

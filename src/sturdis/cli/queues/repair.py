@@ -246,16 +246,20 @@ def _print_result(
     exports = [path for path in files if path and path.exists()]
     if output.json:
         fixed = [outcome.fixed for outcome in outcomes] if outcomes else [0] * len(plan.steps)
-        output.print_json({
-            "target": server,
-            "dry_run": outcomes is None and bool(plan.steps),
-            "fixed": sum(fixed),
-            "steps": [_step_to_dict(*row, commands) for row in zip(plan.steps, fixed, strict=True)],
-            "left": [queue_check.problem_to_dict(problem, commands) for problem in plan.left],
-            "stuck": [queue_check.problem_to_dict(problem, commands) for problem in plan.stuck],
-            "exports": [str(path.absolute()) for path in exports],
-            "gaps": report.gaps,
-        })  # fmt: skip
+        output.print_json(
+            {
+                "target": server,
+                "dry_run": outcomes is None and bool(plan.steps),
+                "fixed": sum(fixed),
+                "steps": [
+                    _step_to_dict(*row, commands) for row in zip(plan.steps, fixed, strict=True)
+                ],
+                "left": [queue_check.problem_to_dict(problem, commands) for problem in plan.left],
+                "stuck": [queue_check.problem_to_dict(problem, commands) for problem in plan.stuck],
+                "exports": [str(path.absolute()) for path in exports],
+                "gaps": report.gaps,
+            }
+        )
         return
     parts = [_format_plan(server, plan, None) if outcomes is None else _format_outcomes(outcomes)]
     parts += [_format_undo_hint(commands, path) for path in exports]

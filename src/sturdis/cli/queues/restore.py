@@ -75,11 +75,9 @@ def restore(
     from sturdis.access.bullmq.restore_file import read_summary
     from sturdis.cli.restore import jobs as restore_jobs
 
-    allow_rerun, version, source_db = (
-        options["again"],
-        options["release"] or 0,
-        options["source_db"],
-    )
+    allow_rerun = options["again"]
+    version = options["release"] or 0
+    source_db = options["source_db"]
     with spinner(f"reading {file}"):
         export = read_summary(file)
     with place.connect(output, target, "queues restore", str(file)) as server:

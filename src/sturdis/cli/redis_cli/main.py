@@ -88,7 +88,8 @@ def command(
     if not words and not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
         raise click.MissingParameter(param_hint="COMMAND…", param_type="argument")
     _reject_streaming_command(words)
-    spec, where = place.spec, place.where
+    spec = place.spec
+    where = place.where
     if where.context is None and db is None and (where.namespace or "").isdecimal():
         db = int(where.namespace or 0)  # -n of redis-cli
         place = replace(place, where=ClusterOptions(None, None))

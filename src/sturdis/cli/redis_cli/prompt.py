@@ -57,7 +57,10 @@ class Prompt:
         connect: Callable[..., RedisConnection] = RedisConnection,
     ) -> None:
         self._connect = connect
-        self._output, self._address, self._name, self._send = output, address, name, send
+        self._output = output
+        self._address = address
+        self._name = name
+        self._send = send
         self._link: RedisConnection | None = connect(address, reply_seconds=None)
 
     def __str__(self) -> str:

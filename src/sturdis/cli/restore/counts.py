@@ -131,7 +131,8 @@ def _find_outcome(
 
 def format_states_table(by_queue: Mapping[str, Mapping[str, int]], most: int) -> str:
     """Format job counts as a table of up to `most` queues, with one column per state."""
-    rows, hidden_queues = [*by_queue.items()][:most], [*by_queue.values()][most:]
+    rows = [*by_queue.items()][:most]
+    hidden_queues = [*by_queue.values()][most:]
     used_states = {state for _name, counts in rows for state, jobs in counts.items() if jobs}
     states = [
         *(state for state in _STATE_ORDER if state in used_states),

@@ -140,7 +140,9 @@ def perform_restore(
     values |= plan_to_dict(plan, origin)
     if choices.dry_run:
         return RestoreOutput(OK, values, screen.join_sections(plan_output, screen.DRY_RUN_MESSAGE))
-    result, mapping_path, counts = JobRestoreResult.from_plan(plan), None, origin.count_jobs(plan)
+    result = JobRestoreResult.from_plan(plan)
+    mapping_path = None
+    counts = origin.count_jobs(plan)
     # Even with nothing to restore, --yes records on the server which jobs were replaced by newer
     # ones with the same deduplication id.
     if plan.is_empty and not (plan.duplicates and choices.yes):
@@ -179,9 +181,15 @@ def perform_restore(
 
 
 def _restore(
-    output: Output, server: str, conn: RedisConnection, path: Path, *,
-    plan: JobRestorePlan, origin: RestoreOrigin, options: JobRestoreOptions,
-) -> JobRestoreResult:  # fmt: skip
+    output: Output,
+    server: str,
+    conn: RedisConnection,
+    path: Path,
+    *,
+    plan: JobRestorePlan,
+    origin: RestoreOrigin,
+    options: JobRestoreOptions,
+) -> JobRestoreResult:
     log_entry: dict[str, object] = {"jobs": 0, "queues": [*map(str, plan.saved.releases)]}
     if origin.saved:
         log_entry["export"] = str(path.absolute())
@@ -223,7 +231,8 @@ def format_plan(
 ) -> str:
     """Format a restore plan, including the jobs it skips."""
     if counts := origin.count_jobs(plan):
-        total, table = counts.headline_count, counts.format_table(MAX_QUEUES_SHOWN)
+        total = counts.headline_count
+        table = counts.format_table(MAX_QUEUES_SHOWN)
     else:
         rows = (
             (str(queue), f"{sum(states.values()):,}", _format_state_counts(states))
@@ -457,7 +466,9 @@ def _serialize_children(children: Sequence[FailedChild]) -> list[dict[str, objec
 
 def plan_to_dict(plan: JobRestorePlan, origin: RestoreOrigin | None = None) -> dict[str, object]:
     """Convert a plan to a JSON-serializable dict."""
-    origin, by_queue, saved = origin or RestoreOrigin(), _count_by_queue(plan), plan.saved
+    origin = origin or RestoreOrigin()
+    by_queue = _count_by_queue(plan)
+    saved = plan.saved
     counts = origin.count_jobs(plan)
     return {
         "jobs": plan.jobs.total(),

@@ -157,7 +157,8 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
     if target is not None and place is not None:
         raise multiple_targets_error(ctx)
     is_server = target is not None or "://" in (place or "")
-    place, reach = place if target is None else target, options.pop("reach")
+    place = place if target is None else target
+    reach = options.pop("reach")
     # Cached, since it may warn, and ask for the password.
     request = cache(lambda: reach.server(output, place, "restore", options["store"]))
     opts = RestoreOptions(place=place, is_server=is_server, target=request, **options)

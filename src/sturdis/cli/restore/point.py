@@ -128,7 +128,8 @@ def _iter_caveats(restored: RestoreResult, resolved: ResolvedPoint) -> Iterator[
         started_at = format_time_ms(restored.unfinished_ms)
         yield f"Later writes are missing, because the snapshot from {started_at} is incomplete."
     for gap in resolved.gaps[:MAX_GAPS_SHOWN]:
-        since, until = format_time_ms(gap.since_ms), format_time_ms(gap.until_ms)
+        since = format_time_ms(gap.since_ms)
+        until = format_time_ms(gap.until_ms)
         keys = (
             "" if gap.keys is None else f" The server then had {units.pluralize(gap.keys, 'key')}."
         )

@@ -44,7 +44,8 @@ class QueueRestoreSession:
     """Runs the queue restores for one command, then checks for stuck jobs."""
 
     def __init__(self, output: Output, typed: RestoreOptions) -> None:
-        self._output, self._opts = output, typed
+        self._output = output
+        self._opts = typed
         self._backup = open_backup(typed.store)
         self._source = create_source(self._backup, typed.store)
         self._validate_options()
@@ -66,7 +67,9 @@ class QueueRestoreSession:
 
     def restore_queues(self, wanted: plan.RequestedPoint) -> int:
         """Restore the queues selected by `--queue` or `--all-queues` and return the exit code."""
-        output, opts, source = self._output, self._opts, self._source
+        output = self._output
+        opts = self._opts
+        source = self._source
         request = replace(self._request, wanted=wanted)
         with self._restore_context():
             request = source.prepare(request, opts.moment, self._server, output.warning)
@@ -86,7 +89,8 @@ class QueueRestoreSession:
 
     def restore_requested_losses(self) -> int:
         """Restore the losses that `--loss` selects, and return the exit code."""
-        opts, server = self._opts, self._server
+        opts = self._opts
+        server = self._server
         advice = (
             BackupCommandBuilder.from_server(opts.store, server)
             if server
@@ -113,7 +117,8 @@ class QueueRestoreSession:
 
         `in_all_databases` overrides a database in the address, for losses chosen from a list.
         """
-        status, results = OK, list[dict[str, object]]()
+        status = OK
+        results = list[dict[str, object]]()
         # Restored jobs go to the front of the queue. Restore newest first so that the oldest run
         # first.
         for number, loss in enumerate(sorted(losses, key=lambda loss: -loss.time_ms)):
@@ -134,7 +139,8 @@ class QueueRestoreSession:
         return status
 
     def _restore_loss(self, loss: OpenLoss, *, in_all_databases: bool) -> Iterator[RestoreOutput]:
-        server, databases = self._server, {queue.db or 0 for queue in loss.queues}
+        server = self._server
+        databases = {queue.db or 0 for queue in loss.queues}
         if server and in_all_databases and databases != {server.address.db}:
             server = server.without_db()
         with self._restore_context():
@@ -157,12 +163,19 @@ class QueueRestoreSession:
         server: ConnectedServer | None,
         loss: OpenLoss | None = None,
     ) -> RestoreOutput:
-        output, opts = self._output, self._opts
+        output = self._output
+        opts = self._opts
         find_left_out = partial(find_skipped_losses, self._backup, request, server, output.warning)
         result, affected = queues.recover(
-            output, self._source, request, server, dry_run=opts.dry_run, yes=opts.yes,
-            find_left_out=find_left_out, loss=loss,
-        )  # fmt: skip
+            output,
+            self._source,
+            request,
+            server,
+            dry_run=opts.dry_run,
+            yes=opts.yes,
+            find_left_out=find_left_out,
+            loss=loss,
+        )
         if not output.json:
             output.text(result.text)
         if server and not opts.dry_run:
@@ -181,7 +194,8 @@ class QueueRestoreSession:
 
     def _results_to_dict(self, results: Sequence[dict[str, object]]) -> dict[str, object]:
         """Build the JSON output for `--loss`, adding the `--queue` fields for a single loss."""
-        opts, server = self._opts, self._server
+        opts = self._opts
+        server = self._server
         values = {"target": server and server.name, "dry_run": opts.dry_run, "store": opts.store}
         totals = {
             name: sum(number for result in results if isinstance(number := result.get(name), int))
@@ -204,7 +218,9 @@ class QueueRestoreSession:
 
     def _report_stuck_jobs(self) -> dict[str, object]:
         """Report the parents and schedulers that can never run, and return the JSON fields."""
-        output, stuck, gaps = self._output, list[dict[str, object]](), list[str]()
+        output = self._output
+        stuck = list[dict[str, object]]()
+        gaps = list[str]()
         for server, affected in self._affected_queues.values():
             check_result = self._find_stuck_jobs(server, affected)
             stuck += map(loss_screen.stuck_job_to_dict, check_result.stuck)

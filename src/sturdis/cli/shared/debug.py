@@ -48,8 +48,11 @@ def start() -> None:
 
     logger.debug(
         "sturdis %s, Python %s, %s %s",
-        get_version(), platform.python_version(), sys.platform, platform.machine(),
-    )  # fmt: skip
+        get_version(),
+        platform.python_version(),
+        sys.platform,
+        platform.machine(),
+    )
     installed = []
     for name in LIBRARIES:
         with suppress(metadata.PackageNotFoundError):

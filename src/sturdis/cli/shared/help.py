@@ -29,7 +29,8 @@ class StyledHelpCommand(click.Command):
         """Return click's help option with a custom description and callback."""
         option = super().get_help_option(ctx)
         if option:
-            option.help, option.callback = "Show this help.", _print_help
+            option.help = "Show this help."
+            option.callback = _print_help
         return option
 
     def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -85,9 +86,11 @@ class SturdisCommand(StyledHelpCommand):
         rare = [option for option in others if option not in shared]
         # Without a target, the shared options only choose the config file and the namespace.
         if "--target" not in by_name:
-            rare, shared = [*shared, *rare], []
+            rare = [*shared, *rare]
+            shared = []
         if not common:
-            common, rare = rare, []
+            common = rare
+            rare = []
         write_options(formatter, ctx, "Options", common)
         write_options(formatter, ctx, "Options that change data", mutating)
         write_options(formatter, ctx, "More options", rare)

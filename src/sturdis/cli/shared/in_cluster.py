@@ -45,9 +45,12 @@ def cluster_options(command: Command) -> Command:
 
     @functools.wraps(command)
     def dispatch(
-        *arguments: Any, where: ClusterOptions, spec_file: Path | None, environment: str | None,
+        *arguments: Any,
+        where: ClusterOptions,
+        spec_file: Path | None,
+        environment: str | None,
         **kwargs: Any,
-    ) -> Any:  # fmt: skip
+    ) -> Any:
         ctx = click.get_current_context()
         if where.is_cluster_selected(ctx.params.get("target")):
             return _run_in_pod(ctx, where, spec_file, environment)
@@ -63,7 +66,8 @@ def cluster_options(command: Command) -> Command:
     decorated = options.cluster_options(options.spec_option()(dispatch))
     for option in decorated.__click_params__:  # type: ignore[attr-defined]
         if option.name == "context":
-            option.is_eager, option.callback = True, _make_store_optional
+            option.is_eager = True
+            option.callback = _make_store_optional
     return decorated
 
 
@@ -82,7 +86,8 @@ def _run_in_pod(
     from sturdis.model.spec.load import load_spec
     from sturdis.model.target import ClusterRequest
 
-    output, user_args = ctx.ensure_object(Output), build_pod_args(ctx)
+    output = ctx.ensure_object(Output)
+    user_args = build_pod_args(ctx)
     commands = options.make_command_builder(spec_file, environment)
     request = ClusterRequest(where.context, where.namespace, None, commands)
     zone = to_posix_timezone(os.environ.get("TZ", "/etc/localtime"))
@@ -154,7 +159,8 @@ def _get_subcommand_path(ctx: click.Context) -> list[str]:
 
 def _iter_explicit_options(ctx: click.Context) -> Iterator[str]:
     for option in ctx.command.params:
-        name, flag = str(option.name), max(option.opts, key=len)
+        name = str(option.name)
+        flag = max(option.opts, key=len)
         is_explicit = ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
         if not (is_explicit and isinstance(option, click.Option) and name in ctx.params):
             continue
@@ -257,7 +263,8 @@ class _PodRelay:
     def __init__(self, task: "TaskPod", commands: Commands, *, rewrites: bool) -> None:
         from sturdis.model.render import task_pod
 
-        self._task, self._rewrites = task, rewrites
+        self._task = task
+        self._rewrites = rewrites
         self._commands = commands
         self._has_terminal = all(map(is_terminal, (sys.stdin, sys.stdout, sys.stderr)))
         self._implied = (task.archived.store, task.archived.target, task_pod.SERVER_BINARY_PATH)
@@ -283,7 +290,8 @@ class _PodRelay:
             last_line.decode(errors="replace")
         )
         if self._rewrites and can_buffer:
-            data, self._partial_lines[channel] = data.removesuffix(last_line), last_line
+            data = data.removesuffix(last_line)
+            self._partial_lines[channel] = last_line
         self._print(channel, data)
 
     def _print(self, channel: int, data: bytes) -> None:

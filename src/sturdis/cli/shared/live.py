@@ -59,7 +59,8 @@ class _StatusLine:
         return self.step or next(reversed(self.spinners), None)
 
     def _animate(self) -> None:
-        delay, renderer = INITIAL_DELAY_SECONDS, None
+        delay = INITIAL_DELAY_SECONDS
+        renderer = None
         while True:
             clock.sleep(delay)
             delay = FRAME_SECONDS
@@ -77,7 +78,8 @@ class _StatusLine:
             # Outside the lock: the main thread may print while it holds a module's import lock.
             from sturdis.cli.shared.frames import FrameRenderer
 
-            renderer, delay = FrameRenderer(sys.stderr), 0
+            renderer = FrameRenderer(sys.stderr)
+            delay = 0
 
 
 _line = _StatusLine()

@@ -72,7 +72,8 @@ def json_option(command: Command) -> Command:
 def _get_server_argument() -> str | None:
     """Return the server address given as the target or with `--into`, if any."""
     params = click.get_current_context().params
-    target, destination = params.get("target"), params.get("place")
+    target = params.get("target")
+    destination = params.get("place")
     if isinstance(target, str):
         return target
     return destination if isinstance(destination, str) and "://" in destination else None
@@ -202,7 +203,8 @@ def _find_unused_filename(preferred_name: str) -> str:
 
     An export refuses an existing file, and restoring that file would bring back older jobs.
     """
-    name, number = preferred_name, 1
+    name = preferred_name
+    number = 1
     while os.path.lexists(name):
         number += 1
         name = preferred_name.replace(".", f"-{number}.")

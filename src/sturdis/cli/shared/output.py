@@ -32,7 +32,8 @@ class Output:
         `more` adds extra JSON fields. Write errors are ignored, since the exit code still signals
         the failure.
         """
-        what, why = redact_passwords(error.what), redact_passwords(error.why)
+        what = redact_passwords(error.what)
+        why = redact_passwords(error.why)
         advice = redact_passwords(error.do, keep_users=True)
         with contextlib.suppress(OutputError):
             if self.json:

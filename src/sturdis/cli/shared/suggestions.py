@@ -203,7 +203,8 @@ def _get_command_names(ctx: click.Context) -> list[str]:
 def _build_equivalent_url(arguments: Sequence[str]) -> tuple[str, list[str]]:
     """Convert other tools' connection options to a URL, also returning the remaining args."""
     parts = {"host": "localhost", "port": "6379", "db": "", "user": ""}
-    scheme, other_args = "redis", []
+    scheme = "redis"
+    other_args = []
     args = iter(arguments)
     for arg in args:
         name, equals, value = arg.partition("=")

@@ -104,7 +104,8 @@ class TargetCommand(SturdisCommand):
         """Return the indexes of options and positional arguments, skipping option values."""
         options = (param for param in self.get_params(ctx) if isinstance(param, click.Option))
         with_value = {name for param in options if not param.is_flag for name in param.opts}
-        positions, is_value = ArgPositions([], [], []), False
+        positions = ArgPositions([], [], [])
+        is_value = False
         for position, word in enumerate(words):
             if is_value:
                 is_value = False

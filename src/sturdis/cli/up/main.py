@@ -159,11 +159,21 @@ def command(
         return _run_detached(output, dashboard_port)
     spec, retention = load.load_with_retention(spec_file, environment)
     request = UpRequest(
-        spec=spec, data=data, ephemeral=ephemeral, server=server, port=port, bind=bind, adopt=adopt,
-        metrics_port=metrics_port, command=command_line, drills=drills, archive=archive,
-        password=_read_password(password_file), promote=promote,
+        spec=spec,
+        data=data,
+        ephemeral=ephemeral,
+        server=server,
+        port=port,
+        bind=bind,
+        adopt=adopt,
+        metrics_port=metrics_port,
+        command=command_line,
+        drills=drills,
+        archive=archive,
+        password=_read_password(password_file),
+        promote=promote,
         keep=retention if keep is None and archive and spec.archive.prove else keep,
-    )  # fmt: skip
+    )
     return _run(output, request, board=board, dashboard_port=dashboard_port)
 
 

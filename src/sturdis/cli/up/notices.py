@@ -72,17 +72,17 @@ def make_text_printer(output: Output, *, beside_command: bool) -> ServerNoticeHa
                     f"{sturdis()} verify",
                 )
                 footer = screen.join_sections(verify, "Press Ctrl-C to stop the server.")
-                text, to_stderr = format_banner(serving, footer), False
+                text = format_banner(serving, footer)
+                to_stderr = False
             case supervisor.ServerReady(serving=serving):
                 headline = f"sturdis: Redis is running at {serving.url} ({serving.server})"
                 # With sentinels, the note is about the password.
                 notes = _format_notes(serving, "sturdis:") if serving.sentinels is None else ""
-                text, to_stderr = screen.join_lines(headline, notes), True
+                text = screen.join_lines(headline, notes)
+                to_stderr = True
             case _:
-                text, to_stderr = (
-                    "\n".join(f"sturdis: {line}" for line in _format_notice_lines(notice)),
-                    True,
-                )
+                text = "\n".join(f"sturdis: {line}" for line in _format_notice_lines(notice))
+                to_stderr = True
         loading.finish()
         output.text(text, err=to_stderr)
 

@@ -24,10 +24,12 @@ def send_heartbeats(
     stop = Event()
 
     def run(call: HeartbeatSender) -> None:
-        due, last_failure = 0.0, ""
+        due = 0.0
+        last_failure = ""
         while not stop.wait(POLL_SECONDS):
             if time.monotonic() >= due and is_current():
-                due, failure = time.monotonic() + INTERVAL_SECONDS, call()
+                due = time.monotonic() + INTERVAL_SECONDS
+                failure = call()
                 if failure and failure != last_failure:
                     notify(HeartbeatFailed(failure))
                 last_failure = failure

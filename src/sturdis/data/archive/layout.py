@@ -399,7 +399,9 @@ def split_stream(
     Raises:
         ArchiveError: `archive.damaged`.
     """
-    source, buffer, offset = iter(chunks), bytearray(), 0
+    source = iter(chunks)
+    buffer = bytearray()
+    offset = 0
 
     def fill(size: int) -> int:
         while len(buffer) < size and (chunk := next(source, None)) is not None:

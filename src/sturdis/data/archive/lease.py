@@ -141,7 +141,9 @@ class Lease:
         expect: Sequence[str] = (),
     ) -> None:
         self._expect = expectations.filter_drain_rules(expect)
-        self._store, self._is_able, self._warn = store, is_able, warn
+        self._store = store
+        self._is_able = is_able
+        self._warn = warn
         self._has_warned = False
         self._lock = RLock()
         self._record: ArchiverRecord | None = None
@@ -263,7 +265,8 @@ class Lease:
             with suppress(SturdisError):
                 if self._record and (stored := read(self._store)) and stored.id == self._record.id:
                     self._write(replace(self._record, is_running=False))
-            self._record, self._is_written = None, False
+            self._record = None
+            self._is_written = False
 
     def _poll(self) -> None:
         with self._lock, suppress(SturdisError):

@@ -54,14 +54,16 @@ def _iter_decryptable_chains(store: Store, chains: Sequence[Chain]) -> Iterator[
     yield from encryption.filter_decryptable(store, chains)
     for chain in chains:
         if period := encryption.find_locked_period(store, chain.name):
-            why, advice = key_periods.describe_missing_key(period), key_periods.ADD_KEY_HINT
+            why = key_periods.describe_missing_key(period)
+            advice = key_periods.ADD_KEY_HINT
             raise ArchiveError(
                 "archive.key", f"{chain.name} is missing from the log", why=why, do=advice
             )
 
 
 def _iter_segment_commands(segment: StreamSegment) -> Iterator[tuple[int, LoggedCommand]]:
-    head, prefix = segment.head, segment.prefix
+    head = segment.head
+    prefix = segment.prefix
     for command in parse_commands(segment.body):
         if command.start >= prefix:
             offset = head.start + command.start - prefix
@@ -98,7 +100,8 @@ def _iter_chain_deletions(
 def iter_bulk_deletions(address: str) -> Iterator[DeletionEvent]:
     """Yield a backup's bulk deletions, oldest first. Raises the same errors as `log`."""
     store = open_store(address)
-    chains, index = segments.load_chains(store), DeletionIndex(store)
+    chains = segments.load_chains(store)
+    index = DeletionIndex(store)
     for chain in _iter_decryptable_chains(store, chains):
         yield from _iter_chain_deletions(
             index, chain, lambda part: segments.read_segments(store, part, part.segments)
@@ -113,12 +116,14 @@ def summarize_log(
     A second reader runs ahead, since the kind of a deletion is only known once it ends.
     """
     store = open_store(address)
-    chains, index = segments.load_chains(store), DeletionIndex(store)
+    chains = segments.load_chains(store)
+    index = DeletionIndex(store)
     for chain in _iter_decryptable_chains(store, chains):
         upcoming = _iter_chain_deletions(
             index, chain, lambda part: segments.read_intact(store, part)
         )
-        event, detector = next(upcoming, None), DeletionDetector()
+        event = next(upcoming, None)
+        detector = DeletionDetector()
         for segment in segments.read_segments(store, chain, chain.segments):
             hidden = {
                 unit.offset

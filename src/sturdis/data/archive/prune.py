@@ -71,7 +71,8 @@ def remove_expired(
     """
     # Use one fresh listing throughout, so that only reviewed objects are removed.
     objects = store.objects()
-    chains, sizes = segments.load_chains(store, objects), dict(objects)
+    chains = segments.load_chains(store, objects)
+    sizes = dict(objects)
     reviewed = loss_detection.load_updated_review(store, sizes)
     all_losses = loss_detection.list_open_losses(store, chains, reviewed)
     open_losses = [loss for loss in all_losses if loss.time_ms <= since]

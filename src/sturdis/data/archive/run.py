@@ -121,20 +121,28 @@ def run(
         AccessError: It refuses the login.
         ArchiveError: The store or the server refuses, or another archiver writes there.
     """
-    store, server = open_store(address), at_address(target, reads_only=True)
+    store = open_store(address)
+    server = at_address(target, reads_only=True)
     server.require_one_server("archive run", CLUSTER_HINT)
     if refuse_stale_snapshot:
         stale_snapshot.reject_unsafe_new_backup(server.address, store)
-    find, notify = _make_server_finder(server, max_loss), add_limit_notices(notify)
+    find = _make_server_finder(server, max_loss)
+    notify = add_limit_notices(notify)
     if max_loss is not None:
         require_max_loss_settings(server.address, max_loss)
         notify = add_settings_recheck(notify, lambda: archiver.address, max_loss)
     for attempt, may_wait in enumerate(_iter_claim_attempts(store, stop, patience, notify)):
         archiver: Archiver = Archiver(
-            server.address, store, _mute_startup_notices(notify) if attempt else notify, every=every,
-            claimed=_find_last_chain(store) if adopt else "", max_loss=max_loss, find_server=find,
-            advice=BackupCommandBuilder.from_server(str(store), server), expect=expect,
-        )  # fmt: skip
+            server.address,
+            store,
+            _mute_startup_notices(notify) if attempt else notify,
+            every=every,
+            claimed=_find_last_chain(store) if adopt else "",
+            max_loss=max_loss,
+            find_server=find,
+            advice=BackupCommandBuilder.from_server(str(store), server),
+            expect=expect,
+        )
         if _try_run_archiver(archiver, stop, maintenance, beat, may_wait=may_wait):
             return
 
@@ -143,7 +151,8 @@ def _iter_claim_attempts(
     store: Store, stop: Event, timeout: float, notify: Callable[[Notice], None]
 ) -> Iterator[bool]:
     """Yield before each attempt to claim the store. The value is True if time remains."""
-    deadline, is_first = time.monotonic() + timeout, True
+    deadline = time.monotonic() + timeout
+    is_first = True
     while not stop.is_set():
         yield time.monotonic() < deadline
         if is_first:
@@ -215,7 +224,8 @@ def accept_losses(
         UsageError: `usage.store`; `usage`: a queue has lost no jobs.
         ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
     """
-    store, accepted = open_store(address), []
+    store = open_store(address)
+    accepted = []
     open_losses = loss_detection.list_open_losses(
         store, segments.load_chains(store), loss_detection.load_updated_review(store)
     )

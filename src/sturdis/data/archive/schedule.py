@@ -60,7 +60,8 @@ def update_schedule(
     """Return the schedule with a new test interval, or None if `seconds` is None."""
     if seconds is None:
         return None
-    every_ms, keep_ms = round(1000 * seconds), round(1000 * (keep or 0))
+    every_ms = round(1000 * seconds)
+    keep_ms = round(1000 * (keep or 0))
     before = before or RestoreTestSchedule(every_ms, now_ms)
     since_ms = min(before.since_ms, now_ms)
     return replace(before, every_ms=every_ms, since_ms=since_ms, keep_ms=keep_ms)

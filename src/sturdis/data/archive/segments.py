@@ -198,7 +198,8 @@ def read_intact(
     Raises:
         ArchiveError: `archive.store`.
     """
-    remaining, number = chain.segments, 0
+    remaining = chain.segments
+    number = 0
     while remaining:
         try:
             for segment in read_segments(store, chain, remaining):
@@ -221,7 +222,8 @@ def _parse_verified(
     name: str, stored: SegmentObject, content: list[bytes]
 ) -> Iterator[StreamSegment]:
     """Yield segments only after the checksum at the end of their object has matched."""
-    buffered, size = [], 0
+    buffered = []
+    size = 0
     segments = _parse_object(name, stored, content)
     for segment in segments:
         buffered.append(segment)
@@ -282,7 +284,8 @@ def read_snapshot(
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    name, digest = chain.snapshot_name(place), hashlib.sha256()
+    name = chain.snapshot_name(place)
+    digest = hashlib.sha256()
     for chunk in decompress(name, store.read(name)):
         digest.update(chunk)
         yield chunk
@@ -297,7 +300,8 @@ def decompress(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
         for number, chunk in enumerate(chunks):
             if number == 0:
                 encryption.reject_encrypted(name, chunk)
-            parts, size = [], 0
+            parts = []
+            size = 0
             for offset in range(0, len(chunk), DECOMPRESS_SLICE_BYTES):
                 if decompressor.eof:
                     raise layout.corruption_error(name, "it has trailing bytes")
@@ -307,7 +311,8 @@ def decompress(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
                 size += len(parts[-1])
                 if size >= CHUNK_SIZE or (size and offset + DECOMPRESS_SLICE_BYTES >= len(chunk)):
                     yield b"".join(parts)
-                    parts, size = [], 0
+                    parts = []
+                    size = 0
     except zstandard.ZstdError as error:
         raise layout.corruption_error(name, str(error)) from error
     if not decompressor.eof:

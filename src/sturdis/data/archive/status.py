@@ -128,7 +128,8 @@ def check_status(
     """
     info = None if link is None else client.info(link, "replication")
     archiver = lease.read(store)
-    lag_bytes, faults = None, list[BackupFault]()
+    lag_bytes = None
+    faults = list[BackupFault]()
     if link is not None and isinstance(info, Mapping):
         coverage = wait_for_coverage(store, link, info, get_store_timeout(archiver))
         lag_bytes, faults = _compare(info, coverage, get_store_timeout(archiver))
@@ -162,10 +163,16 @@ def check_status(
     if link is not None and coverage.newest and (risk := stale_snapshot.read_risk(link.address)):
         notes.append(f"{risk.what}: {risk.why}. To fix this {risk.fix}")
     return StreamStatus(
-        chain=coverage.newest, behind=lag_bytes, proof=test_result, problems=tuple(problems), losses=tuple(losses),
-        notes=tuple(notes), advice=advice, faults=tuple(faults),
+        chain=coverage.newest,
+        behind=lag_bytes,
+        proof=test_result,
+        problems=tuple(problems),
+        losses=tuple(losses),
+        notes=tuple(notes),
+        advice=advice,
+        faults=tuple(faults),
         of_failed_jobs=tuple(review.of_failed_jobs),
-    )  # fmt: skip
+    )
 
 
 def _check_backlog(link: RedisConnection) -> Iterator[BackupFault]:
@@ -207,7 +214,8 @@ def check_restore_tests(
     Raises:
         ArchiveError: `archive.store`.
     """
-    test_result, problems = None, []
+    test_result = None
+    problems = []
     try:
         test_result = segments.last_restore_test(store)
     except ArchiveError as error:
@@ -266,14 +274,16 @@ def wait_for_coverage(
     Raises:
         ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
     """
-    end, deadline = replies.get_int_field(info, "master_repl_offset"), time.monotonic() + seconds
+    end = replies.get_int_field(info, "master_repl_offset")
+    deadline = time.monotonic() + seconds
     checked = 0
     while True:
         offsets = _read_acked_offsets(link, everywhere=checked > 0)
         done = sum(offset >= end for offset in offsets)
         is_last = not offsets or time.monotonic() > deadline or checked == done == len(offsets)
         if done > checked or is_last:
-            coverage, checked = _read_coverage(store, max(offsets, default=None)), done
+            coverage = _read_coverage(store, max(offsets, default=None))
+            checked = done
             if not done or coverage.newest is None or not belongs_to_server(coverage.newest, info):
                 if is_last or done == len(offsets):
                     return coverage
@@ -327,7 +337,9 @@ def _compare(
 ) -> tuple[int | None, list[BackupFault]]:
     """Return the lag in bytes, if it is known, and the faults."""
     end = replies.get_int_field(info, "master_repl_offset")
-    newest, acknowledged, faults = coverage.newest, coverage.acknowledged, []
+    newest = coverage.newest
+    acknowledged = coverage.acknowledged
+    faults = []
     if cause := diagnose_master_link(info):
         faults.append(BackupFault("behind", f"{cause}, so the master's writes are not backed up"))
     if newest is not None and not belongs_to_server(newest, info):
@@ -363,7 +375,8 @@ def check_missing_writes(server: Address, info: Mapping[str, str], chain: Archiv
     An archiver acknowledges PINGs without storing them, and it may write to another store. So the
     bytes between the end of the chain and that offset are read from the server's backlog.
     """
-    start, end = _end_offset(chain), replies.get_int_field(info, "master_repl_offset")
+    start = _end_offset(chain)
+    end = replies.get_int_field(info, "master_repl_offset")
     if start >= end:
         return ""
     end_message = f"the backup ends at {layout.format_time_ms(chain.end_ms)}"

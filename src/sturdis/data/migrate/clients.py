@@ -32,7 +32,8 @@ class ManualClientSwitch:
         Raises:
             MigrateError: `migrate.clients`.
         """
-        deadline, pause = time.monotonic() + self._timeout, threading.Event()
+        deadline = time.monotonic() + self._timeout
+        pause = threading.Event()
         while clients := preflight.parse_clients(leader.list_clients(), CLIENT_NAME):
             if time.monotonic() > deadline:
                 raise preflight.clients_connected_error(str(leader), clients)

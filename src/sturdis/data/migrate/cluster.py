@@ -92,7 +92,9 @@ def connect_in_cluster(
 
 def _adapt_advice_to_cluster(advice: str, environment: ClusterEnvironment) -> str:
     """Rewrite the commands in an error's advice so that they reach servers in the cluster."""
-    old, new, commands = str(environment.old), str(environment.new), environment.commands
+    old = str(environment.old)
+    new = str(environment.new)
+    commands = environment.commands
     empty_target_commands = replace(commands, spec_file="EMPTY")
     list_pods_command = commands.kubectl("get", "pods", "-A", "-o", "wide", namespace="")
     replacements = {
@@ -181,7 +183,8 @@ def _connect_new_server(  # noqa: PLR0917  one caller
     login = kubernetes_pod.read_password(cluster, spec, password)
     if isinstance(login, ClusterError):
         raise login
-    user, port = STURDIS_USER.name if login else None, _choose_port(source)
+    user = STURDIS_USER.name if login else None
+    port = _choose_port(source)
     host = _get_service_hostname(Ref(SERVICE, spec.name, spec.namespace))
     client_address = Address(host, port, username=user, password=login, tls=source.tls)
     internal_endpoint = (

@@ -78,7 +78,8 @@ class ClusterEnvironment(MigrationEnvironment):
         self.commands = cluster.commands
         self.pod = str(self._pods[old])
         self.origins = "the command line", "the config file"
-        original_routing, port = found.before, old.usual.port
+        original_routing = found.before
+        port = old.usual.port
         labels = self._get_master_selector(spec, forwards=forwards)
         self._closed_route = services.build_routing(
             original_routing, labels, port, services.CLOSED_PORT
@@ -212,7 +213,8 @@ class ClusterEnvironment(MigrationEnvironment):
 
     def changes(self, goal: MigrationGoal) -> Iterator[tuple[str, str]]:
         """Yield each planned change in the cluster, as an action and a description."""
-        service, old_server_service = self._old_pod.service, self._old_pod.keeper
+        service = self._old_pod.service
+        old_server_service = self._old_pod.keeper
         if goal is MigrationGoal.MOVE and self._old_server_service is None:
             yield (
                 "create",

@@ -64,10 +64,8 @@ def recheck_mismatches(
 def _find_differing_keys(
     leader: RedisConnection, follower: RedisConnection, keys: Sequence[bytes]
 ) -> list[bytes]:
-    leader_digests, follower_digests = (
-        _read_value_digests(leader, keys),
-        _read_value_digests(follower, keys),
-    )
+    leader_digests = _read_value_digests(leader, keys)
+    follower_digests = _read_value_digests(follower, keys)
     return [key for key in keys if leader_digests.get(key) != follower_digests.get(key)]
 
 
@@ -94,7 +92,8 @@ def _read_value_digests(conn: RedisConnection, keys: Sequence[bytes]) -> dict[by
 
 def _compute_digest(writes: Iterable[Command]) -> tuple[bytes, frozenset[int]]:
     """Return a digest of the commands that rebuild a value, ignoring timestamps."""
-    ordered, unordered = hashlib.sha256(), set[int]()
+    ordered = hashlib.sha256()
+    unordered = set[int]()
     for name, *args in writes:
         if size := ARGS_PER_ELEMENT.get(str(name)):
             elements = zip(*(args[1 + index :: size] for index in range(size)), strict=True)

@@ -70,7 +70,9 @@ def join_advice(remedies: Iterable[str]) -> str:
 
 def find_incompatibilities(transfer: DataTransfer) -> Iterator[tuple[str, str]]:
     """Yield each reason why data would be lost in the transfer, with a remedy."""
-    sender, receiver, (source, target) = transfer.sender, transfer.receiver, transfer.names
+    sender = transfer.sender
+    receiver = transfer.receiver
+    (source, target) = transfer.names
     has_expiring_fields = transfer.inventory.fields_expire
     has_expiring_fields = (
         replies.has_expiring_hash_fields(sender.info)
@@ -116,7 +118,9 @@ def find_incompatibilities(transfer: DataTransfer) -> Iterator[tuple[str, str]]:
 def _check_unsupported_keys(
     transfer: DataTransfer, keys: UnsupportedKeys
 ) -> Iterator[tuple[str, str]]:
-    sender, receiver, (source, target) = transfer.sender, transfer.receiver, transfer.names
+    sender = transfer.sender
+    receiver = transfer.receiver
+    (source, target) = transfer.names
     problem = (
         f"the {source} has {pluralize(keys.count, 'key')} of type {keys.type} (such as "
         f"{keys.example})"
@@ -143,7 +147,9 @@ def _check_unsupported_keys(
 
 def iter_warnings(transfer: DataTransfer) -> Iterator[str]:
     """Yield warnings about non-key data and features that the receiver will lack."""
-    sender, receiver, (source, target) = transfer.sender, transfer.receiver, transfer.names
+    sender = transfer.sender
+    receiver = transfer.receiver
+    (source, target) = transfer.names
     if missing := sorted(sender.modules.keys() - receiver.modules.keys() - {"lua", "vectorset"}):
         pod_note = f". {POD_MODULES_MESSAGE}" if receiver.is_pod else ""
         yield (

@@ -30,7 +30,8 @@ class MigrationEnvironment:
     """CLI options that identify the new server after a failover, if its address is not enough."""
 
     def __init__(self, old: MigrationServer, new: MigrationServer) -> None:
-        self.old, self.new = old, new
+        self.old = old
+        self.new = new
         self.job_address = new.address
         """The address that the test job uses to connect to the new server."""
 

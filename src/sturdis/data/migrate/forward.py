@@ -195,7 +195,8 @@ def require_compatible_access(source: MigrationServer, target: MigrationServer) 
     Raises:
         MigrateError: `migrate.clients`.
     """
-    old, new = source.address, target.address
+    old = source.address
+    new = target.address
     if old.path or (old.tls is None) is not (new.tls is None):
         raise _forwarding_error(
             "only one of the two addresses uses TLS, or the old address is a Unix socket"

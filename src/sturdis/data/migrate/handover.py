@@ -195,7 +195,8 @@ class Handover:
     def _resume_paused_clients(self) -> None:
         if self._paused_side is None:
             return
-        leader, self._paused_side = self._servers[self._paused_side], None
+        leader = self._servers[self._paused_side]
+        self._paused_side = None
         if self._may_reopen:
             leader.promote()
         leader.resume()
@@ -230,7 +231,8 @@ class Handover:
     def _start_replication(self, side: Side) -> None:
         server, other = self._get_servers(side)
         self._on_progress(f"starting replication from {other} to {server}")
-        observation, leader = server.inspect(), other.inspect()
+        observation = server.inspect()
+        leader = other.inspect()
         if (
             not server_state.can_resume(observation, leader)
             or _read_marker(other).failed_writes is None
@@ -259,7 +261,8 @@ class Handover:
             raise
 
     def _monitor_sync(self, follower: MigrationServer, leader: MigrationServer) -> None:
-        last_stage, last_progress_at = "", time.monotonic()
+        last_stage = ""
+        last_progress_at = time.monotonic()
         max_syncs = get_int_field(leader.inspect().info, "sync_full") + MAX_SYNC_ATTEMPTS
         for observation, sender in self._poll_both(follower, leader):
             if server_state.evaluate_status(observation, sender).is_synced:
@@ -269,7 +272,8 @@ class Handover:
             stage = _format_sync_progress(observation, sender)
             self._on_progress(stage)
             if stage != last_stage:
-                last_stage, last_progress_at = stage, time.monotonic()
+                last_stage = stage
+                last_progress_at = time.monotonic()
             if time.monotonic() - last_progress_at > STALL_TIMEOUT_SECONDS:
                 raise _not_synced_error(follower, leader, stage)
             if get_int_field(sender.info, "sync_full") > max_syncs:
@@ -362,7 +366,8 @@ class Handover:
     def _promote(self, side: Side) -> None:
         """Promote a server once it has caught up with the read-only former master."""
         server, other = self._get_servers(side)
-        observation, other_state = server.inspect(), other.inspect()
+        observation = server.inspect()
+        other_state = other.inspect()
         # A closed Redis 6.2 has dropped its replicas, so it no longer reports a Dragonfly's offset.
         is_compared = other_state.replication_offset == self._compared_offset
         if (
@@ -431,7 +436,8 @@ class Handover:
             server.restore_port()
         if server_state.determine_role(other.inspect(), server.inspect()) is MigrationRole.CLOSED:
             other.disconnect_clients()
-        paused_side, self._paused_side = self._paused_side, None
+        paused_side = self._paused_side
+        self._paused_side = None
         if paused_side is not None:
             self.paused = time.monotonic() - self._paused_at
         self._sent_to = side
@@ -482,7 +488,8 @@ def _require_intact_replica(follower: MigrationServer, leader: MigrationServer) 
     Raises:
         MigrateError: `migrate.not_synced`, `migrate.differs`.
     """
-    observation, sender = follower.inspect(), leader.inspect()
+    observation = follower.inspect()
+    sender = leader.inspect()
     if observation.is_master:
         raise _unexpected_promotion_error(follower, leader)
     if server_state.has_dropped_writes(observation, sender):

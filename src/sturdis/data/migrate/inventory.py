@@ -52,8 +52,12 @@ def scan_key_types(
     )
     if not (has_new_types or may_expire or seen.modules.keys() - {"lua"}):
         return Inventory(fields_expire=False)
-    expiring_hash, has_expiry_encoding = None, False
-    counts, examples, scanned_count, idempotent_count = Counter[str](), dict[str, bytes](), 0, 0
+    expiring_hash = None
+    has_expiry_encoding = False
+    counts = Counter[str]()
+    examples = dict[str, bytes]()
+    scanned_count = 0
+    idempotent_count = 0
     for key_types in _iter_key_types(link):
         counts.update(key_types.values())
         examples |= {kind: key for key, kind in key_types.items()}
@@ -138,7 +142,8 @@ def count_unsupported_writes(link: RedisConnection, other: RedisConnection) -> d
         name for name, call_count in calls.items() if call_count and name not in REWRITTEN_COMMANDS
     ]
     commands = [("COMMAND", "INFO", name) for name in names]
-    own_infos, other_infos = link.call_all(commands), other.call_all(commands)
+    own_infos = link.call_all(commands)
+    other_infos = other.call_all(commands)
     return {
         name: calls[name]
         for name, own_info, other_info in zip(names, own_infos, other_infos, strict=True)

@@ -56,10 +56,8 @@ class OldServer:
 
     def get_services(self) -> tuple[Manifest, Manifest | None]:
         """Return the clients' Service, and the old server's `-before-move` Service if it exists."""
-        service, old_server_service = (
-            self._cluster.get(self.service),
-            self._cluster.get(self.keeper),
-        )
+        service = self._cluster.get(self.service)
+        old_server_service = self._cluster.get(self.keeper)
         if service is None:
             raise self._not_found_error(
                 f"{self.service} does not exist in namespace {self.service.namespace}",

@@ -157,7 +157,8 @@ class MigrationState(Struct, frozen=True):
     @property
     def is_same_migration(self) -> bool:
         """Whether both servers have the marker of the same migration."""
-        source, target = self.source.note, self.target.note
+        source = self.source.note
+        target = self.target.note
         return source is not None and target is not None and source.move == target.move
 
     @property
@@ -194,7 +195,8 @@ class MigrationState(Struct, frozen=True):
         This can happen if a restart made it writable again. The count is 0 once it has the current
         master's latest marker, which means that it has been resynced.
         """
-        marker, old = self.get_server(self.writer).note, self.get_server(self.writer.other)
+        marker = self.get_server(self.writer).note
+        old = self.get_server(self.writer.other)
         if (
             marker is None
             or old.note is None
@@ -334,7 +336,8 @@ def _plan_data_transfer(pair: MigrationState, to: Side) -> MigrationStep:
 
 
 def _plan_confirmation(pair: MigrationState) -> MigrationStep | None:
-    source, target = pair.source, pair.target
+    source = pair.source
+    target = pair.target
     if (source.role, target.role, target.note) == (
         MigrationRole.CLOSED,
         MigrationRole.PRIMARY,
@@ -427,11 +430,12 @@ def _not_empty_error(pair: MigrationState, side: Side) -> MigrateError:
     return MigrateError(
         "migrate.not_empty",
         "the new server is not empty",
-        why="migrating would delete its data" if old_marker is None
+        why="migrating would delete its data"
+        if old_marker is None
         else f"it contains data left by a migration from {old_marker.source} to {old_marker.target}",
         do="pass an empty server to --to.\n"
         f"Or, if you do not need any of its data, empty it by running {FLUSH_COMMANDS_TEXT} {ON_NEW_SERVER_HINT}",
-    )  # fmt: skip
+    )
 
 
 def _rollback_not_empty_error(pair: MigrationState) -> MigrateError:

@@ -173,7 +173,8 @@ def validate_migration(survey: PreflightFacts) -> None:
 
 def _find_blockers(facts: PreflightFacts) -> Iterator[tuple[str, str]]:
     """Yield each reason to refuse the migration, with a remedy."""
-    source, target = facts.source, facts.target
+    source = facts.source
+    target = facts.target
     if source.is_cluster_node or target.is_cluster_node:
         yield (
             "a server in cluster mode cannot replicate from another server",
@@ -223,8 +224,11 @@ def _find_blockers(facts: PreflightFacts) -> Iterator[tuple[str, str]]:
 
 def _check_target(facts: PreflightFacts) -> Iterator[tuple[str, str]]:
     """Yield a problem if the target evicts keys, is less durable, or is too small."""
-    source, target, provider = facts.source.info, facts.target.info, facts.provider
-    policy, limit = target.get("maxmemory_policy", ""), replies.get_int_field(target, "maxmemory")
+    source = facts.source.info
+    target = facts.target.info
+    provider = facts.provider
+    policy = target.get("maxmemory_policy", "")
+    limit = replies.get_int_field(target, "maxmemory")
     if policy not in {"noeviction", ""}:
         yield (
             (
@@ -333,7 +337,8 @@ def iter_warnings(survey: PreflightFacts) -> Iterator[str]:
 
 
 def _iter_target_warnings(facts: PreflightFacts) -> Iterator[str]:
-    source, target = facts.source, facts.target
+    source = facts.source
+    target = facts.target
     if servers.is_dragonfly(target.info):
         yield (
             "Dragonfly has no append-only file, so a crash loses all jobs added since its last "
@@ -344,7 +349,8 @@ def _iter_target_warnings(facts: PreflightFacts) -> Iterator[str]:
                 "if a Kubernetes operator manages Dragonfly, add --copy, because the operator "
                 "would stop the replication"
             )
-    provider, has_aof = facts.provider, source.info.get("aof_enabled") == "1"
+    provider = facts.provider
+    has_aof = source.info.get("aof_enabled") == "1"
     if has_aof and provider and provider.persistence == "replicas":
         yield (
             f"{provider.name} has no append-only file, so jobs survive a node failure only if "

@@ -20,11 +20,9 @@ def wait_for_replicas(server: MigrationServer, replicas: int, tell: Callable[[st
     Raises:
         MigrateError: `migrate.not_synced`.
     """
-    offset, last_progress_at, pause = (
-        server.inspect().replication_offset,
-        time.monotonic(),
-        threading.Event(),
-    )
+    offset = server.inspect().replication_offset
+    last_progress_at = time.monotonic()
+    pause = threading.Event()
     while (synced_count := (observation := server.inspect()).count_replicas_at(offset)) < replicas:
         stage = f"waiting for the replicas of {server}: {synced_count} of {replicas} in sync"
         tell(stage)
@@ -53,7 +51,8 @@ def resume_failovers(
         return
     new.restore_replication_auth(old)
     new.persist_role()
-    deadline, pause = time.monotonic() + STALL_TIMEOUT_SECONDS, threading.Event()
+    deadline = time.monotonic() + STALL_TIMEOUT_SECONDS
+    pause = threading.Event()
     while group.would_fail_over() and time.monotonic() < deadline:
         tell("waiting for the Sentinels to see the new master")
         pause.wait(SENTINEL_POLL_SECONDS)

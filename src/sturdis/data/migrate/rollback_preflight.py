@@ -35,7 +35,8 @@ def check_rollback(
         or seen.source.role is MigrationRole.FOLLOWER
     ):
         return ()
-    sender, receiver = new.inspect(), old.inspect()
+    sender = new.inspect()
+    receiver = old.inspect()
     transfer = DataTransfer(
         sender,
         receiver,

@@ -185,7 +185,8 @@ def migrate_and_forward(
         _exclusive_migration(environment),
         ForwardedClients(environment.old) as clients,
     ):
-        old, new = environment.old, environment.new
+        old = environment.old
+        new = environment.new
         require_compatible_access(old, new)
         require_replication(old, new)
         handover = Handover(old, new, clients, tell, grace=grace)
@@ -273,7 +274,8 @@ def _connect_servers(
     Raises:
         MigrateError: `migrate.not_suited`: they are the same.
     """
-    old_target, new_target = _resolve_target(source), _resolve_target(target)
+    old_target = _resolve_target(source)
+    new_target = _resolve_target(target)
     server = connect_resolved(new_target)
     with MigrationServer(server.address) as new, _connect_old_server(old_target, new) as old:
         environment = MigrationEnvironment(old, new)
@@ -360,7 +362,8 @@ def _build_plan(
     Raises:
         MigrateError: The migration would fail or lose jobs.
     """
-    old, new = environment.old, environment.new
+    old = environment.old
+    new = environment.new
     _take_inventory(goal, environment, handover.inspect(), on_progress)
     pair = handover.inspect()
     marker = pair.source.note
@@ -465,7 +468,9 @@ def _reject_other_migration(marker: MigrationMarker, old: str, new: str) -> None
 def _collect_preflight_facts(
     old: MigrationServer, new: MigrationServer, *, asked_to_copy: bool
 ) -> PreflightFacts:
-    source, target, target_users = old.inspect(), new.inspect(), new.list_users()
+    source = old.inspect()
+    target = new.inspect()
+    target_users = new.list_users()
     client_lists = {"source": old.list_clients(), "target": new.list_clients()}
     return PreflightFacts(
         source=source,

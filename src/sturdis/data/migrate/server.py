@@ -199,7 +199,8 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         """
         if fallbacks.is_command_unavailable(self.link.call("CLIENT", "SETNAME", CLIENT_NAME)):
             return  # a concurrent run is then waited for like any other client
-        deadline, pause = time.monotonic() + self._linger_seconds, threading.Event()
+        deadline = time.monotonic() + self._linger_seconds
+        pause = threading.Event()
         while len(runs := self._list_migration_clients()) > 1:
             if time.monotonic() >= deadline:
                 addr_field = next(word for word in runs[0].split() if word.startswith("addr="))
@@ -259,7 +260,8 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
             self.configure(self._original_auth_settings)
             self._original_auth_settings = {}
             return
-        auth_settings, local_auth = other.get_replication_auth(), self.get_replication_auth()
+        auth_settings = other.get_replication_auth()
+        local_auth = self.get_replication_auth()
         del auth_settings["tls-replication"]
         if self.get_settings(*auth_settings) == auth_settings:
             # After a failover it replicates within its own group, using the same credentials.
@@ -275,11 +277,9 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         Raises:
             MigrateError: `migrate.not_empty`.
         """
-        auth_settings, leader, observation = (
-            other.get_replication_auth(),
-            other.inspect(),
-            self.inspect(),
-        )
+        auth_settings = other.get_replication_auth()
+        leader = other.inspect()
+        observation = self.inspect()
         if server_state.can_replace(observation, leader):
             auth_settings |= SWAPDB_SETTINGS
         self._original_auth_settings = self.get_settings(*auth_settings)
@@ -337,7 +337,8 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         min_replicas = get_int_field(
             self.get_settings("min-replicas-to-write"), "min-replicas-to-write"
         )
-        deadline, pause = time.monotonic() + REJOIN_TIMEOUT_SECONDS, threading.Event()
+        deadline = time.monotonic() + REJOIN_TIMEOUT_SECONDS
+        pause = threading.Event()
         while min_replicas and observation.is_watched and time.monotonic() < deadline:
             if get_int_field(self.inspect().info, "min_slaves_good_slaves") >= min_replicas:
                 return

@@ -268,7 +268,8 @@ def can_resume(server: ServerState, other: ServerState) -> bool:
 
     That implies that all its data came from the other's history, with no writes of its own since.
     """
-    replication_id, offset = server.info.get("master_replid"), server.replication_offset
+    replication_id = server.info.get("master_replid")
+    offset = server.replication_offset
     if server.is_empty or other.info.get("repl_backlog_active") != "1":
         return False
     if other.is_watched or has_dropped_writes(server, other):

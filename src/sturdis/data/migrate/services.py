@@ -104,7 +104,8 @@ def build_temp_service(service: Ref, before: ServiceRouting, pod: Manifest, port
         pod: The old server's pod.
         port: The old server's container port.
     """
-    ref, labels = get_temp_service_ref(service), pod["metadata"].get("labels") or {}
+    ref = get_temp_service_ref(service)
+    labels = pod["metadata"].get("labels") or {}
     pod_label = {POD_NAME_LABEL: labels[POD_NAME_LABEL]} if POD_NAME_LABEL in labels else {}
     original = {"format": formats.FIRST_VERSION, "selector": before.selector, "ports": before.ports}
     return SERVICE.build_manifest(

@@ -194,7 +194,8 @@ class _QueueResolver:
     ) -> Iterator[CorrectiveCommand]:
         """Remove a job from all states, optionally keeping a single entry in one of them."""
         for part in sorted(state_counts):
-            key, count = self._queue.base + b":" + part, state_counts[part]
+            key = self._queue.base + b":" + part
+            count = state_counts[part]
             if part == kept_state:
                 count -= 1
             if count < 1:

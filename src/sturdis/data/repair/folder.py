@@ -87,7 +87,7 @@ def missing_aof_error(path: Path) -> DataError:
         do=f"pass the parent directory:\n  {DEFAULT_COMMANDS.sturdis('repair', str(path.parent))}"
         if is_aof_folder
         else f"pass the directory from the server's `dir` setting:\n  {sturdis()} repair DIR",
-    )  # fmt: skip
+    )
 
 
 def require_unused_folder(path: Path, *, but: int | None = None) -> None:

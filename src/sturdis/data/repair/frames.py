@@ -52,7 +52,8 @@ def correct_byte(
     if len(fixes) != 1:
         return None
     offset, new_byte = fixes[0]
-    old_byte, text[offset] = text[offset], new_byte
+    old_byte = text[offset]
+    text[offset] = new_byte
     return FrameCorrection(offset, old_byte, new_byte)
 
 
@@ -64,13 +65,15 @@ def _iter_candidate_fixes(
     offsets = {fault, fault - 1}
     if count is not None:
         offsets.update(range(*count.span(1)))
-        offset, name = count.end(), None
+        offset = count.end()
+        name = None
         last = count
         for _ in range(int(count[1])):
             length = resp.LENGTH_PATTERN.match(text, offset)
             if length is None:
                 break
-            last, offset = length, length.end() + int(length[1]) + len(resp.CRLF)
+            last = length
+            offset = length.end() + int(length[1]) + len(resp.CRLF)
             name = name or (length.end(), offset - len(resp.CRLF))
             if text[offset - len(resp.CRLF) : offset] != resp.CRLF:
                 break
@@ -100,7 +103,8 @@ def _is_valid_after_fix(
     text: mmap.mmap, start: int, arities: Mapping[bytes, int], offset: int, byte: int
 ) -> bool:
     """Return whether the command at `start` would be valid after replacing one byte."""
-    original, text[offset] = text[offset], byte
+    original = text[offset]
+    text[offset] = byte
     is_valid = _is_valid(text, start, arities)
     text[offset] = original
     return is_valid
@@ -111,7 +115,8 @@ def _is_valid(text: mmap.mmap, start: int, arities: Mapping[bytes, int]) -> bool
     count = resp.COUNT_PATTERN.match(text, start)
     if count is None:
         return False
-    offset, name = count.end(), b""
+    offset = count.end()
+    name = b""
     for _ in range(int(count[1])):
         length = resp.LENGTH_PATTERN.match(text, offset)
         if length is None:

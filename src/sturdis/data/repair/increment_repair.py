@@ -317,7 +317,8 @@ class _PieceWriter:
 
     def process_region(self, span: Span, db: int | None, *, find_repeats: bool) -> None:
         """Process the commands in an intact region, inferring their database if `db` is None."""
-        text, offset = self._increment.text, span.start
+        text = self._increment.text
+        offset = span.start
         ranges = regions.find_repeated_ranges(text, span.start, span.end) if find_repeats else ()
         repeats = [Span(*bounds) for bounds in ranges]
         if db is None:
@@ -424,7 +425,8 @@ class _PieceWriter:
         for args in commands:
             if args[0].upper() == b"SELECT":
                 last_seen.update(job_states.infer_job_states(db, pending))
-                db, pending = _db_after_command(args, db) or 0, []
+                db = _db_after_command(args, db) or 0
+                pending = []
             else:
                 pending.append(args)
         last_seen.update(job_states.infer_job_states(db, pending))

@@ -72,10 +72,8 @@ def find_legacy_backup(folder: Path) -> Path | None:
     gives the last increment a higher sequence number, so the numbers show whether a repair was
     interrupted before its change, or undone.
     """
-    repair_backups, undo_backups = (
-        _list_backups(folder, "before-repair"),
-        _list_backups(folder, "before-undo"),
-    )
+    repair_backups = _list_backups(folder, "before-repair")
+    undo_backups = _list_backups(folder, "before-undo")
     if not repair_backups or (undo_backups and max(undo_backups) >= max(repair_backups)):
         return None
     backup = repair_backups[max(repair_backups)]

@@ -343,7 +343,8 @@ def truncate_at_first_damage(
     draft: RepairDraft,
 ) -> tuple[Manifest, Mapping[bytes, ChunkSource | bytes]] | None:
     """Return the files truncated at the first damage; None if they would not load."""
-    files, texts = draft.parts.files, draft.parts.texts
+    files = draft.parts.files
+    texts = draft.parts.texts
     if files.problem or draft.base.lacks_records or draft.base is BaseState.CORRECTED:
         return None
     contents: dict[bytes, ChunkSource | bytes] = {}

@@ -82,7 +82,8 @@ class ExpectedState:
                         self.told.update(
                             job_states.infer_job_states(db or 0, pending if db is not None else ())
                         )
-                        db, pending = int(command.words[1]), []
+                        db = int(command.words[1])
+                        pending = []
                         continue
                     pending.append(command.words)
                     self._track(db, command.name, command.words)
@@ -205,7 +206,9 @@ def iter_snapshot_keys(text: Data, snapshot: RepairedSnapshot) -> Iterator[tuple
             for record in databases.iter_key_records(text, run):
                 yield run.database, record
         return
-    reader, offset, db = records.Reader(text), records.HEADER_BYTES, 0
+    reader = records.Reader(text)
+    offset = records.HEADER_BYTES
+    db = 0
     while offset < snapshot.end:
         try:
             record = reader.read(offset)

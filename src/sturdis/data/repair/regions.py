@@ -327,7 +327,8 @@ class _ResyncSearch:
 
     def _get_start_offset(self) -> int:
         """Return the offset to search from, skipping the start of the damaged transaction."""
-        text, command = self._text, max(self._end, self._command)
+        text = self._text
+        command = max(self._end, self._command)
         if exec_ := EXEC_PATTERN.match(text, command):
             self._exec_end = exec_.end()
             return self._exec_end

@@ -352,7 +352,8 @@ class RepairPlanner:
         if base is None or base.name not in self._contents.verdicts:
             return ""
         if base.name not in self._newer_format_cache:
-            text, verdict = self._contents.texts[base.name], self._contents.verdicts[base.name]
+            text = self._contents.texts[base.name]
+            verdict = self._contents.verdicts[base.name]
             self._newer_format_cache[base.name] = checksum.detect_newer_format(text, verdict)
         return self._newer_format_cache[base.name]
 
@@ -421,7 +422,8 @@ class RepairPlanner:
             expected.read(
                 self._contents.texts.get(file.name.encode(errors="surrogateescape"), b""), file.kept
             )
-        base, snapshot = draft.parts.files.base, draft.snapshot
+        base = draft.parts.files.base
+        snapshot = draft.snapshot
         records = (
             readable.iter_snapshot_keys(self._contents.texts[base.name], snapshot)
             if (base and snapshot)
@@ -469,7 +471,8 @@ class RepairPlanner:
         """Return the plan, without its file plans."""
         before, after = queue_scans
         resolutions, losses, inconsistencies = outcome
-        repaired_files, files = draft.mending, draft.parts.files
+        repaired_files = draft.mending
+        files = draft.parts.files
         return RepairPlan(
             folder=str(self._folder.path),
             server=str(self._scratch.server),

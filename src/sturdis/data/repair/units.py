@@ -47,7 +47,8 @@ def iter_units(text: bytes, start: int, end: int) -> Iterator[AtomicWrite]:
             multi_start = command.start
         elif command.name == b"EXEC":
             yield AtomicWrite(multi_start or 0, command.end, tuple(queued), is_transaction=True)
-            multi_start, queued = None, []
+            multi_start = None
+            queued = []
         else:
             queued.append(command)
 
@@ -75,7 +76,8 @@ def _parse_block(block: bytes, offset: int) -> list[Command]:
     CRLF.
     """
     lines = block.split(resp.CRLF)
-    last, line = len(lines) - 1, 0
+    last = len(lines) - 1
+    line = 0
     parsed: list[Command] = []
     while line < last and lines[line][:1] == b"*":
         next_line = line + 1 + 2 * int(lines[line][1:])
@@ -89,14 +91,16 @@ def _parse_block(block: bytes, offset: int) -> list[Command]:
             break
         end = offset + sum(map(len, lines[line:next_line])) + 2 * (next_line - line)
         parsed.append(Command(offset, end, args, args[0].upper()))
-        offset, line = end, next_line
+        offset = end
+        line = next_line
     return parsed
 
 
 def _parse_command(text: bytes, offset: int) -> Command:
     """Read one command, argument by argument."""
     head = _match_line(resp.COUNT_PATTERN, text, offset)
-    args, command_end = [], head.end()
+    args = []
+    command_end = head.end()
     for _ in range(int(head[1])):
         length = _match_line(resp.LENGTH_PATTERN, text, command_end)
         arg_start = length.end()
@@ -242,7 +246,8 @@ class UnknownCommandFilter:
             start: Offset at which the last scan began.
             end: Offset of the damage, outside any transaction.
         """
-        name, self._last = self._last, None
+        name = self._last
+        self._last = None
         if name is None or b"." in name or len(name) >= MAX_NAME_BYTES or self._is_recurring(name):
             return None
         floor = max(start, end - MAX_LOOKBACK_BYTES)

@@ -17,7 +17,8 @@ def run_backup_test(
     if isinstance(backup, ExportsBackup):
         return backup.prove(target, program)
     result = run_restore_test(target, str(backup.store), program, tell)
-    keys, jobs = units.pluralize(result.keys, "key"), units.pluralize(result.jobs, "job")
+    keys = units.pluralize(result.keys, "key")
+    jobs = units.pluralize(result.jobs, "job")
     summary = f"{keys}, {jobs} in {units.pluralize(result.queues, 'queue')}, at {result.position}"
     description = "the restored data does not match the server" if result.differences else summary
     return RestoreTestReport(result.differences, description, msgspec.to_builtins(result))

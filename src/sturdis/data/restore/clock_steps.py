@@ -41,7 +41,8 @@ def adjust_for_clock_steps(
     Raises:
         ArchiveError: `archive.store`.
     """
-    time_ms, now_ms = wanted.time_ms, clock.now_ms()
+    time_ms = wanted.time_ms
+    now_ms = clock.now_ms()
     restorable = encryption.filter_decryptable(
         store, [chain for chain in chains if chain.snapshots]
     )

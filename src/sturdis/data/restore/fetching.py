@@ -28,7 +28,8 @@ from sturdis.model.aof import guard, resp
 from sturdis.model.aof.copying import CopyProgress
 from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry
 
-BASE_FILENAME, INCREMENT_FILENAME = b"appendonly.aof.1.base.rdb", b"appendonly.aof.1.incr.aof"
+BASE_FILENAME = b"appendonly.aof.1.base.rdb"
+INCREMENT_FILENAME = b"appendonly.aof.1.incr.aof"
 MANIFEST = Manifest(
     (
         ManifestEntry(BASE_FILENAME, 1, FileKind.BASE),
@@ -107,16 +108,15 @@ class RestoreDownload:
         """
         self._for_any_user = for_any_user
         self._translator: Translator | None = None
-        self._store, self._selection, self._aof_dir, self._on_progress = (
-            store,
-            selection,
-            parts,
-            tell,
-        )
+        self._store = store
+        self._selection = selection
+        self._aof_dir = parts
+        self._on_progress = tell
         self.record = segments.read_record(store, selection.chain, selection.snapshot)
         (parts / guard.MANIFEST_FILENAME).write_bytes(DOWNLOAD_MANIFEST.write())
         (parts / os.fsdecode(INCREMENT_FILENAME)).touch()  # the server looks for all files first
-        self._snapshot, started_at = self._write_snapshot(), time.monotonic()
+        self._snapshot = self._write_snapshot()
+        started_at = time.monotonic()
         for done in self._snapshot:
             if has_enough_head_start(done, self.record.size, time.monotonic() - started_at):
                 break
@@ -138,7 +138,8 @@ class RestoreDownload:
         Raises:
             ValueError: The snapshot has an unknown type; also `IndexError`.
         """
-        base, self._translator = self.finish_snapshot(), Translator()
+        base = self.finish_snapshot()
+        self._translator = Translator()
         with base.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
             base.unlink()
             with base.open("xb") as translated:
@@ -152,7 +153,8 @@ class RestoreDownload:
     def finish(self) -> DownloadResult:
         """Download the rest of the snapshot, and the stream up to the restore point."""
         self.finish_snapshot()
-        translator, total = self._translator, sum(part.count for part in self._selection.segments)
+        translator = self._translator
+        total = sum(part.count for part in self._selection.segments)
         with (self._aof_dir / os.fsdecode(INCREMENT_FILENAME)).open("wb") as increment:
             increment.write(translator.get_field_expiry_commands() if translator else b"")
             for body, fetched in iter_stream(self._store, self._selection, self.record):
@@ -170,7 +172,9 @@ class RestoreDownload:
 
     def _write_snapshot(self) -> Iterator[int]:
         """Write the base file, and yield its size after each chunk."""
-        chain, snapshot_position, done = self._selection.chain, self._selection.snapshot, 0
+        chain = self._selection.chain
+        snapshot_position = self._selection.snapshot
+        done = 0
         with (self._aof_dir / os.fsdecode(BASE_FILENAME)).open("xb") as base:
             for chunk in segments.read_snapshot(self._store, chain, snapshot_position, self.record):
                 base.write(chunk)
@@ -189,7 +193,8 @@ def strip_transactions(body: bytes) -> bytes:
     """
     if resp.MULTI not in body:
         return body
-    reader, commands = hiredis.Reader(), []
+    reader = hiredis.Reader()
+    commands = []
     for start in range(0, len(body), FEED_BYTES):  # parsed, since a job's data may look like MULTI
         reader.feed(body[start : start + FEED_BYTES])
         while args := reader.gets():
@@ -277,7 +282,8 @@ def read_segment_remainder(store: Store, selection: RestoreObjects) -> tuple[Str
 def _iter_segments(
     store: Store, selection: RestoreObjects, record: SnapshotRecord
 ) -> Iterator[StreamSegment]:
-    chain, first = selection.chain, selection.snapshot
+    chain = selection.chain
+    first = selection.snapshot
     last_ms = first.time_ms
     try:
         for segment in segments.read_chained(
@@ -295,15 +301,18 @@ def _truncate_segment(
     segment: StreamSegment, selection: RestoreObjects, previous: DownloadResult
 ) -> tuple[bytes, DownloadResult]:
     """Return a segment up to the restore point, ending with a complete command or transaction."""
-    head, end_offset = segment.head, selection.until_offset
+    head = segment.head
+    end_offset = selection.until_offset
     is_later = selection.until_ms is not None and head.time_ms > selection.until_ms
     if is_later or (end_offset is not None and head.start >= end_offset):
         return b"", replace(previous, is_latest=False)
-    body, end = segment.body, head.end
+    body = segment.body
+    end = head.end
     if end_offset is not None and end_offset < head.end:
         pending = wire.ReplicationBuffer(0, 0)
         pending.feed(body[: segment.prefix + end_offset - head.start])
-        body, end = body[: pending.end], head.start + pending.end - segment.prefix
+        body = body[: pending.end]
+        end = head.start + pending.end - segment.prefix
     is_latest = previous.is_latest and end == head.end
     position = layout.format_position(head.history, end)
     return body, DownloadResult(

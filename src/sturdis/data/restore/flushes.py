@@ -63,7 +63,8 @@ def find_empty_flushes(units: Iterable[WriteUnit]) -> Iterator[FlushId]:
             if name == b"FLUSHALL":
                 if None in flushed and not refilled:
                     yield unit.history, unit.offset, None
-                flushed, refilled = {None}, set()
+                flushed = {None}
+                refilled = set()
             elif name == b"FLUSHDB":
                 if flushed & {None, db} and db not in refilled:
                     yield unit.history, unit.offset, db

@@ -54,9 +54,15 @@ class TaskPod:
             ClusterError: The user may not do that, or the connection broke.
         """
         return streams.exec_interactive(
-            self.cluster, self.pod, task_pod.CONTAINER_NAME, task_pod.build_command(words),
-            given=stdin, wrote=wrote, last=b"", terminal=terminal,
-        )  # fmt: skip
+            self.cluster,
+            self.pod,
+            task_pod.CONTAINER_NAME,
+            task_pod.build_command(words),
+            given=stdin,
+            wrote=wrote,
+            last=b"",
+            terminal=terminal,
+        )
 
     def save_new_ids(self, folder: Path, stdin: int) -> None:
         """Download the lists of job ids that a restore reassigned, before the pod is deleted.
@@ -87,9 +93,15 @@ class TaskPod:
                     file.write(data)
 
             status = streams.exec_interactive(
-                self.cluster, self.pod, task_pod.CONTAINER_NAME, ["cat", path],
-                given=stdin, wrote=write, last=b"", terminal=False,
-            )  # fmt: skip
+                self.cluster,
+                self.pod,
+                task_pod.CONTAINER_NAME,
+                ["cat", path],
+                given=stdin,
+                wrote=write,
+                last=b"",
+                terminal=False,
+            )
         if status:
             why = f"cannot read {path}"
             raise streams.exec_failed_error(

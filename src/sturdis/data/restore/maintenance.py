@@ -47,7 +47,8 @@ CANNOT_SNAPSHOT_CODES = ("server.missing", "data.newer_server", "target.not_allo
 
 def run_maintenance(request: MaintenanceRequest) -> MaintenanceResult:
     """Run a restore test and, if it passes, take a snapshot and prune old data."""
-    outcome, store = MaintenanceResult(), open_store(request.store)
+    outcome = MaintenanceResult()
+    store = open_store(request.store)
     try:
         with RedisConnection(request.server) as conn:
             _require_memory(conn)
@@ -110,7 +111,8 @@ def _require_memory(live: RedisConnection) -> None:
     Raises:
         ServerError: `server.missing`.
     """
-    info, available = client.info(live, "memory"), _available_memory()
+    info = client.info(live, "memory")
+    available = _available_memory()
     used = 0 if isinstance(info, Unavailable) else replies.get_int_field(info, "used_memory")
     if available is not None and MEMORY_MARGIN * used > available:
         raise ServerError(

@@ -220,7 +220,8 @@ def _select_by_time(
         raise point_not_found_error(
             f"the backup starts at {first}", f"pass --to {first} or a later time"
         )
-    chain, is_last = started_chains[-1], started_chains[-1] is restorable[-1]
+    chain = started_chains[-1]
+    is_last = started_chains[-1] is restorable[-1]
     snapshot = [candidate for candidate in chain.snapshots if candidate.time_ms <= time_ms][-1]
     objects = [segment for segment in chain.segments if segment.place.time_ms < time_ms]
     next_segment = next((entry for entry in chain.segments if entry.place.time_ms >= time_ms), None)
@@ -310,12 +311,14 @@ def _build_selection(
     required_objects = tuple(
         segment for segment in objects if segment.next_number > snapshot.number
     )
-    number, last_intact = snapshot.number, snapshot
+    number = snapshot.number
+    last_intact = snapshot
     for segment in (*required_objects, *((next_segment,) if next_segment else ())):
         if segment.number > number:
             why = f"segment {number} of {chain.name} is missing"
             raise AfterDamageError(why, last_intact.time_ms).about(chain.name)
-        number, last_intact = segment.next_number, segment.place
+        number = segment.next_number
+        last_intact = segment.place
     return RestoreObjects(chain, snapshot, required_objects, reaches_end=next_segment is None)
 
 
@@ -346,7 +349,8 @@ def flush_not_found_error(gaps: Sequence[ChainGap]) -> ArchiveError:
         return point_not_found_error(
             "the backup contains no FLUSHALL or FLUSHDB", "pass a time with --to instead"
         )
-    since, until = format_time_ms(gaps[0].since_ms), format_time_ms(gaps[0].until_ms)
+    since = format_time_ms(gaps[0].since_ms)
+    until = format_time_ms(gaps[0].until_ms)
     return point_not_found_error(
         f"the backup contains no FLUSHALL or FLUSHDB, and has a gap between {since} and {until}",
         (
@@ -360,7 +364,8 @@ def deletion_not_found_error(sought: str, gaps: Sequence[ChainGap]) -> ArchiveEr
     """Build the error for a deletion that was not found, mentioning any backup gap."""
     why = f"the backup contains no {sought}"
     if gaps:
-        since, until = format_time_ms(gaps[0].since_ms), format_time_ms(gaps[0].until_ms)
+        since = format_time_ms(gaps[0].since_ms)
+        until = format_time_ms(gaps[0].until_ms)
         why += f", and has a gap between {since} and {until}"
     return point_not_found_error(
         why,

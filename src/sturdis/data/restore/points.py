@@ -167,10 +167,8 @@ def _is_boundary(store: Store, chain: Chain, offset: int) -> bool:
     ][-1:]
     for segment in segments.read_segments(store, chain, preceding):
         if segment.head.start < offset <= segment.head.end:
-            pending, size = (
-                wire.ReplicationBuffer(0, 0),
-                segment.prefix + offset - segment.head.start,
-            )
+            pending = wire.ReplicationBuffer(0, 0)
+            size = segment.prefix + offset - segment.head.start
             pending.feed(segment.body[:size])
             return pending.end == size
     return False
@@ -299,8 +297,11 @@ def search_deletions(
     kinds: Collection[str] = FLUSH_KINDS
     if isinstance(wanted, BeforeBulkDeletion):
         kinds = (wanted.kind,) if wanted.kind else BULK_DELETION_KINDS
-    matches, damaged, bases = [], [], [queue.base_bytes for queue in queues]
-    index, flushes_only = DeletionIndex(store), {*kinds} <= {*FLUSH_KINDS}
+    matches = []
+    damaged = []
+    bases = [queue.base_bytes for queue in queues]
+    index = DeletionIndex(store)
+    flushes_only = {*kinds} <= {*FLUSH_KINDS}
     for number, chain in enumerate(whole):
         skipped: list[SegmentObject] = []
         read = partial(_read_segments, store, skipped, tell, "searching the archive")

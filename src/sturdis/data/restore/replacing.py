@@ -95,7 +95,8 @@ def replace_data(
     connected = at_address(target, redis_url=True)
     connected.require_one_server("restore", "restore a single queue: --queue QUEUE")
     connected.require_master("restore")
-    store, address = open_store(request.store), connected.address
+    store = open_store(request.store)
+    address = connected.address
     with _connect(address, store) as server:
         live.require_no_eviction(server.link, address)
         server.require_archived()
@@ -109,10 +110,8 @@ def replace_data(
         restored = replace(loaded, place=str(address), described=connected.description)
         dialect = live.choose_dialect(temp_server.link, version, address)
         with _connect(address, store) as server:
-            swap_plan, key_count = (
-                server.plan_swap(_measure_dataset(temp_server.link)),
-                sum(server.keys().values()),
-            )
+            swap_plan = server.plan_swap(_measure_dataset(temp_server.link))
+            key_count = sum(server.keys().values())
             server.require_allowed(
                 swap.build_commands(swap_plan, ())
             )  # before a full server is emptied
@@ -143,7 +142,8 @@ class _LiveServer:
     """A connection to the server whose data is being replaced, with its backup location."""
 
     def __init__(self, conn: RedisConnection, store: Store) -> None:
-        self.link, self._store = conn, store
+        self.link = conn
+        self._store = store
         self._address = conn.address
         self._token = secrets.token_hex(8).encode()
         """Distinguishes our staging databases from those of a concurrent restore."""
@@ -288,12 +288,14 @@ class _LiveServer:
         The commands are sent in one small packet instead of a transaction. The server runs every
         command it has read from one client before it serves the next.
         """
-        spares, exchanges = list(swap_plan.spares.values()), swap.build_swapdb_commands(swap_plan)
+        spares = list(swap_plan.spares.values())
+        exchanges = swap.build_swapdb_commands(swap_plan)
         if len(self._find_marked_databases(self.link, spares)) != len(spares):
             raise _staging_conflict_error(self._address)
         reads = _build_marker_queries(spares)
         responses = self.link.call_all([*reads, ("INFO", "replication"), *exchanges])
-        marks, (info, *results) = responses[1 : len(reads) : 2], responses[len(reads) :]
+        marks = responses[1 : len(reads) : 2]
+        (info, *results) = responses[len(reads) :]
         done = [
             command for command, result in zip(exchanges, results, strict=True) if result == b"OK"
         ]
@@ -341,7 +343,8 @@ class _LiveServer:
 
     def _throttle(self) -> Iterator[None]:
         """Throttle staging so that it stays about one second ahead of the backup process."""
-        offset, due = 0, 0.0
+        offset = 0
+        due = 0.0
         while True:
             if time.monotonic() >= due:
                 if status.wait_until_stored(self.link, 0, 0) is not None:  # it has an archiver
@@ -402,10 +405,13 @@ def _measure_dataset(conn: RedisConnection) -> DatasetSize:
     used, startup, clients, replication, backlog = (
         replies.get_int_field(fields, name)
         for name in (
-            "used_memory", "used_memory_startup", "mem_clients_normal",
-            "mem_total_replication_buffers", "repl_backlog_size",
+            "used_memory",
+            "used_memory_startup",
+            "mem_clients_normal",
+            "mem_total_replication_buffers",
+            "repl_backlog_size",
         )
-    )  # fmt: skip
+    )
     data = max(0, used - startup - clients - replication)
     return DatasetSize(keys, data, startup + clients + backlog + TRANSFER_BUFFER_BYTES)
 

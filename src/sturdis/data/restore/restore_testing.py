@@ -234,7 +234,8 @@ def get_conservative_now_ms(live: RedisConnection) -> int:
 
     A clock that runs ahead would prune restore points that are within the retention.
     """
-    local_ms, reply = clock.now_ms(), live.call("TIME")
+    local_ms = clock.now_ms()
+    reply = live.call("TIME")
     match reply:
         case (bytes() as seconds, _microseconds):
             return min(local_ms, 1000 * int(seconds))
@@ -261,7 +262,8 @@ def _save_result(store: Store, result: RestoreTestResult) -> RestoreTestResult:
 
 def _build_result(live: LiveMeasurement, differences: Sequence[str]) -> RestoreTestResult:
     position = layout.format_position(live.place.histories[0], live.place.offset)
-    keys, jobs = sum(live.counted.lasting.values()), sum(live.counted.jobs)
+    keys = sum(live.counted.lasting.values())
+    jobs = sum(live.counted.jobs)
     return RestoreTestResult(
         time_ms=clock.now_ms(),
         position=position,

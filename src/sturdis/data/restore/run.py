@@ -417,7 +417,8 @@ class RestoreSession:
                 with files.translate_write_errors():
                     shutil.rmtree(files.parts)
                     files.parts.mkdir(mode=0o700)
-                download, program = self._download(files, for_any_user=for_any_user), fallback
+                download = self._download(files, for_any_user=for_any_user)
+                program = fallback
                 _translate_snapshot(files, download)
                 running = stack.enter_context(
                     load_while_downloading(files, download, program, *settings, is_kept=is_kept)
@@ -447,10 +448,18 @@ class RestoreSession:
         life.link.call("SELECT", 0)
         counts = {str(queue.queue): _drop_zero_counts(queue.counts) for queue, _db in snapshots}
         return RestoreResult(
-            place="", time_ms=fetched.time_ms, position=fetched.position, is_latest=fetched.is_latest, unfinished_ms=unfinished_ms, paused=pause,
-            jobs=counts, keys=sum(life.keys().values()), libraries=count_libraries(life.link),
-            gaps=self.selection.gaps, idempotent_streams=fetched.idempotent_streams,
-        )  # fmt: skip
+            place="",
+            time_ms=fetched.time_ms,
+            position=fetched.position,
+            is_latest=fetched.is_latest,
+            unfinished_ms=unfinished_ms,
+            paused=pause,
+            jobs=counts,
+            keys=sum(life.keys().values()),
+            libraries=count_libraries(life.link),
+            gaps=self.selection.gaps,
+            idempotent_streams=fetched.idempotent_streams,
+        )
 
 
 def _translate_snapshot(files: CopyDestination, download: RestoreDownload) -> None:
@@ -523,10 +532,8 @@ def load_while_downloading(
         ArchiveError: An object is damaged; `archive.moment` names the last point before it.
         DataError: `data.not_proven`, `data.not_writable`.
     """
-    folder, all_fetched = (
-        TemporaryDataDir(files.work, program, DOWNLOAD_MANIFEST),
-        list[DownloadResult](),
-    )
+    folder = TemporaryDataDir(files.work, program, DOWNLOAD_MANIFEST)
+    all_fetched = list[DownloadResult]()
 
     def fetch_rest() -> None:
         with files.translate_write_errors():
@@ -563,9 +570,12 @@ def _verify_checksum(base: Path) -> None:
 
     The file is read in chunks because a memory-mapped file would stay resident.
     """
-    crc, head, tail = 0, b"", b""
+    crc = 0
+    head = b""
+    tail = b""
     for chunk in iter_chunks(base):
-        crc, head = checksum.crc64(chunk, crc), head or chunk[: servers.RDB_HEADER_BYTES]
+        crc = checksum.crc64(chunk, crc)
+        head = head or chunk[: servers.RDB_HEADER_BYTES]
         tail = (tail + chunk[-CHECKSUM_BYTES:])[-CHECKSUM_BYTES:]
     # Given only the head and tail, `fits` is true only for files written without a checksum.
     if crc != 0 and not checksum.passes_checksum(head + tail):

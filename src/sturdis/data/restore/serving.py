@@ -102,14 +102,21 @@ def run(
             writes there.
         AccessError: The server refuses the login.
     """
-    server, store = locate(target, reads_only=True).address, open_store(address)
+    server = locate(target, reads_only=True).address
+    store = open_store(address)
     owner = build_owner_id(server, authority)
     find_master = None if sentinel is None else _make_master_resolver(server, sentinel)
     archiver = Archiver(
-        server, store, notify, every=every, owner=owner, max_loss=max_loss,
+        server,
+        store,
+        notify,
+        every=every,
+        owner=owner,
+        max_loss=max_loss,
         find_server=None if find_master is None else replicas.ReplicaSelector(find_master),
-        recorded_as=str(server.without_login()), expect=expect,
-    )  # fmt: skip
+        recorded_as=str(server.without_login()),
+        expect=expect,
+    )
     on_proof = partial(_record_test_schedule, archiver, keep)
     source = RestoreSource(
         store=store,
@@ -136,7 +143,8 @@ def _record_test_schedule(archiver: Archiver, keep: float | None) -> None:
 
     A CronJob starts them, so the archiver only learns of them when the first one begins.
     """
-    archiver.proof_seconds, archiver.keep = DAY_SECONDS, keep
+    archiver.proof_seconds = DAY_SECONDS
+    archiver.keep = keep
     archiver.publish_schedule(archiver.known)
 
 
@@ -233,7 +241,9 @@ class _RequestHandler(socketserver.StreamRequestHandler):
             self._handle_commands()
 
     def _handle_commands(self) -> None:
-        is_authenticated, port, test_host = self._source.login.password is None, 0, ""
+        is_authenticated = self._source.login.password is None
+        port = 0
+        test_host = ""
         for name, *args in self._read_commands():
             match name.upper():
                 case b"AUTH" if args and self._source.is_valid_login(args):
@@ -379,7 +389,8 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         if no snapshot could be stored or the backup is damaged. A denied deletion does not count as
         a failure.
         """
-        source, is_stored = self._source, False
+        source = self._source
+        is_stored = False
         try:
             with source.renewing:
                 if selection.segments and (stored := self._take_snapshot(replica, selection)).size:
@@ -398,7 +409,8 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         return True
 
     def _take_snapshot(self, replica: Address, selection: RestoreObjects) -> SnapshotResult:
-        store, chain = self._source.store, selection.chain
+        store = self._source.store
+        chain = selection.chain
         last, tail = fetching.read_segment_remainder(store, selection)
         self._send_commands(tail)
         self._wait_for_ack()

@@ -70,7 +70,8 @@ def create_snapshot(
         SturdisError: As for `restore`.
     """
     session = RestoreSession(RestoreRequest(address, Latest(), server), tell, chains=chains)
-    store, selection = session.store, session.selection
+    store = session.store
+    selection = session.selection
     if not selection.segments:
         return SnapshotResult(selection.snapshot.time_ms, 0, 0, selection.snapshot.offset)
     (last,) = deque(segments.read_segments(store, selection.chain, selection.segments[-1:]), 1)
@@ -83,7 +84,8 @@ def create_snapshot(
                 fetched,
                 temp_server,
             ):
-                keys, manifest = sum(temp_server.keys().values()), temp_server.rewrite()
+                keys = sum(temp_server.keys().values())
+                manifest = temp_server.rewrite()
             if manifest is None or manifest.base is None:
                 raise DataError(
                     "data.not_proven",
@@ -148,9 +150,17 @@ def _upload_snapshot(
     upload = SnapshotUpload(content)
     store.upload(chain.snapshot_name(position), upload)
     record = SnapshotRecord(
-        history=head.history, offset=head.end, time_ms=head.time_ms, server=origin.server, keys=origin.keys, size=upload.size,
-        sha256=upload.sha256, chained=last.sha256, db=head.db, address=origin.address,
-    )  # fmt: skip
+        history=head.history,
+        offset=head.end,
+        time_ms=head.time_ms,
+        server=origin.server,
+        keys=origin.keys,
+        size=upload.size,
+        sha256=upload.sha256,
+        chained=last.sha256,
+        db=head.db,
+        address=origin.address,
+    )
     store.create(chain.record_name(position), segments.pack_record(record))
     return upload.size
 
@@ -160,7 +170,8 @@ def _resolve_snapshot_version(program: ServerBinary, wanted: str) -> str:
 
     Raise `server.missing` if the backed-up version, `wanted`, might not be able to read it.
     """
-    version, source_version = str(program.release), servers.parse_server_version(wanted)
+    version = str(program.release)
+    source_version = servers.parse_server_version(wanted)
     if (
         source_version is not None and source_version.is_too_old
     ):  # such servers are restored by value anyway

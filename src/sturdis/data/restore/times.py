@@ -80,7 +80,8 @@ def _normalize_date(text: str) -> str:
 
 
 def _resolve_datetime(match: re.Match[str], now_ms: int | None) -> datetime:
-    hour, day = int(match["hour"]), (match["day"] or "").lower()
+    hour = int(match["hour"])
+    day = (match["day"] or "").lower()
     if match["half"]:
         if hour not in range(1, 13):
             raise ValueError("with am or pm, the hour must be between 1 and 12")

@@ -17,7 +17,8 @@ from sturdis.model.address import Address
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.replies import ErrorReply, Reply, as_text
 
-INITIAL_BATCH_SIZE, MAX_BATCH_SIZE = 50, 2000
+INITIAL_BATCH_SIZE = 50
+MAX_BATCH_SIZE = 2000
 BATCH_BYTES = 1 << 20
 """Target batch size in bytes. The number of keys per batch is adjusted to match."""
 
@@ -88,10 +89,14 @@ class KeyTransfer:
         log: KeyLog,
         dialect: CopyCapabilities | None,
     ) -> None:
-        self._source, self._target, self._address = source, target, address
-        self._log, self._dialect = log, dialect
+        self._source = source
+        self._target = target
+        self._address = address
+        self._log = log
+        self._dialect = dialect
         self._size = INITIAL_BATCH_SIZE if dialect is None else BY_VALUE_BATCH_SIZE
-        self._db, self._has_expiries = 0, True
+        self._db = 0
+        self._has_expiries = True
 
     def select(self, source_db: int, target_db: int) -> None:
         """Select the source and target databases for subsequent copies.
@@ -110,7 +115,8 @@ class KeyTransfer:
     def scan_batches(self) -> Iterator[list[bytes]]:
         """Yield the source keys in batches. SCAN may repeat keys if the hash table shrinks."""
         for scanned in client.scan_batches(self._source, at_once=MAX_BATCH_SIZE):
-            keys, start = list(dict.fromkeys(scanned)), 0
+            keys = list(dict.fromkeys(scanned))
+            start = 0
             while start < len(keys):
                 batch = keys[start : start + self._size]
                 start += len(batch)

@@ -164,7 +164,8 @@ def rewrite_positional_pop(
 def _find_fetched_job_id(base: bytes, transaction: Sequence[CommandArgs]) -> bytes | None:
     """Return the ID of the job that a transaction locks, or whose `processedOn` it sets."""
     for args in transaction:
-        name, key = args[0].upper(), args[1] if len(args) > 1 else b""
+        name = args[0].upper()
+        key = args[1] if len(args) > 1 else b""
         if not key.startswith(base + b":"):
             continue
         rest = key[len(base) + 1 :]
@@ -199,8 +200,13 @@ FINISHED_STATES = frozenset((b"completed", b"failed"))
 
 
 HASH_FIELDS = (
-    b"timestamp", b"delay", b"priority", b"processedOn", b"finishedOn", b"returnvalue",
-)  # fmt: skip
+    b"timestamp",
+    b"delay",
+    b"priority",
+    b"processedOn",
+    b"finishedOn",
+    b"returnvalue",
+)
 """The fields of a job's hash from which its state can be inferred."""
 
 

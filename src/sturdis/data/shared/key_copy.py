@@ -89,7 +89,8 @@ def copy_all(
         MigrateError: `migrate.not_suited`: there is a key of a type that cannot be copied.
     """
     before_7 = is_older_than_redis_7(source) or is_older_than_redis_7(target)
-    copied, dialect = 0, CopyCapabilities(fields_expire, before_7, is_dragonfly(target))
+    copied = 0
+    dialect = CopyCapabilities(fields_expire, before_7, is_dragonfly(target))
     for db in keyspace.list_databases(source):
         with keyspace.using_database(source, db), keyspace.using_database(target, db):
             for keys in scan_batches(source, at_once=BATCH_SIZE):
@@ -280,10 +281,8 @@ def _iter_stream_meta_commands(
     elif not as_int(stream.get("length")):
         yield ("XADD", key, last_id, "empty", "")
         yield ("XTRIM", key, "MAXLEN", 0)
-    added, deleted = (
-        as_int(stream.get("entries-added")),
-        as_text(stream.get("max-deleted-entry-id")),
-    )
+    added = as_int(stream.get("entries-added"))
+    deleted = as_text(stream.get("max-deleted-entry-id"))
     counters = ("ENTRIESADDED", added, "MAXDELETEDID", deleted) if dialect.has_counters else ()
     yield ("XSETID", key, last_id, *counters)
     if as_int(stream.get("groups")):

@@ -228,7 +228,8 @@ class TemporaryDataDir:
         self._aof_dir.mkdir(parents=True)
         last = self._manifest.active_files[-1].name if self._manifest.active_files else b""
         for entry in self._manifest.active_files:
-            path, content = self._aof_dir / os.fsdecode(entry.name), contents[entry.name]
+            path = self._aof_dir / os.fsdecode(entry.name)
+            content = contents[entry.name]
             if isinstance(content, Path) and entry.name != last:
                 path.symlink_to(content.absolute())
             elif isinstance(content, Path):
@@ -338,7 +339,7 @@ class LoadedTempServer:
                     "the temporary Redis server rejected one of the repair's commands",
                     why=error.text,
                     do=f"try a different server version:\n  {sturdis()} repair DIR --server PATH",
-                )  # fmt: skip
+                )
         return self._folder.last_file.stat().st_size
 
     def rewrite(self) -> Manifest | None:

@@ -69,7 +69,8 @@ def _diagnose_missing_pod(cluster: Cluster, spec: Spec) -> DeploymentProblem | N
     deployment = cluster.get(Ref(DEPLOYMENT, pod_scripts.archive_name(spec), spec.namespace))
     for condition in ((deployment or {}).get("status") or {}).get("conditions") or ():
         if (condition["type"], condition["status"]) == ("ReplicaFailure", "True"):
-            why, advice = condition.get("message", ""), "fix the quota or policy that rejects it"
+            why = condition.get("message", "")
+            advice = "fix the quota or policy that rejects it"
             if "serviceaccount" in why.lower():
                 advice = f"create the ServiceAccount {spec.archive.service_account} and its role"
             return DeploymentProblem("archive", "cannot create the backup pod", why, advice)
@@ -115,7 +116,8 @@ def wait_for_image(cluster: Cluster, spec: Spec) -> None:
     Raises:
         ClusterError: `cluster.not_serving`: the image cannot be pulled.
     """
-    deadline, pause = time.monotonic() + STATUS_TIMEOUT_SECONDS, threading.Event()
+    deadline = time.monotonic() + STATUS_TIMEOUT_SECONDS
+    pause = threading.Event()
     while time.monotonic() < deadline:
         try:
             pod = find_archiver_pod(cluster, spec) or {}
@@ -146,7 +148,8 @@ def wait_until_healthy(cluster: Cluster, spec: Spec) -> DeploymentProblem | None
     Raises:
         ClusterError: The API server does not answer.
     """
-    deadline, pause = time.monotonic() + STATUS_TIMEOUT_SECONDS, threading.Event()
+    deadline = time.monotonic() + STATUS_TIMEOUT_SECONDS
+    pause = threading.Event()
     while True:
         state = inspect_archiver(cluster, spec)
         is_healthy = state.is_known and state.trouble is None

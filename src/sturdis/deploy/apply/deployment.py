@@ -191,7 +191,8 @@ class LiveDeployment:
         Raises:
             ClusterError: Access is denied, or the cluster is unreachable.
         """
-        cluster, spec = self.cluster, self.spec
+        cluster = self.cluster
+        spec = self.spec
         refs = [get_ref(item) for item in self.objects if item["kind"] != NAMESPACE.kind]
         kinds = {ref.kind for ref in refs}
         unserved = frozenset(kind for kind in kinds if not cluster.supports_kind(kind))
@@ -444,14 +445,17 @@ class LiveDeployment:
                 specs.maxmemory(self.spec)
             )
         # Poll, because RBAC roles from earlier versions may not allow watching Deployments.
-        start, pause, timer = time.monotonic(), threading.Event(), ProblemTimer()
+        start = time.monotonic()
+        pause = threading.Event()
+        timer = ProblemTimer()
         while True:
             live = self.cluster.get(ref)
             reason = _get_unavailable_reason(live, on_every_node=on_every_node)
             if not reason:
                 return
             problems = diagnose_proxy_pods(self.cluster, self.spec, live) if is_proxy else ()
-            elapsed, stage = time.monotonic() - start, f"{ref} {reason}"
+            elapsed = time.monotonic() - start
+            stage = f"{ref} {reason}"
             if elapsed > seconds:
                 raise RolloutProgress(elapsed, "no cause was found", problems).timeout_error(
                     "cluster.not_serving",

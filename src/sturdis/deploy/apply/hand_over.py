@@ -109,11 +109,9 @@ class SentinelPodGroup:
         Raises:
             ClusterError: `cluster.not_serving`: that did not succeed in time.
         """
-        deadline, pause, failure = (
-            time.monotonic() + HANDOVER_TIMEOUT_SECONDS,
-            threading.Event(),
-            "",
-        )
+        deadline = time.monotonic() + HANDOVER_TIMEOUT_SECONDS
+        pause = threading.Event()
+        failure = ""
         while (
             move := members.plan_next_step(current := self.inspect_members())
         ).verb is not HandoverAction.DONE:

@@ -87,7 +87,8 @@ def _parse_sentinel_state(
 ) -> SentinelState | None:
     if "ip" not in master:
         return None
-    preferred, address = set(), ""
+    preferred = set()
+    address = ""
     for key, value in _iter_pairs(replicas):
         if key == "ip":
             address = value

@@ -56,9 +56,19 @@ class Action(Enum):
 
 
 MUTATING_ACTIONS = (
-    Action.CREATE, Action.CHANGE, Action.RECREATE, Action.LABEL, Action.GROW, Action.REPLACE,
-    Action.ADMIT, Action.HAND_OVER, Action.RESUME, Action.AWAIT, Action.REMOVE, Action.REWRITE,
-)  # fmt: skip
+    Action.CREATE,
+    Action.CHANGE,
+    Action.RECREATE,
+    Action.LABEL,
+    Action.GROW,
+    Action.REPLACE,
+    Action.ADMIT,
+    Action.HAND_OVER,
+    Action.RESUME,
+    Action.AWAIT,
+    Action.REMOVE,
+    Action.REWRITE,
+)
 
 PATCH_ACTIONS = (Action.LABEL, Action.GROW)
 """Actions that patch an object which a controller owns, such as a pod or a PVC."""
@@ -138,7 +148,8 @@ def plan_initial_steps(
 
 
 def _plan_object_step(manifest: Manifest, facts: ApplyFacts, *, adopt: bool) -> ApplyStep:
-    ref, live = get_ref(manifest), facts.live.get(get_ref(manifest))
+    ref = get_ref(manifest)
+    live = facts.live.get(get_ref(manifest))
     if ref.kind == NAMESPACE:
         return _plan_namespace_step(manifest, facts)
     if ref.kind in facts.unserved:
@@ -154,7 +165,8 @@ def _plan_object_step(manifest: Manifest, facts: ApplyFacts, *, adopt: bool) -> 
 
 
 def _plan_namespace_step(manifest: Manifest, facts: ApplyFacts) -> ApplyStep:
-    ref, live = get_ref(manifest), facts.namespace
+    ref = get_ref(manifest)
+    live = facts.namespace
     if isinstance(live, Unavailable):
         return ApplyStep(Action.KEEP, ref, note="no permission to read it; assuming that it exists")
     if live is None:
@@ -182,7 +194,8 @@ def _plan_stateful_set_step(manifest: Manifest, live: Manifest, *, adopt: bool) 
 
 def find_immutable_changes(manifest: Manifest, live: Manifest) -> list[str]:
     """Return the fields that differ and cannot be changed."""
-    desired, actual = API_SERVER_DEFAULTS | manifest["spec"], API_SERVER_DEFAULTS | live["spec"]
+    desired = API_SERVER_DEFAULTS | manifest["spec"]
+    actual = API_SERVER_DEFAULTS | live["spec"]
     return [
         field
         for field in IMMUTABLE_FIELDS
@@ -210,12 +223,14 @@ def _normalize_claim_templates(value: Any) -> Any:
 
 def plan_label_step(spec: Spec, facts: ApplyFacts) -> ApplyStep | None:
     """Return the step that lets the new StatefulSet adopt the existing pod."""
-    pod, live = facts.pod, facts.stateful_set(spec)
+    pod = facts.pod
+    live = facts.stateful_set(spec)
     if pod is None or metadata.is_replicated(spec):
         return None
     if live is not None and owners.is_managed_by_sturdis(live) and not _is_orphaned(spec, pod):
         return None
-    desired, labels = metadata.pod_selector(spec), pod["metadata"].get("labels") or {}
+    desired = metadata.pod_selector(spec)
+    labels = pod["metadata"].get("labels") or {}
     missing = {key: value for key, value in desired.items() if labels.get(key) != value}
     if not missing:
         return None

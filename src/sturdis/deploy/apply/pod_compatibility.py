@@ -24,7 +24,8 @@ TARGET_MEMORY_USAGE_RATIO = 0.7
 
 LIMIT_INCREMENT_BYTES = 64 << 20
 
-_READ_WRITE, _READ_WRITE_SEARCH = 0o6, 0o7
+_READ_WRITE = 0o6
+_READ_WRITE_SEARCH = 0o7
 
 
 def check_compatibility(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
@@ -117,7 +118,8 @@ def _check_password(spec: Spec, facts: ApplyFacts, server: PodServerInfo) -> Ite
 
 def format_password_advice(facts: ApplyFacts, secret: str, *, exists: bool) -> str:
     """Return instructions for storing the server's password in a Secret without printing it."""
-    kubectl, key = facts.commands.kubectl, metadata.PASSWORD_KEY
+    kubectl = facts.commands.kubectl
+    key = metadata.PASSWORD_KEY
     print_command = 'printf %s "${REDISCLI_AUTH:?}"'
     if exists:
         patch = kubectl("patch", "secret", secret, "--patch-file", "/dev/stdin")
@@ -210,7 +212,8 @@ def _check_file_permissions(
     if facts.applies_fs_group is not False or not unwritable or facts.pod is None:
         return
     container = takeover.find_server_container(facts.pod["spec"]) or {}
-    folder, first = server.files[0].path, unwritable[0]
+    folder = server.files[0].path
+    first = unwritable[0]
     if server.user == 0:
         fix_command = ["chown", "-R", f"{SERVER_UID}:{SERVER_UID}", folder]
     else:  # only root can change file ownership

@@ -59,7 +59,8 @@ def _check_pending_restore(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterErr
     live = facts.stateful_set(spec)
     if live is None or facts.pod is None or not is_restoring(facts.pod):
         return
-    pod, kubectl = facts.pod["metadata"]["name"], facts.commands.kubectl
+    pod = facts.pod["metadata"]["name"]
+    kubectl = facts.commands.kubectl
     if spec.archive.store is None:
         yield ClusterError(
             "cluster.claim",
@@ -221,7 +222,8 @@ def check_pod_adoptable(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]
 
 
 def _check_pvc(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
-    name, claim = metadata.claim_name(spec), facts.claim
+    name = metadata.claim_name(spec)
+    claim = facts.claim
     if claim is None:
         if spec.storage.existing_claim:
             claims = facts.commands.kubectl("get", "pvc")
@@ -253,7 +255,8 @@ def _check_pvc(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
 
 def check_storage_class(spec: Spec, claim: Manifest) -> Iterator[ClusterError]:
     """Yield an error if the PVC's storage class differs from the configured one."""
-    actual, desired = get_storage_class(claim), specs.storage_class(spec)
+    actual = get_storage_class(claim)
+    desired = specs.storage_class(spec)
     if desired and actual != desired:
         yield ClusterError(
             "cluster.claim",
@@ -301,7 +304,8 @@ def build_pvc_resize_command(spec: Spec, facts: ApplyFacts) -> str:
 
 
 def _check_password_secret(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
-    secret, keys = spec.access.password_secret, facts.secret_keys
+    secret = spec.access.password_secret
+    keys = facts.secret_keys
     if secret is None or isinstance(keys, Unavailable):
         return
     missing = [key for key in SECRET_KEY_OWNERS if key not in (keys or ())]
@@ -333,7 +337,8 @@ def _describe_secret_problem(secret: str, keys: object, missing: Sequence[str]) 
 
 
 def _check_dashboard_secret(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
-    secret, keys = spec.monitoring.board.password_secret, facts.page_secret_keys
+    secret = spec.monitoring.board.password_secret
+    keys = facts.page_secret_keys
     if secret is None or isinstance(keys, Unavailable) or metadata.PASSWORD_KEY in (keys or ()):
         return
     key = metadata.PASSWORD_KEY
@@ -347,7 +352,8 @@ def _check_dashboard_secret(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterEr
 
 
 def _check_watch_secret(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
-    secret, keys = spec.monitoring.watch.secret, facts.watch_secret_keys
+    secret = spec.monitoring.watch.secret
+    keys = facts.watch_secret_keys
     if secret is None or isinstance(keys, Unavailable) or "STURDIS_NOTIFY" in (keys or ()):
         return
     kubectl = facts.commands.kubectl
@@ -381,7 +387,8 @@ def _build_secret_restore_command(spec: Spec, facts: ApplyFacts) -> str:
         return ""
     lines = "".join(f"{key}=%s\\n" for key in SECRET_KEY_OWNERS)
     values = " ".join(f'"${user.variable}"' for user in SECRET_KEY_OWNERS.values())
-    kubectl, script = facts.commands.kubectl, f'printf "{lines}" {values}'
+    kubectl = facts.commands.kubectl
+    script = f'printf "{lines}" {values}'
     arguments = (
         facts.pod["metadata"]["name"],
         "-c",
@@ -403,7 +410,8 @@ def _build_password_command(
     Other keys are left unchanged, since clients may use them.
     """
     kubectl = facts.commands.kubectl
-    loop_header, password = f"for key in {' '.join(keys)}; do", "$(openssl rand -hex 32)"
+    loop_header = f"for key in {' '.join(keys)}; do"
+    password = "$(openssl rand -hex 32)"
     if exists:
         patch = kubectl("patch", "secret", name, "--patch-file", "/dev/stdin")
         return f"{loop_header} echo \"stringData: {{$key: '{password}'}}\" | {patch}; done"

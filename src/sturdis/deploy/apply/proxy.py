@@ -38,7 +38,8 @@ def diagnose_proxy_pods(
         if is_ready(pod) or pod["metadata"].get("deletionTimestamp"):
             continue
         for problem in find_problems(DeploymentState(pod=pod, events=events), cluster.commands):
-            kind, advice = f"proxy {problem.about}", _build_advice(cluster, spec, pod, problem)
+            kind = f"proxy {problem.about}"
+            advice = _build_advice(cluster, spec, pod, problem)
             by_kind.setdefault(kind, replace(problem, about=kind, do=advice))
     failure_event = find_latest_event(DeploymentState(events=events), workload, "FailedCreate")
     if failure_event and not by_kind:

@@ -64,7 +64,8 @@ def rewrite_aof(cluster: Cluster, ref: Ref) -> None:
     Raises:
         ClusterError: `cluster.refused`: the file may still have the open transaction.
     """
-    pod, reply = cluster.get(ref), "the pod no longer exists"
+    pod = cluster.get(ref)
+    reply = "the pod no longer exists"
     if pod is not None and (container := takeover.find_server_container(pod["spec"])):
         command = ("sh", "-c", REWRITE_SCRIPT)
         result = streams.exec_in_pod(

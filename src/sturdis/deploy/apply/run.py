@@ -108,10 +108,17 @@ def apply(
         )
         nodes = get_server_nodes(cluster, desired_spec) if seconds else {}
         return ApplyResult(
-            apply_plan, done=True, serves=seconds > 0, seconds=elapsed, secret=secret,
-            not_archived=problem, crowded=placement.check_quorum_placement(nodes, cluster.commands),
-            first_proof=archiver.start_first_restore_test(cluster, desired_spec) if should_test_restore else "",
-        )  # fmt: skip
+            apply_plan,
+            done=True,
+            serves=seconds > 0,
+            seconds=elapsed,
+            secret=secret,
+            not_archived=problem,
+            crowded=placement.check_quorum_placement(nodes, cluster.commands),
+            first_proof=archiver.start_first_restore_test(cluster, desired_spec)
+            if should_test_restore
+            else "",
+        )
 
 
 def prepare(
@@ -202,7 +209,8 @@ def _default_rollout_timeout(spec: Spec) -> float:
 
 def _build_plan(deployment: LiveDeployment, *, adopt: bool, waits: bool) -> ApplyPlan:
     """Run the preflight checks and build the plan without changing anything."""
-    spec, commands = deployment.spec, deployment.cluster.commands
+    spec = deployment.spec
+    commands = deployment.cluster.commands
     rbac.require_supported_version(deployment.version())
     facts = deployment.add_topology_facts(deployment.look())
     rbac.require_permissions(
@@ -243,7 +251,8 @@ def _dry_run_step(step: ApplyStep, facts: ApplyFacts, deployment: LiveDeployment
     """Return a step with the changes that a dry run shows."""
     if step.action not in plan.DRY_RUN_ACTIONS or step.manifest is None:
         return step
-    existing, has_namespace = facts.find(step.ref), facts.namespace is not None
+    existing = facts.find(step.ref)
+    has_namespace = facts.namespace is not None
     try:
         result = deployment.dry_run(step, has_namespace=has_namespace)
     except ClusterError as error:

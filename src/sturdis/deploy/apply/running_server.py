@@ -57,9 +57,13 @@ def query_server(cluster: Cluster, spec: Spec, facts: ApplyFacts) -> PodServerIn
     try:
         password = read_secret_password(cluster, spec) if is_takeover else b""
         result = streams.exec_in_pod(
-            cluster, get_ref(pod), container["name"], ("sh", "-c", script, "sh", folder),
-            seconds=SCRIPT_TIMEOUT_SECONDS, line=password,
-        )  # fmt: skip
+            cluster,
+            get_ref(pod),
+            container["name"],
+            ("sh", "-c", script, "sh", folder),
+            seconds=SCRIPT_TIMEOUT_SECONDS,
+            line=password,
+        )
     except ClusterError as error:
         return errors.to_unavailable(error)
     return parse((result.out or result.err).decode(errors="replace"))

@@ -46,9 +46,10 @@ def check_data_location(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]
         return
     if (live["spec"].get("replicas") or 0) > 1:
         yield cannot_adopt_error(
-            spec, f"it has {live['spec']['replicas']} replicas",
+            spec,
+            f"it has {live['spec']['replicas']} replicas",
             f"scale it to 1 first, and keep the data on {metadata.pod_name(spec)}",
-        )  # fmt: skip
+        )
     pod_spec = live["spec"]["template"]["spec"]
     claim = find_data_claim(spec, live)
     if claim != metadata.claim_name(spec):
@@ -80,7 +81,8 @@ def check_bare_pod(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     live = facts.stateful_set(spec)
     if facts.pod is None or live is not None or owners.get_controller(facts.pod):
         return
-    desired_claim, pod = metadata.claim_name(spec), metadata.pod_name(spec)
+    desired_claim = metadata.claim_name(spec)
+    pod = metadata.pod_name(spec)
     claims = get_claim_names(facts.pod["spec"])
     # A StatefulSet with a claim template adopts only a pod whose volume has the template's name.
     volume = (
@@ -405,9 +407,10 @@ def check_persistence(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
     container = find_server_container(pod_spec)
     if container is None:
         yield cannot_adopt_error(
-            spec, "no container mounts a persistent volume, so its data is not in a PVC",
+            spec,
+            "no container mounts a persistent volume, so its data is not in a PVC",
             _format_migration_advice(spec, facts),
-        )  # fmt: skip
+        )
         return
     if _has_legacy_aof(facts, container):
         yield _legacy_aof_error(spec, facts, container)

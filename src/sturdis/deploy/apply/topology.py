@@ -143,7 +143,8 @@ def _check_scale_in(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
 
 
 def _check_scale_out(spec: Spec, facts: ApplyFacts, live: Manifest) -> Iterator[SturdisError]:
-    commands, first = facts.commands, metadata.pod_name(spec)
+    commands = facts.commands
+    first = metadata.pod_name(spec)
     secret = objects.ensure_sentinel_password(spec).access.password_secret
     if hand_over.get_password_secret(live) != secret or facts.logins:
         yield _topology_error(
@@ -288,7 +289,8 @@ def avoid_double_failover(
     Kubernetes replaces the last pod first. The first pod would become master, and fail over again
     at its own turn. So the rollout is held back until the first pod has been replaced.
     """
-    pod, roles = facts.pod, [member.role for member in facts.members]
+    pod = facts.pod
+    roles = [member.role for member in facts.members]
     if pod is None or roles != ["slave", "slave", "master"]:
         return tuple(steps)
     if not (manifests.is_ready(pod) and hand_over.has_pre_stop_hook(pod)):

@@ -175,7 +175,8 @@ def _find_kubernetes_login(target: ClusterRequest, spec: Spec) -> AppConnectionI
                 pod.find_pod(cluster, objects.build_cluster_deployment(deployed))
             else:
                 secret = api.get_password_secret_name(live)
-        host, uses_tls = objects.client_host(deployed), deployed.access.tls_secret is not None
+        host = objects.client_host(deployed)
+        uses_tls = deployed.access.tls_secret is not None
         notes = tuple(filter(None, [network.get_node_failure_advice(deployed)]))
         if metadata.is_replicated(deployed):
             secret = secret or metadata.secret_name(deployed)

@@ -53,18 +53,24 @@ ARCHIVE_KEY_ENV_VAR = "STURDIS_KEY"
 """The .env variable used instead of the `archive.keySecret` Secret."""
 
 S3_ENV_VARS = (
-    "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION",
-    "AWS_DEFAULT_REGION", "AWS_ENDPOINT_URL",
-)  # fmt: skip
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+    "AWS_REGION",
+    "AWS_DEFAULT_REGION",
+    "AWS_ENDPOINT_URL",
+)
 
 STORE_ENV_VARS = {
     "s3": S3_ENV_VARS,
     "az": (
-        "AZURE_STORAGE_CONNECTION_STRING", "AZURE_STORAGE_ACCOUNT", "AZURE_STORAGE_KEY",
+        "AZURE_STORAGE_CONNECTION_STRING",
+        "AZURE_STORAGE_ACCOUNT",
+        "AZURE_STORAGE_KEY",
         "AZURE_STORAGE_SAS_TOKEN",
     ),
     "gs": ("GOOGLE_SERVICE_ACCOUNT_KEY",),
-}  # fmt: skip
+}
 """Environment variables passed to the backup process, by URL scheme."""
 
 ROLE_LABEL = "sturdis/role"
@@ -337,7 +343,8 @@ def _build_server_service(spec: Spec, container: Manifest, files: Mapping[str, s
     if spec.archive.store:  # in one container, since a restart of Docker ignores depends_on
         restore = workload.build_restore_container(spec)["command"]
         command = ["sh", "-c", f"{' '.join(restore)} && exec {' '.join(command)}"]
-    readiness_probe, startup_probe = container["readinessProbe"], container["startupProbe"]
+    readiness_probe = container["readinessProbe"]
+    startup_probe = container["startupProbe"]
     address = f"${{REDIS_PUBLISH_ADDRESS:-{LOOPBACK}}}" if spec.access.password_secret else LOOPBACK
     service = _build_base_service(spec, container, "server") | {
         "container_name": _container_name(spec),
@@ -429,7 +436,8 @@ def _build_tool_services(spec: Spec, server: Manifest, archiver: Service) -> dic
     and more memory than the backup process has. A profile excludes both services from `docker
     compose up`.
     """
-    engine, on_demand = _engine_name(spec), {"profiles": ["tools"], "restart": "no"}
+    engine = _engine_name(spec)
+    on_demand = {"profiles": ["tools"], "restart": "no"}
     copy = _build_base_service(
         spec, server | {"env": ()}, "engine", user=0
     )  # a new volume belongs to root

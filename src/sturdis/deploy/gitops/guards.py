@@ -47,7 +47,8 @@ def check_environments(
     plan: RenderPlan, file: SpecFile, found: Mapping[str, str], rendered: tree.FileTree
 ) -> RenderPlan:
     """Add problems and warnings to the plan by comparing each environment with its old files."""
-    name, is_chart = file.base.spec.name, plan.sums_path == chart.checksum_file_path(file)
+    name = file.base.spec.name
+    is_chart = plan.sums_path == chart.checksum_file_path(file)
     deployments = dict(file.environments) or {chart.BASE_ENVIRONMENT: file.base}
     pairs = [(environment, environment) for environment in deployments]
     old, new = (
@@ -61,7 +62,8 @@ def check_environments(
         )
         plan = replace(plan, warnings=(*plan.warnings, warning))
     for old, new in pairs:
-        spec, label = deployments[new].spec, new if old == new else f"{old} to {new}"
+        spec = deployments[new].spec
+        label = new if old == new else f"{old} to {new}"
         before = _summarize_stateful_set(previous_render.load_stateful_set(name, old, found))
         after = (
             _summarize_stateful_set(objects.deployment(spec)["statefulset.yaml"])

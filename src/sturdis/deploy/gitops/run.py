@@ -80,12 +80,11 @@ def render(
     if environment is not None:
         file = _select_environment(file, environment)
     if helm:
-        rendered, sums_path = chart.render_chart(file), chart.checksum_file_path(file)
+        rendered = chart.render_chart(file)
+        sums_path = chart.checksum_file_path(file)
     else:
-        rendered, sums_path = (
-            tree.render_tree(file, _find_git_source(file, folder)),
-            tree.checksum_file_path(file),
-        )
+        rendered = tree.render_tree(file, _find_git_source(file, folder))
+        sums_path = tree.checksum_file_path(file)
     plan = _build_plan(folder, file, rendered, sums_path=sums_path, commands=commands or Commands())
     if agree is not None:
         _execute_plan(plan, folder, agree)
@@ -95,10 +94,8 @@ def render(
 def _build_plan(
     folder: Path, file: SpecFile, rendered: tree.FileTree, sums_path: str, commands: Commands
 ) -> RenderPlan:
-    existing, origin = (
-        _read_existing_files(folder, rendered, sums_path),
-        _get_relative_spec_path(file, folder),
-    )
+    existing = _read_existing_files(folder, rendered, sums_path)
+    origin = _get_relative_spec_path(file, folder)
     plan = tree.plan_changes(
         folder=str(folder), rendered=rendered, sums_path=sums_path, found=existing, origin=origin
     )
@@ -139,7 +136,8 @@ def _build_plan(
 def _find_takeover_problems(folder: Path, file: SpecFile, commands: Commands) -> Iterable[str]:
     """Return the problems of rendering over a deployment that was written by hand."""
     environment = file.base.spec.gitops.environment if file.environments else None
-    spec, root = file.get_deployment(environment).spec, f"{tree.APPS_DIR}/{file.base.spec.name}"
+    spec = file.get_deployment(environment).spec
+    root = f"{tree.APPS_DIR}/{file.base.spec.name}"
     paths = (path.relative_to(folder).as_posix() for path in folder.glob(f"{root}/**/*.y*ml"))
     commands = dataclasses.replace(
         commands, environment=environment, namespace=spec.namespace, spec_namespace=spec.namespace

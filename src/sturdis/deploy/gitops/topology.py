@@ -47,7 +47,8 @@ def _deployment_warnings(spec: Spec, before: Manifest, prepare: str) -> Iterator
     if hand_over.has_sentinels(before) == metadata.is_replicated(spec):
         return
     secret_before = hand_over.get_password_secret(before)
-    first, secret = metadata.pod_name(spec), spec.access.password_secret
+    first = metadata.pod_name(spec)
+    secret = spec.access.password_secret
     if metadata.is_replicated(spec):
         yield (
             f"this change replaces one server with three: {downtime.scale_out_notice(spec)}\n"

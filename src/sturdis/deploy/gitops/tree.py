@@ -145,7 +145,8 @@ def _render_overlay(
     base: Mapping[str, Manifest], desired: Mapping[str, Manifest]
 ) -> Iterator[tuple[str, str]]:
     """Yield the files of an overlay: new objects, patches, and its kustomization."""
-    resources, patches = ["../../base"], []
+    resources = ["../../base"]
+    patches = []
     for path, manifest in desired.items():
         if path not in base:
             resources.append(path)

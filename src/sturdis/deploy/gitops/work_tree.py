@@ -67,9 +67,14 @@ def _run_git(folder: Path, *arguments: str) -> str | None:
     environ = {key: value for key, value in os.environ.items() if key not in GIT_HOOK_ENV_VARS}
     try:
         result = subprocess.run(
-            ["git", "-C", folder, *arguments], env=environ | {"LC_ALL": "C"}, capture_output=True,
-            encoding="utf-8", errors="surrogateescape", timeout=GIT_TIMEOUT_SECONDS, check=False,
-        )  # fmt: skip
+            ["git", "-C", folder, *arguments],
+            env=environ | {"LC_ALL": "C"},
+            capture_output=True,
+            encoding="utf-8",
+            errors="surrogateescape",
+            timeout=GIT_TIMEOUT_SECONDS,
+            check=False,
+        )
     except FileNotFoundError:
         return None
     except (OSError, subprocess.TimeoutExpired) as error:

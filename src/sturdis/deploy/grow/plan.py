@@ -142,13 +142,15 @@ def find_pod_template_changes(rendered: Manifest, made: Manifest) -> tuple[str, 
         rendered: The StatefulSet of the spec.
         made: The StatefulSet that is applied.
     """
-    desired, current = rendered["spec"]["template"], made["spec"]["template"]
+    desired = rendered["spec"]["template"]
+    current = made["spec"]["template"]
     return tuple(item.path for item in manifests.find_drift(desired, current, ("spec", "template")))
 
 
 def _resize_claim_template(template: Manifest, desired_size: int) -> Manifest:
     """Return a claim template's metadata and spec. The `data` template gets the wanted size."""
-    meta, spec = template["metadata"], copy.deepcopy(template["spec"])
+    meta = template["metadata"]
+    spec = copy.deepcopy(template["spec"])
     if meta["name"] == DATA_VOLUME_NAME:
         spec["resources"]["requests"]["storage"] = units.canonical_bytes(desired_size)
     return {"metadata": meta, "spec": spec}
@@ -225,7 +227,8 @@ def plan_expansion(
         facts: Its state in the cluster.
         former: The template of a pod whose StatefulSet is gone; None: not known.
     """
-    claim, desired_size = facts.claim or {}, specs.storage_size(spec)
+    claim = facts.claim or {}
+    desired_size = specs.storage_size(spec)
     release = _find_helm_release(spec, facts)
     manager = f"Helm, release {release}" if release else find_gitops_tool(facts)
     step = None if manager else _plan_stateful_set_step(spec, rendered, facts, former)
@@ -337,7 +340,8 @@ def _plan_resize_step(spec: Spec, claim: Manifest) -> ApplyStep:
 def _plan_stateful_set_step(
     spec: Spec, rendered: Manifest, facts: ApplyFacts, old_template: Manifest | Unavailable | None
 ) -> ApplyStep | None:
-    ref, live = Ref(STATEFUL_SET, spec.name, spec.namespace), get_stateful_set(spec, facts)
+    ref = Ref(STATEFUL_SET, spec.name, spec.namespace)
+    live = get_stateful_set(spec, facts)
     if live is None:
         if facts.pod is None:
             return None
@@ -346,7 +350,8 @@ def _plan_stateful_set_step(
         return ApplyStep(Action.CREATE, ref, rebuild_stateful_set(rendered, template), note=note)
     if not _is_template_outdated(spec, facts) and not live["metadata"].get("deletionTimestamp"):
         return None
-    desired_size, current = specs.storage_size(spec), get_template_size(live)
+    desired_size = specs.storage_size(spec)
+    current = get_template_size(live)
     changes = (
         FieldChange(
             f"spec.volumeClaimTemplates[data].{STORAGE_REQUEST_PATH}",
@@ -423,7 +428,8 @@ def describe_resize_progress(scene: DeploymentState, wanted: int) -> str:
     """Briefly describe the progress of a resize to `wanted` bytes."""
     if scene.claim is None:
         return "the PVC does not exist"
-    conditions, name = get_active_conditions(scene.claim), scene.claim["metadata"]["name"]
+    conditions = get_active_conditions(scene.claim)
+    name = scene.claim["metadata"]["name"]
     if FS_RESIZE_PENDING_CONDITION in conditions:
         return "the volume is expanded, and the node is resizing the file system"
     if RESIZING_CONDITION in conditions:
@@ -466,9 +472,11 @@ def _iter_resize_problems(
     node_event = find_latest_event(state, state.pod, "FileSystemResizeFailed", "VolumeResizeFailed")
     if node_event is not None:
         yield DeploymentProblem(
-            "file system", f"resizing the file system of PVC {name} failed",
-            node_event["message"], describe,
-        )  # fmt: skip
+            "file system",
+            f"resizing the file system of PVC {name} failed",
+            node_event["message"],
+            describe,
+        )
     elif FS_RESIZE_PENDING_CONDITION in get_active_conditions(claim):
         pending = get_active_conditions(claim)[FS_RESIZE_PENDING_CONDITION].get("message", "")
         pod = name if state.pod is None else state.pod["metadata"]["name"]
@@ -577,7 +585,8 @@ def _check_ownership(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
 
 
 def _check_pvc_bound(facts: ApplyFacts, claim: Manifest) -> Iterator[ClusterError]:
-    name, phase = claim["metadata"]["name"], (claim.get("status") or {}).get("phase", "Pending")
+    name = claim["metadata"]["name"]
+    phase = (claim.get("status") or {}).get("phase", "Pending")
     if phase != "Bound":
         describe = facts.commands.kubectl("describe", "pvc", name)
         yield ClusterError(
@@ -589,7 +598,8 @@ def _check_pvc_bound(facts: ApplyFacts, claim: Manifest) -> Iterator[ClusterErro
 
 
 def _check_storage_class(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
-    storage_class, name = facts.storage_class, manifests.get_storage_class(facts.claim)
+    storage_class = facts.storage_class
+    name = manifests.get_storage_class(facts.claim)
     if storage_class is None:
         yield ClusterError(
             "cluster.storage_class",
@@ -622,7 +632,8 @@ def list_affected_files(file: SpecFile, environment: str | None) -> tuple[str, .
     Raises:
         UsageError: `usage`: there is no such environment.
     """
-    base, spec = file.base.spec, file.get_deployment(environment).spec
+    base = file.base.spec
+    spec = file.get_deployment(environment).spec
     inherits = specs.storage_size(spec) == specs.storage_size(base)
     folder = f"{tree.APPS_DIR}/{base.name}"
     size_file = "base/statefulset.yaml"

@@ -181,7 +181,8 @@ def _wait_for_resize(
     waiting: Callable[[RolloutProgress], None],
     seconds: float,
 ) -> None:
-    size, commands = specs.storage_size(spec), growth.commands
+    size = specs.storage_size(spec)
+    commands = growth.commands
     state = watch.wait(
         live.scenes(seconds),
         lambda state: plan.has_reached_size(state, size),

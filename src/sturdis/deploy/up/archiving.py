@@ -32,12 +32,14 @@ def reject_unused_keep(request: "UpRequest") -> None:
         UsageError: `usage`.
     """
     if request.archive is None:
-        why, advice = "no backup is configured", "add --archive STORE"
+        why = "no backup is configured"
+        advice = "add --archive STORE"
     elif not request.spec.archive.prove:
         why = "old backups are only deleted after a restore test, and those tests are turned off"
         advice = "remove `archive.prove: false` from sturdis.yaml"
     elif not request.keep:
-        why, advice = "its value is zero", "pass a duration such as 30d"
+        why = "its value is zero"
+        advice = "pass a duration such as 30d"
     else:
         return
     raise UsageError("usage", "--keep would have no effect", why=why, do=advice)
@@ -81,9 +83,16 @@ def run_archiver(
             ("", recorded.chain) if recorded.is_source else (recorded.chain, "")
         )
     archiver = Archiver(
-        address, store, on_notice, known=known_chain, claimed=claimed_chain, max_loss=specs.max_loss_seconds(request.spec),
-        find_server=find_server, recorded_as=recorded_as, expect=request.spec.expect,
-    )  # fmt: skip
+        address,
+        store,
+        on_notice,
+        known=known_chain,
+        claimed=claimed_chain,
+        max_loss=specs.max_loss_seconds(request.spec),
+        find_server=find_server,
+        recorded_as=recorded_as,
+        expect=request.spec.expect,
+    )
     maintenance = MaintenanceScheduler(archiver, MaintenancePolicy(request.keep, server=program))
     with ExitStack() as stack:
         stack.enter_context(run_in_background(archiver))
@@ -93,7 +102,8 @@ def run_archiver(
 
 
 def _collect_metrics(archiver: Archiver, maintenance: MaintenanceScheduler) -> list[MetricSample]:
-    stored, last_test = archiver.stored, maintenance.last_proof
+    stored = archiver.stored
+    last_test = maintenance.last_proof
     test_failed = last_test is not None and last_test.has_failed_for(archiver.known)
     samples = [ARCHIVE_HEALTHY(int(archiver.is_healthy and not test_failed))]
     if stored is not None:

@@ -369,9 +369,14 @@ def _prepare_address(request: UpRequest, folder: DataFolder) -> ports.ProbeAddre
     socket = (
         ports.choose_socket_path(server_registry.registry_dir(), port) if request.password else ""
     )
-    setup = redis_conf.ServerSetup(folder=str(folder.path), bind=listening, port=port, password=request.password, socket=socket,
+    setup = redis_conf.ServerSetup(
+        folder=str(folder.path),
+        bind=listening,
+        port=port,
+        password=request.password,
+        socket=socket,
         archived=request.archive is not None,
-    )  # fmt: skip
+    )
     conf = redis_conf.render_redis_conf(request.spec, setup)
     folder.write_conf(conf + databases.databases_directive(folder))
     return ports.ProbeAddress(

@@ -62,7 +62,8 @@ class DeploymentUnderTest:
 
     def server(self, pod: Manifest) -> HookContext:
         """Return the node, pod and container ids that fill the placeholders of hooks."""
-        meta, container = pod["metadata"], self.get_container_status(pod).get("containerID", "")
+        meta = pod["metadata"]
+        container = self.get_container_status(pod).get("containerID", "")
         return HookContext(
             node=pod["spec"].get("nodeName", ""),
             namespace=meta["namespace"],
@@ -126,7 +127,8 @@ class DeploymentUnderTest:
             DrillError: `drill.not_served`: it was not within `seconds`.
             ClusterError: It may not be watched.
         """
-        ref, deadline = self.place.pod, time.monotonic() + seconds
+        ref = self.place.pod
+        deadline = time.monotonic() + seconds
         while (remaining := deadline - time.monotonic()) > 0:
             for pod in self.cluster.watch(POD, ref.namespace, name=ref.name, seconds=remaining):
                 terminating = "deletionTimestamp" in pod["metadata"]

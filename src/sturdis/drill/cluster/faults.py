@@ -127,14 +127,17 @@ class ContainerKillFault(ClusterFault):
             self.on.run(self.on.hooks.kill, self.on.server(pod))
             timestamp, info = watch.wait_for_final_info(KILL_TIMEOUT_SECONDS)
         self._container = container
-        delayed, pending = info.get("aof_delayed_fsync"), info.get("aof_pending_bio_fsync")
+        delayed = info.get("aof_delayed_fsync")
+        pending = info.get("aof_pending_bio_fsync")
         return (
             ServerKilled(
-                timestamp, number, int(info.get("process_id", 0)),
+                timestamp,
+                number,
+                int(info.get("process_id", 0)),
                 delayed_fsyncs=None if delayed is None else int(delayed),
                 fsync_pending=None if pending is None else pending != "0",
             ),
-        )  # fmt: skip
+        )
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Wait until the pod is ready, with a new container if the server was killed."""
@@ -183,7 +186,8 @@ class NodeCrashFault(ClusterFault):
         # Steps are undone in reverse: the node is powered on before its taint is removed.
         taint = self.on.journal.note(RemoveTaint(self.on.cluster.name, server.node))
         self._node, self._steps = server.node, [taint]
-        hooks, timeout = self.on.hooks, self.options.silent_within
+        hooks = self.on.hooks
+        timeout = self.options.silent_within
         power = self.on.run_undoable(hooks.node_crash, hooks.node_return, server)
         self._steps = [taint, power]
         reports = self.on.cluster.watch(NODE, "", name=server.node, seconds=timeout)
@@ -202,7 +206,8 @@ class NodeCrashFault(ClusterFault):
         del number
         if not self._node:
             return ()
-        node, self._node = self._node, ""
+        node = self._node
+        self._node = ""
         manifest = self.on.cluster.get(Ref(NODE, node))
         if manifest is not None and nodes.has_stopped_reporting(manifest):
             started_at = time.monotonic()
@@ -244,8 +249,10 @@ class PodMemoryFullFault(ClusterFault):
     def inject(self, number: int) -> Sequence[Event]:
         """Lower `maxmemory`, so that writes fail with OOM."""
         del number
-        deployment, limit = self.on, self._memory.get_maxmemory()
-        ref, secret = deployment.place.pod, deployment.spec.access.password_secret or ""
+        deployment = self.on
+        limit = self._memory.get_maxmemory()
+        ref = deployment.place.pod
+        secret = deployment.spec.access.password_secret or ""
         self._step = deployment.journal.note(
             SetPodConfiguration(
                 context=deployment.cluster.name,
@@ -297,7 +304,8 @@ class PodPartitionFault(ClusterFault):
             ClusterError: A pod of load cannot be reached.
         """
         del number
-        pod, hooks = self.on.get_pod(), self.on.hooks
+        pod = self.on.get_pod()
+        hooks = self.on.hooks
         server = self.on.server(pod)
         self._step = self.on.run_undoable(hooks.partition, hooks.partition_end, server)
         end = time.monotonic() + self.options.seconds

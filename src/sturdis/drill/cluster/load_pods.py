@@ -322,7 +322,8 @@ class LoadPods(AbstractContextManager["LoadPods"]):
     def _wait_until_ready(self) -> None:
         deadline = time.monotonic() + READY_TIMEOUT_SECONDS
         for writer in self._images:
-            ref, pod = self.get_pod_ref(writer), {}
+            ref = self.get_pod_ref(writer)
+            pod = {}
             remaining = max(1.0, deadline - time.monotonic())
             for pod in self._cluster.watch(POD, ref.namespace, name=ref.name, seconds=remaining):
                 if is_ready(pod) or cluster_target.is_stuck(pod.get("status") or {}):
@@ -400,9 +401,13 @@ class PodLogFollower(AbstractContextManager["PodLogFollower"]):
             command = ["tail", "-c", f"+{self._size + 1}", "-f", self._remote_path]
             with suppress(ClusterError):
                 streams.exec_interactive(
-                    self._cluster, self._pod, self._container, command,
-                    given=self._stdin.fileno(), wrote=self._append,
-                )  # fmt: skip
+                    self._cluster,
+                    self._pod,
+                    self._container,
+                    command,
+                    given=self._stdin.fileno(),
+                    wrote=self._append,
+                )
             self._stopped.wait(RECONNECT_DELAY_SECONDS)
 
     def _append(self, channel: int, data: bytes) -> None:
@@ -420,7 +425,8 @@ class PodLoadGenerator(AbstractContextManager["PodLoadGenerator"]):
     """
 
     def __init__(self, cluster: Cluster, pods: LoadPods, plan: LoadPlan) -> None:
-        local_folder, pod_folder = Path(plan.folder), f"{LOG_MOUNT_PATH}/{Path(plan.folder).name}"
+        local_folder = Path(plan.folder)
+        pod_folder = f"{LOG_MOUNT_PATH}/{Path(plan.folder).name}"
         name = f"{plan.writer}{EVENT_LOG_SUFFIX}"
         with ExitStack() as stack:
             pod_plan = msgspec.structs.replace(plan, folder=pod_folder)

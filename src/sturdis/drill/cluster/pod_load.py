@@ -35,9 +35,14 @@ def main(arguments: Sequence[str]) -> int:
     try:
         with Cluster(context or None) as cluster:
             return streams.exec_interactive(
-                cluster, Ref(POD, pod, namespace), container, command,
-                given=0, wrote=_write, last=END_COMMAND,
-            )  # fmt: skip
+                cluster,
+                Ref(POD, pod, namespace),
+                container,
+                command,
+                given=0,
+                wrote=_write,
+                last=END_COMMAND,
+            )
     except ClusterError as error:
         sys.stderr.write(f"{error.what}: {error.why}\n")
         return error.exit_status

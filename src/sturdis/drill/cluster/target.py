@@ -194,9 +194,17 @@ class ClusterDrillTarget:
             clock = LoadPodClock()
             clock.ahead = pods.measure_clock_offset() if images else 0
             under_test = DeploymentUnderTest(
-                cluster=self.cluster, spec=self.spec, place=self.place, address=address, hooks=self.hooks, journal=journal, now=clock.now,
-                pods=pods, prefix=run.prefix, declare_off=self.declare_off,
-            )  # fmt: skip
+                cluster=self.cluster,
+                spec=self.spec,
+                place=self.place,
+                address=address,
+                hooks=self.hooks,
+                journal=journal,
+                now=clock.now,
+                pods=pods,
+                prefix=run.prefix,
+                declare_off=self.declare_off,
+            )
             yield DrillEnvironment(
                 run=run,
                 fault=make_fault(under_test),
@@ -227,7 +235,8 @@ class ClusterDrillTarget:
             DrillError: `drill.load_failed`.
             ClusterError: The application's password may not be read.
         """
-        password, secret = None, self.spec.access.password_secret
+        password = None
+        secret = self.spec.access.password_secret
         if secret is not None:
             password = kubernetes_pod.read_secret_password(
                 self.cluster, secret, self.spec.namespace, metadata.PASSWORD_KEY

@@ -33,8 +33,11 @@ class ClockStepFault(ShimFault):
 
     options: fault_options.ClockStep
     figures_from_zero = (
-        "fsyncs_stopped_ahead", "fsyncs_stopped_back", "fsyncs_not_mended", "late_expiries",
-    )  # fmt: skip
+        "fsyncs_stopped_ahead",
+        "fsyncs_stopped_back",
+        "fsyncs_not_mended",
+        "late_expiries",
+    )
     _clock_offset = 0.0
 
     def inject(self, number: int) -> Sequence[Event]:

@@ -126,9 +126,15 @@ class PowerCutFault(ShimFault):
         self.counts["lost_bytes"] += loss.lost
         self.counts["unsynced_bytes"] += loss.unsynced
         cut = PowerCutEvent(
-            at=killed.at, round=number, synced_at=synced, longest_fsync=round(longest * 1000),
-            lost=loss.lost, unsynced=loss.unsynced, uuids=loss.jobs, at_stake=loss.at_stake,
-        )  # fmt: skip
+            at=killed.at,
+            round=number,
+            synced_at=synced,
+            longest_fsync=round(longest * 1000),
+            lost=loss.lost,
+            unsynced=loss.unsynced,
+            uuids=loss.jobs,
+            at_stake=loss.at_stake,
+        )
         return (killed, cut)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
@@ -327,10 +333,8 @@ class DiskFullFault(SmallDiskFault):
         self._max_recovery_seconds = max(self._max_recovery_seconds, time.monotonic() - started_at)
         CLOCK.wait(FAULT_DURATION_SECONDS)
         self._fill_disk_and_wait()
-        in_memory, buffer = (
-            read_jobs_in_memory(self.rig),
-            int(self.rig.info().get("aof_buffer_length", 0)),
-        )
+        in_memory = read_jobs_in_memory(self.rig)
+        buffer = int(self.rig.info().get("aof_buffer_length", 0))
         killed = self.kill(number)
         unwritten = tuple(sorted(in_memory - read_jobs_in_aof(self.rig)))
         self._max_unwritten_jobs = max(self._max_unwritten_jobs, len(unwritten))

@@ -94,8 +94,15 @@ class FailoverFault(LocalServerFault):
             self._stop_all(pid)
         recent_jobs = tuple(self._jobs_added_since(killed_at - RECENT_JOBS_WINDOW_MS))
         self._pending_kill = ServerKilled(
-            at=killed_at, round=number, pid=pid, delayed_fsyncs=None, fsync_pending=None, unwritten=recent_jobs, answered_at=killed_at, most_lag=MAX_REPLICA_LAG_MS
-        )  # fmt: skip
+            at=killed_at,
+            round=number,
+            pid=pid,
+            delayed_fsyncs=None,
+            fsync_pending=None,
+            unwritten=recent_jobs,
+            answered_at=killed_at,
+            most_lag=MAX_REPLICA_LAG_MS,
+        )
         return ()
 
     def _stop_all(self, pid: int) -> None:
@@ -143,7 +150,8 @@ class FailoverFault(LocalServerFault):
         """
         if self._pending_kill is None:
             return ()
-        kill_event, self._pending_kill = self._pending_kill, None
+        kill_event = self._pending_kill
+        self._pending_kill = None
         if self.options.thaws:
             wait_or_raise(self._is_replica_promoted, seconds, "a replica to be promoted")
             if journal.get_process_start_time(kill_event.pid):

@@ -251,8 +251,14 @@ class BitFlipsFault(AofCopyFault):
 
     options: fault_options.BitFlips
     figures_from_zero = (
-        "flips", FLIP_DETECTED, FLIP_HARMLESS, SILENT_CORRUPTION, "frame_flips", "untold_in_frame", "unflipped_alike",
-    )  # fmt: skip
+        "flips",
+        FLIP_DETECTED,
+        FLIP_HARMLESS,
+        SILENT_CORRUPTION,
+        "frame_flips",
+        "untold_in_frame",
+        "unflipped_alike",
+    )
     _expected_digests: Mapping[bytes, bytes]
 
     def prepare(self) -> None:

@@ -81,7 +81,8 @@ class CutConnectionsFault(ProxyFault):
         """Drop replies and then reset all connections, repeating `options.cuts` times."""
         del number
         proxy = self._get_proxy()
-        dropped_before, resets_before = proxy.swallowed, proxy.cut_off
+        dropped_before = proxy.swallowed
+        resets_before = proxy.cut_off
         for cut in range(self.options.cuts):
             if cut:
                 CLOCK.wait(self.options.pause / 1000)
@@ -221,8 +222,11 @@ class ClientStormFault(LocalServerFault):
 
     options: fault_options.ClientStorm
     figures_from_zero = (
-        "refused_connections", "reset_connections", "silent_connections", "unserved",
-    )  # fmt: skip
+        "refused_connections",
+        "reset_connections",
+        "silent_connections",
+        "unserved",
+    )
     _clients: contextlib.ExitStack | None = None
 
     @staticmethod

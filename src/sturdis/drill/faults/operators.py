@@ -282,7 +282,8 @@ def _is_empty(deployed: DrillSentinelDeployment, replica: Address) -> bool:
 
 def reuse_master_address(deployed: DrillSentinelDeployment) -> None:
     """Kill the master, and start a replica of another deployment at its address."""
-    master, other_password = deployed.servers[0], "of another"
+    master = deployed.servers[0]
+    other_password = "of another"
     other = BareServer(deployed.workshop, "other", password=other_password)
     wait_or_raise(other.is_responsive, TIMEOUT_SECONDS, "the other deployment to start")
     deployed.kill(master)

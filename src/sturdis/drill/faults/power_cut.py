@@ -101,7 +101,8 @@ def _measure_loss(
 ) -> PowerCutLoss:
     """Compare the incremental AOFs before and after the cut. An unlinked file is lost entirely."""
     lost = unsynced = 0
-    lost_jobs, unsynced_jobs = set[str](), set[str]()
+    lost_jobs = set[str]()
+    unsynced_jobs = set[str]()
     for path, content in before.items():
         intact = intact_sizes.get(path, len(content) if path.exists() else 0)
         synced_size = synced[path]
@@ -131,7 +132,8 @@ def _get_synced_size(path: Path, records: Mapping[tuple[int, int], FsyncRecord])
 
 def _undo_name_change(change: DirectoryChange, data: Path) -> None:
     """Undo a creation, rename or deletion. One that was logged but never happened is skipped."""
-    before, after = data / change.before, data / change.after
+    before = data / change.before
+    after = data / change.after
     match change.kind:
         case DirectoryChangeKind.MADE:
             before.unlink(missing_ok=True)

@@ -75,9 +75,15 @@ def generate_aof(rig: ServerRig, folder: Path, last: str = "") -> GeneratedAof:
         TargetError: The server does not answer.
     """
     plan = LoadPlan(
-        "python", str(folder), rig.address, ("torn",),
-        rate=100.0, adds_at_once=3, jobs_at_once=2, longest_delay=50,
-    )  # fmt: skip
+        "python",
+        str(folder),
+        rig.address,
+        ("torn",),
+        rate=100.0,
+        adds_at_once=3,
+        jobs_at_once=2,
+        longest_delay=50,
+    )
     increment = rig.find_last_incremental_aof()
     with LoadProcess(PYTHON_LOAD_COMMAND, plan) as load:
         wait_or_raise(
@@ -153,11 +159,17 @@ class AofTrial(AbstractContextManager["AofTrial"]):
         if self._guarded:
             with FORK_LOCK, closing(data_folder.open_folder(self.data)) as folder:
                 aof_guard.check_and_repair(folder, self._server)
-        socket, log = self.home / "s", self.home / "log"
+        socket = self.home / "s"
+        log = self.home / "log"
         settings = {
-            "port": "0", "unixsocket": str(socket), "dir": str(self.data), "save": "",
-            "appendonly": "yes", "appendfsync": "always", "enable-debug-command": "yes",
-        }  # fmt: skip
+            "port": "0",
+            "unixsocket": str(socket),
+            "dir": str(self.data),
+            "save": "",
+            "appendonly": "yes",
+            "appendfsync": "always",
+            "enable-debug-command": "yes",
+        }
         with FORK_LOCK, log.open("ab") as output:
             server_process = process.start(self.command(settings), self.data, output, ())
         try:

@@ -186,9 +186,14 @@ def run_up_command(server: str, data: Path) -> str:
     environ = {name: value for name, value in os.environ.items() if name != "STURDIS_SPEC"}
     try:
         result = subprocess.run(
-            command, cwd=data.parent, env=environ, capture_output=True, text=True, check=False,
+            command,
+            cwd=data.parent,
+            env=environ,
+            capture_output=True,
+            text=True,
+            check=False,
             timeout=UP_TIMEOUT_SECONDS,
-        )  # fmt: skip
+        )
     except subprocess.TimeoutExpired as error:
         what = f"the local server neither started nor reported an error for {data}"
         raise server_unavailable_error(f"timed out after {UP_TIMEOUT_SECONDS:g}s", what) from error

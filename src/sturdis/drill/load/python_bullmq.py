@@ -132,7 +132,8 @@ class Producer:
 
     async def run(self) -> None:
         """Add jobs until cancelled. Requests already in flight keep running."""
-        number, started_at = 0, time.monotonic()
+        number = 0
+        started_at = time.monotonic()
         while True:
             await asyncio.sleep(started_at + number / self._plan.rate - time.monotonic())
             await self._slots.acquire()
@@ -191,10 +192,12 @@ class Producer:
         """Add the job, or the flow; return the job ids in the order of the intents."""
         first, *rest = intents
         if order.kind is JobKind.FLOW:
-            tree = await self._flows.add({
-                **self._build_flow_node(first),
-                "children": [self._build_flow_node(child) for child in rest],
-            })  # fmt: skip
+            tree = await self._flows.add(
+                {
+                    **self._build_flow_node(first),
+                    "children": [self._build_flow_node(child) for child in rest],
+                }
+            )
             return [tree["job"].id, *(child["job"].id for child in tree["children"])]
         options: dict[str, object] = {}
         if order.delay:
@@ -219,7 +222,8 @@ class Producer:
 
 def _build_intents(order: PlannedJob) -> tuple[AddAttempted, ...]:
     """Return the `AddAttempted` events to log before adding a job or flow."""
-    timestamp, kind = now_ms(), order.kind.value
+    timestamp = now_ms()
+    kind = order.kind.value
     first = AddAttempted(
         at=timestamp, uuid=str(uuid4()), queue=order.queue, kind=kind, delay=order.delay
     )
@@ -301,7 +305,8 @@ class Workers:
             await worker.close(force=True)
 
     async def _process(self, job: Job, _token: str) -> str:
-        uuid, failures = str(job.data["uuid"]), int(job.data["failures"])
+        uuid = str(job.data["uuid"])
+        failures = int(job.data["failures"])
         start = (uuid, str(job.id), self._plan.writer, job.attemptsStarted)
         self._log.append(JobStarted(now_ms(), *start, attempts=job.attemptsMade))
         await asyncio.sleep(self._plan.work / 1000)

@@ -85,7 +85,8 @@ class FsyncMonitor(AbstractContextManager["FsyncMonitor"]):
 
         The sample is empty if the server never replied, or if the samples ran out before the kill.
         """
-        first, last = self._latest_sample.delayed, self._drain_samples()
+        first = self._latest_sample.delayed
+        last = self._drain_samples()
         if first is None or last.delayed is None:
             return last
         return replace(last, late=last.delayed - first)
@@ -185,10 +186,15 @@ class LocalServer(AbstractContextManager["LocalServer"]):
                 ) from error
             sample = monitor.read_last_sample()
         return ServerKilled(
-            at=killed_at, round=number, pid=self.pid, delayed_fsyncs=sample.delayed, fsync_pending=sample.pending,
-            late_fsyncs=sample.late, fsyncs_seen_at=sample.at,
+            at=killed_at,
+            round=number,
+            pid=self.pid,
+            delayed_fsyncs=sample.delayed,
+            fsync_pending=sample.pending,
+            late_fsyncs=sample.late,
+            fsyncs_seen_at=sample.at,
             answered_at=max(self._answered_at, sample.at or 0),
-        )  # fmt: skip
+        )
 
     def close(self) -> None:
         """Close the connection."""
@@ -223,7 +229,8 @@ class LocalServer(AbstractContextManager["LocalServer"]):
                 and self._get_supervised_pid() == pid
                 and (start_time := journal.get_process_start_time(pid))
             ):
-                self.pid, self._start_time = pid, start_time
+                self.pid = pid
+                self._start_time = start_time
                 return ServerRecovered(CLOCK.now(), number, pid)
             if time.monotonic() > deadline:
                 if is_ready:

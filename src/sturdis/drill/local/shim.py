@@ -25,8 +25,10 @@ from sturdis.text.invocation import sturdis
 SOURCE_PATH = Path(__file__).with_name("shim.c")
 
 HEADER_WORDS = 16
-SLOT_COUNT, SLOT_STRUCT = 4096, struct.Struct("=QQqqqq")
-MAX_CHANGES, CHANGE_STRUCT = 512, struct.Struct("=qqq64s64s")
+SLOT_COUNT = 4096
+SLOT_STRUCT = struct.Struct("=QQqqqq")
+MAX_CHANGES = 512
+CHANGE_STRUCT = struct.Struct("=qqq64s64s")
 WORD_STRUCT = struct.Struct("=q")
 CONTROL_FILE_BYTES = (
     HEADER_WORDS * WORD_STRUCT.size
@@ -178,7 +180,8 @@ class Shim:
 
     def read_unsynced_changes(self) -> list[DirectoryChange]:
         """Return the directory changes that are not yet fsynced, in order."""
-        last, durable = self.count(ControlField.CHANGES), self.count(ControlField.DURABLE)
+        last = self.count(ControlField.CHANGES)
+        durable = self.count(ControlField.DURABLE)
         first = HEADER_WORDS * WORD_STRUCT.size + SLOT_COUNT * SLOT_STRUCT.size
         changes = []
         for number in range(max(durable, last - MAX_CHANGES), last):
@@ -218,7 +221,9 @@ class Shim:
                 self._map, offset
             )
             if (size := sizes.get((device, inode))) is None:  # Deleted, so the inode may be reused.
-                synced, started_at, size = -1, 0, 0
+                synced = -1
+                started_at = 0
+                size = 0
             synced_now = size if durable else min(synced, size)
             if inode:
                 SLOT_STRUCT.pack_into(

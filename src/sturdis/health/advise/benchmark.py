@@ -110,7 +110,8 @@ def _measure(
 
 def _wait_for_jobs(link: RedisConnection) -> int:
     """Wait for all jobs to complete or time out, and return the number completed."""
-    deadline, pause = time.monotonic() + TIMEOUT_SECONDS, threading.Event()
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    pause = threading.Event()
     while True:
         completed = as_int(link.call("ZCARD", COMPLETED_KEY))
         if completed >= MAX_JOBS or time.monotonic() > deadline:

@@ -60,7 +60,8 @@ def observe(address: Address, pause: Callable[[], object]) -> WorkloadSamples:
     pause()
     with RedisConnection(address) as conn:  # Reconnect, as the server may close idle connections.
         # INFO comes first, so that it does not count our reads.
-        sampled_at, info = time.monotonic(), _read_info(conn)
+        sampled_at = time.monotonic()
+        info = _read_info(conn)
         last = WorkloadSample(sampled_at, info, _read_queue_sizes(conn, snapshots))
     if first.info.get("run_id") != last.info.get("run_id"):
         raise TargetError(

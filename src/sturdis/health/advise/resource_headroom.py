@@ -100,7 +100,8 @@ def _estimate_memory_headroom(
     facts: ServerFacts, info: Mapping[str, str], load: Workload
 ) -> Headroom:
     get_number = _make_info_reader(info)
-    limit, limited_by = get_number("maxmemory"), "maxmemory"
+    limit = get_number("maxmemory")
+    limited_by = "maxmemory"
     if not limit and isinstance(facts.machine, HostFacts):
         available = facts.machine.memory_limit
         limit = (
@@ -158,10 +159,8 @@ def _estimate_cpu_headroom(load: Workload) -> Headroom:
         evidence += f" (scripts ran for {100 * used:.1f}% of the time)"
     # One busy queue loads one thread, while many queues load all threads. INFO does not distinguish
     # these cases.
-    lower_bound, upper_bound = (
-        _compute_ratio(MAX_UTILIZATION, used),
-        _compute_ratio(MAX_UTILIZATION * load.threads, used),
-    )
+    lower_bound = _compute_ratio(MAX_UTILIZATION, used)
+    upper_bound = _compute_ratio(MAX_UTILIZATION * load.threads, used)
     if lower_bound < MIN_SAFE_HEADROOM <= upper_bound:
         return Headroom(
             "processor", None, f"{evidence}. INFO does not report the load of each thread"
@@ -196,20 +195,16 @@ def _estimate_disk_headroom(facts: ServerFacts, info: Mapping[str, str]) -> Head
     free = facts.machine.disk_free if isinstance(facts.machine, HostFacts) else facts.machine
     if not isinstance(free, int):
         return Headroom("disk", None, free.reason)
-    aof_size, data_size = (
-        get_number("aof_current_size"),
-        get_number("aof_base_size", "used_memory_dataset"),
-    )
+    aof_size = get_number("aof_current_size")
+    data_size = get_number("aof_base_size", "used_memory_dataset")
     evidence = f"{human_bytes(free)} free, and the append-only file uses {human_bytes(aof_size)}"
     return Headroom("disk", _compute_ratio(free + aof_size, PEAK_DISK_FACTOR * data_size), evidence)
 
 
 def _estimate_client_headroom(info: Mapping[str, str]) -> Headroom:
     get_number = _make_info_reader(info)
-    connected, max_clients = (
-        get_number("connected_clients"),
-        get_number("maxclients", "max_clients"),
-    )
+    connected = get_number("connected_clients")
+    max_clients = get_number("maxclients", "max_clients")
     if not max_clients:
         return Headroom("connections", None, "INFO does not report maxclients")
     return Headroom(

@@ -80,7 +80,9 @@ def advise(
             first = next(iter(observations))
             with RedisConnection(first) as conn:
                 benchmark = benchmarks.run(conn, observations[first].data_bytes, server)
-    loads, headroom_by_master, tips = [], {}, {}
+    loads = []
+    headroom_by_master = {}
+    tips = {}
     for master, observation in observations.items():
         workload = compute_workload(observation.first, observation.last)
         loads.append(workload)
@@ -90,12 +92,12 @@ def advise(
         tips[_format_address(master)] = tuning.collect_tips(spec or Spec(), facts[master], workload)
     if connected_server.kind == "cluster":
         load = cluster.combine_workloads(loads)
-        headroom, merged_tips = (
-            cluster.find_lowest_headroom(headroom_by_master),
-            cluster.merge_tips(tips),
-        )
+        headroom = cluster.find_lowest_headroom(headroom_by_master)
+        merged_tips = cluster.merge_tips(tips)
     else:
-        (load,), (headroom,), (merged_tips,) = loads, headroom_by_master.values(), tips.values()
+        (load,) = loads
+        (headroom,) = headroom_by_master.values()
+        (merged_tips,) = tips.values()
     coverage = _combine_coverage(connected_server, observations, failures)
     complete = coverage.is_complete
     is_replica = any(node.last.info.get("role") == "slave" for node in observations.values())
@@ -140,7 +142,8 @@ def _observe_masters(
         TargetError: None answered, or `target.not_allowed`.
     """
     stop_event = threading.Event()
-    observations, errors = {}, {}
+    observations = {}
+    errors = {}
     with ThreadPoolExecutor(max(1, len(server.masters))) as pool:
         pause = partial(stop_event.wait, seconds)
         futures = {master: pool.submit(observe.observe, master, pause) for master in server.masters}

@@ -171,10 +171,8 @@ def evaluate_capacity(
             ),
         )
     options = find_scaling_options(found, is_cluster=coverage.nodes > 1)
-    multiple, names = (
-        format_headroom(bottleneck.times),
-        ", or ".join(option.to for option in options),
-    )
+    multiple = format_headroom(bottleneck.times)
+    names = ", or ".join(option.to for option in options)
     if bottleneck.times >= MIN_SAFE_HEADROOM:
         return ScalingVerdict(
             stay=True,
@@ -192,7 +190,8 @@ def evaluate_capacity(
 
 def format_headroom(times: float) -> str:
     """Format headroom as a multiple of the current load: `2.5x`, `over 100x`."""
-    max_shown, decimal_limit = 100, 10
+    max_shown = 100
+    decimal_limit = 10
     if times > max_shown:
         return f"over {max_shown}x"
     return f"{times:.1f}x" if times < decimal_limit else f"{times:.0f}x"

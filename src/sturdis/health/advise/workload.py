@@ -183,10 +183,8 @@ def _compute_command_usage(
     for field, value in last.items():
         if not field.startswith("cmdstat_"):
             continue
-        after, before = (
-            replies.parse_subfields(value),
-            replies.parse_subfields(first.get(field, "")),
-        )
+        after = replies.parse_subfields(value)
+        before = replies.parse_subfields(first.get(field, ""))
         calls = replies.get_int_field(after, "calls") - replies.get_int_field(before, "calls")
         microseconds = replies.get_int_field(after, "usec") - replies.get_int_field(before, "usec")
         if calls > 0 and microseconds >= 0:

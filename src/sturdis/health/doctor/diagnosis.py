@@ -316,13 +316,15 @@ def apply_ignore_rules(result: Diagnoses, rules: IgnoreRules) -> Diagnoses:
 
     An unavailable check with several IDs stays in `unavailable` with only its unmatched IDs.
     """
-    remaining, ignored = [], list(result.accepted)
+    remaining = []
+    ignored = list(result.accepted)
     for diagnosis in result.found:
         if rules.should_ignore(diagnosis.ids, diagnosis.queue, diagnosis.prefix):
             ignored.append(diagnosis)
         else:
             remaining.append(diagnosis)
-    unavailable, ignored_unavailable = [], list(result.accepted_unseen)
+    unavailable = []
+    ignored_unavailable = list(result.accepted_unseen)
     for check in result.unseen:
         ignored_ids = tuple(
             name for name in get_ignore_ids(check) if rules.should_ignore_unavailable(name)

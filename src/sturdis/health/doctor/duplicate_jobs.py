@@ -56,7 +56,8 @@ def fingerprint_job(job: bytes, fields: Mapping[bytes, bytes]) -> JobFingerprint
         options = json.decode(fields.get(b"opts", b"{}"), type=_JobOptions)
     except (DecodeError, RecursionError, UnicodeDecodeError):
         return None
-    added_ms, data = as_int(fields.get(b"timestamp")), fields.get(b"data", b"")
+    added_ms = as_int(fields.get(b"timestamp"))
+    data = fields.get(b"data", b"")
     if job.startswith(SCHEDULED_JOB_PREFIX) or options.repeat or not added_ms:
         return None
     # Round to seconds, because a delay computed from a date differs slightly between calls.

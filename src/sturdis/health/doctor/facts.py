@@ -272,7 +272,8 @@ class QueueSamples(Struct, frozen=True):
     @property
     def needs_another_sample(self) -> bool:
         """Whether the queue stopped or began to grow so recently that it needs another sample."""
-        history, after = self.history, self.after
+        history = self.history
+        after = self.after
         if history is None or after.is_paused:
             return False
         if not self.is_stuck:
@@ -511,7 +512,8 @@ class ServerActivity(Struct, frozen=True, dict=True):
 
     def get_counter_delta(self, name: str) -> int:
         """Return the increase in an INFO counter, or 0 if it is not numeric or was reset."""
-        before, after = self.before.get(name, "0"), self.after.get(name, "0")
+        before = self.before.get(name, "0")
+        after = self.after.get(name, "0")
         if before.isdecimal() and after.isdecimal():
             return max(0, int(after) - int(before))
         return 0

@@ -14,7 +14,8 @@ LOCK_ERROR_PREFIXES = ("Missing lock for job ", "Lock mismatch for job ")
 
 REDACTED_ERROR_TEXT = "[error text withheld]"
 
-HOUR, DAY = 3600, 86_400
+HOUR = 3600
+DAY = 86_400
 
 MIN_PATTERN_JOBS = 3
 """Minimum number of jobs with the same outcome that counts as a pattern."""

@@ -92,7 +92,8 @@ def merge_diagnoses(
 ) -> Diagnoses:
     """Merge per-master results, labeling each node-specific finding with its master."""
     named_nodes = [(extract_host_port(node.target), node) for node in nodes]
-    cluster_findings, per_node = {}, []
+    cluster_findings = {}
+    per_node = []
     for name, node in named_nodes:
         for finding in node.found:
             if finding.id in CLUSTER_WIDE_CHECK_IDS:

@@ -85,7 +85,8 @@ def add_member_findings(
         f"Alternatively, choose a master yourself, such as {best}. The other pods' data is kept:\n"
         f"  {commands.sturdis('doctor', '--promote', best)}"
     )
-    what, evidence = "no server is the master", _describe(pods)
+    what = "no server is the master"
+    evidence = _describe(pods)
     finding = Diagnosis(
         id="member.undecided",
         severity=Severity.CRITICAL,

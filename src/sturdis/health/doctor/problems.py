@@ -13,8 +13,13 @@ _QUEUE_DAMAGE_FINDINGS = (
 
 RELATED_FINDINGS: Mapping[str, tuple[str, ...]] = {
     "keys.evicted": (
-        "jobs.stalling", "logs.eviction", "logs.job_missing", "logs.lock_lost", "memory.policy",
-        "memory.used", *_QUEUE_DAMAGE_FINDINGS,
+        "jobs.stalling",
+        "logs.eviction",
+        "logs.job_missing",
+        "logs.lock_lost",
+        "memory.policy",
+        "memory.used",
+        *_QUEUE_DAMAGE_FINDINGS,
     ),
     "keys.type": ("scripts.failing",),
     "logs.process_restarts": ("jobs.locked", "jobs.stalled", "jobs.stalling"),
@@ -25,7 +30,7 @@ RELATED_FINDINGS: Mapping[str, tuple[str, ...]] = {
     "workers.busy": ("jobs.overlong", "jobs.stalled"),
     "workers.crashing": ("jobs.locked", "jobs.stalling", "schedulers.overdue"),
     "workers.none": ("jobs.locked", "jobs.stalled", "schedulers.overdue"),
-}  # fmt: skip
+}
 """Maps each active problem to the findings on the same queue or server that are grouped under it.
 """
 

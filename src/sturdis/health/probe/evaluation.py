@@ -59,7 +59,8 @@ class ProbeSample(Struct, frozen=True):
 
 def find_healthy_reason(first: ProbeSample, now: ProbeSample) -> str:
     """Return a reason to consider the workers healthy, or an empty string if there is none."""
-    queue, waiting = now.snapshot, now.snapshot.waiting
+    queue = now.snapshot
+    waiting = now.snapshot.waiting
     reasons = (
         (queue.is_paused, "the queue is paused"),
         (not waiting, "no jobs are waiting"),

@@ -135,7 +135,8 @@ def _poll_queues(
     initial_rejections = {
         name: _count_rejected_writes(conn) for name, conn in masters.links.items()
     }
-    started_at, pause = time.monotonic(), threading.Event()
+    started_at = time.monotonic()
+    pause = threading.Event()
     first = last = _sample_all(masters, requested_queues)
     verdicts = {
         queue: evaluation.report_missing_queue(queue)
@@ -156,7 +157,8 @@ def _poll_queues(
         last = _sample_all(masters, undecided)
     for name, conn, node_queues in masters.iter_queue_owners(undecided):
         with masters.use_master(name):
-            current, is_stale = _count_rejected_writes(conn), _has_lost_master(conn)
+            current = _count_rejected_writes(conn)
+            is_stale = _has_lost_master(conn)
             new_rejections = {
                 why: times
                 for why, times in current.items()

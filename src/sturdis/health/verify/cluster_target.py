@@ -374,7 +374,8 @@ class ClusterTarget(PodConnection):
         return objects.has_startup_aof_check(self._deployment, self._pod, config)
 
     def _scrape(self) -> ScrapeResult | ScrapeFailure | Unavailable:
-        pod, port = self._deployment.pod, workload.exporter_port(self._spec)
+        pod = self._deployment.pod
+        port = workload.exporter_port(self._spec)
         path = f"/api/v1/namespaces/{pod.namespace}/pods/{pod.name}:{port}/proxy/metrics"
         try:
             # The NetworkPolicy allows Prometheus, but not the API server's proxy.
@@ -475,7 +476,8 @@ class ClusterTarget(PodConnection):
         image = images.get(self._deployment.container)
         if image is None:
             return Unavailable(f"the pod has no container {self._deployment.container}")
-        host, port = self._deployment.host, self._get_client_port()
+        host = self._deployment.host
+        port = self._get_client_port()
         return ping_from_new_pod(self._cluster, self._spec, image, host, port=port)
 
     def _get_client_port(self) -> int:

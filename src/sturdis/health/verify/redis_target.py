@@ -53,7 +53,8 @@ from sturdis.model.replies import Command, ErrorReply, Reply, as_text
 from sturdis.model.slots import SlotMap
 from sturdis.model.slots import parse as parse_slots
 
-EXAMPLES, NEVER = key_sample.MAX_EXAMPLES, key_sample.PTTL_NO_EXPIRY
+EXAMPLES = key_sample.MAX_EXAMPLES
+NEVER = key_sample.PTTL_NO_EXPIRY
 SAMPLE = MEASURED = key_sample.SAMPLE_SIZE
 """Aliases of names in `key_sample`, kept for compatibility."""
 
@@ -172,7 +173,8 @@ def _is_inconclusive(reply: ErrorReply) -> bool:
 def _build_script_tests(key_prefix: str) -> tuple[_FeatureTest, ...]:
     pack = "return cjson.encode(cmsgpack.unpack(cmsgpack.pack({1, 2})))"
     undeclared = "redis.call('SET', ARGV[1], 'x', 'PX', ARGV[2]) return redis.call('GET', ARGV[1])"
-    key, milliseconds = f"{key_prefix}:string", 1000 * TEST_KEY_TTL_SECONDS
+    key = f"{key_prefix}:string"
+    milliseconds = 1000 * TEST_KEY_TTL_SECONDS
     return (
         _FeatureTest(
             "EVALSHA, NOSCRIPT",
@@ -254,7 +256,8 @@ def register_run(connection: RedisConnection, slots: SlotMap | None = None) -> I
     registration, the run continues unregistered, and its checks report the refusal. In a Redis
     Cluster, `slots` is used to keep all keys on the connected node.
     """
-    uuid, registry_key = own_keys.new_uuid(slots), own_keys.get_registry_key(slots)
+    uuid = own_keys.new_uuid(slots)
+    registry_key = own_keys.get_registry_key(slots)
     run = _new_run(connection, uuid)
     if run is None:
         yield own_keys.build_key_prefix(uuid)
@@ -269,7 +272,8 @@ def register_run(connection: RedisConnection, slots: SlotMap | None = None) -> I
 
 
 def _new_run(connection: RedisConnection, uuid: str) -> VerifyRun | None:
-    client, time = connection.call("CLIENT", "ID"), connection.call("TIME")
+    client = connection.call("CLIENT", "ID")
+    time = connection.call("TIME")
     if isinstance(client, int) and isinstance(time, Sequence) and isinstance(time[0], bytes):
         return VerifyRun(uuid, client, int(time[0]))
     return None
@@ -370,9 +374,11 @@ class RedisTarget:
         """
         address = redis_client.resolve_credentials(self._address)
         with RedisConnection(address, life_seconds=MAX_CONNECTION_SECONDS) as connection:
-            ping, changes = _ping(connection), read_changes(connection)
+            ping = _ping(connection)
+            changes = read_changes(connection)
             cache = self._queue_cache.get_node_cache(connection) if self._queue_cache else None
-            config, info = read_config(connection, cache), dragonfly.read_full_info(connection)
+            config = read_config(connection, cache)
+            info = dragonfly.read_full_info(connection)
             if sentinels.is_sentinel(info):
                 raise redis_client.unexpected_sentinel_error(self._address, self._commands)
             # Do this right after INFO, because the process is identified by its uptime.

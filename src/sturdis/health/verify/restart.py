@@ -90,7 +90,8 @@ def restart_server(
         TargetError: The server does not answer before the restart.
         AccessError: The server refuses the credentials.
     """
-    address, marker = client.resolve_credentials(address), f"{VERIFY_KEY_PREFIX}:{uuid4()}:restart"
+    address = client.resolve_credentials(address)
+    marker = f"{VERIFY_KEY_PREFIX}:{uuid4()}:restart"
     written = str(uuid4())
     with RedisConnection(address, life_seconds=REPLY_TIMEOUT_SECONDS) as connection:
         old_id = _read_run_id(connection)

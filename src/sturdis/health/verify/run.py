@@ -83,7 +83,8 @@ def verify(
         ClusterError: There is no such cluster or pod, or the user may not read it.
     """
     url = None if metrics_url is None else addresses.parse_metrics_url(metrics_url)
-    makes_changes, rules = write or agree is not None, ignoring.parse(ignore)
+    makes_changes = write or agree is not None
+    rules = ignoring.parse(ignore)
     if isinstance(target, ClusterRequest):
         with _open_pod(target, spec, url, read_only=read_only) as (expected, pod):
             origin = "the current context" if target.context is None else "--context"

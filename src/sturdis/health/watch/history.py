@@ -15,7 +15,9 @@ from sturdis.health.watch.rounds import CheckRound
 from sturdis.model import formats
 from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN, count_unfinished
 
-HOUR, DAY, WEEK = 3600, 86_400, 7 * 86_400
+HOUR = 3600
+DAY = 86_400
+WEEK = 7 * 86_400
 
 RESOLUTION_BY_SPAN = {HOUR: 60, DAY: 300, WEEK: 3600}
 """The resolution of each retained time span, in seconds per data point."""
@@ -161,7 +163,8 @@ class HistoryDatabase:
     """
 
     def __init__(self, path: Path, every: float) -> None:
-        self._path, self._interval = path, every
+        self._path = path
+        self._interval = every
         try:
             self._create()
         except OutputError as error:

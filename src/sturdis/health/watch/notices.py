@@ -28,7 +28,8 @@ NOTICE_KINDS: Sequence[NoticeKind] = (
 
 SETTING_FINDING_IDS = get_ids_with_trait(FindingTrait.SETTING)
 
-WAITING_SYMPTOM, FAILING_SYMPTOM = "jobs wait", "jobs fail"
+WAITING_SYMPTOM = "jobs wait"
+FAILING_SYMPTOM = "jobs fail"
 
 _SYMPTOMS = {
     **dict.fromkeys(

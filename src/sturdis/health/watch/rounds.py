@@ -26,7 +26,8 @@ FULL_KEY_SCAN_IDS = get_ids_with_trait(FindingTrait.NEEDS_ALL_KEYS)
 LIST_SAMPLING_THRESHOLD = 2_000
 """Lists at least this long are only sampled. This is one page in `access/bullmq/lists.py`."""
 
-KEYS_SAMPLED_REASON, JOBS_SAMPLED_REASON = "not all keys were checked", "its lists were not read"
+KEYS_SAMPLED_REASON = "not all keys were checked"
+JOBS_SAMPLED_REASON = "its lists were not read"
 
 SAMPLING_BLIND_SPOTS = frozenset({KEYS_SAMPLED_REASON, JOBS_SAMPLED_REASON})
 """Blind spots caused by sampling, which a full key scan eliminates."""

@@ -179,11 +179,11 @@ class Watcher(AbstractContextManager["Watcher"]):
         settings: WatchSettings,
         warn: Callable[[str], None] = lambda _text: None,
     ) -> None:
-        self._spec, self._settings, self._warn = spec, settings, warn
-        destinations, heartbeat = (
-            settings.create_destinations(),
-            settings.create_heartbeat_webhook(),
-        )
+        self._spec = spec
+        self._settings = settings
+        self._warn = warn
+        destinations = settings.create_destinations()
+        heartbeat = settings.create_heartbeat_webhook()
         self._target = resolve_watch_target(target, spec)
         self._interval = settings.every or (
             METERED_INTERVAL_SECONDS if self._target.is_billed else DEFAULT_INTERVAL_SECONDS
@@ -249,12 +249,11 @@ class Watcher(AbstractContextManager["Watcher"]):
         Raises:
             SturdisError: In the first round, if the options or the spec are invalid.
         """
-        replies_before, state = BoundedSocket.replies, self._state
+        replies_before = BoundedSocket.replies
+        state = self._state
         round_ = self._examine()
-        queue_stats, memory = (
-            compute_queue_metrics(round_, state.baseline),
-            get_memory_reading(round_),
-        )
+        queue_stats = compute_queue_metrics(round_, state.baseline)
+        memory = get_memory_reading(round_)
         all_events, notices = self._evaluate_round(round_)
         notices += self._update_digest(round_, queue_stats)
         self._plan_full_check(round_)
@@ -301,7 +300,8 @@ class Watcher(AbstractContextManager["Watcher"]):
         return self.view
 
     def _examine(self) -> CheckRound:
-        started_at, settings = time.time(), self._settings
+        started_at = time.time()
+        settings = self._settings
         is_full_scan = self._observer.start_round(self._state.findings.values())
         self._routine.checks_all_keys = self._state.checks_all_keys
         try:
@@ -335,7 +335,8 @@ class Watcher(AbstractContextManager["Watcher"]):
 
     def _evaluate_round(self, round_: CheckRound) -> tuple[list[Notice], list[Notice]]:
         """Update the state with a round. Return all of its events, and the notices to send."""
-        state, commands = self._state, self._target.commands
+        state = self._state
+        commands = self._target.commands
         state.baseline, changes, emptied = events.detect_events(state.baseline, round_, commands)
         changes = [change for change in changes if not self._is_intended(change)]
         findings = [change.finding for change in changes]
@@ -344,7 +345,8 @@ class Watcher(AbstractContextManager["Watcher"]):
                 findings = backup.add_restore_advice(
                     changes, self._backup_advice, self._target.key_files, round_.diagnoses.found
                 )
-        all_events, notices = [], []
+        all_events = []
+        notices = []
         for event, change in zip(findings, changes, strict=True):
             notice = events.throttle_event(event, round_.at, state.events, change.jobs)
             all_events.append(notice or Notice("event", round_.at, event))
@@ -504,10 +506,8 @@ def resolve_watch_target(request: TargetRequest | ClusterRequest, spec: Spec | N
     archive, key_files = (
         (local_server.archive, local_server.key_files) if local_server else ("", ())
     )
-    name, is_billed = (
-        str(resolved_target.address),
-        providers.is_billed_per_command(resolved_target.address),
-    )
+    name = str(resolved_target.address)
+    is_billed = providers.is_billed_per_command(resolved_target.address)
     unconfirmed = resolved_target if resolved_target.address.lone_user else None
     return WatchTarget(
         request=request,
@@ -538,7 +538,8 @@ def send_test(settings: WatchSettings, target: str) -> dict[str, str]:
         do="",
     )
     message = settings.deployment.build_message(target, [Notice("test", time.time(), finding)])
-    destinations, heartbeat = settings.create_destinations(), settings.create_heartbeat_webhook()
+    destinations = settings.create_destinations()
+    heartbeat = settings.create_heartbeat_webhook()
     failures = {destination.name: destination.send(message) for destination in destinations}
     return failures | ({"heartbeat": heartbeat.send_heartbeat()} if heartbeat else {})
 

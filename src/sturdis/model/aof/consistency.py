@@ -103,10 +103,8 @@ class _ServerView:
         if file.number < base_sequence <= first:
             return True
         # after failed rewrites, the successful one replaced more than one increment
-        file_mtime, base_mtime = (
-            self._files[file.name].modified,
-            self._files[self._base.name].modified,
-        )
+        file_mtime = self._files[file.name].modified
+        base_mtime = self._files[self._base.name].modified
         return file.number < first and file_mtime <= base_mtime
 
     def _is_from_unfinished_rewrite(self, file: _NumberedFile) -> bool:

@@ -112,7 +112,8 @@ def ensure_no_running_server(found: FolderScan, again: str) -> None:
 
 def describe_server(found: FolderScan) -> str:
     """Describe the server on the folder, and whether the snapshot there has more keys."""
-    server, snapshot = found.server, found.find(SNAPSHOT_FILENAME)
+    server = found.server
+    snapshot = found.find(SNAPSHOT_FILENAME)
     if server is None:
         return ""
     where = f" at {server.address}" if server.address else ""
@@ -273,7 +274,8 @@ def describe_conflicting_data(found: FolderScan) -> str:
 
 def find_ignored_snapshot(found: FolderScan) -> StoredData | None:
     """Return the snapshot that a server with `appendonly yes` ignored at its start, if any."""
-    file, snapshot = found.find(DEFAULT_MANIFEST_PATH), found.find(SNAPSHOT_FILENAME)
+    file = found.find(DEFAULT_MANIFEST_PATH)
+    snapshot = found.find(SNAPSHOT_FILENAME)
     if file is None or snapshot is None or not snapshot.keys:
         return None
     return snapshot if 0 < snapshot.written < file.began_empty else None

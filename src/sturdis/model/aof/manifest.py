@@ -208,7 +208,8 @@ def _validate_order(entry: ManifestEntry, before: list[ManifestEntry]) -> None:
 
 
 def _format_entry(entry: ManifestEntry) -> bytes:
-    sequence, kind = str(entry.sequence).encode(), entry.kind.value.encode()
+    sequence = str(entry.sequence).encode()
+    kind = entry.kind.value.encode()
     required_pairs = zip(REQUIRED_KEYS, (entry.name, sequence, kind), strict=True)
     pairs = (
         b"%b %b" % (quote_word(key), quote_word(value))

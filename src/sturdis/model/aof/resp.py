@@ -127,7 +127,8 @@ def _build_two_digit_patterns(first_digit: int) -> list[bytes]:
     return [rb"%d\r\n.{%d}" % (number, 10 * first_digit + number) for number in range(10)]
 
 
-MULTI, EXEC = b"*1\r\n$5\r\nMULTI\r\n", b"*1\r\n$4\r\nEXEC\r\n"
+MULTI = b"*1\r\n$5\r\nMULTI\r\n"
+EXEC = b"*1\r\n$4\r\nEXEC\r\n"
 
 RESTORE_FLUSH_MARKER = b"aSYNC"
 """A distinctive spelling of ASYNC that marks flushes sent by `restore --replace`.

@@ -226,7 +226,8 @@ class _Scanner:
 
     def _read_arguments(self, buffer: bytes, offset: int) -> int:
         """Consume the complete arguments of the current command."""
-        missing, match_length = self._remaining_args, self._length_line.match
+        missing = self._remaining_args
+        match_length = self._length_line.match
         while missing and (length := match_length(buffer, offset)):
             end = length.end() + int(length[1])
             if buffer[end : end + 2] != resp.CRLF and not self._is_tolerated_terminator(

@@ -52,14 +52,18 @@ _SENTINEL_OUTAGE_MESSAGE = (
 
 WORKER_HANG_BUGS: Sequence[BullmqBug] = (
     BullmqBug(
-        first=(6, 0, 7), fixed=(6, 3, 3), better="6.3.3",
+        first=(6, 0, 7),
+        fixed=(6, 3, 3),
+        better="6.3.3",
         what="after a Redis outage of more than 6s, workers stop fetching jobs permanently",
         reference="bullmq#4585",
     ),
     BullmqBug((6, 0, 0), (6, 0, 7), "6.3.3", _CONNECTION_RESET_MESSAGE, "bullmq#4479"),
     BullmqBug((5, 81, 3), (5, 81, 5), "5.81.5", _CONNECTION_RESET_MESSAGE, "bullmq#4479"),
-    BullmqBug((5, 7, 14), (5, 81, 3), "5.81.5", _SENTINEL_OUTAGE_MESSAGE, "bullmq#4378", by_sentinels=True),
-)  # fmt: skip
+    BullmqBug(
+        (5, 7, 14), (5, 81, 3), "5.81.5", _SENTINEL_OUTAGE_MESSAGE, "bullmq#4378", by_sentinels=True
+    ),
+)
 """Defects that stop workers. Any outage can trigger them, so `verify` warns of them:
 docs/decisions/checks.md#bullmq-releases."""
 
@@ -91,38 +95,115 @@ DEDUPLICATION_FIX_VERSION = (6, 3, 7)
 """The first version in which adding a job replaces an orphaned deduplication key."""
 
 KNOWN_BUGS = _build_bug_table(
-    (Symptom.NOT_RESUMED, (5, 40, 1), (5, 73, 5), "bullmq#3971",
-     "worker.resume() has no effect when called soon after worker.pause(true)"),
-    (Symptom.IDLE_IN_CLUSTER, (5, 66, 3), (5, 77, 5), "bullmq#4151",
-     "a worker's blocking connection to a Redis Cluster may hang after a disconnect"),
-    (Symptom.OVERDUE, (5, 4, 1), (5, 7, 1), "bullmq#2466",
-     "on Redis before 7.0.8, a worker that is waiting for a delayed job may block forever"),
-    (Symptom.BEHIND_LONG_JOB, (4, 14, 0), (5, 53, 3), "bullmq#3289",
-     "a worker that hits its rate limit picks up no jobs until its active jobs have finished"),
-    (Symptom.EXTRA_RUN, MIN_SCHEDULERS_VERSION, (5, 34, 1), "BullMQ 5.34.1",
-     "retrying a scheduler's job schedules the next job twice"),
-    (Symptom.EXTRA_RUN, MIN_SCHEDULERS_VERSION, (5, 34, 6), "bullmq#2991",
-     "several upserts in quick succession each leave a delayed job behind"),
-    (Symptom.EXTRA_RUN, MIN_SCHEDULERS_VERSION, (5, 34, 9), "bullmq#3001",
-     "a replaced schedule keeps creating jobs"),
-    (Symptom.EXTRA_RUN, MIN_SCHEDULERS_VERSION, (5, 53, 1), "bullmq#3262",
-     "an upsert may leave the scheduler's previous job in place"),
-    (Symptom.DEAD_SCHEDULER, (5, 12, 13), (5, 13, 2), "bullmq#2778",
-     "adding a repeatable job again may delete its next run"),
-    (Symptom.DEAD_SCHEDULER, MIN_SCHEDULERS_VERSION, (5, 58, 8), "bullmq#3446",
-     "an upsert schedules nothing if an active or finished job already has the next job's ID"),
-    (Symptom.UNLISTED_NEXT_JOB, MIN_SCHEDULERS_VERSION, (5, 53, 1), "bullmq#3272",
-     ("an upsert removes the next job from the queue but keeps its hash, which can stop the "
-      "scheduler")),
-    (Symptom.PARENT_NOT_FAILED, (5, 0, 0), (5, 42, 0), "bullmq#3098",
-     "failParentOnFailure does not fail a parent that is not yet in waiting-children"),
-    (Symptom.PARENT_NOT_RELEASED, (4, 4, 0), (5, 12, 6), "bullmq#2708",
-     "removeDependencyOnFailure is ignored when a child fails by stalling"),
-    (Symptom.UNLISTED, (5, 66, 6), (5, 70, 2), "bullmq#3853",
-     "removing jobs by age deletes their IDs but leaves their data behind"),
-    (Symptom.DEDUPLICATED, (5, 17, 0), DEDUPLICATION_FIX_VERSION, "BullMQ 6.3.7",
-     "a deduplication key is never removed if its job is lost"),
-)  # fmt: skip
+    (
+        Symptom.NOT_RESUMED,
+        (5, 40, 1),
+        (5, 73, 5),
+        "bullmq#3971",
+        "worker.resume() has no effect when called soon after worker.pause(true)",
+    ),
+    (
+        Symptom.IDLE_IN_CLUSTER,
+        (5, 66, 3),
+        (5, 77, 5),
+        "bullmq#4151",
+        "a worker's blocking connection to a Redis Cluster may hang after a disconnect",
+    ),
+    (
+        Symptom.OVERDUE,
+        (5, 4, 1),
+        (5, 7, 1),
+        "bullmq#2466",
+        "on Redis before 7.0.8, a worker that is waiting for a delayed job may block forever",
+    ),
+    (
+        Symptom.BEHIND_LONG_JOB,
+        (4, 14, 0),
+        (5, 53, 3),
+        "bullmq#3289",
+        "a worker that hits its rate limit picks up no jobs until its active jobs have finished",
+    ),
+    (
+        Symptom.EXTRA_RUN,
+        MIN_SCHEDULERS_VERSION,
+        (5, 34, 1),
+        "BullMQ 5.34.1",
+        "retrying a scheduler's job schedules the next job twice",
+    ),
+    (
+        Symptom.EXTRA_RUN,
+        MIN_SCHEDULERS_VERSION,
+        (5, 34, 6),
+        "bullmq#2991",
+        "several upserts in quick succession each leave a delayed job behind",
+    ),
+    (
+        Symptom.EXTRA_RUN,
+        MIN_SCHEDULERS_VERSION,
+        (5, 34, 9),
+        "bullmq#3001",
+        "a replaced schedule keeps creating jobs",
+    ),
+    (
+        Symptom.EXTRA_RUN,
+        MIN_SCHEDULERS_VERSION,
+        (5, 53, 1),
+        "bullmq#3262",
+        "an upsert may leave the scheduler's previous job in place",
+    ),
+    (
+        Symptom.DEAD_SCHEDULER,
+        (5, 12, 13),
+        (5, 13, 2),
+        "bullmq#2778",
+        "adding a repeatable job again may delete its next run",
+    ),
+    (
+        Symptom.DEAD_SCHEDULER,
+        MIN_SCHEDULERS_VERSION,
+        (5, 58, 8),
+        "bullmq#3446",
+        "an upsert schedules nothing if an active or finished job already has the next job's ID",
+    ),
+    (
+        Symptom.UNLISTED_NEXT_JOB,
+        MIN_SCHEDULERS_VERSION,
+        (5, 53, 1),
+        "bullmq#3272",
+        (
+            "an upsert removes the next job from the queue but keeps its hash, which can stop the "
+            "scheduler"
+        ),
+    ),
+    (
+        Symptom.PARENT_NOT_FAILED,
+        (5, 0, 0),
+        (5, 42, 0),
+        "bullmq#3098",
+        "failParentOnFailure does not fail a parent that is not yet in waiting-children",
+    ),
+    (
+        Symptom.PARENT_NOT_RELEASED,
+        (4, 4, 0),
+        (5, 12, 6),
+        "bullmq#2708",
+        "removeDependencyOnFailure is ignored when a child fails by stalling",
+    ),
+    (
+        Symptom.UNLISTED,
+        (5, 66, 6),
+        (5, 70, 2),
+        "bullmq#3853",
+        "removing jobs by age deletes their IDs but leaves their data behind",
+    ),
+    (
+        Symptom.DEDUPLICATED,
+        (5, 17, 0),
+        DEDUPLICATION_FIX_VERSION,
+        "BullMQ 6.3.7",
+        "a deduplication key is never removed if its job is lost",
+    ),
+)
 
 
 def parse_version(release: str) -> Version | None:

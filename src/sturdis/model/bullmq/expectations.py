@@ -124,7 +124,8 @@ def _parse_rule(text: str) -> QueueRule:
     parts = _JOB_RULE_PATTERN.fullmatch(text) or _RULE_PATTERN.fullmatch(text)
     if parts is None or "://" in text:
         raise ValueError("expected QUEUE:KEY=VALUE, such as mails:maxWait=10m")
-    key, value = parts["key"], parts["value"]
+    key = parts["key"]
+    value = parts["value"]
     if key in RULE_CHOICES:
         if value not in RULE_CHOICES[key]:
             raise ValueError(f"{key} must be {' or '.join(RULE_CHOICES[key])}")

@@ -66,7 +66,8 @@ class FailureGroup(Struct, frozen=True):
     def __str__(self) -> str:
         names = format_list([*map(make_printable, self.names)], MAX_NAMES_SHOWN)
         jobs = pluralize(self.jobs, "job") + (f" ({names})" if names else "")
-        first, last = format_duration(self.first_seconds), format_duration(self.seconds)
+        first = format_duration(self.first_seconds)
+        last = format_duration(self.seconds)
         span = last if first == last else f"{first} to {last}"
         return f"{jobs}, {span} ago: {neutralize_commands(escape_unprintable(self.reason)) or '(no error given)'}"
 
@@ -79,7 +80,8 @@ def group_failures(failures: Iterable[FailedJob]) -> tuple[FailureGroup, ...]:
         by_signature.setdefault(signature, []).append(failure)
     groups = []
     for signature, jobs in by_signature.items():
-        newest, oldest = jobs[0], jobs[-1]
+        newest = jobs[0]
+        oldest = jobs[-1]
         # Bull gives this name to a job that was added without one.
         names = Counter(job.name for job in jobs if job.name not in ("", "__default__"))
         groups.append(

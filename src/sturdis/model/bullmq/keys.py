@@ -173,6 +173,7 @@ def get_job_keys(prefix: str, queue: str, job_id: str) -> tuple[str, ...]:
 
 def common_prefix(keys: Sequence[str]) -> str:
     """Return the longest common prefix of the keys."""
-    first, last = min(keys, default=""), max(keys, default="")
+    first = min(keys, default="")
+    last = max(keys, default="")
     differing = (index for index in range(len(first)) if first[index] != last[index])
     return first[: next(differing, len(first))]

@@ -60,7 +60,8 @@ def classify(suffix: bytes) -> KeyKind:
     first, colon, rest = suffix.partition(b":")
     if not colon:
         return KeyKind(KeyRole.JOB, "hash", suffix)
-    family, part = _KEY_KINDS_BY_PREFIX.get(first), classify_job_key(suffix)
+    family = _KEY_KINDS_BY_PREFIX.get(first)
+    part = classify_job_key(suffix)
     if part and (family is None or (family.role is KeyRole.SCHEDULER and part.owner != first)):
         return part
     return family._replace(owner=rest) if family else KeyKind(KeyRole.UNKNOWN, None)

@@ -72,9 +72,12 @@ class Scheduler(NamedTuple):
         ):
             groups = legacy.groupdict(b"")
             stored = {
-                b"name": groups["name"], b"endDate": groups["end"], b"every": groups["every"],
-                b"tz": groups.get("tz", b""), b"pattern": groups.get("cron", b""),
-            }  # fmt: skip
+                b"name": groups["name"],
+                b"endDate": groups["end"],
+                b"every": groups["every"],
+                b"tz": groups.get("tz", b""),
+                b"pattern": groups.get("cron", b""),
+            }
         numbers = (stored.get(name, b"") for name in (b"every", b"endDate", b"limit", b"ic"))
         every, end_ms, limit, count = (int(raw[:18]) if raw.isdigit() else 0 for raw in numbers)
         name, pattern, tz, data = (
@@ -231,10 +234,14 @@ def build_job_from_template(
     try:
         options = json.decode(stored.get(b"opts", b"{}"), type=dict[str, Any])
         repeat = {
-            "every": scheduler.every, "pattern": scheduler.pattern.decode(),
-            "tz": scheduler.tz.decode(), "limit": scheduler.limit, "endDate": scheduler.end_ms,
-            "offset": int(float(stored.get(b"offset", b"0"))), "count": scheduler.runs,
-        }  # fmt: skip
+            "every": scheduler.every,
+            "pattern": scheduler.pattern.decode(),
+            "tz": scheduler.tz.decode(),
+            "limit": scheduler.limit,
+            "endDate": scheduler.end_ms,
+            "offset": int(float(stored.get(b"offset", b"0"))),
+            "count": scheduler.runs,
+        }
     except (DecodeError, ValueError):
         return {}
     options["repeat"] = {name: value for name, value in repeat.items() if value}

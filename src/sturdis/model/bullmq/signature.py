@@ -72,7 +72,8 @@ _CAMEL_CASE_PART_PATTERN = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 _PRONOUNCEABLE_PATTERN = re.compile(
     r"(?=..)[^aeiouy]{0,3}(?:[aeiouy]+[^aeiouy]{0,4})++", re.IGNORECASE
 )
-_MIN_RANDOM_LENGTH, _MIN_RANDOM_SYLLABLES = 10, 4
+_MIN_RANDOM_LENGTH = 10
+_MIN_RANDOM_SYLLABLES = 4
 
 
 def extract_headline(message: str) -> str:
@@ -122,13 +123,12 @@ def _is_variable_token(match: re.Match[str]) -> bool:
 
 
 def _is_code(match: re.Match[str]) -> bool:
-    word, line = match[0], match.string
+    word = match[0]
+    line = match.string
     if _ERROR_CODE_PATTERN.fullmatch(word):
         return True
-    before, after = (
-        line[max(0, match.start() - _LOOKBEHIND_CHARS) : match.start()],
-        line[match.end() :],
-    )
+    before = line[max(0, match.start() - _LOOKBEHIND_CHARS) : match.start()]
+    after = line[match.end() :]
     if (
         len(word) > _MAX_CODE_LENGTH
         or re.match(r"[.,:]\d", after)

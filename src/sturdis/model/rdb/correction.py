@@ -113,7 +113,8 @@ def _iter_burst_errors(remainder: int, size: int) -> Iterator[tuple[int, int]]:
         remainder: D(x)·x^64 mod P, reflected: the lowest bit for the highest power.
         size: The number of bits in the file.
     """
-    window, start = b"", 0
+    window = b""
+    start = 0
     for block in _iter_constant_terms(remainder):
         window = window[-_OVERLAP_BYTES:] + block
         last = len(window) - _OVERLAP_BYTES + len(_ZEROS) - 1

@@ -27,7 +27,8 @@ class RecordRun:
 
 def iter_key_records(data: Data, run: RecordRun) -> Iterator[RdbRecord]:
     """Yield the records of a run that hold keys."""
-    reader, offset = records.Reader(data), run.start
+    reader = records.Reader(data)
+    offset = run.start
     while offset < run.end:
         record = reader.read(offset)
         offset = record.end

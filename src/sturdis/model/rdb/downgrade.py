@@ -18,8 +18,11 @@ SHARED_FORMAT = RdbFormat("REDIS", servers.MAX_SHARED_RDB_VERSION)
 UNOWNED_CONSUMER_NAME = b""
 """The consumer name for entries released by XNACK, matching what XPENDING reports."""
 
-_MODULE_TYPE, _SHARED_STREAM_TYPE, _LAST_SHARED_TYPE = 7, 21, 21
-_TIME_BYTES, _ENTRY_ID_BYTES = 8, 16
+_MODULE_TYPE = 7
+_SHARED_STREAM_TYPE = 21
+_LAST_SHARED_TYPE = 21
+_TIME_BYTES = 8
+_ENTRY_ID_BYTES = 16
 _FIRST_VALKEY_VERSION = 80
 _FOOTER_BYTES = 2 + CHECKSUM_BYTES
 """A DUMP ends with the version of its format, and a checksum."""
@@ -63,7 +66,8 @@ def downgrade_value(reader: Reader, record: RdbRecord) -> DowngradedValue | Newe
     Raises:
         ValueError: It is damaged; also `IndexError`.
     """
-    data, kind = reader.data, record.kind
+    data = reader.data
+    kind = record.kind
     if kind == _MODULE_TYPE:
         return NewerType(f"module type {decode_module_name(data, record.value)}")
     if kind <= _LAST_SHARED_TYPE or (reader.format and reader.format.magic == "VALKEY"):
@@ -153,12 +157,11 @@ def _iter_field_expiries(data: Data, record: RdbRecord) -> Iterator[tuple[bytes,
             if expiry:
                 yield field, expiry
         return
-    offset, base = record.value, 0
+    offset = record.value
+    base = 0
     if record.kind == layouts.REDIS_HASH_WITH_TTLS:  # the earliest expiry is stored as 1
-        base, offset = (
-            int.from_bytes(data[offset : offset + _TIME_BYTES], "little") - 1,
-            offset + _TIME_BYTES,
-        )
+        base = int.from_bytes(data[offset : offset + _TIME_BYTES], "little") - 1
+        offset = offset + _TIME_BYTES
     count, offset = read_length(data, offset)
     for _ in range(count):
         expiry, offset = read_length(data, offset)

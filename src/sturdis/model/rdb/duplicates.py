@@ -32,7 +32,8 @@ def drop_duplicates(
     counts = _count_duplicates(data, runs)
     if not counts:
         return list(runs), []
-    current, stale = [], []
+    current = []
+    stale = []
     for run in sorted(runs, key=lambda run: (run.certain, run.end - run.start)):
         hashes = [_hash_key(run, record) for record in iter_key_records(data, run)]
         duplicates = [key for key in hashes if counts[key] > 1]

@@ -32,7 +32,9 @@ def read_length(data: Data, at: int) -> tuple[int, int]:
     if first < LENGTH_6BIT_LIMIT:
         return first, at + 1
     if first < _LENGTH_14BIT_LIMIT:
-        number, end, minimum = (first & 0x3F) << 8 | data[at + 1], at + 2, 1 << 6
+        number = (first & 0x3F) << 8 | data[at + 1]
+        end = at + 2
+        minimum = 1 << 6
     elif first in {_LENGTH_32BIT_MARKER, _LENGTH_64BIT_MARKER}:
         end, minimum = (at + 5, 1 << 14) if first == _LENGTH_32BIT_MARKER else (at + 9, 1 << 32)
         number = int.from_bytes(data[at + 1 : end], "big")

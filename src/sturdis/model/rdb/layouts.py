@@ -10,10 +10,15 @@ from functools import partial
 from sturdis.model.rdb.encoding import LENGTH_6BIT_LIMIT, Data, read_length, skip_string
 from sturdis.model.servers import RdbFormat
 
-STRING, SET, HASH, SORTED_SET = 0, 2, 4, 5
+STRING = 0
+SET = 2
+HASH = 4
+SORTED_SET = 5
 ZIPMAP = 9
-VALKEY_HASH_WITH_TTLS, REDIS_HASH_WITH_TTLS = 22, 24
-ARRAY, GCRA = 28, 33
+VALKEY_HASH_WITH_TTLS = 22
+REDIS_HASH_WITH_TTLS = 24
+ARRAY = 28
+GCRA = 33
 STREAM_VERSIONS = {15: 1, 19: 2, 21: 3, 26: 4, 27: 5}
 """Types of streams, with the version of their layout."""
 HASHES_WITH_TTLS = frozenset((22, 23, 24, 25))
@@ -181,8 +186,11 @@ def _skip_stream(data: Data, offset: int, strings: list[int], *, version: int) -
     return _skip_producers(data, offset) if version >= _PRODUCERS_VERSION else offset
 
 
-_ACTIVE_TIME_VERSION, _PRODUCERS_VERSION, NACK_STREAM_VERSION = 3, 4, 5
-_ENTRY_ID_BYTES, _TIME_BYTES = 16, 8
+_ACTIVE_TIME_VERSION = 3
+_PRODUCERS_VERSION = 4
+NACK_STREAM_VERSION = 5
+_ENTRY_ID_BYTES = 16
+_TIME_BYTES = 8
 
 
 def _skip_group(data: Data, offset: int, strings: list[int], version: int) -> int:

@@ -17,7 +17,8 @@ def decompress(data: bytes, size: int) -> bytes:
         ValueError: The data is damaged, or decompresses to another size.
     """
     output = bytearray()
-    offset, end = 0, len(data)
+    offset = 0
+    end = len(data)
     try:
         while offset < end:
             control = data[offset]

@@ -7,7 +7,9 @@ from itertools import pairwise
 
 _END_MARKER = 0xFF
 
-_INTSET_HEADER_BYTES, _LISTPACK_HEADER_BYTES, _ZIPLIST_HEADER_BYTES = 8, 6, 10
+_INTSET_HEADER_BYTES = 8
+_LISTPACK_HEADER_BYTES = 6
+_ZIPLIST_HEADER_BYTES = 10
 _INTSET_WIDTHS = (2, 4, 8)
 
 _UNKNOWN_COUNT = 0xFFFF
@@ -40,11 +42,15 @@ def parse_listpack(data: bytes) -> list[bytes]:
         ValueError: It is damaged.
     """
     _require_frame(data, _LISTPACK_HEADER_BYTES, "listpack")
-    entries, offset, end = [], _LISTPACK_HEADER_BYTES, len(data) - 1
+    entries = []
+    offset = _LISTPACK_HEADER_BYTES
+    end = len(data) - 1
     while offset < end:
-        start, first = offset, data[offset]
+        start = offset
+        first = data[offset]
         if first < 0x80:  # noqa: PLR2004  7-bit integer
-            entry, offset = b"%d" % first, offset + 1
+            entry = b"%d" % first
+            offset = offset + 1
         elif first < 0xC0:  # noqa: PLR2004  string with a 6-bit length
             offset += 1 + (first & 0x3F)
             entry = data[start + 1 : offset]
@@ -101,12 +107,17 @@ def parse_ziplist(data: bytes) -> list[bytes]:
         ValueError: It is damaged.
     """
     _require_frame(data, _ZIPLIST_HEADER_BYTES, "ziplist")
-    entries, offset, end, previous = [], _ZIPLIST_HEADER_BYTES, len(data) - 1, 0
+    entries = []
+    offset = _ZIPLIST_HEADER_BYTES
+    end = len(data) - 1
+    previous = 0
     while offset < end:
         start = offset
-        stored_size, offset = data[offset], offset + 1
+        stored_size = data[offset]
+        offset = offset + 1
         if stored_size == 0xFE:  # noqa: PLR2004  the size follows in four bytes
-            stored_size, offset = int.from_bytes(data[offset : offset + 4], "little"), offset + 4
+            stored_size = int.from_bytes(data[offset : offset + 4], "little")
+            offset = offset + 4
         if stored_size != previous:
             raise ValueError("damaged ziplist: entry size mismatch")
         entry, offset = _read_ziplist_entry(data, offset)
@@ -130,9 +141,11 @@ def _read_ziplist_entry(data: bytes, offset: int) -> tuple[bytes, int]:
     if first < 0x40:  # noqa: PLR2004  string with a 6-bit length
         size = first
     elif first < 0x80:  # noqa: PLR2004  with a 14-bit length
-        size, offset = (first & 0x3F) << 8 | data[offset], offset + 1
+        size = (first & 0x3F) << 8 | data[offset]
+        offset = offset + 1
     elif first == 0x80:  # noqa: PLR2004  with a 32-bit length
-        size, offset = int.from_bytes(data[offset : offset + 4], "big"), offset + 4
+        size = int.from_bytes(data[offset : offset + 4], "big")
+        offset = offset + 4
     else:
         raise ValueError("damaged ziplist: unknown encoding")
     return data[offset : offset + size], offset + size
@@ -147,12 +160,15 @@ def parse_zipmap(data: bytes) -> list[bytes]:
     entries: list[bytes] = []
     offset = 1
     while data[offset] != _END_MARKER:
-        size, offset = data[offset], offset + 1
+        size = data[offset]
+        offset = offset + 1
         if size == _ZIPMAP_LONG:
-            size, offset = int.from_bytes(data[offset : offset + 4], "little"), offset + 4
+            size = int.from_bytes(data[offset : offset + 4], "little")
+            offset = offset + 4
         unused = 0
         if len(entries) % 2:  # a value states how many unused bytes follow it
-            unused, offset = data[offset], offset + 1
+            unused = data[offset]
+            offset = offset + 1
         entries.append(data[offset : offset + size])
         offset += size + unused
     if offset != len(data) - 1 or (data[0] < _ZIPMAP_LONG and len(entries) != 2 * data[0]):

@@ -42,8 +42,17 @@ __all__ = [
 HEADER_BYTES = 9
 CHECKSUM_BYTES = 8
 
-SLOT_INFO, FUNCTION, MODULE_AUX, AUX, RESIZEDB, SELECTDB, EOF = 244, 245, 247, 250, 251, 254, 255
-IDLE, FREQUENCY, EXPIRY_MS, _EXPIRY_SECONDS = 248, 249, 252, 253
+SLOT_INFO = 244
+FUNCTION = 245
+MODULE_AUX = 247
+AUX = 250
+RESIZEDB = 251
+SELECTDB = 254
+EOF = 255
+IDLE = 248
+FREQUENCY = 249
+EXPIRY_MS = 252
+_EXPIRY_SECONDS = 253
 
 _PREFIX_OPCODE_SIZES = {IDLE: 0, FREQUENCY: 1, EXPIRY_MS: 8, _EXPIRY_SECONDS: 4}
 """Opcodes that precede a key, with their argument's size in bytes; 0 means a length."""
@@ -130,7 +139,8 @@ class Reader:
             RecordError: There is none.
             UnknownTypeError: Its length is not known.
         """
-        data, key = self.data, None
+        data = self.data
+        key = None
         try:
             kind, offset, expires = self._skip_prefixes(start)
             strings: list[int] = []
@@ -177,7 +187,8 @@ class Reader:
 
     def _skip_prefixes(self, offset: int) -> tuple[int, int, bool]:
         """Return the type or opcode, the offset after it, and whether the key expires."""
-        data, expires = self.data, False
+        data = self.data
+        expires = False
         while (kind := data[offset]) in self._prefixes:
             expires = expires or kind in {EXPIRY_MS, _EXPIRY_SECONDS}
             if kind == layouts.KEY_METADATA:

@@ -33,7 +33,8 @@ _LOOKBACK_RECORDS = 3
 
 def scan(data: Data) -> Iterator[RdbRecord | UnreadableRange]:
     """Yield the records of an RDB and the gaps between them, in order."""
-    reader, offset = Reader(data), records.HEADER_BYTES
+    reader = Reader(data)
+    offset = records.HEADER_BYTES
     recent: deque[RdbRecord] = deque()
     suspects = 0
     while offset < len(data):

@@ -16,7 +16,8 @@ _PACKED_TYPES = (layouts.PACKED_TEMPLATE_HASH, layouts.PACKED_TEMPLATE_REFERENCE
 
 TYPES = frozenset((*_PACKED_TYPES, layouts.TEMPLATE_HASH, layouts.TEMPLATE_REFERENCE))
 
-_FIELDS_IN_LISTPACK, _FIELDS_AS_STRINGS = 0, 1
+_FIELDS_IN_LISTPACK = 0
+_FIELDS_AS_STRINGS = 1
 
 
 def read_fields(data: Data, at: int) -> tuple[Fields, int]:

@@ -53,7 +53,8 @@ def _iter_chunks(data: Data, salvage: SalvageResult, added: ExtraRecords) -> Ite
     for database in sorted({*salvage.kept_key_counts, *added}):
         runs = [run for run in salvage.runs if run.database == database]
         yield _encode_opcode(records.SELECTDB, database)
-        keys, expiring = sum(run.keys for run in runs), sum(run.expiring for run in runs)
+        keys = sum(run.keys for run in runs)
+        expiring = sum(run.expiring for run in runs)
         yield _encode_opcode(records.RESIZEDB, keys + len(added.get(database, ())), expiring)
         yield from _copy(data, ((run.start, run.end) for run in runs))
         yield from added.get(database, ())

@@ -141,7 +141,8 @@ def build_first_restore_test(cron_job: Manifest) -> Manifest:
     (container,) = job["template"]["spec"]["containers"]
     delay_script = f'sleep {FIRST_TEST_DELAY_SECONDS} && exec "$@"'
     container["command"] = ["sh", "-c", delay_script, "sh", *container["command"]]
-    name, namespace = cron_job["metadata"]["name"], cron_job["metadata"]["namespace"]
+    name = cron_job["metadata"]["name"]
+    namespace = cron_job["metadata"]["namespace"]
     # As its controller, the CronJob records the success, and removes the Job in due time.
     owner = {key: cron_job[key] for key in ("apiVersion", "kind")}
     owner |= {"name": name, "uid": cron_job["metadata"]["uid"], "controller": True}

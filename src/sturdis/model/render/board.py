@@ -126,9 +126,12 @@ def _build_container(spec: Spec, image: str) -> Manifest:
     }
     path = urlsplit(board.url or "").path.rstrip("/")
     settings = {
-        "redis": redis, "port": CONTAINER_PORT, "path": path, "writes": board.write,
+        "redis": redis,
+        "port": CONTAINER_PORT,
+        "path": path,
+        "writes": board.write,
         "passwords": PASSWORDS_DIR,
-    }  # fmt: skip
+    }
     return {
         "name": "board",
         "image": image,

@@ -291,8 +291,10 @@ def _arrange_panels(spec: Spec) -> Iterator[Manifest]:
                 }
                 links = [*_iter_panel_links(spec, panel, ids)]
                 yield _panel_json(spec, panel) | {
-                    "id": ids[panel.title], "gridPos": position, "links": links
-                }  # fmt: skip
+                    "id": ids[panel.title],
+                    "gridPos": position,
+                    "links": links,
+                }
             top += PANEL_HEIGHT
 
 

@@ -10,7 +10,8 @@ from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
 from sturdis.model.spec import Spec
 
 HEALTH_PORT = 8404
-READY_PATH, ALIVE_PATH = "/ready", "/alive"
+READY_PATH = "/ready"
+ALIVE_PATH = "/alive"
 
 CHECK_INTERVAL_MS = 1000
 """Milliseconds between two checks, and the longest wait for a check's connection."""
@@ -238,7 +239,8 @@ def _build_vote_check(spec: Spec) -> tuple[str, str]:
 
 
 def _render_settled_backend(spec: Spec, number: int) -> str:
-    pod, (counts, elected) = metadata.pod_name(spec, number), _build_vote_check(spec)
+    pod = metadata.pod_name(spec, number)
+    (counts, elected) = _build_vote_check(spec)
     return rf"""# Up: {pod} has been master for so long that other proxies have left the former one.
 backend {pod}-settled
 {_render_role_check(spec)}
@@ -249,7 +251,8 @@ backend {pod}-settled
 
 
 def _render_master_backend(spec: Spec) -> str:
-    first, (counts, elected) = metadata.pod_name(spec), _build_vote_check(spec)
+    first = metadata.pod_name(spec)
+    (counts, elected) = _build_vote_check(spec)
     numbers = metadata.pod_numbers(spec)
     member = "|".join(f"${{{address_variable(number)}}}" for number in numbers)
     follower = f"ip=({member}),port=[0-9]+,state=online,offset=[0-9]+,lag=[01][^0-9][^@]*"

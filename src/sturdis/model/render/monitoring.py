@@ -191,10 +191,8 @@ def _build_sentinel_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         description="For a minute no server has been master, and the sentinels have not promoted one. No jobs "
         "are added or processed, unless only the exporters are down.",
     )
-    replicas, expected_replicas = (
-        metric_selector(spec, "redis_connected_slaves"),
-        metadata.SENTINEL_POD_COUNT - 1,
-    )
+    replicas = metric_selector(spec, "redis_connected_slaves")
+    expected_replicas = metadata.SENTINEL_POD_COUNT - 1
     yield Alert(
         name="RedisReplicaMissing",
         expr=f"max by (namespace, job) ({replicas}) < {expected_replicas}",

@@ -335,7 +335,8 @@ def _format_offline_instructions(spec: Spec) -> str:
 
 
 def _render_acl_function(users: Iterable[AclUser] = redis_conf.USERS) -> str:
-    helpers, lines = "", ""
+    helpers = ""
+    lines = ""
     for user in users:
         rules = f"'{' '.join(user.rules)}'"
         if user is redis_conf.EXPORTER_USER:

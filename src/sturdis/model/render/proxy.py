@@ -11,12 +11,16 @@ from sturdis.model.render.redis_conf import STURDIS_USER
 from sturdis.model.spec import Spec
 
 CONTAINER_NAME = "haproxy"
-CONFIG_DIR, CONFIG_FILENAME = "/etc/haproxy", "haproxy.cfg"
+CONFIG_DIR = "/etc/haproxy"
+CONFIG_FILENAME = "haproxy.cfg"
 
 PROXY_UID = 65532
 """A user id that no account on a node is likely to have. The proxy owns no files."""
 
-CPU_REQUEST, CPU_LIMIT, MEMORY_REQUEST, MEMORY_LIMIT = "50m", "1", "32Mi", "256Mi"
+CPU_REQUEST = "50m"
+CPU_LIMIT = "1"
+MEMORY_REQUEST = "32Mi"
+MEMORY_LIMIT = "256Mi"
 
 EVICTION_SECONDS = companions.EVICTION_SECONDS
 

@@ -236,7 +236,8 @@ def _iter_save_shutdown_directives() -> Iterator[Directive]:
 
 
 def _iter_memory_directives(spec: specs.Spec) -> Iterator[Directive]:
-    max_bytes, limit = specs.maxmemory(spec), specs.memory_limit(spec)
+    max_bytes = specs.maxmemory(spec)
+    limit = specs.memory_limit(spec)
     yield Directive(
         "maxmemory",
         (str(max_bytes),),

@@ -138,7 +138,8 @@ def _iter_access_directives(setup: SentinelSetup) -> Iterator[Directive]:
 
 
 def _iter_failover_directives(setup: SentinelSetup) -> Iterator[Directive]:
-    name, source = setup.master_name, "docs/decisions/sentinel.md#failover-time"
+    name = setup.master_name
+    source = "docs/decisions/sentinel.md#failover-time"
     host, port = setup.master
     yield Directive(
         "sentinel monitor",
@@ -164,7 +165,8 @@ def _iter_failover_directives(setup: SentinelSetup) -> Iterator[Directive]:
 
 def _iter_topology_directives(setup: SentinelSetup) -> Iterator[Directive]:
     """Yield the sentinel's id, replicas and peers, which it cannot discover without a master."""
-    name, source = setup.master_name, "docs/decisions/sentinel.md#who-is-master"
+    name = setup.master_name
+    source = "docs/decisions/sentinel.md#who-is-master"
     yield _make_directive(
         "sentinel myid", setup.me.identity, "Its name among the sentinels.", source
     )

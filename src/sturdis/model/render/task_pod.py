@@ -103,13 +103,15 @@ def build_pod(
             "labels": template["metadata"]["labels"] | name_label,
             "annotations": template["metadata"].get("annotations") or {},
         },
-        spec=template["spec"] | init_containers | {
+        spec=template["spec"]
+        | init_containers
+        | {
             "containers": [task],
             "volumes": [*template["spec"].get("volumes", ()), *volumes],
             "restartPolicy": "Never",
             "terminationGracePeriodSeconds": GRACE_PERIOD_SECONDS,
         },
-    )  # fmt: skip
+    )
 
 
 def _build_copy_server_container(

@@ -33,7 +33,8 @@ def build_args(spec: Spec, target: str, host: str) -> list[str]:
     ignore_args = (f"--ignore={rule}" for rule in spec.ignore)
     expect_args = (f"--expect={statement}" for statement in spec.expect)
     options = ("--every", interval, "--state", STATE_DIR, "--listen", f"{host}:{PORT}")
-    watch, board = spec.monitoring.watch, spec.monitoring.board
+    watch = spec.monitoring.watch
+    board = spec.monitoring.board
     labels = {"--name": watch.name, "--link": watch.url, "--board": board.url}
     label_args = (f"{option}={value}" for option, value in labels.items() if value)
     return ["watch", target, *options, *label_args, *store, *ignore_args, *expect_args]

@@ -105,9 +105,13 @@ def dump_document(
     if compact:
         writer = _COMPACT_DUMPER
     text = yaml.dump(
-        value, Dumper=writer, sort_keys=False, allow_unicode=True, width=_UNLIMITED_WIDTH,
+        value,
+        Dumper=writer,
+        sort_keys=False,
+        allow_unicode=True,
+        width=_UNLIMITED_WIDTH,
         default_flow_style=False,
-    )  # fmt: skip
+    )
     if compact:
         text = plain.add_comments(text)
     return f"# {comment}\n{text}" if comment else text

@@ -147,7 +147,8 @@ def _get_inherited_values(text: ParsedYaml, explicit_values: ConfigTree) -> Conf
 
 def _resolve_environment(text: ParsedYaml, name: str) -> ResolvedSpec:
     explicit_values: ConfigTree = text.plain.get(ENVIRONMENTS_KEY, {}).get(name, {})
-    overrides, default = dict(iter_leaves(explicit_values)), _get_environment_defaults(text, name)
+    overrides = dict(iter_leaves(explicit_values))
+    default = _get_environment_defaults(text, name)
     from_base = _get_inherited_values(text, explicit_values)
     origins = {path: ValueOrigin(path, 0, name) for path, _value in iter_leaves(default)}
     origins |= {

@@ -116,10 +116,8 @@ def _iter_violations(
     """Yield rule violations, including enabling the dashboard with the plain profile."""
     spec = deployment.spec
     yield from rules.find_violations(spec, environments)
-    dashboard, profile = (
-        deployment.find_origin(rules.DASHBOARD_PATH),
-        deployment.find_origin(("profile",)),
-    )
+    dashboard = deployment.find_origin(rules.DASHBOARD_PATH)
+    profile = deployment.find_origin(("profile",))
     if spec.profile == "plain" and spec.monitoring.dashboard and dashboard and profile:
         # A plain environment silently drops a dashboard inherited from a full base, just like the
         # default one.

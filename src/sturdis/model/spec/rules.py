@@ -100,8 +100,10 @@ def find_violations(spec: Spec, environments: Collection[str] = ()) -> Iterator[
 
 def _check_quantities(spec: Spec) -> Iterator[RuleViolation]:
     quantities = {
-        MEMORY_LIMIT_PATH: spec.memory.limit, MAXMEMORY_PATH: spec.memory.maxmemory, STORAGE_SIZE_PATH: spec.storage.size,
-    }  # fmt: skip
+        MEMORY_LIMIT_PATH: spec.memory.limit,
+        MAXMEMORY_PATH: spec.memory.maxmemory,
+        STORAGE_SIZE_PATH: spec.storage.size,
+    }
     for path, quantity in quantities.items():
         try:
             units.parse_bytes(quantity if quantity is not None else 0)
@@ -110,7 +112,8 @@ def _check_quantities(spec: Spec) -> Iterator[RuleViolation]:
 
 
 def _check_memory(spec: Spec) -> Iterator[RuleViolation]:
-    max_bytes, limit = maxmemory(spec), memory_limit(spec)
+    max_bytes = maxmemory(spec)
+    limit = memory_limit(spec)
     offending_path = MEMORY_LIMIT_PATH if spec.memory.maxmemory is None else MAXMEMORY_PATH
     if max_bytes < 1:
         yield RuleViolation(offending_path, "maxmemory would be 0, which means no limit")
@@ -150,10 +153,13 @@ def _check_memory(spec: Spec) -> Iterator[RuleViolation]:
 
 
 def _check_storage(spec: Spec) -> Iterator[RuleViolation]:
-    size, max_bytes = storage_size(spec), maxmemory(spec)
-    minimum, extra_need = max_bytes * MIN_STORAGE_FACTOR, ""
+    size = storage_size(spec)
+    max_bytes = maxmemory(spec)
+    minimum = max_bytes * MIN_STORAGE_FACTOR
+    extra_need = ""
     if spec.topology == "sentinel":
-        minimum, extra_need = 2 * minimum, ", in addition to the data of a former master"
+        minimum = 2 * minimum
+        extra_need = ", in addition to the data of a former master"
     if size < minimum:
         yield RuleViolation(
             STORAGE_SIZE_PATH,

@@ -87,7 +87,8 @@ def _iter_schema_violations(text: ParsedYaml) -> Iterator[YamlProblem]:
                 )
         elif isinstance(error.kind, kinds.PropertyNames):
             name_error: Any = error.kind.error
-            key, pattern = str(name_error.instance), name_error.kind.pattern
+            key = str(name_error.instance)
+            pattern = name_error.kind.pattern
             what = f"{_path_prefix(path)}{_format_value(key)} is not a valid name; expected {PATTERN_DESCRIPTIONS[pattern]}"
             yield YamlProblem(text.get_line_number((*path, key), key=True), what)
         else:

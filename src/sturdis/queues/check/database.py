@@ -90,8 +90,11 @@ class DatabaseCheck:
         names: Sequence[Queue],
         measure: bool,
     ) -> None:
-        self.link, self.db, self.index = link, db, index
-        self.measure, self.is_whole = measure, not names
+        self.link = link
+        self.db = db
+        self.index = index
+        self.measure = measure
+        self.is_whole = not names
         busiest = sorted(snapshots, key=lambda snapshot: -count_unfinished(snapshot.counts))
         self.queues = {snapshot.queue: CheckedQueue(link, index, snapshot) for snapshot in busiest}
         bases = {name.base for name in names}
@@ -198,7 +201,8 @@ class DatabaseCheck:
 
     def _scan(self, budget: CheckBudget, progress: ProgressCallback) -> None:
         self.total = as_int(execute_pipeline(self.link, [("DBSIZE",)])[0])
-        started_at, is_over_budget = time.monotonic(), False
+        started_at = time.monotonic()
+        is_over_budget = False
         for keys in scan_batches(self.link, at_once=int(min(SCAN_PAGE_SIZE, max(1, budget.keys)))):
             if is_over_budget:
                 self.total = max(self.total, self.scanned + 1)
@@ -215,12 +219,15 @@ class DatabaseCheck:
         """Inspect all suspects (round 0) or the previous round's findings; count the findings."""
         previous_round = round_ - 1 if round_ else None
         deadline = 0 if budget.first_pages else time.monotonic() + budget.seconds / 8
-        is_sample, finding_count, inspected = budget.seconds < math.inf, 0, 0
+        is_sample = budget.seconds < math.inf
+        finding_count = 0
+        inspected = 0
         end = time.monotonic() + budget.seconds / 2
         for number, (queue, checked_queue) in enumerate(self.chosen.items()):
             for topic in self.index.get_suspect_kinds(queue, previous_round):
                 if not round_ and number >= MIN_QUEUES_READ and time.monotonic() > end:
-                    checked_queue.is_covered, checked_queue.is_skipped = False, True
+                    checked_queue.is_covered = False
+                    checked_queue.is_skipped = True
                     break
                 if topic is SuspectKind.JOB:
                     hosts = (host for host, _prefix in checked_queue.hosts)
@@ -238,7 +245,8 @@ class DatabaseCheck:
                             *self._inspect_topic(checked_queue, topic, names, is_sample=is_sample)
                         ]
                     except ReplyTooLargeError:
-                        findings, checked_queue.is_covered = [], False
+                        findings = []
+                        checked_queue.is_covered = False
                     finding_count += self.index.record(round_, queue, topic, findings)
                     inspected += len(names)
                     progress(

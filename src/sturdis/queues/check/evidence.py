@@ -103,7 +103,8 @@ def _confirm_ids_by_error(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterat
 
 def _iter_ids_with_foreign_keys(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
     """Yield the ids with a key that BullMQ did not write: it has a TTL, or unexpected members."""
-    link, key = checked.link, checked.queue.key
+    link = checked.link
+    key = checked.queue.key
     parts = {b":" + name.encode(): kind for name, kind in layout.JOB_PARTS.items()}
     batches = ([("PTTL", key(job + suffix)) for suffix in (b"", *parts)] for job in ids)
     flow_keys: list[tuple[bytes, Command]] = []

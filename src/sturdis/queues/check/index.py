@@ -130,7 +130,8 @@ class CheckIndex:
 
     def find_event_job_ids(self, queue: Queue, ids: Iterable[bytes]) -> set[bytes]:
         """Return the subset of `ids` recorded by `add_event_job_ids`."""
-        query, number = "SELECT 1 FROM named WHERE queue = ? AND id = ?", self._get_queue_id(queue)
+        query = "SELECT 1 FROM named WHERE queue = ? AND id = ?"
+        number = self._get_queue_id(queue)
         return {job for job in ids if self._database.execute(query, (number, job)).fetchone()}
 
     def add_suspects(

@@ -68,7 +68,8 @@ def inspect_parents(
 
 def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iterator[QueueFinding]:
     """Yield findings for stale deduplication keys that no job will ever delete."""
-    link, key = checked.link, checked.queue.key
+    link = checked.link
+    key = checked.queue.key
     replies = zip(
         names, execute_pipeline(link, [("GET", key(b"de:" + name)) for name in names]), strict=True
     )
@@ -120,7 +121,8 @@ def _was_deduplicated(checked: CheckedQueue, name: bytes, job: bytes, fields: Jo
 
 def inspect_queue_keys(checked: CheckedQueue, suffixes: Sequence[bytes]) -> Iterator[QueueFinding]:
     """Yield findings for keys of the wrong type and for jobs stranded in the `paused` list."""
-    link, key = checked.link, checked.queue.key
+    link = checked.link
+    key = checked.queue.key
     types = execute_pipeline(link, [("TYPE", key(suffix)) for suffix in suffixes])
     for suffix, actual in zip(suffixes, map(as_text, types), strict=True):
         if actual not in ("none", expected := layout.QUEUE_KEYS[suffix].type):
@@ -252,7 +254,8 @@ def _find_stray_jobs(
     checked: CheckedQueue, matched_ids: set[bytes], now_ms: int
 ) -> Iterator[QueueFinding]:
     """Yield findings for future scheduled jobs that do not match any scheduler's next run."""
-    link, key = checked.link, checked.queue.key
+    link = checked.link
+    key = checked.queue.key
     future = (
         job
         for job in checked.index.iter_scheduled_jobs(checked.queue, now_ms)

@@ -36,7 +36,8 @@ def inspect_jobs(
         checked.is_covered &= facts.are_lists_known and facts.are_rivals_known
         if kind := invariants.diagnose_job(facts):
             checked.is_displaced |= kind in (ProblemKind.JOB_DISPLACED, ProblemKind.JOB_CONFLICT)
-            stamp, evidence = facts.fields.fingerprint, _format_evidence(kind, facts, now_ms)
+            stamp = facts.fields.fingerprint
+            evidence = _format_evidence(kind, facts, now_ms)
             if kind is ProblemKind.JOB_DISPLACED:
                 stamp += b" " + facts.displaced_timestamp
             elif kind is ProblemKind.JOB_MISSING:
@@ -71,10 +72,8 @@ def _read_stable_jobs(checked: CheckedQueue, ids: Sequence[bytes]) -> JobFactsBy
     first, score_replies, heads, second_score_replies, second = execute_batches(
         checked.link, (hashes, scores, checked.build_list_commands(), scores, hashes)
     )
-    states, second_states = (
-        parse_zset_states(ids, score_replies),
-        parse_zset_states(ids, second_score_replies),
-    )
+    states = parse_zset_states(ids, score_replies)
+    second_states = parse_zset_states(ids, second_score_replies)
     list_states, is_known = checked.parse_list_states(ids, heads)
     return {
         job: JobFacts(
@@ -91,7 +90,8 @@ def _read_stable_jobs(checked: CheckedQueue, ids: Sequence[bytes]) -> JobFactsBy
 
 def _read_hashes(checked: CheckedQueue, jobs: JobFactsById) -> None:
     """Classify each hash as a job, a partial hash or foreign; find leftover logs and flow keys."""
-    conn, key = checked.link, checked.queue.key
+    conn = checked.link
+    key = checked.queue.key
     batches = []
     for job, facts in jobs.items():
         commands: list[Command] = [("EXISTS", key(job + b":lock"))]

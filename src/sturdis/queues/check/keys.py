@@ -98,8 +98,11 @@ class KeyClassifier:
         *,
         measure: bool,
     ) -> None:
-        self._link, self._queues, self._chosen = link, queues, chosen
-        self._candidate_queues, self._measure = possible, measure
+        self._link = link
+        self._queues = queues
+        self._chosen = chosen
+        self._candidate_queues = possible
+        self._measure = measure
         self._owners = layout.KeyOwnerIndex(queues)
         self._db = db
         self._prefixes = {"bull", *(queue.prefix for queue in queues)}
@@ -290,8 +293,10 @@ class KeyClassifier:
         self, queue: Queue, keys: Sequence[_JobKey], states: Mapping[bytes, Sequence[str]]
     ) -> None:
         checked = self._queues[queue]
-        counter, unread = checked.snapshot.counter, checked.assumed_states
-        suspects, above_counter = [], []
+        counter = checked.snapshot.counter
+        unread = checked.assumed_states
+        suspects = []
+        above_counter = []
         children: dict[bytes, list[bytes]] = defaultdict(list)
         for job, size, is_job, is_remnant, parent, is_finished in keys:
             if not (job_states := states.get(job, unread if is_job and not is_finished else ())):

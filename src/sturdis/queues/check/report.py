@@ -100,7 +100,8 @@ def to_problem(
         for finding in first
         if finding.child and finding.related == first_finding.related
     )
-    related, ids = queue_from_base(first_finding.related, queue.db), tuple(map(to_text, children))
+    related = queue_from_base(first_finding.related, queue.db)
+    ids = tuple(map(to_text, children))
     name = to_text(first_finding.name)
     return QueueProblem(
         kind=first_finding.kind,
@@ -249,7 +250,8 @@ def _build_memory_share(
 ) -> MemoryShare:
     what = _CATEGORY_LABELS.get(kind) or (kind if kind == "events" else f"{kind} jobs")
     error = Z_SCORE_95 * math.sqrt(stats.squares * (1 - fraction)) / fraction
-    number, size = round(stats.count / fraction), round(stats.size / fraction)
+    number = round(stats.count / fraction)
+    size = round(stats.size / fraction)
     return MemoryShare(
         what=f"{what} in {queue}",
         queue=queue,

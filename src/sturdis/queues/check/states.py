@@ -113,7 +113,8 @@ class CheckedQueue:
     def _iter_list_pages(self, deadline: float) -> Iterator[tuple[str, Sequence[bytes]]]:
         self.index.clear_list_entries(self.queue)
         paused = [("EXISTS", self.queue.key("paused"))]  # pausing renames `wait`, until BullMQ 6
-        before, is_complete = execute_pipeline(self.link, paused), True
+        before = execute_pipeline(self.link, paused)
+        is_complete = True
         for state, part in LIST_KEY_SUFFIXES.items():
             is_sampled = self.samples_long_lists and self.snapshot.counts.get(state, 0) >= PAGE_SIZE
             walk = ListScanner(

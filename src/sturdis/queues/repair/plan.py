@@ -110,7 +110,8 @@ def plan_repair(
     unexportable_queues = {
         problem.queue for problem in problems if problem.kind in _UNEXPORTABLE_KINDS
     }
-    steps, unfixed = [], []
+    steps = []
+    unfixed = []
     for problem in problems:
         action = actions.get(problem.kind)
         is_unknown = problem.queue in partial or (

@@ -94,7 +94,8 @@ def repair(
         UsageError: `usage`: a queue is of a newer BullMQ.
     """
     outcomes: list[RepairStepResult] = []
-    now_ms, ledger = clock.now_ms(), _SkippedFixTracker(export)
+    now_ms = clock.now_ms()
+    ledger = _SkippedFixTracker(export)
     for step in plan.steps:
         queue = step.problem.queue
         link = checked.masters.get_connection(queue)
@@ -209,7 +210,9 @@ class _Fixer(Struct, frozen=True):
                 yield len(self._save_and_apply(self._build_cases(batch)))
 
     def _build_cases(self, findings: Sequence[QueueFinding]) -> Sequence[RepairCase]:
-        link, queue, action = self.link, self.queue, self.step.action
+        link = self.link
+        queue = self.queue
+        action = self.step.action
         cases: Iterable[RepairCase]
         match action:
             case "unlist":
@@ -276,7 +279,8 @@ class _Fixer(Struct, frozen=True):
 
         A leak that has gained a TTL since the check is skipped.
         """
-        link, queue = self.link, self.queue
+        link = self.link
+        queue = self.queue
         expiring = repair_cases.find_expiring_ids(link, queue, findings)
         persistent = [finding for finding in findings if finding.name not in expiring]
         # A stamp begins with the job's timestamp, which a partial hash lacks.
@@ -292,7 +296,8 @@ class _Fixer(Struct, frozen=True):
 
     def _drop_jobs(self, findings: Sequence[QueueFinding]) -> int:
         """Export complete jobs as ordinary job lines, and delete them."""
-        stamps, cases = {finding.name: finding.stamp for finding in findings}, []
+        stamps = {finding.name: finding.stamp for finding in findings}
+        cases = []
         for jobs in reader.read_raw_jobs(self.link, self.queue, dict.fromkeys(stamps, b"")):
             self.export.save(self.queue, ORPHANED, jobs, self.release)
             for job in jobs:
@@ -351,6 +356,7 @@ def _iter_batches(cases: Sequence[RepairCase]) -> Iterator[list[RepairCase]]:
         weight += max(1, len(case.undo_details))
         if weight >= SCRIPT_BATCH_SIZE:
             yield batch
-            batch, weight = [], 0
+            batch = []
+            weight = 0
     if batch:
         yield batch

@@ -30,14 +30,19 @@ class Exports(ExportBackupEnv):
 
     def __init__(self, server, folder, baseline):
         super().__init__(server, folder / "store")
-        self.baseline, self.full = baseline, ExportBackupEnv(server, folder / "full")
+        self.baseline = baseline
+        self.full = ExportBackupEnv(server, folder / "full")
         self.last, self._reached = None, at_address(self.url)
 
     def export(self, checkpoint=lambda: None):
         self.last = export_creation.create_export(
-            self._reached, self.store, 60_000, checkpoint,
-            previous=self.last, baseline=self.baseline,
-        )  # fmt: skip
+            self._reached,
+            self.store,
+            60_000,
+            checkpoint,
+            previous=self.last,
+            baseline=self.baseline,
+        )
         return self.last
 
     def commands(self):
@@ -47,8 +52,10 @@ class Exports(ExportBackupEnv):
         return int(self.server.info("stats")["total_commands_processed"]) - before - 1
 
     def compare(self, after=""):
-        ours, full = self.export(), self.full.export()
-        actual, expected = read_export(self.store, ours), read_export(self.full.store, full)
+        ours = self.export()
+        full = self.full.export()
+        actual = read_export(self.store, ours)
+        expected = read_export(self.full.store, full)
         for name in actual.keys() | expected.keys():
             assert actual.get(name) == expected.get(name), after
         assert [queue.counts for queue in ours.queues] == [queue.counts for queue in full.queues], (
@@ -151,7 +158,8 @@ def test_a_restore_brings_back_the_same_jobs_and_their_flow_completes(backup_env
         backup_env.export()
         app("await done('parts'); await add('mails', { delay: 3600000 });")
         backup_env.export()
-        last, full = backup_env.export(), backup_env.full.export()
+        last = backup_env.export()
+        full = backup_env.full.export()
         backup_env.server.call("FLUSHALL")
         result = json.loads(backup_env.try_restore("--all-queues", "--no-pause", "--json").stdout)
         assert (result["jobs"], result["schedulers"]) == (full.jobs, 1) == (last.jobs, 1)
@@ -191,7 +199,8 @@ def test_bull_has_no_events_and_is_always_read(backup_env):
 def test_command_count_follows_changes_and_matches_the_estimate(backup_env):
     seed_jobs(backup_env.server, "mails", 600)
     seed_jobs(backup_env.server, "other", 5)
-    full, first = backup_env.commands(), backup_env.last
+    full = backup_env.commands()
+    first = backup_env.last
     assert full > 2 * 600
     assert first.commands == pytest.approx(full, abs=10)
     idle = backup_env.commands()

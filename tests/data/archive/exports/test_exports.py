@@ -60,7 +60,8 @@ def is_paused(server, base="bull:mails"):
 @contextmanager
 def run_exporter(backup_env, **options):
     """Run an exporter; yield it, and a function that returns its next notice of a kind."""
-    notice_queue, stop = SimpleQueue(), threading.Event()
+    notice_queue = SimpleQueue()
+    stop = threading.Event()
     exporter = ContinuousExporter(
         at_address(backup_env.url), backup_env.store, notice_queue.put, every=0.05, **options
     )
@@ -298,7 +299,8 @@ def test_after_an_obliterate_the_queue_returns_paused(backup_env, package):
     with application(backup_env, package) as app:
         app("await fill('mails'); await add('other');")
         counts = app("return queue('mails').getJobCounts()")
-        before, order = backup_env.export(), get_waiting_ids(backup_env.server)
+        before = backup_env.export()
+        order = get_waiting_ids(backup_env.server)
         app("await queue('mails').obliterate({ force: true });")
         backup_env.export()  # the newest export lacks the queue
         assert backup_env.archive("prove", status=1)["jobs"] == 1
@@ -491,7 +493,8 @@ def test_short_lived_queues_do_not_prevent_an_export(backup_env):
 def test_a_cluster_is_exported_whole_or_not_at_all(tmp_path):
     names = [f"{{{letter}}}" for letter in "abcd"]
     with running_cluster(tmp_path, binaries.find_embedded()) as servers:
-        backup_env, homes = ExportBackupEnv(servers[0], tmp_path / "store"), {}
+        backup_env = ExportBackupEnv(servers[0], tmp_path / "store")
+        homes = {}
         for name in names:
             homes[name] = find_key_owner(servers, name)
             seed_jobs(homes[name], name, 10)
@@ -500,7 +503,8 @@ def test_a_cluster_is_exported_whole_or_not_at_all(tmp_path):
         assert ExportBackupEnv(servers[1], backup_env.address).archive("prove")["jobs"] == 40
 
         far = next(name for name in names if homes[name] is servers[1])
-        slot, me = slots.get_key_slot(far), as_text(servers[0].call("CLUSTER", "MYID"))
+        slot = slots.get_key_slot(far)
+        me = as_text(servers[0].call("CLUSTER", "MYID"))
         servers[1].call("CLUSTER", "SETSLOT", slot, "MIGRATING", me)
         with pytest.raises(SturdisError):
             backup_env.export()

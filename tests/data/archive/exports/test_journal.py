@@ -108,7 +108,8 @@ def test_restores_new_jobs_but_not_finished_ones(server, backup_env, app, accide
 @pytest.mark.slow
 def test_a_rollback_loses_only_the_jobs_after_the_snapshot(tmp_path):
     with start_server(tmp_path / "live", "--appendonly", "no") as first:
-        backup_env, port = JournalBackup(first.port, tmp_path / "store"), first.port
+        backup_env = JournalBackup(first.port, tmp_path / "store")
+        port = first.port
         with node_application(port) as app:
             app(add(3))
             with backup_env.running():

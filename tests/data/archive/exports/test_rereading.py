@@ -45,7 +45,9 @@ class Flushing(TcpProxy):
 
     def __init__(self, server):
         super().__init__(server.port)
-        self.server, self.is_open, self.requests_left = server, threading.Event(), -1
+        self.server = server
+        self.is_open = threading.Event()
+        self.requests_left = -1
         self.is_open.set()
 
     def asks(self, _sent):
@@ -208,7 +210,8 @@ def test_a_job_that_has_run_without_its_data_is_offered(
 @pytest.mark.parametrize("app", ["bull"], indirect=True)
 def test_an_export_of_bull_reads_only_the_jobs_that_have_changed(server, app, tmp_path):
     app("for (let n = 0; n < 200; n++) await add('mails', { delay: n % 2 && 3600000 });")
-    target, store = at_address(f"redis://{LOOPBACK}:{server.port}"), open_store(str(tmp_path / "s"))
+    target = at_address(f"redis://{LOOPBACK}:{server.port}")
+    store = open_store(str(tmp_path / "s"))
     with closing(
         JournalRecorder(target, store, lambda _notice: None, DEFAULT_INTERVALS)
     ) as journal:

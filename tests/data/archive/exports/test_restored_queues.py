@@ -16,10 +16,13 @@ def restored(tmp_path):
         backup = JournalBackup(server.port, tmp_path / "backup")
         with node_application(server.port) as application:
             application("for (let n = 0; n < 16; n++) await add('mails');")
-        server.call_all([
-            ("RPOP", "bull:mails:wait"), ("ZADD", "bull:mails:failed", 1, 1),
-            ("HSET", "bull:mails:1", "finishedOn", 1, "failedReason", "declined"),
-        ])  # fmt: skip
+        server.call_all(
+            [
+                ("RPOP", "bull:mails:wait"),
+                ("ZADD", "bull:mails:failed", 1, 1),
+                ("HSET", "bull:mails:1", "finishedOn", 1, "failedReason", "declined"),
+            ]
+        )
         with backup.running():
             server.call("FLUSHALL")
             assert backup.losses() == [("flush", 15)]

@@ -61,9 +61,15 @@ def test_distinguishes_deleted_queue_from_active_queue(after, is_deleted):
 
 def test_slow_export_extends_loss_window_and_deadline():
     record = ExportRecord(
-        time_ms=0, took_ms=50_000, every_ms=60_000, sources=(), masters=1, size=0, sha256="",
+        time_ms=0,
+        took_ms=50_000,
+        every_ms=60_000,
+        sources=(),
+        masters=1,
+        size=0,
+        sha256="",
         queues=(),
-    )  # fmt: skip
+    )
     assert (record.next_ms, record.window_ms) == (100_000, 150_000)
     assert not inventory.is_overdue(record, 200_000)
     assert inventory.is_overdue(record, 220_000)

@@ -16,10 +16,8 @@ from sturdis.model.bullmq.events import STATE_CHANGE_EVENTS, Event
 
 pytestmark = pytest.mark.pure
 
-SEEN_RESET, BLIND_RESET = (
-    QueueEventGap("reset", 5, 0, is_blind=False),
-    QueueEventGap("reset", 5, 0, is_blind=True),
-)
+SEEN_RESET = QueueEventGap("reset", 5, 0, is_blind=False)
+BLIND_RESET = QueueEventGap("reset", 5, 0, is_blind=True)
 TRIMMED = QueueEventGap("trimmed", 3, 0, is_blind=True)
 
 

@@ -194,12 +194,15 @@ def _jobs(events):
     for event in events:
         if "uid" not in event:
             continue
-        job, time = jobs.setdefault(event["uid"], Job(event["uid"])), event["time"]
+        job = jobs.setdefault(event["uid"], Job(event["uid"]))
+        time = event["time"]
         match event["event"]:
             case "added":
-                job.sent, job.added = event["sent"], time
+                job.sent = event["sent"]
+                job.added = time
             case "deduplicated":
-                job.sent, job.is_dropped = event["sent"], True
+                job.sent = event["sent"]
+                job.is_dropped = True
             case "started":
                 run = Run(event["queue"], event["id"], event["fetched"], time)
                 if (uid := event.get("followUp")) and not job.runs:

@@ -100,6 +100,14 @@ def unseen_flush(trial):
 LOSSES = {
     cause.__name__.replace("_", "-"): cause
     for cause in (
-        none, flushall, flushdb, restart, rollback, obliterate, drain, eviction, unseen_flush,
+        none,
+        flushall,
+        flushdb,
+        restart,
+        rollback,
+        obliterate,
+        drain,
+        eviction,
+        unseen_flush,
     )
-}  # fmt: skip
+}

@@ -7,7 +7,12 @@ from tests.data.restore.live.ledger import Facts, StoredJob
 
 pytestmark = pytest.mark.pure
 
-EARLY, RECENT, LOSS, BETWEEN, RESTORE, LATE = 1_000, 9_000, 10_000, 12_000, 15_000, 20_000
+EARLY = 1_000
+RECENT = 9_000
+LOSS = 10_000
+BETWEEN = 12_000
+RESTORE = 15_000
+LATE = 20_000
 
 NEXT_JOBS = [StoredJob("q", name, "delayed", scheduler=name) for name in ledger.SCHEDULERS]
 
@@ -32,10 +37,15 @@ def make_remaining_jobs(state):
 def evaluate(events, **changes):
     """Return the faults and the excuses, after a restart in replication mode by default."""
     facts = {
-        "mode": "stream", "loss": "restart", "stored_until": LOSS, "loss_began": LOSS,
-        "loss_ended": LOSS, "restore_began": RESTORE, "restore_ended": RESTORE + 1_000,
+        "mode": "stream",
+        "loss": "restart",
+        "stored_until": LOSS,
+        "loss_began": LOSS,
+        "loss_ended": LOSS,
+        "restore_began": RESTORE,
+        "restore_ended": RESTORE + 1_000,
         "remaining": NEXT_JOBS,
-    }  # fmt: skip
+    }
     verdict = ledger.judge(events, Facts(**facts | changes))
     return [*verdict.faults], [*verdict.excused]
 

@@ -114,7 +114,8 @@ class Trial:
 
     def prepare(self):
         """Start the application and the backup, and build a backlog that the backup has stored."""
-        deployment, facts = self.deployment, self.facts
+        deployment = self.deployment
+        facts = self.facts
         self.application.call("start")
         deployment.start_backup()
         self._wait_until_stored(1_000)
@@ -168,7 +169,8 @@ class Trial:
 
     def restore(self, *options):
         """Restore every loss, and retry the failed children that the result lists."""
-        facts, url = self.facts, self.deployment.url
+        facts = self.facts
+        url = self.deployment.url
         facts.before_restore = self.survey()
         facts.restore_began = clock.now_ms()
         result = self._command(
@@ -202,7 +204,9 @@ class Trial:
 
     def settle(self):
         """Let the workers finish all that can run, and record what remains."""
-        facts, deployment, app = self.facts, self.deployment, self.application
+        facts = self.facts
+        deployment = self.deployment
+        app = self.application
         facts.paused = self.list_paused_queues()
         for queue in facts.paused:  # or each of its jobs would be a fault too
             self._command("queues", "resume", deployment.url, queue)
@@ -210,7 +214,8 @@ class Trial:
         app.call("stopProducers")
 
         def is_idle():
-            ticks, jobs = app.call("ticks"), self.survey()
+            ticks = app.call("ticks")
+            jobs = self.survey()
             app.call("promote", [(job.queue, job.id) for job in jobs if _is_far_off(job)])
             return all(
                 job.scheduler in ticks
@@ -234,7 +239,8 @@ class Trial:
 
     def _status(self, is_final=lambda _status: True):
         """Return `archive status` once the backup itself has no faults, such as lagging behind."""
-        deployment, statuses = self.deployment, []
+        deployment = self.deployment
+        statuses = []
 
         def is_current():
             status = deployment.sturdis("archive", "status", deployment.url, deployment.store)

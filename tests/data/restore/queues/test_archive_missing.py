@@ -51,7 +51,8 @@ def work(server, count, *, leaves_one=False):
     """Finish some jobs, and return their names; the next one may be left half done."""
 
     async def run():
-        done, finished = asyncio.Event(), asyncio.Event()
+        done = asyncio.Event()
+        finished = asyncio.Event()
         names: list[str] = []
 
         async def process(job, _token):
@@ -83,7 +84,8 @@ def list_missing(server, store, *options):
 
 @pytest.mark.slow
 def test_jobs_lost_to_a_power_cut_are_listed_and_restored_once(tmp_path):
-    store, live = open_store((tmp_path / "archive").as_uri()), tmp_path / "live"
+    store = open_store((tmp_path / "archive").as_uri())
+    live = tmp_path / "live"
     with start_server(live, *ON_DISK) as server, archiving(server, store) as archiver:
         archiver.next(InSync)
         assert add(server, "kept") == ["1"]
@@ -120,7 +122,8 @@ def test_jobs_lost_to_a_power_cut_are_listed_and_restored_once(tmp_path):
 
 @pytest.mark.parametrize("flush", ["FLUSHALL", "FLUSHDB"])
 def test_flushed_jobs_are_missing_until_restored(tmp_path, flush):
-    store, saved = open_store((tmp_path / "archive").as_uri()), tmp_path / "saved.jsonl"
+    store = open_store((tmp_path / "archive").as_uri())
+    saved = tmp_path / "saved.jsonl"
     with start_server(tmp_path / "live", *SETTINGS) as server, archiving(server, store) as archiver:
         archiver.next(InSync)
         add(server, "given up", queue="spam")
@@ -162,7 +165,8 @@ def test_a_parent_waits_again_for_its_children(tmp_path):
 
 @pytest.mark.slow
 def test_jobs_finished_during_an_archive_gap_are_not_missing(tmp_path):
-    store, live = open_store((tmp_path / "archive").as_uri()), tmp_path / "live"
+    store = open_store((tmp_path / "archive").as_uri())
+    live = tmp_path / "live"
     with start_server(live, *ON_DISK) as server:
         with archiving(server, store) as archiver:
             archiver.next(InSync)

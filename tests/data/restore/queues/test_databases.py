@@ -72,7 +72,8 @@ def test_flush_is_undone_only_in_its_database(
     url = backup_env.url.replace(LOOPBACK, host)
     with backup_env.backed_up():
         flush(backup_env, flushed)
-        before, intact = count_jobs(backup_env), f"{url}/{1 - flushed}"
+        before = count_jobs(backup_env)
+        intact = f"{url}/{1 - flushed}"
         result = restore(backup_env, intact)
         assert (error_code(result), count_jobs(backup_env)) == ("archive.moment", before)
         assert f"(database {flushed})" in result.stderr

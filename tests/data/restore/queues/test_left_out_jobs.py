@@ -108,7 +108,8 @@ def test_exports_of_one_database_restore_only_that_one(database, tmp_path, stack
 
 @pytest.mark.slow
 def test_archiver_advises_with_its_login_and_a_proof_names_the_loss(tmp_path, stack):
-    backup_env, password = StreamEnv(tmp_path, stack), tmp_path / "password"
+    backup_env = StreamEnv(tmp_path, stack)
+    password = tmp_path / "password"
     password.write_text("secret")
     backup_env.server.call("ACL", "SETUSER", "bk", "on", ">secret", "~*", "&*", "+@all")
     url = f"redis://bk@{LOOPBACK}:{backup_env.server.port}"

@@ -19,7 +19,8 @@ from tests.support.servers import WAIT_TIMEOUT_SECONDS
 
 embedded = pytest.mark.tier("embedded")
 
-WHICH, CONFIRM = "Restore which?", "Restore them?"
+WHICH = "Restore which?"
+CONFIRM = "Restore them?"
 
 
 @pytest.fixture(params=[StreamEnv, ExportsEnv])
@@ -57,7 +58,9 @@ def restore_on_terminal(backup_env, dialogue, *options):
     """Run the restore on a pty, answer each question, and return its status and the screen."""
     leader, follower = pty.openpty()
     command = [*STURDIS, "restore", backup_env.address, "--into", backup_env.url, *options]
-    screen, answered, pending = "", 0, list(dialogue)
+    screen = ""
+    answered = 0
+    pending = list(dialogue)
     with subprocess.Popen(command, stdin=follower, stdout=follower, stderr=follower) as process:
         os.close(follower)
         with (
@@ -128,9 +131,11 @@ def test_dry_run_has_the_json_fields_of_the_losses_and_of_the_point(backup_env, 
     with backup_env.backed_up():
         if not is_server_empty:
             backup_env.plant("newer", 2)
-    result, rejected = restore(backup_env, "--dry-run", "--json"), restore(backup_env, "--json")
+    result = restore(backup_env, "--dry-run", "--json")
+    rejected = restore(backup_env, "--json")
     assert result.returncode == 0, result.stdout
-    dry_run, real = json.loads(result.stdout), json.loads(rejected.stdout)
+    dry_run = json.loads(result.stdout)
+    real = json.loads(rejected.stdout)
     assert dry_run.keys() >= real.keys() == {"error", "losses", "notes", "problems", "store"}
     assert [loss["jobs"] for loss in dry_run["losses"]] == [30]
     assert dry_run["error"]["code"] == real["error"]["code"]

@@ -64,7 +64,9 @@ class Twins:
     """Two servers, each with an application."""
 
     def __init__(self, folder, package, stack):
-        self._folder, self._stack, self._numbers = folder, stack, count()
+        self._folder = folder
+        self._stack = stack
+        self._numbers = count()
         self.live = stack.enter_context(start_server(folder / "live", *SETTINGS))
         self.twin = stack.enter_context(start_server(folder / "twin"))
         self.url = f"redis://{LOOPBACK}:{self.live.port}"
@@ -154,7 +156,9 @@ class Backup:
     """The store of the live server; without an archiver it has exports."""
 
     def __init__(self, twins, store, archiver):
-        self._twins, self.store, self.archiver = twins, store, archiver
+        self._twins = twins
+        self.store = store
+        self.archiver = archiver
 
     def catch_up(self):
         """Store all that was written so far, and return a time between that and what follows."""
@@ -195,7 +199,8 @@ def test_restored_queues_match_a_server_without_the_accident(twins, tmp_path, ac
     twins.run(BEFORE)
     twins.copy_to_twin()
     with backed_up(twins, tmp_path, source) as backup:
-        store, before = backup.store, backup.catch_up()
+        store = backup.store
+        before = backup.catch_up()
         if accident == "flush":
             twins.live.call("FLUSHALL")
         elif accident == "deleted list":

@@ -40,8 +40,11 @@ class Application:
     def __init__(self, seed):
         self.random, self.units, self.accidents = random.Random(seed), [], []  # noqa: S311
         self.clock = self.counter = 0
-        self.waiting, self.active, self.completed = [], [], []
-        self.lost, self.removed = {}, set()
+        self.waiting = []
+        self.active = []
+        self.completed = []
+        self.lost = {}
+        self.removed = set()
 
     def emit(self, *unit):
         self.clock += 10_000
@@ -62,7 +65,8 @@ class Application:
 
     def add(self):
         self.counter += 1
-        job, push = (str(self.counter), self.clock), self.random.choice(["LPUSH"] * 3 + ["RPUSH"])
+        job = (str(self.counter), self.clock)
+        push = self.random.choice(["LPUSH"] * 3 + ["RPUSH"])
         self.put(job, ("INCR", make_key("id")), self.event("added", job), push=push)
 
     def start(self):
@@ -132,10 +136,8 @@ class Application:
 
 
 def follow(stream, policy):
-    history, detector = (
-        QueueReplayState(undo_removals=policy.removed),
-        DeletionDetector([BASE.encode()]),
-    )
+    history = QueueReplayState(undo_removals=policy.removed)
+    detector = DeletionDetector([BASE.encode()])
     for unit in stream:
         writes = detector.group_by_queue(unit).get((0, BASE.encode()), [])
         match detector.find_deletions(unit):

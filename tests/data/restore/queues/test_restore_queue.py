@@ -33,7 +33,10 @@ class Site:
     """An archived server, and an application on it."""
 
     def __init__(self, server, store, node, folder):
-        self.server, self.store, self._node, self._folder = server, str(store), node, folder
+        self.server = server
+        self.store = str(store)
+        self._node = node
+        self._folder = folder
         self.url = f"redis://{LOOPBACK}:{server.port}"
 
     def app(self, code):
@@ -100,7 +103,8 @@ def test_each_accident_is_found_by_its_effects_and_undone(tmp_path, package):
             "drain": "await (isBull ? queue('mails').empty() : queue('mails').drain(true))",
             "clean": "await queue('mails').clean(0, ...(isBull ? ['wait'] : [0, 'wait']))",
         }
-        before, other = backup_env.content(), backup_env.content("other")
+        before = backup_env.content()
+        other = backup_env.content("other")
         for kind, call in accidents.items():
             backup_env.app(call)
             assert backup_env.restore("--to", f"before:{kind}")["jobs"]
@@ -233,10 +237,8 @@ def test_readded_deduplicated_job_is_restored_only_on_request(backup_env):
 def test_a_deletion_that_the_archive_may_have_missed_is_unknown(tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     with start_server(tmp_path / "live", *SETTINGS) as server:
-        backup_env, undo = (
-            Site(server, store, None, tmp_path),
-            ("--queue", "mails", "--to", "1h ago"),
-        )
+        backup_env = Site(server, store, None, tmp_path)
+        undo = ("--queue", "mails", "--to", "1h ago")
         server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10_000)
         with archiving(server, store) as archiver:
             archiver.next(InSync)
@@ -306,7 +308,8 @@ def test_restore_points_to_a_much_larger_earlier_chain(tmp_path):
 
 @pytest.mark.slow
 def test_job_restored_and_run_during_a_gap_is_not_restored_again(tmp_path):
-    store, file = open_store(f"file://{tmp_path}/store"), str(tmp_path / "saved.jsonl")
+    store = open_store(f"file://{tmp_path}/store")
+    file = str(tmp_path / "saved.jsonl")
     with start_server(tmp_path / "live", *SETTINGS) as server:
         url = f"redis://{LOOPBACK}:{server.port}"
 

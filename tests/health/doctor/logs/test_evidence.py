@@ -11,7 +11,8 @@ from sturdis.model.commands import DEFAULT_COMMANDS
 
 pytestmark = pytest.mark.pure
 
-NOW, DAY = 1772366400, 86_400
+NOW = 1772366400
+DAY = 86_400
 REFUSED = "Error: connect ECONNREFUSED 10.0.0.1:6379"
 RESET = "Redis error: read ECONNRESET"
 LOCK = "Error: Missing lock for job 1"
@@ -32,7 +33,8 @@ def get_findings(log: str, target: CurrentServerState | None = None):
     return findings.diagnose_logs("log", scan_log([log.encode()]), target, NOW).found
 
 
-OLD, WORKING = make_log_line(DAY, REFUSED), make_server(worker_ages=(100,))
+OLD = make_log_line(DAY, REFUSED)
+WORKING = make_server(worker_ages=(100,))
 OVER = {
     "job completed": (OLD + make_log_line(9, DONE), None),
     "no times": (f"{REFUSED}\n{DONE}", None),

@@ -45,7 +45,9 @@ def make_zip(content: bytes, name: str = "worker.log") -> bytes:
 
 
 def make_tar(content: bytes) -> bytes:
-    file, member, rotated = io.BytesIO(), tarfile.TarInfo("a.log.gz"), gzip.compress(content)
+    file = io.BytesIO()
+    member = tarfile.TarInfo("a.log.gz")
+    rotated = gzip.compress(content)
     member.size = len(rotated)
     with tarfile.open(fileobj=file, mode="w:gz") as archive:
         archive.addfile(member, io.BytesIO(rotated))

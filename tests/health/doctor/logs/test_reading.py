@@ -85,7 +85,7 @@ def test_counts_an_error_once_in_any_format(log):
         (f"MaxRetriesPerRequestError: Reached the max retries\n{RESET}", ["reset", "gave_up"]),
         ("Eviction policy is volatile-lru\nMissing lock for job 1", ["lock_lost", "eviction"]),
     ],
-)  # fmt: skip
+)
 def test_ranks_causes_before_symptoms(log, expected):
     assert get_finding_ids(log) == expected
 

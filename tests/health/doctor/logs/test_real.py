@@ -201,8 +201,12 @@ def test_merge_table_names_existing_findings():
 def test_the_command_reads_a_pipe_or_a_file_without_a_server(tmp_path):
     piped = subprocess.run(
         ["sturdis", "doctor", "--logs", "-", "--json"],
-        input=READONLY, capture_output=True, text=True, env=with_sturdis(), check=False,
-    )  # fmt: skip
+        input=READONLY,
+        capture_output=True,
+        text=True,
+        env=with_sturdis(),
+        check=False,
+    )
     assert piped.returncode == 1
     assert [finding["id"] for finding in json.loads(piped.stdout)["findings"]] == ["logs.readonly"]
     log = tmp_path / "worker.log.gz"

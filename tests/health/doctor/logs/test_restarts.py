@@ -34,7 +34,10 @@ def get_finding_ids(lines, server=None):
 @pytest.mark.parametrize("seed", range(40))
 def test_only_three_close_starts_without_a_shutdown_are_a_loop(seed):
     rng = random.Random(seed)  # noqa: S311
-    lines, time, last_crash, series = [make_server_line(NOW, START)], NOW, NOW, 0
+    lines = [make_server_line(NOW, START)]
+    time = NOW
+    last_crash = NOW
+    series = 0
     for _restart in range(rng.randrange(8)):
         time += rng.choice([5, 60, 900, 86_400])
         if rng.random() < 0.25:

@@ -74,7 +74,8 @@ def _timed_jobs(make):
 
 def shop(make):
     """A marketplace that never closes."""
-    random, every = make.random, make.every
+    random = make.random
+    every = make.every
     sales = make.moments(1)
     campaigns = [minute for minute in every(DAY, 17 * HOUR) if random.random() < 0.25]
     uploads = make.arrivals(evenings(1 / 2000))
@@ -140,7 +141,8 @@ def _outside_work(make):
 
 def assistant(make):
     """A product that calls a language model, and syncs its customers' data."""
-    hours, random = office_hours, make.random
+    hours = office_hours
+    random = make.random
     onboardings = make.arrivals(hours(1 / 900))
     answers = make.steady("answer", hours(3, 0.1), 20, 0.02)
     return {

@@ -48,7 +48,9 @@ def _round(minute, rejected, *, is_full):
 
 def watch_server(incidents):
     """Yield the notices around the outages, each with its minute."""
-    tracked, rises, rejected = {}, {}, 0
+    tracked = {}
+    rises = {}
+    rejected = 0
     minutes = {
         minute
         for incident in incidents

@@ -56,7 +56,10 @@ def filter_alerts(notices):
 
 
 def trial(application, seed, weeks=WEEKS):
-    false_alarms, incidents, entries, end = [], [], 0, START + weeks * WEEK
+    false_alarms = []
+    incidents = []
+    entries = 0
+    end = START + weeks * WEEK
     for queue, healthy, troubled, absences in generate(application, seed, weeks):
         notices, _next_digest = watch(healthy, absences, end)
         entries += sum(notice.kind == "digest" for _at, notice in notices)

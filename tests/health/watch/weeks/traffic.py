@@ -3,7 +3,9 @@
 import math
 from typing import NamedTuple
 
-HOUR, DAY, WEEK = 60, 1440, 7 * 1440
+HOUR = 60
+DAY = 1440
+WEEK = 7 * 1440
 START = 10 * HOUR
 HOLIDAYS = (11, 14)
 
@@ -64,7 +66,9 @@ class Traffic:
     """Makes lists of jobs for some weeks."""
 
     def __init__(self, random, weeks):
-        self.random, self.weeks, self.end = random, weeks, START + weeks * WEEK
+        self.random = random
+        self.weeks = weeks
+        self.end = START + weeks * WEEK
 
     def arrivals(self, rate):
         busyness = [self.random.lognormvariate(0, 0.2) for _day in range(self.end // DAY + 1)]

@@ -39,7 +39,8 @@ WORKER = ClientConnection("10.0.0.1:1", QUEUE.worker_names[0], 0, "bzpopmin", "b
 IDLE_MINUTES = 15
 """To save time, a queue in which nothing happens gets a round only this often."""
 
-EVERY, REPEAT = 60, 4 * 3600
+EVERY = 60
+REPEAT = 4 * 3600
 
 
 def seconds(minute):
@@ -50,21 +51,29 @@ class Server:
     """A stand-in for the server and for doctor, whose thresholds it follows."""
 
     def __init__(self, world, end):
-        self._world, self._read = world, 0
+        self._world = world
+        self._read = 0
         self._times = [event[0] for event in world.events]
         self.spans = world.schedulers(end)
-        self.waiting, self._delayed, self._active = {}, {}, set()
-        self._outcomes, self._failed = deque(maxlen=50), 0
+        self.waiting = {}
+        self._delayed = {}
+        self._active = set()
+        self._outcomes = deque(maxlen=50)
+        self._failed = 0
         self._fetched = self._completed = START
-        self.names, self.errors, self._in_backoff = {}, {}, {}
+        self.names = {}
+        self.errors = {}
+        self._in_backoff = {}
 
     def has_news(self, minute):
         return bisect_right(self._times, minute, self._read) > self._read
 
     def events_until(self, minute):
-        last, events = bisect_right(self._times, minute, self._read), []
+        last = bisect_right(self._times, minute, self._read)
+        events = []
         for event_minute, kind, number, detail in self._world.events[self._read : last]:
-            job, fields = self._world.jobs[number], {b"event": b""}
+            job = self._world.jobs[number]
+            fields = {b"event": b""}
             job_id = f"repeat:{job.scheduler}:{number}" if job.scheduler else str(number)
             if kind == "added":
                 fields[b"name"] = self.names[job_id.encode()] = detail.encode()
@@ -121,7 +130,8 @@ class Server:
         return QueueSample(QUEUE, counts)
 
     def diagnose(self, minute):
-        oldest, findings = next(iter(self.waiting.values()), minute), {}
+        oldest = next(iter(self.waiting.values()), minute)
+        findings = {}
         if self.waiting and not self.has_workers(minute):
             findings["workers.none"] = Severity.CRITICAL
         elif self.waiting and self.limited_seconds(minute) >= 600:
@@ -147,7 +157,8 @@ class Watcher:
     """The parts of `run.Watcher` that decide, for one queue."""
 
     def __init__(self, server):
-        self._server, self.state = server, WatchState("")
+        self._server = server
+        self.state = WatchState("")
         self._tally = QueueEventCounter(
             QueueStatsRecord.create(seconds(START), seconds(START)), EVERY
         )
@@ -159,7 +170,9 @@ class Watcher:
         )
 
     def _read(self, minute):
-        server, tally, now = self._server, self._tally, seconds(minute)
+        server = self._server
+        tally = self._tally
+        now = seconds(minute)
         jobs = [job for begin, end, job in server.spans if begin <= minute < end]
         due = {
             job.scheduler.encode(): 1000
@@ -185,9 +198,12 @@ class Watcher:
 
     def round(self, minute):
         """Return the notices of a round."""
-        server, state, now = self._server, self.state, seconds(minute)
+        server = self._server
+        state = self.state
+        now = seconds(minute)
         self._read(minute)
-        sample, has_workers = server.sample(minute), server.has_workers(minute)
+        sample = server.sample(minute)
+        has_workers = server.has_workers(minute)
         is_examined = any(
             entry.is_open for entry in state.findings.values()
         ) or sampling.should_always_sample(
@@ -225,7 +241,9 @@ class Watcher:
 def watch(world, absences, end):
     """Return the notices of a world, each with its minute, and the entries of the next digest."""
     server = Server(world, end)
-    watcher, notices, was_away = Watcher(server), [], False
+    watcher = Watcher(server)
+    notices = []
+    was_away = False
     away = {minute for start, until in absences for minute in range(ceil(start), ceil(until))}
     restarts = {ceil(start) for start, _until in absences}
     edges = [

@@ -90,7 +90,9 @@ class World:
     """The events of a queue whose jobs run first in, first out, as (time, kind, job, detail)."""
 
     def __init__(self, concurrency, jobs, deployments, incidents=(), limiter=None, *, healthy=None):
-        self.jobs, self.incidents, self.events = jobs, incidents, []
+        self.jobs = jobs
+        self.incidents = incidents
+        self.events = []
         self._concurrency, self._random = concurrency, Random(len(jobs))  # noqa: S311  no secret
         gone = [
             (incident.start, incident.end)
@@ -104,10 +106,14 @@ class World:
             if incident.kind == "rate limited"
         ]
         self._stops = sorted(self.without_workers + self._limited)
-        self._limiter, self._window_end, self._in_window = limiter, 0, 0
+        self._limiter = limiter
+        self._window_end = 0
+        self._in_window = 0
         self._slowdowns = {incident.start: self._slowdown(incident) for incident in incidents}
-        self._errors, ready = {}, []
-        self.waits, self._healthy = {}, healthy
+        self._errors = {}
+        ready = []
+        self.waits = {}
+        self._healthy = healthy
         for number, job in enumerate(jobs):
             hit = self._incident_at(job.due, job.name)
             if hit and hit.kind in ("producer gone", "rare job missed"):
@@ -152,13 +158,15 @@ class World:
             self.events.append((started, "delayed", number, (started + job.pause, "")))
             return started, started + job.pause
         minutes = busy = job.seconds / 60
-        hit, error = self._incident_at(started, job.name), job.error
+        hit = self._incident_at(started, job.name)
+        error = job.error
         if hit and hit.kind in SLOWING:
             factor = hit.strength(started, 1, self._slowdowns[hit.start])
             busy = min(minutes * factor, hit.end - started + minutes)
             minutes = busy if hit.kind in LONGER_RUNS else minutes
         elif hit and hit.kind == "name in backoff":
-            error, job = hit.error, job._replace(attempts=10, backoff=HOUR)
+            error = hit.error
+            job = job._replace(attempts=10, backoff=HOUR)
             hit.harmed += attempt == 1
         elif hit and hit.kind in FAILING:
             share = hit.strength(started, 0.005, FAILING[hit.kind])
@@ -191,7 +199,8 @@ class World:
                 at = end
         if limiter:
             if at >= self._window_end:
-                self._window_end, self._in_window = at + limiter.minutes, 0
+                self._window_end = at + limiter.minutes
+                self._in_window = 0
             self._in_window += 1
             if self._in_window == limiter.jobs:
                 self._limited.append((at, self._window_end))
@@ -208,7 +217,8 @@ class World:
         last = {job.scheduler: job for job in self.jobs if job.scheduler}
         spans = []
         for name, job in first.items():
-            begin, until = job.due - job.period, min(end, last[name].due + job.period - 1)
+            begin = job.due - job.period
+            until = min(end, last[name].due + job.period - 1)
             for lost in self.incidents:
                 if lost.kind == "rare job missed" and lost.name == name:
                     spans.append((begin, lost.start, job))

@@ -173,7 +173,8 @@ def batch_entries(
         size += estimate_job_bytes(entry.line)
         if len(batch) >= most or size >= most_bytes:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield batch
 
@@ -359,7 +360,8 @@ class DestinationQueue(Struct, frozen=True):
         commands = [("ZSCORE", self.queue.key("repeat"), to_bytes(line.id)) for line in lines]
         with keyspace.using_database(self.link, self.queue.db):
             for line, score in zip(lines, self.link.call_all(commands), strict=True):
-                name, saved = to_bytes(line.id), int(float(line.next))
+                name = to_bytes(line.id)
+                saved = int(float(line.next))
                 if isinstance(score, bytes) and (due := int(float(score))) != saved:
                     keys = map(self.queue.key, layout.next_job_ids(name, due))
                     if 1 in self.link.call_all([("EXISTS", key) for key in keys]):

@@ -306,10 +306,21 @@ class JobComparison:
         score = float(job.place) if job.state in SORTED_SET_STATES else None
         # sqlite3 binds an int several times as fast as a bool.
         return (
-            offset, number, to_bytes(job.id), to_bytes(job.fields["timestamp"]), job.state, score,
-            int(_waits_for_saved_children(job)), int(_is_awaited(job)), verdict, int(is_doubted),
-            int(job.id != entry.saved_id), details, to_bytes(job.place), entry.mark,
-        )  # fmt: skip
+            offset,
+            number,
+            to_bytes(job.id),
+            to_bytes(job.fields["timestamp"]),
+            job.state,
+            score,
+            int(_waits_for_saved_children(job)),
+            int(_is_awaited(job)),
+            verdict,
+            int(is_doubted),
+            int(job.id != entry.saved_id),
+            details,
+            to_bytes(job.place),
+            entry.mark,
+        )
 
     def _walk_lists(self, number: int, destination: DestinationQueue) -> bool:
         """Record which list holds each id, and return whether all lists were read completely."""

@@ -138,12 +138,10 @@ class _JobRestorer:
         done: Callable[[int], None],
         batch: int,
     ) -> None:
-        self._comparison, self._plan, self._on_progress, self._batch_size = (
-            comparison,
-            planned,
-            done,
-            batch,
-        )
+        self._comparison = comparison
+        self._plan = planned
+        self._on_progress = done
+        self._batch_size = batch
         self._targets = comparison.targets
         self.result = JobRestoreResult.from_plan(planned)
 
@@ -154,7 +152,8 @@ class _JobRestorer:
         finishes, that a scheduler exists when its job runs, and that jobs arrive in the order
         workers consume them.
         """
-        comparison, result = self._comparison, self.result
+        comparison = self._comparison
+        result = self.result
         self._remove_dangling_ids()
         self._write(f"{RESTORABLE_CONDITION} AND {_FINISHED_CONDITION} ORDER BY offset")
         for destination, schedulers in plan.iter_line_batches(comparison, SchedulerLine):
@@ -249,7 +248,8 @@ class _JobRestorer:
         self._on_progress(self.result.back)
 
     def _record_verdict(self, entry: RestoreEntry, verdict: str) -> None:
-        job, result = entry.line, self.result
+        job = entry.line
+        result = self.result
         if verdict == "back":
             result.back += 1
             result.by_state[job.state] += 1

@@ -62,7 +62,8 @@ def find_finished_next_jobs(
     destination: DestinationQueue, scheduler: SchedulerLine
 ) -> Iterator[bytes]:
     """Yield the id of a missing scheduler's next job, if that job has finished."""
-    link, queue = destination.link, destination.queue
+    link = destination.link
+    queue = destination.queue
     ids = [*layout.next_job_ids(to_bytes(scheduler.id), int(float(scheduler.next)))]
     with keyspace.using_database(link, queue.db):
         if read_due_times(link, queue, [scheduler]) != [None]:

@@ -58,7 +58,8 @@ MAX_COMPARISONS = 100_000
 MAX_MERGE_ATTEMPTS = 3
 """Number of merge attempts before falling back to inserting jobs individually."""
 
-STAGED_BATCH_SIZE, ENTRY_BATCH_SIZE = 120, 1_500
+STAGED_BATCH_SIZE = 120
+ENTRY_BATCH_SIZE = 1_500
 
 TAIL_CHECK_SIZE = 400
 """Number of tail entries checked per merge step to see whether workers consumed them."""
@@ -103,7 +104,10 @@ class WaitListRestorer:
         tell: BatchCallback,
         batch: int,
     ) -> None:
-        self._database, self._destination, self._load, self._on_batch = database, to, load, tell
+        self._database = database
+        self._destination = to
+        self._load = load
+        self._on_batch = tell
         self._batch_size = batch
 
     def restore(self, queue: int, *, may_merge: bool) -> None:
@@ -133,7 +137,9 @@ class WaitListRestorer:
 
     def _locate_anchors(self) -> int:
         """Record where the anchors are, and return the length of the list."""
-        link, key, position = self._destination.link, self._destination.get_wait_list_key(), 0
+        link = self._destination.link
+        key = self._destination.get_wait_list_key()
+        position = 0
         with keyspace.using_database(link, self._destination.queue.db):
             if not self._count("anchor != x''"):
                 return as_int(execute_pipeline(link, [("LLEN", key)])[0])
@@ -183,7 +189,9 @@ class _WaitListMerge:
     """One attempt to swap the wait list for a copy with the staged jobs. See merge.lua."""
 
     def __init__(self, database: sqlite3.Connection, to: DestinationQueue) -> None:
-        self._database, self._destination, self._token = database, to, secrets.token_hex(6)
+        self._database = database
+        self._destination = to
+        self._token = secrets.token_hex(6)
         self._head = self._end = 0
         """The indexes of the copy's ends. The head goes negative as entries are prepended."""
         self._live = self._tombstones = 0
@@ -207,12 +215,15 @@ class _WaitListMerge:
             if len(staged) >= 2 * STAGED_BATCH_SIZE or len(entries) >= ENTRY_BATCH_SIZE:
                 if not self._append(staged, entries, live):
                     return False
-                staged, entries, live = [], [], []
+                staged = []
+                entries = []
+                live = []
         return self._append(staged, entries, live)
 
     def _iter_merged_entries(self) -> Iterator[tuple[bytes, bytes | None]]:
         """Yield the new list's ids from head to tail, each with `RestoreEntry.mark` if it is staged."""
-        execute, token = self._database.execute, self._token
+        execute = self._database.execute
+        token = self._token
         untaken = "SELECT id, mark FROM runs WHERE token IS NOT ?"
         key = self._destination.get_wait_list_key()
         pages = iter(ListScanner(self._destination.link, key))

@@ -59,10 +59,8 @@ class ExportsBackup:
     ) -> BackupStatus:
         """See `Backup.status`."""
         status = inventory.check_status(self.store, server, is_routine=use == "routine")
-        advice, coverage = (
-            advice or status.advice or BackupCommandBuilder(str(self.store)),
-            status.coverage,
-        )
+        advice = advice or status.advice or BackupCommandBuilder(str(self.store))
+        coverage = status.coverage
         export = status.newest and record_to_dict(status.newest)
         if export and status.newest:
             measured_ms = coverage.stored_until_ms or status.reported_ms
@@ -157,7 +155,8 @@ class ExportsBackup:
         from sturdis.data.archive.exports.restore_testing import run_restore_test
 
         server = at_address(target, reads_only=True)
-        newest, test_result = inventory.check_status(self.store).newest, None
+        newest = inventory.check_status(self.store).newest
+        test_result = None
         if newest is not None:
             with signals.interrupt_on_signal():
                 test_result = run_restore_test(self.store, newest, program)
@@ -184,7 +183,8 @@ class ExportsBackup:
 
     def accept(self, queues: Sequence[str] = (), point: str | None = None) -> AcknowledgedLosses:
         """See `Backup.accept`."""
-        losses, lines = inventory.accept(self.store, queues, point), []
+        losses = inventory.accept(self.store, queues, point)
+        lines = []
         for loss in losses:
             names = units.format_list([queue.short_name for queue in loss.queues], 3)
             lines.append(f"the jobs that {names} lost after {format_time_ms(loss.export_ms)}")
@@ -222,7 +222,8 @@ def _format_age(time_ms: int) -> str:
 
 
 def _to_restore_point(export: inventory.StoredExport) -> RestorePointInfo:
-    when, record = format_time_ms(export.time_ms), export.record
+    when = format_time_ms(export.time_ms)
+    record = export.record
     values: dict[str, object] = record_to_dict(record) if record else {"time_ms": export.time_ms}
     values |= {"size": export.size, "problems": export.problems, "unknown": export.unknown or None}
     return RestorePointInfo(

@@ -80,7 +80,8 @@ class ExportBaseline:
         """Whether keys were evicted since the last export, which events and counts do not reveal.
         """
         self._server_run_ids: Sequence[str] = ()
-        self._last_full_ms, self._last_full_monotonic = 0, 0.0
+        self._last_full_ms = 0
+        self._last_full_monotonic = 0.0
 
     def start_export(self, time_ms: int, run_ids: Sequence[str]) -> int | None:
         """Start an export and return when the last full one started, or None if this is full."""
@@ -99,13 +100,15 @@ class ExportBaseline:
         """Make an export file the baseline. The file is held open, so the caller may delete it."""
         self.close()
         if self.full_every_ms:
-            self.file, self.queues = path.open("rb"), found
+            self.file = path.open("rb")
+            self.queues = found
 
     def close(self) -> None:
         """Drop the file, so that the next export reads every job."""
         if self.file is not None:
             self.file.close()
-        self.file, self.queues = None, {}
+        self.file = None
+        self.queues = {}
 
 
 class QueueChanges(Struct, frozen=True):
@@ -132,7 +135,8 @@ def write(
         OutputError: `output.file`.
         RefusedError: The user may not read a queue.
     """
-    counts, copied = QueueExportStats(), set[Queue]()
+    counts = QueueExportStats()
+    copied = set[Queue]()
     states = {
         queue: observation.state
         for queue, observation in changes.before.items()
@@ -143,7 +147,8 @@ def write(
         try:
             previous_export = PreviousExportIndex(earlier_database, previous, states)
         except BadLineError:  # a key that only looks like a job; copying would drop its line
-            previous_export, states = PreviousExportIndex(earlier_database, previous, {}), {}
+            previous_export = PreviousExportIndex(earlier_database, previous, {})
+            states = {}
         for link, db, local_majors in masters.group_by_location(majors):
             with (
                 keyspace.using_database(link, db),
@@ -175,7 +180,8 @@ class _IncrementalExporter(JobExporter):
 
     def run(self, changes: QueueChanges, old: PreviousExportIndex, known: set[Queue]) -> set[Queue]:
         """Write the queues, and return the idle ones, which were copied without a read."""
-        self._previous_export, self._reusable_queues = old, known
+        self._previous_export = old
+        self._reusable_queues = known
         self._idle_queues = {queue for queue in known if queue in changes.idle}
         self._db = changes.now[next(iter(self.majors))].state.db
         for queue in self._idle_queues:
@@ -246,7 +252,8 @@ class _IncrementalExporter(JobExporter):
                 queue, state, [(job, None) for job, _rank in pairs]
             )
 
-        before, current = changes.before[queue].state, changes.now[queue].state
+        before = changes.before[queue].state
+        current = changes.now[queue].state
         self._mark_changed(queue, changes.published.get(queue, ()))
         last = current.before.last_event
         has_all_events = queue in changes.published or self._read_events(queue, before, last)
@@ -315,7 +322,8 @@ class _IncrementalExporter(JobExporter):
             size += sum(map(len, batch[-1].fields.values()))
             if size >= MAX_READ_BYTES or len(batch) >= BATCH_SIZE:
                 yield batch
-                batch, size = [], 0
+                batch = []
+                size = 0
         if batch:
             yield batch
 

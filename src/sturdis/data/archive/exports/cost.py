@@ -37,7 +37,8 @@ REQUESTS_PER_EXPORT = StorageRequestCounts(uploads=2, listings=2, reads=5)
 
 def estimate(full: ExportRecord) -> BackupLoadEstimate:
     """Estimate the commands and requests per day from the record of a full export."""
-    exports, pace = DAY_MS / max(1, full.next_ms - full.time_ms), _get_polling_pace(full)
+    exports = DAY_MS / max(1, full.next_ms - full.time_ms)
+    pace = _get_polling_pace(full)
     idle = DAY_MS / 1000 / max(HEARTBEAT_SECONDS, pace.look_seconds)
     busy = DAY_MS / 1000 / max(SEGMENT_SECONDS, pace.read_seconds) if full.is_journaled else idle
     has_bull = bool(_get_bull_queues(full))  # Bull queues need one extra change log listing
@@ -95,7 +96,8 @@ def _get_polling_pace(record: ExportRecord) -> PollIntervals:
 def _estimate_journal_commands(record: ExportRecord) -> DailyCount:
     if not record.is_journaled:
         return DailyCount(0, 0)
-    pace, day = _get_polling_pace(record), DAY_MS / 1000
+    pace = _get_polling_pace(record)
+    day = DAY_MS / 1000
     polls = record.masters * day / pace.look_seconds
     counts = len(record.queues) * day / max(COUNT_INTERVAL_SECONDS, pace.look_seconds)
     per_read = COMMANDS_PER_READ * record.masters + COMMANDS_PER_QUEUE_READ * len(record.queues)

@@ -82,7 +82,8 @@ def create_export(
         OutputError: `output.file`.
     """
     listing, previous = _find_last_export(store, previous)
-    base, previous_ms = baseline or ExportBaseline(0), previous.time_ms if previous else 0
+    base = baseline or ExportBaseline(0)
+    previous_ms = previous.time_ms if previous else 0
     with temporary_folder("export") as folder:
         path = folder / "export.jsonl"
         with (
@@ -90,7 +91,8 @@ def create_export(
             scripts.translate_redis_errors(conn, f"{server.name} cannot be exported"),
         ):
             with Masters(conn) as masters:
-                sources, count = live.list_source_addresses(server, masters), masters.count
+                sources = live.list_source_addresses(server, masters)
+                count = masters.count
                 counters = live.read_counters(masters)
                 paired = _pair_server(
                     store, previous, server, masters=masters, run_ids=counters.run_ids, adopt=adopt
@@ -121,11 +123,21 @@ def create_export(
         base.update(path, observations)
     every_ms = every_ms() if callable(every_ms) else every_ms
     record = ExportRecord(
-        time_ms=started_ms, took_ms=max(0, clock.now_ms() - started_ms), every_ms=every_ms, sources=sources,
-        masters=count, size=size, sha256=sha256, queues=tuple(states.values()), losses=known_losses,
-        full_ms=full_ms, full_every_ms=base.full_every_ms, commands=commands + conn.sent,
-        journal_ms=journal.window_ms if journal else 0, **asdict(counters),
-    )  # fmt: skip
+        time_ms=started_ms,
+        took_ms=max(0, clock.now_ms() - started_ms),
+        every_ms=every_ms,
+        sources=sources,
+        masters=count,
+        size=size,
+        sha256=sha256,
+        queues=tuple(states.values()),
+        losses=known_losses,
+        full_ms=full_ms,
+        full_every_ms=base.full_every_ms,
+        commands=commands + conn.sent,
+        journal_ms=journal.window_ms if journal else 0,
+        **asdict(counters),
+    )
     storage.write_record(store, record := _merge_history(record, previous, findings, listing))
     return record
 

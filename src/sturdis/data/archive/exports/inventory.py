@@ -137,7 +137,8 @@ def _find_damaged_change_files(store: Store, listing: ExportListing) -> Iterator
 def _inspect_export(
     store: Store, listing: ExportListing, time_ms: int, *, verify: bool = False
 ) -> StoredExport:
-    name, record = records.object_name(time_ms, DATA_SUFFIX), None
+    name = records.object_name(time_ms, DATA_SUFFIX)
+    record = None
     problems = [] if listing.sizes.get(name) else [f"{name} is missing"]
     try:
         record = storage.read_record(store, time_ms)
@@ -185,7 +186,8 @@ def check_status(
         ArchiveError: `archive.store`.
         TargetError: Not all queues of the server can be read.
     """
-    listing, restore_test = storage.list_objects(store), segments.last_restore_test(store)
+    listing = storage.list_objects(store)
+    restore_test = segments.last_restore_test(store)
     newest = _inspect_export(store, listing, listing.times[-1]) if listing.times else None
     faults = (
         [BackupFault("damaged", problem) for problem in newest.problems]
@@ -222,9 +224,18 @@ def check_status(
     problems += (describe_loss(loss, store, hints.target, hints.options) for loss in major_losses)
     notes = (*comparison.notes, *_describe_recent_gaps((*record.missed, *comparison.missed)))
     return ExportBackupStatus(
-        newest=record, proof=restore_test, problems=tuple(problems), held=open_losses, advice=hints, notes=notes, lacking=comparison.lacking, faults=tuple(faults),
-        quiet=retention.extract_quiet_losses(comparison.losses, listing), coverage=comparison.coverage, reported_ms=reported_ms,
-    )  # fmt: skip
+        newest=record,
+        proof=restore_test,
+        problems=tuple(problems),
+        held=open_losses,
+        advice=hints,
+        notes=notes,
+        lacking=comparison.lacking,
+        faults=tuple(faults),
+        quiet=retention.extract_quiet_losses(comparison.losses, listing),
+        coverage=comparison.coverage,
+        reported_ms=reported_ms,
+    )
 
 
 def _diagnose_backup_lag(
@@ -338,7 +349,8 @@ def accept(
     Raises:
         UsageError: `usage`: a queue has lost no jobs.
     """
-    listing, accepted = storage.list_objects(store), []
+    listing = storage.list_objects(store)
+    accepted = []
     newest = next(storage.iter_newest_records(store, listing.times), None)
     recorded_losses = [*retention.list_recorded_losses(newest, listing)] if newest else []
     lost_jobs.require_point(point, [format_time_ms(loss.export_ms) for loss in recorded_losses])

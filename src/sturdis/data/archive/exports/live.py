@@ -153,7 +153,8 @@ def read_states(
 
 
 def _read_state(link: RedisConnection, snapshot: QueueSnapshot, master: str) -> ExportQueueState:
-    queue, now = snapshot.queue, read_progress(link, snapshot.queue)
+    queue = snapshot.queue
+    now = read_progress(link, snapshot.queue)
     db = link.db if queue.db is None else queue.db
     return ExportQueueState(
         prefix=queue.prefix,
@@ -185,10 +186,8 @@ def require_complete(gaps: Sequence[str]) -> None:
 
 def read_progress(link: RedisConnection, queue: Queue) -> QueueCounters:
     """Read a queue's counters. Its database must already be selected."""
-    (counter,), extent = (
-        execute_pipeline(link, [("GET", queue.key("id"))]),
-        events.read_extent(link, queue),
-    )
+    (counter,) = execute_pipeline(link, [("GET", queue.key("id"))])
+    extent = events.read_extent(link, queue)
     is_untrimmed = extent.is_untrimmed and bool(extent.first)
     return QueueCounters(
         last_id=as_int(counter),
@@ -242,7 +241,8 @@ def describe_migrating_queues(masters: Masters, names: Sequence[Queue]) -> Itera
         return
     for master, link, local_queues in masters.iter_queue_owners(names):
         (reply,) = execute_pipeline(link, [("CLUSTER", "NODES")])
-        nodes, slot_map = as_text(reply), slots.parse(as_text(reply))
+        nodes = as_text(reply)
+        slot_map = slots.parse(as_text(reply))
         for queue in (name for name in local_queues if slots.extract_hash_tag(name.base)):
             key = queue.key("meta")
             if f"[{slots.get_key_slot(key)}-" in nodes or not slot_map.is_local_key(key):

@@ -62,7 +62,9 @@ class PreviousExportIndex:
     def __init__(
         self, database: sqlite3.Connection, file: BinaryIO, states: Mapping[Queue, ExportQueueState]
     ) -> None:
-        self._database, self._execute, self._file = database, database.execute, file
+        self._database = database
+        self._execute = database.execute
+        self._file = file
         self._queue_ids = {queue: number for number, queue in enumerate(states)}
         self._dbs = {queue: state.db for queue, state in states.items()}
         names = {(state.prefix, state.queue, state.db): queue for queue, state in states.items()}

@@ -131,9 +131,13 @@ class RecordedLoss(Struct, frozen=True):
 
 
 _DELETION_LABELS = {
-    "flush": "a flush", "restart": "a restart", "obliterate": "an obliterate", "drain": "a drain",
-    "rollback": "a rollback", "eviction": "eviction",
-}  # fmt: skip
+    "flush": "a flush",
+    "restart": "a restart",
+    "obliterate": "an obliterate",
+    "drain": "a drain",
+    "rollback": "a rollback",
+    "eviction": "eviction",
+}
 
 
 class DeletionDetails(Struct, frozen=True, kw_only=True):
@@ -250,7 +254,8 @@ class ExportRecord(Struct, frozen=True, kw_only=True):
     @property
     def server(self) -> ServerIdentity:
         """The exported server. Each of `sources` ends with its database, if one was named."""
-        names, db = set(self.run_ids), None
+        names = set(self.run_ids)
+        db = None
         for source in self.sources:
             name, _, scope = source.partition(" (database ")
             names.add(name)

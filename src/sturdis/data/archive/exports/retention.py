@@ -32,7 +32,8 @@ MAX_MINOR_LOSSES, MAX_QUIET_LOSSES = 50, 20
 
 def was_deleted(before: QueueCounters, after: QueueCounters) -> bool:
     """Return whether a queue was deleted or rolled back between two readings."""
-    last, added = event_order(before.last_event), after.events_added
+    last = event_order(before.last_event)
+    added = after.events_added
     return (
         after.last_id < before.last_id
         or event_order(after.last_event) < last
@@ -61,10 +62,8 @@ def classify_loss(loss: RecordedLoss, listing: ExportListing) -> RecordedLoss:
     intended = (
         queue for queue in loss.queues if listing.expected.allows_deletion(loss.kind, queue)
     )
-    quiet, queues = (
-        tuple(dict.fromkeys((*loss.quiet, *intended))),
-        get_missing_queues(loss, listing),
-    )
+    quiet = tuple(dict.fromkeys((*loss.quiet, *intended)))
+    queues = get_missing_queues(loss, listing)
     loss = replace(loss, quiet=quiet, is_made_up=not queues)
     if queues and {*queues} <= {*quiet}:
         return replace(loss, is_major=False, is_finished=True)

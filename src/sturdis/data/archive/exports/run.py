@@ -150,8 +150,12 @@ class ContinuousExporter:
         self._start_times: deque[float] = deque(maxlen=MAX_TRIGGERED_EXPORTS)
         """When the last exports began."""
         self._reported_refusal = ""
-        self._server, self._store, self._notify = server, store, notify
-        self._requested_interval, self._adopt, self._policy = every, adopt, maintenance
+        self._server = server
+        self._store = store
+        self._notify = notify
+        self._requested_interval = every
+        self._adopt = adopt
+        self._policy = maintenance
         self._stop = Event()
         self._newest: ExportRecord | None = None
         self._last_restore_test: notices.RestoreTestFinished | None = None
@@ -242,10 +246,8 @@ class ContinuousExporter:
 
     def is_healthy(self) -> bool:
         """Return whether the backup is up to date and has no open loss. Thread-safe."""
-        newest, test_result = (
-            self._newest,
-            self._last_restore_test.proof if self._last_restore_test else None,
-        )
+        newest = self._newest
+        test_result = self._last_restore_test.proof if self._last_restore_test else None
         return (
             newest is not None
             and self._failing_since is None
@@ -258,10 +260,8 @@ class ContinuousExporter:
 
     def samples(self) -> list[MetricSample]:
         """Return the archive's metrics; any thread may call this."""
-        newest, test_result = (
-            self._newest,
-            self._last_restore_test.proof if self._last_restore_test else None,
-        )
+        newest = self._newest
+        test_result = self._last_restore_test.proof if self._last_restore_test else None
         samples = [ARCHIVE_HEALTHY(int(self.is_healthy()))]
         if newest is not None:
             samples.append(
@@ -288,9 +288,15 @@ class ContinuousExporter:
         previous = self._newest
         adopt = self._adopt and previous is None
         record = self._newest = export_creation.create_export(
-            server, self._store, lambda: round(1000 * self._interval), self._checkpoint, adopt=adopt,
-            previous=previous, baseline=self._baseline, journal=self._journal,
-        )  # fmt: skip
+            server,
+            self._store,
+            lambda: round(1000 * self._interval),
+            self._checkpoint,
+            adopt=adopt,
+            previous=previous,
+            baseline=self._baseline,
+            journal=self._journal,
+        )
         self._notify(ExportStoredNotice(record, is_first=previous is None))
         if self._failing_since is not None:
             self._notify(notices.BackupRecovered(time.monotonic() - self._failing_since))
@@ -338,7 +344,8 @@ class ContinuousExporter:
         )
         if policy is None or time.monotonic() < self._maintenance_due:
             return
-        started_at, test_result = time.monotonic(), None
+        started_at = time.monotonic()
+        test_result = None
         self._maintenance_due = time.monotonic() + min(interval, RETRY_SECONDS)
         try:
             test_result = restore_testing.run_restore_test(

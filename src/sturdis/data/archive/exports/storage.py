@@ -193,7 +193,8 @@ def read(store: Store, record: ExportRecord) -> Iterator[bytes]:
     Raises:
         ArchiveError: `archive.damaged`.
     """
-    name, digest = _build_object_name(record, DATA_SUFFIX), hashlib.sha256()
+    name = _build_object_name(record, DATA_SUFFIX)
+    digest = hashlib.sha256()
     for chunk in segments.decompress(name, store.read(name)):
         digest.update(chunk)
         yield chunk
@@ -213,7 +214,8 @@ def read_lines(
         checkpoint()
         *line_ends, partial_line = chunk.split(b"\n")
         for end in line_ends:
-            content, pending = b"".join((*pending, end)), []
+            content = b"".join((*pending, end))
+            pending = []
             try:
                 line = export_format.decode(content, "the export")
             except BadLineError:

@@ -71,13 +71,15 @@ class Decryptor:
 
 def _iter_batches(chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Regroup chunks into batches of at least `BATCH_BYTES` bytes, except for the last."""
-    pending, size = [], 0
+    pending = []
+    size = 0
     for chunk in chunks:
         pending.append(chunk)
         size += len(chunk)
         if size >= BATCH_BYTES:
             yield b"".join(pending)
-            pending, size = [], 0
+            pending = []
+            size = 0
     if size:
         yield b"".join(pending)
 
@@ -109,7 +111,8 @@ class _Pipe:
             while needs_input:
                 needs_input = self._needs_input.get()
                 if self._output:
-                    output, self._output = b"".join(self._output), []
+                    output = b"".join(self._output)
+                    self._output = []
                     yield output
                 if needs_input:
                     self._input.put(next(batches, b""))

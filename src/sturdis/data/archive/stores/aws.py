@@ -200,9 +200,12 @@ def _run_process(name: str, command: Sequence[str]) -> "S3Credential":
     """Return the credentials that a program prints. Its output is never shown."""
     try:
         result = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROCESS_TIMEOUT_SECONDS,
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=PROCESS_TIMEOUT_SECONDS,
             check=True,
-        )  # fmt: skip
+        )
         return msgspec.json.decode(result.stdout, type=_Credentials).to_obstore()
     except (OSError, IndexError, subprocess.SubprocessError, msgspec.MsgspecError):
         why = (

@@ -67,7 +67,9 @@ class BucketStore(ABC):
 
     def __init__(self, bucket: str, prefix: str, *, silence: float = READ_TIMEOUT_SECONDS) -> None:
         self._address = f"{self.provider.scheme}://{bucket}/{prefix}".rstrip("/")
-        self._name, self._prefix, self._read_timeout = bucket, prefix, silence
+        self._name = bucket
+        self._prefix = prefix
+        self._read_timeout = silence
         self._clients: dict[tuple[float, float], Bucket] = {}
         self._upload_rate: float = SLOW_UPLOAD_RATE
         self._is_slow = False
@@ -123,7 +125,8 @@ class BucketStore(ABC):
 
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
         """See `Store.upload`."""
-        source, first = iter(chunks), bytearray()
+        source = iter(chunks)
+        first = bytearray()
         while len(first) < PART_SIZE and (chunk := next(source, None)) is not None:
             first += chunk
         with self._request("upload", name):
@@ -140,8 +143,11 @@ class BucketStore(ABC):
         """See `Store.read`. Interrupted or stalled downloads are resumed."""
         with self._request("read", name):
             result = self._retry(lambda: obstore.get(self._bucket, name))
-            size, version = result.meta["size"], result.meta["e_tag"]
-            bytes_read, waiting_since, retries = 0, time.monotonic(), 0
+            size = result.meta["size"]
+            version = result.meta["e_tag"]
+            bytes_read = 0
+            waiting_since = time.monotonic()
+            retries = 0
             while bytes_read < size:
                 try:
                     if retries:
@@ -154,7 +160,8 @@ class BucketStore(ABC):
                     for chunk in result.stream(MIN_CHUNK_SIZE):
                         bytes_read += len(chunk)
                         yield bytes(chunk)
-                        waiting_since, retries = time.monotonic(), 0
+                        waiting_since = time.monotonic()
+                        retries = 0
                 except exceptions.GenericError as error:
                     waited = time.monotonic() - waiting_since
                     if (

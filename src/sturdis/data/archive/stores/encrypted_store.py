@@ -34,7 +34,8 @@ class EncryptedStore:
     """
 
     def __init__(self, plain: Store, keys: EncryptionKeys) -> None:
-        self._plain, self._keys = plain, keys
+        self._plain = plain
+        self._keys = keys
         self._decryptor = age.Decryptor(keys.secrets.values())
         self._periods: tuple[KeyPeriod, ...] | None = None
         """The key periods in the marker; None if it was not read yet, or is lost."""
@@ -86,7 +87,8 @@ class EncryptedStore:
         Raises:
             ArchiveError: `archive.key`; `archive.damaged`.
         """
-        chunks, start = iter(self._plain.read(name)), b""
+        chunks = iter(self._plain.read(name))
+        start = b""
         while len(start) < len(MAGIC) and (chunk := next(chunks, None)) is not None:
             start += chunk
         content = itertools.chain((start,) if start else (), chunks)

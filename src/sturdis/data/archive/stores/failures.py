@@ -20,13 +20,19 @@ _METADATA_PATHS = (
 """Instance metadata paths, which the client only queries when it has no credentials."""
 
 _INVALID_KEY_CODES = (
-    "AuthenticationFailed", "InvalidAccessKeyId", "InvalidAuthenticationInfo", "InvalidSecurity",
-    "InvalidToken", "SignatureDoesNotMatch",
-)  # fmt: skip
+    "AuthenticationFailed",
+    "InvalidAccessKeyId",
+    "InvalidAuthenticationInfo",
+    "InvalidSecurity",
+    "InvalidToken",
+    "SignatureDoesNotMatch",
+)
 _EXPIRED_TOKEN_CODES = ("ExpiredToken", "TokenRefreshRequired")
 _ACCESS_DENIED_CODES = (
-    "AccessDenied", "AllAccessDisabled", "AuthorizationPermissionMismatch",
-)  # fmt: skip
+    "AccessDenied",
+    "AllAccessDisabled",
+    "AuthorizationPermissionMismatch",
+)
 _MISSING_BUCKET_CODES = ("NoSuchBucket", "ContainerNotFound", "InvalidBucketName")
 _QUOTA_EXCEEDED_CODES = ("QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded")
 
@@ -68,7 +74,8 @@ def parse_http_status(message: str) -> str:
 
 def summarize_error(message: str) -> str:
     """Return the server's own error, or the client's without its debug output."""
-    code, text = parse_error_code(message), _MESSAGE_PATTERN.search(message)
+    code = parse_error_code(message)
+    text = _MESSAGE_PATTERN.search(message)
     if not code:
         return message.partition("\n\nDebug source:")[0].strip()[:500]
     return f"{code}: {text[1].splitlines()[0]}" if text else code
@@ -76,7 +83,8 @@ def summarize_error(message: str) -> str:
 
 def explain_access_error(message: str, provider: StorageProvider) -> tuple[str, str]:
     """Return the reason and the fix for the HTTP status 401 or 403."""
-    code, status = parse_error_code(message), parse_http_status(message)
+    code = parse_error_code(message)
+    status = parse_http_status(message)
     detail = f" ({summarize_error(message)})" if code else f" (HTTP {status})" if status else ""
     if code in _INVALID_KEY_CODES:
         return f"the credentials are refused as invalid{detail}", f"check {provider.credentials}"
@@ -91,11 +99,9 @@ def explain_access_error(message: str, provider: StorageProvider) -> tuple[str, 
 
 def explain_request_error(message: str, provider: StorageProvider, bucket: str) -> tuple[str, str]:
     """Return the reason and the fix for any failed request. The fix is empty if it is unknown."""
-    code, status, url = (
-        parse_error_code(message),
-        parse_http_status(message),
-        _URL_PATTERN.search(message),
-    )
+    code = parse_error_code(message)
+    status = parse_http_status(message)
+    url = _URL_PATTERN.search(message)
     if url and url["path"].startswith(_METADATA_PATHS):
         why = "no credentials were found, and this machine's metadata service did not provide any"
         return why, f"provide credentials through {provider.credentials}"

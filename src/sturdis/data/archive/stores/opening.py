@@ -30,7 +30,8 @@ def open_store(address: str, key_files: Sequence[str] = ()) -> Store:
     Raises:
         UsageError: `usage.store`, `usage.key`.
     """
-    store, encryption_keys = _open_plain(address), keys.load(os.environ)
+    store = _open_plain(address)
+    encryption_keys = keys.load(os.environ)
     if encryption_keys is None and key_files:
         encryption_keys = keys.load({keys.KEY_FILE_ENV_VAR: os.pathsep.join(key_files)})
     logger.debug("backup location: %s, encryption key: %s", store, encryption_keys is not None)

@@ -79,7 +79,9 @@ class StreamBackup:
         use: StatusPurpose = "check",
     ) -> BackupStatus:
         """See `Backup.status`."""
-        suspected, deleted, compared_ms = None, list[QuietLoss](), clock.now_ms()
+        suspected = None
+        deleted = list[QuietLoss]()
+        compared_ms = clock.now_ms()
         unrecorded_losses: list[OpenLoss] = []
         notes: list[str] = []
         if server is None:
@@ -222,7 +224,8 @@ class StreamBackup:
 
         chains = segments.load_chains(self.store)
         older_chains = [chain for chain in chains if chain.started_ms <= since_ms]
-        index, bulk_deletions = DeletionIndex(self.store), list[deletions.DeletionEvent]()
+        index = DeletionIndex(self.store)
+        bulk_deletions = list[deletions.DeletionEvent]()
         for chain in reversed(chains[max(0, len(older_chains) - 1) :]):
             events = deletions.group_traces(
                 index.add_job_counts(chain, index.iter_traces(chain, read), ())
@@ -293,11 +296,18 @@ def as_loss(shrinkage: DetectedLoss, advice: BackupCommandBuilder) -> OpenLoss:
 
 def _convert_quiet_loss(loss: QuietLoss) -> OpenLoss:
     return OpenLoss(
-        time_ms=loss.time_ms, point=loss.position, kind=LOSS_KIND_BY_COMMAND.get(loss.cause, loss.cause),
-        queues=tuple(loss.queues), jobs=loss.jobs, is_certain=False, description=QUIET_LOSS_MESSAGE,
-        is_of_all_queues=loss.cause in ("flushall", "flushdb", "restart"), advice="", is_quiet=True,
+        time_ms=loss.time_ms,
+        point=loss.position,
+        kind=LOSS_KIND_BY_COMMAND.get(loss.cause, loss.cause),
+        queues=tuple(loss.queues),
+        jobs=loss.jobs,
+        is_certain=False,
+        description=QUIET_LOSS_MESSAGE,
+        is_of_all_queues=loss.cause in ("flushall", "flushdb", "restart"),
+        advice="",
+        is_quiet=True,
         command=_FLUSH_COMMANDS.get(loss.cause, ""),
-    )  # fmt: skip
+    )
 
 
 def _detect_unrecorded_restart(chain: ArchivedChain, conn: RedisConnection) -> OpenLoss | None:
@@ -334,7 +344,8 @@ def _build_point(chain: ArchivedChain) -> RestorePointInfo:
 
 
 def _build_verified_point(verified: ChainVerification) -> RestorePointInfo:
-    point, unknown = _build_point(verified.chain), ""
+    point = _build_point(verified.chain)
+    unknown = ""
     if verified.unknown:
         begin = format_time_ms(verified.chain.begin_ms)
         unknown = f"the range from {begin} was not read: {verified.unknown}"

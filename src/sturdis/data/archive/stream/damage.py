@@ -79,7 +79,8 @@ def read_damage_record(store: Store, chain: Chain) -> DamageRecord | None:
     """
     if not chain.snapshots or not has_damage_record(store, chain.name):
         return None
-    name, newest = _build_record_name(chain.name), chain.snapshots[-1].number
+    name = _build_record_name(chain.name)
+    newest = chain.snapshots[-1].number
     try:
         content = b"".join(store.read(name))
         formats.require_readable(name, content)
@@ -148,7 +149,8 @@ def recording_damage(store: Store) -> Iterator[None]:
     except ArchiveError as error:
         is_new = error.object_name and not error.is_recorded
         if is_new and (finding := recheck_after_error(store, error)):
-            error.do, error.is_recorded = f"{error.do}\n{finding.advice}", True
+            error.do = f"{error.do}\n{finding.advice}"
+            error.is_recorded = True
         raise
 
 

@@ -76,7 +76,9 @@ def describe(store: Store, chain: Chain) -> ArchivedChain:
         )
     problems = [f"segment {number} is missing" for number in chain.find_missing_segments()]
     last = chain.last
-    end_ms, offset, history = last.time_ms, last.offset, chain.history
+    end_ms = last.time_ms
+    offset = last.offset
+    history = chain.history
     record = None
     try:
         record = segments.read_record(store, chain, first)
@@ -95,10 +97,17 @@ def describe(store: Store, chain: Chain) -> ArchivedChain:
     if damage_record and str(damage_record) not in problems:
         problems.append(str(damage_record))
     return ArchivedChain(
-        name=chain.name, begin_ms=first.time_ms, end_ms=end_ms, positions=(start_position, layout.format_position(history, offset)), history=history,
-        server=record.server if record else "", keys=record.keys if record else 0, segments=count, size=size,
+        name=chain.name,
+        begin_ms=first.time_ms,
+        end_ms=end_ms,
+        positions=(start_position, layout.format_position(history, offset)),
+        history=history,
+        server=record.server if record else "",
+        keys=record.keys if record else 0,
+        segments=count,
+        size=size,
         problems=tuple(problems),
-    )  # fmt: skip
+    )
 
 
 class ChainVerification(Struct, frozen=True):

@@ -36,7 +36,8 @@ def is_large_drop(after: int, before: int) -> bool:
 
 def read_last_key_count(store: Store, chain: Chain) -> tuple[int, bool]:
     """Return the last recorded key count of a chain, and whether no write followed it."""
-    snapshot, is_at_end = chain.snapshots[-1], True
+    snapshot = chain.snapshots[-1]
+    is_at_end = True
     later_segments = [stored for stored in chain.segments if stored.next_number > snapshot.number]
     for stored in reversed(later_segments[-TAIL_OBJECTS:]):
         headers = [segment.head for segment in segments.read_segments(store, chain, (stored,))]
@@ -52,7 +53,9 @@ class KeyCountSampler:
     """Polls the key count of the process `run_id` on its own connection, every `seconds`."""
 
     def __init__(self, address: Address, run_id: str | None, seconds: float) -> None:
-        self._address, self._run_id, self._seconds = address, run_id, seconds
+        self._address = address
+        self._run_id = run_id
+        self._seconds = seconds
         self._thread = ThreadPoolExecutor(1, "key-count")
         self._link: RedisConnection | None = None
         self._request: Future[None] | None = None

@@ -41,7 +41,8 @@ def format_install_advice(archived: str) -> str:
         return "add --server PATH with a binary of the version that was backed up"
     line = "{}.{}".format(*release.version)
     is_packaged = release.product == "redis" and release.version[:2] in _CONDA_REDIS_VERSIONS
-    binary, folder = f"{release.product}-server", f"./{release.product}-{line}"
+    binary = f"{release.product}-server"
+    folder = f"./{release.product}-{line}"
     package = f"{binary}={line}" if is_packaged else f"'{binary}>={line}'"
     return (
         f"install it with `micromamba create --yes --prefix {folder} --channel conda-forge "
@@ -100,7 +101,8 @@ def _find_unsupported_keys(store: Store, chain: Chain, record: SnapshotRecord) -
     """Return what translating a chain's latest point would drop. Large chains are skipped."""
     from sturdis.data.archive.stream.translation import Translator
 
-    position, translator = chain.snapshots[-1], Translator()
+    position = chain.snapshots[-1]
+    translator = Translator()
     later_segments = [stored for stored in chain.segments if stored.next_number > position.number]
     stream_bytes = later_segments[-1].place.offset - position.offset if later_segments else 0
     if record.size + stream_bytes > MAX_SCAN_BYTES or len(later_segments) > MAX_SCAN_OBJECTS:

@@ -175,7 +175,8 @@ def _move_fields_last(args: CommandArgs) -> Sequence[CommandArgs]:
 
 def _parse_stream_options(args: CommandArgs) -> tuple[dict[bytes, bytes], int]:
     """Parse XADD or XTRIM options. Return each one's last argument, and the next index."""
-    options, index = {}, 2
+    options = {}
+    index = 2
     while index < len(args) and (option := args[index].upper()) in _STREAM_OPTIONS:
         index += _STREAM_OPTIONS[option]
         if option in (b"MAXLEN", b"MINID") and args[index] in (b"=", b"~"):
@@ -186,7 +187,8 @@ def _parse_stream_options(args: CommandArgs) -> tuple[dict[bytes, bytes], int]:
 
 
 def _translate_xadd_or_xtrim(args: CommandArgs) -> Sequence[CommandArgs]:
-    key, (options, end) = args[1], _parse_stream_options(args)
+    key = args[1]
+    (options, end) = _parse_stream_options(args)
     entry = args[end:]
     if entry and entry[0] == b"*":  # it got no id: a duplicate of an idempotent message
         return ()
@@ -202,12 +204,14 @@ def _translate_xadd_or_xtrim(args: CommandArgs) -> Sequence[CommandArgs]:
 
 def _translate_entry_command(args: CommandArgs) -> Sequence[CommandArgs]:
     """Translate XDELEX, XACKDEL or XNACK, whose options may stand on either side of IDS."""
-    name, key = args[0].upper(), args[1]
+    name = args[0].upper()
+    key = args[1]
     group, arguments = (b"", args[2:]) if name == b"XDELEX" else (args[2], args[3:])
     upper_args = [arg.upper() for arg in arguments]
     start = upper_args.index(b"IDS")
     end = start + 2 + int(arguments[start + 1])
-    ids, options = arguments[start + 2 : end], upper_args[:start] + upper_args[end:]
+    ids = arguments[start + 2 : end]
+    options = upper_args[:start] + upper_args[end:]
     policy = options[0] if options else _KEEP_REFERENCES
     if name == b"XDELEX" and policy == _KEEP_REFERENCES:
         return ((b"XDEL", key, *ids),)

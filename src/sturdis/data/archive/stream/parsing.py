@@ -64,7 +64,8 @@ class StreamCommand(Struct, frozen=True):
         job_key = re.compile(
             rb"%b:%b(:(%b))?" % (owner, re.escape(job), _JOB_SUFFIX_PATTERN), re.DOTALL
         )
-        name, args = self.name, self.words
+        name = self.name
+        args = self.words
         if any(map(job_key.fullmatch, extract_keys(name, args))):
             return True
         if name == b"XADD":
@@ -113,9 +114,12 @@ class WriteUnit(Struct, frozen=True, gc=False):
 
 def parse_units(segment: StreamSegment) -> Iterator[WriteUnit]:
     """Yield the units of a segment that change data; several times as fast as `parse_commands`."""
-    head, body, reader = segment.head, segment.body, hiredis.Reader()
+    head = segment.head
+    body = segment.body
+    reader = hiredis.Reader()
     offset = start = head.start - segment.prefix
-    db, in_transaction = 0, False
+    db = 0
+    in_transaction = False
     writes: list[WriteCommand] = []
     for pos in range(0, len(body), _FEED_BYTES):
         reader.feed(body[pos : pos + _FEED_BYTES])
@@ -141,10 +145,13 @@ def parse_commands(body: bytes) -> Iterator[StreamCommand]:
     Raises:
         StreamError: The bytes are not valid RESP.
     """
-    pos, db, unit = 0, 0, 0
+    pos = 0
+    db = 0
+    unit = 0
     in_transaction = False
     while pos < len(body):
-        start, args = pos, []
+        start = pos
+        args = []
         count = resp.COUNT_PATTERN.match(body, pos)
         if count is None:
             raise StreamError(pos)

@@ -158,10 +158,8 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
             TargetError: `target.lost`, or `target.refused`: it is not ready.
         """
         if servers.is_dragonfly(self.info):  # first: it may pose as a Redis Cluster
-            headline, why = (
-                f"{self._address} is a Dragonfly server",
-                "Dragonfly does not support PSYNC, so Sturdis cannot replicate from it",
-            )
+            headline = f"{self._address} is a Dragonfly server"
+            why = "Dragonfly does not support PSYNC, so Sturdis cannot replicate from it"
             raise ArchiveError("archive.refused", headline, why=why, do=USE_EXPORTS_HINT)
         if self.info.get("cluster_enabled") == "1":
             raise ArchiveError(
@@ -247,7 +245,8 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
             TargetError: `target.lost`.
         """
         if self._unread:
-            unread, self._unread = self._unread, b""
+            unread = self._unread
+            self._unread = b""
             return unread
         self._socket.settimeout(seconds)
         try:

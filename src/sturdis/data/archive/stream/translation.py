@@ -78,7 +78,8 @@ class Translator:
 
     def translate_stream(self, body: bytes) -> bytes:
         """Return the translation of whole units of the stream, without MULTI and EXEC."""
-        reader, translated = hiredis.Reader(), []
+        reader = hiredis.Reader()
+        translated = []
         for offset in range(0, len(body), _FEED_BYTES):
             reader.feed(body[offset : offset + _FEED_BYTES])
             while args := reader.gets():
@@ -196,7 +197,9 @@ class Translator:
 
     def _track_database_command(self, name: bytes, args: CommandArgs) -> None:
         if name == b"FLUSHALL":
-            self._unsupported_keys, self._untranslated, self._idempotent = {}, {}, set()
+            self._unsupported_keys = {}
+            self._untranslated = {}
+            self._idempotent = set()
         elif name == b"FLUSHDB":
             keys = (*self._unsupported_keys, *self._idempotent)
             self._forget(key for db, key in keys if db == self._db)
@@ -210,13 +213,15 @@ class Translator:
             self._idempotent = {(swapped.get(db, db), key) for db, key in self._idempotent}
 
     def _track_key_transfer(self, name: bytes, args: CommandArgs) -> Sequence[CommandArgs]:
-        source, target = (self._db, args[1]), (self._db, args[2])
+        source = (self._db, args[1])
+        target = (self._db, args[2])
         options = [arg.upper() for arg in args[3:]]
         if name == b"MOVE":
             target = int(args[2]), args[1]
         elif b"DB" in options:
             target = int(options[options.index(b"DB") + 1]), args[2]
-        kind, is_idempotent = self._unsupported_keys.get(source), source in self._idempotent
+        kind = self._unsupported_keys.get(source)
+        is_idempotent = source in self._idempotent
         if name != b"COPY":
             self._forget(args[1:2])
         if is_idempotent:

@@ -82,14 +82,17 @@ class ReplicationBuffer:
 
     def _skip_command(self) -> bool:
         """Skip the rest of the current command; return whether it is complete."""
-        buffer, offset = self._buffer, self._parse_offset
+        buffer = self._buffer
+        offset = self._parse_offset
         if not self._remaining_args:
             count = resp.COUNT_PATTERN.match(buffer, offset)
             if count is None:
                 self._require_prefix(resp.COUNT_PATTERN, offset)
                 return False
             self._remaining_args, self._args, offset = int(count[1]), [], count.end()
-        missing, match_length, size = self._remaining_args, resp.LENGTH_PATTERN.match, len(buffer)
+        missing = self._remaining_args
+        match_length = resp.LENGTH_PATTERN.match
+        size = len(buffer)
         while missing:
             length = match_length(buffer, offset)
             if length is None:
@@ -103,7 +106,8 @@ class ReplicationBuffer:
                 self._args.append(bytes(buffer[start : min(end, start + 20)]))
             offset = end + 2
             missing -= 1
-        self._parse_offset, self._remaining_args = offset, missing
+        self._parse_offset = offset
+        self._remaining_args = missing
         return not missing
 
     def _require_prefix(self, kind: re.Pattern[bytes], offset: int) -> None:

@@ -28,7 +28,8 @@ class RestartEvent(DeletionEvent):
         chain_end = segments.read_chain_end(store, chain)
         assert chain_end is not None  # noqa: S101
         # the time at which the gap begins
-        (last, end), time_ms = chain_end, segments.read_end_position(store, chain).time_ms
+        (last, end) = chain_end
+        time_ms = segments.read_end_position(store, chain).time_ms
         return cls(
             kind="flushall",
             db=None,
@@ -67,7 +68,9 @@ class StreamDeletionFinder:
     def __init__(
         self, address: str, scope: RestoreScope, server: str | None, tell: ProgressCallback
     ) -> None:
-        self._store, self._scope, self._on_progress = open_store(address), scope, tell
+        self._store = open_store(address)
+        self._scope = scope
+        self._on_progress = tell
         self._restorable, _rest = encryption.find_searchable_chains(
             self._store, segments.load_chains(self._store)
         )

@@ -136,9 +136,11 @@ class ExportDeletionFinder:
         base_ms = self.find_last_export_before(time_ms)
         is_export = time_ms in self.listing.times
         later = selection.select_all_after(
-            self._list_candidates(base_ms or 0), time_ms, is_export=is_export,
+            self._list_candidates(base_ms or 0),
+            time_ms,
+            is_export=is_export,
             names_queues=bool(self._names),
-        )  # fmt: skip
+        )
         if base_ms is None and not later.chosen:
             what = f"no export was complete at {format_time_ms(time_ms)}"
             why = f"the oldest export started at {format_time_ms(self.listing.times[0])}"
@@ -306,12 +308,19 @@ class ExportDeletionFinder:
         )
         open_jobs = sum(count_unfinished(state.counts) for state in part.queues)
         return DeletionCandidate(
-            time_ms, open_jobs, sum(state.jobs for state in part.queues) - open_jobs,
-            is_deletion=bool(lost), is_major=bool(loss and lost and loss.is_major),
-            is_open=not lost.isdisjoint(missing), is_quiet=bool(quiet), is_accepted=is_accepted,
-            kind=kind, base_ms=base_ms, noticed_ms=noticed_ms,
+            time_ms,
+            open_jobs,
+            sum(state.jobs for state in part.queues) - open_jobs,
+            is_deletion=bool(lost),
+            is_major=bool(loss and lost and loss.is_major),
+            is_open=not lost.isdisjoint(missing),
+            is_quiet=bool(quiet),
+            is_accepted=is_accepted,
+            kind=kind,
+            base_ms=base_ms,
+            noticed_ms=noticed_ms,
             part=replace(part, undone=frozenset(loss.back if loss and not part.store else ())),
-        )  # fmt: skip
+        )
 
     def _compare_legacy_exports(
         self, since_ms: int | None, known_times: set[int]

@@ -453,7 +453,8 @@ class _Comparison:
         self, job: JobLine, last_event: events.LastEvent, verdict: str
     ) -> tuple[rules.MissingJobFacts, JobLine]:
         """Return the facts and last known state for a job saved from a bulk deletion."""
-        doubt, job = job.doubt, replace(job, doubt="")
+        doubt = job.doubt
+        job = replace(job, doubt="")
         if verdict != "before":  # never restored, so events with this ID belong to another job
             last_event = events.LastEvent(is_reused=last_event.is_reused)
         is_certain = doubt not in ("may_have_run", "vanished")

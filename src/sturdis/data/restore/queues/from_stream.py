@@ -114,13 +114,15 @@ class StreamSource:
         queues = [
             queue if db is None else Queue(queue.prefix, queue.name, db) for queue in request.queues
         ]
-        store, unarchived_server = self.store, None if request.is_current else link
+        store = self.store
+        unarchived_server = None if request.is_current else link
         chains = segments.load_chains(store)
         restorable, unopened = encryption.find_searchable_chains(store, chains)
 
         def search_since(since: AtTime | AtOffset, *, only: bool) -> SearchResult:
             path.unlink(missing_ok=True)
-            policy, server = request.options.policy, request.server
+            policy = request.options.policy
+            server = request.server
             undo_request = stream.UndoRequest(
                 store=request.store,
                 since=since,
@@ -136,7 +138,9 @@ class StreamSource:
                 request=undo_request, path=path, tell=tell, live=unarchived_server, target=link
             )
 
-        result, earlier_events, requested = None, list[DeletionEvent](), request.wanted
+        result = None
+        earlier_events = list[DeletionEvent]()
+        requested = request.wanted
         if request.eviction:
             result = search_since(AtTime(request.eviction.start), only=False)
         elif not isinstance(requested, Latest | BeforeFlush | BeforeBulkDeletion):
@@ -179,10 +183,8 @@ class StreamSource:
             last_ms = found.end_ms
             why = f"the backup ends at {times.format_utc_and_local(last_ms)}, and the server may have newer writes"
         elif found.gaps:
-            last_ms, until = (
-                found.gaps[0].since_ms,
-                times.format_utc_and_local(found.gaps[0].until_ms),
-            )
+            last_ms = found.gaps[0].since_ms
+            until = times.format_utc_and_local(found.gaps[0].until_ms)
             why = f"nothing was backed up between {times.format_utc_and_local(last_ms)} and {until}"
         else:
             return

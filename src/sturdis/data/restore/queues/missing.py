@@ -125,10 +125,8 @@ def search(
     )
     with temporary_folder("missing") as folder:
         replay = stream.LostJobSearch(undo_request, folder, tell)
-        lost, saved_count = (
-            replay.find_losses(positions={loss.position for loss in deletions}),
-            None,
-        )
+        lost = replay.find_losses(positions={loss.position for loss in deletions})
+        saved_count = None
         if path and not all(jobs.is_empty for jobs in lost):
             replay.write(lost, path, "pass another file with --export FILE")
             saved_count = sum(len(jobs.restored) for jobs in lost)

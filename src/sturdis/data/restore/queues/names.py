@@ -41,7 +41,8 @@ def _find_matches(name: str, seen: Collection[Queue]) -> list[Queue]:
 
 
 def _require_single_match(name: str, seen: Collection[Queue], start_ms: int) -> Queue:
-    matches, display_name = _find_matches(name, seen), units.make_printable(name)
+    matches = _find_matches(name, seen)
+    display_name = units.make_printable(name)
     if len(matches) > 1:
         raise UsageError(
             "usage",

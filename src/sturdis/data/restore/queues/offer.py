@@ -42,10 +42,8 @@ def build_offer(
     default_numbers = [number for number in numbers if losses[number - 1].is_certain]
     # After a flush, the latest point is as empty as the server. The user wants the lost jobs.
     if obstacle is None and losses and not is_agreed:
-        what, why = (
-            "the latest restore point is empty",
-            "restoring it would not bring back any data",
-        )
+        what = "the latest restore point is empty"
+        why = "restoring it would not bring back any data"
         obstacle = UsageError(
             "usage.not_agreed", what, why=why, do="choose an earlier point with --to"
         )
@@ -59,7 +57,9 @@ def _no_selection_error(
     obstacle: SturdisError, status: BackupStatus, *, has_losses: bool
 ) -> SturdisError:
     """Build the error to raise if no loss is selected, keeping the original error code."""
-    what, why, hint = obstacle.what, obstacle.why, obstacle.do
+    what = obstacle.what
+    why = obstacle.why
+    hint = obstacle.do
     # Export mode can never restore a whole server, so that error is not worth showing.
     has_only_queues = obstacle.code == "archive.foreign"
     if has_losses:
@@ -75,7 +75,8 @@ def _no_selection_error(
         why = f"{why}, and no lost jobs were found"
         hint = "to inspect the backup's data, restore it into a directory with --into DIR"
     if has_only_queues:
-        what, why = "nothing was restored", "the backup contains no lost jobs"
+        what = "nothing was restored"
+        why = "the backup contains no lost jobs"
         hint = "note that removing individual or completed jobs does not count as a loss"
     advice = status.advice
     search_command = restore_command(advice.store, (), (advice.target, *advice.options), ("TIME",))

@@ -83,8 +83,10 @@ class StreamReplay:
     def __init__(
         self, scope: RestoreScope, scratch: TempServerFactory, folder: Path, *, undo_removals: bool
     ) -> None:
-        self._scope, self._start_temp_server = scope, scratch
-        self._folder, self._undo_removals = folder, undo_removals
+        self._scope = scope
+        self._start_temp_server = scratch
+        self._folder = folder
+        self._undo_removals = undo_removals
         self._bases = {queue.base_bytes for queue in scope.queues}
         self._detector = DeletionDetector(self._bases)
         self._export_count = 0

@@ -122,7 +122,9 @@ class LostJobSearch:
         tell: ProgressCallback,
         scratch: TempServerFactory | None = None,
     ) -> None:
-        self._request, self._on_progress, self._store = request, tell, open_store(request.store)
+        self._request = request
+        self._on_progress = tell
+        self._store = open_store(request.store)
         self._chains = segments.load_chains(self._store)
         self._spans = _build_spans(self._store, self._chains, request.since)
         scratch = scratch or make_temp_server_factory(request.store, request.server, tell)
@@ -178,10 +180,8 @@ class LostJobSearch:
             for loss in history.losses
             if loss.new_id and loss.fate == "back"
         )
-        renames, name = (
-            JobIdMapper({conflict.key: conflict for conflict in earlier_renames}),
-            _make_file_id(self._selected_events),
-        )
+        renames = JobIdMapper({conflict.key: conflict for conflict in earlier_renames})
+        name = _make_file_id(self._selected_events)
         for jobs in lost:
             jobs.outcome.added_again = [
                 (to_text(loss.job.id), to_text(loss.job.timestamp), name) for loss in jobs.reused
@@ -338,7 +338,8 @@ def iter_stored_queues(
     The stream is searched first because it needs no temporary server, and is sufficient if it
     contains all `expected` queues.
     """
-    store, scratch = open_store(address), make_temp_server_factory(address, server, tell)
+    store = open_store(address)
+    scratch = make_temp_server_factory(address, server, tell)
     restorable, _unopened = encryption.find_searchable_chains(store, segments.load_chains(store))
     if not restorable:
         raise plan.no_snapshot_error()
@@ -348,10 +349,8 @@ def iter_stored_queues(
         return {*filter(None, map(queue_from_base, bases))}
 
     for chain in reversed(restorable):
-        segment_iter, total = (
-            segments.read_intact(store, chain),
-            sum(entry.count for entry in chain.segments),
-        )
+        segment_iter = segments.read_intact(store, chain)
+        total = sum(entry.count for entry in chain.segments)
         for segment in points.with_progress(segment_iter, total, tell, "looking for the queue"):
             ends = (match.start() for match in _QUEUE_KEY_PATTERN.finditer(segment.body))
             bases.update(segment.body[segment.body.rfind(b"\n", 0, end) + 1 : end] for end in ends)

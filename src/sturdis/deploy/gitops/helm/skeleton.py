@@ -28,9 +28,13 @@ from sturdis.model.spec import Memory, Pod, Spec, Thresholds, Toleration
 from sturdis.model.spec.failover import Failover
 from sturdis.text import units
 
-LIMIT_MARKER, MAXMEMORY_MARKER, SIZE_MARKER = 1_234_567_891, 612_745_679, 9_876_543_211
-CPU_MARKER, CPU_LIMIT_MARKER = "4091m", "4093m"
-SCRIPT_TIMEOUT_MARKER, NODE_TIMEOUT_MARKER = 7_364_519, 8_475_621
+LIMIT_MARKER = 1_234_567_891
+MAXMEMORY_MARKER = 612_745_679
+SIZE_MARKER = 9_876_543_211
+CPU_MARKER = "4091m"
+CPU_LIMIT_MARKER = "4093m"
+SCRIPT_TIMEOUT_MARKER = 7_364_519
+NODE_TIMEOUT_MARKER = 8_475_621
 THRESHOLD_MARKERS = Thresholds(connections=918_273, memory_percent=9173, waiting_jobs=564_738_291)
 """Unique numbers that stand for Helm values in the rendered text. Numbers derived from them stay
 below every cap, so they are unique too."""
@@ -112,8 +116,11 @@ def insert_placeholders(spec: Spec, on: Variant = frozenset()) -> Spec:
     monitoring = replace(
         spec.monitoring,
         exporter=replace(spec.monitoring.exporter, image=f"<<value:exporterImage>>{server}"),
-        service_monitor=True, rules=True, dashboard=True, thresholds=THRESHOLD_MARKERS,
-    )  # fmt: skip
+        service_monitor=True,
+        rules=True,
+        dashboard=True,
+        thresholds=THRESHOLD_MARKERS,
+    )
     return replace(
         spec,
         engine=replace(spec.engine, image=f"<<value:engineImage>>{server}"),
@@ -123,8 +130,11 @@ def insert_placeholders(spec: Spec, on: Variant = frozenset()) -> Spec:
         storage=replace(spec.storage, storage_class="<<value:storageClass?>>", size=SIZE_MARKER),
         access=replace(spec.access, password_secret=secret),
         failover=Failover(SCRIPT_TIMEOUT_MARKER),
-        pod=pod, monitoring=monitoring, labels={}, annotations={},
-    )  # fmt: skip
+        pod=pod,
+        monitoring=monitoring,
+        labels={},
+        annotations={},
+    )
 
 
 def build_template(spec: Spec) -> str:

@@ -42,7 +42,9 @@ def _align_lines(texts: Mapping[Variant, str]) -> list[VariantLine]:
     merged: list[VariantLine] = []
     for text in dict.fromkeys(texts.values()):
         matching = frozenset(variant for variant in texts if texts[variant] == text)
-        lines, before, merged = text.splitlines(), merged, []
+        lines = text.splitlines()
+        before = merged
+        merged = []
         matcher = difflib.SequenceMatcher(None, [line for line, _matching in before], lines)
         for tag, start, end, new_start, new_end in matcher.get_opcodes():
             if tag == "equal":

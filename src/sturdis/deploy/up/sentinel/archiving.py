@@ -29,7 +29,8 @@ class GroupArchive:
     def __init__(
         self, request: UpRequest, address: str, site: GroupContext, notify: Callable[[Notice], None]
     ) -> None:
-        self._request, self._notify = request, notify
+        self._request = request
+        self._notify = notify
         self._folder = site.path / members.SERVERS[0]
         self._exit_stack = ExitStack()
         self._samples: Callable[[], list[MetricSample]] | None = None
@@ -44,10 +45,15 @@ class GroupArchive:
             return
         first = group.get_address(group.servers[0])
         running = run_archiver(
-            self._request, self._folder, self.store, address=first, notify=self._notify,
-            program=group.program, find_server=ReplicaSelector(find_master),
+            self._request,
+            self._folder,
+            self.store,
+            address=first,
+            notify=self._notify,
+            program=group.program,
+            find_server=ReplicaSelector(find_master),
             recorded_as=str(first.without_login()),
-        )  # fmt: skip
+        )
         self._samples = self._exit_stack.enter_context(running)
 
     def collect_metrics(self) -> list[MetricSample]:

@@ -133,10 +133,20 @@ def prepare(
     ]
     master = next(member for member in servers if member.at.port == watch.master.port)
     return LocalSentinelGroup(
-        servers=servers, sentinels=sentinels, master=master, addresses=addresses, links=links, password=password, password_file=site.path / layout.PASSWORD_FILENAME,
-        events=site.events, stopping=factory.stopping, watch=watch, program=offer.server.path, longest_script=specs.max_script_seconds(request.spec),
+        servers=servers,
+        sentinels=sentinels,
+        master=master,
+        addresses=addresses,
+        links=links,
+        password=password,
+        password_file=site.path / layout.PASSWORD_FILENAME,
+        events=site.events,
+        stopping=factory.stopping,
+        watch=watch,
+        program=offer.server.path,
+        longest_script=specs.max_script_seconds(request.spec),
         elected_for=outcome.data,
-    )  # fmt: skip
+    )
 
 
 def resolve_data_dir(request: UpRequest, stack: ExitStack) -> Path:
@@ -265,9 +275,15 @@ class _MemberFactory:
         archived = self.request.archive is not None
         setup = ServerSetup(str(folder.path), LOOPBACK, port, self.password, archived=archived)
         return ReplicatedServer(
-            spec=self.request.spec, server=self.offer.server, folder=folder, setup=setup, sentinels=self.links, stopping=self.stopping,
-            watch=self.watch, on_kept=lambda copy: self.site.notify(MemberNotice(folder.path.name, copy)),
-        )  # fmt: skip
+            spec=self.request.spec,
+            server=self.offer.server,
+            folder=folder,
+            setup=setup,
+            sentinels=self.links,
+            stopping=self.stopping,
+            watch=self.watch,
+            on_kept=lambda copy: self.site.notify(MemberNotice(folder.path.name, copy)),
+        )
 
     def _create_server_member(self, server: ReplicatedServer) -> SupervisedMember:
         folder = server.folder

@@ -214,7 +214,8 @@ def move_data_aside(folder: Path) -> None:
     Raises:
         DataError: `data.not_writable`.
     """
-    parts, backup = folder / AOF_FOLDER, folder / FORMER_MASTER_DIR
+    parts = folder / AOF_FOLDER
+    backup = folder / FORMER_MASTER_DIR
     with data_folder.translate_os_errors(folder):
         if parts.exists():
             shutil.rmtree(backup, ignore_errors=True)

@@ -66,7 +66,8 @@ class FailoverMonitor:
 
     def _fence(self, unresponsive: Address) -> None:
         """Keep a frozen master from acknowledging writes that its successor will not have."""
-        master, group = self.master, self._group
+        master = self.master
+        group = self._group
         if master.at.port == unresponsive.port:
             if master not in self._lost_at and not group.watch.is_idle:
                 group.events.put(MemberReported(master, ScriptTimedOut(group.longest_script)))
@@ -115,7 +116,8 @@ class FailoverMonitor:
         master = self._master_from_sentinels()
         if master is None or master is self.master:
             return None
-        old_master, lost_at = self.master, self._lost_at.get(self.master)
+        old_master = self.master
+        lost_at = self._lost_at.get(self.master)
         # A server that may be ahead of the new master is restarted, which backs up its data first.
         unresponsive = [
             replica
@@ -124,13 +126,16 @@ class FailoverMonitor:
         ]
         for member in (old_master, *unresponsive):
             member.kill()
-        self.master, self._lost_at, self._master_exited = master, {}, False
+        self.master = master
+        self._lost_at = {}
+        self._master_exited = False
         self._group.watch.master = self._group.get_address(master)
         return 0.0 if lost_at is None else time.monotonic() - lost_at
 
     def set_down_after(self) -> None:
         """Set `down-after-milliseconds`: long enough for scripts, but short for a lost master."""
-        name, setting = self._group.addresses.master_name, "down-after-milliseconds"
+        name = self._group.addresses.master_name
+        setting = "down-after-milliseconds"
         desired = (
             DOWN_AFTER_MS
             if self.master in self._lost_at

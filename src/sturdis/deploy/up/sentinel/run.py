@@ -142,8 +142,10 @@ class _GroupRunner:
                 self._stop_all()
                 if self._status is None:
                     self._group = self._elect(self._election_reason)
-                    self._monitor, self._election_reason = FailoverMonitor(self._group), ""
-                    self._error, self._retries = None, {}
+                    self._monitor = FailoverMonitor(self._group)
+                    self._election_reason = ""
+                    self._error = None
+                    self._retries = {}
                     self._serve()
         finally:
             self._command.close()
@@ -158,7 +160,8 @@ class _GroupRunner:
 
         The command starts as soon as a failover is possible.
         """
-        group, monitor = self._group, self._monitor
+        group = self._group
+        monitor = self._monitor
         self._start([group.master])
         self._check_master()
         self._start([member for member in group.servers if member is not group.master])
@@ -218,7 +221,8 @@ class _GroupRunner:
 
     def _stop_all(self) -> None:
         """Stop the sentinels first to prevent a failover, then the master, then the replicas."""
-        group, master = self._group, self._monitor.master
+        group = self._group
+        master = self._monitor.master
         group.stopping.set()
         if self._election_reason:
             for member in group.sentinels:
@@ -261,14 +265,16 @@ class _GroupRunner:
             case StopRequested(signal=number):
                 self._status = -number if self._command.words else 0
             case CommandExited(status=status):
-                self._command_running, self._status = False, status
+                self._command_running = False
+                self._status = status
             case MemberExited(member=member, error=error):
                 member.is_over = True
                 self._handle_member_failure(member, error)
             case MemberReported(member=member, notice=ServerReady()):
                 if member.trouble:
                     self._notify(MemberNotice(member.name, Recovered()))
-                member.is_ready, member.trouble = True, ""
+                member.is_ready = True
+                member.trouble = ""
             case MemberReported(member=member, notice=notice):
                 self._report(member, notice)
 
@@ -282,7 +288,8 @@ class _GroupRunner:
                 self._site.unloadable[member.name] = error.why
                 self._election_reason = f"{member.name} cannot load its data"
             else:
-                self._status, self._error = 0, error
+                self._status = 0
+                self._error = error
             return
         if member.trouble != error.code:
             self._notify(MemberNotice(member.name, MemberFailed(error.code, error.what, error.why)))

@@ -94,10 +94,13 @@ class MasterWatchdog:
             self._thread.join()
 
     def _run(self, fence: Callable[[Address], None], cpu_ticks: Callable[[], int | None]) -> None:
-        watched, polled_at, is_answered = self.master, time.monotonic(), True
+        watched = self.master
+        polled_at = time.monotonic()
+        is_answered = True
         while not self._closing.wait(POLL_SECONDS):
             if watched != self.master:
-                watched, polled_at = self.master, time.monotonic()
+                watched = self.master
+                polled_at = time.monotonic()
             ticks = cpu_ticks()
             with (
                 suppress(SturdisError),
@@ -107,7 +110,8 @@ class MasterWatchdog:
                     is_last = self._closing.wait(POLL_SECONDS)
                     ticks = cpu_ticks()
                     if is_answered:
-                        polled_at, is_answered = time.monotonic(), False
+                        polled_at = time.monotonic()
+                        is_answered = False
                     is_answered = self._write_stamp(conn, is_last=is_last)
                     if is_last:
                         return

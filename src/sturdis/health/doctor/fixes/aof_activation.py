@@ -122,9 +122,15 @@ class _AofEnabler:
         aof_path = Path(config["dir"], config.get("appenddirname", config["appendfilename"]))
         if config["appendonly"] == "yes":  # nothing is overwritten, so no file access is needed
             return EnableAofFacts(
-                self.target, is_on=True, place=str(aof_path), old=None, snapshot=None, free=None,
-                data=replies.get_int_field(info, "used_memory_dataset"), keys=_count_keys(info),
-            )  # fmt: skip
+                self.target,
+                is_on=True,
+                place=str(aof_path),
+                old=None,
+                snapshot=None,
+                free=None,
+                data=replies.get_int_field(info, "used_memory_dataset"),
+                keys=_count_keys(info),
+            )
         host = machine.inspect_server_host(info, config)
         if isinstance(host, NotVisible):
             raise self._inaccessible_dir_error(aof_path, host)

@@ -60,7 +60,9 @@ class EnableAofPlan:
     @property
     def outline(self) -> PlanSummary:
         """The summary shown before asking for confirmation."""
-        steps, notes, facts = [], [], self.facts
+        steps = []
+        notes = []
+        facts = self.facts
         if facts.old:
             steps.append(
                 f"Make a copy of {facts.old.path} ({human_bytes(facts.old.size)}). The server did "

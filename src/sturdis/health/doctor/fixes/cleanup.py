@@ -185,9 +185,11 @@ def free_memory(
 
 def _to_memory_share(part: PlannedDeletion) -> MemoryShare:
     if part.kind == "events":
-        what, count = f"events of {part.queue}", part.count + queues.TRIMMED_STREAM_LENGTH
+        what = f"events of {part.queue}"
+        count = part.count + queues.TRIMMED_STREAM_LENGTH
     else:
-        what, count = f"{part.kind} jobs of {part.queue}", part.count
+        what = f"{part.kind} jobs of {part.queue}"
+        count = part.count
     return MemoryShare(
         what=what,
         queue=part.queue,

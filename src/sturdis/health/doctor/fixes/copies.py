@@ -49,9 +49,12 @@ FALLBACK_MAJOR_VERSION = 5
 nothing is written."""
 
 READ_COMMANDS_BY_TYPE: dict[str, Command] = {
-    "string": ("GET",), "hash": ("HGETALL",), "set": ("SMEMBERS",),
-    "zset": ("ZRANGE", 0, -1, "WITHSCORES"), "list": ("LRANGE", 0, -1),
-}  # fmt: skip
+    "string": ("GET",),
+    "hash": ("HGETALL",),
+    "set": ("SMEMBERS",),
+    "zset": ("ZRANGE", 0, -1, "WITHSCORES"),
+    "list": ("LRANGE", 0, -1),
+}
 
 BATCH_SIZE = 1000
 """Maximum number of elements per command. Must be even, because some elements come in pairs."""

@@ -207,7 +207,8 @@ def heal_server(
     if why := server.check_pending_write():
         raise disk_failure_error(before, f"{why}. Nothing was changed", commands)
     agree(plan)
-    start, steps = time.monotonic(), ["rewrote the append-only file"]
+    start = time.monotonic()
+    steps = ["rewrote the append-only file"]
     if why := server.rewrite():
         raise disk_failure_error(before, why, commands)
     done(steps[0])

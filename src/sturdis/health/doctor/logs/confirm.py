@@ -49,7 +49,8 @@ class CurrentServerState(Struct, frozen=True):
 
     def was_started_during(self, tally: ErrorOccurrences) -> bool:
         """Return whether an error began before the server started and ended around that time."""
-        first, last = tally.first.time, tally.last.time
+        first = tally.first.time
+        last = tally.last.time
         if self.uptime is None or not (first and first.epoch and last and last.epoch):
             return False
         start = self.now - self.uptime

@@ -64,7 +64,8 @@ def normalize(name: str, content: Iterable[bytes]) -> tuple[LogFile, Iterable[by
     header = _find_csv_header(sample)
     if not (is_json or header or _is_newest_first(sample)):
         return LogFile(name), chain([head], chunks)
-    parts, size = [head], len(head)
+    parts = [head]
+    size = len(head)
     for chunk in chunks:
         parts.append(chunk)
         size += len(chunk)
@@ -141,7 +142,8 @@ def _parse_csv_entries(log_text: str, header_index: int, delimiter: str) -> LogE
 
 def _parse_json_entries(log_text: str) -> LogEntries | None:
     """Parse JSON documents into log entries, or return None if the text is not JSON."""
-    decoder, space = json.JSONDecoder(strict=False), re.compile(r"\S")
+    decoder = json.JSONDecoder(strict=False)
+    space = re.compile(r"\S")
     entries: list[str] = []
     position = 0
     while start := space.search(log_text, position):

@@ -83,7 +83,8 @@ def is_continuation(line: bytes) -> bool:
 
 def extract_record(line: bytes, following: bytes) -> bytes:
     """Return a line with the stack trace and the properties that follow it."""
-    lines, prefix = [line], extract_prefix(line)
+    lines = [line]
+    prefix = extract_prefix(line)
     for next_line in following.split(b"\n", MAX_RECORD_LINES)[:MAX_RECORD_LINES]:
         if prefix and extract_prefix(next_line) not in (prefix, b""):
             continue
@@ -104,7 +105,8 @@ def classify_by_context(error: bytes, preceding: bytes, following: bytes) -> Err
         preceding: The text before its first line.
         following: The text after its first line.
     """
-    prefix, length = extract_prefix(error), error.count(b"\n")
+    prefix = extract_prefix(error)
+    length = error.count(b"\n")
     before = [
         line
         for line in preceding.splitlines()[-MAX_RECORD_LINES:]
@@ -135,7 +137,8 @@ def mentions_redis(text: bytes) -> bool:
 
 def extract_address(error: bytes) -> str:
     """Return the address in the properties of a Node error; empty if there is none."""
-    host, port = _HOST_PROPERTY.search(error), _PORT_PROPERTY.search(error)
+    host = _HOST_PROPERTY.search(error)
+    port = _PORT_PROPERTY.search(error)
     if not host:
         return ""
     is_address = host[0].startswith(b"address")  # a name is looked up without its port

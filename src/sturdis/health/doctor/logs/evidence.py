@@ -86,7 +86,10 @@ def find_likely_causes(
 
     If no known fact supports a cause, the causes that are not ruled out are returned.
     """
-    remaining, supported_causes, opposing_facts, supporting_facts = [], [], [], []
+    remaining = []
+    supported_causes = []
+    opposing_facts = []
+    supporting_facts = []
     for cause in kind.causes:
         if objections := [name for name in cause.ruled_out_by if name in known]:
             opposing_facts += [] if cause.only_if_shown else objections

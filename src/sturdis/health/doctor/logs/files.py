@@ -44,9 +44,15 @@ _UNSUPPORTED_FORMATS = {
 """Maps magic-number patterns to format descriptions."""
 
 _READ_ERRORS = (
-    OSError, EOFError, zlib.error, lzma.LZMAError, zstandard.ZstdError, zipfile.BadZipFile,
-    tarfile.TarError, NotImplementedError,
-)  # fmt: skip
+    OSError,
+    EOFError,
+    zlib.error,
+    lzma.LZMAError,
+    zstandard.ZstdError,
+    zipfile.BadZipFile,
+    tarfile.TarError,
+    NotImplementedError,
+)
 
 UnpackedLogs = Iterator[tuple[str, Iterator[bytes]]]
 
@@ -96,7 +102,8 @@ def _decompress_zstd(file: BufferedReader) -> Iterator[bytes]:
     while pending or file.peek(1):
         frame = zstandard.ZstdDecompressor().decompressobj()
         while not frame.eof:
-            compressed, pending = pending or file.read(ZSTD_CHUNK_BYTES), b""
+            compressed = pending or file.read(ZSTD_CHUNK_BYTES)
+            pending = b""
             if not compressed:
                 raise EOFError("the compressed file is truncated")
             yield frame.decompress(compressed)

@@ -84,7 +84,8 @@ def diagnose_logs(
         for id_, occurrences in present.items()
     }
     current = [id_ for id_ in table if id_ in present and not comparisons[id_].is_over]
-    diagnoses, notes = [], [f"read {pluralize(scan.lines, 'line')} of logs"]
+    diagnoses = []
+    notes = [f"read {pluralize(scan.lines, 'line')} of logs"]
     moments: list[TimelineEntry] = []
     for kind in sorted(table.values(), key=lambda kind: bool(_find_causing_kinds(kind, current))):
         # A resolved error must not explain or suppress an ongoing error.
@@ -139,20 +140,24 @@ def _iter_timeline_events(
     error: str, occurrences: ErrorOccurrences, server: CurrentServerState | None
 ) -> Iterator[TimelineEntry]:
     """Yield an error's first and last occurrence, if their times can be converted to UTC."""
-    first, last = occurrences.first.time, occurrences.last.time
+    first = occurrences.first.time
+    last = occurrences.last.time
     if not (first and last):
         return
-    start, end = first.epoch, last.epoch
+    start = first.epoch
+    end = last.epoch
     if end is None and server and server.uptime is not None and len(last.readings) == 1:
         # Server logs have no time zone, but it can be inferred from the uptime if this line records
         # the most recent startup.
-        started, span = server.now - server.uptime, last.seconds_since(first) or 0
+        started = server.now - server.uptime
+        span = last.seconds_since(first) or 0
         offset = (started - last.readings[0] + TZ_TOLERANCE_SECONDS) % TZ_STEP_SECONDS
         if (
             error == _CRASH_LABELS[restarts.SERVER_RESTART_KIND]
             and offset <= 2 * TZ_TOLERANCE_SECONDS
         ):
-            start, end = started - span, started
+            start = started - span
+            end = started
     if start is None or end is None:
         return
     log = occurrences.last.log.name
@@ -241,7 +246,8 @@ def _build_diagnosis(
     advice_text = precautions.add_backup_steps(
         comparison.do or advice_text, commands if server else PLACEHOLDER_COMMANDS
     )
-    earlier_kinds, is_assumed = _find_causing_kinds(kind, other_kinds), kind.id not in scan.certain
+    earlier_kinds = _find_causing_kinds(kind, other_kinds)
+    is_assumed = kind.id not in scan.certain
     why = join_steps(
         UNATTRIBUTED_NOTE if is_assumed else "",
         SECONDARY_ERROR_NOTE if earlier_kinds else "",
@@ -250,11 +256,9 @@ def _build_diagnosis(
     )
     severity = kind.severity or Severity.MINOR
     if comparison.is_over:
-        severity, what, advice_text = (
-            Severity.MINOR,
-            RESOLVED_PREFIX + what,
-            join_steps(RESOLVED_ADVICE, advice_text),
-        )
+        severity = Severity.MINOR
+        what = RESOLVED_PREFIX + what
+        advice_text = join_steps(RESOLVED_ADVICE, advice_text)
     elif severity is Severity.CRITICAL and (earlier_kinds or is_assumed):
         severity = Severity.SERIOUS
     quotes = [_format_examples(occurrences, scan)] if occurrences.examples else []

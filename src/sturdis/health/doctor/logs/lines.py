@@ -146,7 +146,8 @@ class ErrorOccurrences:
         """Return the count, and the time and position of the first and last occurrence."""
 
         def describe(line: LogLine) -> str:
-            time, position = line.time, line.position(with_name=with_names)
+            time = line.time
+            position = line.position(with_name=with_names)
             return f"at {time.text} ({position})" if time else f"in {position}"
 
         if self.count == 1:

@@ -66,7 +66,9 @@ def merge_findings(
     of_log: Sequence[Diagnosis], of_server: Sequence[Diagnosis]
 ) -> tuple[Diagnosis, ...]:
     """Merge both lists. Duplicates keep the server finding's ID and combine their evidence."""
-    combined, log_only_findings, id_map = [*of_server], [], {}
+    combined = [*of_server]
+    log_only_findings = []
+    id_map = {}
     server_ids = {finding.id for finding in of_server}
     for log_finding in of_log:
         kind = log_finding.id.removeprefix("logs.")
@@ -104,14 +106,14 @@ def _is_same_problem(kind: str, log_finding: Diagnosis, server_finding: Diagnosi
 
 
 def _add_log_evidence(finding: Diagnosis, log_finding: Diagnosis, kind: str) -> Diagnosis:
-    why, advice = finding.why, finding.do
+    why = finding.why
+    advice = finding.do
     if kind == "wrong_password":  # only the log shows which client is refused
-        why, advice = f"{why}\n{log_finding.why}", join_steps(log_finding.do, advice)
+        why = f"{why}\n{log_finding.why}"
+        advice = join_steps(log_finding.do, advice)
     elif kind in _KINDS_WITH_EXTRA_ADVICE:
-        why, advice = (
-            f"{why}\nThe log also shows that {log_finding.what}.",
-            join_steps(advice, log_finding.do),
-        )
+        why = f"{why}\nThe log also shows that {log_finding.what}."
+        advice = join_steps(advice, log_finding.do)
     return replace(
         finding,
         severity=min(finding.severity, log_finding.severity, key=SEVERITY_ORDER.index),

@@ -40,7 +40,8 @@ def read_server_state(
         info = {} if isinstance(stats := read_counters(conn), Unavailable) else stats
         now, workers = time.time(), _list_workers(conn, diagnoses)
         if server.kind == "cluster":  # one node says nothing about the others
-            info, workers = {"cluster_enabled": "1"}, None
+            info = {"cluster_enabled": "1"}
+            workers = None
         settings: dict[str, str] = {}
         for reply in conn.call_all([("CONFIG", "GET", name) for name in SETTINGS]):
             settings.update(

@@ -46,7 +46,8 @@ def examine_logs(
         UsageError: `usage`: the log cannot be read; or an address or a rule is invalid.
     """
     rules = ignoring.parse(ignore).with_rules(spec.ignore if spec else ())
-    address, has_target = None, True
+    address = None
+    has_target = True
     if not isinstance(target, ClusterRequest):
         try:
             address = _get_explicit_address(locate(target, reads_only=True))
@@ -100,7 +101,8 @@ def _combine_reports(
     log_report: Diagnoses, server_report: Diagnoses, *, is_explicit: bool
 ) -> Diagnoses:
     if is_explicit:
-        all_findings, notes = merging.merge_findings(log_report.found, server_report.found), []
+        all_findings = merging.merge_findings(log_report.found, server_report.found)
+        notes = []
     else:
         all_findings = rank_diagnoses((*server_report.found, *log_report.found))
         notes = [

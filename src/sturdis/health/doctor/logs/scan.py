@@ -195,9 +195,15 @@ class _Scanner:
             self._record_clients(log, content)
             self._record_tail_activity(log, first_number, content)
         for errors_by_key in (
-            result.certain, result.unowned, result.unknown, result.of_bullmq,
-            result.of_application, result.of_server, self._codes.certain, self._codes.unowned,
-        ):  # fmt: skip
+            result.certain,
+            result.unowned,
+            result.unknown,
+            result.of_bullmq,
+            result.of_application,
+            result.of_server,
+            self._codes.certain,
+            self._codes.unowned,
+        ):
             for occurrences in errors_by_key.values():
                 occurrences.update_bounds()
 
@@ -273,10 +279,8 @@ class _Scanner:
         headline = error.partition("\n")[0].lower().encode(errors="replace")
         if thrower == "bullmq":
             record_occurrence(self._result.certain, "thrown", line)
-            errors_by_key, key = (
-                self._result.of_bullmq,
-                unrecognized_errors.build_masked_signature(error),
-            )
+            errors_by_key = self._result.of_bullmq
+            key = unrecognized_errors.build_masked_signature(error)
         elif thrower == "client" or error_attribution.classify_by_text(headline, "") == "redis":
             self._count_unknown(line, re.sub(rb"^(?:\[[^]]*\] *|[\w.]*error: )*", b"", headline))
             return
@@ -328,7 +332,8 @@ class _Scanner:
         self, block: LogBlock, line: LogLine, match: re.Match[bytes], message: MessageTemplate
     ) -> bool:
         """Count a message if it is or may be about Redis, and return whether it was counted."""
-        kind, is_code = message.kind, message.origin == "codes"
+        kind = message.kind
+        is_code = message.origin == "codes"
         if self._last_line_by_kind.get(kind.id) == line.number:
             return True
         if occurrences := self._match_cache.get((message, match[0])):
@@ -436,7 +441,8 @@ class _Scanner:
         Confirmed Redis errors take precedence over errors that do not mention a service. Within
         each group, full messages take precedence over bare error codes.
         """
-        result, codes = self._result, self._codes
+        result = self._result
+        codes = self._codes
         result.certain |= self._restarts.find_crash_loops()
         # The server logs some harmless errors once per startup.
         starts = result.certain["ready"].count if "ready" in result.certain else 0
@@ -487,7 +493,9 @@ def _locate_matches(
     log: LogFile, block: LogBlock, matches: Iterable[_Match]
 ) -> Iterator[tuple[LogLine, re.Match[bytes], MessageTemplate | None]]:
     """Yield each match that starts in the block with its line, by offset and longest first."""
-    content, number, previous = block.text, block.line, 0
+    content = block.text
+    number = block.line
+    previous = 0
     for match, message in sorted(matches, key=lambda pair: (pair[0].start(), -pair[0].end())):
         offset = match.start()
         if offset >= block.end:
@@ -499,7 +507,8 @@ def _locate_matches(
         end = content.find(b"\n", offset, offset + LOOKAHEAD_BYTES)
         if end < 0:
             end = offset + LOOKAHEAD_BYTES
-        after, following = content[offset:end], content[end + 1 : offset + LOOKAHEAD_BYTES]
+        after = content[offset:end]
+        following = content[end + 1 : offset + LOOKAHEAD_BYTES]
         yield (
             LogLine(
                 log=log,

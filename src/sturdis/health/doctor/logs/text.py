@@ -59,7 +59,9 @@ class LogBlock(Struct, frozen=True):
 
 def iter_blocks(chunks: Iterable[bytes]) -> Iterator[LogBlock]:
     """Yield a log in blocks that end at a line break, unless a line is longer than a block."""
-    pending, lookbehind, line = bytearray(), b"", 1
+    pending = bytearray()
+    lookbehind = b""
+    line = 1
     for chunk in chunks:
         pending += chunk
         while len(pending) >= BLOCK_SIZE + LOOKAHEAD_BYTES:

@@ -168,10 +168,8 @@ def _find_recovery_on_server(
     activity: TailActivity,
     server: CurrentServerState,
 ) -> str:
-    age, required_seconds = (
-        get_min_age(last, server.now),
-        _get_required_quiet_time(kind, occurrences),
-    )
+    age = get_min_age(last, server.now)
+    required_seconds = _get_required_quiet_time(kind, occurrences)
     uptime = server.uptime
     if kind.id in SERVER_EVENTS and age and uptime and min(age, uptime) >= required_seconds:
         return f"the server has been running for {format_duration(uptime)}"

@@ -88,7 +88,8 @@ _CONTROL_FLOW = re.compile(r"bullmq:(?:movedTo|rateLimit)|\b(?:Delayed|WaitingCh
 @lru_cache(maxsize=64)
 def _parse_line(line: bytes) -> tuple[str, str]:
     """Return a line's text without prefix, time and JSON, and its level if the JSON has one."""
-    content, level = line.decode(errors="replace"), ""
+    content = line.decode(errors="replace")
+    level = ""
     for _layer in range(3):  # Docker's JSON may hold the application's JSON
         content = _ANSI_COLOR_PATTERN.sub("", content).rstrip()
         if preamble := _PREAMBLE.match(content):

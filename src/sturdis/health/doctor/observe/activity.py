@@ -62,7 +62,8 @@ def track_reconnects(
         ):
             break
         clock.sleep(CLIENT_POLL_SECONDS)
-        latest, now = look(), time.monotonic()
+        latest = look()
+        now = time.monotonic()
     return list(reconnects.values())
 
 
@@ -90,7 +91,8 @@ class DisconnectTracker:
 
     def poll(self) -> None:
         """List the connections once."""
-        clients, now = self._list_clients(), time.monotonic()
+        clients = self._list_clients()
+        now = time.monotonic()
         if isinstance(clients, Unavailable):
             return
         named_clients = {client.address: client for client in clients if client.name}

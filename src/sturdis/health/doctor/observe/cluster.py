@@ -218,7 +218,8 @@ class ClusterObserver:
         pod = self.cluster.get(deployment.pod)
         node = self._get_node(pod)
         is_unresponsive = isinstance(node, dict) and nodes.has_stopped_reporting(node)
-        container, kubelet_error = deployment.container, ""
+        container = deployment.container
+        kubelet_error = ""
         is_running = pod is not None and _is_running(pod, container)
         if is_running and not is_unresponsive:
             kubelet_error = reachability.probe_kubelet(self.cluster, deployment.pod, container)

@@ -138,9 +138,15 @@ def _inspect_single_file(
         "" if is_live else f"{legacy_formats.build_server_check_advice(contents)}\n  {command}",
     )
     return DataFiles(
-        folder=str(folder), is_live=is_live, problems=tuple(state.problems), torn=state.torn, unread=state.unread,
-        wrong_bytes=state.wrong_bytes, conversion=command, notes=(*state.notes, note),
-    )  # fmt: skip
+        folder=str(folder),
+        is_live=is_live,
+        problems=tuple(state.problems),
+        torn=state.torn,
+        unread=state.unread,
+        wrong_bytes=state.wrong_bytes,
+        conversion=command,
+        notes=(*state.notes, note),
+    )
 
 
 def inspect_aof(
@@ -193,9 +199,16 @@ def _inspect_aof_once(folder: Path, aof_dir: Path, *, is_live: bool, seconds: fl
             raise _FilesReplacedError
     problems = tuple(state.problems)
     return DataFiles(
-        folder=str(folder), is_live=is_live, problems=problems, torn=state.torn, unread=state.unread, stale=stale_paths, stale_bytes=size,
-        wrong_bytes=state.wrong_bytes, notes=state.notes,
-    )  # fmt: skip
+        folder=str(folder),
+        is_live=is_live,
+        problems=problems,
+        torn=state.torn,
+        unread=state.unread,
+        stale=stale_paths,
+        stale_bytes=size,
+        wrong_bytes=state.wrong_bytes,
+        notes=state.notes,
+    )
 
 
 def _read_manifest_bytes(aof_dir: Path) -> bytes:

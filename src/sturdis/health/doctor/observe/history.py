@@ -301,7 +301,8 @@ def _parse_job(
     fields = {name: value or b"" for name, value in zip(JOB_FIELDS, as_array(values), strict=False)}
     if len(fields) < len(JOB_FIELDS) or not fields["timestamp"]:
         return None
-    options, ttl = _parse_options(fields["opts"]), parse_pttl(expiry)
+    options = _parse_options(fields["opts"])
+    ttl = parse_pttl(expiry)
     error = as_text(fields["failedReason"])
     return SampledJob(
         job,

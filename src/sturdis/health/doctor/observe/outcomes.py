@@ -143,7 +143,8 @@ def add_outcomes(
 
 def add_sizes_and_schedulers(link: RedisConnection, sample: QueueSamples) -> QueueSamples:
     """Add the largest field of the first job in each state, and the next schedulers."""
-    history, queue = sample.history, sample.queue
+    history = sample.history
+    queue = sample.queue
     if history is None:
         return sample
     states = (history.active, history.waiting, history.delayed, history.completed, history.failed)
@@ -163,7 +164,8 @@ def add_sizes_and_schedulers(link: RedisConnection, sample: QueueSamples) -> Que
 
 def _add_stall_evidence(link: RedisConnection, sample: QueueSamples) -> QueueSamples:
     """Add the lock holders of active jobs, and all events if jobs stalled recently."""
-    history, queue = sample.history, sample.queue
+    history = sample.history
+    queue = sample.queue
     if history is None:
         return sample
     if len(history.active) >= MIN_PATTERN_JOBS:

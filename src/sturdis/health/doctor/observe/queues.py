@@ -129,9 +129,14 @@ def search(
     """
     sample = providers.sample_size(link.address, budget.clamp_page_size(link, KEY_SAMPLE_SIZE))
     return search_queues(
-        link, sample=sample, seconds=seconds, look_seconds=SNAPSHOT_TIMEOUT_SECONDS, late_ms=OVERDUE_MS,
-        one_node=True, known=known,
-    )  # fmt: skip
+        link,
+        sample=sample,
+        seconds=seconds,
+        look_seconds=SNAPSHOT_TIMEOUT_SECONDS,
+        late_ms=OVERDUE_MS,
+        one_node=True,
+        known=known,
+    )
 
 
 def find_queues(link: RedisConnection) -> list[FoundQueues]:
@@ -310,7 +315,8 @@ def _iter_samples(
         yield [*stable_samples, *samples]
         stable_samples += [pair for pair in samples if not pair.needs_another_sample]
         before = {pair.queue: pair.after for pair in samples if pair.needs_another_sample}
-        timed_queues, started_at = list(before), now
+        timed_queues = list(before)
+        started_at = now
 
 
 def _resample(
@@ -398,17 +404,14 @@ def _read_failure_stats(
         ("HGET", queue.key(job), "failedReason")
         for queue, (job, _at) in zip(names, last_failures, strict=False)
     ]
-    reasons, latest = (
-        iter(budget.call_all(link, reads)),
-        events.read_latest_events(link, names, FAILURE_RATE_EVENT_COUNT),
-    )
+    reasons = iter(budget.call_all(link, reads))
+    latest = events.read_latest_events(link, names, FAILURE_RATE_EVENT_COUNT)
     failures = {}
     for candidate, (_job, failed_ms) in zip(failing, last_failures, strict=True):
-        reason, kinds = (
-            next(reasons, None),
-            Counter(event.kind for event in next(latest, None) or ()),
-        )
-        failed, finished = kinds["failed"], kinds["failed"] + kinds["completed"]
+        reason = next(reasons, None)
+        kinds = Counter(event.kind for event in next(latest, None) or ())
+        failed = kinds["failed"]
+        finished = kinds["failed"] + kinds["completed"]
         if finished < MIN_FAILED_JOBS:  # too few events, so fall back to the all-time job counts
             failed = candidate.counts["failed"]
             finished = max(candidate.counter, failed + candidate.counts.get("completed", 0))
@@ -536,7 +539,9 @@ def _sample_jobs(
     jobs: Mapping[Queue, Sequence[str]],
 ) -> dict[Queue, QueueSample]:
     """Sample jobs from several queues. `jobs` contains the IDs found so far."""
-    samples, active_jobs, all_jobs = [], [], []
+    samples = []
+    active_jobs = []
+    all_jobs = []
     ends = providers.sample_size(link.address, WAITING_SAMPLE_SIZE)
     replies = execute_batches(link, (_build_job_commands(queue, ends) for queue in jobs))
     for queue, (*lists, stalled_check, counter) in zip(jobs, replies, strict=True):

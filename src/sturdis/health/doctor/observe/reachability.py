@@ -106,7 +106,8 @@ def evaluate_probes(
 
 
 def _probe_exporter(cluster: Cluster, spec: Spec, pod: Manifest) -> bool | Unavailable:
-    name, port = pod["metadata"]["name"], workload.exporter_port(spec)
+    name = pod["metadata"]["name"]
+    port = workload.exporter_port(spec)
     path = f"/api/v1/namespaces/{spec.namespace}/pods/{name}:{port}/proxy/metrics"
     try:
         cluster.proxy_get(path, seconds=EXPORTER_TIMEOUT_SECONDS)

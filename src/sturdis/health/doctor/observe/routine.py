@@ -60,7 +60,8 @@ class DoctorSession:
         repeats: bool = True,
         guide: QueueSelector | None = None,
     ) -> None:
-        self.repeats, self.guide = repeats, guide
+        self.repeats = repeats
+        self.guide = guide
         self.checks_all_keys = False
         """Whether the next run checks all keys, time permitting, instead of a sample."""
         self.known = KnownQueues(1000 * OVERDUE_SECONDS) if repeats else None

@@ -101,7 +101,8 @@ def _sample_queues(
     KeyCheck | Unavailable,
 ]:
     """Examine all queues, or only the queues selected by `watch`."""
-    selector, repeats = routine.guide, routine.repeats
+    selector = routine.guide
+    repeats = routine.repeats
     scope = selector.focus(link, snapshot) if selector else None
     names = scope.queues if scope and search.is_glance else None
     check, memory = observe_queues.check_sample(link, search, names, routine)
@@ -130,7 +131,8 @@ def _sample_activity(
         return before
     if before.get("loading") == "1":
         return Unavailable(_LOADING_MESSAGE)
-    started_at, read_at = time.monotonic(), time.time()
+    started_at = time.monotonic()
+    read_at = time.time()
     clients = partial(list_clients, link)
     earlier = clients()
     if not routine.repeats:
@@ -144,10 +146,8 @@ def _sample_activity(
         coverage = failed_search_coverage(search)
         interval.wait()
     else:
-        coverage, snapshot = (
-            search.coverage,
-            MasterSnapshot(read_at, before, earlier, search.queues),
-        )
+        coverage = search.coverage
+        snapshot = MasterSnapshot(read_at, before, earlier, search.queues)
         queues, memory, check = _sample_queues(
             link, search, snapshot, interval=interval, routine=routine
         )
@@ -188,7 +188,9 @@ class _SampleInterval:
     def __init__(
         self, link: RedisConnection, seconds: float, turns: Callable[[], int | None]
     ) -> None:
-        self._link, self._seconds, self._count_fsync_waits = link, seconds, turns
+        self._link = link
+        self._seconds = seconds
+        self._count_fsync_waits = turns
         self.disk_samples: list[DiskSample] = []
         self.load: ServerLoadSample | None = None
         self.has_waited = False
@@ -227,17 +229,20 @@ class _SampleInterval:
 
     def wait(self) -> None:
         """Wait between two samples, measuring disk and load unless the load is already known."""
-        link, self.has_waited = self._link, True
+        link = self._link
+        self.has_waited = True
         if self.load is not None:
             for _ in self._ticks():
                 pass
             return
-        started_at, before = time.monotonic(), read_counters(link)
+        started_at = time.monotonic()
+        before = read_counters(link)
         for _ in self._ticks():
             # Metered services expose no disk statistics.
             if not providers.is_billed_per_command(link.address):
                 self.disk_samples.append(_sample_disk(link, self._count_fsync_waits))
-        after, seconds = read_counters(link), time.monotonic() - started_at
+        after = read_counters(link)
+        seconds = time.monotonic() - started_at
         if not (isinstance(before, Unavailable) or isinstance(after, Unavailable)):
             self.load = ServerLoadSample(
                 seconds, before, after, observe_activity.read_slow_commands(link, after)
@@ -338,7 +343,8 @@ def _find_default_user_denials(
 def _parse_denial(entry: Sequence[Reply], users: Sequence[str]) -> AclDenial:
     fields = dict(zip(map(as_text, entry[::2]), map(as_text, entry[1::2]), strict=False))
     client_info = infos.parse_subfields(fields.get("client-info", ""), between=" ")
-    user, age = fields.get("username", ""), fields.get("age-seconds", "").partition(".")[0]
+    user = fields.get("username", "")
+    age = fields.get("age-seconds", "").partition(".")[0]
     return AclDenial(
         reason=fields.get("reason", ""),
         name=fields.get("object", ""),
@@ -438,7 +444,8 @@ def inspect_server(
         AccessError: The server refuses the credentials.
     """
     routine = routine or DoctorSession(repeats=False)
-    address, local_server = server.address, server.running
+    address = server.address
+    local_server = server.running
     folder = Path(local_server.at.data) if local_server else None
     facts = RedisTarget(
         address,

@@ -101,7 +101,8 @@ def _evaluate_stall_recovery(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> tuple[Severity, str, str]:
     """Return whether a worker will recover the stalled jobs: severity, reason and advice."""
-    workers, check_ttl = activity.get_workers(queue.queue), queue.standstill.checked
+    workers = activity.get_workers(queue.queue)
+    check_ttl = queue.standstill.checked
     library = detect_library(queue, activity)
     oldest = max((math.inf if worker.age is None else worker.age for worker in workers), default=0)
     if check_ttl is not None and check_ttl > LONG_LOCK_SECONDS:
@@ -193,10 +194,8 @@ def _diagnose_stale_locks(
     if not long_locked_jobs or isinstance(activity.clients, Unavailable):
         return
     named_workers = activity.get_workers(queue.queue)
-    workers, uptime = (
-        named_workers or activity.workers.get("", ()),
-        activity.get_info_number("uptime_in_seconds"),
-    )
+    workers = named_workers or activity.workers.get("", ())
+    uptime = activity.get_info_number("uptime_in_seconds")
     leads = {job: _compute_fetch_lead(job, history, workers, uptime) for job in long_locked_jobs}
     # Ages are whole seconds, so a replacement that starts at once looks like the first worker.
     is_certain = any(lead > 1 for lead in leads.values())

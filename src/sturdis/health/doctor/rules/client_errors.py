@@ -156,7 +156,8 @@ def _diagnose_rising_errors(
 
 def describe_rising_errors(activity: ServerActivity) -> dict[str, str]:
     """Describe each error count that rose while doctor itself sent nothing but INFO."""
-    load, rates = activity.load, {}
+    load = activity.load
+    rates = {}
     for name in load.after if load else ():
         code = name.removeprefix("errorstat_")
         if load and code != name:
@@ -170,7 +171,8 @@ def describe_rising_errors(activity: ServerActivity) -> dict[str, str]:
 
 def _diagnose_other_errors(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield a diagnosis if BullMQ's commands get an error that has no rule of its own."""
-    load, rates = activity.load, describe_rising_errors(activity)
+    load = activity.load
+    rates = describe_rising_errors(activity)
     others = [
         rate for code, rate in rates.items() if code not in (*ADVICE_BY_ERROR, *HANDLED_ERROR_CODES)
     ]
@@ -328,7 +330,8 @@ def _diagnose_missing_password(activity: ServerActivity) -> Iterator[Diagnosis]:
     if total < MIN_REPEATED_ERRORS:
         return
     if count > 0:
-        severity, what = Severity.CRITICAL, "clients are refused: they are not sending a password"
+        severity = Severity.CRITICAL
+        what = "clients are refused: they are not sending a password"
         evidence = _format_error_rate(activity, "NOAUTH", count)
     elif not _has_bullmq_client(activity):  # A client in backoff may miss both samples.
         severity = Severity.SERIOUS
@@ -371,9 +374,11 @@ def _diagnose_wrong_password(
         evidence = _format_error_rate(activity, "WRONGPASS", count)
     else:
         return
-    cause, advice = "wrong username or password, or the user is disabled", SET_CREDENTIALS_ADVICE
+    cause = "wrong username or password, or the user is disabled"
+    advice = SET_CREDENTIALS_ADVICE
     if repeated_denials and all(denial.is_user_missing for denial in repeated_denials):
-        cause, advice = "the user does not exist on the server", ADD_USER_ADVICE
+        cause = "the user does not exist on the server"
+        advice = ADD_USER_ADVICE
     elif repeated_denials and all(denial.user for denial in repeated_denials):
         cause = "wrong password, or the user is disabled"
     is_critical = bool(count) or not _has_bullmq_client(activity)

@@ -168,7 +168,8 @@ def describe_missed_failover(queue: QueueSamples, activity: ServerActivity) -> s
     `master_replid2` is set after a promotion, but also after a master's restart. REPLICAOF in the
     command statistics, or a replica that connected well after the start, indicates a promotion.
     """
-    info, history = activity.after, queue.history
+    info = activity.after
+    history = queue.history
     was_replica = bool({"cmdstat_replicaof", "cmdstat_slaveof"} & info.keys())
     has_former_id = bool(info.get("master_replid2", "").strip("0"))
     replicas = [
@@ -205,7 +206,8 @@ def has_no_blocking_reads(activity: ServerActivity) -> bool:
 
 def report_missing_producers(activity: ServerActivity) -> Iterator[str]:
     """Yield a note if workers are idle and no producer seems to be connected."""
-    queues, clients = activity.visible_queues, activity.visible_clients
+    queues = activity.visible_queues
+    clients = activity.visible_clients
     worker_queues = [queue for queue in queues if activity.get_workers(queue.queue)]
     # Bull uses the same connection to add and process jobs.
     if any(queue.after.is_bull for queue in worker_queues):

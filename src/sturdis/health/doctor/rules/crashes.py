@@ -44,10 +44,8 @@ def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
     """Return a diagnosis if workers are exiting repeatedly and jobs are affected."""
     if activity.repeats or queue.after.is_paused:
         return None
-    history, evidence = (
-        queue.history or RecentQueueHistory(),
-        list(_iter_crash_evidence(queue, activity)),
-    )
+    history = queue.history or RecentQueueHistory()
+    evidence = list(_iter_crash_evidence(queue, activity))
     if not evidence:
         return None
     if waiting := queue.after.waiting:
@@ -126,10 +124,8 @@ def _has_affected_jobs(queue: QueueSamples) -> bool:
 
 
 def _iter_crash_evidence(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
-    holders, exits = (
-        _find_abandoned_locks(queue, activity),
-        find_short_lived_workers(queue, activity),
-    )
+    holders = _find_abandoned_locks(queue, activity)
+    exits = find_short_lived_workers(queue, activity)
     # A worker whose blocking read times out replaces only that connection.
     if len(exits) > 1 and _has_affected_jobs(queue) and not activity.reconnects:
         longest = max(connection.opened - connection.closed for connection in exits)

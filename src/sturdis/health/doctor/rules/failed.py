@@ -77,7 +77,8 @@ def _format_note(queue: QueueSamples, groups: Sequence[FailureGroup], commands: 
 
 def _has_unknown_outcomes(queue: QueueSamples) -> bool:
     """Return whether jobs may have failed and left neither a hash nor an event."""
-    after, history = queue.after, queue.history or RecentQueueHistory()
+    after = queue.after
+    history = queue.history or RecentQueueHistory()
     if not queue.is_examined or after.events:
         return False
     has_removed_jobs = all(

@@ -137,10 +137,12 @@ def diagnose_blocked_schedulers(
     Return the diagnoses and any problems that they do not fully explain.
     """
     by_kind = {problem.kind: problem for problem in problems}
-    lost, stopped = by_kind.get(ProblemKind.JOB_LOST), by_kind.get(ProblemKind.SCHEDULER_STOPPED)
+    lost = by_kind.get(ProblemKind.JOB_LOST)
+    stopped = by_kind.get(ProblemKind.SCHEDULER_STOPPED)
     if lost is None or stopped is None:
         return [], list(problems)
-    jobs, names = [], set()
+    jobs = []
+    names = set()
     for job in filter(is_scheduled, lost.examples):
         owner = job.partition(":")[2].rpartition(":")[0]  # repeat:SCHEDULER:TIME
         labels = f"{owner} (", f"{owner}: "
@@ -229,7 +231,8 @@ def diagnose_idle_groups(
     has_workers = bool(activity.get_workers(queue.queue)) or queue.after.is_checked
     if has_workers and not maxed:
         return
-    evidence, causes = f"{_format_evidence(problem)}. No job is active", []
+    evidence = f"{_format_evidence(problem)}. No job is active"
+    causes = []
     if not has_workers:
         evidence += ". No worker is connected"
         causes.append("the queue's workers have stopped")

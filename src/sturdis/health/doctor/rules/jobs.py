@@ -52,7 +52,7 @@ __all__ = [
     "MAX_IDS_SHOWN",
     "collect_queue_notes",
     "diagnose_queues",
-]  # fmt: skip
+]
 
 CRASH_SYMPTOMS = ("workers.none", "workers.idle", "workers.busy", "jobs.stalled")
 """Findings whose advice is to start or restart workers, which does not help in a crash loop."""

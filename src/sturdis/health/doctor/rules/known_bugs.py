@@ -25,7 +25,8 @@ MAX_BUGS_SHOWN = 2
 
 def add_known_bugs(found: Diagnosis, queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
     """Add the known bugs that may have caused a diagnosis, and the version that fixes them."""
-    symptoms, version = list(_iter_symptoms(found, queue, activity)), queue.after.release
+    symptoms = list(_iter_symptoms(found, queue, activity))
+    version = queue.after.release
     if not symptoms or detect_library(queue, activity).client == "python":
         return found  # the known bugs are in BullMQ for Node
     # BullMQ ports use their own version numbers.

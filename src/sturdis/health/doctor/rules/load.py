@@ -38,61 +38,70 @@ class ExpensiveFeature(NamedTuple):
 
 EXPENSIVE_FEATURES: Sequence[ExpensiveFeature] = (
     ExpensiveFeature(
-        ("linsert", "lindex"), ("waiting", "paused"),
+        ("linsert", "lindex"),
+        ("waiting", "paused"),
         "Bull and BullMQ 1 to 3 scan the waiting list to insert a job with a priority.",
         "add jobs without a priority, or upgrade to BullMQ 4 or later, which keeps prioritized "
         "jobs in a sorted set",
     ),
     ExpensiveFeature(
-        ("lrem",), ("waiting", "paused", "active"),
+        ("lrem",),
+        ("waiting", "paused", "active"),
         "job.remove() and job.changePriority() search the waiting list on every call.",
         "have the processor skip unwanted jobs instead of removing them, and reduce the backlog",
     ),
     ExpensiveFeature(
-        ("lpos", "lrange"), ("waiting", "paused", "active"),
+        ("lpos", "lrange"),
+        ("waiting", "paused", "active"),
         "job.getState(), getJobs() and clean() read the waiting list. Dashboards often call them.",
         "pass a start and end index to getJobs(), and listen for events instead of polling "
         "getState()",
     ),
     ExpensiveFeature(
-        ("zrange", "zrevrange", "zrangebyscore", "hgetall"), ("completed", "failed", "delayed"),
+        ("zrange", "zrevrange", "zrangebyscore", "hgetall"),
+        ("completed", "failed", "delayed"),
         "Methods such as getJobs() and clean() read every job in their range, including its data.",
         "pass a start and end index to getJobs(), pass a limit to clean(), and keep fewer finished "
         "jobs",
     ),
     ExpensiveFeature(
-        ("smembers", "sscan", "hscan"), ("waiting-children",),
+        ("smembers", "sscan", "hscan"),
+        ("waiting-children",),
         "getDependencies() and getChildrenValues() read all children of a parent job.",
         "call getDependenciesCount() instead, or give each parent fewer children",
     ),
     ExpensiveFeature(
-        ("hset", "hmset", "xadd", "xread", "publish"), (),
+        ("hset", "hmset", "xadd", "xread", "publish"),
+        (),
         "Job data, results or progress values are large. Results and progress are also sent as "
         "events.",
         "store large values outside Redis, and put only a reference in the job",
     ),
     ExpensiveFeature(
-        ("keys",), (),
+        ("keys",),
+        (),
         "KEYS scans every key on the server, including all jobs. Dashboards and cache libraries "
         "often call it.",
         "change the client that calls KEYS to use SCAN, configure it with the queue names, or stop "
         "it",
     ),
     ExpensiveFeature(
-        ("client|list",), (),
+        ("client|list",),
+        (),
         "getWorkers() lists every connection to the server.",
         "call getWorkers() less often",
     ),
-)  # fmt: skip
+)
 
 SLOW_SCRIPT_FEATURE = ExpensiveFeature(
-    ("eval", "evalsha"), ("waiting", "paused", "delayed", "completed", "failed"),
+    ("eval", "evalsha"),
+    ("waiting", "paused", "delayed", "completed", "failed"),
     "A single script is handling a large number of jobs, or one very large job. This happens with "
     "clean() without a limit, drain(), obliterate() and getJobs(), and right after a retention "
     "limit is lowered.",
     "pass a limit of 1000 to clean(), pass a range to getJobs(), and store large values outside "
     "Redis",
-)  # fmt: skip
+)
 
 BUSY_CPU_SHARE = 0.25
 """Fraction of one core at which the server counts as busy. Redis runs commands on one thread."""
@@ -133,10 +142,8 @@ def compute_command_costs(load: ServerLoadSample) -> dict[str, CommandLoad]:
     by_command = {}
     for field, value in load.after.items():
         if field.startswith("cmdstat_"):
-            old, new = (
-                replies.parse_subfields(load.before.get(field, "")),
-                replies.parse_subfields(value),
-            )
+            old = replies.parse_subfields(load.before.get(field, ""))
+            new = replies.parse_subfields(value)
             calls = replies.get_int_field(new, "calls") - replies.get_int_field(old, "calls")
             usec = replies.get_int_field(new, "usec") - replies.get_int_field(old, "usec")
             if calls > 0:
@@ -254,7 +261,8 @@ def _diagnose_busy_polling(
     load: ServerLoadSample, costs: Mapping[str, CommandLoad], activity: ServerActivity
 ) -> Diagnosis | None:
     fetches = max(_count_calls(costs, "rpoplpush"), _count_calls(costs, *WORKER_BLOCKING_COMMANDS))
-    rate, readers = fetches / load.seconds, _count_readers(activity)
+    rate = fetches / load.seconds
+    readers = _count_readers(activity)
     if (
         not readers
         or rate < max(BUSY_POLL_RATE, BUSY_POLL_RATE_PER_WORKER * readers)
@@ -299,7 +307,8 @@ def _diagnose_expensive_command(
     if not candidates:
         return None
     name, feature = max(candidates, key=lambda pair: costs[pair[0]].seconds)
-    share, longest_queue = compute_cpu_share(load), _find_longest_queue(feature, activity)
+    share = compute_cpu_share(load)
+    longest_queue = _find_longest_queue(feature, activity)
     calls, seconds = costs[name]
     cpu_seconds = share * load.seconds
     if longest_queue:  # Returning the list takes a script several times longer.

@@ -221,10 +221,8 @@ def _suggest_growth_limits(share: MemoryShare, activity: ServerActivity) -> Iter
 def _diagnose_fragmentation(
     activity: ServerActivity, commands: Commands, *, is_managed: bool
 ) -> Iterator[Diagnosis]:
-    used, resident = (
-        activity.get_info_number("used_memory"),
-        activity.get_info_number("used_memory_rss"),
-    )
+    used = activity.get_info_number("used_memory")
+    resident = activity.get_info_number("used_memory_rss")
     if (
         not used
         or resident - used < MIN_FRAGMENTED_BYTES

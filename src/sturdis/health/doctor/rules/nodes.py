@@ -140,16 +140,12 @@ def _build_hung_diagnosis(
         f"jobs in {names} were being processed until {node} stopped responding {format_duration(down_seconds)} "
         "ago. No worker is waiting for jobs or checking for stalled jobs now"
     )
-    severity, advice = (
-        Severity.CRITICAL,
-        "restart the workers and the producers. The jobs are intact",
-    )
+    severity = Severity.CRITICAL
+    advice = "restart the workers and the producers. The jobs are intact"
     if (uptime := activity.get_info_number("uptime_in_seconds")) <= MAX_RECONNECT_SECONDS:
         evidence += f". The server started {uptime}s ago"
-        severity, advice = (
-            Severity.SERIOUS,
-            f"if they have not reconnected within {MAX_RECONNECT_SECONDS}s, {advice}",
-        )
+        severity = Severity.SERIOUS
+        advice = f"if they have not reconnected within {MAX_RECONNECT_SECONDS}s, {advice}"
     return Diagnosis(
         id="clients.hung",
         severity=severity,
@@ -175,7 +171,8 @@ def _get_seconds_not_ready(deployment: DeploymentFacts, node: Manifest) -> float
 
 
 def _diagnose_unresponsive_node(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
-    name, pod = node["metadata"]["name"], _pod_name(deployment)
+    name = node["metadata"]["name"]
+    pod = _pod_name(deployment)
     if deployment.answers is True:
         return Diagnosis(
             id="node.kubelet",
@@ -250,7 +247,8 @@ def _diagnose_unreachable_node(deployment: DeploymentFacts, name: str) -> Diagno
 
 
 def _diagnose_unhealthy_node(node: Manifest) -> Diagnosis:
-    name, condition = node["metadata"]["name"], get_ready_condition(node)
+    name = node["metadata"]["name"]
+    condition = get_ready_condition(node)
     return Diagnosis(
         id="node.unwell",
         severity=Severity.SERIOUS,
@@ -278,13 +276,12 @@ def _diagnose_leftover_taint(deployment: DeploymentFacts, name: str) -> Diagnosi
 def describe_node_outage(deployment: DeploymentFacts, node: Manifest) -> str:
     """Describe how long a node has been unresponsive and when it last sent a heartbeat."""
     condition = get_ready_condition(node)
-    transition_time, seconds = (
-        condition.get("lastTransitionTime"),
-        _get_seconds_not_ready(deployment, node),
-    )
+    transition_time = condition.get("lastTransitionTime")
+    seconds = _get_seconds_not_ready(deployment, node)
     if seconds is None:
         return "the node has never reported its status"
-    last, message = condition.get("lastHeartbeatTime", "never"), condition.get("message", "")
+    last = condition.get("lastHeartbeatTime", "never")
+    message = condition.get("message", "")
     reason = f": {message.removesuffix('.')}" if message else ""
     return f"not ready for {format_duration(seconds)} (since {transition_time}){reason}. Last heartbeat: {last}"
 
@@ -408,7 +405,8 @@ def plan_node_off(
     _reject_running_node(named.name, node, deployment, is_pod_on_node=is_pod_on_node)
     warnings = () if is_pod_on_node else (_format_volume_warning(named.name, deployment),)
     if is_pod_on_node and isinstance(deployment.answers, Unavailable):
-        name, why = _pod_name(deployment), deployment.answers.reason
+        name = _pod_name(deployment)
+        why = deployment.answers.reason
         warnings = (f"could not check pod {name}, so it may still be running: {why}",)
     return NodeOffPlan(
         node=named.name,
@@ -443,7 +441,8 @@ def _require_node(requested_node: RequestedNode, commands: Commands) -> Manifest
 def _reject_running_node(
     name: str, node: Manifest, deployment: DeploymentFacts, *, is_pod_on_node: bool
 ) -> None:
-    condition, why = get_ready_condition(node), ""
+    condition = get_ready_condition(node)
+    why = ""
     if is_ready(node):
         why = f"the node is Ready, and last reported at {condition.get('lastHeartbeatTime')}"
     elif not has_stopped_reporting(node):
@@ -488,7 +487,8 @@ def _format_volume_warning(name: str, deployment: DeploymentFacts) -> str:
 
 
 def _pod_name(deployment: DeploymentFacts) -> str:
-    pod, owner = deployment.state.pod, deployment.state.stateful_set
+    pod = deployment.state.pod
+    owner = deployment.state.stateful_set
     if pod is not None:
         return str(pod["metadata"]["name"])
     return f"{owner['metadata']['name']}-0" if owner else "of this deployment"

@@ -170,7 +170,8 @@ def _has_recovered(history: RecentQueueHistory, fault_ages: Sequence[float]) -> 
 
 def has_stopped_failing(queue: QueueSamples, share: FailureStats) -> bool:
     """Return whether enough jobs have completed since the last failure to rule out chance."""
-    history, failures = queue.history or RecentQueueHistory(), get_recent_failures(queue)
+    history = queue.history or RecentQueueHistory()
+    failures = get_recent_failures(queue)
     last = failures[0].age if failures else share.last
     later_completions = sum(age < last for age in history.completions)
     # If one job in five fails, ten successes in a row are common.
@@ -310,7 +311,8 @@ def _diagnose_stalls(
     stalls = _get_recent_stalls(history) | {failure.job: failure.age for failure in failed}
     if not stalls:
         return
-    newest, workers = min(stalls.values()), activity.get_workers(queue.queue)
+    newest = min(stalls.values())
+    workers = activity.get_workers(queue.queue)
     evidence = f"{queue.name}: " + join_sentences(
         f"{pluralize(len(stalls), 'recent job')} stalled"
         + (f", and {len(failed):,} failed as a result" if failed else ""),
@@ -360,10 +362,8 @@ def _collect_stall_facts(
     queue: QueueSamples, stalls: Mapping[str, float], activity: ServerActivity, *, survived: bool
 ) -> list[str]:
     """Return the `evidence.FACT_DESCRIPTIONS` keys that apply, which determine the causes of the stalls."""
-    history, uptime = (
-        queue.history or RecentQueueHistory(),
-        activity.get_info_number("uptime_in_seconds"),
-    )
+    history = queue.history or RecentQueueHistory()
+    uptime = activity.get_info_number("uptime_in_seconds")
     is_steady = timeline.has_steady_completions(queue, activity)
     starts = (event.age for event in history.filter_events("active") if event.job in stalls)
     facts = {
@@ -471,10 +471,12 @@ def _explain_missing_handler(queue: QueueSamples, failure: Failure) -> str:
 
 def compute_failure_stats(queue: QueueSamples) -> FailureStats | None:
     """Return recent failure counts, or None if they are unknown or too low."""
-    history, published = queue.history or RecentQueueHistory(), queue.published
+    history = queue.history or RecentQueueHistory()
+    published = queue.published
     if published and (failed := len(published.failures)) >= MIN_PUBLISHED_FAILURES:
         return FailureStats(failed, failed + published.completed, 0)
-    stats, failures = queue.failures, history.failures
+    stats = queue.failures
+    failures = history.failures
     if stats is None and len(failures) >= MIN_PATTERN_JOBS:  # Few or no failed jobs are retained.
         if not history.events and queue.after.counter >= MAX_TRUSTED_COUNTER:
             return None
@@ -495,7 +497,8 @@ def _diagnose_failure_rate(
     stats = compute_failure_stats(queue)
     if stats is None:
         return
-    percent, is_over = 100 * stats.failed / stats.finished, has_stopped_failing(queue, stats)
+    percent = 100 * stats.failed / stats.finished
+    is_over = has_stopped_failing(queue, stats)
     is_critical = percent >= CRITICAL_FAILURE_PERCENT
     is_serious = (
         percent >= SERIOUS_FAILURE_PERCENT
@@ -616,7 +619,8 @@ def _diagnose_requeue_loop(
 
 def _suggest_start_limit(queue: QueueSamples, activity: ServerActivity) -> str:
     """Return advice for breaking a requeue loop in the queue's version of BullMQ."""
-    history, version = queue.history or RecentQueueHistory(), queue.after.release
+    history = queue.history or RecentQueueHistory()
+    version = queue.after.release
     is_node = detect_library(queue, activity).is_node_bullmq
     if is_node and bullmq_versions.is_at_least(version, bullmq_versions.STARTED_ATTEMPTS_VERSION):
         return (

@@ -47,7 +47,8 @@ DIAGNOSES_BY_KIND = {
 
 def diagnose_not_ready(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     """Yield the problems that keep the deployment from becoming ready."""
-    state, owner = deployment.state, deployment.state.stateful_set
+    state = deployment.state
+    owner = deployment.state.stateful_set
     if owner is None and deployment.is_set_seen:
         yield _diagnose_no_stateful_set(deployment)
     elif owner is not None and state.pod is None and owner["spec"].get("replicas") == 0:
@@ -106,7 +107,8 @@ def _diagnose_no_stateful_set(deployment: DeploymentFacts) -> Diagnosis:
 
 
 def _diagnose_scaled_down(deployment: DeploymentFacts, owner: Manifest) -> Diagnosis:
-    name, containers = owner["metadata"]["name"], owner["spec"]["template"]["spec"]["containers"]
+    name = owner["metadata"]["name"]
+    containers = owner["spec"]["template"]["spec"]["containers"]
     has_sentinels = any(
         container["name"] == workload.SENTINEL_CONTAINER_NAME for container in containers
     )
@@ -197,7 +199,8 @@ def _describe_memory_limits(deployment: DeploymentFacts, container: str) -> str:
 
 
 def _diagnose_probe_kills(deployment: DeploymentFacts, status: Manifest) -> Iterator[Diagnosis]:
-    name, redis = status["name"], deployment.commands.redis
+    name = status["name"]
+    redis = deployment.commands.redis
     if kills := _find_probe_kill_events(deployment, name, "liveness"):
         causes = ("a slow command blocked the server", "the disk hung", "the node was overloaded")
         yield Diagnosis(

@@ -68,7 +68,8 @@ def apply_queue_rules(
     commands: Commands,
 ) -> Iterator[Diagnosis | str]:
     """Downgrade findings that a per-queue rule allows to notes, and report rule violations."""
-    wait, ids = get_longest_wait(queue), set()
+    wait = get_longest_wait(queue)
+    ids = set()
     for finding in findings:
         if isinstance(finding, str):
             yield finding

@@ -154,7 +154,8 @@ def _is_likely_empty_restart(activity: ServerActivity) -> bool:
 
 
 def _has_started_empty(activity: ServerActivity) -> bool:
-    info, queues = activity.after, activity.visible_queues
+    info = activity.after
+    queues = activity.visible_queues
     if _has_older_data(activity) or replies.get_int_field(info, "rdb_last_load_keys_loaded"):
         return False
     if info.get("master_replid2", "").strip("0"):  # A promoted replica has its master's data.

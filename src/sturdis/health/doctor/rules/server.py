@@ -182,9 +182,11 @@ The RedisVolumeFilling alert also fires at 20%. At 5%, most deployments have no 
 CRITICAL, SERIOUS, MINOR = Severity
 
 
-Refusal, REFUSALS = server_errors.ServerErrorAdvice, server_errors.ADVICE_BY_ERROR
+Refusal = server_errors.ServerErrorAdvice
+REFUSALS = server_errors.ADVICE_BY_ERROR
 FAILED_SNAPSHOT = server_errors.FAILED_SNAPSHOT_ADVICE
-RETRY_LOOP, TOO_MANY_CLIENTS = client_errors.RETRY_LOOP_ERROR_RATE, client_errors.TOO_MANY_CLIENTS
+RETRY_LOOP = client_errors.RETRY_LOOP_ERROR_RATE
+TOO_MANY_CLIENTS = client_errors.TOO_MANY_CLIENTS
 diagnose_error_rates = client_errors.diagnose_error_rates
 """Aliases kept for compatibility; see `refusals` and `server_errors`."""
 
@@ -584,10 +586,12 @@ class LoggedWriteFailures:
 
 def parse_write_failures(log: str) -> LoggedWriteFailures:
     """Find AOF write failures in a server's log or the tail of it."""
-    failures, is_rewrite_started = LoggedWriteFailures(), False
+    failures = LoggedWriteFailures()
+    is_rewrite_started = False
     for line in log.splitlines():
         if WRITE_FAILURE_PATTERN.search(line):
-            failures, is_rewrite_started = LoggedWriteFailures(line=line.strip()), False
+            failures = LoggedWriteFailures(line=line.strip())
+            is_rewrite_started = False
         elif REWRITE_STARTED in line:
             is_rewrite_started = True
         elif READY_MESSAGE in line or (REWRITE_FINISHED in line and is_rewrite_started):
@@ -623,7 +627,8 @@ def diagnose_short_writes(
         return
     if not failures.line and not is_aof_corruption_likely(info):
         return
-    commands, reset = facts.commands, ""
+    commands = facts.commands
+    reset = ""
     heal = commands.sturdis("doctor", "--heal")
     if not failures.line:  # INFO does not show when the last rewrite happened
         reset = (

@@ -151,7 +151,8 @@ def _find_live_database(
     activity: ServerActivity, stranded_queues: Sequence[QueueSamples]
 ) -> int | None:
     """Return the database where these queues are in use, or None for the connected one."""
-    staging_db, bases = stranded_queues[0].queue.db, {queue.queue.base for queue in stranded_queues}
+    staging_db = stranded_queues[0].queue.db
+    bases = {queue.queue.base for queue in stranded_queues}
     worker_dbs = [
         client.db for queue in stranded_queues for client in activity.get_named_clients(queue.queue)
     ]

@@ -62,7 +62,8 @@ def compute_rates(queue: QueueSamples) -> ThroughputRates | None:
             return _compute_event_rates(history, window)
     if not queue.seconds:
         return None
-    before, after = queue.before, queue.after
+    before = queue.before
+    after = queue.after
     delayed_growth = after.counts.get("delayed", 0) - before.counts.get("delayed", 0)
     waiting_growth = after.waiting - before.waiting
     arrivals = max(0, waiting_growth, after.counter - before.counter - delayed_growth)
@@ -78,7 +79,8 @@ def _compute_event_rates(history: RecentQueueHistory, window: float) -> Throughp
     arrivals, fetches = (
         _count_per_interval(history.filter_events(kind), window) for kind in ("waiting", "active")
     )
-    arrival_rate, fetch_rate = median(arrivals) * INTERVAL_COUNT / window, sum(fetches) / window
+    arrival_rate = median(arrivals) * INTERVAL_COUNT / window
+    fetch_rate = sum(fetches) / window
     growing_intervals = sum(count > fetch_rate * window / INTERVAL_COUNT for count in arrivals)
     return ThroughputRates(
         arrival_rate, fetch_rate, window, growing_intervals >= INTERVAL_COUNT - 1
@@ -98,7 +100,8 @@ def diagnose_backlog(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str | None:
     """Return a diagnosis for a growing or persistent backlog, or a note if it is draining."""
-    waiting, throughput = queue.after.waiting, compute_rates(queue)
+    waiting = queue.after.waiting
+    throughput = compute_rates(queue)
     if queue.history and queue.history.limits.deferred >= MIN_BACKLOG_JOBS:
         return _diagnose_limiter_backlog(queue, queue.history)
     is_long = not queue.after.is_paused and waiting >= MIN_BACKLOG_JOBS
@@ -208,8 +211,10 @@ def _explain_bottleneck(
     queue: QueueSamples, activity: ServerActivity, throughput: ThroughputRates
 ) -> tuple[str, str]:
     """Return a description of the throughput bottleneck and advice for fixing it."""
-    history, samples = queue.history or RecentQueueHistory(), (queue.before, queue.after)
-    limits, active = history.limits, [sample.counts.get("active", 0) for sample in samples]
+    history = queue.history or RecentQueueHistory()
+    samples = (queue.before, queue.after)
+    limits = history.limits
+    active = [sample.counts.get("active", 0) for sample in samples]
     more_workers = "run more workers, or increase their concurrency"
     raise_limit = f"increase the rate limit (set with {describe_rate_limit_source(queue)})"
     has_limiter = limits.used > 0 or any(sample.is_limited for sample in samples)
@@ -277,10 +282,8 @@ def _format_memory_forecast(queue: QueueSamples, activity: ServerActivity, growt
         for share in shares
         if share.queue == queue.queue and share.kind in ("waiting", "prioritized")
     ]
-    size, jobs = (
-        sum(share.size for share in queue_shares),
-        sum(share.count for share in queue_shares),
-    )
+    size = sum(share.size for share in queue_shares)
+    jobs = sum(share.count for share in queue_shares)
     free_bytes = activity.get_info_number("maxmemory") - get_effective_memory_usage(activity.after)
     if free_bytes <= 0 or not (size and jobs) or growth <= 0:
         return ""

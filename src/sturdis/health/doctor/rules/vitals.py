@@ -50,7 +50,8 @@ def iter_unusual_facts(
         )
         yield from ((queue.name, fact) for fact, is_unusual in facts if is_unusual)
         if queue.name not in troubled and _is_growing(queue):
-            before, after = queue.before.waiting, queue.after.waiting
+            before = queue.before.waiting
+            after = queue.after.waiting
             yield queue.name, f"waiting jobs went from {before:,} to {after:,} during the sample"
         yield from ((queue.name, bug) for bug in _find_matching_bugs(queue))
 
@@ -61,7 +62,8 @@ def iter_queue_facts(
     """Yield each fact of a queue, and whether it is unusual."""
     history = queue.history or RecentQueueHistory()
     if queue.is_stuck and not has_finding:  # A finding would already include this.
-        waiting, active_seconds = max(queue.after.waiting, queue.after.held), queue.standstill.busy
+        waiting = max(queue.after.waiting, queue.after.held)
+        active_seconds = queue.standstill.busy
         running = (
             ""
             if active_seconds is None
@@ -79,7 +81,8 @@ def iter_queue_facts(
         fact = f"job {make_printable(job.id)} {starts}stalled {pluralize(job.stalls, 'time')}"
         yield fact, job.stalls > 0 and (job.started or 0) < DAY
     if failures := outcomes.get_recent_failures(queue):
-        age, failed_count = failures[0].age, queue.failed_jobs
+        age = failures[0].age
+        failed_count = queue.failed_jobs
         fact = join_sentences(
             f"{pluralize(failed_count, 'failed job is', 'failed jobs are')} stored"
             if failed_count
@@ -111,7 +114,8 @@ def _describe_scheduler(
     if len(runs) < MIN_PATTERN_JOBS:
         return fact, pending > 1
     # Job IDs end with their scheduled time, so there is no need to parse cron patterns.
-    actual, planned = _median_gap([*runs.values()]), scheduler.every / 1000 or _median_gap([*runs])
+    actual = _median_gap([*runs.values()])
+    planned = scheduler.every / 1000 or _median_gap([*runs])
     is_off = (
         not planned / MAX_SCHEDULE_DRIFT_FACTOR <= actual <= planned * MAX_SCHEDULE_DRIFT_FACTOR
     )
@@ -129,7 +133,8 @@ def _is_off_schedule(queue: QueueSamples) -> bool:
 
 def _is_growing(queue: QueueSamples) -> bool:
     """Return whether the queue has an unexpected backlog that is growing."""
-    rates, after = trends.compute_rates(queue), queue.after
+    rates = trends.compute_rates(queue)
+    after = queue.after
     if rates is None or after.is_paused or queue.expected.allowed_wait is not None:
         return False
     return (
@@ -187,7 +192,8 @@ def iter_queue_rows(activity: ServerActivity) -> Iterator[QueueTableRow]:
         isinstance(activity.clients, Unavailable) or activity.after.get("role") == "slave"
     )
     for queue in activity.visible_queues:
-        workers, counts = len(activity.get_workers(queue.queue)), queue.after.counts
+        workers = len(activity.get_workers(queue.queue))
+        counts = queue.after.counts
         is_unknown = are_workers_hidden or (activity.nameless_workers and not workers)
         yield QueueTableRow(
             queue.queue,

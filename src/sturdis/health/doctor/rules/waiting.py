@@ -29,7 +29,7 @@ __all__ = [
     "MAX_WORKERS_SHOWN",
     "STALLED_INTERVAL_SECONDS",
     "diagnose_waiting_jobs",
-]  # fmt: skip
+]
 
 LONG_WAIT_SECONDS = 600
 """How long a rate limit or busy workers may block jobs before a note becomes a finding."""
@@ -45,7 +45,8 @@ def diagnose_waiting_jobs(
     """
     if not queue.is_stuck or queue.after.is_paused:
         return _diagnose_paused_queue(queue, activity, commands) if queue.is_stuck else None
-    worker_clients, times = activity.get_workers(queue.queue), queue.standstill
+    worker_clients = activity.get_workers(queue.queue)
+    times = queue.standstill
     has_workers = bool(worker_clients) or times.checked is not None
     can_evict = activity.after.get("maxmemory_policy", "").startswith("allkeys")  # No OOM errors
     # At maxmemory, a new worker cannot fetch jobs or set `stalled-check`, so it can only be
@@ -102,7 +103,8 @@ PAUSE_ON_SHUTDOWN_WARNING = (
 def _diagnose_paused_queue(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis:
-    waited, stuck_seconds = queue.standstill.waited, workers.get_stuck_seconds(queue)
+    waited = queue.standstill.waited
+    stuck_seconds = workers.get_stuck_seconds(queue)
     oldest = f". The next job in line was added {format_duration(waited)} ago" if waited else ""
     # The pause event may be missing: Bull records no events, and BullMQ trims them.
     pauses = queue.history.filter_events("paused") if queue.history else []
@@ -169,10 +171,8 @@ def _diagnose_concurrency_limit(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str:
     worker_clients = activity.get_workers(queue.queue)
-    limit, active_seconds = (
-        queue.history.limits.concurrency if queue.history else 0,
-        queue.standstill.busy,
-    )
+    limit = queue.history.limits.concurrency if queue.history else 0
+    active_seconds = queue.standstill.busy
     evidence = (
         f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting because the queue has reached its "
         f"global concurrency limit of {limit}"
@@ -223,7 +223,8 @@ def _diagnose_busy_workers(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str | None:
     worker_clients = activity.get_workers(queue.queue)
-    times, active = queue.standstill, queue.after.counts.get("active", 0)
+    times = queue.standstill
+    active = queue.after.counts.get("active", 0)
     if times.busy is None:
         return None
     evidence = (

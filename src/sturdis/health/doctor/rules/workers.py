@@ -62,10 +62,8 @@ FREE_MEMORY_FIRST_ADVICE = (
 
 def describe_stuck_queue(queue: QueueSamples, activity: ServerActivity) -> str:
     """Describe the evidence that jobs are waiting but not being fetched."""
-    waiting, finished = (
-        f"{format_jobs_with_verb(queue.after.waiting)} waiting",
-        _get_last_finish_age(queue),
-    )
+    waiting = f"{format_jobs_with_verb(queue.after.waiting)} waiting"
+    finished = _get_last_finish_age(queue)
     if queue.after.due:
         waiting += f" ({queue.after.due:,} delayed and overdue)"
     if queue.standstill.waited:
@@ -81,7 +79,8 @@ def describe_stuck_queue(queue: QueueSamples, activity: ServerActivity) -> str:
 
 def _get_last_finish_age(queue: QueueSamples) -> float | None:
     """Return the seconds since a job last finished, or None if auto-removal may hide one."""
-    history, retained_age = queue.history or RecentQueueHistory(), queue.standstill.finished
+    history = queue.history or RecentQueueHistory()
+    retained_age = queue.standstill.finished
     if finish_events := history.filter_events("completed", "failed"):
         return max(
             0,
@@ -105,7 +104,8 @@ def diagnose_workers(
 
 def get_stuck_seconds(queue: QueueSamples) -> float | None:
     """Return how many seconds jobs have waited without any being fetched, or None."""
-    times, history = queue.standstill, queue.history or RecentQueueHistory()
+    times = queue.standstill
+    history = queue.history or RecentQueueHistory()
     # A job with a delay was added long before it began to wait.
     ready = max((job.wait_seconds for job in history.waiting), default=times.waited)
     waited = max(ready, history.overdue_seconds)
@@ -158,10 +158,12 @@ def _is_ignoring_jobs(queue: QueueSamples) -> bool:
 
     The `stalled-check` key alone is not proof, because it outlives a killed worker by up to 30s.
     """
-    history, times = queue.history, queue.standstill
+    history = queue.history
+    times = queue.standstill
     if history is None or history.checked is None or times.checked is None:
         return False
-    waited, last_work_age = max(times.waited, history.overdue_seconds), history.last_activity_age
+    waited = max(times.waited, history.overdue_seconds)
+    last_work_age = history.last_activity_age
     return history.checked + 2 < waited and (
         last_work_age is None or last_work_age > history.checked + 2
     )
@@ -200,7 +202,8 @@ def _diagnose_missed_wakeup(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str | None:
     """Explain why workers stay blocked although jobs are waiting; None if no cause is evident."""
-    history, counts = queue.history, queue.after.counts
+    history = queue.history
+    counts = queue.after.counts
     if history is None:
         return None
     blocked = [worker for worker in activity.get_workers(queue.queue) if worker.is_blocked]
@@ -258,10 +261,8 @@ def _diagnose_slow_clock(
     queue: QueueSamples, evidence: str, commands: Commands
 ) -> Diagnosis | None:
     """Diagnose a slow worker clock from a fresh `stalled-check` key with an old timestamp."""
-    check_age, check_ttl = (
-        queue.history.checked if queue.history else None,
-        queue.standstill.checked,
-    )
+    check_age = queue.history.checked if queue.history else None
+    check_ttl = queue.standstill.checked
     if (
         check_age is None
         or check_ttl is None
@@ -399,7 +400,8 @@ def _has_never_run(queue: QueueSamples, workers: Sequence[ClientConnection]) -> 
 def _diagnose_idle_workers(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis:
-    workers, is_bull = activity.get_workers(queue.queue), queue.after.is_bull
+    workers = activity.get_workers(queue.queue)
+    is_bull = queue.after.is_bull
     causes = list(_iter_idle_causes(queue, activity))
     restart = "restart the workers"
     if not workers:
@@ -448,7 +450,8 @@ def _describe_connections(workers: Sequence[ClientConnection]) -> str:
 
 def _diagnose_queue_mismatch(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
     """Diagnose workers that listen to a similarly named queue, which has never had a job."""
-    job_queue, unused = queue.queue, activity.never_used_queues
+    job_queue = queue.queue
+    unused = activity.never_used_queues
     same_name_queues = [other for other in unused if other.name == job_queue.name]
     worker_queue = suggest.find_closest_queue(
         job_queue, (same_name_queues or unused)[:MAX_SPELLING_CANDIDATES]
@@ -497,7 +500,8 @@ def _adjust_for_full_memory(advice: str, activity: ServerActivity) -> str:
 def _diagnose_no_workers(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis:
-    library, history = detect_library(queue, activity), queue.history or RecentQueueHistory()
+    library = detect_library(queue, activity)
+    history = queue.history or RecentQueueHistory()
     had_workers = history.last_activity_age is not None or queue.standstill.checked is not None
     # Workers with another database, prefix or queue name would be among the connections.
     may_be_connected = (

@@ -125,7 +125,8 @@ def _evaluate_per_queue(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
         return overall
     parts = []
     for snapshot in facts.queues:
-        part, queue = _evaluate_check(row, spec, replace(facts, queues=(snapshot,))), snapshot.queue
+        part = _evaluate_check(row, spec, replace(facts, queues=(snapshot,)))
+        queue = snapshot.queue
         if part.verdict is overall.verdict:
             parts.append(replace(part, queue=queue.name, prefix=queue.prefix, db=queue.db))
     return replace(overall, parts=tuple(parts))
@@ -136,7 +137,8 @@ def _evaluate_check(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
         result = managed.run_check(row, spec, facts)
     except InconclusiveCheckError as error:
         result = error.judgement
-    why, problem = result.why or row.why, result.problem or row.problem
+    why = result.why or row.why
+    problem = result.problem or row.problem
     next_steps = cluster.adapt_for_gitops(
         managed.drop_unsupported_steps(result.do, facts), spec, facts
     )

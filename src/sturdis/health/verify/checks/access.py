@@ -140,7 +140,8 @@ BACKUP_LAG_ADVICE = (
 
 
 def _check_metrics(_spec: Spec, facts: ServerFacts) -> CheckResult:
-    scrape, verify = facts.scrape, facts.commands.sturdis("verify", "--metrics", "URL")
+    scrape = facts.scrape
+    verify = facts.commands.sturdis("verify", "--metrics", "URL")
     advice = format_step("pass the URL of the metrics endpoint", verify)
     if isinstance(scrape, NotVisible):
         return not_applicable(scrape.reason, advice)

@@ -63,7 +63,8 @@ def _suggest_describe(cluster: ClusterFacts, subject: str, *args: str) -> str:
 
 def _check_pod(spec: Spec, facts: ServerFacts) -> CheckResult:
     cluster = require_cluster(facts)
-    pod, status = cluster.pod, cluster.pod.get("status", {})
+    pod = cluster.pod
+    status = cluster.pod.get("status", {})
     name = pod["metadata"]["name"]
     describe = _suggest_describe(cluster, "pod", "pod", name)
     if "deletionTimestamp" in pod["metadata"]:
@@ -89,7 +90,8 @@ def _check_pod(spec: Spec, facts: ServerFacts) -> CheckResult:
 
 
 def _diagnose_unready_pod(spec: Spec, cluster: ClusterFacts) -> CheckResult:
-    pod, phase = cluster.pod, cluster.pod.get("status", {}).get("phase", "Pending")
+    pod = cluster.pod
+    phase = cluster.pod.get("status", {}).get("phase", "Pending")
     name = pod["metadata"]["name"]
     owner = cluster.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
     state = DeploymentState(
@@ -185,7 +187,10 @@ def is_pinned(image: str) -> bool:
 
 def _check_drift(_spec: Spec, facts: ServerFacts) -> CheckResult:
     cluster = require_cluster(facts)
-    drifted, unreadable, not_compared, fixes = [], [], [], [suggest_redeploy(cluster)]
+    drifted = []
+    unreadable = []
+    not_compared = []
+    fixes = [suggest_redeploy(cluster)]
     for manifest in cluster.wanted:
         ref = get_ref(manifest)
         live = cluster.live.get(ref)
@@ -319,7 +324,8 @@ def _get_claim_name(spec: Spec, cluster: ClusterFacts) -> str:
 
 
 def _check_claim_size(spec: Spec, claim: Manifest, cluster: ClusterFacts) -> CheckResult:
-    name, desired = _get_claim_name(spec, cluster), specs.storage_size(spec)
+    name = _get_claim_name(spec, cluster)
+    desired = specs.storage_size(spec)
     requested = _parse_quantity(claim["spec"]["resources"]["requests"]["storage"])
     size = _parse_quantity(claim["status"].get("capacity", {}).get("storage", "0"))
     storage_class = manifests.get_storage_class(claim) or "none"
@@ -360,7 +366,8 @@ def _parse_quantity(quantity: str) -> int:
 
 def _check_service(spec: Spec, facts: ServerFacts) -> CheckResult:
     cluster = require_cluster(facts)
-    ref, apply = Ref(SERVICE, spec.name, spec.namespace), suggest_redeploy(cluster)
+    ref = Ref(SERVICE, spec.name, spec.namespace)
+    apply = suggest_redeploy(cluster)
     service = require_object(cluster.live.get(ref), ref, apply)
     expected_port = objects.get_service_port(spec, service)
     # Until a change of proxy.everyNode is fully applied, the Service keeps its former route.
@@ -457,7 +464,8 @@ def _check_placement(_spec: Spec, facts: ServerFacts) -> CheckResult:
 
 def _check_address(spec: Spec, facts: ServerFacts) -> CheckResult:
     cluster = require_cluster(facts)
-    host, pod = cluster.host, cluster.pod["metadata"]["name"]
+    host = cluster.host
+    pod = cluster.pod["metadata"]["name"]
     number = objects.get_service_port(
         spec, cluster.live.get(Ref(SERVICE, spec.name, spec.namespace))
     )
@@ -466,7 +474,8 @@ def _check_address(spec: Spec, facts: ServerFacts) -> CheckResult:
         "exec", pod, "-c", "redis", "--", "redis-cli", "-h", host, *port, "ping"
     )
     next_step = format_step("test the address from the server's pod", ping)
-    peer_ping, local_ping = cluster.from_another_pod, cluster.from_its_own_pod
+    peer_ping = cluster.from_another_pod
+    local_ping = cluster.from_its_own_pod
     if isinstance(peer_ping, Unavailable):
         reply = (
             f". From the server's own pod, {host} answers: {local_ping.reply}"

@@ -5,10 +5,13 @@ from sturdis.model.facts import RestartTestResult, ServerFacts
 
 _DATA_LOSS_CHECK_IDS = frozenset(
     {
-        "persistence.appendfsync", "persistence.appendonly", "persistence.folder",
-        "persistence.loaded", "sentinel.master",
+        "persistence.appendfsync",
+        "persistence.appendonly",
+        "persistence.folder",
+        "persistence.loaded",
+        "sentinel.master",
     }
-)  # fmt: skip
+)
 
 
 def implies_loss(check: str, facts: ServerFacts) -> bool:

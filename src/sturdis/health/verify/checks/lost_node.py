@@ -25,7 +25,8 @@ MANUAL_MOVE_ADVICE = "if a node fails, move the pod manually (see docs/failures.
 
 def _check_lost_node(spec: Spec, facts: ServerFacts) -> CheckResult:
     cluster = require_cluster(facts)
-    seconds, limit = _get_eviction_seconds(cluster.pod), spec.pod.lost_node_seconds or 0
+    seconds = _get_eviction_seconds(cluster.pod)
+    limit = spec.pod.lost_node_seconds or 0
     eviction_note = f"the pod is evicted from an unreachable node after {seconds}s"
     if seconds is None or seconds > limit:
         actual = (

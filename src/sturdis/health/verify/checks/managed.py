@@ -175,7 +175,8 @@ def drop_unsupported_steps(do: str, facts: ServerFacts) -> str:
     provider = facts.provider
     if provider is None:
         return do
-    lines, refused = do.splitlines(), []
+    lines = do.splitlines()
+    refused = []
     for command in provider.refuses:
         allowed = _remove_command(lines, facts.commands.redis(*command.split()))
         if allowed != lines:
@@ -212,10 +213,8 @@ def has_quota(facts: ServerFacts) -> bool:
 
 
 def _check_storage_quota(_spec: Spec, facts: ServerFacts) -> CheckResult:
-    stored, limit = (
-        get_info_int(facts, STORAGE_USED_FIELD),
-        get_info_int(facts, STORAGE_LIMIT_FIELD),
-    )
+    stored = get_info_int(facts, STORAGE_USED_FIELD)
+    limit = get_info_int(facts, STORAGE_LIMIT_FIELD)
     used_percent = percent(stored, limit)
     evidence = f"{human_bytes(stored)} of {human_bytes(limit)} stored ({used_percent:.0f}%)"
     if stored >= limit:

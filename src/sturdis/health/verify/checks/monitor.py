@@ -96,7 +96,8 @@ def _check_prometheus(
 
     In the operator's rules an empty selector matches everything, but a missing one does not.
     """
-    own_namespace, spec = prometheus["metadata"]["namespace"], prometheus.get("spec") or {}
+    own_namespace = prometheus["metadata"]["namespace"]
+    spec = prometheus.get("spec") or {}
     name = f"{prometheus['kind']} {own_namespace}/{prometheus['metadata']['name']}"
     selector = spec.get("serviceMonitorSelector")
     if selector is None:
@@ -173,7 +174,8 @@ def _check_scrape_path(
 ) -> CheckResult:
     """Check each hop from Prometheus through the ServiceMonitor and Service to the pod."""
     show = format_step("list the Services", cluster.commands.kubectl("get", "services"))
-    services, apply = require_fact(cluster.services, show), suggest_redeploy(cluster)
+    services = require_fact(cluster.services, show)
+    apply = suggest_redeploy(cluster)
     namespace_selector = monitor["spec"].get("namespaceSelector", {})
     namespaces = namespace_selector.get("matchNames") or [spec.namespace]
     if not namespace_selector.get("any") and spec.namespace not in namespaces:

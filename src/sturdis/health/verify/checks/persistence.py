@@ -71,7 +71,8 @@ def _check_appendonly(_spec: Spec, facts: ServerFacts) -> CheckResult:
 def _check_dragonfly_durability(facts: ServerFacts) -> CheckResult:
     """Report that Dragonfly has no AOF, and how much data a crash would lose."""
     config = facts.config if isinstance(facts.config, Mapping) else {}
-    schedule, fixes = config.get("snapshot_cron"), []
+    schedule = config.get("snapshot_cron")
+    fixes = []
     evidence = f"The snapshot_cron setting is {schedule or 'not visible'}"
     if schedule == "":
         evidence = "No snapshots are scheduled (snapshot_cron is empty)"
@@ -124,7 +125,8 @@ def _check_dragonfly_snapshot(facts: ServerFacts) -> CheckResult:
         facts, "last_success_save"
     ):
         return pass_result("the last snapshot succeeded" if error else "no snapshot has failed")
-    folder, save = facts.commands.redis("config", "get", "dir"), facts.commands.redis("save")
+    folder = facts.commands.redis("config", "get", "dir")
+    save = facts.commands.redis("save")
     return fail_result(
         f"the last snapshot failed: {error}",
         join_steps(

@@ -220,7 +220,8 @@ def _check_aof_stays_enabled(spec: Spec, facts: ServerFacts) -> CheckResult:
         return _check_hidden_changes(facts) or result
     if is_aof_on_since_startup(facts):
         return pass_result("the append-only file has been on since the server started")
-    inspect, verify = facts.commands.redis("info", "persistence"), facts.commands.sturdis("verify")
+    inspect = facts.commands.redis("info", "persistence")
+    verify = facts.commands.sturdis("verify")
     if not facts.changes.counted:
         return not_applicable(
             "the server's statistics were reset (see settings.lasting)",
@@ -252,7 +253,8 @@ def _check_aof_stays_enabled(spec: Spec, facts: ServerFacts) -> CheckResult:
 def _check_hidden_changes(facts: ServerFacts) -> CheckResult | None:
     """Warn if a server that hides its settings has run CONFIG SET; otherwise return None."""
     fields = require_fact(facts.info, suggest_info(facts, "server"))
-    file, changes = fields.get("config_file"), facts.changes
+    file = fields.get("config_file")
+    changes = facts.changes
     reason = explain_hidden_settings(facts)
     is_changed = changes.made and changes.is_certain and not changes.is_role_only
     if reason and file and changes.counted and is_changed:

@@ -50,7 +50,8 @@ DEFAULT_SETTINGS_LOCATION = (
 MIN_MULTI_SET_VERSION = 7
 """The first major version in which CONFIG SET accepts multiple settings."""
 
-MIB, GIB = 2**20, 2**30
+MIB = 2**20
+GIB = 2**30
 
 MAX_USED_PERCENT = 80
 """Percentage of a suggested maxmemory that may be in use. Above it, `memory.used` warns."""
@@ -267,7 +268,8 @@ def add_restart_warning(facts: ServerFacts, step: str) -> str:
 
 def _build_config_set(facts: ServerFacts, values: Mapping[str, str]) -> str:
     """Return the CONFIG SET command line: a single call from Redis 7.0 on, else one per setting."""
-    redis, values = facts.commands.redis, _format_memory_units(values)
+    redis = facts.commands.redis
+    values = _format_memory_units(values)
     major = facts.info_or_empty.get("redis_version", "").partition(".")[0]
     if major.isdecimal() and int(major) >= MIN_MULTI_SET_VERSION:
         return redis("config", "set", *(word for pair in values.items() for word in pair))

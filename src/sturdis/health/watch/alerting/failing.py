@@ -109,9 +109,11 @@ def _log_counts(context: QueueContext) -> None:
     if logger.is_enabled and (total.pending or total.failing):
         logger.debug(
             "%s: failures: in_a_row=%d usual_share=%.3f incident=%s",
-            context.queue.name, total.failed_in_a_row, total.baseline_failure_rate,
+            context.queue.name,
+            total.failed_in_a_row,
+            total.baseline_failure_rate,
             total.failing,
-        )  # fmt: skip
+        )
         for name, window in total.windows.items():
             logger.debug("%s: %s is below %s", context.queue.name, window, WINDOW_THRESHOLDS[name])
 

@@ -18,10 +18,16 @@ from sturdis.text.redaction import redact_passwords
 from sturdis.text.units import make_printable
 
 UNAVAILABLE_IDS = (
-    *visibility.SUBJECT_DESCRIPTIONS, visibility.SERVER_CHECKS_ID, FALLBACK_CHECK_ID, "connection", "files", "queues.all",
+    *visibility.SUBJECT_DESCRIPTIONS,
+    visibility.SERVER_CHECKS_ID,
+    FALLBACK_CHECK_ID,
+    "connection",
+    "files",
+    "queues.all",
     "queues.keys",
-    "queues.memory", "server",
-)  # fmt: skip
+    "queues.memory",
+    "server",
+)
 
 LOG_ID_PREFIX = "logs."
 """The ID prefix for `doctor --logs` findings, which the config file can also ignore."""

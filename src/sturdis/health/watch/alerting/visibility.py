@@ -33,7 +33,8 @@ SERVER_CHECKS_ID = "checks"
 COMMAND_REJECTION_IDS = WRITE_BLOCKING_IDS | {"clients", "quota"}
 """Findings that mean the server rejects commands. Checks that this blocks are not reported."""
 
-REPLICA_LOST, ARCHIVER_LOST = "replica.lost", "archiver.lost"
+REPLICA_LOST = "replica.lost"
+ARCHIVER_LOST = "archiver.lost"
 
 MIN_STABLE_CHECKS = 3
 """Consecutive checks after which a new replica or backup process is expected to stay."""

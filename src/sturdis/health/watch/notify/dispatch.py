@@ -71,8 +71,12 @@ class Dispatcher:
         state: WatchState,
         warn: Callable[[str], None],
     ) -> None:
-        self._destinations, self._heartbeat, self._deployment = destinations, heartbeat, deployment
-        self._folder, self._state, self._warn = folder, state, warn
+        self._destinations = destinations
+        self._heartbeat = heartbeat
+        self._deployment = deployment
+        self._folder = folder
+        self._state = state
+        self._warn = warn
         self._save_lock = threading.Lock()
         self.silenced_until: float | None = None
         legacy_incidents = incidents.get_legacy_incident_keys(state.target, state.findings.values())
@@ -184,7 +188,8 @@ class Dispatcher:
     def _sync_pager_incidents(self, pager: AlertDestination) -> str:
         """Trigger pager incidents for queued notices, and resolve those that have ended."""
         state = self._state
-        open_incidents, failure = dict(state.incidents[pager.key]), ""
+        open_incidents = dict(state.incidents[pager.key])
+        failure = ""
         by_incident: dict[str, list[Notice]] = {}
         for notice in state.outbox[pager.key]:
             by_incident.setdefault(incidents.get_incident_name(notice), []).append(notice)
@@ -209,7 +214,8 @@ class Dispatcher:
             del open_incidents[incident]
         unsent = [notice for notices in by_incident.values() for notice in notices]
         if (unsent, open_incidents) != (state.outbox[pager.key], state.incidents[pager.key]):
-            state.outbox[pager.key], state.incidents[pager.key] = unsent, open_incidents
+            state.outbox[pager.key] = unsent
+            state.incidents[pager.key] = open_incidents
             self._save()
         return failure
 

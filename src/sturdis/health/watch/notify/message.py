@@ -62,10 +62,8 @@ class AlertMessage(Struct, frozen=True, dict=True):
 
         def rank(group: NoticeGroup) -> tuple[float, ...]:
             first = group[0]
-            kind, severity = (
-                NOTICE_KINDS.index(first.kind),
-                SEVERITY_ORDER.index(first.finding.severity),
-            )
+            kind = NOTICE_KINDS.index(first.kind)
+            severity = SEVERITY_ORDER.index(first.finding.severity)
             is_outdated = all(notice.at < latest.get(notice.key, 0) for notice in group)
             return is_outdated, max(kind, NOTICE_KINDS.index("reminder")), severity, kind, first.at
 

@@ -163,7 +163,8 @@ def _iter_digest_lines(entries: NoticeGroup, detail: DetailLevel) -> Iterator[st
 
 def _format_status(group: NoticeGroup, detail: DetailLevel) -> str:
     first = group[0]
-    since, severity = first.finding.since or first.at, first.finding.severity.value
+    since = first.finding.since or first.at
+    severity = first.finding.severity.value
 
     def format_time(seconds: float) -> str:
         if detail is DetailLevel.FULL:
@@ -174,7 +175,8 @@ def _format_status(group: NoticeGroup, detail: DetailLevel) -> str:
     max_duration = format_duration(
         max(notice.at - (notice.finding.since or notice.at) for notice in group)
     )
-    start_time, end_time = format_time(since), format_time(first.at)
+    start_time = format_time(since)
+    end_time = format_time(first.at)
     period = f"at {end_time}" if start_time == end_time else f"between {start_time} and {end_time}"
     status = {
         "event": f"{severity.capitalize()}, {period}",

@@ -137,7 +137,8 @@ def add_restore_advice(
         deleted = open_backup(advice.store, key_files).deletions(
             int(1000 * since), SEARCH_TIMEOUT_SECONDS
         )
-    result, last_loss = [], [event for event in detected if event.lost][-1]
+    result = []
+    last_loss = [event for event in detected if event.lost][-1]
     for event in detected:
         finding = event.finding
         if event.lost:

@@ -55,7 +55,8 @@ class EventFeed:
         self.seconds_to_overflow = float("inf")
         """Seconds until the busiest stream trims away unread events, at its latest rate."""
         self._limits: dict[Queue, int] = {}
-        self._streams, self._channels = EventFollower(by_slot=is_node), EventFollower()
+        self._streams = EventFollower(by_slot=is_node)
+        self._channels = EventFollower()
         self._link: RedisConnection | None = None
         self._last_read = time.monotonic()
 
@@ -102,7 +103,9 @@ class EventFeed:
             MAX_PAST_EVENTS, max(MIN_PAST_EVENTS, MAX_TOTAL_PAST_EVENTS // max(1, new_queue_count))
         )
         for snapshot in snapshots:
-            queue, is_new, past_events = snapshot.queue, not known(snapshot.queue), []
+            queue = snapshot.queue
+            is_new = not known(snapshot.queue)
+            past_events = []
             with keyspace.using_database(link, queue.db):
                 if is_new and snapshot.events:
                     past_events = (next(events.read_latest_events(link, [queue], depth)) or [])[
@@ -161,7 +164,8 @@ class EventFeed:
             TargetError: The server does not answer.
         """
         self.refusal, now = "", time.monotonic()
-        seconds, self._last_read = now - self._last_read, now
+        seconds = now - self._last_read
+        self._last_read = now
         counts = self._drain(link, self._streams)
         self._drain(link, self._channels)
         times = (seconds * self._limits[queue] / count for queue, count in counts.items() if count)
@@ -193,7 +197,8 @@ class EventFeed:
     def _drain(self, link: RedisConnection, follower: EventFollower) -> Mapping[Queue, int]:
         """Count the new events of a follower, and return how many each queue had."""
         counts = dict.fromkeys(follower.queues, 0)
-        masters, lagging_queues = Masters(link, one_node=True), set(counts)
+        masters = Masters(link, one_node=True)
+        lagging_queues = set(counts)
         try:
             for _read in range(MAX_READS):
                 if not lagging_queues:
@@ -219,7 +224,8 @@ class EventFeed:
     def _count_events(
         self, link: RedisConnection, queue: Queue, batch: Sequence[Event], clock_offset: float = 0.0
     ) -> None:
-        counter, names = self.tallies[queue], {}
+        counter = self.tallies[queue]
+        names = {}
         if jobs := counter.find_unnamed_jobs(batch)[:MAX_NAMES_READ]:
             names = _read_field(link, queue, jobs, "name")
         capacity = MAX_TRACKED_JOBS - sum(

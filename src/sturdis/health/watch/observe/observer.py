@@ -75,8 +75,11 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
         *,
         stays_connected: bool,
     ) -> None:
-        self._interval, self._expectations, self._warn = every, expectations, warn
-        self._path, self._stays_connected = folder / "activity.json", stays_connected
+        self._interval = every
+        self._expectations = expectations
+        self._warn = warn
+        self._path = folder / "activity.json"
+        self._stays_connected = stays_connected
         self._counters = {
             name: QueueEventCounter(record, every)
             for name, record in _load_records(self._path).items()
@@ -87,7 +90,9 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
         self._snapshots: Mapping[Queue, QueueSnapshot] = {}
         self._backoff: dict[Queue, sampling.SamplingBackoff] = defaultdict(sampling.SamplingBackoff)
         self._open_findings: list[TrackedFinding] = []
-        self._round, self._last_full_scan, self._started_at = 0, -sampling.FULL_SAMPLE_INTERVAL, 0.0
+        self._round = 0
+        self._last_full_scan = -sampling.FULL_SAMPLE_INTERVAL
+        self._started_at = 0.0
         self._has_checked_names = False
         self._lock = threading.Lock()  # Redis Cluster masters are sampled concurrently
         for warning in expectations.check_unknown_keys():
@@ -165,8 +170,10 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
     def _needs_sampling(
         self, snapshot: QueueSnapshot, feed: EventFeed, clients: ServerActivity
     ) -> bool:
-        queue, now = snapshot.queue, feed.now
-        counter, expected = feed.tallies[queue], self._expectations.for_queue(queue)
+        queue = snapshot.queue
+        now = feed.now
+        counter = feed.tallies[queue]
+        expected = self._expectations.for_queue(queue)
         hints = [*sampling.iter_sampling_hints(snapshot, self._snapshots.get(queue), counter, now)]
         is_due = self._backoff[queue].is_due(hints, self._round)
         # If CLIENT LIST is refused, assume workers, or the queue would be sampled in every round.

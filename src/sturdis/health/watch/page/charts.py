@@ -122,7 +122,8 @@ def _build_segments(
 
 def render_timeline(axis: TimeAxis, lanes: Mapping[str, Sequence[TimelineMark]]) -> str:
     """Return a named lane for each kind of mark."""
-    shapes, names = [], []
+    shapes = []
+    names = []
     for number, (name, marks) in enumerate(lanes.items(), 1):
         top = number * LANE_HEIGHT - BAR_HEIGHT - 3
         shapes.append(

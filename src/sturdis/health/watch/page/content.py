@@ -47,8 +47,10 @@ class PageParams(NamedTuple):
     @classmethod
     def parse(cls, query: Mapping[str, str]) -> "PageParams":
         """Parse a query string's parameters. An invalid one keeps its default."""
-        span, skip = query.get("span", ""), query.get("skip", "")[:9]
-        queue, find = query.get("queue", ""), query.get("find", "").strip()
+        span = query.get("span", "")
+        skip = query.get("skip", "")[:9]
+        queue = query.get("queue", "")
+        find = query.get("find", "").strip()
         return cls(span if span in SPANS else "", queue, find, int(skip) if skip.isdecimal() else 0)
 
     def link(self, label: str, *, is_current: bool = False, fragment: str = "") -> str:

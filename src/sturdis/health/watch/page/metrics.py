@@ -91,7 +91,8 @@ def _collect_queue_samples(
     except OutputError:  # the watcher already logs a warning for this
         finished = {}
     for snapshot in sorted(exported_snapshots, key=lambda snapshot: snapshot.queue.base):
-        name, labels = str(snapshot.queue), (snapshot.queue.prefix, snapshot.queue.name)
+        name = str(snapshot.queue)
+        labels = (snapshot.queue.prefix, snapshot.queue.name)
         yield from exporter.state_samples(snapshot, int(1000 * at))
         if counts := finished.get(name):
             yield FINISHED_JOBS_METRIC(counts[0], *labels, "completed")

@@ -90,7 +90,8 @@ class _Server(MetricsServer):
 
     def __init__(self, listener: socket.socket, watcher: Watcher, password: str | None) -> None:
         super().__init__(listener, lambda: metrics.collect_samples(watcher.view, watcher.history))
-        self._watcher, self._password = watcher, password
+        self._watcher = watcher
+        self._password = password
         # Render all responses on one thread, since every thread holds on to the memory it has used.
         self._renderer = ThreadPoolExecutor(1)
 

@@ -34,11 +34,13 @@ def build_html_report(
         spec: As for `doctor`.
         store: As for `doctor`.
     """
-    started_at, routine = time.time(), DoctorSession(repeats=False)
+    started_at = time.time()
+    routine = DoctorSession(repeats=False)
     with routine.collect_samples() as masters:
         diagnoses = examine(routine=routine)
     round_ = CheckRound(started_at, time.time(), diagnoses, masters)
-    archive, history = None, None
+    archive = None
+    history = None
     with suppress(SturdisError, OSError):  # the findings are useful on their own
         if target := resolve_watch_target(request, spec) if request else None:
             if store := store or target.archive:

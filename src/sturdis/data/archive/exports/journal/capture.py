@@ -34,7 +34,8 @@ class QueueEventBatch:
     """A queue's new events, and the change log block that collects them and their job data."""
 
     def __init__(self, block: JournalBlock, events: Sequence[Event] = ()) -> None:
-        self.block, self.events = block, events
+        self.block = block
+        self.events = events
         self.changes = block.changes = merge_events(events, is_bull=block.is_bull)
         clean_events = (event for event in events if event.kind == "cleaned")
         block.cleaned = sum(as_int(event.fields.get(b"count")) for event in clean_events)
@@ -103,7 +104,8 @@ def read_jobs(
             if change.state in ("completed", "removed"):
                 continue
             if change.state != "active" or job in modified_ids:
-                changes_by_key[base + job], bases[base + job] = (queue, change), base
+                changes_by_key[base + job] = (queue, change)
+                bases[base + job] = base
             if change.added and job not in started_ids and not batch.block.is_bull:
                 new_keys.add(base + job)
     read = partial(reader.read_by_key, link, bases=bases, new=new_keys)
@@ -171,12 +173,11 @@ def _record_wait_order(batch: QueueEventBatch, tail: Sequence[bytes]) -> None:
 
     New jobs that are not found there were added to the back.
     """
-    job_ids, waiting_changes, end = (
-        [*map(to_text, reversed(tail))],
-        _get_waiting_changes(batch.changes),
-        0,
-    )
+    job_ids = [*map(to_text, reversed(tail))]
+    waiting_changes = _get_waiting_changes(batch.changes)
+    end = 0
     for position, job in enumerate(job_ids, start=1):
         if job in waiting_changes:
-            waiting_changes[job].place, end = "", position
+            waiting_changes[job].place = ""
+            end = position
     batch.block.front = job_ids[:end]

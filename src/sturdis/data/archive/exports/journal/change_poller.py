@@ -72,7 +72,8 @@ class JobCountTracker:
         if self.counted is None:
             return False
         is_short = self.counted < self.at_least
-        self.at_least, self.counted = self.counted - self.ended_since_count, None
+        self.at_least = self.counted - self.ended_since_count
+        self.counted = None
         return is_short
 
 
@@ -101,7 +102,8 @@ class ChangePoller:
 
     def has_changed(self, masters: Masters, *, had_events: bool) -> bool:
         """Return whether the number of keys without a TTL has changed since the last call."""
-        before, keys = self._key_counts, {}
+        before = self._key_counts
+        keys = {}
         infos = []
         for name, conn in masters.links.items():
             keys[name, conn.db] = 0
@@ -135,7 +137,8 @@ class ChangePoller:
         self.has_writes = writes != self._writes
         has_grown = self._evictions is not None and evictions > self._evictions
         self.has_evicted = has_grown and any(map(may_evict_jobs, infos))
-        self._writes, self._evictions = writes, evictions
+        self._writes = writes
+        self._evictions = evictions
 
     def _estimate_min_keys(self, before: Mapping[tuple[str, int], int]) -> int:
         """Estimate the lowest key count to expect, from the last poll and the events since."""
@@ -188,7 +191,8 @@ class ChangePoller:
 
     def count(self, masters: Masters) -> None:
         """Count the unfinished jobs of the queues that may have lost some."""
-        now, due = time.monotonic(), {}
+        now = time.monotonic()
+        due = {}
         for queue, tracker in self.tallies.items():
             is_due = tracker.is_stale and now - tracker.counted_at >= COUNT_INTERVAL_SECONDS
             if tracker.counted is not None or not (is_due or self.has_shrunk):
@@ -202,7 +206,8 @@ class ChangePoller:
         for queue, sizes in masters.execute_per_queue(commands).items():
             tracker = self.tallies[queue]
             tracker.sizes = dict(zip(due[queue], map(as_int, sizes), strict=True))
-            tracker.counted, tracker.counted_at = sum(tracker.sizes.values()), now
+            tracker.counted = sum(tracker.sizes.values())
+            tracker.counted_at = now
             tracker.has_events = tracker.is_stale = False
             tracker.ended_since_count = 0
 

@@ -67,10 +67,8 @@ class JobRelations(ExitStack):
 
     def __init__(self) -> None:
         super().__init__()
-        self._database, self._lock = (
-            self.enter_context(temporary_database(SCHEMA, is_shared=True)),
-            Lock(),
-        )
+        self._database = self.enter_context(temporary_database(SCHEMA, is_shared=True))
+        self._lock = Lock()
 
     def _execute(self, query: str, *values: object) -> tuple[bytes, ...]:
         # If the disk is full, keep recording without this index. The exports report the error.
@@ -116,7 +114,9 @@ class JobRelations(ExitStack):
         children: list[_ChildLookup] = []
         keys: dict[tuple[Queue, bytes], bool] = {}
         for queue, reading in readings.items():
-            block, base, retried = reading.block, queue.key(b""), set()
+            block = reading.block
+            base = queue.key(b"")
+            retried = set()
             for event in reading.events:
                 if name := event.fields.get(b"deduplicationId"):
                     keys[queue, name] = False
@@ -156,10 +156,8 @@ def _read_parents(link: RedisConnection, children: Sequence[_ChildLookup]) -> No
         # Access to the parent's queue is denied, or the server lacks the memory to reply.
         if any(isinstance(reply, ErrorReply) for reply in lookup_replies.values()):
             continue
-        is_awaited, outcomes = (
-            lookup_replies.get("dependencies") == 1,
-            _decode_values(lookup_replies.items()),
-        )
+        is_awaited = lookup_replies.get("dependencies") == 1
+        outcomes = _decode_values(lookup_replies.items())
         is_known = is_awaited or outcomes or len(lookup_replies) == len(_CHILD_LOOKUP_COMMANDS)
         if is_known and isinstance(values, tuple) and values[0] is not None:
             fields = _decode_values(zip(_PARENT_FIELDS, values, strict=True))

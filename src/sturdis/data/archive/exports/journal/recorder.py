@@ -56,7 +56,8 @@ class PollIntervals(Struct, frozen=True):
         return 1000 * math.ceil(self.read_seconds + SEGMENT_SECONDS)
 
 
-DEFAULT_INTERVALS, METERED_INTERVALS = PollIntervals(0.15, 3.0), PollIntervals(15.0, 60.0)
+DEFAULT_INTERVALS = PollIntervals(0.15, 3.0)
+METERED_INTERVALS = PollIntervals(15.0, 60.0)
 
 MAX_READ_GAP_SECONDS = 2.0
 """If events go unread for longer than this, deleted jobs may have run before the deletion."""
@@ -67,7 +68,8 @@ MAX_RESTART_SECONDS = 60.0
 No jobs are assumed to have run during it.
 """
 
-RECONNECT_SECONDS, MAX_RECONNECT_SECONDS = 0.1, 5.0
+RECONNECT_SECONDS = 0.1
+MAX_RECONNECT_SECONDS = 5.0
 
 SYNC_TIMEOUT_SECONDS = 60.0
 
@@ -91,8 +93,12 @@ class JournalRecorder:
         notify: Callable[[notices.Notice], None],
         pace: PollIntervals,
     ) -> None:
-        self._server, self._store, self._notify, self.pace = server, store, notify, pace
-        self.export_wanted, self.loss_suspected = Event(), Event()
+        self._server = server
+        self._store = store
+        self._notify = notify
+        self.pace = pace
+        self.export_wanted = Event()
+        self.loss_suspected = Event()
         self.restore_seen = Event()
         """Triggers an export after a restore, before another bulk deletion can erase the evidence.
         """
@@ -101,13 +107,16 @@ class JournalRecorder:
         """Whether an export exists. The change log cannot be restored without one."""
         self.refusal = ""
         """The reason the server denies access to queue events, or empty if access is allowed."""
-        self._follower, self._waiter, self._census = EventFollower(), EventWaiter(), ChangePoller()
+        self._follower = EventFollower()
+        self._waiter = EventWaiter()
+        self._census = ChangePoller()
         self._rereader = ChangeReader(self._new_block, self._store_block, self.export_wanted.set)
         self._polled_blocks: dict[Queue, JournalBlock] = {}
         """Blocks held until the next read, which shows whether a bulk deletion preceded them."""
         self._polled_cursors: dict[Queue, str] = {}
         self._thread = Thread(target=self._run, name="journal", daemon=True)
-        self._changed, self._is_stopped = Condition(), False
+        self._changed = Condition()
+        self._is_stopped = False
         self._syncs_requested = self._syncs_answered = 0
         self._synced: frozenset[Queue] | None = None
         self._exported: ExportRecord | None = None
@@ -287,16 +296,20 @@ class JournalRecorder:
 
     def _follow(self, masters: Masters) -> None:
         self._on_connect(masters)
-        polled_at, had_events, is_read_due = float("-inf"), False, True
+        polled_at = float("-inf")
+        had_events = False
+        is_read_due = True
         while True:
-            is_last, ticket = self._is_stopped, self._syncs_requested
+            is_last = self._is_stopped
+            ticket = self._syncs_requested
             is_syncing = ticket > self._syncs_answered
             if is_syncing:
                 self._follower.schedule_gap_check()
             is_poll_due = is_syncing or time.monotonic() - polled_at >= self.pace.look_seconds
             if is_poll_due and not is_last:
                 is_read_due |= self._poll(masters, had_events=had_events)
-                polled_at, had_events = time.monotonic(), False
+                polled_at = time.monotonic()
+                had_events = False
             started_at = time.monotonic()
             has_events = (is_read_due or is_syncing) and self._read(masters)
             had_events |= has_events
@@ -344,14 +357,17 @@ class JournalRecorder:
 
     def _finish_sync(self, ticket: int, synced: frozenset[Queue] | None) -> None:
         with self._changed:
-            self._syncs_answered, self._synced = ticket, synced
+            self._syncs_answered = ticket
+            self._synced = synced
             self._changed.notify_all()
 
     def _read(self, masters: Masters) -> bool:
         """Record pending events for at most ten seconds. Return whether there were any."""
-        has_events, deadline = False, time.monotonic() + 10
+        has_events = False
+        deadline = time.monotonic() + 10
         while True:
-            started_at, cursors = time.monotonic(), dict(self._follower.cursors)
+            started_at = time.monotonic()
+            cursors = dict(self._follower.cursors)
             batches = self._follower.read(masters)
             is_blind = time.monotonic() - self._current_at > MAX_READ_GAP_SECONDS
             self._record(masters, batches, cursors, is_blind=is_blind)
@@ -379,7 +395,8 @@ class JournalRecorder:
     def _record_recovery(self) -> None:
         if self._failing_since is not None and not self.refusal:
             self._notify(notices.BackupRecovered(time.monotonic() - self._failing_since))
-        self._failing_since, self._is_new_process = None, False
+        self._failing_since = None
+        self._is_new_process = False
         if self._follower.unread and not self.refusal:
             self.export_wanted.set()  # so that `status` reports the larger data loss window
         self.refusal = next(iter(self._skipped_queues.values()), "")
@@ -539,7 +556,8 @@ class JournalRecorder:
 
     def _record_subscription_gap(self, queue: Queue) -> None:
         block = self._new_block(queue)
-        block.gap, block.is_blind = "unsubscribed", True
+        block.gap = "unsubscribed"
+        block.is_blind = True
         self._store_block(block)
 
 

@@ -33,8 +33,11 @@ class ChangeReader:
         store: Callable[[JournalBlock], None],
         on_unread: Callable[[], None],
     ) -> None:
-        self._new_block, self._store, self._on_unread = new_block, store, on_unread
-        self.relatives, self._schedulers = JobRelations(), SchedulerTracker()
+        self._new_block = new_block
+        self._store = store
+        self._on_unread = on_unread
+        self.relatives = JobRelations()
+        self._schedulers = SchedulerTracker()
         self._settings: dict[Queue, dict[str, str]] = {}
         self._active: dict[Queue, set[str]] = defaultdict(set)
 
@@ -56,7 +59,8 @@ class ChangeReader:
                 self._read_database(conn, group)
 
     def _read_database(self, conn: RedisConnection, readings: EventBatchesByQueue) -> None:
-        db, read_keys = next(iter(readings.values())).block.db, set()
+        db = next(iter(readings.values())).block.db
+        read_keys = set()
         for index, jobs in enumerate(capture.read_jobs(conn, readings, self._on_unread)):
             for job in jobs:
                 read_keys.add(job.key)
@@ -73,7 +77,8 @@ class ChangeReader:
         probes = {
             queue: self._build_poll_commands(queue, is_bull=queue not in cursors) for queue in names
         }
-        changed, parents = {}, {}
+        changed = {}
+        parents = {}
         commands = {queue: [*probes[queue].values()] for queue in names}
         for queue, replies in masters.execute_per_queue(commands).items():
             replies_by_key = dict(zip(probes[queue], replies, strict=True))

@@ -56,7 +56,8 @@ class SchedulerTracker:
             link, (_build_read_commands(*key, ids) for key, ids in jobs.items())
         )
         for (queue, name), (*exist, template, score) in zip(jobs, replies, strict=True):
-            block, due_times = readings[queue].block, self.due.setdefault(queue, {})
+            block = readings[queue].block
+            due_times = self.due.setdefault(queue, {})
             if isinstance(score, bytes):
                 due_times[name] = _parse_due_time(score.decode())
                 self._vanished.pop((queue, name), None)

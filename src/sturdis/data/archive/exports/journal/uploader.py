@@ -97,12 +97,17 @@ class SegmentUploader:
         self._thread.join(CLOSE_TIMEOUT_SECONDS)
 
     def _run(self) -> None:
-        previous, is_last = "", False
+        previous = ""
+        is_last = False
         while not is_last:
             with self._changed:
                 self._changed.wait_for(lambda: self._requested > self._stored or self._is_closing)
-                lines, ticket, is_last = self._lines, self._requested, self._is_closing
-                self._lines, self._size, self._is_urgent = [], 0, False
+                lines = self._lines
+                ticket = self._requested
+                is_last = self._is_closing
+                self._lines = []
+                self._size = 0
+                self._is_urgent = False
                 name = segments.build_name(self.next_timestamp(), self._writer)
                 self._changed.notify_all()
             started_at = time.monotonic()

@@ -123,9 +123,14 @@ def classify_missing_jobs(
     for cause, group in causes.groups.items():
         logger.debug(
             "%s: missing=%d lost=%d restored=%d without_data=%d cause=%s kind=%s",
-            entry.name, len(group.doubts), group.lost, group.restored, group.unsaved, cause,
+            entry.name,
+            len(group.doubts),
+            group.lost,
+            group.restored,
+            group.unsaved,
+            cause,
             kinds[cause] or "unknown",
-        )  # fmt: skip
+        )
     return _group_by_kind(causes.groups, kinds)
 
 

@@ -144,11 +144,18 @@ class JobTable:
                     "INSERT INTO jobs (queue, id, timestamp, line, scheduler, is_parent, state,"
                     " event, is_exported, rank) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
                     (
-                        entry.number, job, to_bytes(line.fields["timestamp"]), content,
-                        get_scheduler_prefix(job) or None, bool(line.dependencies), line.state,
-                        entry.cursor, is_exported, line.rank,
+                        entry.number,
+                        job,
+                        to_bytes(line.fields["timestamp"]),
+                        content,
+                        get_scheduler_prefix(job) or None,
+                        bool(line.dependencies),
+                        line.state,
+                        entry.cursor,
+                        is_exported,
+                        line.rank,
                     ),
-                )  # fmt: skip
+                )
                 continue
             if isinstance(line, QueueLine):
                 entry.major = line.major
@@ -512,9 +519,13 @@ class JobTable:
         elif not entry.is_bull:
             settings["paused"] = "1"
         yield QueueLine(
-            kind="queue", major=entry.major, settings=settings, is_paused=entry.is_paused,
-            last_id=entry.last_id, **self._build_line_fields(entry),
-        )  # fmt: skip
+            kind="queue",
+            major=entry.major,
+            settings=settings,
+            is_paused=entry.is_paused,
+            last_id=entry.last_id,
+            **self._build_line_fields(entry),
+        )
 
     def requeue_scheduler_jobs(self, entry: QueueEntry) -> None:
         """Requeue the last job of each scheduler that was deleted before it could be re-read.

@@ -329,9 +329,16 @@ def _store_deletion(
     unsaved = sum(group.unsaved for group in groups.values())
     deletion = replace(deletion, unsaved=unsaved, ran=tuple(completed_counts))
     record = ExportRecord(
-        time_ms=time_ms, took_ms=0, every_ms=0, sources=table.base.sources, size=size,
-        masters=table.base.masters, sha256=sha256, queues=tuple(states), accident=deletion,
-    )  # fmt: skip
+        time_ms=time_ms,
+        took_ms=0,
+        every_ms=0,
+        sources=table.base.sources,
+        size=size,
+        masters=table.base.masters,
+        sha256=sha256,
+        queues=tuple(states),
+        accident=deletion,
+    )
     storage.write_record(into, record)
     return record
 

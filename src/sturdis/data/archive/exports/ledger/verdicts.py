@@ -14,8 +14,13 @@ UNKNOWN: DeletionKind = ""
 """The jobs may have run, or may have been removed on purpose."""
 
 DATA_LOSS_KINDS: tuple[DeletionKind, ...] = (
-    "flush", "restart", "obliterate", "rollback", "drain", "eviction"
-)  # fmt: skip
+    "flush",
+    "restart",
+    "obliterate",
+    "rollback",
+    "drain",
+    "eviction",
+)
 """The kinds whose unfinished jobs are lost. After `del` their hashes are still on the server."""
 
 SERVER_WIDE_KINDS: tuple[DeletionKind, ...] = ("flush", "restart", "rollback")

@@ -110,7 +110,8 @@ class DeletionIndex:
     """The index of an archive. Every method raises `ArchiveError` if the store fails."""
 
     def __init__(self, store: Store) -> None:
-        self._store, self._names = store, list_index_objects(store)
+        self._store = store
+        self._names = list_index_objects(store)
 
     def _load_parts(self, chain: Chain) -> Iterator[IndexPart]:
         return filter(None, (load(self._store, name) for name in self._names.get(chain.name, ())))
@@ -129,11 +130,9 @@ class DeletionIndex:
         """
         if not chain.segments:
             return
-        detector, cursor, end = (
-            DeletionDetector(bases),
-            chain.segments[0].place.offset,
-            self._read_end_offset(chain),
-        )
+        detector = DeletionDetector(bases)
+        cursor = chain.segments[0].place.offset
+        end = self._read_end_offset(chain)
 
         def scan_range(start: int, stop: int | None) -> Iterator[DeletionTrace]:
             unindexed = (
@@ -214,7 +213,9 @@ class DeletedJobCounter:
     def __init__(
         self, store: Store, chain: Chain, checkpoint: Callable[[], None] = lambda: None
     ) -> None:
-        self._store, self._chain, self._checkpoint = store, chain, checkpoint
+        self._store = store
+        self._chain = chain
+        self._checkpoint = checkpoint
         self._states: ChainReplay[StateKeys] | None = None
         self._inventory: ChainReplay[JobInventory] | None = None
 
@@ -250,7 +251,8 @@ class DeletedJobCounter:
                 model=StateKeys(),
                 checkpoint=self._checkpoint,
             )
-        before, db = self._states.advance(offset), deletion.db or 0
+        before = self._states.advance(offset)
+        db = deletion.db or 0
         sizes = [before.count_jobs(db, deletion.base + b":" + state) for state in deletion.states]
         return None if None in sizes else sum(filter(None, sizes))
 

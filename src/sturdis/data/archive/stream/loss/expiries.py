@@ -25,7 +25,8 @@ class ExpiringKeys:
     """
 
     def __init__(self, start_ms: int, end_ms: int) -> None:
-        self._start_ms, self._end_ms = start_ms, end_ms
+        self._start_ms = start_ms
+        self._end_ms = end_ms
         self._database = sqlite3.connect("")
         self._database.executescript(_SCHEMA)
         self._run = self._database.execute

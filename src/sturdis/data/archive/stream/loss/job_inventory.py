@@ -49,7 +49,8 @@ _QUEUE_KEY_SUFFIXES = (b":meta", b":id", b":events")
 _JOB_FIELDS = frozenset((b"timestamp", b"opts", b"delay", b"returnvalue", b"finishedOn"))
 _MAX_DIGITS = 18
 
-COMPLETED, FAILED = 1, 2
+COMPLETED = 1
+FAILED = 2
 
 MAX_PENDING = 20_000
 

@@ -187,9 +187,18 @@ def summarize_job_loss(loss: StreamLoss) -> DetectedLoss:
         for lost in loss.queues
     )
     return DetectedLoss(
-        chain=loss.next_chain, keys_before=loss.keys_before, keys_after=loss.keys_after, position=loss.position, time_ms=loss.time_ms, cause=loss.cause,
-        held_chain=loss.chain, queues=queues, unknown=loss.unknown, is_partly_accepted=loss.is_partly_accepted, came_back=loss.came_back,
-    )  # fmt: skip
+        chain=loss.next_chain,
+        keys_before=loss.keys_before,
+        keys_after=loss.keys_after,
+        position=loss.position,
+        time_ms=loss.time_ms,
+        cause=loss.cause,
+        held_chain=loss.chain,
+        queues=queues,
+        unknown=loss.unknown,
+        is_partly_accepted=loss.is_partly_accepted,
+        came_back=loss.came_back,
+    )
 
 
 def find_key_count_drops(
@@ -203,7 +212,8 @@ def find_key_count_drops(
     complete = [chain for chain in chains if chain.snapshots][-MAX_CHAINS_COMPARED:]
     if all(chain.name in skipped for chain in complete[1:]):
         return
-    max_later_keys, next_chain = 0, None
+    max_later_keys = 0
+    next_chain = None
     for chain in reversed(complete):
         try:
             keys, is_at_end = read_last_key_count(store, chain)
@@ -223,7 +233,8 @@ def find_key_count_drops(
             if error.code not in UNREADABLE_ERROR_CODES:  # `status` and `verify` report those
                 raise
             keys = 0
-        max_later_keys, next_chain = max(max_later_keys, keys), chain
+        max_later_keys = max(max_later_keys, keys)
+        next_chain = chain
 
 
 def accept(store: Store, found: DetectedLoss, queues: Collection[Queue] = ()) -> None:

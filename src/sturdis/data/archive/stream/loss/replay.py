@@ -36,7 +36,9 @@ class ChainReplay(Generic[_Model]):
     def __init__(
         self, store: Store, chain: Chain, offset: int, model: _Model, checkpoint: Callable[[], None]
     ) -> None:
-        self._store, self._chain, self._checkpoint = store, chain, checkpoint
+        self._store = store
+        self._chain = chain
+        self._checkpoint = checkpoint
         self.place = find_snapshot_before(chain, offset)
         self._units: Iterator[WriteUnit] | None = None
         self.model = model
@@ -60,7 +62,9 @@ class ChainReplay(Generic[_Model]):
         return self.model
 
     def _load(self) -> Iterator[WriteUnit]:
-        store, chain, snapshot = self._store, self._chain, self.place
+        store = self._store
+        chain = self._chain
+        snapshot = self.place
         record = segments.read_record(store, chain, snapshot)
         for db, key in snapshot_keys.iter_keys(
             segments.read_snapshot(store, chain, snapshot, record)

@@ -19,15 +19,18 @@ HASH_TYPES = frozenset(
 _MIN_VALKEY_RDB_VERSION = 80
 _ZIPPED_SORTED_SET = 12
 _EXPIRY_MS_OPCODE = 252
-_FLAG_DELETED, _FLAG_SAME_FIELDS = 1, 2
+_FLAG_DELETED = 1
+_FLAG_SAME_FIELDS = 2
 
 
 class SnapshotKey:
     """A key and its value. Methods raise `ValueError` or `IndexError` if that is damaged."""
 
     def __init__(self, data: bytes, record: RdbRecord) -> None:
-        self._data, self._record = data, record
-        self.name, self.kind = record.key or b"", record.kind
+        self._data = data
+        self._record = record
+        self.name = record.key or b""
+        self.kind = record.kind
 
     @classmethod
     def from_dump(cls, payload: bytes) -> "SnapshotKey":
@@ -63,7 +66,8 @@ class SnapshotKey:
 
     def fields(self, wanted: Collection[bytes] | None = None) -> dict[bytes, bytes]:
         """Return a hash's fields. If `wanted` is given, other fields may be omitted."""
-        data, record = self._data, self._record
+        data = self._data
+        record = self._record
         if wanted is None or record.kind != records.HASH:
             elements = values.iter_elements(data, record)
             return dict(zip(elements, elements, strict=True))
@@ -95,18 +99,22 @@ class SnapshotKey:
 
     def stream_state(self) -> tuple[EventId, bool]:
         """Return the last id of a stream, and whether it is known to have all its entries."""
-        data, version = self._data, layouts.STREAM_VERSIONS[self.kind]
+        data = self._data
+        version = layouts.STREAM_VERSIONS[self.kind]
         offset = layouts.skip_counted(data, self._record.value, [], each=2)
         numbers = []
         for _number in range(3 if version == 1 else 8):
             number, offset = records.read_length(data, offset)
             numbers.append(number)
-        length, last, ever_added = numbers[0], tuple(numbers[1:3]), numbers[7:]
+        length = numbers[0]
+        last = tuple(numbers[1:3])
+        ever_added = numbers[7:]
         return last, ever_added == [length]
 
     def entries(self, since: EventId) -> Iterator[tuple[EventId, Mapping[bytes, bytes]]]:
         """Yield a stream's entries, starting with the listpack node that covers the id `since`."""
-        data, strings = self._data, self._record.strings
+        data = self._data
+        strings = self._record.strings
         count, _end = records.read_length(data, self._record.value)
         names = [records.read_string(data, offset)[0] for offset in strings[: 2 * count : 2]]
         first_ids = [
@@ -146,7 +154,9 @@ def iter_keys(chunks: Iterable[bytes]) -> Iterator[tuple[int, SnapshotKey]]:
     source = iter(chunks)
     data = _read_chunks(source, records.HEADER_BYTES)
     head = data[: records.HEADER_BYTES]  # with the hash templates, which every window needs
-    reader, offset, db = Reader(data), len(head), 0
+    reader = Reader(data)
+    offset = len(head)
+    db = 0
     while True:
         try:
             record = reader.read(offset)

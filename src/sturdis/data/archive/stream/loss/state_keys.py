@@ -139,7 +139,8 @@ class StateKeys:
         return True
 
     def _move(self, db: int, args: Sequence[bytes]) -> None:
-        source, ends = self._keys.get((db, args[1])), [arg.upper() for arg in args[3:]]
+        source = self._keys.get((db, args[1]))
+        ends = [arg.upper() for arg in args[3:]]
         job = b"?"  # one job enters the other list, even if it is not known which
         if isinstance(source, deque) and source:
             job = source.popleft() if ends[:1] == [b"LEFT"] else source.pop()

@@ -109,8 +109,10 @@ class Archiver:
         advice: BackupCommandBuilder | None = None,
         expect: Sequence[str] = (),
     ) -> None:
-        self.address, self.find_server = address, find_server
-        self.recorded_as, self._advice = recorded_as, advice
+        self.address = address
+        self.find_server = find_server
+        self.recorded_as = recorded_as
+        self._advice = advice
         self.store = store
         self.tell = tell
         self.most_behind = (
@@ -119,8 +121,10 @@ class Archiver:
         self.every = min(every, self.most_behind / 2)
         self.owner = owner
         self.merging = merging or SegmentMerger(store)
-        self.watch, self.quiet = watch, quiet
-        self.known, self.claimed = known, claimed
+        self.watch = watch
+        self.quiet = quiet
+        self.known = known
+        self.claimed = claimed
         self.ended: ResumePosition | None = None
         """The position after the end marker that this archiver gave the last chain."""
         self.stored: ResumePosition | None = None
@@ -170,7 +174,9 @@ class Archiver:
         """
         allocator.configure_malloc()
         position = self._open_archive()
-        pause, is_first, is_outdated = RETRY_SECONDS[0], True, False
+        pause = RETRY_SECONDS[0]
+        is_first = True
+        is_outdated = False
         with (
             self.lease.running(),
             ThreadPoolExecutor(2, "archive") as uploads,
@@ -188,7 +194,8 @@ class Archiver:
                 )
                 try:
                     if is_outdated:
-                        session.position, is_outdated = self._open_archive(), False
+                        session.position = self._open_archive()
+                        is_outdated = False
                     if self.find_server is not None:
                         self.address = self.find_server()
                     session.run()
@@ -208,10 +215,12 @@ class Archiver:
                     self.stored = None
                 is_first = is_first and not session.has_begun
                 if session.position != position:
-                    position, pause = session.position, RETRY_SECONDS[0]
+                    position = session.position
+                    pause = RETRY_SECONDS[0]
                 if self.wants_snapshot.is_set():
                     self.wants_snapshot.clear()
-                    position, pause = None, 0.0
+                    position = None
+                    pause = 0.0
                 stop.wait(pause)
                 pause = min(max(2 * pause, RETRY_SECONDS[0]), RETRY_SECONDS[1])
 
@@ -313,7 +322,8 @@ class Archiver:
         self.tell(notice)
         if self._failures >= FAILURES_BEFORE_ALERT and self._failing_since is not None:
             self.tell(BackupRecovered(time.monotonic() - self._failing_since))
-        self._failures, self._failing_since = 0, None
+        self._failures = 0
+        self._failing_since = None
         self._reported.discard(_LOW_MEMORY_REPORT_KEY)
 
     def warn_of_stale_snapshot(self) -> None:

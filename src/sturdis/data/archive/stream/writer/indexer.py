@@ -40,7 +40,9 @@ MAX_PREFIXES = 100
 MAX_QUEUED_BYTES = 4 << 20
 """The maximum compressed bytes queued for indexing. Further segments are downloaded later."""
 
-POLL_SECONDS, RETRY_SECONDS, STOP_TIMEOUT_SECONDS = 0.5, 60.0, 3.0
+POLL_SECONDS = 0.5
+RETRY_SECONDS = 60.0
+STOP_TIMEOUT_SECONDS = 3.0
 
 COUNT_BACKOFF_FACTOR = 10
 """The pause after counting jobs, as a multiple of the time that it took."""
@@ -57,16 +59,20 @@ class Indexer:
     """
 
     def __init__(self, store: Store, losses: LossMonitor) -> None:
-        self._store, self._losses = store, losses
+        self._store = store
+        self._losses = losses
         self._waiting: deque[tuple[str, bytes]] = deque()
         self._overflow: deque[tuple[str, bytes]] = deque(maxlen=1)
         """The newest segment that did not fit into the queue. It triggers a catch-up."""
         self._stop = Event()
-        self._chain, self._part, self._detector = "", IndexPart(start=0, end=0), DeletionDetector()
+        self._chain = ""
+        self._part = IndexPart(start=0, end=0)
+        self._detector = DeletionDetector()
         self._saved_end = self._unsaved_segments = 0
         self._removing: set[tuple[int | None, bytes]] = set()
         """The queues whose last trace is the removal of a single job."""
-        self._counted_to, self._count_at = 0, 0.0
+        self._counted_to = 0
+        self._count_at = 0.0
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -130,7 +136,9 @@ class Indexer:
             filter(None, (deletion_index.load(self._store, name) for name in names[::-1])), None
         )
         self._chain, self._part = chain, last or IndexPart(start=start, end=start)
-        self._saved_end, self._counted_to, self._removing = self._part.end, 0, set()
+        self._saved_end = self._part.end
+        self._counted_to = 0
+        self._removing = set()
         self._detector = DeletionDetector()
         self._detector.register_queues(base for base, _since in self._part.bases)
 
@@ -194,7 +202,8 @@ class Indexer:
 
     def _count_deleted_jobs(self) -> None:
         """Count the jobs of deleted states and databases now, so that no search has to."""
-        traces, started_at = self._part.traces, time.monotonic()
+        traces = self._part.traces
+        started_at = time.monotonic()
         due = [
             index
             for index, trace in enumerate(traces)
@@ -217,10 +226,8 @@ class Indexer:
                 traces[index] = replace(traces[index], deletions=tuple(counted))
         self._counted_to = self._part.end
         # Some applications flush a cache all day.
-        elapsed, listing_seconds = (
-            time.monotonic() - started_at,
-            LIST_SECONDS_PER_OBJECT * len(chain.segments),
-        )
+        elapsed = time.monotonic() - started_at
+        listing_seconds = LIST_SECONDS_PER_OBJECT * len(chain.segments)
         self._count_at = time.monotonic() + max(COUNT_BACKOFF_FACTOR * elapsed, listing_seconds)
         self._save_if_due(0)
 
@@ -229,4 +236,5 @@ class Indexer:
         unsaved = self._part.end - self._saved_end
         if self._chain and (unsaved >= size or self._unsaved_segments >= SAVE_INTERVAL_SEGMENTS):
             deletion_index.save(self._store, self._chain, self._part)
-            self._saved_end, self._unsaved_segments = self._part.end, 0
+            self._saved_end = self._part.end
+            self._unsaved_segments = 0

@@ -58,7 +58,8 @@ class ChainMonitor:
         self._seconds = seconds
         self._list_at = self._may_list_at = 0.0
         self._snapshot_found_at = -math.inf
-        self._on_listing, self._keep_up = listed, keep_up
+        self._on_listing = listed
+        self._keep_up = keep_up
         self.is_reachable = True
         """Whether the store answered the last periodic check."""
 
@@ -96,7 +97,8 @@ class ChainMonitor:
         return not has_snapshot or damage.has_damage_record(self._store, self.chain)
 
     def _has_snapshot(self) -> bool:
-        chain, position = Chain(self.chain, (), ()), self._snapshot
+        chain = Chain(self.chain, (), ())
+        position = self._snapshot
         names = (chain.snapshot_name(position), chain.record_name(position))
         return all(stores.exists(self._store, name) for name in names)
 
@@ -116,7 +118,8 @@ class ChainMonitor:
             raise ArchiveError(
                 "archive.damaged", known_damage.what, why=known_damage.why, do=damage.RECORDED_HINT
             )
-        now, scale = time.monotonic(), min(1, self._seconds / DEFAULT_CHECK_SECONDS)
+        now = time.monotonic()
+        scale = min(1, self._seconds / DEFAULT_CHECK_SECONDS)
         self._list_at = now + scale * LIST_SECONDS_PER_OBJECT * len(objects)
         self._may_list_at = now + min(
             self._seconds * (len(objects) // PAGE_SIZE), MAX_LIST_INTERVAL_SECONDS

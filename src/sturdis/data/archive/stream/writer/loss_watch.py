@@ -39,14 +39,16 @@ class LossMonitor:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._review: LossReview | None = None
-        self._quiet, self._paused_until = DeletionFreeRange(), 0.0
+        self._quiet = DeletionFreeRange()
+        self._paused_until = 0.0
         self._thread: ThreadPoolExecutor | None = None
         self._request: Future[None] | None = None
         self._has_skipped_review = False
         """Whether the last `start_review` was ignored, as a review or the pause after one was running."""
         self._stop = Event()
         self._saved: tuple[str, list[DetectedLoss]] = ("", [])
-        self._saved_offset, self._saved_at = 0, time.monotonic()
+        self._saved_offset = 0
+        self._saved_at = time.monotonic()
         self._compared_chain = ""
         self._key_losses: list[DetectedLoss] = []
         self.found: list[DetectedLoss] = []
@@ -93,7 +95,8 @@ class LossMonitor:
             return True
         if self._request is not None and not self._request.done():
             return True
-        current, quiet = self._review, self._quiet
+        current = self._review
+        quiet = self._quiet
         is_quiet = current and (
             not quiet.chain or (quiet.chain == current.chain and quiet.start <= current.offset)
         )
@@ -143,7 +146,8 @@ class LossMonitor:
             self._save(current, job_losses)
         if (elapsed := time.thread_time() - started_at) > SLOW_REVIEW_SECONDS:
             self._paused_until = time.monotonic() + BACKOFF_FACTOR * elapsed
-        self.found, self.has_failed = [*self._key_losses, *job_losses], False
+        self.found = [*self._key_losses, *job_losses]
+        self.has_failed = False
 
     def _compare_keys(self, current: LossReview, sizes: Mapping[str, int]) -> None:
         """Check each new chain for a drop in key count, and recheck while any drop persists."""
@@ -161,7 +165,8 @@ class LossMonitor:
         if not self._saved[0] and not (
             job_losses or current.explained
         ):  # nothing worth caching yet
-            self._saved, self._saved_offset = (current.chain, []), 0
+            self._saved = (current.chain, [])
+            self._saved_offset = 0
         is_due = time.monotonic() - self._saved_at >= SAVE_INTERVAL_SECONDS
         if (current.chain, job_losses) != self._saved or (
             is_due and current.offset != self._saved_offset

@@ -132,7 +132,8 @@ class MaintenanceBaseline(Struct, frozen=True):
         """Return the baseline after a run, or None if it must be re-read from the store."""
         if outcome.proven is None or outcome.renewed is None:
             return None
-        snapshot, test_result = outcome.renewed, outcome.proven.proof
+        snapshot = outcome.renewed
+        test_result = outcome.proven.proof
         return MaintenanceBaseline(
             chain=self.chain,
             offset=outcome.snapshot_offset,
@@ -171,7 +172,8 @@ class MaintenanceScheduler:
     """Maintains the archive of one archiver."""
 
     def __init__(self, archiver: Archiver, policy: MaintenancePolicy) -> None:
-        self._archiver, self._policy = archiver, policy
+        self._archiver = archiver
+        self._policy = policy
         archiver.proof_seconds, archiver.keep = policy.interval, policy.keep
         self._stop = Event()
         self._baseline: MaintenanceBaseline | None = None
@@ -197,7 +199,8 @@ class MaintenanceScheduler:
         interval = self._policy.interval
         pause = min(SETTLE_SECONDS, interval)
         while not self._stop.wait(pause):
-            pause, stored = POLL_SECONDS, self._archiver.stored
+            pause = POLL_SECONDS
+            stored = self._archiver.stored
             if stored is None:
                 continue
             if self._baseline is None or self._baseline.chain != stored.chain:
@@ -210,7 +213,8 @@ class MaintenanceScheduler:
 
     def _run_if_due(self, baseline: MaintenanceBaseline, stored: ResumePosition) -> float:
         """Run maintenance if it is due, and return the seconds until the next check."""
-        interval, test_schedule = self._policy.interval, self._archiver.lease.restore_test_schedule
+        interval = self._policy.interval
+        test_schedule = self._archiver.lease.restore_test_schedule
         problem = (
             test_schedule.describe_problem(baseline.proof, clock.now_ms()) if test_schedule else ""
         )
@@ -236,7 +240,9 @@ class MaintenanceScheduler:
         return pause
 
     def _run_maintenance(self, *, is_proof_only: bool, is_outgrown: bool) -> MaintenanceResult:
-        archiver, before, started_at = self._archiver, self._archiver.stored, time.monotonic()
+        archiver = self._archiver
+        before = self._archiver.stored
+        started_at = time.monotonic()
         request = MaintenanceRequest(
             str(archiver.store), archiver.address, self._policy, is_proof_only
         )

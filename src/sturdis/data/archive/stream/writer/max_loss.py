@@ -33,10 +33,8 @@ def require_max_loss_settings(server: Address, max_loss: float) -> None:
         "until the backup process is running"
     )
     if info.get("role") == "slave":
-        why, advice = (
-            "the server is a replica, and its master cannot see the backup process",
-            "pass the address of the master",
-        )
+        why = "the server is a replica, and its master cannot see the backup process"
+        advice = "pass the address of the master"
     elif other_replicas:
         why = (
             f"the server has other replicas ({other_replicas}), and it accepts writes as long as "

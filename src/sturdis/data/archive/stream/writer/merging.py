@@ -55,7 +55,8 @@ class SegmentMerger:
         If the merge fails, the segments stay as they are.
         """
         if chain != self._chain.name:
-            self._chain, self._waiting = Chain(chain, (), ()), ([], [])
+            self._chain = Chain(chain, (), ())
+            self._waiting = ([], [])
         with suppress(ArchiveError):
             self._add(0, SegmentObject(place), content)
 
@@ -78,7 +79,8 @@ class SegmentMerger:
         self._waiting[level].clear()
         if len(waiting) <= 1:
             return
-        first, last = waiting[0][0], waiting[-1][0]
+        first = waiting[0][0]
+        last = waiting[-1][0]
         merged = SegmentObject(first.place, last.next_number - first.number)
         content = segments.merge_compressed(packed for _stored, packed in waiting)
         self._store.create(self._chain.segment_name(merged), content)

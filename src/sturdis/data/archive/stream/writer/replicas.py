@@ -104,7 +104,8 @@ def discover_master(sentinel: Address) -> Address:
     Raises:
         TargetError: `target.unreachable`: none of them names a master.
     """
-    views, why = [], "no Sentinel monitors exactly one master"
+    views = []
+    why = "no Sentinel monitors exactly one master"
     try:
         resolved = socket.getaddrinfo(sentinel.host, sentinel.port, type=socket.SOCK_STREAM)
     except OSError as error:

@@ -198,7 +198,8 @@ class ReplicationSession:
         return replace(position, history=reply.history), False
 
     def _start_chain(self, server: ReplicationConnection, reply: FullResync) -> ResumePosition:
-        archiver, store = self._archiver, self._archiver.store
+        archiver = self._archiver
+        store = self._archiver.store
         address = archiver.recorded_as or str(archiver.address.without_login())
         histories = (reply.history, *server.replication_ids)
         successor = Successor(
@@ -229,12 +230,20 @@ class ReplicationSession:
         upload = SnapshotUpload(server.read_snapshot())
         store.upload(chain.snapshot_name(start), upload)
         record = SnapshotRecord(
-            history=reply.history, offset=reply.offset, time_ms=started_ms, server=server.server, keys=server.keys, size=upload.size,
-            sha256=upload.sha256, chained=upload.sha256, db=server.stream_db, address=address,
+            history=reply.history,
+            offset=reply.offset,
+            time_ms=started_ms,
+            server=server.server,
+            keys=server.keys,
+            size=upload.size,
+            sha256=upload.sha256,
+            chained=upload.sha256,
+            db=server.stream_db,
+            address=address,
             clock_ms=stamp.clock_ms if stamp.is_ahead else UNSET,
             from_aof=rollbacks.has_replayed_aof(server.info) or UNSET,
             increments=self._count_increments(server) if existing_chains else UNSET,
-        )  # fmt: skip
+        )
         archiver.lease.confirm()
         succession.require_sole_writer(store, chain, existing_chains)
         store.create(chain.record_name(start), segments.pack_record(record))
@@ -271,7 +280,8 @@ class ReplicationSession:
 
     def _follow(self, server: ReplicationConnection, pending: ReplicationBuffer) -> None:
         archiver = self._archiver
-        acknowledged, acknowledged_at = -1, 0.0
+        acknowledged = -1
+        acknowledged_at = 0.0
         master = MasterChangeDetector(archiver.address, archiver.find_server)
         ack_seconds = READ_TIMEOUT_SECONDS if archiver.most_behind < math.inf else ACK_SECONDS
         self._last_received_at = time.monotonic()
@@ -297,7 +307,8 @@ class ReplicationSession:
             is_due = stored_offset != acknowledged or now - acknowledged_at >= ack_seconds
             if is_due and self._get_lag_seconds(now) <= archiver.most_behind:
                 server.acknowledge(stored_offset)
-                acknowledged, acknowledged_at = stored_offset, now
+                acknowledged = stored_offset
+                acknowledged_at = now
 
     def _receive(self, server: ReplicationConnection, pending: ReplicationBuffer) -> None:
         received = server.receive(
@@ -351,13 +362,24 @@ class ReplicationSession:
 
     def _start_upload(self, pending: ReplicationBuffer) -> None:
         """Start uploading all complete commands and transactions received so far."""
-        start, stamp = self._end_position, self._archiver.stamps.next()
-        end, db, time_ms = pending.end, pending.db, stamp.time_ms
+        start = self._end_position
+        stamp = self._archiver.stamps.next()
+        end = pending.end
+        db = pending.db
+        time_ms = stamp.time_ms
         body = (wire.encode_select(pending.first_db), pending.pop_complete())
         head = StreamSegmentHeader(
-            number=start.number, history=start.history, start=start.offset, end=end, db=db, time_ms=time_ms, previous=start.previous,
-            size=sum(map(len, body)), keys=self._keys.sample(), clock_ms=stamp.clock_ms if stamp.is_ahead else UNSET,
-        )  # fmt: skip
+            number=start.number,
+            history=start.history,
+            start=start.offset,
+            end=end,
+            db=db,
+            time_ms=time_ms,
+            previous=start.previous,
+            size=sum(map(len, body)),
+            keys=self._keys.sample(),
+            clock_ms=stamp.clock_ms if stamp.is_ahead else UNSET,
+        )
         content, sha256 = segments.compress_segment(head, body)
         next_position = ResumePosition(
             chain=start.chain,
@@ -398,7 +420,8 @@ class ReplicationSession:
         Raises:
             ArchiveError: `archive.other_writer`, `archive.damaged`.
         """
-        upload, now = self._upload, time.monotonic()
+        upload = self._upload
+        now = time.monotonic()
         if upload is not None and now - upload.since > SLOW_UPLOAD_SECONDS + self._archiver.every:
             why = f"a write has waited {now - upload.since:.0f}s for its upload"
             self._archiver.report_delay(f"the backup at {self._archiver.store} is slow", why)
@@ -445,7 +468,8 @@ class ReplicationSession:
                 self._chain_watch.check, self._end_position.number
             )
         elif self._check is not None and self._check.done():
-            check, self._check = self._check, None
+            check = self._check
+            self._check = None
             check.result()
         for shrinkage in self._archiver.losses.found:
             self._archiver.report_data_loss(shrinkage)

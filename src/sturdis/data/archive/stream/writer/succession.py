@@ -44,7 +44,8 @@ def find_resume_position(store: Store, chains: tuple[Chain, ...]) -> ResumePosit
     """
     if not chains or chains[-1].find_missing_segments():
         return None
-    chain, chain_end = chains[-1], None
+    chain = chains[-1]
+    chain_end = None
     with suppress_codes("archive.damaged"):  # keep the damaged chain and start a new one
         chain_end = segments.read_chain_end(store, chain)
     if chain_end is None:
