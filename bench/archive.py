@@ -41,8 +41,9 @@ matters more in a small restore."""
 MAX_RESTORE_CPU_PERCENT = {100: 610, 1000: 530}
 """CPU time of Sturdis and its temporary server, as a percentage of a plain load."""
 
-MAX_MEMORY_MB, MAX_ARCHIVER_MEMORY_MB = 150, 100
-"""Peak resident megabytes of `restore` or `archive log`, and of the archiver in a burst."""
+# Peak resident megabytes of `restore` or `archive log`, and of the archiver in a burst.
+MAX_MEMORY_MB = 150
+MAX_ARCHIVER_MEMORY_MB = 100
 
 PAIRS = 200
 TURN_SECONDS = 0.3

@@ -44,8 +44,9 @@ QUEUES = 5
 JOBS = (2_000, 20_000)
 CHANGED = (100, 1_000)
 
-MAX_COMMANDS_PER_QUEUE, MAX_COMMANDS_PER_CHANGE = 10, 4
-"""Command limits for an export. The per-queue limit includes server-wide overhead."""
+# Command limits for an export. The per-queue limit includes server-wide overhead.
+MAX_COMMANDS_PER_QUEUE = 10
+MAX_COMMANDS_PER_CHANGE = 4
 
 HISTORY_JOBS = 2_000
 """The number of jobs in the shorter history."""
@@ -55,8 +56,10 @@ MAX_SEARCH_RATIO = 1.5
 
 SEARCHES = 3
 
-OBJECTS, SPEED, LISTINGS = 3_000, 1_000, 3
-"""The backup's checks are sped up by `SPEED` until `LISTINGS` listings have run."""
+# The backup's checks are sped up by `SPEED` until `LISTINGS` listings have run.
+OBJECTS = 3_000
+SPEED = 1_000
+LISTINGS = 3
 
 ENTRY_BYTES = 370
 """The XML size of a ListObjectsV2 entry with a 100-byte name."""
@@ -64,8 +67,9 @@ ENTRY_BYTES = 370
 MAX_LISTED_GB = 5
 MONTH_SECONDS = 30 * 86_400
 
-MONTH_OBJECTS, MONTH_STREAM_BYTES = 9_000, 10 * 3_000 * MONTH_SECONDS
-"""Estimates for a month of 10 jobs a second, with 3 kB of stream each; they scale the rounds."""
+# Estimates for a month of 10 jobs a second, with 3 kB of stream each; they scale the rounds.
+MONTH_OBJECTS = 9_000
+MONTH_STREAM_BYTES = 10 * 3_000 * MONTH_SECONDS
 
 
 def run() -> bool:

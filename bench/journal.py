@@ -21,8 +21,9 @@ from bench.throughput import has_bullmq, start_bullmq_load
 from sturdis.access.local import clock
 from sturdis.data.archive.exports.run import JOURNALED_INTERVAL_SECONDS
 
-SLOW_RATE, FAST_RATE = 30, 1_000
-"""Job rates, per second."""
+# Job rates, per second.
+SLOW_RATE = 30
+FAST_RATE = 1_000
 
 MAX_LOSS_WINDOW_MS = 1_000
 """The maximum time from adding a lost job, or finishing a repeated job, to the data loss. The
@@ -39,8 +40,9 @@ MAX_REMOTE_LOSS_MS = 500
 BULL_JOBS = 2_000
 BULL_SECONDS = 125
 
-MAX_IDLE_PER_SERVER, MAX_IDLE_PER_QUEUE = 30, 0.7
-"""Limits on commands per minute while the queues are idle."""
+# Limits on commands per minute while the queues are idle.
+MAX_IDLE_PER_SERVER = 30
+MAX_IDLE_PER_QUEUE = 0.7
 
 IDLE_QUEUES = (1, 3, 50)
 

@@ -60,7 +60,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
 
 
 def loss_name(scenario: Scenario) -> str:
-    return scenario.loss + "-auto" * scenario.auto
+    return scenario.loss + ("-auto" if scenario.auto else "")
 
 
 def run(*arguments: str) -> bool:

@@ -31,8 +31,9 @@ SIZES = (20_000, 200_000)
 QUEUE = Queue("bull", "bench")
 STEP_MS = 10
 VALKEY_STEP_MS = 20
-CLEAN_LIMIT, SAVED_CLEAN_LIMIT = 1.15, 1.05
-"""Set just above the measured values to catch regressions; see docs/benchmarks.md."""
+# Set just above the measured values to catch regressions; see docs/benchmarks.md.
+CLEAN_LIMIT = 1.15
+SAVED_CLEAN_LIMIT = 1.05
 
 FILL_BATCH_SIZE = 5_000
 

@@ -21,8 +21,9 @@ HEALTHY = "healthy"
 
 RATES = (30, 300, 1_000)
 
-BURST, BULKS = 50_000, (1_000, 10_000)
-"""The larger bulk has more events than BullMQ keeps."""
+# The larger bulk has more events than BullMQ keeps.
+BURST = 50_000
+BULKS = (1_000, 10_000)
 
 KILLS = 3
 

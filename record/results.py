@@ -102,7 +102,7 @@ def append(batch: Batch, path: Path = RESULTS) -> None:
         fcntl.flock(file, fcntl.LOCK_EX)
         size = file.seek(0, os.SEEK_END)
         torn = size > 0 and os.pread(file.fileno(), 1, size - 1) != b"\n"
-        file.write(b"\n" * torn + encode(batch))
+        file.write((b"\n" if torn else b"") + encode(batch))
         file.flush()
         os.fsync(file.fileno())
 

@@ -78,4 +78,5 @@ def test_encryption_says_what_it_needs(tmp_path):
         tmp_path, "archive", "log", "store", "--key-file", "key", "--json"
     )
     error = json.loads(result.stdout)["error"]
-    assert (error["code"], "pyrage" in error["do"]) == ("machine.unsupported", True)
+    assert error["code"] == "machine.unsupported"
+    assert "pyrage" in error["do"]

@@ -112,7 +112,8 @@ def test_every_other_verb_loads_or_says_what_it_needs(tmp_path):
     for verb in SUBCOMMANDS.keys() - {*POSIX_ONLY_COMMANDS, *used}:
         assert "Usage:" in run_on_windows(tmp_path, verb, "--help")
     error = json.loads(run_on_windows(tmp_path, "up", "--json", status=(17,)))["error"]
-    assert (error["code"], "WSL" in error["do"]) == ("machine.unsupported", True)
+    assert error["code"] == "machine.unsupported"
+    assert "WSL" in error["do"]
     assert "cluster.none" in run_on_windows(tmp_path, "apply", "--json", status=range(1, 64))
 
 

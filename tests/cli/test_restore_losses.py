@@ -99,7 +99,8 @@ def test_reports_a_parent_that_can_never_run_until_it_is_acknowledged(backup_env
     )
     assert [job["id"] for job in backup_env.status()["stuck"]] == ["parent"]
     status = sturdis("archive", "status", backup_env.url, backup_env.address)
-    assert (status.returncode, "can never run" in status.stdout) == (1, True)
+    assert status.returncode == 1
+    assert "can never run" in status.stdout
     assert (
         "Cleared the alert for 1 parent" in sturdis("archive", "accept", backup_env.address).stdout
     )

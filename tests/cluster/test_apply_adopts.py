@@ -73,7 +73,8 @@ def test_adopts_statefulset_with_claim_and_data(applying):
     deploy_manually(applying)
     assert applying.refused()["code"] == "cluster.foreign"
     small = applying.refused("--adopt")
-    assert (small["code"], "patch pvc data-redis-0" in small["do"]) == ("cluster.claim", True)
+    assert small["code"] == "cluster.claim"
+    assert "patch pvc data-redis-0" in small["do"]
     grow(applying)
     claim = applying.get("pvc", "data-redis-0")["metadata"]["uid"]
     output = applying.run("--dry-run", "--adopt").stdout
@@ -194,7 +195,8 @@ def test_password_protected_server_is_not_adopted_unchecked(applying):
     deploy_manually(applying, "--save", "", size="2Gi")
     applying.redis("config", "set", "requirepass", "hunter2")
     error = applying.refused("--adopt")
-    assert (error["code"], "NOAUTH" in error["why"]) == ("cluster.claim", True)
+    assert error["code"] == "cluster.claim"
+    assert "NOAUTH" in error["why"]
     assert "REDISCLI_AUTH" in error["do"]
     assert "hunter2" not in json.dumps(error)
 

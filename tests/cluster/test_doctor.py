@@ -110,7 +110,8 @@ def test_reports_full_memory_before_an_oom_kill(changed):
             changed, "eval", FILL.replace("set', i", f"set', '{number}:' .. i"), "0", "50", "100000"
         )
     finding = doctor(changed).find("memory.used")
-    assert (finding["severity"], "%" in finding["seen"]) == ("critical", True)
+    assert finding["severity"] == "critical"
+    assert "%" in finding["seen"]
 
 
 @pytest.mark.parametrize(("limit", "told"), [(25, "of 25 connections"), (20, "max number of")])

@@ -60,14 +60,17 @@ def test_rejects_smaller_size_other_class_and_exceeded_quota(growing):
     growing.apply()
     growing.sized("1Gi")
     smaller = growing.not_grown()
-    assert (smaller["code"], "size: 2Gi" in smaller["do"]) == ("cluster.claim", True)
+    assert smaller["code"] == "cluster.claim"
+    assert "size: 2Gi" in smaller["do"]
     growing.sized("4Gi", storage_class="other")
     other = growing.not_grown()
-    assert (other["code"], "class: longhorn-replicated" in other["do"]) == ("cluster.claim", True)
+    assert other["code"] == "cluster.claim"
+    assert "class: longhorn-replicated" in other["do"]
     growing.kubectl("create", "quota", "small", "--hard=requests.storage=3Gi")
     growing.sized("4Gi")
     quota = growing.not_grown()
-    assert (quota["code"], "exceeded quota" in quota["why"]) == ("cluster.refused", True)
+    assert quota["code"] == "cluster.refused"
+    assert "exceeded quota" in quota["why"]
     assert growing.sizes() == ("2Gi", "2Gi", "2Gi")
 
 

@@ -117,7 +117,8 @@ def assert_needs_confirmation(deployed: RunningDeployment, node: str) -> None:
     for phrase in ("power", "IPMI", "console", f"--node-is-off {node}", "fix its network instead"):
         assert phrase in finding["do"]
     unconfirmed = deployed.sturdis("doctor", "--node-is-off", node)
-    assert (unconfirmed.returncode, "error[usage.not_agreed]" in unconfirmed.stderr) == (2, True)
+    assert unconfirmed.returncode == 2
+    assert "error[usage.not_agreed]" in unconfirmed.stderr
     assert "Only you can confirm that the node is powered off." in unconfirmed.stderr
     deployments.grant(deployed.cluster, deployed.namespace, LIMITED, {"pods": ["get"]})
     few = deployed.sturdis("doctor", "--node-is-off", node, "--yes", context=LIMITED)

@@ -190,7 +190,10 @@ def test_it_is_taken_over_or_refused_with_advice_that_works(
             takeover.redis("setrange", f"cache:{number}", "10000000", "x")
         started_at = time.time()
 
-        takeover.by_adoption() if case.route == "adopt" else takeover.through_git()
+        if case.route == "adopt":
+            takeover.by_adoption()
+        else:
+            takeover.through_git()
 
         wait_until(lambda: len(takeover.pod()["spec"]["containers"]) == 2, "the new pod", every=1)
         cluster.wait_ready(namespace, POD)

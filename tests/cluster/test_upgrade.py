@@ -106,7 +106,8 @@ def test_apply_and_start_script_both_reject_a_forbidden_upgrade(applying, old, n
     assert "cannot read data written by" in error["what"]
     assert old in error["do"]
     dry_run = applying.run("--dry-run")
-    assert (dry_run.returncode, "data.newer_server" in dry_run.stderr) == (11, True)
+    assert dry_run.returncode == 11
+    assert "data.newer_server" in dry_run.stderr
     assert applying.get("pod", "redis-0")["metadata"]["uid"] == pod
     assert "error[data.newer_server]" in force_image(applying, new)
     set_image(applying, old)

@@ -59,8 +59,9 @@ FRAME = """<!doctype html><meta charset="utf-8"><meta name="color-scheme" conten
 <body><iframe width="{width}" height="2000" srcdoc="{page}"></iframe></body>"""
 """A viewport of an exact width. The full Chromium makes no window narrower than 500 pixels."""
 
-NARROW, WIDE = 400, 1280
-"""Widths in pixels: of a telephone, and of a laptop."""
+# Widths in pixels: of a telephone, and of a laptop.
+NARROW = 400
+WIDE = 1280
 
 
 @pytest.fixture(scope="module")

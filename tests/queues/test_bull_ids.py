@@ -94,7 +94,8 @@ def test_check_reports_a_job_named_like_a_marker_that_lost_its_hash(link):
     add(link, LIKE_MARKERS)
     link.call("DEL", PAGES.key("0:0"), PAGES.key("0:0:logs"))
     (problem,) = check.check(link, QUICK).problems
-    assert ("job.missing" in problem.ids, problem.examples) == (True, ("0:0",))
+    assert "job.missing" in problem.ids
+    assert problem.examples == ("0:0",)
 
 
 @pytest.mark.slow

@@ -329,7 +329,8 @@ def test_the_commands_show_a_plan_attribute_leaks_and_print_a_working_undo(link,
     exact = sum(link.call("MEMORY", "USAGE", key, "SAMPLES", 0) for key in link.call("KEYS", "*"))
     assert memory["attributed"] == pytest.approx(exact, rel=0.02)
     checked = queues(link, "check")
-    assert (checked.returncode, "--lost-jobs requeue" in checked.stdout) == (1, True)
+    assert checked.returncode == 1
+    assert "--lost-jobs requeue" in checked.stdout
     assert error_code(queues(link, "check", "qq")) == "usage"
     assert "300 removed jobs" in queues(link, "repair", "--dry-run").stdout
     assert "usage.not_agreed" in queues(link, "repair").stderr

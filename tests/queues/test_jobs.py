@@ -116,7 +116,8 @@ def test_the_plan_and_the_result_say_which_jobs_stay_and_why(link, run):
         f"     1  next job of a scheduler  {scheduled}",
     ]
     named = run("remove", "mails", "2", "--yes")
-    assert (named.returncode, "awaited by a parent  2" in named.stdout) == (1, True)
+    assert named.returncode == 1
+    assert "awaited by a parent  2" in named.stdout
 
 
 def test_jobs_that_change_after_the_plan_are_named(link):

@@ -203,7 +203,8 @@ def test_replica_is_reported_and_not_changed(tmp_path):
         assert error_code(sturdis("queues", "pause", "mails", url(replica))) == "target.replica"
         master.kill()
         (probed,) = run_json("probe", "mails", url(replica), "--seconds", "1")["queues"]
-        assert (probed["state"], "lost its master" in probed["why"]) == ("unknown", True)
+        assert probed["state"] == "unknown"
+        assert "lost its master" in probed["why"]
 
 
 @pytest.mark.slow

@@ -297,7 +297,5 @@ def test_reports_memory_by_queue_state_and_prefix(server, tmp_path):
 @pytest.mark.parametrize("verb", ["retry", "remove", "promote", "find"])
 def test_an_empty_condition_does_not_select_all_jobs(verb, option):
     result = sturdis("queues", verb, "mails", option, "", "--target", "redis://127.0.0.1:1")
-    assert (result.returncode, f"{option}': the value must not be empty" in result.stderr) == (
-        2,
-        True,
-    )
+    assert result.returncode == 2
+    assert f"{option}': the value must not be empty" in result.stderr

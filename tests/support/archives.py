@@ -102,7 +102,7 @@ def archiving(
     last = complete_chains[-1] if complete_chains else ""
     port = server if isinstance(server, int) else server.port
     others.setdefault("watch", 600)  # tests remove objects, and look before it is repaired
-    names = {"known": last * known, "claimed": last * claimed}
+    names = {"known": last if known else "", "claimed": last if claimed else ""}
     archiver = RunningArchiver(port, store, kept_seconds, every=every, **names, **others)
     archiver.thread.start()
     try:

@@ -27,9 +27,11 @@ from sturdis.access.redis.client import encode_command
 from sturdis.model import replies
 from tests.support.servers import LOOPBACK, Server, start_server
 
-PLAIN, EMULATED, UNDECLARED = "no flags", "--lock_on_hashtags", "allow-undeclared-keys"
-"""How it was started: which scripts may use keys that they do not declare. `EMULATED` includes
---cluster_mode=emulated."""
+# How it was started: which scripts may use keys that they do not declare. `EMULATED` includes
+# --cluster_mode=emulated.
+PLAIN = "no flags"
+EMULATED = "--lock_on_hashtags"
+UNDECLARED = "allow-undeclared-keys"
 
 CRON = "* * * * *"
 """Its snapshot_cron."""

@@ -23,8 +23,10 @@ from tests.support.archives import archiving, wait_until_stored
 from tests.support.clusters import running_cluster
 from tests.support.servers import LOOPBACK, TcpProxy, start_server, wait_until
 
-BEFORE_BACKUP, STEPS, STEPS_PER_BATCH = 10, 40, 10
-"""The backup catches up after every `STEPS_PER_BATCH` steps."""
+# The backup catches up after every `STEPS_PER_BATCH` steps.
+BEFORE_BACKUP = 10
+STEPS = 40
+STEPS_PER_BATCH = 10
 
 PARTIAL_DELETIONS = ("obliterate", "drain", "eviction")
 """Deletions caused by the application. A parent job can survive them."""
@@ -84,10 +86,13 @@ def documented_limits(trial):
     for item in items[1:]:
         if trial.backup == "journal" and (trial.package == "bull" or not item.startswith("Bull ")):
             limits += re.findall(r"`(\w+)`", item.partition(". ")[0])
-            limits += ["attempts without a backoff"] * ("without a backoff" in item)
-            limits += ["completion between two reads"] * ("completed between two reads" in item)
+            if "without a backoff" in item:
+                limits.append("attempts without a backoff")
+            if "completed between two reads" in item:
+                limits.append("completion between two reads")
         if trial.accident in PARTIAL_DELETIONS:
-            limits += ["retry after a release"] * ("retried after it had released" in item)
+            if "retried after it had released" in item:
+                limits.append("retry after a release")
     return limits
 
 

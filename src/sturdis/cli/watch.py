@@ -363,4 +363,7 @@ class _AlertPrinter:
 def _print_alerts(output: Output, view: "WatchView") -> None:
     if view.told:
         message = view.deployment.build_message(view.target, view.told)
-        output.print_json(message.to_dict()) if output.json else output.text(f"{message.body}\n")
+        if output.json:
+            output.print_json(message.to_dict())
+        else:
+            output.text(f"{message.body}\n")

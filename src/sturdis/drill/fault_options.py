@@ -19,8 +19,9 @@ DiskSize = Annotated[int, msgspec.Meta(ge=16, le=1024)]
 """Size of a RAM disk in MiB."""
 
 UNITS_PER_SECOND_KEY = "per second"
-SECONDS_METADATA, MILLISECONDS_METADATA = {UNITS_PER_SECOND_KEY: 1}, {UNITS_PER_SECOND_KEY: 1000}
-"""Metadata that gives a time field its unit, so it also accepts durations such as `2m`."""
+# Metadata that gives a time field its unit, so it also accepts durations such as `2m`.
+SECONDS_METADATA = {UNITS_PER_SECOND_KEY: 1}
+MILLISECONDS_METADATA = {UNITS_PER_SECOND_KEY: 1000}
 
 Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=600_000, extra=MILLISECONDS_METADATA)]
 

@@ -29,8 +29,9 @@ from sturdis.model.commands import DEFAULT_COMMANDS, options_to_args
 from sturdis.model.report import Verdict
 from sturdis.text.units import pluralize
 
-LOCAL_TARGET, UP_TARGET = "local", "up"
-"""Special `--target` values for a temporary server and for the running local server."""
+# Special `--target` values for a temporary server and for the running local server.
+LOCAL_TARGET = "local"
+UP_TARGET = "up"
 
 
 class StoredReason(msgspec.Struct, frozen=True):

@@ -14,8 +14,9 @@ WIDTH = 1000
 HEIGHT = 340
 MARGIN_LEFT = 48
 MARGIN_RIGHT = 18
-CHART_TOP, CHART_BOTTOM = 30, 220
-"""The y coordinates between which throughput is drawn."""
+# The y coordinates between which throughput is drawn.
+CHART_TOP = 30
+CHART_BOTTOM = 220
 ERRORS_TOP = 240
 ERRORS_BOTTOM = 300
 

@@ -33,11 +33,14 @@ MUTATING_COMMANDS = (
 )  # fmt: skip
 """Commands that change data, and so by default never take their target from REDIS_URL."""
 
-HOST_ENV_VAR, PORT_ENV_VAR = "REDIS_HOST", "REDIS_PORT"
-"""Environment variables that locate an application's server when REDIS_URL is not set."""
+# Environment variables that locate an application's server when REDIS_URL is not set.
+HOST_ENV_VAR = "REDIS_HOST"
+PORT_ENV_VAR = "REDIS_PORT"
 
-USER_ENV_VAR, TLS_ENV_VAR, DB_ENV_VAR = "REDIS_USERNAME", "REDIS_TLS", "REDIS_DB"
-"""Environment variables that are used together with REDIS_HOST."""
+# Environment variables that are used together with REDIS_HOST.
+USER_ENV_VAR = "REDIS_USERNAME"
+TLS_ENV_VAR = "REDIS_TLS"
+DB_ENV_VAR = "REDIS_DB"
 
 APPLICATION_ENV_VARS = (URL_ENV_VAR, HOST_ENV_VAR)
 """The environment variables that read-only commands fall back on, in order."""

@@ -55,7 +55,8 @@ def test_the_plan_counts_what_will_change(link, tmp_path):
     assert (plan["counts"], plan["present"], plan["schedulers"]) == ({"waiting": 1}, 2, 0)
     assert run_restore(link, file)["jobs"] == 1
     unasked = queues(link, "restore", file)
-    assert (unasked.returncode, "No jobs to restore" in unasked.stdout) == (0, True)
+    assert unasked.returncode == 0
+    assert "No jobs to restore" in unasked.stdout
 
 
 def test_orphan_hash_is_restored_after_each_loss(link, tmp_path):

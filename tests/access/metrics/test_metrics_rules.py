@@ -97,7 +97,8 @@ def test_reports_busiest_queues_when_over_the_limit():
         for number in range(MAX_QUEUES)
     ]
     selected = metrics_samples.select_queues([*idle, MAILS])
-    assert (len(selected), MAILS in selected) == (MAX_QUEUES, True)
+    assert len(selected) == MAX_QUEUES
+    assert MAILS in selected
 
 
 TEXT = strategies.text(strategies.characters(codec="utf-8"))

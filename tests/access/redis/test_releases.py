@@ -131,7 +131,9 @@ def test_dump_and_replication_work_wherever_the_tables_say_so(source, tmp_path):
 @pytest.mark.parametrize("row", matrix.params())
 def test_embedded_server_suffices_to_restore_into_the_same_release(row, tmp_path):
     has_functions = row.can_run_up
-    store, before = create_backup(row, tmp_path, *[("FUNCTION", "LOAD", LIBRARY)] * has_functions)
+    store, before = create_backup(
+        row, tmp_path, *([("FUNCTION", "LOAD", LIBRARY)] if has_functions else [])
+    )
     program = row.server
     os.environ["PATH"] = ""  # only the embedded server is left
     with start_server(tmp_path / "target", server=program) as target:

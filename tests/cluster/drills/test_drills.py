@@ -44,7 +44,8 @@ def test_a_deleted_pod_costs_no_acknowledged_job(redis, report_metrics):
     before = redis.uid()
     drilled = drill(redis, "pod-delete")
     assert_passed(drilled)
-    assert (redis.uid() != before, list_leftovers(redis)) == (True, [])
+    assert redis.uid() != before
+    assert list_leftovers(redis) == []
     report_metrics(drilled.line("pod-delete"))
 
 

@@ -36,7 +36,8 @@ def test_a_crashed_node_costs_no_acknowledged_job(redis, machine, report_metrics
         drilled = drill(redis, "node-crash")
     assert_passed(drilled)
     now_on = redis.deployed.get("pod", NAME)["spec"]["nodeName"]
-    assert (redis.uid() != before, now_on != node) == (True, True)
+    assert redis.uid() != before
+    assert now_on != node
     assert_node_recovered(redis, node)
     figures = drilled.run["figures"]
     report_metrics(drilled.line("node-crash"))

@@ -143,7 +143,10 @@ def build(say: Callable[[str], None], kit: Toolkit = CLUSTER) -> Path:
     target = folder(kit)
     target.mkdir(parents=True, exist_ok=True)
     for partial in target.glob("*.partial"):  # of a build that was interrupted
-        shutil.rmtree(partial) if partial.is_dir() else partial.unlink()
+        if partial.is_dir():
+            shutil.rmtree(partial)
+        else:
+            partial.unlink()
     programs = [name for names in kit.programs.values() for name in names]
     if kit.packages and find_missing(kit, *programs) and shutil.which("micromamba"):
         _install(kit, target, programs, say)

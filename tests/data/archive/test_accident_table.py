@@ -119,7 +119,10 @@ def test_only_unfinished_jobs_are_lost(backup_env, accident, has_unfinished, los
     if is_restart:
         ACCIDENTS[accident](backup_env, saved)
     is_held = bool(backup_env.prune())
-    assert (backup_env.losses(), is_held) == ([({"mails": lost}, False)] * bool(lost), bool(lost))
+    assert (backup_env.losses(), is_held) == (
+        [({"mails": lost}, False)] if lost else [],
+        bool(lost),
+    )
     if lost:
         with backup_env.backed_up():
             (problem,) = backup_env.status()["problems"]
@@ -151,7 +154,7 @@ def test_detects_losses_while_the_archiver_was_stopped(backup_env, call, lost):
     backup_env.app(build_finish_script("mails", 1) + call("mails") + build_add_script("mails", 1))
     assert (backup_env.prune(), backup_env.losses()) == (
         bool(lost),
-        [({"mails": lost}, False)] * bool(lost),
+        [({"mails": lost}, False)] if lost else [],
     )
     if lost:
         with backup_env.backed_up():
@@ -168,7 +171,8 @@ def test_a_running_archiver_reports_a_drain_and_its_undo(backup_env):
         assert not backup_env.archiver.is_healthy
         result = sturdis("archive", "missing", backup_env.url, backup_env.address)
         rows = " ".join(result.stdout.split())
-        assert (result.returncode, " mails waiting 4 " in rows) == (1, True)
+        assert result.returncode == 1
+        assert " mails waiting 4 " in rows
         backup_env.follow_advice(notice.do)
         wait_until(lambda: backup_env.archiver.is_healthy, "the archiver has seen the jobs")
 

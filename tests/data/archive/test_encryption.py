@@ -342,7 +342,8 @@ def test_offline_key_is_dropped_only_by_rotation_and_still_restores(backup_env):
     setting = f"add --recipient {backup_env.safe.public} "
     for args in (("run", backup_env.url), ("snapshot",)):
         result = sturdis("archive", *args, backup_env.store, *backup_env.key.option)
-        assert (error_code(result), setting in result.stderr) == ("archive.key", True)
+        assert error_code(result) == "archive.key"
+        assert setting in result.stderr
     assert read_all_files(backup_env) == before
     with using_keys(backup_env.key, recipients=[backup_env.safe.public]):
         run_ok("archive", "snapshot", backup_env.store)

@@ -32,7 +32,7 @@ def test_queue_is_restored_only_when_every_lost_job_is(delays, data):
         elif way == "new id":
             lost.mark_present(b"%b-%d" % (job, timestamp), timestamp)
         else:
-            lost.mark_present(job, timestamp + 1000 * (way == "reused id"))
+            lost.mark_present(job, timestamp + (1000 if way == "reused id" else 0))
         restored_ids |= set() if way == "reused id" else {job}
         lost = formats.decode(formats.encode(lost), LostQueue)
         assert lost.jobs == len(jobs) - len(restored_ids)

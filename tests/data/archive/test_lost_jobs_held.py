@@ -214,7 +214,8 @@ def test_bull_jobs_that_may_have_run_are_kept_without_alarm(backup_env):
     backup_env.app(build_finish_script("mails", 3), "bull")
     with backup_env.backed_up():
         result = sturdis("archive", "status", backup_env.url, backup_env.address)
-    assert (result.returncode, "\nPossible losses" in result.stdout) == (0, True)
+    assert result.returncode == 0
+    assert "\nPossible losses" in result.stdout
     assert (backup_env.prune(), backup_env.losses()) == (1, [({"mails": 3}, True)])
     backup_env.accept()
     assert backup_env.prune() == 0

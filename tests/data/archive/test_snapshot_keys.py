@@ -18,7 +18,7 @@ def test_hashes_and_streams_are_read_in_small_chunks(program, tmp_path):
     large = (b"data", b"x" * 5000, b"opts", b"{}")
     writes = [("SELECT", 2), ("HSET", "small", *small), ("HSET", "large", *large)]
     for number in range(1, 350):
-        fields = ("event", "added", "jobId", number, *(("name", "job") * (number % 3 == 0)))
+        fields = ("event", "added", "jobId", number, *(("name", "job") if number % 3 == 0 else ()))
         writes.append(("XADD", "events", f"{number // 2}-{number % 2}", *fields))
     reads = [("XDEL", "events", "120-0"), ("DUMP", "large"), ("XRANGE", "events", "-", "+")]
     with start_server(tmp_path, server=program) as server:

@@ -56,7 +56,8 @@ class Site:
     """A server, its archivers, and the ledger of the jobs that it was given."""
 
     def __init__(self, folder, seed):
-        self.folder, self.random = folder, random.Random(seed)  # noqa: S311
+        self.folder = folder
+        self.random = random.Random(seed)  # noqa: S311
         self.store, self.other_store = (open_store(str(folder / name)) for name in ("a", "b"))
         self._server = ExitStack()
         self._archiver = ExitStack()

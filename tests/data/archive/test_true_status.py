@@ -235,6 +235,7 @@ def test_status_fails_as_soon_as_a_job_is_not_stored(fault, code, tmp_path):
         fault(backup_env)
         backup_env.adds_jobs()
         failing = open_backup(backup_env.address).status(at_address(backup_env.url))
-    assert (healthy.faults, healthy.stored_until_ms >= before_ms) == ((), True)
+    assert healthy.faults == ()
+    assert healthy.stored_until_ms >= before_ms
     assert [fault.code for fault in failing.faults] == [code]
     assert failing.stored_until_ms < max(backup_env.added.values())

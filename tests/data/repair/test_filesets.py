@@ -9,11 +9,9 @@ pytestmark = pytest.mark.pure
 
 FIRST_BASE = "appendonly.aof.1.base.rdb"
 FIRST = "appendonly.aof.1.incr.aof"
-BASE, SECOND, THIRD = (
-    "appendonly.aof.2.base.rdb",
-    "appendonly.aof.2.incr.aof",
-    "appendonly.aof.3.incr.aof",
-)
+BASE = "appendonly.aof.2.base.rdb"
+SECOND = "appendonly.aof.2.incr.aof"
+THIRD = "appendonly.aof.3.incr.aof"
 MANIFEST = (
     b"file appendonly.aof.2.base.rdb seq 2 type b\n"
     b"file appendonly.aof.2.incr.aof seq 2 type i\n"

@@ -73,12 +73,14 @@ def test_keys_whose_database_is_lost_are_counted_until_the_user_specifies_it(tmp
 
     plan = json.loads(sturdis("repair", str(data), "--dry-run", "--json").stdout)
     readable = plan["lost"]["keys_without_database"]
-    assert (readable > 180, plan["keys"]["repaired"]) == (True, {})
+    assert readable > 180
+    assert plan["keys"]["repaired"] == {}
     text = sturdis("repair", str(data), "--dry-run").stdout
     assert f"{readable} readable keys" in text
     assert f"cart ({readable})" in text
     result = sturdis("repair", str(data), "--yes")
-    assert (result.returncode, "--assume-database 0 --yes" in result.stderr) == (2, True)
+    assert result.returncode == 2
+    assert "--assume-database 0 --yes" in result.stderr
 
     assert sturdis("repair", str(data), "--assume-database", "3", "--yes").returncode == 0
     with start_server(data, "--appendonly", "yes", server=EMBEDDED) as server:
@@ -170,7 +172,8 @@ def test_a_flipped_bit_in_the_format_number_is_corrected(written, header, tmp_pa
     if header > written:
         refusal = sturdis("up", "--data", str(data), "--server", EMBEDDED, "--port", "0",
                           "--metrics-port", "0", "--", "true")  # fmt: skip
-        assert (error_code(refusal), "sturdis repair" in refusal.stderr) == ("data.corrupt", True)
+        assert error_code(refusal) == "data.corrupt"
+        assert "sturdis repair" in refusal.stderr
     plan = damaged.repair(data, EMBEDDED).plan
     assert (plan.base, plan.keys_after) == (BaseState.CORRECTED, {0: 10})
     assert [path.read_bytes() for path in (data / PARTS).glob("*.rdb")] == [base]

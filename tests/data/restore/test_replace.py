@@ -100,7 +100,8 @@ def test_missing_swapdb_permission_fails_before_the_plan(store, tmp_path):
         plans = []
         with pytest.raises(TargetError) as refusal:
             replace_data(request, TargetRequest(f"redis://{LOOPBACK}:{server.port}"), plans.append)
-        assert ("redis://USER@" in refusal.value.do, plans) == (True, [])
+        assert "redis://USER@" in refusal.value.do
+        assert plans == []
         assert conn.call("GET", "kept") == b"1"
 
 
@@ -173,7 +174,8 @@ def test_a_read_only_root_is_an_error_that_names_tmpdir(verb, store, tmp_path):
     inside = ("unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh")
     command = [*inside, *STURDIS, *verb, str(store)]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (error_code(result), "TMPDIR" in result.stderr) == ("data.not_writable", True)
+    assert error_code(result) == "data.not_writable"
+    assert "TMPDIR" in result.stderr
 
 
 def test_a_key_that_scan_repeats_is_no_conflict(tmp_path):

@@ -362,10 +362,8 @@ def test_doctor_finds_a_reverted_restore_and_advice_recovers_jobs(has_address, t
             (finding,) = transactions.diagnose(
                 observe_server.sample_server(conn.address), DEFAULT_COMMANDS
             )
-        assert (finding.what, "30 restored jobs" in finding.seen) == (
-            "a restart has undone a restore",
-            True,
-        )
+        assert finding.what == "a restart has undone a restore"
+        assert "30 restored jobs" in finding.seen
         type_advice(finding.do, tmp_path, STURDIS_TARGET=target)
         assert count_waiting(conn) == 34
         wait_until(lambda: b"aof_rewrite_in_progress:0" in conn.call("INFO"), "the rewrite")

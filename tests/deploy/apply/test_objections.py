@@ -159,7 +159,8 @@ def test_never_adopts_objects_of_an_operator():
 def test_smaller_claim_suggests_grow():
     desired = Spec(storage=Storage(size="20Gi"))
     error = catch_error(desired, make_running_facts(SPEC))
-    assert (error.code, "sturdis grow" in error.do) == ("cluster.claim", True)
+    assert error.code == "cluster.claim"
+    assert "sturdis grow" in error.do
     of_others = catch_error(desired, make_running_facts(SPEC, **FOREIGN), adopt=True)
     assert f"{KUBECTL} patch pvc data-redis-0" in of_others.do
     assert '"storage":"20Gi"' in of_others.do

@@ -119,7 +119,7 @@ def test_a_rollout_replaces_the_successor_of_the_master_first(master):
     strategies = [
         step.manifest["spec"]["updateStrategy"]["type"] for step in rollout if step.manifest
     ]
-    assert strategies == ["OnDelete"] * (master == 2) + ["RollingUpdate"]
+    assert strategies == (["OnDelete"] if master == 2 else []) + ["RollingUpdate"]
 
 
 def test_the_plan_warns_of_a_quorum_on_one_node():

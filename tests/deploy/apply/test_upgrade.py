@@ -49,7 +49,8 @@ def test_unknown_image_is_not_guessed(image):
         servers.evaluate_image_change(image, "redis:8.0.2").verdict is ServerChangeVerdict.UNKNOWN
     )
     move = servers.evaluate_image_change("redis:8.0.2", image)
-    assert (move.verdict, image in move.why) == (ServerChangeVerdict.UNKNOWN, True)
+    assert move.verdict == ServerChangeVerdict.UNKNOWN
+    assert image in move.why
 
 
 @pytest.mark.parametrize(

@@ -121,7 +121,8 @@ def test_stranding_data_requires_confirmation(change, said, tmp_path):
     assert render(tmp_path, {}, "--check").returncode == 0
     before = (tmp_path / "compose.yaml").read_text()
     result = render(tmp_path, change)
-    assert (result.returncode, said in result.stderr) == (2, True)
+    assert result.returncode == 2
+    assert said in result.stderr
     assert (tmp_path / "compose.yaml").read_text() == before
 
 
@@ -129,13 +130,12 @@ def test_the_environment_and_the_archiver_are_not_dropped_silently(tmp_path):
     spec = {"environments": {"prod": ARCHIVED}}
     assert render(tmp_path, spec, "--env", "prod").returncode == 0
     result = render(tmp_path, spec)
-    assert (result.returncode, "rendered with --env prod" in result.stderr) == (2, True)
+    assert result.returncode == 2
+    assert "rendered with --env prod" in result.stderr
     assert render(tmp_path, spec, "--env", "prod", "--check").returncode == 0
     agreed = render(tmp_path, spec, "--yes")
-    assert (agreed.returncode, "this change removes the backup process" in agreed.stderr) == (
-        0,
-        True,
-    )
+    assert agreed.returncode == 0
+    assert "this change removes the backup process" in agreed.stderr
 
 
 def test_a_shadowed_file_is_named(tmp_path):

@@ -48,7 +48,8 @@ def test_an_application_alone_needs_consent_and_a_stray_file_does_not(home):
     assert render(home).problems == ()
     write(home, f"{ROOT}.yaml", make_manifest("Application"))
     result = sturdis("render")
-    assert (result.returncode, "--cascade=orphan" in result.stderr) == (2, True)
+    assert result.returncode == 2
+    assert "--cascade=orphan" in result.stderr
     assert not (home / ROOT / "base").exists()
 
     assert sturdis("render", "--yes").returncode == 0

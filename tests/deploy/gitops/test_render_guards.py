@@ -67,7 +67,8 @@ def test_another_spec_replaces_a_tree_only_with_consent(render):
 def test_dropping_an_existing_claim_requires_confirmation(render):
     assert render({"storage": {"existingClaim": "old"}, "environments": {}}).returncode == 0
     result = render({"environments": {}})
-    assert (result.returncode, "the PVC old" in result.stderr) == (2, True)
+    assert result.returncode == 2
+    assert "the PVC old" in result.stderr
 
 
 @pytest.mark.slow
@@ -98,7 +99,8 @@ def test_the_plain_profile_is_guarded_and_changes_apart_from_the_topology(render
     plain = {"profile": "plain"}
     assert render({"topology": "sentinel"}).returncode == 0
     result = render(plain)
-    assert (result.returncode, "first deploy profile: full" in result.stderr) == (2, True)
+    assert result.returncode == 2
+    assert "first deploy profile: full" in result.stderr
     assert render({}).returncode == 0
     assert "removes the startup check for damaged files" in render(plain).stderr
     assert render(plain | {"namespace": "other"}).returncode == 2

@@ -41,13 +41,15 @@ def test_accepts_growing_and_already_grown_claims():
 
 def test_a_volume_never_shrinks():
     error = catch_error(SMALL, SimulatedCluster(DESIRED_SPEC, "20Gi").facts)
-    assert (error.code, "cannot shrink" in error.why) == ("cluster.claim", True)
+    assert error.code == "cluster.claim"
+    assert "cannot shrink" in error.why
     assert "size: 20Gi" in error.do
 
 
 def test_a_claim_of_another_class_is_refused():
     error = catch_error(DESIRED_SPEC, make_claim_facts(spec={"storageClassName": "other"}))
-    assert (error.code, "class: other" in error.do) == ("cluster.claim", True)
+    assert error.code == "cluster.claim"
+    assert "class: other" in error.do
 
 
 def test_existing_claim_grows_without_changing_the_statefulset():
@@ -65,7 +67,8 @@ def test_missing_claim_is_left_to_apply():
 @pytest.mark.parametrize("phase", ["Pending", "Lost"])
 def test_a_claim_without_a_volume_is_refused(phase):
     error = catch_error(DESIRED_SPEC, make_claim_facts(status={"phase": phase}))
-    assert (error.code, phase in error.what) == ("cluster.not_grown", True)
+    assert error.code == "cluster.not_grown"
+    assert phase in error.what
 
 
 @pytest.mark.parametrize("said", [{}, {"allowVolumeExpansion": False}])
@@ -119,7 +122,8 @@ def test_foreign_statefulset_is_not_recreated():
 def test_operator_statefulset_is_not_recreated():
     owner = {"kind": "RedisReplication", "name": "cache", "controller": True}
     error = catch_error(DESIRED_SPEC, make_stateful_set_facts({"ownerReferences": [owner]}))
-    assert (error.code, "redisreplication/cache" in error.do) == ("cluster.foreign", True)
+    assert error.code == "cluster.foreign"
+    assert "redisreplication/cache" in error.do
 
 
 def test_requests_only_needed_permissions():

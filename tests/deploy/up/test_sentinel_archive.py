@@ -78,4 +78,5 @@ def test_rejects_max_loss_with_sentinels(tmp_path):
     spec.write_text("topology: sentinel\narchive: {maxLoss: 10s}\n")
     args = ("--spec", spec, "--data", tmp_path / "data", "--archive", tmp_path / "archive")
     result = sturdis("up", *map(str, args))
-    assert (error_code(result), "archive.maxLoss" in result.stderr) == ("usage", True)
+    assert error_code(result) == "usage"
+    assert "archive.maxLoss" in result.stderr

@@ -174,7 +174,8 @@ def test_a_server_that_does_not_answer_is_replaced():
         ScheduleEvent(30, StopTimedOut(1)),
     ]
     state, actions = play(StopTimedOut(1), ServerExited(1, -9), state=state)
-    assert (actions[0], StartServer(2) in actions) == (KillServer(), True)
+    assert actions[0] == KillServer()
+    assert StartServer(2) in actions
 
 
 def test_restarted_server_is_replaced_after_startup_timeout():

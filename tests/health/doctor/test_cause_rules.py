@@ -195,11 +195,9 @@ def test_a_costly_command_names_its_feature_and_the_longest_queue():
     finding = get_only_diagnosis(
         make_loaded_server(0.9, linsert=(300, 1_500_000), evalsha=(300, 1_700_000))
     )
-    assert (finding.id, finding.queue, "priority" in finding.why) == (
-        "load.costly",
-        "imports",
-        True,
-    )
+    assert finding.id == "load.costly"
+    assert finding.queue == "imports"
+    assert "priority" in finding.why
     assert "probably" in finding.seen
 
 
@@ -224,11 +222,9 @@ def test_reports_polling_that_finds_no_job():
     finding = get_only_diagnosis(
         make_loaded_server(0.3, bzpopmin=(1500, 9000), rpoplpush=(1500, 900))
     )
-    assert (finding.id, finding.queue, "drainDelay" in finding.do) == (
-        "load.polling",
-        "mails",
-        True,
-    )
+    assert finding.id == "load.polling"
+    assert finding.queue == "mails"
+    assert "drainDelay" in finding.do
 
 
 def test_idle_workers_with_a_tiny_drain_delay_are_a_note():

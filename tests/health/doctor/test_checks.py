@@ -69,7 +69,9 @@ def get_findings(facts: ServerFacts) -> list[tuple[str, Severity, str]]:
 @pytest.mark.parametrize(("facts", "name", "severity", "do"), ILL)
 def test_failed_check_is_reported_with_advice(facts, name, severity, do):
     ((finding_id, actual_severity, next_command),) = get_findings(facts)
-    assert (finding_id, actual_severity, do in next_command) == (name, severity, True)
+    assert finding_id == name
+    assert actual_severity == severity
+    assert do in next_command
 
 
 def test_values_just_within_limits_are_not_reported():

@@ -125,7 +125,8 @@ def test_full_memory_is_explained_and_advice_frees_it(server, tmp_path):
     assert not any(re.search(r"(?i)\bstart (the|a) worker", finding.do) for finding in report.found)
     args = advised_commands(full.do)[0].split()[1:]
     unconfirmed = sturdis(*args)
-    assert (unconfirmed.returncode, "usage.not_agreed" in unconfirmed.stderr) == (2, True)
+    assert unconfirmed.returncode == 2
+    assert "usage.not_agreed" in unconfirmed.stderr
     completed = count_completed_jobs(server)
     environ = {**os.environ, "REDIS_URL": "redis://127.0.0.1:1"}
     result = sturdis(*args, "--yes", env=environ)

@@ -197,7 +197,8 @@ def test_a_pod_that_starts_says_what_it_waits_for():
     ending = make_running_pod()
     ending["metadata"]["deletionTimestamp"] = "2026-11-25T11:59:59Z"
     finding = get_only_diagnosis(with_state(pod=ending))
-    assert (finding.id, "the previous pod is terminating" in finding.what) == ("pod.waiting", True)
+    assert finding.id == "pod.waiting"
+    assert "the previous pod is terminating" in finding.what
 
 
 def test_reports_scaled_down_and_missing_statefulsets():

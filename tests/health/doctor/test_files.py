@@ -173,7 +173,8 @@ def test_no_short_write_finding_for_read_rewritten_or_intact_files(info, files, 
 @pytest.mark.parametrize("files", [ELSEWHERE, replace(READ, unread=9)])
 def test_advises_rewrite_before_restart_after_a_full_disk(files):
     (by_log,) = diagnose_short_write({}, files, f"{SHORT}\n{SOLVED}")
-    assert (by_log.severity, SOLVED in by_log.seen) == (Severity.SERIOUS, True)
+    assert by_log.severity == Severity.SERIOUS
+    assert SOLVED in by_log.seen
     assert by_log.do.startswith("rewrite the append-only file now, before any restart")
     assert advised_commands(by_log.do) == ["sturdis cli bgrewriteaof", "sturdis doctor --heal"]
     (by_count,) = diagnose_short_write(REFUSED, files, "")

@@ -112,7 +112,8 @@ def test_failing_disk_is_reported_and_aof_stays_on(tmp_path, server):
 def test_changes_nothing_unless_requested(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes") as server:
         healthy = sturdis("doctor", "--heal", url_of(server))
-        assert (healthy.returncode, "Nothing to repair" in healthy.stdout) == (0, True)
+        assert healthy.returncode == 0
+        assert "Nothing to repair" in healthy.stdout
         os.truncate(tmp_path / "data/server.log", 0)
         server.call("CONFIG", "SET", "min-replicas-to-write", "1")
         other = sturdis("doctor", "--heal", "--yes", url_of(server))
@@ -156,7 +157,8 @@ def test_reports_aof_that_cannot_be_reenabled(tmp_path):
         why = faulty.toggle_aof(0.5)
         assert why
         error = heal.aof_disabled_error("it", why, DEFAULT_COMMANDS)
-        assert (error.code, why in error.why) == ("target.not_healed", True)
+        assert error.code == "target.not_healed"
+        assert why in error.why
         assert error.do.splitlines()[1] == "  sturdis cli config set appendonly yes"
         assert server.info("persistence")["aof_enabled"] == "0"
         assert server.call("SET", "a", "b") == b"OK", "writes are no longer held back"

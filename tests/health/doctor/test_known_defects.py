@@ -86,7 +86,7 @@ def test_defect_applies_from_first_release_until_fixed(product, version):
 )
 def test_recognises_bullmq_releases_that_stall_workers(release, reference):
     defects = bullmq_versions.find_worker_hang_bugs(release)
-    assert [defect.reference for defect in defects] == [reference] * bool(reference)
+    assert [defect.reference for defect in defects] == ([reference] if reference else [])
     assert not any(bullmq_versions.find_worker_hang_bugs(defect.better) for defect in defects)
     if reference == "bullmq#4378":
         assert bullmq_versions.find_worker_hang_bugs(release, by_sentinels=False) == ()

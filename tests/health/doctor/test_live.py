@@ -101,7 +101,7 @@ def test_reports_paused_queue_only_with_waiting_jobs():
 )
 def test_a_rate_limit_is_a_note_unless_it_lasts(still, name):
     facts = make_running_server(queues=queue(IDLE, standstill=still), clients=[WORKER])
-    assert get_diagnosis_ids(facts) == [name] * bool(name)
+    assert get_diagnosis_ids(facts) == ([name] if name else [])
     assert len(get_notes(facts)) == (not name)
     assert get_diagnosis_ids(make_running_server(queues=queue(IDLE, standstill=still))) == [
         "workers.none"
@@ -147,7 +147,8 @@ def test_detects_worker_that_runs_stall_checks_but_does_not_fetch():
     finding = get_only_diagnosis(
         make_running_server(queues=queue(defective, standstill=mark, history=history))
     )
-    assert (finding.id, "Upgrade BullMQ to 6.3.3" in finding.do) == ("workers.idle", True)
+    assert finding.id == "workers.idle"
+    assert "Upgrade BullMQ to 6.3.3" in finding.do
 
 
 @pytest.mark.parametrize(
@@ -193,7 +194,8 @@ def test_reports_unknown_worker_state():
     elsewhere = get_only_diagnosis(
         make_running_server(queues=queue(IDLE), clients=[replace(WORKER, db=3)])
     )
-    assert (elsewhere.id, "bull:mails (database 3)" in elsewhere.seen) == ("workers.none", True)
+    assert elsewhere.id == "workers.none"
+    assert "bull:mails (database 3)" in elsewhere.seen
 
 
 @pytest.mark.parametrize(
@@ -345,7 +347,8 @@ def test_only_a_worker_can_recover_a_stalled_job():
 )
 def test_a_slow_disk_shows_in_three_ways(live, sign):
     findings = get_diagnoses(make_running_server(**live))
-    assert (findings[0].id, sign in findings[0].seen) == ("disk.slow", True)
+    assert findings[0].id == "disk.slow"
+    assert sign in findings[0].seen
 
 
 def test_ignores_past_disk_slowness():

@@ -270,7 +270,8 @@ def test_removed_failures_are_read_from_events():
     finding = get_only_diagnosis(
         make_running_server(queues=queue(HEALTHY_SAMPLE, history=history), clients=[BUSY])
     )
-    assert (finding.id, "no route" in finding.seen) == ("jobs.failing", True)
+    assert finding.id == "jobs.failing"
+    assert "no route" in finding.seen
     assert "queues retry" not in finding.do
 
 
@@ -280,10 +281,8 @@ def test_duplicate_id_of_an_unfinished_job_is_intended():
         duplicated=[SampledJob("a")],
     )
     facts = make_running_server(queues=queue(HEALTHY_SAMPLE, history=history), clients=[BUSY])
-    assert (
-        get_diagnosis_ids(facts),
-        "1 of the last 2 adds had no effect" in get_notes(facts)[0],
-    ) == ([], True)
+    assert get_diagnosis_ids(facts) == []
+    assert "1 of the last 2 adds had no effect" in get_notes(facts)[0]
 
 
 @pytest.mark.parametrize(("noscript", "names"), [(0, ["scripts.failing"]), (9, [])])

@@ -86,4 +86,5 @@ def test_fixes_work_on_each_release(tmp_path, row):
 def test_second_log_is_not_taken_for_a_host(tmp_path):
     (tmp_path / "b.log").touch()
     result = sturdis("doctor", "--logs", "a.log", f"{tmp_path.name}/b.log", cwd=tmp_path.parent)
-    assert (result.returncode, "--logs FILE --logs FILE" in result.stderr) == (2, True)
+    assert result.returncode == 2
+    assert "--logs FILE --logs FILE" in result.stderr

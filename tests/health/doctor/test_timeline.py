@@ -165,7 +165,10 @@ def test_server_log_shows_a_crash_loop_but_not_planned_restarts(tmp_path, is_kil
     options = (*SETTINGS, "--logfile", str(log))
     for _restart in range(4):
         with start_server(tmp_path / "data", *options) as server:
-            server.process.kill() if is_killed else server.process.terminate()
+            if is_killed:
+                server.process.kill()
+            else:
+                server.process.terminate()
             server.process.wait()
     with start_server(tmp_path / "data", *options) as server:
         result = examine_with_log(server, log)

@@ -98,7 +98,7 @@ def test_any_rising_error_is_a_fact_and_trouble_if_it_hits_queues(word, command)
     fact = f"the server answered other clients with 20 {word} errors in 2.0s"
     assert [*vitals.iter_unusual_facts(server.activity)] == [("", fact)]
     present = [finding.id for finding in get_diagnoses(server) if word in finding.seen]
-    assert present == ["errors.rising"] * (command == "evalsha")
+    assert present == (["errors.rising"] if command == "evalsha" else [])
 
 
 @pytest.mark.pure

@@ -330,7 +330,8 @@ def test_skips_monitor_when_the_spec_disables_it():
 def test_unsupported_kinds_are_not_drift():
     facts = with_cluster(live=LIVE | {MONITOR: NotVisible("not known")})
     result = get_check_finding(facts, "cluster.drift")
-    assert (result.verdict, "Not compared" in result.seen) == (Verdict.PASS, True)
+    assert result.verdict == Verdict.PASS
+    assert "Not compared" in result.seen
 
 
 OURS = put("metadata", "managedFields", value=[{"manager": "sturdis", "operation": "Apply"}])

@@ -18,8 +18,9 @@ TARGET = "redis://redis:6379 (example data)"
 QUEUES = {"bull:invoices": (40, 2), "bull:mails": (310, 4), "bull:thumbnails": (120, 3)}
 """Jobs a minute at noon, and workers."""
 
-STOPPED, RESTARTED = 2 * HOUR, 14 * HOUR
-"""How long ago the workers of invoices stopped, and the server came back from a pause."""
+# How long ago the workers of invoices stopped, and the server came back from a pause.
+STOPPED = 2 * HOUR
+RESTARTED = 14 * HOUR
 
 WAITING = 2_880
 
@@ -89,7 +90,7 @@ def _activity(now: float) -> dict[str, QueueActivity]:
     }
     hourly = SchedulerStats("digest (every 60m)", digests, now - 1_380, now + 2_220)
     return {
-        queue: QueueActivity(now - DAY, names=jobs, schedulers=[hourly] * ("digest" in jobs))
+        queue: QueueActivity(now - DAY, names=jobs, schedulers=[hourly] if "digest" in jobs else [])
         for queue, jobs in names.items()
     }
 

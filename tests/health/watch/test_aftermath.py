@@ -47,7 +47,7 @@ def make_round(at, finding, *, is_found=False, kept=0, waiting=0, stalled=0, **r
         2.0, {}, {}, queues=[QueueSamples(sample, sample, history=RecentQueueHistory())]
     )
     activity = QueueActivity(recent=JobStats(**recent))
-    diagnoses = Diagnoses("", [finding] * is_found, [], coverage=SearchCoverage())
+    diagnoses = Diagnoses("", [finding] if is_found else [], [], coverage=SearchCoverage())
     return CheckRound(
         began=at,
         at=at,

@@ -306,7 +306,7 @@ def test_a_new_error_that_grows_is_reported_where_many_jobs_always_fail(usual, s
 @pytest.mark.parametrize(("batch", "pause"), [(2, 1), (25, 15), (200, 60)])
 def test_a_broken_name_is_one_incident_until_it_succeeds(batch, pause, has_run_before, end):
     story = Story()
-    for _job in range(30 * has_run_before):
+    for _job in range(30 if has_run_before else 0):
         story.run("invoice")
     story.steadily(20)
     for _batch in range(120 // pause):
@@ -357,5 +357,5 @@ def test_a_broken_name_outlasts_an_outage_of_the_others(others, end):
     for outcome in [end] * 30 + ["completed"] * 10:
         for name in others:
             story.run(name, outcome)
-        story.round(*["jobs.retrying"] * (outcome == "delayed"))
+        story.round(*(["jobs.retrying"] if outcome == "delayed" else []))
     assert {notice.kind for notice in story.told} == {"problem"}

@@ -55,7 +55,8 @@ def test_a_retry_spares_other_failures_before_during_and_after_the_incident(seed
                 story.run(name, "failed" if error else "completed", error=error)
                 fields = {b"name": name.encode(), b"failedReason": error.encode()}
                 fields[b"finishedOn"] = b"%d" % (1000 * story.now)
-                failures += [RawJob(b"%d" % story.added, fields)] * bool(error)
+                if error:
+                    failures.append(RawJob(b"%d" % story.added, fields))
             story.round(after=0)
         return failures
 

@@ -29,7 +29,9 @@ def simulate_rounds(pattern, step=60.0, *, has_store=False):
         port = {"r": 6380, "a": 0}.get(sign)
         info = {"role": "master", "connected_slaves": str(int(port is not None))}
         info |= {} if port is None else {"slave0": f"ip=127.0.0.1,port={port},state=online"}
-        diagnoses = Diagnoses("", [LOADING] * (sign == "!"), [NO_KEY] * (sign in "?!"))
+        diagnoses = Diagnoses(
+            "", [LOADING] if sign == "!" else [], [NO_KEY] if sign in "?!" else []
+        )
         timestamp = step * number
         masters = [ServerActivity(2.0, info, info)]
         memory, missed, seen = visibility.compare_visibility(

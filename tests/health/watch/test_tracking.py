@@ -43,7 +43,7 @@ def simulate_rounds(pattern, finding=STUCK, repeat=1e9):
     for number, sign in enumerate(pattern, 1):
         critical = replace(finding, severity=Severity.CRITICAL)
         findings = {"x": [finding], "s": [finding], "X": [critical]}.get(sign, [])
-        master = replace(MASTER, check=KeyCheck(gaps=["a sample"] * (sign in "s,")))
+        master = replace(MASTER, check=KeyCheck(gaps=["a sample"] if sign in "s," else []))
         unseen = [Unavailable("CLIENT LIST is refused")] if sign == "?" else []
         result = Diagnoses("server", findings, unseen, coverage=SearchCoverage())
         seen = CheckRound(60.0 * number, 60.0 * number, result, [] if sign == "-" else [master])
@@ -195,14 +195,16 @@ def collect_endings(name, rounds):
     tracked = {}
     endings = []
     for number, flags in enumerate(map(str.split, ("found", "found", *rounds)), 1):
-        counts = {"waiting": 5 * ("waiting" in flags)}
+        counts = {"waiting": 5 if "waiting" in flags else 0}
         sample = QueueSample(MAILS, counts=counts, is_paused="paused" in flags)
         history = RecentQueueHistory(
             [HistoryEvent(1, kind) for kind in ("active", "completed") if kind in flags]
         )
         queue = QueueSamples(sample, sample, history=history)
-        master = ServerActivity(2.0, {}, {}, clients=[worker] * ("worker" in flags), queues=[queue])
-        now = [finding] * ("found" in flags)
+        master = ServerActivity(
+            2.0, {}, {}, clients=[worker] if "worker" in flags else [], queues=[queue]
+        )
+        now = [finding] if "found" in flags else []
         result = Diagnoses("", now, [], coverage=SearchCoverage())
         tracked, notices = update_tracked_findings(
             tracked, CheckRound(60.0 * number, 60.0 * number, result, [master]), now, 1e9

@@ -63,7 +63,7 @@ def test_every_field_that_reads_as_a_key_is_counted():
 
 @pytest.mark.parametrize("damaged_count", range(80, 90))
 def test_fields_between_a_shortened_hash_and_a_gap_do_not_become_keys(damaged_count):
-    fields = [encode_token(number, ttl=10 * (number == 90)) for number in range(100)]
+    fields = [encode_token(number, ttl=10 if number == 90 else 0) for number in range(100)]
     tokens = encode_hash_with_ttls(damaged_count, fields)
     pages = [record(STRING, b"page:%d" % number, string(b"text")) for number in range(10)]
     data = build_rdb(b"REDIS0012", 51, jobs(range(20)), tokens, *pages, jobs(range(20, 40)))

@@ -193,7 +193,8 @@ def test_binary_file_is_reported_and_replaced_on_confirmation(spec):
     corrupt_file = spec / "out" / APPLICATION
     corrupt_file.write_bytes(b"\xff\n")
     result = sturdis("render", "-o", "out", "--check")
-    assert (result.returncode, "-\udcff" in result.stdout) == (1, True)
+    assert result.returncode == 1
+    assert "-\udcff" in result.stdout
     assert sturdis("render", "-o", "out", "--yes").returncode == 0
     assert b"Application" in corrupt_file.read_bytes()
 

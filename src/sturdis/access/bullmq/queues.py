@@ -208,8 +208,9 @@ def _clear_stale_pause_note(link: Connection, snapshot: QueueSnapshot) -> QueueS
     return snapshot
 
 
-EVENT_PAGE_SIZE, MAX_EVENT_PAGES = 500, 40
-"""Limits the search for a resume event to twice BullMQ's default stream length."""
+# Limits the search for a resume event to twice BullMQ's default stream length.
+EVENT_PAGE_SIZE = 500
+MAX_EVENT_PAGES = 40
 
 
 def has_pause_ended(link: Connection, queue: Queue, note: Reply) -> bool:

@@ -23,8 +23,9 @@ from sturdis.errors import ClusterError, MachineError
 from sturdis.model.manifests import Ref
 from sturdis.text.units import truncate
 
-DATA_CHANNEL, ERROR_CHANNEL = 0, 1
-"""Channels of a forwarded port. Each starts with the port's number, in two bytes."""
+# Channels of a forwarded port. Each starts with the port's number, in two bytes.
+DATA_CHANNEL = 0
+ERROR_CHANNEL = 1
 
 PORT_BYTES = 2
 

@@ -128,8 +128,10 @@ def _parse_error_body(body: bytes) -> dict[str, object]:
     return reply if isinstance(reply, dict) else {"message": str(reply)}
 
 
-STDOUT, STDERR, STATUS_CHANNEL = 1, 2, 3
-"""Channel numbers for the command's output and exit status."""
+# Channel numbers for the command's output and exit status.
+STDOUT = 1
+STDERR = 2
+STATUS_CHANNEL = 3
 
 MAX_OUTPUT_BYTES = 16 << 20
 """Maximum size of a program's output."""

@@ -1,7 +1,8 @@
 """Tunes the C allocator for long-running processes that handle large buffers."""
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
-"""Parameters of mallopt(3)."""
+# Parameters of mallopt(3).
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 
 MMAP_THRESHOLD_BYTES = 512 << 10
 

@@ -62,8 +62,9 @@ def read_all_queue_stats(
                 yield _parse_stats(name, as_text(line).split(" ")) if is_read else name
 
 
-MAX_ITEMS_EXAMINED, EXAMINE_SECONDS = 20, 0.25
-"""Maximum parents and overdue schedulers examined per queue, and the time limit for all queues."""
+# Maximum parents and overdue schedulers examined per queue, and the time limit for all queues.
+MAX_ITEMS_EXAMINED = 20
+EXAMINE_SECONDS = 0.25
 
 
 def add_stuck_counts(

@@ -24,8 +24,9 @@ SAMPLE_SIZE = 20
 MAX_HKEYS_FIELDS = 100
 """Maximum number of fields for which a hash's field names are read with a single HKEYS."""
 
-KEY_BYTES, ELEMENT_BYTES = 64, 4
-"""Approximate overhead in bytes of a key and of an element."""
+# Approximate overhead in bytes of a key and of an element.
+KEY_BYTES = 64
+ELEMENT_BYTES = 4
 
 
 def key_sizes(link: Connection, keys: Sequence[Key], samples: int = 5) -> list[int]:

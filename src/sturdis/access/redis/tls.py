@@ -81,8 +81,9 @@ def handshake_error(address: Address, error: BaseException | None) -> TargetErro
     )
 
 
-HOST_MISMATCH_CODES, SELF_SIGNED_CODES = (62, 64), (18, 19)
-"""OpenSSL's codes for a certificate without the host's name or IP, and for a self-signed chain."""
+# OpenSSL's codes for a certificate without the host's name or IP, and for a self-signed chain.
+HOST_MISMATCH_CODES = (62, 64)
+SELF_SIGNED_CODES = (18, 19)
 
 
 def _untrusted_cert_error(address: Address, error: ssl.SSLCertVerificationError) -> TargetError:

@@ -78,12 +78,16 @@ def log_command(
     read = log.log if wants_commands or output.json else log.summarize_log
     for entry in log.iter_bulk_deletions(store) if accidents else read(store, matches_filters):
         if not isinstance(entry, DeletionEvent):
-            output.print_json(_entry_to_dict(entry)) if output.json else output.text(
-                _format_entry(entry)
-            )
+            if output.json:
+                output.print_json(_entry_to_dict(entry))
+            else:
+                output.text(_format_entry(entry))
         elif not (queue and entry.base) or (b":" + entry.base).endswith(b":" + queue_name):
             line = f"{format_time_ms(entry.time_ms)}  {entry.position:>21}  {entry}"
-            output.print_json(entry.values()) if output.json else output.text(line)
+            if output.json:
+                output.print_json(entry.values())
+            else:
+                output.text(line)
 
 
 def _entry_to_dict(entry: "LoggedCommand") -> dict[str, object]:

@@ -19,8 +19,10 @@ if TYPE_CHECKING:
     from sturdis.model.commands import Commands
     from sturdis.queues.check.run import QueueCheckReport
 
-SAMPLED, MEASURED, SEARCH_SECONDS = 2_000, 200, 10.0
-"""Deprecated sampling limits for `queues.memory.measure`."""
+# Deprecated sampling limits for `queues.memory.measure`.
+SAMPLED = 2_000
+MEASURED = 200
+SEARCH_SECONDS = 10.0
 
 SCAN_TIMEOUT_SECONDS = 20.0
 """Time limit of the scan without `--all`."""

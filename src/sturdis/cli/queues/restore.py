@@ -96,7 +96,7 @@ def restore(
             [*db_notes, *_iter_notes(export, allow_rerun=allow_rerun)],
             again=allow_rerun,
             saved=export,
-            repeat=rerun_command + " --skip-damaged" * skip_damaged,
+            repeat=rerun_command + (" --skip-damaged" if skip_damaged else ""),
         )
         choices = restore_jobs.JobRestoreArgs(
             dry_run=dry_run, yes=yes, new_ids=new_ids, release=version, source_db=source_db

@@ -431,9 +431,7 @@ def _iter_warnings(result: JobRestoreResult) -> Iterator[str]:
 
 def format_line_numbers(numbers: Sequence[int]) -> str:
     """Format line numbers: `lines 3, 7`."""
-    return (
-        f"line{'s' * (len(numbers) != 1)} {units.format_list([*map(str, numbers)], MAX_IDS_SHOWN)}"
-    )
+    return f"line{'s' if len(numbers) != 1 else ''} {units.format_list([*map(str, numbers)], MAX_IDS_SHOWN)}"
 
 
 def _count_by_queue(plan: JobRestorePlan) -> dict[Queue, dict[str, int]]:

@@ -338,7 +338,11 @@ def _format_job_ids(
         for outcome, jobs in zip(outcomes, by_queue, strict=True)
         for job in jobs
     ]
-    return f" (ID{'s' * (len(ids) > 1)} {units.format_list(ids, MAX_ITEMS_SHOWN)})" if ids else ""
+    return (
+        f" (ID{'s' if len(ids) > 1 else ''} {units.format_list(ids, MAX_ITEMS_SHOWN)})"
+        if ids
+        else ""
+    )
 
 
 def _recovery_to_dict(recovery: SearchResult) -> dict[str, object]:

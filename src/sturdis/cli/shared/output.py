@@ -59,14 +59,20 @@ class Output:
 
     def print_result(self, value: object, text: str) -> None:
         """Print `value` in JSON mode, or `text` otherwise."""
-        self.print_json(value) if self.json else self.text(text)
+        if self.json:
+            self.print_json(value)
+        else:
+            self.text(text)
 
     def print_event(self, value: object, text: str, *, err: bool = False) -> None:
         """Print an event as JSON or as an informational message.
 
         JSON goes to stdout unless `err` is set.
         """
-        self.print_json(value, err=err) if self.json else self.info(text)
+        if self.json:
+            self.print_json(value, err=err)
+        else:
+            self.info(text)
 
     def print_json(self, value: object, *, err: bool = False) -> None:
         """Print a value as a single line of JSON."""

@@ -8,8 +8,10 @@ from collections.abc import Iterator
 
 from sturdis.text.units import escape_controls
 
-MIN_WIDTH, DEFAULT_WIDTH, MAX_WIDTH = 40, 80, 100
-"""Minimum, default and maximum width of running text, in columns."""
+# Minimum, default and maximum width of running text, in columns.
+MIN_WIDTH = 40
+DEFAULT_WIDTH = 80
+MAX_WIDTH = 100
 
 STYLES = {
     "bold": "1",

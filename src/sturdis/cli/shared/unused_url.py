@@ -16,7 +16,10 @@ def report_if_ignored(output: Output, request: TargetRequest | ClusterRequest) -
     """Explain why REDIS_URL is ignored, as a note for an explicit target or else a warning."""
     is_explicit = isinstance(request, ClusterRequest) or request.address is not None
     if text := explain(request, os.environ, () if is_explicit else server_registry.find()):
-        output.info(f"Note: {text}") if is_explicit else output.warning(text)
+        if is_explicit:
+            output.info(f"Note: {text}")
+        else:
+            output.warning(text)
 
 
 def warn_about_inherited_env(output: Output) -> None:

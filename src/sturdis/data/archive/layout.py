@@ -23,8 +23,10 @@ MARKER_FILENAME = "sturdis-archive.json"
 EXPORTS_MARKER = "sturdis-exports.json"
 """Name of the object that identifies a store of `archive run --exports`."""
 
-SEGMENT_SUFFIX, SNAPSHOT_SUFFIX, RECORD_SUFFIX = ".aof.zst", ".rdb.zst", ".json.zst"
-"""Name suffixes of a stream segment, a snapshot, and the record that completes a snapshot."""
+# Name suffixes of a stream segment, a snapshot, and the record that completes a snapshot.
+SEGMENT_SUFFIX = ".aof.zst"
+SNAPSHOT_SUFFIX = ".rdb.zst"
+RECORD_SUFFIX = ".json.zst"
 
 RESTORE_TESTS_PREFIX = "proofs/"
 """Key prefix of the results of test restores."""

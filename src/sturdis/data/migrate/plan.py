@@ -30,12 +30,11 @@ from sturdis.model import formats
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text.invocation import sturdis
 
-ON_OLD_SERVER_HINT, ON_NEW_SERVER_HINT = "directly on the old server", "directly on the new server"
-"""Phrases that end a line of advice, and say on which server to run a Redis command.
-
-On Kubernetes, `cluster.py` adds a command that reaches that server's pod.
-The old address is unsafe there: it may lead to the new server, with the only copy of new writes.
-"""
+# Phrases that end a line of advice, and say on which server to run a Redis command. On Kubernetes,
+# `cluster.py` adds a command that reaches that server's pod. The old address is unsafe there: it
+# may lead to the new server, with the only copy of new writes.
+ON_OLD_SERVER_HINT = "directly on the old server"
+ON_NEW_SERVER_HINT = "directly on the new server"
 
 FLUSH_COMMANDS_TEXT = "REPLICAOF NO ONE, FLUSHALL and FUNCTION FLUSH"
 """The commands that empty a server, written as prose to prevent accidental pasting."""

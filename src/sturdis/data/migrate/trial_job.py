@@ -19,11 +19,10 @@ from sturdis.model.replies import as_int
 from sturdis.text.invocation import sturdis
 from sturdis.text.units import format_list
 
-TAGGED_PREFIX, UNTAGGED_PREFIX = f"{VERIFY_KEY_PREFIX}{{migrate}}", f"{VERIFY_KEY_PREFIX}migrate"
-"""Prefixes of the trial queue, with and without a hash tag.
-
-They are fixed, so that a later run can clean up after a killed one. Runs never overlap.
-"""
+# Prefixes of the trial queue, with and without a hash tag. They are fixed, so that a later run can
+# clean up after a killed one. Runs never overlap.
+TAGGED_PREFIX = f"{VERIFY_KEY_PREFIX}{{migrate}}"
+UNTAGGED_PREFIX = f"{VERIFY_KEY_PREFIX}migrate"
 
 TEST_JOB_KEYS = tuple(
     key

@@ -24,8 +24,9 @@ RESTORE_POINT_FORMATS = (
 )
 """The accepted restore point formats, for help text."""
 
-EPOCH_SECONDS, EPOCH_MS = range(10**9, 10**10), range(10**12, 10**13)
-"""Numbers that can be Unix times: the years 2001 to 2286."""
+# Numbers that can be Unix times: the years 2001 to 2286.
+EPOCH_SECONDS = range(10**9, 10**10)
+EPOCH_MS = range(10**12, 10**13)
 
 
 class Latest(Struct, frozen=True):

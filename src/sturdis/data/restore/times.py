@@ -85,7 +85,7 @@ def _resolve_datetime(match: re.Match[str], now_ms: int | None) -> datetime:
     if match["half"]:
         if hour not in range(1, 13):
             raise ValueError("with am or pm, the hour must be between 1 and 12")
-        hour = hour % 12 + 12 * (match["half"].lower() == "pm")
+        hour = hour % 12 + (12 if match["half"].lower() == "pm" else 0)
     microsecond = int((match["fraction"] or "")[:6].ljust(6, "0"))
     clock = time(hour, int(match["minute"] or 0), int(match["second"] or 0), microsecond)
     if day[:1].isdigit():

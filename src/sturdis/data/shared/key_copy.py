@@ -19,8 +19,9 @@ from sturdis.text.units import make_printable
 BATCH_SIZE = 1_000
 """Maximum number of elements per command, to avoid blocking either server for long."""
 
-NO_EXPIRY, KEY_MISSING = -1, -2
-"""PEXPIRETIME's special replies: no expiry, and no such key."""
+# PEXPIRETIME's special replies: no expiry, and no such key.
+NO_EXPIRY = -1
+KEY_MISSING = -2
 
 
 class CopyCapabilities(NamedTuple):

@@ -31,8 +31,9 @@ from sturdis.text.invocation import sturdis
 _WRITE_FLAGS = {b"write", b"may_replicate"}
 """COMMAND flags of the commands that can occur in an AOF."""
 
-_FLAGS_INDEX, _SUBCOMMANDS_INDEX = 2, 9
-"""Indexes in an entry of COMMAND's reply."""
+# Indexes in an entry of COMMAND's reply.
+_FLAGS_INDEX = 2
+_SUBCOMMANDS_INDEX = 9
 
 
 def get_write_command_arities(link: RedisConnection) -> dict[bytes, int]:

@@ -51,7 +51,9 @@ def find_problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Itera
     apply_hint = (
         f", then apply the Application:\n  kubectl apply -f {tree.APPS_DIR}/{spec.name}.yaml"
     )
-    steps.append(f"render with --yes, commit and push{apply_hint * spec.gitops.application}")
+    steps.append(
+        f"render with --yes, commit and push{apply_hint if spec.gitops.application else ''}"
+    )
     steps += hand_over.takeover_steps(spec, commands)
     yield (
         f"{tree.APPS_DIR}/{spec.name} contains a deployment that Sturdis did not render. Kubernetes "

@@ -238,8 +238,10 @@ def flip_bit(content: bytes, bit: int) -> bytes:
     return bytes(changed)
 
 
-FLIP_DETECTED, FLIP_HARMLESS, SILENT_CORRUPTION = "told", "harmless", "wrong"
-"""Outcomes of a flip: detected (start refused or tail cut), same data, or silently wrong data."""
+# Outcomes of a flip: detected (start refused or tail cut), same data, or silently wrong data.
+FLIP_DETECTED = "told"
+FLIP_HARMLESS = "harmless"
+SILENT_CORRUPTION = "wrong"
 
 
 class BitFlipsFault(AofCopyFault):

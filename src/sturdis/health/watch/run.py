@@ -62,16 +62,18 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-DEFAULT_INTERVAL_SECONDS, METERED_INTERVAL_SECONDS = 60.0, 900.0
-"""Default seconds between rounds, and the default for providers that bill each command."""
+# Default seconds between rounds, and the default for providers that bill each command.
+DEFAULT_INTERVAL_SECONDS = 60.0
+METERED_INTERVAL_SECONDS = 900.0
 
 MAX_STORED_EVENTS = 100
 
 LOSS_DEDUP_CHECKS = 10
 """Suppress the backup process's duplicate report of a data loss for this many checks."""
 
-FULL_SCAN_COOLDOWN_ROUNDS, TIMEOUT_COOLDOWN_ROUNDS = 30, 360
-"""Minimum rounds before the next full key scan, after a completed scan and after a timeout."""
+# Minimum rounds before the next full key scan, after a completed scan and after a timeout.
+FULL_SCAN_COOLDOWN_ROUNDS = 30
+TIMEOUT_COOLDOWN_ROUNDS = 360
 
 ARCHIVE_CACHE_SECONDS = 600
 """How long the archive's summary is cached. Any notice refreshes it."""

@@ -88,8 +88,9 @@ def _build_bug_table(*rows: _Row) -> tuple[BullmqBug, ...]:
 MIN_SCHEDULERS_VERSION = (5, 16, 0)
 """The release that introduced job schedulers."""
 
-MIN_DEDUPLICATION_VERSION, STARTED_ATTEMPTS_VERSION = (5, 17, 0), (5, 59, 0)
-"""The versions that introduced these options."""
+# The versions that introduced these options.
+MIN_DEDUPLICATION_VERSION = (5, 17, 0)
+STARTED_ATTEMPTS_VERSION = (5, 59, 0)
 
 DEDUPLICATION_FIX_VERSION = (6, 3, 7)
 """The first version in which adding a job replaces an orphaned deduplication key."""

@@ -9,8 +9,9 @@ from hashlib import sha256
 
 MASK = "*"
 
-MAX_HEADLINE_LENGTH, MAX_SIGNATURE_LENGTH = 1_000, 200
-"""Limits in characters. The first is larger, so that long ids do not change a signature."""
+# Limits in characters. The first is larger, so that long ids do not change a signature.
+MAX_HEADLINE_LENGTH = 1_000
+MAX_SIGNATURE_LENGTH = 200
 
 ID_LENGTH = 8
 

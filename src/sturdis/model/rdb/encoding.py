@@ -8,13 +8,11 @@ Data = bytes | mmap.mmap
 """The contents of an RDB, as bytes or a memory map."""
 
 LENGTH_6BIT_LIMIT = 0x40
-_LENGTH_14BIT_LIMIT, _LENGTH_32BIT_MARKER, _LENGTH_64BIT_MARKER, _LZF_MARKER = (
-    0x80,
-    0x80,
-    0x81,
-    0xC3,
-)
-"""First bytes of a length: below 0x40 it has 6 bits, below 0x80 it has 14."""
+# First bytes of a length: below 0x40 it has 6 bits, below 0x80 it has 14.
+_LENGTH_14BIT_LIMIT = 0x80
+_LENGTH_32BIT_MARKER = 0x80
+_LENGTH_64BIT_MARKER = 0x81
+_LZF_MARKER = 0xC3
 _INTEGER_WIDTHS = {0xC0: 1, 0xC1: 2, 0xC2: 4}
 """First bytes of a string that is stored as an integer, with its size in bytes."""
 

@@ -23,11 +23,16 @@ STREAM_VERSIONS = {15: 1, 19: 2, 21: 3, 26: 4, 27: 5}
 """Types of streams, with the version of their layout."""
 HASHES_WITH_TTLS = frozenset((22, 23, 24, 25))
 """The RDB types of hashes whose fields may expire."""
-PACKED_TEMPLATE_HASH, PACKED_TEMPLATE_REFERENCE, TEMPLATE_HASH, TEMPLATE_REFERENCE = 29, 30, 31, 32
-"""Hashes of Redis 8.10 that share their field names; a reference names its template by an id."""
+# Hashes of Redis 8.10 that share their field names; a reference names its template by an id.
+PACKED_TEMPLATE_HASH = 29
+PACKED_TEMPLATE_REFERENCE = 30
+TEMPLATE_HASH = 31
+TEMPLATE_REFERENCE = 32
 
-HASH_TEMPLATE, KEY_METADATA, SLOT_IMPORT = 242, 243, 243
-"""Opcodes: the first two are Redis', the third is Valkey's."""
+# Opcodes: the first two are Redis', the third is Valkey's.
+HASH_TEMPLATE = 242
+KEY_METADATA = 243
+SLOT_IMPORT = 243
 
 NEWEST_VERSIONS = {"REDIS": 15, "VALKEY": 80}
 """Newest formats whose types are all known here: those of Redis 8.10 and Valkey 9.1."""
@@ -256,8 +261,9 @@ def _skip_array(data: Data, offset: int, strings: list[int]) -> int:
     return offset
 
 
-_ARRAY_STRINGS, _ARRAY_NUMBERS = (0, 3), (1, 2)
-"""Tags of long and short strings, and of integers and doubles."""
+# Tags of long and short strings, and of integers and doubles.
+_ARRAY_STRINGS = (0, 3)
+_ARRAY_NUMBERS = (1, 2)
 
 _SHARED_SKIPPERS: dict[int, ValueSkipper] = {
     STRING: _skip_single_string,

@@ -213,7 +213,7 @@ class Reader:
         data = self.data
         if kind == EOF:
             return RdbRecord(
-                kind, start, offset + CHECKSUM_BYTES * layouts.has_checksum(self.format)
+                kind, start, offset + (CHECKSUM_BYTES if layouts.has_checksum(self.format) else 0)
             )
         if kind == MODULE_AUX:
             return RdbRecord(kind, start, layouts.skip_module(data, offset, []))

@@ -20,8 +20,10 @@ COMPONENT = "archive"
 USER_ID = 65532
 """User id in the Sturdis image."""
 
-CPU_REQUEST, MEMORY_REQUEST, MEMORY_LIMIT = "20m", "96Mi", "256Mi"
-"""Requests and memory limit: docs/decisions/archive.md#in-a-cluster."""
+# Requests and memory limit: docs/decisions/archive.md#in-a-cluster.
+CPU_REQUEST = "20m"
+MEMORY_REQUEST = "96Mi"
+MEMORY_LIMIT = "256Mi"
 
 CPU_LIMIT = "500m"
 """The archiver's CPU limit. Set only with `pod.cpuLimit`: a quota needs one on every container."""

@@ -20,14 +20,18 @@ SCRIPT_DIR = "/etc/board"
 PASSWORDS_DIR = "/etc/board-passwords"
 """Mount paths of the script, and of the files with bull-board's and Redis' passwords."""
 
-SERVICE_PORT, CONTAINER_PORT = 80, 3000
-"""The Service's port, and the container's."""
+# The Service's port, and the container's.
+SERVICE_PORT = 80
+CONTAINER_PORT = 3000
 
 USER_ID = 65532
 """A user id that no account on a node is likely to have. bull-board owns no files."""
 
-CPU_REQUEST, CPU_LIMIT, MEMORY_REQUEST, MEMORY_LIMIT = "10m", "1", "96Mi", "768Mi"
-"""Requests and limits. bull-board uses 85 MB, and at most 500 MB with 5,000 queues."""
+# Requests and limits. bull-board uses 85 MB, and at most 500 MB with 5,000 queues.
+CPU_REQUEST = "10m"
+CPU_LIMIT = "1"
+MEMORY_REQUEST = "96Mi"
+MEMORY_LIMIT = "768Mi"
 
 IGNORED_KUBE_SCORE_RULES = (
     "container-ephemeral-storage-request-and-limit",

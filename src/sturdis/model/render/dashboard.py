@@ -19,8 +19,9 @@ SIDECAR_LABEL = {"grafana_dashboard": "1"}
 SCHEMA_VERSION = 39
 """The dashboard schema version of Grafana 11, which newer versions also support."""
 
-PANEL_WIDTH, PANEL_HEIGHT = 8, 7
-"""Size of a panel: three fit into a row of Grafana's 24 columns."""
+# Size of a panel: three fit into a row of Grafana's 24 columns.
+PANEL_WIDTH = 8
+PANEL_HEIGHT = 7
 
 PANELS_PER_ROW = 24 // PANEL_WIDTH
 

@@ -73,9 +73,10 @@ def build_runbook_link(alert: str, document: str) -> str:
 COUNTER_WINDOW = "10m"
 """PromQL range for counters: long enough that the alert for a single burst is noticed."""
 
-MAX_RESTARTS, RESTART_WINDOW = 3, "30m"
-"""More restarts than this within the window count as a crash loop. With the kubelet's backoff of up
-to 5 minutes, a loop restarts about ten times, and planned work once or twice."""
+# More restarts than this within the window count as a crash loop. With the kubelet's backoff of up
+# to 5 minutes, a loop restarts about ten times, and planned work once or twice.
+MAX_RESTARTS = 3
+RESTART_WINDOW = "30m"
 
 ARCHIVER_LOOKBACK_WINDOW = "1d"
 """How long the alert keeps firing after a backup process disconnects, if that process is not

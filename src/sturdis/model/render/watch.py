@@ -17,8 +17,10 @@ PORT = 9180
 STATE_DIR = "/var/lib/sturdis"
 """Folder for state and history. It exists in the image, so a new volume inherits its owner."""
 
-CPU_REQUEST, MEMORY_REQUEST, MEMORY_LIMIT = "10m", "96Mi", "256Mi"
-"""Requests and memory limit."""
+# Requests and memory limit.
+CPU_REQUEST = "10m"
+MEMORY_REQUEST = "96Mi"
+MEMORY_LIMIT = "256Mi"
 
 
 def deployment_name(spec: Spec) -> str:

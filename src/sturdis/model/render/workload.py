@@ -55,8 +55,9 @@ SENTINEL_CONTAINER_NAME = "sentinel"
 """Name of the sentinel's container, and of its start script without `.sh`."""
 RESTORE_SCRIPT_FILENAME = "restore.sh"
 
-ARCHIVE_PORT, RESTORE_PORT = 6390, 6391
-"""The archiver's port for restores, and the server's port while it is being restored."""
+# The archiver's port for restores, and the server's port while it is being restored.
+ARCHIVE_PORT = 6390
+RESTORE_PORT = 6391
 
 
 def config_map_name(spec: Spec) -> str:
@@ -168,8 +169,10 @@ def iter_skipped_scanner_rules(spec: Spec) -> Iterator[tuple[str, str]]:
 SERVER_UID = 999
 """User and group of the server's files: `redis` in the Debian images of Redis and Valkey."""
 
-EXPORTER_CPU, EXPORTER_MEMORY, EXPORTER_MEMORY_LIMIT = "10m", "32Mi", "128Mi"
-"""Requests and memory limit of the exporter: docs/decisions/kubernetes.md#pod."""
+# Requests and memory limit of the exporter: docs/decisions/kubernetes.md#pod.
+EXPORTER_CPU = "10m"
+EXPORTER_MEMORY = "32Mi"
+EXPORTER_MEMORY_LIMIT = "128Mi"
 
 EXPORTER_CPU_LIMIT = "200m"
 """The exporter's CPU limit. Set only with `pod.cpuLimit`: a quota needs one on every container."""

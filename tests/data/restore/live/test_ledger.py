@@ -26,7 +26,7 @@ def make_run_events(began, ended=None, *, is_confirmed=True, missing=()):
     return [
         {**run, "event": "started", "time": began, "fetched": began, "queue": "q", "id": "1"},
         {**run, "event": "finished", "missing": missing},
-        *[{**run, "event": "confirmed"}] * is_confirmed,
+        *([{**run, "event": "confirmed"}] if is_confirmed else []),
     ]
 
 

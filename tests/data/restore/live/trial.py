@@ -34,7 +34,7 @@ class Scenario(NamedTuple):
 
     def __str__(self):
         suffix = "-bull" if self.library == "bull" else ""
-        return f"{self.mode}-{self.loss}{'-auto' * self.auto}{suffix}"
+        return f"{self.mode}-{self.loss}{'-auto' if self.auto else ''}{suffix}"
 
 
 SCENARIOS = (
@@ -51,7 +51,9 @@ SCENARIOS = (
 
 def run(scenario, seed, directory, delay_ms=0):
     """Run a trial in an empty directory, and return its facts and its verdict."""
-    options = ["--exports"] * (scenario.mode == "exports") + ["--auto-restore"] * scenario.auto
+    options = (["--exports"] if scenario.mode == "exports" else []) + [
+        "--auto-restore"
+    ] * scenario.auto
     with ExitStack() as stack:
         deployment = Deployment(
             stack,

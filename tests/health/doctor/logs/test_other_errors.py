@@ -112,7 +112,7 @@ def test_masks_secrets(secret):
 )
 def test_innermost_frame_decides_who_threw(frame, is_bullmq):
     result = diagnose_log(f"Error: odd\n    at {frame}\n    at {WORKER}")
-    assert [finding.id for finding in result.found] == ["logs.thrown"] * is_bullmq
+    assert [finding.id for finding in result.found] == (["logs.thrown"] if is_bullmq else [])
     assert len(result.other_errors) == (not is_bullmq)
 
 

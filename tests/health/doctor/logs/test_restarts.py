@@ -46,7 +46,7 @@ def test_only_three_close_starts_without_a_shutdown_are_a_loop(seed):
             series = series + 1 if time - last_crash <= 3600 else 1
             last_crash = time
         lines.append(make_server_line(time, START))
-    assert get_finding_ids(lines) == ["logs.server_restarts"] * (series >= 3)
+    assert get_finding_ids(lines) == (["logs.server_restarts"] if series >= 3 else [])
 
 
 def test_starts_of_different_servers_are_no_loop():
@@ -80,7 +80,7 @@ def test_loop_is_over_once_the_server_stays_up(uptime, is_over):
     ],
 )
 def test_process_that_keeps_exiting(line, is_crash):
-    assert get_finding_ids([f"{line}\n"] * 3) == ["logs.process_restarts"] * is_crash
+    assert get_finding_ids([f"{line}\n"] * 3) == (["logs.process_restarts"] if is_crash else [])
     assert get_finding_ids([f"{line}\n"] * 2) == []
 
 

@@ -216,7 +216,7 @@ class Watcher:
                 sample, sample, standstill=standstill, history=history, is_examined=is_examined
             )
         ]
-        master = ServerActivity(2.0, {}, {}, clients=[WORKER] * has_workers, queues=queues)
+        master = ServerActivity(2.0, {}, {}, clients=[WORKER] if has_workers else [], queues=queues)
         diagnoses = Diagnoses(
             "", server.diagnose(minute) if is_examined else (), (), coverage=SearchCoverage()
         )

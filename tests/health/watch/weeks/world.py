@@ -75,7 +75,7 @@ def plan_incidents(make, jobs):
                     kind=kind, start=run.due - 1, end=run.due + 2 * HOUR, name=name, error=error
                 )
         elif candidates:
-            kind = random.choice(ANYWHERE + [*OF_ONE_NAME] * 3 * (len(names) > 1))
+            kind = random.choice(ANYWHERE + ([*OF_ONE_NAME] * 3 if len(names) > 1 else []))
             name = random.choice(names[1:]) if kind in OF_ONE_NAME else ""
             minute = random.choice(
                 sorted({int(job.due) for job in candidates if name in ("", job.name)})
@@ -93,7 +93,8 @@ class World:
         self.jobs = jobs
         self.incidents = incidents
         self.events = []
-        self._concurrency, self._random = concurrency, Random(len(jobs))  # noqa: S311  no secret
+        self._concurrency = concurrency
+        self._random = Random(len(jobs))  # noqa: S311  no secret
         gone = [
             (incident.start, incident.end)
             for incident in incidents

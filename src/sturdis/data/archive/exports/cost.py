@@ -17,19 +17,23 @@ DAY_MS = 86_400_000
 COMMANDS_PER_MASTER = 14
 """Commands per master and export: connect, check the server, scan for new queues."""
 
-COMMANDS_PER_IDLE_QUEUE, COMMANDS_PER_BUSY_QUEUE = 7, 75
-"""Commands per export for an unchanged queue, and for a changed one without its jobs."""
+# Commands per export for an unchanged queue, and for a changed one without its jobs.
+COMMANDS_PER_IDLE_QUEUE = 7
+COMMANDS_PER_BUSY_QUEUE = 75
 
 COMMANDS_PER_CHANGED_JOB = 3
 
 COMMANDS_PER_NEW_JOB = 2
 """Commands that the journal sends per new job, unless the job finishes before it is read."""
 
-COMMANDS_PER_READ, COMMANDS_PER_POLL, COMMANDS_PER_COUNT = 3, 3, 6
-"""Commands per read of the event streams, per poll of a busy master, and per queue count."""
+# Commands per read of the event streams, per poll of a busy master, and per queue count.
+COMMANDS_PER_READ = 3
+COMMANDS_PER_POLL = 3
+COMMANDS_PER_COUNT = 6
 
-COMMANDS_PER_QUEUE_READ, COMMANDS_PER_QUEUE_POLL = 3, 2
-"""Commands per read for each busy queue, and per poll for each queue of a busy master."""
+# Commands per read for each busy queue, and per poll for each queue of a busy master.
+COMMANDS_PER_QUEUE_READ = 3
+COMMANDS_PER_QUEUE_POLL = 2
 
 REQUESTS_PER_EXPORT = StorageRequestCounts(uploads=2, listings=2, reads=5)
 """Storage requests per export, excluding change log segments."""

@@ -23,8 +23,10 @@ VERSION = formats.FIRST_VERSION
 
 EXPORTS_PREFIX = "exports/"
 
-DATA_SUFFIX, RECORD_SUFFIX, ACCEPTED_SUFFIX = ".jsonl.zst", ".json", ".accepted"
-"""Name suffixes: an export file, its record, and the marker of an accepted loss."""
+# Name suffixes: an export file, its record, and the marker of an accepted loss.
+DATA_SUFFIX = ".jsonl.zst"
+RECORD_SUFFIX = ".json"
+ACCEPTED_SUFFIX = ".accepted"
 
 DELETION_SUFFIX = ".gone"
 """Inserted before `DATA_SUFFIX` and `RECORD_SUFFIX` in the object names of a bulk deletion."""
@@ -119,7 +121,7 @@ class RecordedLoss(Struct, frozen=True):
     def __str__(self) -> str:
         names = units.format_list([queue.short_name for queue in self.queues], 5)
         verb = "has lost" if self.is_major else "may have lost"
-        jobs = f"{self.jobs:,} job{'s' * (self.jobs != 1)}"
+        jobs = f"{self.jobs:,} job{'s' if self.jobs != 1 else ''}"
         if not self.noticed_ms:
             when = layout.format_time_ms(self.export_ms)
             return f"the server {verb} {names}, with {jobs} in the export of {when}"

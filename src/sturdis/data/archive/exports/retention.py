@@ -26,8 +26,9 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-MAX_MINOR_LOSSES, MAX_QUIET_LOSSES = 50, 20
-"""Limits on the number of losses tracked, since some applications delete queues often."""
+# Limits on the number of losses tracked, since some applications delete queues often.
+MAX_MINOR_LOSSES = 50
+MAX_QUIET_LOSSES = 20
 
 
 def was_deleted(before: QueueCounters, after: QueueCounters) -> bool:

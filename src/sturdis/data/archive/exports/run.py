@@ -50,8 +50,9 @@ logger = Logger(__name__)
 EXPORT_INTERVAL_SECONDS = 60.0
 """Default seconds between two exports where the events cannot be followed."""
 
-JOURNALED_INTERVAL_SECONDS, METERED_INTERVAL_SECONDS = 600.0, 3600.0
-"""Default seconds between exports with a journal, and on providers that bill per command."""
+# Default seconds between exports with a journal, and on providers that bill per command.
+JOURNALED_INTERVAL_SECONDS = 600.0
+METERED_INTERVAL_SECONDS = 3600.0
 
 MAX_TRIGGERED_EXPORTS = 6
 """The most exports that the journal can trigger within `EXPORT_INTERVAL_SECONDS` seconds.
@@ -64,8 +65,9 @@ MAX_GAP_EXPORTS = 4
 
 POLL_SECONDS = 0.1
 
-FULL_EXPORT_SECONDS, METERED_FULL_EXPORT_SECONDS = 3600.0, 6 * 3600.0
-"""Default seconds between full exports, and the same on providers that bill per command."""
+# Default seconds between full exports, and the same on providers that bill per command.
+FULL_EXPORT_SECONDS = 3600.0
+METERED_FULL_EXPORT_SECONDS = 6 * 3600.0
 
 RETRY_EXPORT_SECONDS = 10.0
 

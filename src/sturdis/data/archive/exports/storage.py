@@ -117,7 +117,9 @@ def list_required_objects(store: Store, record: ExportRecord) -> ExportListing |
             names += [name for name, _size in store.objects(object_name(loss.export_ms, ""))]
         else:
             names.append(
-                object_name(loss.export_ms, DELETION_SUFFIX * bool(loss.noticed_ms) + RECORD_SUFFIX)
+                object_name(
+                    loss.export_ms, (DELETION_SUFFIX if loss.noticed_ms else "") + RECORD_SUFFIX
+                )
             )
     # The marker is read each time, since another exporter may have turned encryption on.
     return _require_readable(store, ExportListing.from_objects((name, 0) for name in names))

@@ -40,11 +40,10 @@ MAX_ATTEMPTS = 3
 MAX_RESUME_TIMEOUTS = 8
 """A download is abandoned after this many `READ_TIMEOUT_SECONDS` periods without data."""
 
-TYPICAL_UPLOAD_RATE, SLOW_UPLOAD_RATE = 1 << 20, 32 << 10
-"""The upload rates in bytes per second that timeouts assume, as obstore reports no progress.
-
-A first attempt that is cheap to repeat assumes the usual rate, and any other the slowest.
-"""
+# The upload rates in bytes per second that timeouts assume, as obstore reports no progress. A first
+# attempt that is cheap to repeat assumes the usual rate, and any other the slowest.
+TYPICAL_UPLOAD_RATE = 1 << 20
+SLOW_UPLOAD_RATE = 32 << 10
 
 PART_SIZE = 8 << 20
 """Part size of a multipart upload. S3 allows 10,000 parts, which makes 80 GB."""

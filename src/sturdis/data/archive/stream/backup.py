@@ -59,8 +59,9 @@ NOT_COMPARED_MESSAGE = (
     "it is unknown whether the server has lost jobs since the backup's last write"
 )
 
-QUIET_LOSS_LOOKBACK_MS, SEARCH_SECONDS = 7 * DAY_MS, 10.0
-"""How far back, and for how long, a restore searches for deletions that raise no alarm."""
+# How far back, and for how long, a restore searches for deletions that raise no alarm.
+QUIET_LOSS_LOOKBACK_MS = 7 * DAY_MS
+SEARCH_SECONDS = 10.0
 
 
 @dataclass(frozen=True)

@@ -17,8 +17,9 @@ from sturdis.text import units
 MIN_TRANSLATION_VERSION = (9, 1, 0)
 """The oldest Valkey that understands the output of `translation`: the embedded one."""
 
-MAX_SCAN_BYTES, MAX_SCAN_OBJECTS = 16 << 20, 200
-"""Limits up to which `status` scans a backup that has had no restore test."""
+# Limits up to which `status` scans a backup that has had no restore test.
+MAX_SCAN_BYTES = 16 << 20
+MAX_SCAN_OBJECTS = 200
 
 MAX_KEYS_SHOWN = 20
 

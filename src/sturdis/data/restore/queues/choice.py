@@ -41,8 +41,9 @@ from sturdis.model.commands import DEFAULT_COMMANDS
 DRAIN_KINDS = ("drain", "clean")
 """Deletion kinds that leave the queue's counters and events intact, unlike a flush."""
 
-MAX_SEARCHED_EXPORTS, MAX_SEARCHED_BYTES = 120, 64 << 20
-"""Limits on the search for unrecorded deletions when no time is specified."""
+# Limits on the search for unrecorded deletions when no time is specified.
+MAX_SEARCHED_EXPORTS = 120
+MAX_SEARCHED_BYTES = 64 << 20
 
 
 class ExportChoice(Struct, frozen=True):

@@ -99,7 +99,7 @@ def insert_placeholders(spec: Spec, on: Variant = frozenset()) -> Spec:
     Environments that give the same result can share one template.
     """
     server, tools, proxy = (
-        "@" * (f"{image}Digest" in on) for image in ("server", "tools", "proxy")
+        "@" if f"{image}Digest" in on else "" for image in ("server", "tools", "proxy")
     )
     has_password = "passwordSecret" in on or metadata.is_replicated(spec)
     secret = "<<value:passwordSecret>>" if has_password else None

@@ -62,8 +62,9 @@ _CRASH_LABELS = {
 }
 """Labels for the error kinds that have no log message to quote."""
 
-TZ_STEP_SECONDS, TZ_TOLERANCE_SECONDS = 900, 5
-"""Time zones differ by multiples of `TZ_STEP_SECONDS` seconds."""
+# Time zones differ by multiples of `TZ_STEP_SECONDS` seconds.
+TZ_STEP_SECONDS = 900
+TZ_TOLERANCE_SECONDS = 5
 
 _SERVER_ERRORS = {**ADVICE_BY_ERROR, "MISCONF RDB": FAILED_SNAPSHOT_ADVICE}
 
@@ -163,7 +164,7 @@ def _iter_timeline_events(
     log = occurrences.last.log.name
     if occurrences.count > 1:
         yield TimelineEntry(start, f"first {error} in {log} ({occurrences.count:,} in total)")
-    yield TimelineEntry(end, f"{'last ' * (occurrences.count > 1)}{error} in {log}")
+    yield TimelineEntry(end, f"{'last ' if occurrences.count > 1 else ''}{error} in {log}")
 
 
 def _is_likely_redis_error(occurrences: ErrorOccurrences, scan: LogScan) -> bool:
@@ -270,7 +271,7 @@ def _build_diagnosis(
         quotes += _format_signatures(scan.of_bullmq, scan)
     first_time = occurrences.first.time
     during_restarts = _find_causing_kinds(
-        kind, [restarts.SERVER_RESTART_KIND] * (restarts.SERVER_RESTART_KIND in scan.certain)
+        kind, [restarts.SERVER_RESTART_KIND] if restarts.SERVER_RESTART_KIND in scan.certain else []
     )
     return Diagnosis(
         id=f"logs.{kind.id}",

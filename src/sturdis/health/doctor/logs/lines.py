@@ -11,10 +11,11 @@ from sturdis.health.doctor.logs.times import LogTimestamp, parse_timestamp
 if TYPE_CHECKING:
     from sturdis.health.doctor.logs.kinds import MessageTemplate
 
-MAX_UNSAMPLED_LINES, TIMESTAMP_SAMPLE_INTERVAL = 300, 1009
-"""For speed, timestamps are parsed only for an error's first `MAX_UNSAMPLED_LINES` lines, then one in
-`TIMESTAMP_SAMPLE_INTERVAL`, and the last. A line with a new prefix is parsed too, since it may come from
-another process."""
+# For speed, timestamps are parsed only for an error's first `MAX_UNSAMPLED_LINES` lines, then one
+# in `TIMESTAMP_SAMPLE_INTERVAL`, and the last. A line with a new prefix is parsed too, since it may
+# come from another process.
+MAX_UNSAMPLED_LINES = 300
+TIMESTAMP_SAMPLE_INTERVAL = 1009
 
 MAX_PROCESSES = 50
 

@@ -5,8 +5,9 @@ from collections.abc import Iterator
 
 from sturdis.health.doctor.logs.lines import MAX_PROCESSES, ErrorOccurrences, LogLine, ProcessKey
 
-SERVER_RESTART_KIND, PROCESS_RESTART_KIND = "server_restarts", "process_restarts"
-"""The error kinds used to report crash loops."""
+# The error kinds used to report crash loops.
+SERVER_RESTART_KIND = "server_restarts"
+PROCESS_RESTART_KIND = "process_restarts"
 
 MIN_CRASHES = 3
 """Minimum number of crashes that counts as a crash loop."""

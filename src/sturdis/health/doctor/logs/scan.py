@@ -32,9 +32,10 @@ from sturdis.health.doctor.logs.text import LOOKAHEAD_BYTES, LogBlock
 MAX_EXAMPLES = 3
 """Maximum number of distinct messages to keep per error kind."""
 
-MAX_UNKNOWN_ERRORS, MAX_SIGNATURES = 5, 500
-"""Limits on distinct unknown Redis errors and distinct other errors. Any beyond the limit are
-counted together."""
+# Limits on distinct unknown Redis errors and distinct other errors. Any beyond the limit are
+# counted together.
+MAX_UNKNOWN_ERRORS = 5
+MAX_SIGNATURES = 500
 
 MAX_GROUPED_ERRORS = 5_000
 """Application errors to group per log. Signatures are slow, so the rest is only counted."""

@@ -45,8 +45,9 @@ READ_TIMEOUT_SECONDS = 4.0
 QUEUE_BATCH_SIZE = 50
 """Number of queues read in one pipeline."""
 
-MAX_EVENTS, MIN_EVENTS = 1_000, 40
-"""Bounds on the number of events read per queue. A job produces about four."""
+# Bounds on the number of events read per queue. A job produces about four.
+MAX_EVENTS = 1_000
+MIN_EVENTS = 40
 
 DEFAULT_STREAM_LENGTH = 10_000
 """Events that BullMQ keeps by default."""
@@ -57,8 +58,9 @@ EVENT_BUDGET = 20_000
 MAX_JOBS = 20
 """Maximum number of jobs read per queue and state."""
 
-JOB_BUDGET, MIN_JOBS = 5_000, 4
-"""Budget of jobs per state, divided among a database's queues, and the minimum per queue."""
+# Budget of jobs per state, divided among a database's queues, and the minimum per queue.
+JOB_BUDGET = 5_000
+MIN_JOBS = 4
 
 MAX_OPTION_NAMES = 40
 """Maximum number of option names kept per job."""

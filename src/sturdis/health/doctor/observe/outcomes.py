@@ -32,14 +32,18 @@ from sturdis.model.bullmq.failures import FailedJob, build_failed_job, group_fai
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.replies import as_byte_strings, as_int, as_text
 
-FAILURE_SCAN_SECONDS, TASK_TIMEOUT_SECONDS = 3.0, 1.0
-"""Time limits, over all queues, for reading failures, and for each of the other tasks."""
+# Time limits, over all queues, for reading failures, and for each of the other tasks.
+FAILURE_SCAN_SECONDS = 3.0
+TASK_TIMEOUT_SECONDS = 1.0
 
-FAILED_JOB_BUDGET, MIN_FAILED_JOBS = 20_000, 200
-"""Budget of failed jobs to read, divided among the queues, and the minimum per queue."""
+# Budget of failed jobs to read, divided among the queues, and the minimum per queue.
+FAILED_JOB_BUDGET = 20_000
+MIN_FAILED_JOBS = 200
 
-COMPARED_JOB_BUDGET, MIN_COMPARED_JOBS, MAX_COMPARED_JOBS = 2_000, 20, 250
-"""Budget of jobs per state to compare for duplicates, and its bounds per queue."""
+# Budget of jobs per state to compare for duplicates, and its bounds per queue.
+COMPARED_JOB_BUDGET = 2_000
+MIN_COMPARED_JOBS = 20
+MAX_COMPARED_JOBS = 250
 
 MAX_SUBSCRIPTIONS = MAX_SCHEDULERS = 20
 

@@ -61,9 +61,10 @@ in 3 s."""
 KEY_SAMPLE_SIZE = 2_000
 """Number of random keys sampled per database, to find job ids and keys outside queues."""
 
-MAX_EXTRA_SAMPLES, RESAMPLE_TIMEOUT_SECONDS = 5, 20.0
-"""Maximum number of extra samples of a queue that has only just stopped or grown, and the time
-after which no further sample starts."""
+# Maximum number of extra samples of a queue that has only just stopped or grown, and the time after
+# which no further sample starts.
+MAX_EXTRA_SAMPLES = 5
+RESAMPLE_TIMEOUT_SECONDS = 20.0
 
 QUEUE_BATCH_SIZE = 100
 """Number of queues whose jobs are sampled in one pipeline."""

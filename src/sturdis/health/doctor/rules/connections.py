@@ -244,9 +244,10 @@ def _get_last_add_age(history: RecentQueueHistory) -> float | None:
     return min((*events, *jobs), default=None)
 
 
-MAX_NOOP_SECONDS, MIN_WORK_SECONDS = 0.02, 0.2
-"""A job faster than `MAX_NOOP_SECONDS` probably did nothing, if others of the same name take at
-least `MIN_WORK_SECONDS`."""
+# A job faster than `MAX_NOOP_SECONDS` probably did nothing, if others of the same name take at
+# least `MIN_WORK_SECONDS`.
+MAX_NOOP_SECONDS = 0.02
+MIN_WORK_SECONDS = 0.2
 
 RECENT_SECONDS = 3600
 

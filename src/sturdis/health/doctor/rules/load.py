@@ -106,15 +106,18 @@ SLOW_SCRIPT_FEATURE = ExpensiveFeature(
 BUSY_CPU_SHARE = 0.25
 """Fraction of one core at which the server counts as busy. Redis runs commands on one thread."""
 
-LIST_SCAN_CPU_SHARE, MIN_LONG_LIST_JOBS = 0.1, 1_000
-"""A lower CPU threshold, which applies if a command searches at least `MIN_LONG_LIST_JOBS` jobs."""
+# A lower CPU threshold, which applies if a command searches at least `MIN_LONG_LIST_JOBS` jobs.
+LIST_SCAN_CPU_SHARE = 0.1
+MIN_LONG_LIST_JOBS = 1_000
 
 MIN_COSTLY_CALL_SECONDS = 0.0005
 """Minimum mean duration of a costly command. O(1) commands take about a hundredth of this."""
 
-SINGLE_SLOW_SECONDS, REPEATED_SLOW_SECONDS, MIN_SLOW_CALLS = 1.0, 0.25, 5
-"""SLOWLOG is reported for one entry of `SINGLE_SLOW_SECONDS`, or `MIN_SLOW_CALLS` entries of
-`REPEATED_SLOW_SECONDS`."""
+# SLOWLOG is reported for one entry of `SINGLE_SLOW_SECONDS`, or `MIN_SLOW_CALLS` entries of
+# `REPEATED_SLOW_SECONDS`.
+SINGLE_SLOW_SECONDS = 1.0
+REPEATED_SLOW_SECONDS = 0.25
+MIN_SLOW_CALLS = 5
 
 MAX_SLOWLOG_AGE_SECONDS = 600
 """Older SLOWLOG entries are ignored."""
@@ -122,9 +125,10 @@ MAX_SLOWLOG_AGE_SECONDS = 600
 QUIET_SECONDS = 120
 """Time since the last SLOWLOG entry after which the problem is considered resolved."""
 
-BUSY_POLL_RATE, BUSY_POLL_RATE_PER_WORKER = 100, 10
-"""Empty fetches per second that count as busy polling, in total and per worker. A normal idle
-worker makes 0.2."""
+# Empty fetches per second that count as busy polling, in total and per worker. A normal idle worker
+# makes 0.2.
+BUSY_POLL_RATE = 100
+BUSY_POLL_RATE_PER_WORKER = 10
 
 MIN_IDLE_COMMAND_RATE = 50
 """Minimum commands per second for a note on the cost of idle workers."""

@@ -6,9 +6,10 @@ from itertools import pairwise
 from sturdis.health.doctor.facts import ClientConnection, QueueSamples, ServerActivity
 from sturdis.text.units import format_duration, pluralize
 
-MIN_STALE_AGE_SECONDS, STALE_AGE_FACTOR = 600, 10
-"""A worker may be left from an old deployment if it is older than `MIN_STALE_AGE_SECONDS`, and
-`STALE_AGE_FACTOR` times as old as the others."""
+# A worker may be left from an old deployment if it is older than `MIN_STALE_AGE_SECONDS`, and
+# `STALE_AGE_FACTOR` times as old as the others.
+MIN_STALE_AGE_SECONDS = 600
+STALE_AGE_FACTOR = 10
 
 MIN_START_GAP_SECONDS = 4
 """Workers that connect this far apart were not started together."""

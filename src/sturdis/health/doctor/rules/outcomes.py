@@ -45,8 +45,9 @@ from sturdis.text.units import capitalize, format_duration, make_printable, plur
 CRITICAL_FAILURE_PERCENT = 50
 """Failure rate at which `jobs.failing` becomes critical."""
 
-SERIOUS_FAILURE_PERCENT, MIN_SERIOUS_FAILURES = 20, 10
-"""Failure rate and count that make `jobs.failing` serious, if a job failed within an hour."""
+# Failure rate and count that make `jobs.failing` serious, if a job failed within an hour.
+SERIOUS_FAILURE_PERCENT = 20
+MIN_SERIOUS_FAILURES = 10
 
 MAX_GROUPS_SHOWN = 3
 """Number of different errors that a finding describes. `queues show` has all of them."""
@@ -334,8 +335,10 @@ def _diagnose_stalls(
         may_block = not timeline.has_steady_completions(queue, activity)
         yield join_steps(
             f"{evidence}. Stalled jobs may run twice",
-            "if no worker restarted at that time, a job may be blocking the event loop" * may_block,
-            library.format_option_advice("lock_duration") * may_block,
+            "if no worker restarted at that time, a job may be blocking the event loop"
+            if may_block
+            else "",
+            library.format_option_advice("lock_duration") if may_block else "",
         )
         return
     facts = _collect_stall_facts(

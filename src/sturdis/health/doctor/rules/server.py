@@ -173,11 +173,10 @@ def _iter_slow_disk_evidence(activity: ServerActivity) -> Iterator[str]:
             )
 
 
-FREE_WARN_PERCENT, FREE_FAIL_PERCENT = 20, 5
-"""Free space thresholds, as a percentage of the volume.
-
-The RedisVolumeFilling alert also fires at 20%. At 5%, most deployments have no space for a rewrite.
-"""
+# Free space thresholds, as a percentage of the volume. The RedisVolumeFilling alert also fires at
+# 20%. At 5%, most deployments have no space for a rewrite.
+FREE_WARN_PERCENT = 20
+FREE_FAIL_PERCENT = 5
 
 CRITICAL, SERIOUS, MINOR = Severity
 

@@ -290,9 +290,10 @@ def _format_memory_forecast(queue: QueueSamples, activity: ServerActivity, growt
     return f". At this rate, the server will reach maxmemory in {format_duration(free_bytes * jobs / size / growth)}"
 
 
-MIN_STARVED_SECONDS, STARVATION_FACTOR = 60, 10
-"""A job is starved once it has waited `MIN_STARVED_SECONDS`, and `STARVATION_FACTOR` times the median wait of
-recently fetched jobs."""
+# A job is starved once it has waited `MIN_STARVED_SECONDS`, and `STARVATION_FACTOR` times the
+# median wait of recently fetched jobs.
+MIN_STARVED_SECONDS = 60
+STARVATION_FACTOR = 10
 
 
 def diagnose_starved_jobs(
@@ -338,9 +339,11 @@ def diagnose_starved_jobs(
     )
 
 
-MIN_LONG_JOB_SECONDS, LONG_JOB_FACTOR, MIN_DURATION_SAMPLES = 60, 10, 3
-"""An active job is reported once it has run for `MIN_LONG_JOB_SECONDS` and `LONG_JOB_FACTOR` times
-longer than any recent job. This requires at least `MIN_DURATION_SAMPLES` recent jobs."""
+# An active job is reported once it has run for `MIN_LONG_JOB_SECONDS` and `LONG_JOB_FACTOR` times
+# longer than any recent job. This requires at least `MIN_DURATION_SAMPLES` recent jobs.
+MIN_LONG_JOB_SECONDS = 60
+LONG_JOB_FACTOR = 10
+MIN_DURATION_SAMPLES = 3
 
 LONG_JOB_NOTE_SECONDS = 3600
 """Running time at which an active job gets a note if too few durations are known to compare."""

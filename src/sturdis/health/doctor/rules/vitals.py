@@ -27,8 +27,9 @@ LARGE_FIELD_BYTES = 100 << 10
 MAX_SCHEDULE_DRIFT_FACTOR = 2
 """A scheduler is flagged if its actual rate differs from its schedule by this factor."""
 
-MIN_NOTABLE_FAILURES, MIN_NOTABLE_FAILURE_PERCENT = 5, 5
-"""Minimum count and percentage of recent failures for a queue to need attention."""
+# Minimum count and percentage of recent failures for a queue to need attention.
+MIN_NOTABLE_FAILURES = 5
+MIN_NOTABLE_FAILURE_PERCENT = 5
 
 
 def iter_unusual_facts(

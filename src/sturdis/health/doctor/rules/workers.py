@@ -513,7 +513,7 @@ def _diagnose_no_workers(
         "the workers have stopped" + ("" if had_workers else ", or were never started"),
         "the workers cannot connect" if had_workers else "the workers crash or cannot connect",
         "the workers use another server"
-        + (", database, prefix or queue name" * bool(may_be_connected)),
+        + (", database, prefix or queue name" if may_be_connected else ""),
         *([CRASH_LOOP_CAUSE, *_iter_bug_causes(queue, activity)] if had_workers else ()),
     ]
     fix = [

@@ -51,8 +51,9 @@ AOF_CHECK_IDS = frozenset(
 
 MIN_RECOMMENDED_VERSION = (6, 2, 0)
 
-STORAGE_USED_FIELD, STORAGE_LIMIT_FIELD = "total_data_size", "max_data_size"
-"""Upstash INFO fields. Upstash's used_memory only measures a cache in front of the stored data."""
+# Upstash INFO fields. Upstash's used_memory only measures a cache in front of the stored data.
+STORAGE_USED_FIELD = "total_data_size"
+STORAGE_LIMIT_FIELD = "max_data_size"
 
 
 def run_check(row: Check, spec: Spec, facts: ServerFacts) -> CheckResult:

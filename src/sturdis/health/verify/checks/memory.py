@@ -57,8 +57,9 @@ MEMORY_FAIL_PERCENT = 95
 RSS_RATIO_SETTING = "rss_oom_deny_ratio"
 """Dragonfly's setting: the multiple of maxmemory that may be resident before it refuses writes."""
 
-ALWAYS_OVERCOMMIT, NEVER_OVERCOMMIT = "1", "2"
-"""Values of vm.overcommit_memory. The default, 0, uses a heuristic."""
+# Values of vm.overcommit_memory. The default, 0, uses a heuristic.
+ALWAYS_OVERCOMMIT = "1"
+NEVER_OVERCOMMIT = "2"
 
 
 CACHE_SERVER_ADVICE = (

@@ -22,8 +22,9 @@ MAX_BACKOFF_CHECKS = 1_024
 BUSY_CPU_RATIO = 0.3
 """CPU use, as a fraction of one core, above which the server's load is sampled."""
 
-COMMANDS_PER_MASTER, COMMANDS_PER_QUEUE = 40, 10
-"""Estimated commands per check for each master, and for each queue that is only counted."""
+# Estimated commands per check for each master, and for each queue that is only counted.
+COMMANDS_PER_MASTER = 40
+COMMANDS_PER_QUEUE = 10
 
 COMMANDS_PER_SAMPLE = 300
 """Estimated commands per check for each sampled queue. Small queues need fewer."""

@@ -33,8 +33,10 @@ MAX_SCHEDULERS = 100
 MAX_TRACKED_JOBS = 10_000
 """Maximum number of unfinished jobs per master that are tracked in memory: about 2 MB."""
 
-MAX_PAST_EVENTS, MIN_PAST_EVENTS, MAX_TOTAL_PAST_EVENTS = 1_000, 10, 10_000
-"""Limits on past events read for new queues: per-queue maximum and minimum, and total."""
+# Limits on past events read for new queues: per-queue maximum and minimum, and total.
+MAX_PAST_EVENTS = 1_000
+MIN_PAST_EVENTS = 10
+MAX_TOTAL_PAST_EVENTS = 10_000
 
 
 class EventFeed:

@@ -15,8 +15,9 @@ VIEWBOX_WIDTH = 1000
 TICK_SECONDS_BY_SPAN = {HOUR: 900, DAY: 6 * HOUR, WEEK: DAY}
 """Seconds between the labels of each span."""
 
-LANE_HEIGHT, BAR_HEIGHT = 28, 5
-"""The height in pixels of a timeline lane including its name, and of its bar."""
+# The height in pixels of a timeline lane including its name, and of its bar.
+LANE_HEIGHT = 28
+BAR_HEIGHT = 5
 
 Points = Sequence[tuple[float, float | None]]
 """Pairs of time and value. Each value holds until the next; None means no data."""

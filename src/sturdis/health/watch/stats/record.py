@@ -9,11 +9,13 @@ from sturdis.health.watch.stats.delay_baseline import DelayBaseline
 from sturdis.health.watch.stats.failure_baseline import RunStats
 from sturdis.health.watch.stats.traffic_baseline import ArrivalStats, WaitStats
 
-RETRY_GRACE_CHECKS, RETRY_GRACE_SECONDS = 5, 300
-"""How long failed attempts without a success count as transient. The shorter limit applies."""
+# How long failed attempts without a success count as transient. The shorter limit applies.
+RETRY_GRACE_CHECKS = 5
+RETRY_GRACE_SECONDS = 300
 
-MIN_REPEATED_STALLS, STALL_WINDOW_SECONDS = 5, 600
-"""Stalling is persistent if BullMQ detects it five times in ten minutes, including recently."""
+# Stalling is persistent if BullMQ detects it five times in ten minutes, including recently.
+MIN_REPEATED_STALLS = 5
+STALL_WINDOW_SECONDS = 600
 
 OUTCOME_WINDOW_SIZE = 50
 """Roughly the sample size that doctor uses to compute a failure rate."""

@@ -11,8 +11,9 @@ from sturdis.data.archive.exports.journal.segments import JournalBlock, JournalS
 from sturdis.model.bullmq.changes import JobChange
 from sturdis.model.bullmq.queues import Queue
 
-MAX_CHANGES, MAX_SEGMENTS = 10_000, 4
-"""Limits on the lookahead buffer, since changes that include job data use memory."""
+# Limits on the lookahead buffer, since changes that include job data use memory.
+MAX_CHANGES = 10_000
+MAX_SEGMENTS = 4
 
 _DROPPED_STATE = ""
 """The state assigned to a change that was merged into a later one."""

@@ -180,7 +180,7 @@ class DeletionEvent(Struct):
 
     def __str__(self) -> str:
         qualifier = "" if self.is_counted else "at least "
-        jobs = f": {qualifier}{self.jobs:,} job{'s' * (self.jobs > 1)}" if self.jobs else ""
+        jobs = f": {qualifier}{self.jobs:,} job{'s' if self.jobs > 1 else ''}" if self.jobs else ""
         if not self.base:
             return ("FLUSHALL" if self.db is None else f"FLUSHDB of database {self.db}") + jobs
         action = "DEL on keys" if self.kind == "del" else self.kind

@@ -26,8 +26,9 @@ from sturdis.model.bullmq.layout import KeyOwnerIndex
 from sturdis.model.bullmq.queues import Queue, queue_from_base
 from sturdis.model.rdb import layouts
 
-_SPARE_DB_KEY, _STAGING_DB_KEY = b"sturdis:restore:spare", b"sturdis:restore:staging"
-"""The marker keys of the staging databases of `restore --replace`; see data/restore/swap.py."""
+# The marker keys of the staging databases of `restore --replace`; see data/restore/swap.py.
+_SPARE_DB_KEY = b"sturdis:restore:spare"
+_STAGING_DB_KEY = b"sturdis:restore:staging"
 
 _SCHEMA = """
 PRAGMA journal_mode = OFF;

@@ -15,8 +15,9 @@ MAX_IDS = 300_000
 """The maximum number of IDs kept in memory. Beyond it, the largest key is no longer tracked."""
 
 _STATE_KEY_SUFFIXES = tuple(f":{state.part}".encode() for state in STATES)
-_LIST_TYPES, _SORTED_SET_TYPES = (1, 10, 14, 18), (5, 12, 17)
-"""The RDB type numbers of lists and of sorted sets."""
+# The RDB type numbers of lists and of sorted sets.
+_LIST_TYPES = (1, 10, 14, 18)
+_SORTED_SET_TYPES = (5, 12, 17)
 
 _IGNORED_COMMANDS = (b"PERSIST", b"PEXPIREAT")
 _ZADD_FLAGS = (b"CH", b"GT", b"INCR", b"LT", b"NX", b"XX")
@@ -167,7 +168,10 @@ def _apply_list_command(ids: deque[bytes], name: bytes, values: Sequence[bytes])
             ids.extend(values)
         case b"LPOP" | b"RPOP":
             for _pop in range(min(len(ids), int(values[0]) if values else 1)):
-                ids.popleft() if name == b"LPOP" else ids.pop()
+                if name == b"LPOP":
+                    ids.popleft()
+                else:
+                    ids.pop()
         case b"LREM":
             return _apply_lrem(ids, int(values[0]), values[1])
         case b"LTRIM":

@@ -26,8 +26,9 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-SAVE_INTERVAL_BYTES, SAVE_INTERVAL_SEGMENTS = 1 << 20, 300
-"""The index is saved after this many bytes or segments. A search reads the rest itself."""
+# The index is saved after this many bytes or segments. A search reads the rest itself.
+SAVE_INTERVAL_BYTES = 1 << 20
+SAVE_INTERVAL_SEGMENTS = 300
 
 MIN_SAVE_BYTES = 64 << 10
 """On shutdown, the index is only saved if it covers at least this many new stream bytes."""

@@ -22,11 +22,10 @@ from sturdis.errors import SturdisError
 SAVE_INTERVAL_SECONDS = 60.0
 """Interval for saving a review in which only the offset advanced."""
 
-SLOW_REVIEW_SECONDS, BACKOFF_FACTOR = 2.0, 3
-"""After a review that took over `SLOW_REVIEW_SECONDS` of CPU, pause `BACKOFF_FACTOR` times as long.
-
-Each deletion of jobs costs a replay, and some applications delete all day.
-"""
+# After a review that took over `SLOW_REVIEW_SECONDS` of CPU, pause `BACKOFF_FACTOR` times as long.
+# Each deletion of jobs costs a replay, and some applications delete all day.
+SLOW_REVIEW_SECONDS = 2.0
+BACKOFF_FACTOR = 3
 
 
 class _StoppedError(Exception):

@@ -174,7 +174,8 @@ class MaintenanceScheduler:
     def __init__(self, archiver: Archiver, policy: MaintenancePolicy) -> None:
         self._archiver = archiver
         self._policy = policy
-        archiver.proof_seconds, archiver.keep = policy.interval, policy.keep
+        archiver.proof_seconds = policy.interval
+        archiver.keep = policy.keep
         self._stop = Event()
         self._baseline: MaintenanceBaseline | None = None
         self._due: float | None = None
