@@ -219,7 +219,8 @@ def measure_listings(server: str) -> bool:
     entries = full_listings * MONTH_OBJECTS + (len(in_round) - full_listings) * rounds
     by_rounds = ENTRY_BYTES * entries * rounds / 1e9
     print(
-        f"archive: a month of 10 jobs a second, with {rounds:.0f} rounds of {full_listings} listings"
+        "archive: a month of 10 jobs a second, "
+        f"with {rounds:.0f} rounds of {full_listings} listings"
     )
     name = f"listings that it downloads ({routine:.1f} GB routine, {by_rounds:.1f} GB in rounds)"
     return check_at_most(name, routine + by_rounds, MAX_LISTED_GB, "GB")

@@ -1,7 +1,8 @@
 """Benchmark the loss window and overhead of the `archive run --exports` journal.
 
-`python -m bench.journal ROW…` runs some of `ROWS`. Only `measure_losses`, `measure_remote_loss` and `measure_follower`
-depend on the time that the machine gives the archiver; the others are counts and CPU time.
+`python -m bench.journal ROW…` runs some of `ROWS`. Only `measure_losses`, `measure_remote_loss` and
+`measure_follower` depend on the time that the machine gives the archiver; the others are counts and
+CPU time.
 """
 
 import re
@@ -250,7 +251,8 @@ def count_idle_export_commands(backup_env: TrafficEnv) -> int:
 def measure_server_cpu() -> bool:
     """Compare server CPU time with and without a backup under the same traffic."""
     print(
-        f"journal: CPU time of the server at {FAST_RATE:,} jobs a second, over that of one beside it"
+        f"journal: CPU time of the server at {FAST_RATE:,} jobs a second, "
+        "over that of one beside it"
     )
     results = []
     with traffic.site() as first, traffic.site() as second:

@@ -133,7 +133,8 @@ def print_row(scenario: Scenario, results: Sequence[Result]) -> None:
     for result in results:
         for fault, names in result.verdict.faults.items():
             print(
-                f"  seed {result.seed}: {fault} ({len(names)}): {', '.join(names[:MAX_NAMES_SHOWN])}"
+                f"  seed {result.seed}: {fault} ({len(names)}): "
+                f"{', '.join(names[:MAX_NAMES_SHOWN])}"
             )
         if result.kept_in:
             print(f"  seed {result.seed}: kept in {result.kept_in}")

@@ -116,7 +116,10 @@ def measure(group: Sentinels, password: str | None, seconds: str) -> str:
     with RedisConnection(replace(first, port=int(master_info["port"])), reply_seconds=None) as conn:
         runs = int(replies.as_text(conn.call("GET", "runs") or b"0"))
     effect = f"took effect {runs} times"
-    return f"{'failed' if result.returncode else 'succeeded'}, {effect}, epoch {master_info['config-epoch']}"
+    return (
+        f"{'failed' if result.returncode else 'succeeded'}, {effect}, "
+        f"epoch {master_info['config-epoch']}"
+    )
 
 
 def main() -> None:

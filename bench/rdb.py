@@ -73,7 +73,8 @@ def run(size: int) -> None:
         result = timed("salvage", lambda: salvage.salvage(data))
         timed("write", lambda: sum(map(len, writer.write(data, result))))
         print(
-            f"{result.kept_key_counts[0]} of {result.announced[0]} keys kept, {len(result.losses)} losses"
+            f"{result.kept_key_counts[0]} of {result.announced[0]} keys kept, "
+            f"{len(result.losses)} losses"
         )
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1000
         print(f"{peak:.0f} MB of memory at most, the mapped file included")

@@ -96,8 +96,10 @@ def test_a_node_that_is_cut_off_loses_the_jobs_of_its_own_clients(
     missing = beside.lost(POD)
     meanwhile = sum(started_at < timestamp < healed for timestamp in added.values())
     report_metrics(
-        f"one server, its node is cut off for {healed - started_at:.0f}s: a client elsewhere waited "
-        f"{outside.longest_gap(started_at):.0f}s and lost {len(outside.lost(POD))} jobs; one on that "
+        f"one server, its node is cut off for {healed - started_at:.0f}s: "
+        "a client elsewhere waited "
+        f"{outside.longest_gap(started_at):.0f}s and lost {len(outside.lost(POD))} jobs; "
+        "one on that "
         f"node added {meanwhile} meanwhile and lost {len(missing)}"
     )
     assert missing, "two servers acknowledged jobs"

@@ -120,7 +120,8 @@ def test_the_printed_steps_restart_it_once_and_lose_no_job(cluster, tmp_path, re
             client.wait_flowing(time.time())
             assert client.lost(POD) == set()
         report_metrics(
-            f"takeover under Argo CD: longest gap {first.longest_gap(started_at):.0f} s, no job lost"
+            f"takeover under Argo CD: longest gap {first.longest_gap(started_at):.0f} s, "
+            "no job lost"
         )
         events = deployed.get("events", f"--field-selector=involvedObject.name={POD}")["items"]
         assert len({event["involvedObject"]["uid"] for event in events}) == 2

@@ -58,7 +58,8 @@ FORMATS = {
     ),
     # Backups in replication mode
     "backup-stream": Format(
-        "data.archive.layout data.archive.stream.loss.loss_detection data.archive.stream.writer.merging"
+        "data.archive.layout data.archive.stream.loss.loss_detection "
+        "data.archive.stream.writer.merging"
         " data.archive.stream.writer.session data.archive.stream.writer.stamps"
         " data.archive.stream.writer.succession data.restore.snapshot",
         {

@@ -147,7 +147,10 @@ def end_with_clock_ahead(store: Store) -> int:
         previous=position.previous,
         size=len(body),
     )
-    name = f"{position.chain}/{SegmentObject(StreamPosition(position.number, position.offset, position.time_ms))}"
+    name = (
+        f"{position.chain}/"
+        f"{SegmentObject(StreamPosition(position.number, position.offset, position.time_ms))}"
+    )
     store.create(name, segments.pack_segment(head, body)[0])
     return time_ms
 

@@ -80,7 +80,10 @@ USERS_TEXT = st.lists(st.sampled_from(PIECES)).map("".join)
 @settings(max_examples=1000)
 @given(USERS_TEXT, USERS_TEXT)
 def test_marked_text_neither_adds_nor_hides_a_command(name, error):
-    advice = f"jobs of {neutralize_commands(name)} failed: {neutralize_commands(error)} today; sturdis doctor    shows it"
+    advice = (
+        f"jobs of {neutralize_commands(name)} failed: {neutralize_commands(error)} today; "
+        "sturdis doctor    shows it"
+    )
     assert [command for _prose, command in split_commands(advice)] == ["sturdis doctor", ""]
 
 

@@ -179,7 +179,9 @@ def _describe_losses(plan: "RepairPlan") -> Iterator[str]:
         yield "All data that was only in the base file is lost."
     by_count = sorted(losses.jobs.items(), key=lambda item: -item[1])
     for queue, count in by_count[:MAX_ITEMS_SHOWN]:
-        yield f"{queue}: at least {pluralize(count, 'job is', 'jobs are')} lost in the damaged bytes."
+        yield (
+            f"{queue}: at least {pluralize(count, 'job is', 'jobs are')} lost in the damaged bytes."
+        )
     if hidden := by_count[MAX_ITEMS_SHOWN:]:
         jobs = pluralize(sum(count for _queue, count in hidden), "job is", "jobs are")
         yield f"At least {jobs} lost in {pluralize(len(hidden), 'more queue')}."
@@ -193,7 +195,8 @@ def _describe_losses(plan: "RepairPlan") -> Iterator[str]:
         prefixes = [f"{prefix} ({count:,})" for prefix, count in part.by_prefix.items()]
         highest = "or higher" if part.highest is None else f"to {part.highest}"
         yield (
-            f"Skipping {pluralize(part.keys, 'readable key')} in the base file, because the database "
+            f"Skipping {pluralize(part.keys, 'readable key')} in the base file, "
+            "because the database "
             f"number is damaged. They were in database {part.lowest} {highest}. "
             f"Queues and other key prefixes: {format_list(prefixes, MAX_ITEMS_SHOWN)}"
         )

@@ -348,7 +348,8 @@ class _AlertPrinter:
             commands_per_day = float(f"{view.expected_commands * 86_400 / view.every:.2g}")
             output.info(
                 f"Found {pluralize(len(view.queues), 'queue')}. Estimated load: about "
-                f"{view.expected_commands:,} commands per check, or {commands_per_day:,.0f} commands a day. "
+                f"{view.expected_commands:,} commands per check, "
+                f"or {commands_per_day:,.0f} commands a day. "
                 "Each queue with a new problem adds several hundred commands per check."
             )
             for reason in view.unseen:

@@ -1,7 +1,7 @@
 """Determine the outcome of every job from the drill's events and a final scan of Redis.
 
-Each acknowledged job has exactly one `JobOutcome`, so losses can be counted and named. Events are treated
-as a set: reading a log twice, or in another order, changes nothing.
+Each acknowledged job has exactly one `JobOutcome`, so losses can be counted and named. Events are
+treated as a set: reading a log twice, or in another order, changes nothing.
 
 The final scan reads all of the drill's jobs from Redis after the load has stopped.
 """

@@ -354,7 +354,10 @@ def _format_submitted(account: JobLedger) -> str:
     rejected = (
         f"{unacknowledged.rejected} rejected{_format_added_suffix(unacknowledged.rejected_there)}"
     )
-    unknown = f"{unacknowledged.in_doubt} with unknown outcome{_format_added_suffix(unacknowledged.in_doubt_there)}"
+    unknown = (
+        f"{unacknowledged.in_doubt} with unknown "
+        f"outcome{_format_added_suffix(unacknowledged.in_doubt_there)}"
+    )
     submitted = pluralize(account.asked, "job")
     return f"{submitted}: {len(account.entries):,} acknowledged, {rejected}, {unknown}"
 

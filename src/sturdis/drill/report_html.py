@@ -65,7 +65,10 @@ def render_timeline(found: DrillReport) -> str:
 
     label = "Throughput, errors and phases over time"
     parts = [
-        f'<svg xmlns="{SVG_NAMESPACE}" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{label}">',
+        (
+            f'<svg xmlns="{SVG_NAMESPACE}" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" '
+            f'aria-label="{label}">'
+        ),
         *_render_phases(found, scale_x),
         *_render_curves(found, scale_x),
         *_render_errors(found, scale_x),
@@ -145,7 +148,10 @@ def _render_errors(drill_report: DrillReport, scale_x: TimeScale) -> Iterator[st
 
 def _render_axis(span: int, scale_x: TimeScale) -> Iterator[str]:
     for height in (CHART_BOTTOM, ERRORS_BOTTOM):
-        yield f'<line class="axis" x1="{MARGIN_LEFT}" y1="{height}" x2="{WIDTH - MARGIN_RIGHT}" y2="{height}"/>'
+        yield (
+            f'<line class="axis" x1="{MARGIN_LEFT}" y1="{height}" '
+            f'x2="{WIDTH - MARGIN_RIGHT}" y2="{height}"/>'
+        )
     seconds = span / 1000
     steps = (1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1800, 3600)
     step = next((candidate for candidate in steps if seconds / candidate <= MAX_TICKS), 7200)

@@ -1,8 +1,8 @@
 """Run the rounds of a drill.
 
 Once the load reaches a steady state, each round injects, observes and undoes a fault. A final scan
-then reads all of the drill's jobs from Redis. The `DrillEnvironment` holds the run's server, fault, load and
-event log.
+then reads all of the drill's jobs from Redis. The `DrillEnvironment` holds the run's server, fault,
+load and event log.
 """
 
 import random
@@ -95,7 +95,8 @@ class _DrillRunner:
                     (
                         f"the load did not reach a steady state within {steady.within:g}s: "
                         f"{self._log.count(AddAcknowledged)} of {steady.acknowledged} jobs "
-                        f"acknowledged, {self._log.count(JobProcessed)} of {steady.processed} processed"
+                        f"acknowledged, {self._log.count(JobProcessed)} of "
+                        f"{steady.processed} processed"
                     ),
                 )
 
@@ -161,7 +162,8 @@ class _DrillRunner:
                 self._abort(
                     Verdict.FAIL,
                     (
-                        f"only {new_jobs} of {min_jobs} new jobs were acknowledged within {timeout:g}s "
+                        f"only {new_jobs} of {min_jobs} new jobs were "
+                        f"acknowledged within {timeout:g}s "
                         f"after fault {number} was undone"
                     ),
                 )

@@ -108,7 +108,8 @@ def run_drills(
 
     Raises:
         UsageError: An option is invalid.
-        DrillError: `run_drill.running`, `run_drill.left_behind` or `run_drill.not_marked`. Also raised
+        DrillError: `run_drill.running`, `run_drill.left_behind` or `run_drill.not_marked`. Also
+            raised
             for an invalid or unknown drill, an unwritable log, or a failed undo step.
         SturdisError: The target does not exist.
     """
@@ -397,7 +398,8 @@ def undo_drills(notify: "Callable[[UndoStep], None]" = lambda _step: None) -> No
     A step that fails does not stop the others.
 
     Raises:
-        DrillError: `run_drill.running`: a drill is running. `run_drill.not_undone`, `run_drill.log_damaged` or
+        DrillError: `run_drill.running`: a drill is running. `run_drill.not_undone`,
+            `run_drill.log_damaged` or
             `run_drill.log_lost`: something is left, after everything was tried.
         FormatError: `format.newer`: a journal was left alone; the others were undone.
     """
@@ -420,7 +422,8 @@ def report_drill(named: str | None = None) -> "DrillReport":
         named: The run's name, a prefix of it, or its folder; None for the latest run.
 
     Raises:
-        DrillError: `run_drill.no_run`, `run_drill.log_damaged` or `run_drill.log_lost`. A run also counts
+        DrillError: `run_drill.no_run`, `run_drill.log_damaged` or `run_drill.log_lost`. A run also
+            counts
             as damaged if its logs and final scan do not match the stored result.
         FormatError: `format.newer`.
     """

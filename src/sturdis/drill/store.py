@@ -190,7 +190,8 @@ def find_run_dir(named: str | None) -> Path:
     raise DrillError(
         "drill.no_run",
         f"no drill run matches {named!r}" if named else "no drills have been run yet",
-        why=f"{get_runs_dir()} contains {pluralize(len(runs), 'run')}. Only the last {MAX_STORED_RUNS} are kept",
+        why=f"{get_runs_dir()} contains {pluralize(len(runs), 'run')}. "
+        f"Only the last {MAX_STORED_RUNS} are kept",
         do=f"run a drill, for example:\n  {sturdis()} drill run kill-9",
     )
 

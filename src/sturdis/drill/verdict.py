@@ -259,7 +259,10 @@ def evaluate_loss(loss: LostJob, timing: DrillTiming) -> tuple[Verdict, str]:
         destination = "the data files" if loss.kill.most_lag is None else "the new master"
         return (
             Verdict.FAIL,
-            f"before {_describe_fault(loss, loss.kill)}, although the write had reached {destination}",
+            (
+                f"before {_describe_fault(loss, loss.kill)}, "
+                f"although the write had reached {destination}"
+            ),
         )
     return _evaluate_by_fsync_state(loss, loss.kill, timing)
 
@@ -354,7 +357,10 @@ def _check_stuck_jobs(account: JobLedger) -> Findings:
     return [
         (
             verdict,
-            f"{pluralize(counts[outcome], 'acknowledged job was', 'acknowledged jobs were')} {what}",
+            (
+                f"{pluralize(counts[outcome], 'acknowledged job was', 'acknowledged jobs were')} "
+                f"{what}"
+            ),
         )
         for outcome, verdict, what in kinds
         if counts[outcome]
@@ -384,7 +390,10 @@ def _check_log_gaps(account: JobLedger) -> Findings:
         findings.append(
             (
                 Verdict.PASS,
-                f"{pluralize(count, 'job')} completed in Redis without being processed, {ID_REUSE_REASON}",
+                (
+                    f"{pluralize(count, 'job')} completed in Redis without being processed, "
+                    f"{ID_REUSE_REASON}"
+                ),
             )
         )
     if count := sum(not entry.taken_for for entry in unlogged):
@@ -399,7 +408,8 @@ def _check_log_gaps(account: JobLedger) -> Findings:
             (
                 Verdict.UNKNOWN,
                 (
-                    f"{pluralize(len(account.strangers), 'job was', 'jobs were')} not logged by any "
+                    f"{pluralize(len(account.strangers), 'job was', 'jobs were')} not logged by "
+                    "any "
                     f"client"
                 ),
             )

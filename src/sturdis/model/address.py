@@ -95,7 +95,8 @@ class Address:
     family: int | None = field(default=None, compare=False)
     """ioredis' `family` option: 4 or 6 for the IP version, 0 for both. Sturdis tries both."""
     provider: str = field(default="", compare=False, repr=False)
-    """The key of the managed provider, if the user or INFO named one; see `providers.detect_provider`."""
+    """The key of the managed provider, if the user or INFO named one; see
+    `providers.detect_provider`."""
 
     def points_to(self, host: str, port: int) -> bool:
         """Return whether this address is `host`:`port`, treating loopback names as equal."""

@@ -1,8 +1,8 @@
 """Adds a backup to advice that could lose jobs: docs/decisions/program.md#advice.
 
 A step that changes a plan or persistence, or restarts or recreates a server, is written with
-`mark_data_loss_risk`, unless the data is known to survive it. Advice is composed of many such parts, so
-`add_backup_steps` adds the export and the restore once, when the advice is complete.
+`mark_data_loss_risk`, unless the data is known to survive it. Advice is composed of many such
+parts, so `add_backup_steps` adds the export and the restore once, when the advice is complete.
 """
 
 import re

@@ -386,7 +386,8 @@ def can_restore_dump(target: ServerVersion, source: ServerVersion) -> bool:
 def can_read_rdb(server: ServerVersion, base: RdbFormat) -> bool:
     """Return whether `server` can read an RDB, such as the base of an AOF, in this format.
 
-    Versions newer than everything in `MAX_RDB_VERSIONS` are assumed to read their own product's format.
+    Versions newer than everything in `MAX_RDB_VERSIONS` are assumed to read their own product's
+    format.
     """
     is_valkey_format = base.magic == "VALKEY"
     if is_valkey_format and server.product != "valkey":
@@ -551,7 +552,8 @@ KNOWN_BUGS: Sequence[ServerBug] = (
         product="valkey",
         first=(9, 0, 0),
         fixed=None,
-        what="valkey-check-aof rejects the base file that this version writes, and --fix empties it",
+        what="valkey-check-aof rejects the base file that this version writes, "
+        "and --fix empties it",
         do="never run valkey-check-aof --fix on the manifest",
         reference="valkey#4739",
         costs_jobs=False,

@@ -182,7 +182,8 @@ class ResolvedTarget(Struct, frozen=True):
     running: RunningLocalServer | None
     commands: Commands
     origin: str = ORIGIN_COMMAND_LINE
-    """Where the address came from: `ORIGIN_COMMAND_LINE`, `ORIGIN_LOCAL_SERVER` or the name of a variable."""
+    """Where the address came from: `ORIGIN_COMMAND_LINE`, `ORIGIN_LOCAL_SERVER` or the name of a
+    variable."""
     master_name: str | None = None
     """The master name to look up if the address is a Sentinel, or None for its only master."""
     on_billed: Callable[[str, int | None], None] | None = None

@@ -52,7 +52,8 @@ class Condition(Struct, frozen=True):
     names: tuple[str, ...]
     """The variables that occur in the expression."""
     evaluate: Callable[[RawJob, str], bool] | None = None
-    """Like `holds`, but raises `FilterEvaluationError` instead of returning False when undecidable."""
+    """Like `holds`, but raises `FilterEvaluationError` instead of returning False when
+    undecidable."""
 
     @property
     def fields(self) -> frozenset[bytes]:
@@ -200,7 +201,8 @@ _AMBIGUOUS_RESULT_MESSAGE = (
 
 _STRING_LITERAL_PATTERN = r"""(?:"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*')"""
 _OPERATOR_ALIAS_PATTERN = re.compile(
-    rf"(?P<value>[\w.]+)\s*~\s*(?P<part>{_STRING_LITERAL_PATTERN})|{_STRING_LITERAL_PATTERN}|(?<![\w.])(?P<word>and|or)(?!\w)"
+    rf"(?P<value>[\w.]+)\s*~\s*(?P<part>{_STRING_LITERAL_PATTERN})|"
+    rf"{_STRING_LITERAL_PATTERN}|(?<![\w.])(?P<word>and|or)(?!\w)"
 )
 _OPERATORS = {"and": "&&", "or": "||"}
 
@@ -227,5 +229,6 @@ def _invalid_expression_error(expression: str, why: str) -> UsageError:
         "usage",
         f"invalid --where expression: {truncate(expression)}",
         why=why.removeprefix("INVALID_ARGUMENT: ").removesuffix(" [INVALID_ARGUMENT]"),
-        do=f"write the condition in CEL (Common Expression Language), for example:\n  {EXAMPLE_EXPRESSION}",
+        do="write the condition in CEL (Common Expression Language), "
+        f"for example:\n  {EXAMPLE_EXPRESSION}",
     )

@@ -60,7 +60,8 @@ def parse_bytes(written: str | int) -> int:
     scale = match["scale"]
     if scale in _FRACTIONAL_SUFFIXES:
         raise ValueError(
-            f"{written!r} is not a valid size: {scale} stands for {_FRACTIONAL_SUFFIXES[scale]} of a "
+            f"{written!r} is not a valid size: "
+            f"{scale} stands for {_FRACTIONAL_SUFFIXES[scale]} of a "
             "byte"
         )
     if match["sign"] == "-":

@@ -234,8 +234,8 @@ def test_unarchived_flush_is_not_ignored(store, tmp_path):
     assert (gap.since_ms, gap.keys) == (second.end_ms, 0)
     output = sturdis("restore", str(store), "--to", "before:flushall", "--dry-run").stdout
     assert (
-        f"If the FLUSHALL happened during that gap, pass --to {layout.format_time_ms(second.end_ms)}"
-        in output
+        "If the FLUSHALL happened during that gap, "
+        f"pass --to {layout.format_time_ms(second.end_ms)}" in output
     )
 
 

@@ -1,8 +1,8 @@
 """`make repair-record`: record repair results for each damage kind and server version.
 
-Each server and kind is a line of JSON, added to `RESULTS_FILE`; the tables between the markers in the
-drill record are drawn from all of them. A line that is there is not made again without `--fresh`,
-so that a record may be taken in pieces.
+Each server and kind is a line of JSON, added to `RESULTS_FILE`; the tables between the markers in
+the drill record are drawn from all of them. A line that is there is not made again without
+`--fresh`, so that a record may be taken in pieces.
 """
 
 import argparse

@@ -163,8 +163,8 @@ def test_hides_foreign_arguments_variables_and_texts():
     containers = "spec.template.spec.containers"
     assert f"{containers}[redis].image: redis:7.0 → redis:8.0" in diff
     assert (
-        f"{containers}[redis].env[REDIS_ADDR].value: {FOREIGN_VALUE_PLACEHOLDER} → redis://localhost"
-        in diff
+        f"{containers}[redis].env[REDIS_ADDR].value: "
+        f"{FOREIGN_VALUE_PLACEHOLDER} → redis://localhost" in diff
     )
     assert f"{containers}[other]: {{name: other, image: exporter:1, args: […], " in diff
 

@@ -67,7 +67,10 @@ def generate_report(seed):
         places = rng.sample(queues, rng.randint(1, len(queues))) if number % 3 else [None]
         for queue in places:
             log = "\n".join(f"line {line} of {number}" for line in range(rng.randint(1, 12)))
-            do = f"step {number}:\n  sturdis fix {number} {queue}\n{FALLBACK_STEPS_HEADING}\nLater step {number}"
+            do = (
+                f"step {number}:\n  sturdis fix {number} "
+                f"{queue}\n{FALLBACK_STEPS_HEADING}\nLater step {number}"
+            )
             finding = replace(base, seen=f"{queue}: {log}", do=do)
             findings.append(finding.with_queue(queue) if queue else finding)
     concerned = rng.sample(queues, rng.randrange(2))

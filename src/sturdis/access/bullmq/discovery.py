@@ -100,7 +100,8 @@ def require_queue(link: RedisConnection, queue: Queue) -> QueueSnapshot:
             "usage",
             f"queue {queue} not found",
             why="no BullMQ keys exist under that name",
-            do=f"{_suggest_queue_name(link, queue)}run `{sturdis()} queues` with the same options to "
+            do=f"{_suggest_queue_name(link, queue)}run `{sturdis()} queues` "
+            "with the same options to "
             "list all queues.\n"
             "For a queue with a custom prefix, pass PREFIX:QUEUE as its name",
         )

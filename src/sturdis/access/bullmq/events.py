@@ -1,7 +1,7 @@
 """Reads BullMQ's events streams. The queue's database must be selected.
 
-Every function raises `RefusedError` if the user may not read the stream, and `ReplyTooLargeError` if
-the server has too little free memory to send its events.
+Every function raises `RefusedError` if the user may not read the stream, and `ReplyTooLargeError`
+if the server has too little free memory to send its events.
 """
 
 import math

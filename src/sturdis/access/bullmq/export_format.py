@@ -32,7 +32,8 @@ ORPHANED = "orphaned"
 """State of a job that is not in any of its queue's lists or sorted sets."""
 
 FIX_KIND = "fix"
-"""The `kind` of a `FixLine`. A `UnchangedJobsLine` with state `fix ACTION` lists unapplied fixes."""
+"""The `kind` of a `FixLine`. A `UnchangedJobsLine` with state `fix ACTION` lists unapplied
+fixes."""
 
 _MIN_DETAILS_BY_ACTION = {
     "collect": 0, "drop": 0, "fail": 0, "forget": 0, "move": 2, "release": 0, "relist": 0,

@@ -71,7 +71,8 @@ class EventFollower(AbstractContextManager["EventFollower"]):
         """The id of the last event read from each stream; empty if the stream had none."""
         self._unverified: set[Queue] = set()
         self.emptied: set[Queue] = set()
-        """Streams that were fully trimmed. Their later events are only detected after `schedule_gap_check`."""
+        """Streams that were fully trimmed. Their later events are only detected after
+        `schedule_gap_check`."""
         self._bull_queues: dict[Queue, str | None] = {}
         """The Bull queues, each with the address of its Pub/Sub connection, or None."""
         self.refused: dict[Queue, str] = {}

@@ -88,7 +88,8 @@ class ExportSummary(Struct):
     unmade: set[tuple[Queue, str, str]] = field(default_factory=set)
     """The action and id of fixes that were saved, but then not made."""
     kept_at: dict[tuple[Queue, bytes], int] = field(default_factory=dict)
-    """For each job in `kept`, the offset of its `UnchangedJobsLine`. It may be saved again later."""
+    """For each job in `kept`, the offset of its `UnchangedJobsLine`. It may be saved again
+    later."""
 
 
 def get_source_db(line: QueueRecord) -> int | None:

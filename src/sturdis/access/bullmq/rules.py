@@ -1,6 +1,7 @@
 """Decides whether and how a lost job is restored. Every kind of backup uses these rules.
 
-A `RestoreDecision` is the result: either the job is restored, or the value gives the reason it is not.
+A `RestoreDecision` is the result: either the job is restored, or the value gives the reason it is
+not.
 
 The invariant: a job that is known to have run, or to have been running, does not run again unless
 the user asks for it. The exception is a scheduler's next job, without which the scheduler stops.

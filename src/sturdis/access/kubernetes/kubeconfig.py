@@ -269,7 +269,8 @@ def _no_cluster_error(why: str) -> ClusterError:
         "cluster.none",
         "no Kubernetes cluster is selected",
         why=why,
-        do=f"set {KUBECONFIG_ENV_VAR} to your kubeconfig file, or select a context with --context CTX",
+        do=f"set {KUBECONFIG_ENV_VAR} to your kubeconfig file, "
+        "or select a context with --context CTX",
     )
 
 

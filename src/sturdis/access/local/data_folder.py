@@ -284,7 +284,10 @@ def sentinel_start_command(group: Path) -> str:
 
 def sentinel_start_advice(group: Path) -> str:
     """Return advice to start the Sentinel deployment in a folder."""
-    return f"start the deployment, where FILE sets topology: sentinel:\n  {sentinel_start_command(group)}"
+    return (
+        "start the deployment, where FILE sets topology: "
+        f"sentinel:\n  {sentinel_start_command(group)}"
+    )
 
 
 def has_running_server(path: Path) -> bool:
@@ -385,9 +388,11 @@ def require_known_server(folder: DataFolder, asked: str | None) -> None:
         raise DataError(
             "data.unknown_server",
             f"cannot determine which server wrote the data in {folder.path}",
-            why=f"{RECORD_FILENAME} is missing or damaged, and a different server could rewrite the data "
+            why=f"{RECORD_FILENAME} is missing or damaged, "
+            "and a different server could rewrite the data "
             "irreversibly",
-            do=f"specify the server binary that wrote the data:\n  {_format_retry_command(folder.path)}",
+            do="specify the server binary that wrote the data:\n  "
+            f"{_format_retry_command(folder.path)}",
         )
 
 

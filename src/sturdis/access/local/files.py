@@ -46,7 +46,8 @@ def read_small(path: Path, *, follow: bool = True) -> bytes:
         follow: Whether it may be a link.
 
     Raises:
-        OSError: It cannot be read, is a pipe or a device, or has more than `MAX_SMALL_FILE_BYTES` bytes.
+        OSError: It cannot be read, is a pipe or a device, or has more than `MAX_SMALL_FILE_BYTES`
+            bytes.
     """
     # without O_NONBLOCK, opening a pipe would block until it has a writer
     fd = os.open(path, os.O_RDONLY | system.NO_WAIT | (0 if follow else system.NO_FOLLOW))

@@ -56,8 +56,8 @@ def suppress_signals() -> Iterator[None]:
 def defer_signals() -> Iterator[None]:
     """Raise KeyboardInterrupt after the block if a signal came during it.
 
-    Unlike with `suppress_signals`, no signal is lost, and processes started in the block do not ignore them.
-    In nested blocks, the outermost one raises.
+    Unlike with `suppress_signals`, no signal is lost, and processes started in the block do not
+    ignore them. In nested blocks, the outermost one raises.
     """
     if isinstance(signal.getsignal(signal.SIGINT), _SignalRecorder):
         yield

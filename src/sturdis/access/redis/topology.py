@@ -57,7 +57,8 @@ def get_node_address(named: Address, node: ClusterNode) -> Address:
 def _probe_master(seed_address: Address, node: ClusterNode) -> tuple[Address, str]:
     """Return a master's working address; or its announced address and why that fails.
 
-    The announced address is tried first, since `seed_address` may reach another node on each connection.
+    The announced address is tried first, since `seed_address` may reach another node on each
+    connection.
     """
     announced = get_node_address(seed_address, node)
     why = _diagnose_node(announced, node)

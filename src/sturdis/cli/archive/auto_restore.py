@@ -46,7 +46,8 @@ def run_auto_restorer(
     # Without an earlier backup, a wrong address is likelier than a restart.
     if _is_starting(target) and find_last_write_ms(store):
         output.info(
-            f"archive: waiting up to {units.format_duration(STARTUP_TIMEOUT_SECONDS)} for the server to start"
+            f"archive: waiting up to {units.format_duration(STARTUP_TIMEOUT_SECONDS)} "
+            "for the server to start"
         )
         clock.wait_for(
             lambda: not _is_starting(target), STARTUP_TIMEOUT_SECONDS, every=RETRY_SECONDS

@@ -206,7 +206,8 @@ def _format_report(
     saved_hint = ""
     if report.saved is not None:
         saved_hint = screen.format_suggestion(
-            f"Saved {units.pluralize(report.saved, 'job')}, with schedulers and settings. To restore "
+            f"Saved {units.pluralize(report.saved, 'job')}, "
+            "with schedulers and settings. To restore "
             "them, run:",
             DEFAULT_COMMANDS.sturdis("queues", "restore", "--target", "ADDRESS", str(export)),
         )

@@ -182,11 +182,15 @@ def _format_maintenance_notice(
     match notice:
         case notices.PruningScheduled(every_seconds=every, keep_seconds=keep):
             return (
-                f"a restore test and a snapshot run every {units.format_duration(every)}. Restore points "
+                f"a restore test and a snapshot run every {units.format_duration(every)}. "
+                "Restore points "
                 f"older than {units.format_duration(keep)} are then pruned (--keep)"
             )
         case notices.SnapshotRenewed(time_ms=time_ms, size=size):
-            return f"a new snapshot is stored: {units.human_bytes(size)}, as of {format_time_ms(time_ms)}"
+            return (
+                f"a new snapshot is stored: {units.human_bytes(size)}, "
+                f"as of {format_time_ms(time_ms)}"
+            )
         case notices.ObjectsPruned(objects=objects, size=size, since_ms=since_ms):
             since = format_time_ms(since_ms)
             files = units.pluralize(objects, "file")

@@ -80,7 +80,10 @@ def _format_headline(status: BackupStatus, *, has_server: bool) -> str:
     state = next((label for code, label in _FAULT_HEADLINES.items() if code in codes), healthy)
     conjunction = "and" if codes else "but"
     if certain_losses := [loss for loss in status.losses if loss.is_certain]:
-        state += f", {conjunction} Redis has lost {'jobs' if any(loss.jobs for loss in certain_losses) else 'data'}"
+        state += (
+            f", {conjunction} Redis has lost "
+            f"{'jobs' if any(loss.jobs for loss in certain_losses) else 'data'}"
+        )
     elif status.stuck_problems:
         state += f", {conjunction} some jobs are stuck after a restore"
     return screen.format_headline(f"The backup {state}", "red" if status.problems else "green")

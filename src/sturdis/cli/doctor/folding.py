@@ -132,7 +132,8 @@ def _merge_steps(advices: Iterable[str], printed_steps: set[str]) -> str:
 
 def _format_remaining_queues(names: Sequence[str], answer: ReportSummary, indent: str) -> str:
     purpose = (
-        f"The same applies to {pluralize(len(names), 'more queue')}: {format_list(names, MAX_NAMES_SHOWN)}. "
+        f"The same applies to {pluralize(len(names), 'more queue')}: "
+        f"{format_list(names, MAX_NAMES_SHOWN)}. "
         "For the details of one, run:"
     )
     command = answer.result.commands.sturdis("doctor", "--queue", "QUEUE")

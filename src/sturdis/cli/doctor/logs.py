@@ -45,7 +45,10 @@ def diagnose(
         request = replace(request, dotenv=None)
     rules = collect_ignore_rules(output, ignore, spec)
     paths = list(dict.fromkeys(paths))
-    title = f"the log{'s' if paths[1:] else ''} {format_list([_display_name(path) for path in paths], 3)}"
+    title = (
+        f"the log{'s' if paths[1:] else ''} "
+        f"{format_list([_display_name(path) for path in paths], 3)}"
+    )
     if paths == [STANDARD_INPUT]:
         title = "the log on standard input"
     spinner_label = "Reading the log"

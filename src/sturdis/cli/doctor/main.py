@@ -295,7 +295,8 @@ class DoctorOptions:
             raise UsageError(
                 "usage",
                 f"--queue cannot be combined with {passed_options[0]}",
-                why=f"{passed_options[0]} covers the whole server, and --queue only limits the report",
+                why=f"{passed_options[0]} covers the whole server, "
+                "and --queue only limits the report",
                 do="remove --queue",
             )
 

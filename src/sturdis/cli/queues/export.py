@@ -147,7 +147,9 @@ def _iter_warnings(export_result: "QueueExportResult") -> "Iterator[str]":
         )
     if counts.unread:
         keys = [make_printable(key.decode(errors="replace")) for key in sorted(counts.unread)]
-        yield f"skipped {format_list(keys, MAX_QUEUES_SHOWN)}. Increase maxmemory, then export again"
+        yield (
+            f"skipped {format_list(keys, MAX_QUEUES_SHOWN)}. Increase maxmemory, then export again"
+        )
     if counts.idle_schedulers:
         idle = pluralize(counts.idle_schedulers, "scheduler has", "schedulers have")
         yield f"{idle} no next job and will not fire"

@@ -97,7 +97,10 @@ class QueuesGroup(SturdisGroup):
         if isinstance(error, TargetError) and isinstance(error.__cause__, socket.gaierror):
             error.what = f"{arg!r} is neither a command of `queues` nor a known host"
             error.why = f"the DNS lookup failed: {error.why}"
-            return f"{self._build_hint(ctx, arg, DEFAULT_COMMANDS)}\nIf you meant a host, check its name"
+            return (
+                f"{self._build_hint(ctx, arg, DEFAULT_COMMANDS)}\nIf you meant a host, "
+                "check its name"
+            )
         if isinstance(error, UsageError) and error.code == "usage.address":
             # Do not echo the argument: `host:secret` looks like `prefix:queue`.
             return f"{error.do}\nIf you meant a queue, run:\n  {ctx.command_path} show QUEUE"

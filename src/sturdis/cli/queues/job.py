@@ -49,7 +49,10 @@ def _truncate_value(value: str) -> str:
     excess = len(value) - MAX_VALUE_LENGTH
     if excess <= 0:
         return value
-    return f"{value[:MAX_VALUE_LENGTH]}… ({pluralize(excess, 'more character')}, use --json to see all)"
+    return (
+        f"{value[:MAX_VALUE_LENGTH]}… ({pluralize(excess, 'more character')}, "
+        "use --json to see all)"
+    )
 
 
 def _iter_rows(detail: JobDetail) -> Iterator[tuple[str, str]]:

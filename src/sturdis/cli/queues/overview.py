@@ -139,7 +139,8 @@ def _format_table(rows: Sequence[QueueRow], max_rows: int | None) -> str:
         if get_name_width() < MIN_NAME_COLUMN_WIDTH:
             gap = 1
         names = table.abbreviate_names(names, max(MIN_NAME_LENGTH, get_name_width()))
-    # `screen.format_table` has a fixed column gap, so render directly. The names are already escaped.
+    # `screen.format_table` has a fixed column gap, so render directly. The names are already
+    # escaped.
     titles = [colorize(title.upper(), "bold") for title in ("queue", *columns)]
     # In piped output, a very long name is not truncated and only shifts its own row.
     overhangs = [

@@ -115,7 +115,8 @@ class RestoreJobCounts:
             rest = pluralize(listed - self.headline_count, "is", "are")
             return f"{start}, of which {rest} skipped or already on the server."
         return (
-            f"{start}, which does not include {self.headline_count - listed:,} more, such as the next "
+            f"{start}, which does not include {self.headline_count - listed:,} more, "
+            "such as the next "
             "job of a scheduler, or jobs whose data survived while their list was deleted."
         )
 
@@ -141,7 +142,10 @@ def format_states_table(by_queue: Mapping[str, Mapping[str, int]], most: int) ->
     states = states or ["waiting"]
     cells = ([name, *(f"{counts.get(state, 0):,}" for state in states)] for name, counts in rows)
     jobs = pluralize(sum(sum(counts.values()) for counts in hidden_queues), "job")
-    hidden = f"Not shown: {jobs} in {pluralize(len(hidden_queues), 'more queue')}. Use --json to list all."
+    hidden = (
+        f"Not shown: {jobs} in {pluralize(len(hidden_queues), 'more queue')}. "
+        "Use --json to list all."
+    )
     return screen.join_lines(
         screen.format_table(("queue", *states), cells, right=states),
         screen.wrap_paragraph(hidden) if hidden_queues else "",

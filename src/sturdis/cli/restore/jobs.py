@@ -287,7 +287,10 @@ def iter_plan_notes(
 def _describe_extra_items(plan: JobRestorePlan) -> Iterator[str]:
     if remaining := [*_count_by_queue(plan).values()][MAX_QUEUES_SHOWN:]:
         jobs = pluralize(sum(sum(states.values()) for states in remaining), "job")
-        yield f"Not shown: {jobs} in {pluralize(len(remaining), 'more queue')}. Use --json to list all."
+        yield (
+            f"Not shown: {jobs} in {pluralize(len(remaining), 'more queue')}. "
+            "Use --json to list all."
+        )
     if plan.schedulers:
         yield f"{pluralize(plan.schedulers, 'scheduler')} will be restored."
     if plan.settings:
@@ -320,7 +323,8 @@ def _describe_blocked_parents(children: Sequence[FailedChild], commands: Command
         return
     parents = [*dict.fromkeys(units.make_printable(child.parent) for child in children)]
     yield (
-        f"{pluralize(len(parents), 'parent')} ({units.format_list(parents, MAX_IDS_SHOWN)}) will stay in "
+        f"{pluralize(len(parents), 'parent')} "
+        f"({units.format_list(parents, MAX_IDS_SHOWN)}) will stay in "
         "waiting-children until you retry the children that are restored as failed:"
     )
     ids: dict[Queue, list[str]] = {}
@@ -368,9 +372,14 @@ def _describe_skipped_jobs(
         return f"{purpose}, add {option}."
 
     if result.conflicts:
-        yield f"{verb} {_format_job_ids(result.conflicts)}, because another job now has the same ID."
+        yield (
+            f"{verb} {_format_job_ids(result.conflicts)}, because another job now has the same ID."
+        )
     if result.duplicates:
-        yield f"{verb} {_format_job_ids(result.duplicates)}, because the deduplication ID was used again."
+        yield (
+            f"{verb} {_format_job_ids(result.duplicates)}, "
+            "because the deduplication ID was used again."
+        )
     if result.in_flows:
         yield f"{verb} {pluralize(result.in_flows, 'more job')} in the same flows."
     if result.conflicts or result.duplicates:
@@ -380,7 +389,8 @@ def _describe_skipped_jobs(
         yield f"{verb} {jobs} that may have run already (restored before, or never removed)."
     if result.uncertain:
         yield (
-            f"{verb} {_format_job_ids(result.uncertain)} that the file lists as unchanged but the server no "
+            f"{verb} {_format_job_ids(result.uncertain)} that the file lists as "
+            "unchanged but the server no "
             "longer has. It is unknown whether a worker took them or the command failed halfway."
         )
     if origin.repeat and (result.before or result.uncertain):
@@ -431,7 +441,10 @@ def _iter_warnings(result: JobRestoreResult) -> Iterator[str]:
 
 def format_line_numbers(numbers: Sequence[int]) -> str:
     """Format line numbers: `lines 3, 7`."""
-    return f"line{'s' if len(numbers) != 1 else ''} {units.format_list([*map(str, numbers)], MAX_IDS_SHOWN)}"
+    return (
+        f"line{'s' if len(numbers) != 1 else ''} "
+        f"{units.format_list([*map(str, numbers)], MAX_IDS_SHOWN)}"
+    )
 
 
 def _count_by_queue(plan: JobRestorePlan) -> dict[Queue, dict[str, int]]:

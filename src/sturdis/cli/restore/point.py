@@ -182,6 +182,7 @@ def warn_about_other_flushes(output: Output, resolved: ResolvedPoint) -> None:
         )
     if hidden_count := len(others[:-MAX_FLUSHES_SHOWN]):
         output.warning(
-            f"not chosen: {units.pluralize(hidden_count, 'more flush', 'more flushes')}. To list all, run "
+            f"not chosen: {units.pluralize(hidden_count, 'more flush', 'more flushes')}. "
+            "To list all, run "
             f"`{sturdis()} archive log --accidents`."
         )

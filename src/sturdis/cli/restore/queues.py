@@ -231,7 +231,8 @@ def build_origin(
     if paused_queues and server:
         resume = server.commands.sturdis("queues resume", "--restored")
         closing_notes.append(
-            f"Paused {units.format_list(paused_queues, MAX_ITEMS_SHOWN)}. To let workers continue, run:\n  {resume}"
+            f"Paused {units.format_list(paused_queues, MAX_ITEMS_SHOWN)}. "
+            f"To let workers continue, run:\n  {resume}"
         )
     missing = [*_describe_unwritable_jobs(found, store), *_describe_excluded_losses(left_out)]
     if missing:
@@ -284,10 +285,14 @@ def _iter_caveats(recovery: SearchResult) -> Iterator[str]:
         jobs = units.pluralize(outcome.jobs["unknown"], "job")
         ids = _format_job_ids([outcome], [outcome.examples.get("unknown", ())])
         yield (
-            f"{jobs}{ids} in {outcome.queue.short_name} may have run already: the queue's events {why}."
+            f"{jobs}{ids} in {outcome.queue.short_name} may have run already: "
+            f"the queue's events {why}."
         )
     if hidden_count := len(uncertain_outcomes[MAX_ITEMS_SHOWN:]):
-        yield f"The same applies to {units.pluralize(hidden_count, 'more queue')}. Use --json to list all."
+        yield (
+            f"The same applies to {units.pluralize(hidden_count, 'more queue')}. "
+            "Use --json to list all."
+        )
     if uncertain_outcomes:
         yield "Any of these jobs that did run will run again."
     if number := sum(outcome.deduplicated for outcome in recovery.outcomes):
@@ -297,9 +302,15 @@ def _iter_caveats(recovery: SearchResult) -> Iterator[str]:
         queues = units.format_list(paused_queues, MAX_ITEMS_SHOWN)
         yield f"Pausing {queues} until you resume. To prevent that, add --no-pause."
     for other in recovery.others[:MAX_ITEMS_SHOWN]:
-        yield f"Not restored: {other.what} at {times.format_utc_and_local(other.time_ms)}. See --to {other.point}"
+        yield (
+            f"Not restored: {other.what} at {times.format_utc_and_local(other.time_ms)}. "
+            f"See --to {other.point}"
+        )
     if hidden_count := len(recovery.others[MAX_ITEMS_SHOWN:]):
-        yield f"Not restored: {units.pluralize(hidden_count, 'more bulk deletion')}. Use --json to list all."
+        yield (
+            f"Not restored: {units.pluralize(hidden_count, 'more bulk deletion')}. "
+            "Use --json to list all."
+        )
 
 
 def _describe_excluded_losses(excluded_losses: Sequence[OtherDatabaseLoss]) -> Iterator[str]:
@@ -317,7 +328,10 @@ def _describe_unwritable_jobs(recovery: SearchResult, store: str) -> Iterator[st
     ids = [outcome.unwritable for outcome in recovery.outcomes]
     if not any(ids):
         return
-    jobs = f"{units.pluralize(sum(map(len, ids)), 'Bull job')}{_format_job_ids(recovery.outcomes, ids)}"
+    jobs = (
+        f"{units.pluralize(sum(map(len, ids)), 'Bull job')}"
+        f"{_format_job_ids(recovery.outcomes, ids)}"
+    )
     yield f"Cannot restore {jobs} into a queue, because the IDs collide with BullMQ's key names."
     deletions = [event for event in recovery.events if event.kind != "remove"] or recovery.events
     point = deletions[0].position if len(deletions) == 1 else "TIME"

@@ -104,7 +104,8 @@ class SturdisCommand(StyledHelpCommand):
             isinstance(param, SharedOption) and "--target" in param.opts for param in self.params
         ):
             formatter.write(
-                f"  Redis URLs and defaults: {_highlight_command(f'{sturdis()} help {TARGETS_TOPIC}')}\n"
+                "  Redis URLs and defaults: "
+                f"{_highlight_command(f'{sturdis()} help {TARGETS_TOPIC}')}\n"
             )
 
 

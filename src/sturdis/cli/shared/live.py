@@ -1,6 +1,7 @@
 """Show a spinner or progress bar on the last line of the terminal.
 
-A thread redraws the line. All other output is written inside `suspend_display`, so the two never collide.
+A thread redraws the line. All other output is written inside `suspend_display`, so the two never
+collide.
 """
 
 import contextlib

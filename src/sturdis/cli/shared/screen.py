@@ -1,7 +1,7 @@
 """The building blocks of every command's output.
 
-Each function returns text for `Output` to print. Output starts with a `format_headline` that states the
-result, and its parts are joined with `join_sections`. Lines are wrapped only on a terminal.
+Each function returns text for `Output` to print. Output starts with a `format_headline` that states
+the result, and its parts are joined with `join_sections`. Lines are wrapped only on a terminal.
 """
 
 import shutil

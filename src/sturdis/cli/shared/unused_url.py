@@ -63,7 +63,8 @@ def explain(
     display_address = target.address.without_login()
     example = f'"${URL_ENV_VAR}"' if variable == URL_ENV_VAR else "redis://HOST:PORT"
     return (
-        f"{prefix} because {target.origin} takes precedence, so this command uses {display_address}. To use "
+        f"{prefix} because {target.origin} takes precedence, "
+        f"so this command uses {display_address}. To use "
         f"the other server, set {TARGET_ENV_VAR}={example}"
     )
 

@@ -319,7 +319,8 @@ def _restore_if_empty(output: Output, request: "UpRequest") -> None:
     elif result:
         restore_time = format_time_ms(result.time_ms)
         output.info(
-            f"sturdis: the data was missing, so it was restored from the backup as of {restore_time}"
+            "sturdis: the data was missing, "
+            f"so it was restored from the backup as of {restore_time}"
         )
         if result.paused and result.jobs:
             output.warning(

@@ -106,7 +106,10 @@ def describe_problems(stuck: Sequence[StuckItem], commands: Commands) -> Iterato
         )
         yield problem, fix
     if schedulers := [job for job in stuck if job.kind == "scheduler"]:
-        problem = f"{_format_job_list(schedulers, 'scheduler')} can never run, because there is no next job"
+        problem = (
+            f"{_format_job_list(schedulers, 'scheduler')} can never run, "
+            "because there is no next job"
+        )
         yield problem, f"have your application add the schedulers again. Details:\n  {check_queues}"
 
 

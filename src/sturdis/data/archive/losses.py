@@ -93,7 +93,8 @@ class LostQueue(Struct, omit_defaults=True):
     by_id: dict[bytes, int] = {}
     """Lost jobs' timestamps by id. Replaces `by_timestamp` if the queue kept other jobs."""
     has_older_marks: bool = False
-    """Whether the hash `RESTORE_MARKERS_SUFFIX` survived the loss, so its marks may be of an earlier restore."""
+    """Whether the hash `RESTORE_MARKERS_SUFFIX` survived the loss, so its marks may be of an
+    earlier restore."""
 
     @property
     def jobs(self) -> int:

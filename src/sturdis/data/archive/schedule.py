@@ -46,7 +46,8 @@ class RestoreTestSchedule(Struct, frozen=True):
         if now_ms <= since_ms + 2 * (self.every_ms + self.took_ms) + GRACE_MS:
             return ""
         return (
-            f"a restore test is overdue: one is due every {units.format_duration(self.every_ms / 1000)}, "
+            "a restore test is overdue: "
+            f"one is due every {units.format_duration(self.every_ms / 1000)}, "
             f"but none has run since {format_time_ms(since_ms)}. Read the log of the backup process"
         )
 

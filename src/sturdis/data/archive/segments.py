@@ -403,7 +403,8 @@ def require_readable(store: Store, owner: str = "") -> None:
         raise ArchiveError(
             "archive.foreign",
             f"the backup at {store} was written by a newer version of Sturdis",
-            why=f"it uses format {version}, but this version of Sturdis reads format {supported_version}",
+            why=f"it uses format {version}, "
+            f"but this version of Sturdis reads format {supported_version}",
             do="upgrade Sturdis, and run the command again",
         )
     try:

@@ -42,7 +42,8 @@ from sturdis.model.facts import Unavailable
 from sturdis.model.target import TargetRequest
 
 MAX_STORE_DELAY_SECONDS = 5.0
-"""Seconds within which a healthy archiver stores a write, with a wide margin; see `get_store_timeout`."""
+"""Seconds within which a healthy archiver stores a write, with a wide margin; see
+`get_store_timeout`."""
 
 MAX_FLUSH_INTERVAL_SECONDS = 60.0
 """The maximum time any backup process buffers a write before storing it."""
@@ -388,7 +389,8 @@ def check_missing_writes(server: Address, info: Mapping[str, str], chain: Archiv
     if has_writes is False:
         return ""
     return (
-        f"{end_message}, {end - start} bytes behind the server. It is an old copy, its last segments "
+        f"{end_message}, {end - start} bytes behind the server. "
+        "It is an old copy, its last segments "
         "are missing, or the backup process writes to another location"
     )
 

@@ -105,8 +105,10 @@ def _adapt_advice_to_cluster(advice: str, environment: ClusterEnvironment) -> st
             "migrate", "--from", new, "--to", "EMPTY"
         ): empty_target_commands.sturdis("migrate", "--from", new),
         DEFAULT_COMMANDS.sturdis("cli", "--target", old, "client", "list"): list_pods_command,
-        ON_OLD_SERVER_HINT: f"{ON_OLD_SERVER_HINT}. To open a Redis prompt in its pod:\n  {environment.format_cli_command(environment.old)}",
-        ON_NEW_SERVER_HINT: f"{ON_NEW_SERVER_HINT}. To open a Redis prompt in its pod:\n  {environment.format_cli_command(environment.new)}",
+        ON_OLD_SERVER_HINT: f"{ON_OLD_SERVER_HINT}. To open a Redis prompt in its pod:\n  "
+        f"{environment.format_cli_command(environment.old)}",
+        ON_NEW_SERVER_HINT: f"{ON_NEW_SERVER_HINT}. To open a Redis prompt in its pod:\n  "
+        f"{environment.format_cli_command(environment.new)}",
     }
     for original, replacement in replacements.items():
         advice = advice.replace(original, replacement)

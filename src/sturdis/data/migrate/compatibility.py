@@ -153,7 +153,8 @@ def iter_warnings(transfer: DataTransfer) -> Iterator[str]:
     if missing := sorted(sender.modules.keys() - receiver.modules.keys() - {"lua", "vectorset"}):
         pod_note = f". {POD_MODULES_MESSAGE}" if receiver.is_pod else ""
         yield (
-            f"the {target} is missing modules that the {source} has ({format_list(missing, 6)}). Their "
+            f"the {target} is missing modules that the {source} has ({format_list(missing, 6)}). "
+            "Their "
             "commands will fail, and any data they store outside of keys will not be "
             f"migrated{pod_note}"
         )
@@ -161,7 +162,8 @@ def iter_warnings(transfer: DataTransfer) -> Iterator[str]:
         yield "search indexes are not copied, so you must recreate them after the migration"
     if transfer.copies and (streams := transfer.inventory.idempotent_streams):
         yield (
-            f"the idempotency records (XADD IDMP) of {pluralize(streams, 'stream')} are not copied. "
+            "the idempotency records (XADD IDMP) of "
+            f"{pluralize(streams, 'stream')} are not copied. "
             "If a producer resends a message after the migration, it is added twice"
         )
 

@@ -565,7 +565,8 @@ def _too_many_syncs_error(follower: MigrationServer, leader: MigrationServer) ->
     return MigrateError(
         "migrate.not_synced",
         (
-            f"the full sync from {leader} restarted more than {MAX_SYNC_ATTEMPTS} times without finishing, "
+            f"the full sync from {leader} restarted more than {MAX_SYNC_ATTEMPTS} "
+            "times without finishing, "
             f"so clients were not switched"
         ),
         why=f"writes during the sync overflow the replication buffer for {follower}, or the "
@@ -579,7 +580,8 @@ def _catch_up_timeout_error(leader: MigrationServer) -> MigrateError:
     return MigrateError(
         "migrate.not_synced",
         (
-            f"the replica did not catch up with {leader} within {MAX_PAUSE_SECONDS:.0f}s, so clients "
+            f"the replica did not catch up with {leader} within {MAX_PAUSE_SECONDS:.0f}s, "
+            "so clients "
             f"were not switched"
         ),
         why="switching would have paused writes for too long",

@@ -431,9 +431,11 @@ def _not_empty_error(pair: MigrationState, side: Side) -> MigrateError:
         "the new server is not empty",
         why="migrating would delete its data"
         if old_marker is None
-        else f"it contains data left by a migration from {old_marker.source} to {old_marker.target}",
+        else f"it contains data left by a migration from {old_marker.source} "
+        f"to {old_marker.target}",
         do="pass an empty server to --to.\n"
-        f"Or, if you do not need any of its data, empty it by running {FLUSH_COMMANDS_TEXT} {ON_NEW_SERVER_HINT}",
+        "Or, if you do not need any of its data, "
+        f"empty it by running {FLUSH_COMMANDS_TEXT} {ON_NEW_SERVER_HINT}",
     )
 
 
@@ -470,7 +472,8 @@ def _rollback_not_empty_error(pair: MigrationState) -> MigrateError:
         f"  {confirm_command}\n"
         "Then migrate to an empty server that runs the old version:\n"
         f"  {migrate_command}\n"
-        f"Or, if you do not need any data on the old server, empty it by running {FLUSH_COMMANDS_TEXT} "
+        "Or, if you do not need any data on the old server, "
+        f"empty it by running {FLUSH_COMMANDS_TEXT} "
         f"{ON_OLD_SERVER_HINT}\n"
         "When it is empty, run the same command again",
     )

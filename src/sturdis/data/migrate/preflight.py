@@ -256,7 +256,8 @@ def _check_target(facts: PreflightFacts) -> Iterator[tuple[str, str]]:
     if capacity and facts.used_bytes * MEMORY_HEADROOM_FACTOR > capacity:
         yield (
             (
-                f"the old server uses {human_bytes(facts.used_bytes)} of memory, and the new server has "
+                f"the old server uses {human_bytes(facts.used_bytes)} of memory, "
+                "and the new server has "
                 f"only {human_bytes(capacity)}"
             ),
             "give the new server more memory",
@@ -282,7 +283,8 @@ def _check_persistence(facts: PreflightFacts) -> Iterator[tuple[str, str]]:
             source_policy = policies[0]
             yield (
                 (
-                    f"the old server uses appendfsync {source_policy}, so a power failure would lose more "
+                    f"the old server uses appendfsync {source_policy}, "
+                    "so a power failure would lose more "
                     "data on the new server"
                 ),
                 f"set `appendfsync {source_policy}` in the new server's configuration",

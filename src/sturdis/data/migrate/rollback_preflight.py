@@ -47,7 +47,10 @@ def check_rollback(
         names=("new server", "old server"),
     )
     if problems := tuple(compatibility.find_incompatibilities(transfer)):
-        confirm_advice = f"Or stay on the new server, and confirm the migration:\n  {marker.format_command('--confirm')}"
+        confirm_advice = (
+            "Or stay on the new server, "
+            f"and confirm the migration:\n  {marker.format_command('--confirm')}"
+        )
         raise MigrateError(
             "migrate.not_suited",
             "the old server cannot store the new server's current data, so nothing was changed",
@@ -58,9 +61,15 @@ def check_rollback(
     source = seen.source
     can_reload = source.can_replace and (source.can_load or source.may_overwrite)
     if not (source.is_empty or can_reload) and (unsupported := find_unsupported_writes(old, new)):
-        advice = f"copy all keys instead, once clients are stopped:\n  {marker.format_command('--abort')} --copy"
+        advice = (
+            "copy all keys instead, once clients are stopped:\n  "
+            f"{marker.format_command('--abort')} --copy"
+        )
         if not source.can_replace:
-            advice = f"empty the old server by running {FLUSH_COMMANDS_TEXT} {ON_OLD_SERVER_HINT}\nThen {advice}"
+            advice = (
+                f"empty the old server by running {FLUSH_COMMANDS_TEXT} "
+                f"{ON_OLD_SERVER_HINT}\nThen {advice}"
+            )
         raise MigrateError(
             "migrate.not_suited",
             "the old server would drop writes that it does not support, so nothing was changed",

@@ -111,7 +111,8 @@ def migrate(
 ) -> MigrationResult:
     """Migrate all data to another server, or roll back or confirm a migration.
 
-    Call this again to resume an interrupted migration, or pass `MigrationGoal.ABORT` to roll it back.
+    Call this again to resume an interrupted migration, or pass `MigrationGoal.ABORT` to roll it
+    back.
 
     Args:
         source: The old server. In Kubernetes, pass the address that clients use.
@@ -447,7 +448,10 @@ def _reject_other_migration(marker: MigrationMarker, old: str, new: str) -> None
         MigrateError: `migrate.running`.
     """
     if marker.target == old:
-        advice = f"confirm that migration:\n  {marker.format_command('--confirm')}\nThen run this command again"
+        advice = (
+            f"confirm that migration:\n  {marker.format_command('--confirm')}\nThen "
+            "run this command again"
+        )
         if marker.source == new:
             advice = f"to go back, roll back that migration:\n  {marker.format_command('--abort')}"
         raise MigrateError(

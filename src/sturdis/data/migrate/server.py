@@ -234,7 +234,8 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
                 "migrate.not_suited",
                 f"{self} would reject reads once it is made read-only",
                 why=f"{SERVE_STALE_SETTING} is set to no",
-                do=f"run `CONFIG SET {SERVE_STALE_SETTING} yes` on that server, and keep the setting until "
+                do=f"run `CONFIG SET {SERVE_STALE_SETTING} yes` on that server, "
+                "and keep the setting until "
                 "you confirm the migration",
             )
         if not replicates:

@@ -220,7 +220,8 @@ def iter_warnings(service: Manifest, ref: Ref, others: Sequence[str]) -> Iterato
     """
     if others:
         yield (
-            f"{format_list(others, 3)} will keep pointing to the old server, which will be read-only. "
+            f"{format_list(others, 3)} will keep pointing to the old server, "
+            "which will be read-only. "
             f"Before you migrate, switch the affected clients to {ref.name}"
         )
     revert_message = f"would point {ref} back to the read-only old server"
@@ -228,7 +229,8 @@ def iter_warnings(service: Manifest, ref: Ref, others: Sequence[str]) -> Iterato
         yield f"{tool} {revert_message}. Turn off its automatic sync before you migrate"
     elif release := owners.get_helm_release(service):
         yield (
-            f"the next upgrade of the Helm release {release} {revert_message}, and uninstalling the "
+            f"the next upgrade of the Helm release {release} {revert_message}, "
+            "and uninstalling the "
             "release deletes that Service. Give your clients the new address before you do either"
         )
     elif LAST_APPLIED in (service["metadata"].get("annotations") or {}):

@@ -65,7 +65,8 @@ def resolve_conflicts(
         commands.append(_advance_id_counter(queue, max(numbers.given for numbers in id_numbers)))
         if oversized_id := max(numbers.beyond for numbers in id_numbers):
             undecided.append(
-                f"{format_key_name(queue.db, queue.base)}: the ID counter is not raised above job ID "
+                f"{format_key_name(queue.db, queue.base)}: "
+                "the ID counter is not raised above job ID "
                 f"{oversized_id}, because BullMQ generates duplicate IDs from 10^14 upward"
             )
     return ConflictResolutions(tuple(commands), tuple(undecided))
@@ -164,7 +165,8 @@ class _QueueResolver:
             f"it stays in {kept_state.decode()}, because it has finished",
         )
         self.undecided.append(
-            f"{self._format_job_name(job_id)}: the job stays in {kept_state.decode()}, although a later write "
+            f"{self._format_job_name(job_id)}: the job stays in {kept_state.decode()}, "
+            "although a later write "
             f"moves it to {last_seen.state.decode()}. If you had retried this job, you need to "
             "retry it again"
         )
@@ -214,7 +216,8 @@ class _QueueResolver:
         state = last_seen or queue.by_hash.get(job_id)
         if job_id in queue.without_data:
             self.undecided.append(
-                f"{self._format_job_name(job_id)}: the job's hash still exists, but its data was lost"
+                f"{self._format_job_name(job_id)}: the job's hash still exists, "
+                "but its data was lost"
             )
         elif state is not None:
             why = (

@@ -158,7 +158,10 @@ def find_file_sets(text: bytes | None, present: Collection[StoredFile]) -> tuple
         # the manifest is trusted on which increments the base contains
         manifest_set = replace(manifest_set, rank=manifest_set.rank._replace(omitted=0))
         file_sets.append(manifest_set)
-        problem = f"{guard.MANIFEST_FILENAME} does not match the files: {_describe_manifest_mismatch(manifest_set)}"
+        problem = (
+            f"{guard.MANIFEST_FILENAME} does not match the files: "
+            f"{_describe_manifest_mismatch(manifest_set)}"
+        )
     possible_bases: list[ManifestEntry | None] = [*bases] or [None]
     for base in possible_bases:
         for file_set in _infer_sets_from_names(base, increments, files, problem):

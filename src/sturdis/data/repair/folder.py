@@ -83,7 +83,8 @@ def missing_aof_error(path: Path) -> DataError:
     return DataError(
         "data.no_aof",
         f"no Redis or Valkey append-only file found in {path}",
-        why=f"it has no {guard.AOF_DIRNAME}/ with a base or incremental file. It contains {listing}",
+        why=f"it has no {guard.AOF_DIRNAME}/ with a base or incremental file. "
+        f"It contains {listing}",
         do=f"pass the parent directory:\n  {DEFAULT_COMMANDS.sturdis('repair', str(path.parent))}"
         if is_aof_folder
         else f"pass the directory from the server's `dir` setting:\n  {sturdis()} repair DIR",
@@ -181,7 +182,8 @@ def files_changed_error(path: Path) -> DataError:
         f"{path} changed after the repair was planned",
         why="a file's size or modification time is different. A server may have used the "
         "directory in the meantime",
-        do=f"run the repair again to get a new plan:\n  {DEFAULT_COMMANDS.sturdis('repair', str(path))}",
+        do="run the repair again to get a new plan:\n  "
+        f"{DEFAULT_COMMANDS.sturdis('repair', str(path))}",
     )
 
 

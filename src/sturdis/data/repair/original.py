@@ -32,7 +32,8 @@ BASE_FILENAMES = {
     guard.SNAPSHOT_FILENAME: f"{guard.LEGACY_AOF_FILENAME}.1.base.rdb",
     guard.LEGACY_AOF_FILENAME: f"{guard.LEGACY_AOF_FILENAME}.1.base.aof",
 }
-"""For each original file, the name of its copy in `appendonlydir` (see `legacy_formats.build_conversion_command`)."""
+"""For each original file, the name of its copy in `appendonlydir` (see
+`legacy_formats.build_conversion_command`)."""
 
 READ_COMMANDS = {
     "string": ("MGET",),

@@ -68,7 +68,8 @@ def adjust_for_clock_steps(
         return wanted, (
             f"the backup process's clock was ahead: the next writes are dated "
             f"{format_time_ms(after.stamp.time_ms)}, and may have been made before "
-            f"{format_time_ms(time_ms)}. They are not restored. `{sturdis()} archive log` shows their "
+            f"{format_time_ms(time_ms)}. They are not restored. "
+            f"`{sturdis()} archive log` shows their "
             "positions"
         )
     return wanted, ""

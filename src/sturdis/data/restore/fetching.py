@@ -45,7 +45,8 @@ DOWNLOAD_MANIFEST = Manifest(
         ManifestEntry(INCREMENT_FILENAME, 2, FileKind.INCREMENT),
     )
 )
-"""The manifest during the download. The server blocks on `GATE_FILENAME` until the AOF is complete."""
+"""The manifest during the download. The server blocks on `GATE_FILENAME` until the AOF is
+complete."""
 
 MAX_LOAD_BYTES_PER_SECOND = 300_000_000
 """The assumed top speed, in bytes per second, at which a server loads a snapshot.

@@ -111,7 +111,8 @@ def ambiguous_number_error(text: str) -> UsageError:
         "usage.moment",
         f"{text} is ambiguous",
         why="the value could be a time or a replication offset",
-        do=f"for a time, pass --to {times.expand_compact_time(text) or 'HH:MM'}. For an offset, pass "
+        do=f"for a time, pass --to {times.expand_compact_time(text) or 'HH:MM'}. For an offset, "
+        "pass "
         f"--to ID:{int(text)}, using the replication ID from `{sturdis()} archive log`",
     )
 
@@ -136,7 +137,8 @@ def parse_numeric_point(number: int, *, is_held: bool, times_ms: range) -> AtOff
             f"{number} is ambiguous",
             why="in this backup, the value is valid both as a replication offset and as a Unix "
             "time",
-            do=f"pass --to {format_time_ms(time_ms)}, or the full position from `{sturdis()} archive "
+            do=f"pass --to {format_time_ms(time_ms)}, "
+            f"or the full position from `{sturdis()} archive "
             "log`",
         )
     return AtOffset(number) if is_held else AtTime(time_ms)

@@ -76,7 +76,8 @@ class AmbiguousError(UsageError):
     def __init__(self, choices: Sequence[ResolvedPoint], option: str = "") -> None:
         deletions = [choice.accident for choice in choices if choice.accident]
         lines = [
-            f"--to {deletion.position}{option}  {times.format_utc_and_local(deletion.time_ms)}  {deletion}"
+            f"--to {deletion.position}{option}  "
+            f"{times.format_utc_and_local(deletion.time_ms)}  {deletion}"
             for deletion in deletions[-MAX_DELETIONS_SHOWN:]
         ]
         footer = (

@@ -360,7 +360,10 @@ class _LiveServer:
         if stored_offset is None:
             raise self._not_archived_error("no backup process is connected to the server")
         if stored_offset < offset:
-            reason = f"{offset - stored_offset} bytes were not backed up within {BACKUP_WAIT_SECONDS:.0f}s"
+            reason = (
+                f"{offset - stored_offset} bytes were not backed up within "
+                f"{BACKUP_WAIT_SECONDS:.0f}s"
+            )
             raise self._not_archived_error(reason)
 
     def _not_archived_error(self, why: str) -> ArchiveError:

@@ -120,7 +120,8 @@ def _foreign_backup_error(folder: Path, address: str, *, was_here: bool) -> Arch
     if was_here:  # another server has written to the backup since
         list_command = DEFAULT_COMMANDS.sturdis("archive", "list", address)
         advice = (
-            f"use an empty backup location, or list the time range of each server:\n  {list_command}\n"
+            "use an empty backup location, "
+            f"or list the time range of each server:\n  {list_command}\n"
             f"Then restore the one you want:\n  {restore_command} --to TIME"
         )
     return ArchiveError(

@@ -72,7 +72,10 @@ def plan_swap(
         raise _capacity_error(name, why, "increase the server's `databases` setting")
     required_bytes = live.overhead + restored.memory
     if maxmemory and required_bytes > maxmemory:
-        why = f"the data needs {human_bytes(required_bytes)}, but maxmemory is {human_bytes(maxmemory)}"
+        why = (
+            f"the data needs {human_bytes(required_bytes)}, "
+            f"but maxmemory is {human_bytes(maxmemory)}"
+        )
         raise _capacity_error(name, why, "increase maxmemory")
     both_fit = not maxmemory or required_bytes + live.memory <= MAX_MEMORY_FRACTION * maxmemory
     return SwapPlan(dict(zip(needed, free, strict=False)), bool(live.keys) and not both_fit)

@@ -23,7 +23,8 @@ class SentinelState:
     is_failing_over: bool = False
     is_suspended: bool = False
     preferred: frozenset[str] = frozenset()
-    """Addresses of the replicas that this sentinel sees with priority `PREFERRED_REPLICA_PRIORITY`."""
+    """Addresses of the replicas that this sentinel sees with priority
+    `PREFERRED_REPLICA_PRIORITY`."""
 
 
 @dataclass(frozen=True)

@@ -57,7 +57,9 @@ def describe_skipped_checks(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
     if spec.access.password_secret and server.accepts_secret is None:
         yield f"could not check that the server accepts the password in {_format_secret_name(spec)}"
     if reason := _explain_unverified_files(facts, server):
-        yield f"could not check that user {SERVER_UID} will be able to write the data files: {reason}"
+        yield (
+            f"could not check that user {SERVER_UID} will be able to write the data files: {reason}"
+        )
 
 
 def _explain_unverified_files(facts: ApplyFacts, server: PodServerInfo) -> str:
@@ -161,7 +163,10 @@ def _check_memory(spec: Spec, server: PodServerInfo) -> Iterator[ClusterError]:
     elif used >= specs.maxmemory(spec):
         effect = "The new server would reject all new jobs"
     else:
-        effect = f"The new server would be over {MAX_MEMORY_USAGE_RATIO:.0%} full, and would soon reject new jobs"
+        effect = (
+            f"The new server would be over {MAX_MEMORY_USAGE_RATIO:.0%} full, "
+            "and would soon reject new jobs"
+        )
     yield ClusterError(
         "cluster.memory",
         f"the data in statefulset/{spec.name} does not fit in the configured memory",
@@ -222,7 +227,8 @@ def _check_file_permissions(
     yield takeover.cannot_adopt_error(
         spec,
         (
-            f"the new server runs as user {SERVER_UID}, and would not be able to write {first.path} "
+            f"the new server runs as user {SERVER_UID}, "
+            f"and would not be able to write {first.path} "
             f"(owner {first.owner}:{first.group}, mode {first.mode:o}). The volume ignores "
             "fsGroup, so Kubernetes will not fix the permissions"
         ),

@@ -318,7 +318,10 @@ def _check_password_secret(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterErr
                 facts, secret, exists=keys is not None
             )
         elif facts.pod and metadata.PASSWORD_KEY in missing:
-            advice = f"if clients already use a password, store it in the key password. Otherwise, {advice}"
+            advice = (
+                "if clients already use a password, "
+                f"store it in the key password. Otherwise, {advice}"
+            )
         if recovery_command := _build_secret_restore_command(spec, facts):
             advice = f"re-create the Secret from the running pod's passwords:\n  {recovery_command}"
         yield ClusterError(

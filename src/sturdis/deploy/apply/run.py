@@ -269,7 +269,8 @@ def _wait_for_group(deployment: LiveDeployment) -> None:
     """Resume any suspended failover, and wait for the proxy that routes clients to the master."""
     spec = deployment.spec
     if metadata.is_replicated(spec):
-        deployment.resume_failover()  # a pod that was down at the time of the plan may still need it
+        # A pod that was down at the time of the plan may still need it.
+        deployment.resume_failover()
     if metadata.has_proxy(spec):
         deployment.wait_available(workload_ref(spec), on_every_node=False)  # a node may be down
 

@@ -94,7 +94,8 @@ def check_bare_pod(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
         yield ClusterError(
             "cluster.claim",
             f"cannot adopt the existing pod/{pod} with its data",
-            why=f"its data is {data_location}, but the StatefulSet needs PVC {desired_claim} as the volume "
+            why=f"its data is {data_location}, "
+            f"but the StatefulSet needs PVC {desired_claim} as the volume "
             f"{DATA_VOLUME_NAME}. A pod's volumes cannot be changed",
             do="use another name in sturdis.yaml. Or back up the pod's data, then delete the "
             "pod and apply again:\n"
@@ -249,7 +250,8 @@ def _claim_mismatch_error(spec: Spec, facts: ApplyFacts, claim: str) -> ClusterE
     return cannot_adopt_error(
         spec,
         (
-            f"its data is in PVC {claim}, but the new server uses {desired_claim}, and a PVC cannot be "
+            f"its data is in PVC {claim}, "
+            f"but the new server uses {desired_claim}, and a PVC cannot be "
             "renamed"
         ),
         (
@@ -505,19 +507,25 @@ def _check_aof_state(
         yield cannot_adopt_error(
             spec,
             "the last rewrite of its append-only file failed (aof_last_bgrewrite_status)",
-            f"free up space on the volume, and start a rewrite:\n  {cli('bgrewriteaof')}\n{next_steps}",
+            (
+                "free up space on the volume, "
+                f"and start a rewrite:\n  {cli('bgrewriteaof')}\n{next_steps}"
+            ),
         )
     elif persistence.databases > servers.DEFAULT_DATABASE_COUNT:
         yield cannot_adopt_error(
             spec,
             (
                 f"it has {persistence.databases} databases, but the new server has "
-                f"{servers.DEFAULT_DATABASE_COUNT}. Commands in the append-only file for the extra databases "
+                f"{servers.DEFAULT_DATABASE_COUNT}. "
+                "Commands in the append-only file for the extra databases "
                 "would be applied to the wrong databases"
             ),
-            f"move all data out of databases {servers.DEFAULT_DATABASE_COUNT} and higher, and start a rewrite:\n"
+            f"move all data out of databases {servers.DEFAULT_DATABASE_COUNT} and higher, "
+            "and start a rewrite:\n"
             f"  {cli('bgrewriteaof')}\nThen {wait}\n"
-            f"Then restart the server with databases {servers.DEFAULT_DATABASE_COUNT}, and {retry_advice}",
+            f"Then restart the server with databases {servers.DEFAULT_DATABASE_COUNT}, "
+            f"and {retry_advice}",
         )
 
 
@@ -539,7 +547,8 @@ def _legacy_aof_error(spec: Spec, facts: ApplyFacts, container: Mapping[str, Any
     return cannot_adopt_error(
         spec,
         (
-            f"it runs a Redis version older than {MULTI_PART_AOF_VERSION}.0, which uses a single append-only "
+            f"it runs a Redis version older than {MULTI_PART_AOF_VERSION}.0, "
+            "which uses a single append-only "
             "file"
         ),
         (

@@ -161,7 +161,8 @@ def _render_templates(file: SpecFile, deployments: Mapping[str, Spec]) -> dict[s
             text = skeleton.build_template(spec)
             template_names[shape] = f"sturdis.{_compute_digest(text)}"
             files[f"templates/_objects-{name}.tpl"] = (
-                f'{{{{- /* {GENERATED_HEADER} */ -}}}}\n{{{{- define "{template_names[shape]}" }}}}\n{text}\n'
+                f"{{{{- /* {GENERATED_HEADER} */ -}}}}\n{{{{- define "
+                f'"{template_names[shape]}" }}}}\n{text}\n'
                 "{{- end }}\n"
             )
         options = f" --env {name}" if file.environments else ""

@@ -154,7 +154,8 @@ def shadowing_warning(name: str) -> str:
     """Return the warning for an existing Compose file that compose.yaml would shadow."""
     return (
         f"Docker Compose will read {COMPOSE_FILENAME} instead of {name}\n"
-        f"to use both, render into another directory with -o DIR, delete this {COMPOSE_FILENAME}, and add "
+        "to use both, render into another directory with -o DIR, "
+        f"delete this {COMPOSE_FILENAME}, and add "
         f"include: [DIR/{COMPOSE_FILENAME}] to {name}"
     )
 
@@ -172,7 +173,8 @@ def check_existing_file(
     problems = []
     if environment is None and (recorded := ENVIRONMENT_PATTERN.match(existing)):
         problems.append(
-            f"{COMPOSE_FILENAME} was rendered with --env {recorded[1]}, and would lose that environment's "
+            f"{COMPOSE_FILENAME} was rendered with --env {recorded[1]}, "
+            "and would lose that environment's "
             "settings\n"
             f"pass --env {recorded[1]} again"
         )
@@ -497,7 +499,8 @@ def _build_restore_test_service(
     restore_command = " ".join(workload.build_restore_container(spec)["command"])
     loop = (
         f"pause={archive.FIRST_TEST_DELAY_SECONDS}; while sleep $pause; do "
-        f"timeout {pod_scripts.RESTORE_TEST_TIMEOUT_SECONDS} {restore_command} prove; pause=$(({wait})); done"
+        f"timeout {pod_scripts.RESTORE_TEST_TIMEOUT_SECONDS} {restore_command} prove; "
+        f"pause=$(({wait})); done"
     )
     service = _build_base_service(spec, container, "proof")
     service |= {

@@ -46,7 +46,8 @@ def find_problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Itera
             "annotate", *pruned, "argocd.argoproj.io/sync-options=Prune=false"
         )
         steps.append(
-            f"keep the sync from deleting these objects, including any PVC and its data:\n  {annotate_command}"
+            "keep the sync from deleting these objects, "
+            f"including any PVC and its data:\n  {annotate_command}"
         )
     apply_hint = (
         f", then apply the Application:\n  kubectl apply -f {tree.APPS_DIR}/{spec.name}.yaml"
@@ -56,7 +57,8 @@ def find_problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Itera
     )
     steps += hand_over.takeover_steps(spec, commands)
     yield (
-        f"{tree.APPS_DIR}/{spec.name} contains a deployment that Sturdis did not render. Kubernetes "
+        f"{tree.APPS_DIR}/{spec.name} contains a deployment that Sturdis did not render. "
+        "Kubernetes "
         "cannot change its StatefulSet's selector, so a sync alone would disconnect its clients\n"
         "follow these steps, which restart the server once and keep its jobs:\n"
         + hand_over.format_numbered_steps(steps)

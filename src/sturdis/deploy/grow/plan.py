@@ -388,7 +388,8 @@ def _iter_warnings(
 ) -> Iterator[str]:
     if isinstance(facts.storage_class, Unavailable):
         yield (
-            f"cannot check whether StorageClass {manifests.get_storage_class(facts.claim)} allows volume "
+            "cannot check whether StorageClass "
+            f"{manifests.get_storage_class(facts.claim)} allows volume "
             "expansion: no permission to read it"
         )
     if step is None or step.manifest is None:

@@ -38,7 +38,8 @@ def up(request: UpRequest, notify: Callable[[Notice | ArchiveNotice], None]) -> 
 
     Args:
         request: What to run.
-        notify: Called with everything that users should know, as it happens: `ServerReady` once, when
+        notify: Called with everything that users should know, as it happens: `ServerReady` once,
+            when
             the server is ready. The archiver's notices come from another thread.
 
     Returns:

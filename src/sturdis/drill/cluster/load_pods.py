@@ -114,7 +114,8 @@ TCP_PROBE_COMMANDS: Mapping[str, Sequence[str]] = {
     "python": ("python3", "-c", _PYTHON_PROBE_SCRIPT),
     "node": ("node", "-e", _NODE_PROBE_SCRIPT),
 }
-"""A TCP probe by language. Takes host, port and timeout, and prints `CONNECTED_OUTPUT` on success."""
+"""A TCP probe by language. Takes host, port and timeout, and prints `CONNECTED_OUTPUT` on
+success."""
 
 
 def build_programs_config_map(name: str, namespace: str, labels: Mapping[str, str]) -> Manifest:

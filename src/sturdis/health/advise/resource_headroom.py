@@ -125,7 +125,8 @@ def _estimate_memory_headroom(
     if is_trend and load.growth * MAX_FORECAST_SECONDS > free > 0:
         growth = human_bytes(round(load.growth * load.seconds))
         evidence += (
-            f". The data grew by {growth} in {format_duration(load.seconds)}. At that rate, memory is full "
+            f". The data grew by {growth} in {format_duration(load.seconds)}. "
+            "At that rate, memory is full "
             "in "
         )
         evidence += format_duration(free / load.growth)
@@ -138,7 +139,8 @@ def _estimate_benchmark_headroom(load: Workload, benchmark: Benchmark) -> Headro
     microseconds_per_job = 1e6 * benchmark.processor / benchmark.jobs
     data_size = human_bytes(benchmark.data_bytes)
     evidence = (
-        f"{load.finished:.0f} of {benchmark.max_jobs_per_second:.0f} jobs/s. On this machine, {benchmark.server} "
+        f"{load.finished:.0f} of {benchmark.max_jobs_per_second:.0f} jobs/s. "
+        f"On this machine, {benchmark.server} "
         f"takes {microseconds_per_job:.0f} µs per job with {data_size} of data"
     )
     return Headroom(

@@ -69,7 +69,8 @@ def _check_cpu_starvation(load: Workload) -> Iterator[TuningTip]:
     yield TuningTip(
         "processor",
         (
-            f"the server is waiting for CPU: scripts ran for {100 * load.script_time_share:.0f}% of the "
+            "the server is waiting for CPU: "
+            f"scripts ran for {100 * load.script_time_share:.0f}% of the "
             f"time, but the process got only {100 * used:.0f}% of a core"
         ),
         (

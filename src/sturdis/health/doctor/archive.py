@@ -92,7 +92,8 @@ def add_backup_pod_findings(
         deploy_step = _format_deploy_step(cluster.commands, stateful_set)
         return found.with_findings(
             notes=[
-                f"{NO_BACKUP_MESSAGE}. To start one, {get_enable_backup_advice(spec)}\n{deploy_step}"
+                f"{NO_BACKUP_MESSAGE}. To start one, "
+                f"{get_enable_backup_advice(spec)}\n{deploy_step}"
             ]
         )
     if not archiver or not any(state.get("ready") for state in container_statuses(archiver)):
@@ -275,7 +276,8 @@ def _diagnose_backup_faults(
         what="the backup is not current, or not restorable",
         seen="\n".join(fault.message for fault in faults),
         why="If the server's data were lost now, a restore would not bring all of it back.",
-        do=f"read the log of the backup process, then check the backup:\n  {advice.build_archive_command('status')}",
+        do="read the log of the backup process, "
+        f"then check the backup:\n  {advice.build_archive_command('status')}",
         faults=tuple(fault.code for fault in faults),
     )
 
@@ -309,7 +311,10 @@ def _check_server(conn: RedisConnection) -> tuple[str, ...] | None:
     if stored_offset is None or stored_offset >= master_offset:
         return ()
     return (
-        f"{units.human_bytes(master_offset - stored_offset)} of changes were not stored within {seconds:.0f}s",
+        (
+            f"{units.human_bytes(master_offset - stored_offset)} of changes were not stored "
+            f"within {seconds:.0f}s"
+        ),
     )
 
 

@@ -40,7 +40,8 @@ def add_runtime_findings(
             severity=Severity.SERIOUS,
             what=f"{name} is not running",
             seen=f"no process is using {group / name}",
-            why="The other members are still running, but one more failure takes the deployment down.",
+            why="The other members are still running, "
+            "but one more failure takes the deployment down.",
             do="fix the error that the local server printed. It restarts the member automatically",
         )
         for name in members.list_stopped(group)
@@ -66,7 +67,8 @@ def _diagnose_deleted_aofs(group: Path) -> Iterator[Diagnosis]:
                 what=f"{name} is running, but its append-only file was deleted",
                 seen=f"{deleted_path} is missing",
                 why="This server's data exists only in memory, and is lost when the server stops.",
-                do=f"do not stop the server. Rewrite its append-only file from memory:\n  {rewrite_command}",
+                do="do not stop the server. Rewrite its append-only file from "
+                f"memory:\n  {rewrite_command}",
             )
 
 

@@ -84,7 +84,8 @@ class WatchSettings:
     """The options of `watch`."""
 
     every: float | None = None
-    """The check interval in seconds. Defaults to `DEFAULT_INTERVAL_SECONDS` or `METERED_INTERVAL_SECONDS`."""
+    """The check interval in seconds. Defaults to `DEFAULT_INTERVAL_SECONDS` or
+    `METERED_INTERVAL_SECONDS`."""
     notify: Sequence[str] = field(default=(), repr=False)
     heartbeat: str | None = field(default=None, repr=False)
     state: Path | None = None

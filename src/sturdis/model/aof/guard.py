@@ -1,8 +1,8 @@
 """The check before a server starts: truncate the AOF's incomplete tail, or refuse to start.
 
 Only the remains of an interrupted write are truncated, after the last complete unit of the last
-file: at most `MAX_TRUNCATE_BYTES` bytes, plus one incomplete command. Any other damage is refused with advice,
-and the data is left untouched: docs/decisions/persistence.md#guard.
+file: at most `MAX_TRUNCATE_BYTES` bytes, plus one incomplete command. Any other damage is refused
+with advice, and the data is left untouched: docs/decisions/persistence.md#guard.
 """
 
 import re
@@ -31,7 +31,8 @@ PRESYNC_BACKUPS_DIRNAME = "kept"
 
 MAX_PRESYNC_BACKUPS = 3
 PRESYNC_DISK_DIVISOR = 4
-"""Older copies are deleted beyond `MAX_PRESYNC_BACKUPS`, or beyond 1/`PRESYNC_DISK_DIVISOR` of the disk."""
+"""Older copies are deleted beyond `MAX_PRESYNC_BACKUPS`, or beyond 1/`PRESYNC_DISK_DIVISOR` of the
+disk."""
 
 REPAIR_RECORD_FILENAME = "repaired.json"
 """The record of a finished repair, next to the files that it wrote."""
@@ -120,7 +121,8 @@ def missing_manifest_error(folder: str, names: Collection[str]) -> DataError:
     return DataError(
         "data.manifest",
         f"the append-only file in {folder} has no manifest",
-        why=f"without {MANIFEST_FILENAME}, a server would start empty and write to the existing files "
+        why=f"without {MANIFEST_FILENAME}, "
+        "a server would start empty and write to the existing files "
         f"({', '.join(sorted(names)[:3])})",
         do=f"restore {MANIFEST_FILENAME}, or move these files elsewhere to start with no data.\n"
         f"{_build_repair_advice(folder)}",
@@ -140,7 +142,8 @@ def require_files(folder: str, manifest: Manifest, present: Collection[bytes]) -
             "data.missing_file",
             f"the manifest in {folder} lists files that do not exist",
             why=f"a server cannot load the data without {missing_names}",
-            do=f"restore the missing files from a backup of the directory.\n{_build_repair_advice(folder)}",
+            do="restore the missing files from a backup of the "
+            f"directory.\n{_build_repair_advice(folder)}",
         )
 
 
@@ -200,7 +203,8 @@ def plan_truncation(
         path: The file's path, for messages.
         scan: The result of scanning it.
         last: Whether it is the last file that is loaded.
-        torn: Bytes of one incomplete command at its end. They do not count against `MAX_TRUNCATE_BYTES`: a
+        torn: Bytes of one incomplete command at its end. They do not count against
+            `MAX_TRUNCATE_BYTES`: a
             value can be large, and that write was never acknowledged.
 
     Raises:
@@ -213,7 +217,10 @@ def plan_truncation(
             "data.corrupt", path, scan, "the damage was not caused by an interrupted write"
         )
     if not last:
-        why = f"it ends with {_TAIL_DESCRIPTIONS[scan.tail]}, so a server would not load the files after it"
+        why = (
+            f"it ends with {_TAIL_DESCRIPTIONS[scan.tail]}, "
+            "so a server would not load the files after it"
+        )
         raise _unsafe_truncation_error("data.torn_earlier", path, scan, why)
     if scan.tail_size - torn > MAX_TRUNCATE_BYTES:
         why = (
@@ -251,7 +258,8 @@ def _unsafe_truncation_error(code: str, path: str, scan: AofScanResult, why: str
     return DataError(
         code,
         (
-            f"{path} is damaged after byte {scan.safe_end}, with {units.human_bytes(scan.tail_size)} "
+            f"{path} is damaged after byte {scan.safe_end}, "
+            f"with {units.human_bytes(scan.tail_size)} "
             "remaining"
         ),
         why=f"{why}{fault_note}",

@@ -104,7 +104,8 @@ def ensure_no_running_server(found: FolderScan, again: str) -> None:
         raise DataError(
             "data.locked",
             f"{found.folder} is in use by a running server",
-            why=f"{describe_server(found)}. Data that is only in memory will be lost when the server "
+            why=f"{describe_server(found)}. "
+            "Data that is only in memory will be lost when the server "
             "stops",
             do=f"{build_persist_advice(found)}\nAfter you stop the server, run:\n  {again}",
         )
@@ -167,8 +168,8 @@ def build_persist_advice(found: FolderScan) -> str:
 def reject_legacy_formats(found: FolderScan, then: str = "") -> None:
     """Reject data in a format that a server would ignore or convert on startup.
 
-    Only for a folder without a manifest at `DEFAULT_MANIFEST_PATH`: data in other forms is not used beside one.
-    `then` is what to type after the conversion; by default, `up`.
+    Only for a folder without a manifest at `DEFAULT_MANIFEST_PATH`: data in other forms is not used
+    beside one. `then` is what to type after the conversion; by default, `up`.
 
     Raises:
         DataError: `data.single_file`, `data.rdb_only`, or `data.manifest` where a server has given
@@ -181,7 +182,10 @@ def reject_legacy_formats(found: FolderScan, then: str = "") -> None:
         raise _custom_name_error(found, newest)
     then = then or DEFAULT_COMMANDS.sturdis("up", "--data", found.folder, "--server", "PATH")
     steps = f"{build_conversion_command(found.folder, newest)} && {then}"
-    advice = f"{build_server_check_advice(found)}\n  {steps}\nThe converted data requires Redis 7 or later"
+    advice = (
+        f"{build_server_check_advice(found)}\n  {steps}\nThe converted data "
+        "requires Redis 7 or later"
+    )
     if newest.name == SNAPSHOT_FILENAME and LEGACY_AOF_FILENAME not in found.names:
         raise DataError(
             "data.rdb_only",
@@ -195,7 +199,8 @@ def reject_legacy_formats(found: FolderScan, then: str = "") -> None:
     raise DataError(
         "data.single_file",
         f"{found.folder} contains an append-only file in the format used before Redis 7.0",
-        why=f"{LEGACY_AOF_FILENAME} is a single file, but Redis 7.0 and later use several files and a "
+        why=f"{LEGACY_AOF_FILENAME} is a single file, "
+        "but Redis 7.0 and later use several files and a "
         "manifest"
         + (f". Based on modification times, {newest.name} is newer than {older}" if older else ""),
         do=advice,
@@ -215,7 +220,8 @@ def _custom_name_error(scan: FolderScan, newest: StoredData) -> DataError:
         "data.manifest",
         f"the append-only file in {scan.folder} has a custom name",
         why=f"{newest.name} is newer than "
-        f"{SNAPSHOT_FILENAME if SNAPSHOT_FILENAME in scan.names else LEGACY_AOF_FILENAME}, and was written by a "
+        f"{SNAPSHOT_FILENAME if SNAPSHOT_FILENAME in scan.names else LEGACY_AOF_FILENAME}, "
+        "and was written by a "
         "server with a custom appenddirname or appendfilename",
         do=f"{build_server_check_advice(scan, 'copy the append-only file to the default name')}\n"
         f"  {copy}\n"
@@ -266,7 +272,8 @@ def describe_conflicting_data(found: FolderScan) -> str:
             "appendfilename"
         )
     return (
-        f"{newest.name} is newer than {AOF_DIRNAME}. If the last server to use this directory wrote "
+        f"{newest.name} is newer than {AOF_DIRNAME}. "
+        "If the last server to use this directory wrote "
         f"both, they contain the same data. If it ran with appendonly no, only {newest.name} has "
         "the latest writes"
     )

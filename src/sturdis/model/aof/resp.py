@@ -65,7 +65,8 @@ def is_forbidden_command(name: bytes) -> bool:
 _NOT_FORBIDDEN_LOOKAHEAD = rb"(?!\$[0-9]+\r\n(?i:%b)[\r\0])" % b"|".join(FORBIDDEN_COMMANDS)
 
 MAX_SHORT_ARG_BYTES = 99
-"""Longest argument that `compile_short_commands` matches, in bytes; keys with two UUIDs are shorter."""
+"""Longest argument that `compile_short_commands` matches, in bytes; keys with two UUIDs are
+shorter."""
 
 MAX_SHORT_COMMAND_ARGS = 14
 """The maximum argument count of a short command, chosen to fit BullMQ's HMSET of a job."""
@@ -80,7 +81,8 @@ def compile_short_commands(names: tuple[tuple[bytes, int], ...] | None = None) -
     it takes about 20 ms.
 
     Args:
-        names: Upper-case command names with their arities; None allows all but `FORBIDDEN_COMMANDS`.
+        names: Upper-case command names with their arities; None allows all but
+            `FORBIDDEN_COMMANDS`.
     """
     argument = _build_short_arg_pattern()
     counts = (

@@ -15,7 +15,8 @@ class JobChange(Struct, omit_defaults=True, gc=False):
     event: str
     """The id of the last event."""
     state: str
-    """The kind of the last event, one of `events.STATE_CHANGE_EVENTS`; or `prioritized`, if it was seen there."""
+    """The kind of the last event, one of `events.STATE_CHANGE_EVENTS`; or `prioritized`, if it was
+    seen there."""
     added: str = ""
     """The id of the event that added the job, if included. In Bull it may be a retry."""
     detail: str = ""

@@ -109,7 +109,8 @@ class Expectations(Struct, frozen=True):
             if not any(map(rule.matches_queue, queues)):
                 hint = _did_you_mean(name, names)
                 yield (
-                    f'a per-queue rule refers to the queue "{make_printable(name)}", which does not '
+                    f'a per-queue rule refers to the queue "{make_printable(name)}", '
+                    "which does not "
                     f"exist{hint}"
                 )
 

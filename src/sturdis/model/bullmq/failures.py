@@ -69,7 +69,10 @@ class FailureGroup(Struct, frozen=True):
         first = format_duration(self.first_seconds)
         last = format_duration(self.seconds)
         span = last if first == last else f"{first} to {last}"
-        return f"{jobs}, {span} ago: {neutralize_commands(escape_unprintable(self.reason)) or '(no error given)'}"
+        return (
+            f"{jobs}, {span} ago: "
+            f"{neutralize_commands(escape_unprintable(self.reason)) or '(no error given)'}"
+        )
 
 
 def group_failures(failures: Iterable[FailedJob]) -> tuple[FailureGroup, ...]:

@@ -155,7 +155,8 @@ DESCRIPTIONS: Mapping[ProblemKind, ProblemDescription] = {
         ProblemSeverity.JOBS,
         "{count} job|jobs in {queue} conflicts|conflict with another queue over a hash under "
         "{related}",
-        f"{_KEY_PREFIX_MESSAGE} Sturdis cannot determine which queue a hash belongs to, so it never "
+        f"{_KEY_PREFIX_MESSAGE} Sturdis cannot determine which queue a hash belongs to, "
+        "so it never "
         "moves or deletes it. If no client uses keyPrefix, this queue's own hashes have been "
         "lost.",
         (
@@ -177,7 +178,8 @@ DESCRIPTIONS: Mapping[ProblemKind, ProblemDescription] = {
         ProblemSeverity.JOBS,
         "{count} job|jobs in {queue} conflicts|conflict with {related}, which lists the same "
         "ID|IDs without the hash|hashes",
-        f"{_KEY_PREFIX_MESSAGE} If the other queue's clients use keyPrefix, these jobs may contain its "
+        f"{_KEY_PREFIX_MESSAGE} If the other queue's clients use keyPrefix, "
+        "these jobs may contain its "
         "data.",
         (("check {related}", "check the other queue to see how to resolve the conflict"),),
     ),
@@ -240,7 +242,8 @@ DESCRIPTIONS: Mapping[ProblemKind, ProblemDescription] = {
     ProblemKind.CHILD_FAILED: ProblemDescription(
         ProblemSeverity.JOBS,
         "{count} parent|parents in {queue} is|are waiting for a child that has failed",
-        f"{_STUCK_PARENTS_MESSAGE} To prevent this, set failParentOnFailure or ignoreDependencyOnFailure on "
+        f"{_STUCK_PARENTS_MESSAGE} To prevent this, "
+        "set failParentOnFailure or ignoreDependencyOnFailure on "
         "the children.",
         (
             _RETRY_CHILDREN_FIX,
@@ -326,7 +329,10 @@ DESCRIPTIONS: Mapping[ProblemKind, ProblemDescription] = {
     ProblemKind.REMNANT: ProblemDescription(
         ProblemSeverity.LEAK,
         "{count} hash|hashes in {queue} is|are left over from removed jobs",
-        f"Progress, an error or a result was written after the job was removed. {_ADD_IGNORED_MESSAGE}",
+        (
+            "Progress, an error or a result was written after the job was removed. "
+            f"{_ADD_IGNORED_MESSAGE}"
+        ),
         ((_REPAIR_COMMAND, "delete the leftover hashes"),),
     ),
     ProblemKind.JOB_PARTS: ProblemDescription(

@@ -26,7 +26,8 @@ _VARIABLE_VALUE_PATTERN = re.compile(
     r"|(?<![\w:/.-])[\w.-]*(?:/[\w.@%+-]+)+\.[A-Za-z]\w{0,4}\b"  # a file
     r"|(?<![\w:])\[?(?:[0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}\b\]?"  # an IPv6 address
     r"|\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b"
-    rf"|\b(?:(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun)[a-z]{{0,6}},? )?(?:\d\d? {_MONTH_PATTERN}|{_MONTH_PATTERN}) +\d+"
+    rf"|\b(?:(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun)[a-z]{{0,6}},? )?(?:\d\d? "
+    rf"{_MONTH_PATTERN}|{_MONTH_PATTERN}) +\d+"
 )
 _WORD_PATTERN = re.compile(r"[A-Za-z0-9_-]+")
 _UNIT_PATTERN = re.compile(

@@ -51,7 +51,10 @@ def scale_out_notice(spec: Spec) -> str:
 
 def switchover_notice(spec: Spec) -> str:
     """Describe how long writes pause while the first pod is promoted to master."""
-    return f"writes pause for about {SWITCHOVER_SECONDS}s while {metadata.pod_name(spec)} becomes master"
+    return (
+        f"writes pause for about {SWITCHOVER_SECONDS}s while "
+        f"{metadata.pod_name(spec)} becomes master"
+    )
 
 
 def _format_restart_time(spec: Spec) -> str:

@@ -43,7 +43,8 @@ def step_down_script() -> str:
     """
     return (
         f"server_port={REDIS_PORT} sentinel_port={SENTINEL_PORT}\n"
-        f"preferred={PREFERRED_REPLICA_PRIORITY} promotable={DEFAULT_REPLICA_PRIORITY} catch_up={CATCH_UP_MS}\n"
+        f"preferred={PREFERRED_REPLICA_PRIORITY} promotable={DEFAULT_REPLICA_PRIORITY} "
+        f"catch_up={CATCH_UP_MS}\n"
         f"{pod_scripts.load_script_part('step_down.sh')}"
     )
 

@@ -175,7 +175,8 @@ def _build_single_server_alerts(spec: Spec, deployment_name: str) -> Iterator[Al
         minutes=5,
         severity="critical",
         summary=f"{deployment_name} is down, or its exporter is",
-        description="For 5 minutes the server has not answered, or has been loading its data. No jobs are "
+        description="For 5 minutes the server has not answered, "
+        "or has been loading its data. No jobs are "
         "added or processed, unless only the exporter is down.",
     )
 
@@ -189,7 +190,8 @@ def _build_sentinel_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         minutes=1,
         severity="critical",
         summary=f"{deployment_name} has no master",
-        description="For a minute no server has been master, and the sentinels have not promoted one. No jobs "
+        description="For a minute no server has been master, "
+        "and the sentinels have not promoted one. No jobs "
         "are added or processed, unless only the exporters are down.",
     )
     replicas = metric_selector(spec, "redis_connected_slaves")
@@ -200,7 +202,8 @@ def _build_sentinel_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         minutes=10,
         severity="warning",
         summary=f"{deployment_name} lacks a replica",
-        description=f"Replicas: {{{{ $value }}}} of {expected_replicas}. Without any, the master refuses new jobs, and "
+        description=f"Replicas: {{{{ $value }}}} of {expected_replicas}. Without any, "
+        "the master refuses new jobs, and "
         "nobody replaces it when it fails.",
     )
     up_with_node = metric_selector(spec, "redis_up", 'node!=""')
@@ -237,7 +240,8 @@ def _build_connection_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert
         minutes=5,
         severity="warning",
         summary=f"{deployment_name} has more than {threshold} connections",
-        description="Connections: {{ $value }}. A queue opens one and a worker two; a number that keeps "
+        description="Connections: {{ $value }}. "
+        "A queue opens one and a worker two; a number that keeps "
         "growing is a leak.",
     )
     yield Alert(
@@ -246,7 +250,8 @@ def _build_connection_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert
         minutes=0,
         severity="warning",
         summary=f"{deployment_name} rejects connections",
-        description="Connections rejected because of maxclients: about {{ $value | humanize }} within "
+        description="Connections rejected because of maxclients: "
+        "about {{ $value | humanize }} within "
         f"{COUNTER_WINDOW}. Rejected workers process no jobs.",
     )
 
@@ -266,7 +271,8 @@ def _build_aof_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         minutes=1,
         severity="critical",
         summary=f"{deployment_name} cannot write its append-only file and refuses writes (MISCONF)",
-        description="The last write or fsync failed. The only complete copy of the data is in the server's "
+        description="The last write or fsync failed. "
+        "The only complete copy of the data is in the server's "
         "memory: do not restart it until the runbook says so.",
     )
     yield Alert(
@@ -275,7 +281,8 @@ def _build_aof_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         minutes=5,
         severity="warning",
         summary=f"{deployment_name} cannot rewrite its append-only file",
-        description="The last rewrite failed. The file grows until one succeeds or the volume is full.",
+        description="The last rewrite failed. The file grows until one succeeds "
+        "or the volume is full.",
     )
     yield Alert(
         name="RedisAofFsyncDelayed",
@@ -283,8 +290,10 @@ def _build_aof_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         minutes=0,
         severity="warning",
         summary=f"{deployment_name} is waiting for its disk",
-        description="Writes delayed by an fsync of more than 2 s: about {{ $value | humanize }} within "
-        f"{COUNTER_WINDOW}. A crash at such a moment loses up to 2 s, or the longest fsync plus 1 s.",
+        description="Writes delayed by an fsync of more than 2 s: "
+        "about {{ $value | humanize }} within "
+        f"{COUNTER_WINDOW}. A crash at such a moment loses up to 2 s, "
+        "or the longest fsync plus 1 s.",
     )
 
 
@@ -308,7 +317,8 @@ def _build_memory_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         minutes=5,
         severity="warning",
         summary=f"{deployment_name} has no maxmemory",
-        description="The server can grow until it reaches the memory limit, where the kernel kills it.",
+        description="The server can grow until it reaches the memory limit, "
+        "where the kernel kills it.",
     )
     yield Alert(
         name="RedisKeysEvicted",
@@ -329,7 +339,8 @@ def _build_write_error_alerts(spec: Spec, deployment_name: str) -> Iterator[Aler
         minutes=0,
         severity="critical",
         summary=f"{deployment_name} refuses writes: it is at maxmemory",
-        description="OOM errors: about {{ $value | humanize }}. New jobs are lost unless the producer retries.",
+        description="OOM errors: about {{ $value | humanize }}. "
+        "New jobs are lost unless the producer retries.",
     )
     if metadata.is_replicated(spec):  # after each failover clients briefly write to a replica
         return
@@ -339,7 +350,8 @@ def _build_write_error_alerts(spec: Spec, deployment_name: str) -> Iterator[Aler
         minutes=0,
         severity="critical",
         summary=f"{deployment_name} refuses writes: it is a replica",
-        description="READONLY errors: about {{ $value | humanize }}. Somebody made it follow another server.",
+        description="READONLY errors: about {{ $value | humanize }}. "
+        "Somebody made it follow another server.",
     )
 
 
@@ -381,7 +393,8 @@ def _build_backup_lag_alert(spec: Spec, deployment_name: str) -> Alert:
         minutes=3,
         severity="warning",
         summary=f"the archive of {deployment_name} does not get what the server writes",
-        description="For 3 minutes the archiver has been more than a minute behind, or gone. What was written "
+        description="For 3 minutes the archiver has been more than a minute behind, "
+        "or gone. What was written "
         "since is only on the server.",
     )
 
@@ -401,8 +414,10 @@ def _build_restore_test_alert(spec: Spec, deployment_name: str) -> Alert:
         expr=f"{build_restore_test_age_query(spec)} > {MAX_RESTORE_TEST_AGE_DAYS * 86_400}",
         minutes=5,
         severity="warning",
-        summary=f"no restore of {deployment_name} has been proven for {MAX_RESTORE_TEST_AGE_DAYS} days",
-        description="Last proven {{ $value | humanizeDuration }} ago. Whether the archive could be restored is "
+        summary=f"no restore of {deployment_name} has been proven for "
+        f"{MAX_RESTORE_TEST_AGE_DAYS} days",
+        description="Last proven {{ $value | humanizeDuration }} ago. "
+        "Whether the archive could be restored is "
         "not known.",
     )
 
@@ -414,7 +429,8 @@ def _build_queue_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         minutes=5,
         severity="critical",
         summary=f"jobs are waiting in a queue of {deployment_name}, and nobody takes them",
-        description="Jobs waiting in {{ $labels.queue }}: {{ $value }}. For 5 minutes no job of the queue was "
+        description="Jobs waiting in {{ $labels.queue }}: {{ $value }}. "
+        "For 5 minutes no job of the queue was "
         "active: its workers are gone, or run without fetching.",
     )
     yield Alert(
@@ -423,7 +439,8 @@ def _build_queue_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         minutes=60,
         severity="warning",
         summary=f"jobs have been waiting in a queue of {deployment_name} for an hour",
-        description="Jobs waiting in {{ $labels.queue }}: {{ $value }}. The queue was never empty for an hour: "
+        description="Jobs waiting in {{ $labels.queue }}: {{ $value }}. "
+        "The queue was never empty for an hour: "
         "it is paused, or its workers do not keep up.",
     )
     yield Alert(
@@ -432,7 +449,8 @@ def _build_queue_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         minutes=5,
         severity="warning",
         summary=f"most jobs in a queue of {deployment_name} fail",
-        description="Jobs of {{ $labels.queue }} that failed for good within 10 minutes: {{ $value }}, more "
+        description="Jobs of {{ $labels.queue }} that failed for good within 10 minutes: "
+        "{{ $value }}, more "
         "than were completed.",
     )
     yield Alert(
@@ -441,7 +459,8 @@ def _build_queue_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         minutes=5,
         severity="warning",
         summary=f"delayed jobs in a queue of {deployment_name} are overdue",
-        description="Delayed jobs of {{ $labels.queue }} that were due over a minute ago: {{ $value }}. Only "
+        description="Delayed jobs of {{ $labels.queue }} that were due over a minute ago: "
+        "{{ $value }}. Only "
         "its workers move them on.",
     )
 
@@ -453,7 +472,8 @@ def _build_stuck_job_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]
         minutes=5,
         severity="warning",
         summary=f"parents of flows in a queue of {deployment_name} will never run",
-        description="Parents in {{ $labels.queue }} that wait for a child that has failed or is gone: at "
+        description="Parents in {{ $labels.queue }} that wait for a child that has "
+        "failed or is gone: at "
         "least {{ $value }}.",
     )
     yield Alert(
@@ -462,7 +482,8 @@ def _build_stuck_job_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]
         minutes=5,
         severity="warning",
         summary=f"a job scheduler in a queue of {deployment_name} has stopped",
-        description="Schedulers of {{ $labels.queue }} that are overdue and have no next job: {{ $value }}.",
+        description="Schedulers of {{ $labels.queue }} that are overdue and have no next job: "
+        "{{ $value }}.",
     )
 
 
@@ -495,7 +516,8 @@ def _build_queue_depth_alert(spec: Spec, deployment_name: str) -> Alert:
         minutes=5,
         severity="warning",
         summary=f"more than {threshold} jobs are waiting in a queue of {deployment_name}",
-        description="Jobs waiting in {{ $labels.queue }}: {{ $value }}, including prioritized ones and those "
+        description="Jobs waiting in {{ $labels.queue }}: {{ $value }}, "
+        "including prioritized ones and those "
         "of a paused queue.",
     )
 
@@ -509,7 +531,10 @@ def _build_new_errors_query(counter: str) -> str:
 
     `increase` needs two values, and so misses the first burst.
     """
-    return f"{_build_increase_query(counter)} or ({counter} unless {counter} offset {COUNTER_WINDOW}) > 0"
+    return (
+        f"{_build_increase_query(counter)} or ({counter} unless {counter} offset "
+        f"{COUNTER_WINDOW}) > 0"
+    )
 
 
 SCRAPE_INTERVAL = "30s"

@@ -19,7 +19,8 @@ def get_stricter_policy_warnings(spec: Spec, existing: object) -> Iterator[str]:
         namespaces = ", ".join(dict.fromkeys((spec.namespace, *spec.access.client_namespaces)))
         yield (
             f"{policy} becomes stricter: it allowed pods labeled "
-            f"{_format_selector(metadata.client_label(spec))} from every namespace, and will only allow "
+            f"{_format_selector(metadata.client_label(spec))} from every namespace, "
+            "and will only allow "
             f"them from {namespaces}\n"
             "before you deploy it, add every other namespace with clients to "
             "access.clientNamespaces in sturdis.yaml"

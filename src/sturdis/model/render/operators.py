@@ -257,7 +257,8 @@ def _list_operator_drawbacks(spec: Spec) -> tuple[str, ...]:
         ),
         f"it runs {SERVER_IMAGE}, which cannot read the data of Redis 8 or Valkey 9",
         (
-            f"a fail-over loses what no replica has: up to {MAX_REPLICA_LAG_SECONDS} s of jobs if the "
+            "a fail-over loses what no replica has: "
+            f"up to {MAX_REPLICA_LAG_SECONDS} s of jobs if the "
             "master was cut off. Without any replica, all writes are refused"
         ),
         (
@@ -477,7 +478,10 @@ def render_dragonfly(spec: Spec) -> OperatorResources:
             ),
             f"clients connect to {name}.{spec.namespace}.svc.cluster.local:{REDIS_PORT}",
             *_iter_omission_warnings(spec),
-            f"the Secret {_get_secret_name(spec)} with the key {metadata.PASSWORD_KEY} must exist first",
+            (
+                f"the Secret {_get_secret_name(spec)} with the key "
+                f"{metadata.PASSWORD_KEY} must exist first"
+            ),
         ),
         objects=(
             manifests.CONFIG_MAP.build_manifest(

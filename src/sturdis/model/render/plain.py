@@ -154,7 +154,8 @@ def _add_probe_comments(probe: re.Match[str]) -> str:
     seconds = int(probe["period"]) * int(probe["failures"])
     megabytes_per_second = liveness.LOAD_BYTES_PER_SECOND // 1_000_000
     threshold_comment = {
-        "startup": f"{seconds}s to load the data: {liveness.LOAD_TIME_SAFETY_FACTOR} x maxmemory at "
+        "startup": f"{seconds}s to load the data: "
+        f"{liveness.LOAD_TIME_SAFETY_FACTOR} x maxmemory at "
         f"{megabytes_per_second} MB/s, and at least {liveness.MIN_START_TIMEOUT_SECONDS:.0f}s",
         "liveness": f"restart the container after {seconds}s without a reply",
         "readiness": f"mark the pod as not ready after {seconds}s",

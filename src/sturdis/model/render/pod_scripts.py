@@ -67,8 +67,8 @@ set -- --min-replicas-to-write 0
 def render_start_script(spec: Spec, paths: ScriptPaths = DEFAULT_POD_PATHS) -> str:
     """Return the text of `start.sh`, in POSIX sh.
 
-    The script either execs the server, or prints an error from `START_ERROR_CODES` and exits with the
-    matching exit code.
+    The script either execs the server, or prints an error from `START_ERROR_CODES` and exits with
+    the matching exit code.
     """
     head = (
         "# Written by sturdis; edit the spec, not this file.\n"

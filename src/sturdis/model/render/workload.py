@@ -126,7 +126,8 @@ IGNORED_KUBE_SCORE_RULES = (
     "container-security-context-user-group-id",
     "pod-networkpolicy",
 )
-"""Ignored kube-score rules. Its annotation takes no reasons; see `iter_skipped_scanner_rules` for them."""
+"""Ignored kube-score rules. Its annotation takes no reasons; see `iter_skipped_scanner_rules` for
+them."""
 
 
 def build_scanner_annotations(broken: Iterable[tuple[str, str]]) -> dict[str, str]:
@@ -491,7 +492,8 @@ def _get_startup_timeout(spec: Spec) -> float:
 
 def _describe_startup_timeout(spec: Spec) -> str:
     return (
-        f"max({liveness.MIN_START_TIMEOUT_SECONDS:.0f} s, {liveness.LOAD_TIME_SAFETY_FACTOR} x maxmemory "
+        f"max({liveness.MIN_START_TIMEOUT_SECONDS:.0f} s, "
+        f"{liveness.LOAD_TIME_SAFETY_FACTOR} x maxmemory "
         f"{specs.maxmemory(spec)} B / "
         f"{liveness.LOAD_BYTES_PER_SECOND} B/s) = {math.ceil(_get_startup_timeout(spec))} s"
     )

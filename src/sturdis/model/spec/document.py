@@ -53,7 +53,8 @@ def read(text: str, kind: str, *, source: str) -> tuple[ParsedYaml, list[YamlPro
         return parsed, problems
     if version is None:
         what = (
-            f"{FORMAT_KEY}: must be the version of the file format; set it to {formats.FIRST_VERSION}, or remove "
+            f"{FORMAT_KEY}: must be the version of the file format; "
+            f"set it to {formats.FIRST_VERSION}, or remove "
             "it"
         )
         return parsed, [YamlProblem(parsed.get_line_number((FORMAT_KEY,)), what)]

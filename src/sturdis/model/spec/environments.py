@@ -53,7 +53,8 @@ class ValueOrigin(Struct, frozen=True):
     """The location in the config file where a value is set."""
 
     path: KeyPath
-    """The key path in the file. For an environment override, it starts with `resolve_environments`."""
+    """The key path in the file. For an environment override, it starts with
+    `resolve_environments`."""
     line: int
     """Line number, from 1; 0 for an environment's default, which is not in the file."""
     environment: str = ""

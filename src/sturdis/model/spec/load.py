@@ -121,7 +121,8 @@ def get_duplicate_file_warning() -> str:
     except SpecError:
         return ""
     return (
-        f"this directory contains both {SPEC_FILE} and an identical {ALTERNATE_SPEC_FILE}. Remove one "
+        f"this directory contains both {SPEC_FILE} and an identical {ALTERNATE_SPEC_FILE}. "
+        "Remove one "
         "of them"
     )
 

@@ -135,7 +135,8 @@ def _check_memory(spec: Spec) -> Iterator[RuleViolation]:
         yield RuleViolation(
             offending_path,
             (
-                f"{format_quantity(max_bytes)} is {max_bytes * 100 / limit:.1f}% of the limit, so an AOF "
+                f"{format_quantity(max_bytes)} is {max_bytes * 100 / limit:.1f}% of the limit, "
+                "so an AOF "
                 "rewrite would run out of memory and the kernel would kill the server; 60% is "
                 "recommended, and 90% is the maximum"
             ),
@@ -145,7 +146,8 @@ def _check_memory(spec: Spec) -> Iterator[RuleViolation]:
         yield RuleViolation(
             offending_path,
             (
-                f"{format_quantity(max_bytes)} is too low: an empty server uses up to 2.2Mi; use at "
+                f"{format_quantity(max_bytes)} is too low: "
+                "an empty server uses up to 2.2Mi; use at "
                 "least 4Mi"
             ),
             (MEMORY_LIMIT_PATH,),
@@ -165,7 +167,8 @@ def _check_storage(spec: Spec) -> Iterator[RuleViolation]:
             STORAGE_SIZE_PATH,
             (
                 f"{format_quantity(size)} is too small for a maxmemory of "
-                f"{format_quantity(max_bytes)}: the volume must hold the old and new files during an "
+                f"{format_quantity(max_bytes)}: "
+                "the volume must hold the old and new files during an "
                 f"AOF rewrite{extra_need}; use at least {_round_up_quantity(minimum)}"
             ),
             (MAXMEMORY_PATH, MEMORY_LIMIT_PATH),
@@ -261,7 +264,8 @@ def _check_archive(spec: Spec) -> Iterator[RuleViolation]:
         yield RuleViolation(("archive", "store"), what, (("tools", "image"),))
     if spec.archive.store and len(spec.name) > MAX_NAME_LENGTH_WITH_BACKUP:
         what = (
-            f"must be at most {MAX_NAME_LENGTH_WITH_BACKUP} characters with archive.store, because a "
+            f"must be at most {MAX_NAME_LENGTH_WITH_BACKUP} characters with archive.store, "
+            "because a "
             "Kubernetes Job is named after it"
         )
         yield RuleViolation(("name",), what, (("archive", "store"),))

@@ -33,14 +33,20 @@ MAX_PROBLEMS_SHOWN = 20
 """Maximum number of problems in one error message."""
 
 PATTERN_DESCRIPTIONS: Mapping[str, str] = {
-    value_types.SHORT_NAME_PATTERN: "up to 52 lowercase letters, digits and hyphens, starting with a letter",
-    value_types.DNS_LABEL_PATTERN: "up to 63 lowercase letters, digits and hyphens, with no hyphen at the start "
+    value_types.SHORT_NAME_PATTERN: "up to 52 lowercase letters, digits and hyphens, "
+    "starting with a letter",
+    value_types.DNS_LABEL_PATTERN: "up to 63 lowercase letters, digits and hyphens, "
+    "with no hyphen at the start "
     "or end",
-    value_types.DNS_SUBDOMAIN_PATTERN: "lowercase letters, digits, hyphens and dots, as in Kubernetes names",
-    value_types.OPTIONAL_SUBDOMAIN_PATTERN: "lowercase letters, digits, hyphens and dots, or an empty string",
-    value_types.IMAGE_REFERENCE_PATTERN: "an image such as redis:8.2.10, optionally prefixed with a registry",
+    value_types.DNS_SUBDOMAIN_PATTERN: "lowercase letters, digits, hyphens and dots, "
+    "as in Kubernetes names",
+    value_types.OPTIONAL_SUBDOMAIN_PATTERN: "lowercase letters, digits, "
+    "hyphens and dots, or an empty string",
+    value_types.IMAGE_REFERENCE_PATTERN: "an image such as redis:8.2.10, "
+    "optionally prefixed with a registry",
     value_types.QUEUE_NAME_PATTERN: "a queue name without a colon, which BullMQ does not allow",
-    value_types.DISPLAY_NAME_PATTERN: "letters, digits, spaces and - . _ / : ( ), starting with a letter or "
+    value_types.DISPLAY_NAME_PATTERN: "letters, digits, spaces and - . _ / : ( ), "
+    "starting with a letter or "
     "digit",
     value_types.ASCII_TOKEN_PATTERN: "printable ASCII characters without spaces",
     value_types.CPU_PATTERN: "a CPU amount such as 250m, 0.5 or 2",
@@ -89,7 +95,10 @@ def _iter_schema_violations(text: ParsedYaml) -> Iterator[YamlProblem]:
             name_error: Any = error.kind.error
             key = str(name_error.instance)
             pattern = name_error.kind.pattern
-            what = f"{_path_prefix(path)}{_format_value(key)} is not a valid name; expected {PATTERN_DESCRIPTIONS[pattern]}"
+            what = (
+                f"{_path_prefix(path)}{_format_value(key)} is not a valid name; "
+                f"expected {PATTERN_DESCRIPTIONS[pattern]}"
+            )
             yield YamlProblem(text.get_line_number((*path, key), key=True), what)
         else:
             yield YamlProblem(
@@ -117,7 +126,10 @@ def _describe_unknown_key(path: KeyPath, key: str) -> str:
         why = environments.NON_OVERRIDABLE_KEYS[(*path[2:], key)]
         return f'{_path_prefix(path)}"{key}" cannot differ between environments: {why}'
     known_keys = sorted(_get_subschema(path)["properties"])
-    return f"{_path_prefix(path)}unknown key {_format_value(key)}; {errors.did_you_mean(key, known_keys)}"
+    return (
+        f"{_path_prefix(path)}unknown key {_format_value(key)}; "
+        f"{errors.did_you_mean(key, known_keys)}"
+    )
 
 
 def _get_subschema(path: KeyPath) -> Mapping[str, Any]:
@@ -139,14 +151,18 @@ def _describe_invalid_value(data: object, path: KeyPath, error: Any) -> str:
     expected_types = error.kind.types if error.kind.name == "type" else ()
     if not path:
         return (
-            f"{_format_error_message(error, value)}; the config file must contain keys and values, such as "
+            f"{_format_error_message(error, value)}; "
+            "the config file must contain keys and values, such as "
             "name: redis"
         )
     if value is None:
         missing = "keys, or {}" if expected_types == ["object"] else "a value"
         return f"the value is empty; add {missing}, or remove the key"
     if path[-1:] in SECRET_PATH_SUFFIXES:  # it may be the password itself
-        return f"not a valid Secret name; expected {PATTERN_DESCRIPTIONS[value_types.DNS_SUBDOMAIN_PATTERN]}"
+        return (
+            "not a valid Secret name; expected "
+            f"{PATTERN_DESCRIPTIONS[value_types.DNS_SUBDOMAIN_PATTERN]}"
+        )
     if isinstance(value, bool):
         hint = "YAML reads an unquoted yes, no, on or off as a boolean, so put it in quotes"
         return f"{_format_error_message(error, value)}; {hint}"
@@ -176,7 +192,10 @@ def _format_error_message(error: Any, value: object) -> str:
         same_type_causes = [cause for cause in causes if cause.kind.name != "type"]
         return _format_error_message((same_type_causes or causes)[0], value)
     if error.kind.name == "pattern":
-        return f"{_format_value(value)} is not valid; expected {PATTERN_DESCRIPTIONS[error.kind.pattern]}"
+        return (
+            f"{_format_value(value)} is not valid; "
+            f"expected {PATTERN_DESCRIPTIONS[error.kind.pattern]}"
+        )
     return str(error.message).replace(_VALUE_PLACEHOLDER, _format_value(value))
 
 

@@ -74,7 +74,10 @@ def _render_tree(tree: ConfigTree, indent: str) -> Iterator[str]:
             yield f"{indent}{_format_value(key) if _needs_quotes(key) else key}:"
             yield from _render_tree(value, indent + "  ")
         else:
-            yield f"{indent}{_format_value(key) if _needs_quotes(key) else key}: {_format_value(value)}"
+            yield (
+                f"{indent}{_format_value(key) if _needs_quotes(key) else key}: "
+                f"{_format_value(value)}"
+            )
 
 
 def _needs_quotes(key: str) -> bool:

@@ -55,7 +55,8 @@ def undo(
                             action, "the job has run or was removed since the repair"
                         )
                         failed.append(
-                            f"cannot undo {action} of {escape_unprintable(fix.id)} in {target.queue}: {why}"
+                            f"cannot undo {action} of {escape_unprintable(fix.id)} in "
+                            f"{target.queue}: {why}"
                         )
     return undone
 

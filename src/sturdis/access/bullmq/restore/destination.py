@@ -121,7 +121,8 @@ class RestoreEntry(Struct, frozen=True):
     """The job's line, with any new ids for itself, its parent and its children."""
     saved_id: str
     stamp: str = ""
-    """For an orphaned hash, its timestamps when it was inspected. Also one of `stuck.STUCK_KINDS`."""
+    """For an orphaned hash, its timestamps when it was inspected. Also one of
+    `stuck.STUCK_KINDS`."""
     has_not_run: bool = False
     """Whether it is known not to have run, although the server did not record its removal."""
 

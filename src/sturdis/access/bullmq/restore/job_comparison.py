@@ -107,7 +107,8 @@ def iter_verdicts(
 ) -> Iterator[tuple[int, Verdict]]:
     """Yield the file offset and verdict of each exported job of the queues in `targets`.
 
-    They come in file order, after all were checked on the server. Errors as for `compare_with_server`.
+    They come in file order, after all were checked on the server. Errors as for
+    `compare_with_server`.
     """
     with compare_with_server(path, ExportSummary(), targets) as comparison:
         yield from comparison.select_rows("offset, verdict", "1 ORDER BY offset")

@@ -3,8 +3,8 @@
 The invariant: a restore never overwrites a job on the server. If a job has to be left out for that
 reason, the rest of its flow is left out too.
 
-Each saved job has a verdict in the `JobComparison`. A conflict is a saved job whose ID belongs to another
-job on the server.
+Each saved job has a verdict in the `JobComparison`. A conflict is a saved job whose ID belongs to
+another job on the server.
 """
 
 import json

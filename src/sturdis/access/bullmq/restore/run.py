@@ -166,7 +166,8 @@ class _JobRestorer:
         self._write(f"{unfinished} AND is_parent AND NOT {_IN_LIST_CONDITION} ORDER BY offset DESC")
         self._write_lists(f"{unfinished} AND {_IN_LIST_CONDITION}")
         self._write(
-            f"{unfinished} AND NOT is_parent AND NOT {_IN_LIST_CONDITION} ORDER BY queue, state DESC, score"
+            f"{unfinished} AND NOT is_parent AND NOT {_IN_LIST_CONDITION} ORDER BY queue, "
+            "state DESC, score"
         )
         # Mark these as settled, so that a later restore does not bring them back once they are
         # gone.

@@ -112,7 +112,8 @@ class ExportsBackup:
         self, missing_jobs: records.RecordedLoss, advice: BackupCommandBuilder
     ) -> OpenLoss:
         description = (
-            f"this server is missing {units.pluralize(missing_jobs.jobs, 'job')} from the server that was "
+            f"this server is missing {units.pluralize(missing_jobs.jobs, 'job')} "
+            "from the server that was "
             "backed up. Restore them only if that server is gone, or they will run on both"
         )
         loss = self._convert_loss(missing_jobs, advice)
@@ -176,7 +177,8 @@ class ExportsBackup:
         since_ms = clock.now_ms() - round(days * DAY_MS)
         expired, open_losses = inventory.prune(self.store, since_ms, agree, dry_run=dry_run)
         warnings = [
-            f"{KEPT_FOR_LOSS_MESSAGE} {loss}:\n{inventory.format_loss_advice(loss, self.store, 'TARGET')}"
+            f"{KEPT_FOR_LOSS_MESSAGE} "
+            f"{loss}:\n{inventory.format_loss_advice(loss, self.store, 'TARGET')}"
             for loss in open_losses
         ]
         return PruneResult(expired, warnings)

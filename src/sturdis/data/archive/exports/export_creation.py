@@ -270,7 +270,8 @@ def _pair_server(
         raise ArchiveError(
             "archive.not_ours",
             f"the backup at {store} belongs to another server or database",
-            why=f"the last export came from {units.format_list(previous.sources, 3)}, but the server "
+            why=f"the last export came from {units.format_list(previous.sources, 3)}, "
+            "but the server "
             f"you are backing up now is {sources[0]}",
             do="use an empty directory or bucket prefix. If this server has replaced the old "
             "one, add --adopt",

@@ -162,12 +162,16 @@ class MissedEvents(Struct, frozen=True):
     since_ms: int
     until_ms: int
     cause: str
-    """A `follow.EventGapReason` such as "trimmed", or "unsaved", "evicted", "set back" or "damaged"."""
+    """A `follow.EventGapReason` such as "trimmed", or "unsaved", "evicted", "set back" or
+    "damaged"."""
     queue: Queue | None = None
     keys: int = 0
 
     def __str__(self) -> str:
-        when = f"between {layout.format_time_ms(self.since_ms)} and {layout.format_time_ms(self.until_ms)}"
+        when = (
+            f"between {layout.format_time_ms(self.since_ms)} and "
+            f"{layout.format_time_ms(self.until_ms)}"
+        )
         if self.cause == "damaged":
             return f"cannot check for jobs lost {when}, because the earlier exports are unreadable"
         if self.queue is None:

@@ -232,7 +232,10 @@ def _check_timing(current_ms: int, restarts_ms: Sequence[int], now_ms: int) -> s
         )
     restarts = sum(now_ms - time_ms <= CRASH_LOOP_WINDOW_MS for time_ms in restarts_ms)
     if restarts > MAX_RESTARTS:
-        return f"the server restarted {restarts} times in {units.format_duration(CRASH_LOOP_WINDOW_MS / 1000)}"
+        return (
+            f"the server restarted {restarts} times in "
+            f"{units.format_duration(CRASH_LOOP_WINDOW_MS / 1000)}"
+        )
     return ""
 
 

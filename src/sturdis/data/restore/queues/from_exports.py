@@ -126,15 +126,21 @@ class ExportsSource:
         """See `LostJobSource.causes`."""
         for deletion in found.accidents[:MAX_ITEMS_SHOWN]:
             kind = deletion.kind or "an unknown cause"
-            yield f"Deleted by {kind}, noticed at {times.format_utc_and_local(deletion.noticed_ms)}."
+            yield (
+                f"Deleted by {kind}, noticed at {times.format_utc_and_local(deletion.noticed_ms)}."
+            )
         if len(found.accidents) > MAX_ITEMS_SHOWN:
-            yield f"Not shown: {len(found.accidents) - MAX_ITEMS_SHOWN:,} more. Use --json to list all."
+            yield (
+                f"Not shown: {len(found.accidents) - MAX_ITEMS_SHOWN:,} more. "
+                "Use --json to list all."
+            )
 
     def heading(self, found: SearchResult) -> Iterator[str]:
         """See `LostJobSource.heading`."""
         if unsaved_count := sum(deletion.unsaved for deletion in found.accidents):
             yield (
-                f"Cannot restore {units.pluralize(unsaved_count, 'job')} whose data was not yet backed up."
+                f"Cannot restore {units.pluralize(unsaved_count, 'job')} whose data "
+                "was not yet backed up."
             )
         bull_queues = [
             str(outcome.queue)
@@ -144,7 +150,8 @@ class ExportsSource:
         if bull_queues and found.exports:
             since = times.format_utc_and_local(max(found.exports))
             yield (
-                f"It is unknown which jobs of {units.format_list(bull_queues, MAX_ITEMS_SHOWN)} were removed since "
+                "It is unknown which jobs of "
+                f"{units.format_list(bull_queues, MAX_ITEMS_SHOWN)} were removed since "
                 f"{since}."
             )
             yield "Bull does not report removals, so jobs cancelled since then are restored too."
@@ -154,7 +161,10 @@ class ExportsSource:
             yield f"Using the export from {times.format_utc_and_local(time_ms)} ({age} ago)."
             yield "Jobs added after that export may not be restored."
         if found.since_ms is not None and found.since_ms < found.start_ms:
-            yield f"The backup starts at {times.format_utc_and_local(found.start_ms)}, after the requested time."
+            yield (
+                f"The backup starts at {times.format_utc_and_local(found.start_ms)}, "
+                "after the requested time."
+            )
             yield "Jobs that were deleted before that cannot be restored."
 
     def values(self, found: SearchResult) -> dict[str, object]:

@@ -181,7 +181,10 @@ class StreamSource:
         is_after_end = found.since_ms is not None and found.since_ms > found.end_ms
         if not request.is_current or (is_after_end and not has_server):
             last_ms = found.end_ms
-            why = f"the backup ends at {times.format_utc_and_local(last_ms)}, and the server may have newer writes"
+            why = (
+                f"the backup ends at {times.format_utc_and_local(last_ms)}, "
+                "and the server may have newer writes"
+            )
         elif found.gaps:
             last_ms = found.gaps[0].since_ms
             until = times.format_utc_and_local(found.gaps[0].until_ms)
@@ -217,7 +220,10 @@ class StreamSource:
     def heading(self, found: SearchResult) -> Iterator[str]:
         """See `LostJobSource.heading`."""
         for gap in found.gaps[:MAX_ITEMS_SHOWN]:
-            yield f"Gap in the backup: {times.format_utc_and_local(gap.since_ms)} to {times.format_utc_and_local(gap.until_ms)}"
+            yield (
+                f"Gap in the backup: {times.format_utc_and_local(gap.since_ms)} to "
+                f"{times.format_utc_and_local(gap.until_ms)}"
+            )
         if found.gaps:
             yield "Jobs added during a gap are not backed up. Lost jobs that ran in one run again."
         if found.since_ms is not None and found.since_ms < found.start_ms:

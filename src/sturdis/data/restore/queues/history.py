@@ -1,7 +1,8 @@
 """Tracks a queue's jobs through the replication stream to determine which were lost.
 
-Every job that a deletion removes from its state is recorded as a `DeletedJob`. The loss is resolved when
-the stream puts the job back into a state, or shows that the application added an equivalent job.
+Every job that a deletion removes from its state is recorded as a `DeletedJob`. The loss is resolved
+when the stream puts the job back into a state, or shows that the application added an equivalent
+job.
 
 It starts from an export of the queue. Lists and sorted sets are not simulated: every command that
 puts a job into a state names it, so its last such command says where it was when it was deleted.

@@ -56,7 +56,8 @@ def _require_single_match(name: str, seen: Collection[Queue], start_ms: int) -> 
         raise ArchiveError(
             "archive.moment",
             (
-                f"the backup has no queue {display_name} at any time since its oldest restore point "
+                f"the backup has no queue {display_name} at any time since its "
+                "oldest restore point "
                 f"({times.format_utc_and_local(start_ms)}), so nothing was restored"
             ),
             why=f"it contains {queue_list or 'no queues'}",

@@ -80,5 +80,8 @@ def _no_selection_error(
         hint = "note that removing individual or completed jobs does not count as a loss"
     advice = status.advice
     search_command = restore_command(advice.store, (), (advice.target, *advice.options), ("TIME",))
-    hint = f"{hint}\nTo restore everything that was deleted after a given time, run:\n  {search_command}"
+    hint = (
+        f"{hint}\nTo restore everything that was deleted after a given time, "
+        f"run:\n  {search_command}"
+    )
     return type(obstacle)(obstacle.code, what, why=why, do=hint)

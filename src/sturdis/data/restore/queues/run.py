@@ -26,7 +26,8 @@ __all__ = ["LostJobSource", "QueueRestoreRequest", "create_source", "mark_restor
 class LostJobSource(Protocol):
     """Finds lost jobs in one kind of backup. The live server is only read.
 
-    Every method may raise `SturdisError`, as `restore.run.restore` and `exports.export_lost_jobs` do.
+    Every method may raise `SturdisError`, as `restore.run.restore` and `exports.export_lost_jobs`
+    do.
     """
 
     @property

@@ -295,7 +295,8 @@ def _back_up_old_files(facts: EnableAofFacts, commands: Commands) -> Iterator[Pa
             "data.not_writable",
             f"cannot create a copy in {Path(facts.place).parent}",
             why=f"{error.strerror}. Nothing else was changed",
-            do=f"free some space there, or run this command as the server's user:\n  {retry_command}",
+            do="free some space there, or run this command as the server's "
+            f"user:\n  {retry_command}",
         ) from error
 
 

@@ -117,7 +117,8 @@ def plan_enable_aof(seen: EnableAofFacts, commands: Commands) -> EnableAofPlan |
         raise DataError(
             "data.no_room",
             f"there is not enough disk space in {seen.place} for an append-only file",
-            why=f"the file may need {human_bytes(required_bytes)}, but only {human_bytes(seen.free)} is "
+            why=f"the file may need {human_bytes(required_bytes)}, "
+            f"but only {human_bytes(seen.free)} is "
             "free. Redis refuses writes when its disk is full",
             do=f"free some disk space, and then run:\n  {retry_command}",
         )

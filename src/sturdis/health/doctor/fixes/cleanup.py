@@ -49,7 +49,8 @@ class CleanupPlan:
     def outline(self) -> PlanSummary:
         """The summary shown before asking for confirmation."""
         usage = (
-            f"Memory usage is {self.use}. Deleting stops when it drops to {TARGET_USAGE_PERCENT}% of "
+            f"Memory usage is {self.use}. "
+            f"Deleting stops when it drops to {TARGET_USAGE_PERCENT}% of "
             "maxmemory."
         )
         retention_note = (

@@ -265,7 +265,8 @@ def _build_diagnosis(
     quotes = [_format_examples(occurrences, scan)] if occurrences.examples else []
     if kind.id in _CRASH_LABELS:
         quotes = [
-            f"{_CRASH_LABELS[kind.id]}: {occurrences.format_summary(with_names=scan.has_several_logs)}"
+            f"{_CRASH_LABELS[kind.id]}: "
+            f"{occurrences.format_summary(with_names=scan.has_several_logs)}"
         ]
     if kind.id == "thrown":
         quotes += _format_signatures(scan.of_bullmq, scan)
@@ -382,7 +383,8 @@ def _report_unreadable_logs(scan: LogScan) -> Iterator[Unavailable]:
         yield Unavailable(reason, ("logs.binary",))
     if names := [log.name for log in scan.logs if log.is_unconverted]:
         reason = (
-            f"{format_list(names, 3)} is too large or malformed to be split into entries, so errors "
+            f"{format_list(names, 3)} is too large or malformed to be split into entries, "
+            "so errors "
             "and times may be missing. Export a shorter period"
         )
         yield Unavailable(reason, ("logs.export",))

@@ -24,7 +24,8 @@ _ROTATION_SUFFIX_PATTERN = re.compile(
 )
 
 ProcessKey = tuple[str, bytes]
-"""Identifies the writer of a line: `LogFile.base_name`, and the prefix that Compose or kubectl adds."""
+"""Identifies the writer of a line: `LogFile.base_name`, and the prefix that Compose or kubectl
+adds."""
 
 
 @dataclass(eq=False)

@@ -157,7 +157,10 @@ def _find_recovery_in_log(
         and activity.connected
         and activity.connected.is_after(last)
     ):
-        return f"the client connected after that, in {activity.connected.position(with_name=with_name)}"
+        return (
+            "the client connected after that, "
+            f"in {activity.connected.position(with_name=with_name)}"
+        )
     return ""
 
 
@@ -180,7 +183,10 @@ def _find_recovery_on_server(
         kind.id in BLOCKING_KINDS | REJECTED_COMMAND_KINDS | INTERMITTENT_KINDS
         and quiet_seconds >= required_seconds
     ):
-        return f"the log continues for {format_duration(quiet_seconds)} without this error, and workers are connected"
+        return (
+            f"the log continues for {format_duration(quiet_seconds)} without this error, "
+            "and workers are connected"
+        )
     return _check_worker_reconnects(kind, occurrences, age, server)
 
 

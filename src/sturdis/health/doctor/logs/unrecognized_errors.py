@@ -44,7 +44,8 @@ MAX_TRACE_LINES = 30
 _ANSI_COLOR_PATTERN = re.compile(r"\x1b?\[[0-9;]{1,24}m|\x00")
 _PREAMBLE = re.compile(
     rf"(?:{error_attribution.PROCESS_PREFIX_REGEX}|\[Nest\] +\d+ +- +)*\|? ?"
-    rf"(?:\[?(?:{TIMESTAMP_PATTERN.pattern}|1\d{{9,18}}\b)\]?:? ?(?:std(?:out|err) [FP] |app\[\S+\]: )?)*",
+    rf"(?:\[?(?:{TIMESTAMP_PATTERN.pattern}|1\d{{9,18}}\b)\]?:? ?(?:std(?:out|err) "
+    r"[FP] |app\[\S+\]: )?)*",
     re.IGNORECASE,
 )
 _SERVER_LINE = re.compile(r"\d+:[MSCX] \d\d \w{3} ")

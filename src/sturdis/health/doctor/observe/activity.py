@@ -29,7 +29,8 @@ def track_reconnects(
 ) -> list[Reconnect]:
     """Poll CLIENT LIST to see whether reopened blocking connections are closed again.
 
-    Polling lasts up to `MAX_BLOCKING_READ_SECONDS`, and is skipped if neither sample has such a connection.
+    Polling lasts up to `MAX_BLOCKING_READ_SECONDS`, and is skipped if neither sample has such a
+    connection.
     """
     if isinstance(earlier, Unavailable) or isinstance(latest, Unavailable):
         return []

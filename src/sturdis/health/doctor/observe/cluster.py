@@ -237,7 +237,8 @@ class ClusterObserver:
         )
         all_nodes = self._list_resources(NODE)
         facts = DeploymentFacts(
-            target=f"{deployment.pod} in namespace {deployment.pod.namespace} of {self.cluster.name}",
+            target=f"{deployment.pod} in namespace {deployment.pod.namespace} "
+            f"of {self.cluster.name}",
             commands=self.cluster.commands,
             now=datetime.now(UTC),
             state=self._read_state(

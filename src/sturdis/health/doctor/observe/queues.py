@@ -209,7 +209,8 @@ def describe_skipped(
         sample.name for sample in samples if sample.history is None and _is_used(sample.after)
     ]:
         parts.append(
-            f"the recent events and jobs of {format_list(unread, 3)} were not read, because time ran "
+            f"the recent events and jobs of {format_list(unread, 3)} were not read, "
+            "because time ran "
             "out, a permission is missing, or the server has too little free memory"
         )
     return join_sentences(*parts)

@@ -90,7 +90,8 @@ def _report_jobs_without_worker(queue: QueueSamples, activity: ServerActivity) -
     active = set(queue.before.active or ()) & set(queue.after.active or ())
     if locked := active - queue.after.unlocked:
         yield (
-            f"{queue.name}: {format_jobs_with_verb(len(locked))} active, but no worker was found for this "
+            f"{queue.name}: {format_jobs_with_verb(len(locked))} active, "
+            "but no worker was found for this "
             "queue. If the worker was killed, start a new one. Active jobs stall when their "
             "locks expire. They then run again or fail, depending on maxStalledCount (in n8n, "
             "they fail)"
@@ -141,7 +142,8 @@ def _evaluate_stall_recovery(
         return Severity.SERIOUS, why, "restart the workers, unless they have only just started"
     if workers or (check_ttl is not None and activity.has_unnamed_clients):
         why = (
-            f"A worker detects stalled jobs within two checks ({STALLED_INTERVAL_SECONDS}s apart) and runs "
+            "A worker detects stalled jobs within two checks "
+            f"({STALLED_INTERVAL_SECONDS}s apart) and runs "
             "them again. Jobs that exceed maxStalledCount fail instead. By default that happens "
             "on the second stall, or on the first if maxStalledCount is 0, as in n8n. With "
             "removeOnFail, those failed jobs are deleted."
@@ -208,7 +210,10 @@ def _diagnose_stale_locks(
     expiry = (
         "with no expiry" if longest == math.inf else f"for up to another {format_duration(longest)}"
     )
-    evidence = f"{queue.name}: {format_jobs_with_verb(len(jobs))} locked {expiry} ({format_ids(job.id for job in jobs)})"
+    evidence = (
+        f"{queue.name}: {format_jobs_with_verb(len(jobs))} locked {expiry} "
+        f"({format_ids(job.id for job in jobs)})"
+    )
     locks = (queue.queue.key(f"{job.id}:lock") for job in jobs)
     unlock = commands.redis("del", *locks, db=queue.queue.db)
     if not is_certain:
@@ -259,7 +264,8 @@ def _diagnose_excessive_delays(
         id="jobs.postponed",
         severity=Severity.SERIOUS,
         what="delayed jobs are due decades from now",
-        seen=f"{queue.name}: {len(jobs)} of {pluralize(len(history.delayed), 'sampled delayed job')} "
+        seen=f"{queue.name}: {len(jobs)} of "
+        f"{pluralize(len(history.delayed), 'sampled delayed job')} "
         f"will not run for at least {years:.0f} years ({format_ids(job.id for job in jobs)})",
         why="The delay option is a number of milliseconds from now. Passing a timestamp instead "
         "delays the job by the time elapsed since 1970. This is not a problem if you use a "
@@ -290,7 +296,8 @@ def _diagnose_clock_skew(
                 id="clients.clock",
                 severity=Severity.MINOR,
                 what=f"a {role}'s clock is ahead of the server's",
-                seen=f"{queue.name}: a {role} wrote a timestamp that is {format_duration(skew)} in the future",
+                seen=f"{queue.name}: a {role} wrote a timestamp that is "
+                f"{format_duration(skew)} in the future",
                 why=f"{effect}, unless the server's clock is wrong instead.",
                 do="synchronize the clocks of your producers, workers and Redis server with NTP\n"
                 "Check the server's clock:\n"
@@ -311,7 +318,8 @@ def _diagnose_expiring_jobs(
         severity=Severity.SERIOUS,
         what="unfinished jobs have a TTL and will lose their data",
         seen=f"{queue.name}: a TTL is set on {len(jobs)} of "
-        f"{pluralize(len(history.pending), 'sampled job')}. Job {make_printable(first.id)} expires in "
+        f"{pluralize(len(history.pending), 'sampled job')}. "
+        f"Job {make_printable(first.id)} expires in "
         f"{format_duration(first.expiry or 0)}",
         why="BullMQ never sets a TTL on jobs, so another client set it. When the key expires, the "
         "job's data is deleted but its ID stays in the queue.",

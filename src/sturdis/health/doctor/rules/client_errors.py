@@ -366,7 +366,8 @@ def _diagnose_wrong_password(
     count = _count_new_errors(activity, "WRONGPASS")
     if repeated_denials := [denial for denial in logins if denial.count >= MIN_REPEATED_ERRORS]:
         lines = (
-            f"{denial.count:,} failed logins as {_format_user(denial)} ({_format_last_attempt(denial)})"
+            f"{denial.count:,} failed logins as {_format_user(denial)} "
+            f"({_format_last_attempt(denial)})"
             for denial in repeated_denials
         )
         evidence = f"WRONGPASS: {format_list(list(lines), MAX_DENIALS_SHOWN)}"
@@ -432,7 +433,8 @@ def _diagnose_missing_permissions(
                 f"  {grant}\n"
                 "The change lasts only until the server restarts, so add it to the server's ACL "
                 "file or configuration too\n"
-                f"Sturdis keeps reporting this problem for {MAX_DENIAL_AGE_SECONDS}s after the last "
+                "Sturdis keeps reporting this problem for "
+                f"{MAX_DENIAL_AGE_SECONDS}s after the last "
                 "denied command"
             ),
         )

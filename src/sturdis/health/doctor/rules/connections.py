@@ -118,11 +118,14 @@ def _diagnose_socket_timeout(
         what="workers are disconnected during every blocking read",
         seen=f"{queue}: the blocking connection of {pluralize(len(workers), 'worker')} (at "
         f"{format_ids({worker.host for worker in workers})}) was closed during its first read, and "
-        f"reopened {format_duration(seconds)} after the previous connection was opened. The workers' "
+        f"reopened {format_duration(seconds)} after the previous connection was opened. "
+        "The workers' "
         "other connections stayed open",
-        why=f"{BLOCKING_READ_MESSAGE} If the client or a proxy has a shorter read timeout, it treats the "
+        why=f"{BLOCKING_READ_MESSAGE} If the client or a proxy has a shorter read timeout, "
+        "it treats the "
         "connection as dead. The worker logs an error each time, and may pick up jobs late.",
-        do=f"{library.format_option_advice('socket_timeout')}\nIf you use a proxy, increase its timeout too",
+        do=f"{library.format_option_advice('socket_timeout')}\nIf you use a proxy, "
+        "increase its timeout too",
     )
 
 
@@ -133,9 +136,11 @@ def _diagnose_command_timeout(queue: Queue, workers: Sequence[ClientConnection])
         severity=Severity.SERIOUS,
         what="workers time out on their blocking read before the server replies",
         seen=f"{queue}: {pluralize(len(workers), 'worker')} (at "
-        f"{format_ids({worker.host for worker in workers})}) sent more commands while a blocking read "
+        f"{format_ids({worker.host for worker in workers})}) sent more commands "
+        "while a blocking read "
         "was still pending",
-        why=f"{BLOCKING_READ_MESSAGE} With a shorter command timeout, the worker logs an error and starts a new "
+        why=f"{BLOCKING_READ_MESSAGE} With a shorter command timeout, "
+        "the worker logs an error and starts a new "
         "read. The abandoned read consumes the signal for the next job, so that job starts late.",
         do=library.format_option_advice("command_timeout"),
     )
@@ -230,7 +235,8 @@ def report_missing_producers(activity: ServerActivity) -> Iterator[str]:
         return
     last_job_note = f" The last job was added {format_duration(min(ages))} ago." if ages else ""
     yield (
-        f"workers are waiting for jobs in {format_ids(queue.name for queue in worker_queues)}, but no separate "
+        f"workers are waiting for jobs in {format_ids(queue.name for queue in worker_queues)}, "
+        "but no separate "
         f"producer connection was found.{last_job_note}\n"
         "If your application is adding jobs right now, they are going to a different server. "
         "Check that the Redis hostname resolves to the same address for your producers and your "
@@ -271,8 +277,10 @@ def report_outlier_workers(queue: QueueSamples, activity: ServerActivity) -> Ite
             and worker not in healthy_workers
         ):
             yield (
-                f"{queue.name}: {_format_worker_names({worker})} failed {count} recent jobs and completed none, "
-                f"while {_format_worker_names(healthy_workers)} completed jobs. Compare the workers' code and settings"
+                f"{queue.name}: {_format_worker_names({worker})} failed {count} recent "
+                "jobs and completed none, "
+                f"while {_format_worker_names(healthy_workers)} completed jobs. "
+                "Compare the workers' code and settings"
             )
     instant_jobs, normal_jobs = _split_by_duration(completed)
     is_identified = {job.worker for job in instant_jobs}.isdisjoint(
@@ -288,9 +296,11 @@ def report_outlier_workers(queue: QueueSamples, activity: ServerActivity) -> Ite
         else "one of the workers"
     )
     yield (
-        f"{queue.name}: {len(instant_jobs)} recent jobs named {make_printable(instant_jobs[0].name)} completed "
+        f"{queue.name}: {len(instant_jobs)} recent jobs named "
+        f"{make_printable(instant_jobs[0].name)} completed "
         f"instantly, while {len(normal_jobs)} others took about "
-        f"{1000 * median(map(_get_duration, normal_jobs)):.0f}ms. If jobs are completing without doing "
+        f"{1000 * median(map(_get_duration, normal_jobs)):.0f}ms. "
+        "If jobs are completing without doing "
         f"their work, {suspect} is running an empty or outdated processor. Worker hosts: "
         f"{format_ids(set(hosts)) or 'none connected'}"
     )

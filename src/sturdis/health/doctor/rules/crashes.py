@@ -66,7 +66,8 @@ def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
         severity=Severity.CRITICAL,
         what="workers keep exiting and restarting",
         seen=f"{queue.name}: {join_sentences(*evidence)}",
-        why="Starting more workers will not help until the crash is fixed. Interrupted jobs stall, and "
+        why="Starting more workers will not help until the crash is fixed. "
+        "Interrupted jobs stall, and "
         f"fail once they exceed maxStalledCount.\n{format_possible_causes(causes)}",
         do=join_steps(CRASH_LOG_ADVICE, inspect_step),
         since=age_to_timestamp(activity, max(ages, default=None)),
@@ -137,7 +138,8 @@ def _iter_crash_evidence(queue: QueueSamples, activity: ServerActivity) -> Itera
         connected = len(activity.get_workers(queue.queue))
         yield (
             f"{len(holders)} different workers picked up jobs in the last "
-            f"{format_duration(max(holders.values()))} and left them unfinished ({format_ids(holders)}), but "
+            f"{format_duration(max(holders.values()))} and left them unfinished "
+            f"({format_ids(holders)}), but "
             f"{pluralize(connected, 'worker is', 'workers are')} connected now"
         )
 

@@ -108,7 +108,8 @@ def explain_invalid_data_dir(
         )
     examples = ", ".join(sorted(names)[:3]) or "nothing"
     return (
-        f"{folder} contains no Redis or Valkey data (found {examples}). Pass the directory from the "
+        f"{folder} contains no Redis or Valkey data (found {examples}). "
+        "Pass the directory from the "
         f"server's `dir` setting: {sturdis()} doctor --data DIR"
     )
 
@@ -144,7 +145,8 @@ def _diagnose_unsaved_data(contents: FolderScan) -> Diagnosis:
     return Diagnosis(
         id="persistence.appendonly",
         severity=Severity.SERIOUS,
-        what="do not stop the server that uses this directory: it has data that exists only in memory",
+        what="do not stop the server that uses this directory: "
+        "it has data that exists only in memory",
         seen=legacy_formats.describe_server(contents),
         why="The server does not write an append-only file. Any data that has not been saved to a "
         "file is lost when the server stops.",
@@ -165,8 +167,10 @@ def _diagnose_ignored_snapshot(contents: FolderScan) -> Iterator[Diagnosis]:
         id="persistence.appendonly",
         severity=Severity.SERIOUS,
         what="a server started empty and ignored an existing snapshot",
-        seen=f"{path} has {snapshot.keys} keys, but {guard.AOF_DIRNAME} was created later with no keys",
-        why="With appendonly yes, the server does not load snapshots. If it has save rules, its next "
+        seen=f"{path} has {snapshot.keys} keys, "
+        f"but {guard.AOF_DIRNAME} was created later with no keys",
+        why="With appendonly yes, the server does not load snapshots. "
+        "If it has save rules, its next "
         "snapshot will overwrite this file.",
         do="keep a copy of the snapshot now:\n"
         f"  {OldSnapshot(path, contents.find_unused_copy_path(snapshot.name)).backup_command}\n"
@@ -190,11 +194,13 @@ def _diagnose_damaged_aof(
             severity=Severity.SERIOUS,
             what="do not restart: the running server's append-only file is damaged",
             seen=evidence,
-            why="The server does not read this file while it runs, so the data in memory is intact. "
+            why="The server does not read this file while it runs, "
+            "so the data in memory is intact. "
             "But the next start would fail, and later writes would exist only in the part of the "
             "file after the damage. Zero bytes in the middle of the file are typical of a disk "
             "that filled up and then had space again.",
-            do="rewrite the append-only file from memory now, before any restart. No data is lost:\n"
+            do="rewrite the append-only file from memory now, "
+            "before any restart. No data is lost:\n"
             f"  {commands.redis('bgrewriteaof')}\n"
             f"If the server has already stopped, see what can be recovered:\n  {repair}",
         )
@@ -216,7 +222,8 @@ def _diagnose_torn_write(files: DataFiles) -> Iterator[Diagnosis]:
             severity=Severity.MINOR,
             what="the append-only file ends in the middle of a write",
             seen=files.torn,
-            why="The server was killed or lost power during a write. The incomplete write was never "
+            why="The server was killed or lost power during a write. "
+            "The incomplete write was never "
             "fully acknowledged. The next start truncates it and saves the removed bytes in cut/.",
             do="start the server, which truncates the incomplete write:\n"
             f"  {DEFAULT_COMMANDS.sturdis('up', '--data', files.folder)}",
@@ -234,7 +241,8 @@ def _diagnose_corrupt_bytes(files: DataFiles, commands: Commands) -> Iterator[Di
             severity=Severity.MINOR,
             what="the append-only file has a corrupt byte between two values",
             seen=", ".join(files.wrong_bytes),
-            why="Servers skip this byte and load all the data. But the corruption points to a faulty "
+            why="Servers skip this byte and load all the data. "
+            "But the corruption points to a faulty "
             "disk, cable or memory, and a corrupt byte inside a value would not be detected.",
             do=f"{rewrite}\nCheck the machine's system log for disk errors",
         )
@@ -255,7 +263,8 @@ def _diagnose_stale_files(files: DataFiles, commands: Commands) -> Iterator[Diag
             what="interrupted rewrites left temporary files behind",
             seen=f"{pluralize(len(files.stale), 'file')} ({human_bytes(files.stale_bytes)}): "
             + ", ".join(paths),
-            why="Redis does not remove these files, and they take up disk space that the next rewrite "
+            why="Redis does not remove these files, "
+            "and they take up disk space that the next rewrite "
             "needs.",
             do=f"{advice}run:\n  {shell_command('rm', *paths)}",
         )

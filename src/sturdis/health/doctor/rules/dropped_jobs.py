@@ -68,9 +68,11 @@ def _diagnose_ignored_jobs(
             id="jobs.ignored",
             severity=Severity.MINOR,
             what="new jobs are ignored because finished jobs have the same jobId",
-            seen=f"{queue.name}: {len(ignored)} of the last {pluralize(len(adds), 'add')} used the jobId "
+            seen=f"{queue.name}: {len(ignored)} of the last "
+            f"{pluralize(len(adds), 'add')} used the jobId "
             f"of a finished job: {format_ids(blocking_ids)}",
-            why="As long as a completed or failed job with that jobId is stored, add() reports success "
+            why="As long as a completed or failed job with that jobId is stored, "
+            "add() reports success "
             "but adds nothing.",
             do=join_steps(
                 f"if these jobs should run again, remove the finished ones:\n  {remove}",
@@ -87,7 +89,8 @@ def _diagnose_ignored_jobs(
         )
     elif duplicates:
         yield (
-            f"{queue.name}: {len(duplicates)} of the last {pluralize(len(adds), 'add')} had no effect, "
+            f"{queue.name}: {len(duplicates)} of the last "
+            f"{pluralize(len(adds), 'add')} had no effect, "
             "because a job with that jobId already existed. The new data and delay were ignored: "
             f"{format_ids({event.job for event in duplicates})}"
         )
@@ -114,9 +117,11 @@ def _report_unaccounted_jobs(
     )
     if missing > 0 and finished and all(job.has_custom_id and job.is_kept for job in finished):
         yield join_steps(
-            f"{queue.name}: {missing:,} of {pluralize(queue.after.counter, 'add')} left no job. The "
+            f"{queue.name}: {missing:,} of {pluralize(queue.after.counter, 'add')} left no job. "
+            "The "
             "jobs were removed, or they were ignored because a finished job has the same jobId "
-            f"({format_ids(job.id for job in finished)}). Such a job runs again only if its ID is free",
+            f"({format_ids(job.id for job in finished)}). "
+            "Such a job runs again only if its ID is free",
             _format_free_ids_advice(queue, commands),
             AUTO_REMOVAL_ADVICE,
         )

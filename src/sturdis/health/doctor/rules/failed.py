@@ -92,14 +92,16 @@ def _has_unknown_outcomes(queue: QueueSamples) -> bool:
 
 def _format_unknown_outcomes(queues: Sequence[QueueSamples]) -> str:
     note = (
-        f"{OUTCOMES_UNKNOWN_MESSAGE} {format_ids(queue.name for queue in queues)}. There is no event stream, and "
+        f"{OUTCOMES_UNKNOWN_MESSAGE} {format_ids(queue.name for queue in queues)}. "
+        "There is no event stream, and "
         "failed jobs may have been removed, for example by removeOnFail"
     )
     if samples := [queue.published for queue in queues if queue.published]:
         failed = sum(len(sample.failures) for sample in samples)
         completed = sum(sample.completed for sample in samples)
         note += (
-            f". During a {format_duration(samples[0].seconds)} sample, {pluralize(completed, 'job')} "
+            f". During a {format_duration(samples[0].seconds)} sample, "
+            f"{pluralize(completed, 'job')} "
             f"completed and {failed:,} failed"
         )
     return f"{note}. Check the logs of your workers or producers for earlier failures"

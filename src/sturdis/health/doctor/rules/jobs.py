@@ -340,7 +340,8 @@ def _diagnose_flush(activity: ServerActivity, commands: Commands) -> Iterator[Di
         severity=Severity.SERIOUS,
         what="a client emptied a database",
         seen=evidence,
-        why="A flush deletes all jobs and schedulers. The server does not record when it happened, or "
+        why="A flush deletes all jobs and schedulers. "
+        "The server does not record when it happened, or "
         "in which database. The reset() or clear() method of a cache library often does this. So "
         "does a restore with --replace, in which case nothing is wrong.",
         do=join_steps(
@@ -370,8 +371,10 @@ def _diagnose_id_counter(queue: QueueSamples, commands: Commands) -> Iterator[Di
         id="ids.behind",
         severity=Severity.CRITICAL,
         what="new jobs will overwrite existing jobs",
-        seen=f"{queue.name}: the ID counter is at {queue.after.counter}, but a job has the ID {highest}",
-        why="The counter will assign IDs that are already in use, and each new job will replace the "
+        seen=f"{queue.name}: the ID counter is at {queue.after.counter}, "
+        f"but a job has the ID {highest}",
+        why="The counter will assign IDs that are already in use, "
+        "and each new job will replace the "
         f"data of an existing job.\n{format_possible_causes(causes)}",
         do=f"advance the counter:\n  {advance}",
         kind=ProblemKind.COUNTER_BEHIND.value,
@@ -392,8 +395,10 @@ def _diagnose_list_entries(
             id="jobs.missing",
             severity=Severity.SERIOUS,
             what="queued jobs have no data",
-            seen=f"{queue.name}: {pluralize(len(ids), 'ID has', 'IDs have')} no job hash: {format_ids(ids)}",
-            why=f"A worker that picks up such a job cannot finish it.\n{format_possible_causes(causes)}",
+            seen=f"{queue.name}: {pluralize(len(ids), 'ID has', 'IDs have')} no job hash: "
+            f"{format_ids(ids)}",
+            why="A worker that picks up such a job cannot finish "
+            f"it.\n{format_possible_causes(causes)}",
             do=fix,
             kind=ProblemKind.JOB_MISSING.value,
         )
@@ -403,7 +408,8 @@ def _diagnose_list_entries(
             id="jobs.twice",
             severity=Severity.SERIOUS,
             what="jobs are listed twice",
-            seen=f"{queue.name}: {pluralize(len(ids), 'ID is', 'IDs are')} in the waiting or active list "
+            seen=f"{queue.name}: {pluralize(len(ids), 'ID is', 'IDs are')} in the "
+            "waiting or active list "
             f"more than once: {format_ids(ids)}",
             why=f"Such a job runs twice.\n{format_possible_causes(causes)}",
             do=fix,
@@ -419,7 +425,8 @@ def _diagnose_legacy_repeatables(queue: QueueSamples) -> Iterator[Diagnosis]:
         id="repeat.legacy",
         severity=Severity.MINOR,
         what="repeatable jobs use the format of an older BullMQ version",
-        seen=f"{queue.name}: {pluralize(len(queue.after.legacy), 'repeatable job')}, such as {examples}",
+        seen=f"{queue.name}: {pluralize(len(queue.after.legacy), 'repeatable job')}, "
+        f"such as {examples}",
         why='BullMQ 6 rejects them with "Legacy repeatable job metadata is not supported".',
         do="before you upgrade to BullMQ 6, use BullMQ 5.16 or later to call "
         "queue.upsertJobScheduler() for each of them, and then queue.removeRepeatableByKey()",

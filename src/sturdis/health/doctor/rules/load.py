@@ -231,7 +231,8 @@ def _diagnose_limiter_load(
         severity=Severity.SERIOUS,
         what="a rate limiter is causing high server load",
         seen=evidence,
-        why="This limiter does not pause the workers. They pick up every waiting job as fast as they "
+        why="This limiter does not pause the workers. "
+        "They pick up every waiting job as fast as they "
         "can, only to delay it, and every worker is notified of each delayed job.",
         do="add jobs in smaller batches, or upgrade to BullMQ 3 or later, where rate-limited jobs "
         "stay in the waiting state\n"
@@ -283,8 +284,10 @@ def _diagnose_busy_polling(
         id="load.polling",
         severity=Severity.SERIOUS if compute_cpu_share(load) >= BUSY_CPU_SHARE else Severity.MINOR,
         what="workers are polling for jobs in a tight loop",
-        seen=f"{rate:.0f} requests per second found no job, and the server used {compute_cpu_share(load):.0%} "
-        f"of a CPU core. The workers of {format_ids(map(str, polling_queues)) or 'at least one queue'} wait "
+        seen=f"{rate:.0f} requests per second found no job, "
+        f"and the server used {compute_cpu_share(load):.0%} "
+        "of a CPU core. The workers of "
+        f"{format_ids(map(str, polling_queues)) or 'at least one queue'} wait "
         "less than a second between requests",
         why="An idle worker normally polls every 5s, because a new job wakes it immediately.\n"
         f"{format_possible_causes(causes)}",
@@ -339,7 +342,8 @@ def _diagnose_expensive_command(
     elif longest_queue:
         queue = longest_queue.queue
         evidence += (
-            f". The calls are probably for {queue}, which has {_count_affected_jobs(feature, longest_queue):,} jobs to "
+            f". The calls are probably for {queue}, "
+            f"which has {_count_affected_jobs(feature, longest_queue):,} jobs to "
             "search"
         )
     return _build_diagnosis(
@@ -426,7 +430,8 @@ def _diagnose_blocking_commands(
         evidence = (
             f"{f'{queue}: ' if queue else ''}{pluralize(len(entries), 'slow command')}, most "
             f"recently {format_duration(entries[0].age)} ago. The slowest was "
-            f"{make_printable(worst.command.upper())} from {make_printable(worst.host) or 'a script'}, "
+            f"{make_printable(worst.command.upper())} from "
+            f"{make_printable(worst.host) or 'a script'}, "
             f"which took {worst.seconds:.1f}s"
         )
         diagnosis = _build_diagnosis(
@@ -470,7 +475,10 @@ def _describe_normal_load(
             )
         elif added:
             name = max(added_by_queue, key=added_by_queue.__getitem__)
-            yield f"{evidence}. {added_by_queue[name] / added:.0%} of the new jobs were added to {name}"
+            yield (
+                f"{evidence}. {added_by_queue[name] / added:.0%} of the new "
+                f"jobs were added to {name}"
+            )
         elif busy_queues := [
             queue.name for queue in activity.visible_queues if queue.after.counts.get("active")
         ]:
@@ -492,7 +500,8 @@ def _format_idle_note(commands: float, reads: float, activity: ServerActivity) -
         polling_queues := _find_fast_polling_queues(activity)
     ):
         return (
-            f"{evidence}. The workers of {format_ids(map(str, polling_queues))} poll {reads:.0f} times per "
+            f"{evidence}. The workers of {format_ids(map(str, polling_queues))} poll "
+            f"{reads:.0f} times per "
             "second.\n"
             "Set their drainDelay to 5 or more (the unit is seconds). This does not delay jobs, "
             "because a new job wakes a worker immediately"

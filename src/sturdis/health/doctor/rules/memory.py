@@ -203,7 +203,10 @@ def _suggest_growth_limits(share: MemoryShare, activity: ServerActivity) -> Iter
         if any(queue.queue == share.queue and queue.after.is_bull for queue in queues):
             yield f"{purpose}, set `{RETENTION_OPTIONS[share.kind]}: {limit}` in the job options"
         else:
-            yield f"{purpose}, set `{RETENTION_OPTIONS[share.kind]}: {{count: {limit}}}` in the worker options"
+            yield (
+                f"{purpose}, set `{RETENTION_OPTIONS[share.kind]}: {{count: "
+                f"{limit}}}` in the worker options"
+            )
     elif share.kind == "events" and detect_common_client(activity.script_clients) == "python":
         yield f"{purpose}, return smaller results from jobs, or call queue.trimEvents({limit})"
     elif share.kind == "events":

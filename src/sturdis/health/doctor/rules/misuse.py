@@ -77,7 +77,8 @@ def _find_option_mistakes(job: SampledJob, *, is_of_bull: bool) -> Iterator[str]
             yield f"has the {name} option, which has no effect on a job. Pass it to {owner} instead"
         elif suggestion := _suggest_option(name):
             yield (
-                f"has an unknown option, {make_printable(name)}, which is ignored. You may have meant "
+                f"has an unknown option, {make_printable(name)}, "
+                "which is ignored. You may have meant "
                 f"{suggestion}"
             )
     if "backoff" in job.options and job.error and not (job.may_retry or job.has_lock_error):
@@ -107,7 +108,8 @@ def _report_swallowed_errors(queue: QueueSamples, history: RecentQueueHistory) -
     if jobs := [event.job for event in completed if event.returns_error]:
         yield (
             f"{queue.name}: {len(jobs)} of the last {pluralize(len(completed), 'completed job')} "
-            f"returned a value that looks like an error ({format_ids(set(jobs))}). A job fails and is "
+            f"returned a value that looks like an error ({format_ids(set(jobs))}). "
+            "A job fails and is "
             "retried only if the processor throws"
         )
 

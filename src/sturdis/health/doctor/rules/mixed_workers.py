@@ -26,14 +26,16 @@ def report_outdated_workers(queue: QueueSamples, activity: ServerActivity) -> It
         )
     elif stale_workers := _find_stale_workers(workers):
         suffix = (
-            f" ({len(stale_workers) - 1} more for at least {format_duration(stale_workers[-1].age or 0)})"
+            f" ({len(stale_workers) - 1} more for at least "
+            f"{format_duration(stale_workers[-1].age or 0)})"
             if stale_workers[1:]
             else ""
         )
         yield (
             f"{queue.name}: the worker at {stale_workers[0].address} has been connected for "
             f"{format_duration(stale_workers[0].age or 0)}{suffix}, and the others for at most "
-            f"{format_duration(workers[len(stale_workers)].age or 0)}. If it is left over from an earlier "
+            f"{format_duration(workers[len(stale_workers)].age or 0)}. "
+            "If it is left over from an earlier "
             "deployment, it still takes a share of the jobs"
         )
 
@@ -54,7 +56,8 @@ def report_duplicate_workers(
         suffix = f" and {pluralize(len(pairs) - 1, 'other queue')}" if len(pairs) > 1 else ""
         yield (
             f"{name}{suffix}: two workers on one host share the jobs. One has been connected for "
-            f"{format_duration(old.age or 0)} ({old.address}), and the other for {format_duration(new.age or 0)}. "
+            f"{format_duration(old.age or 0)} ({old.address}), "
+            f"and the other for {format_duration(new.age or 0)}. "
             "If jobs complete without reaching your code, stop the worker that should not be "
             "running"
         )

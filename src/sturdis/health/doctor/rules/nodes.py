@@ -137,7 +137,8 @@ def _build_hung_diagnosis(
 ) -> Diagnosis:
     names = format_ids(queue.name for queue in queues)
     evidence = (
-        f"jobs in {names} were being processed until {node} stopped responding {format_duration(down_seconds)} "
+        f"jobs in {names} were being processed until {node} stopped responding "
+        f"{format_duration(down_seconds)} "
         "ago. No worker is waiting for jobs or checking for stalled jobs now"
     )
     severity = Severity.CRITICAL
@@ -178,7 +179,8 @@ def _diagnose_unresponsive_node(deployment: DeploymentFacts, node: Manifest) -> 
             id="node.kubelet",
             severity=Severity.SERIOUS,
             what=f"node {name} has stopped reporting, but pod {pod} on it still responds",
-            seen=f"{describe_node_outage(deployment, node)}. The pod responds through the API server",
+            seen=f"{describe_node_outage(deployment, node)}. "
+            "The pod responds through the API server",
             why=(
                 "The machine is running, but its kubelet is down or cannot reach the API server. "
                 "If the pod exits, it will not be restarted. The Service may also have stopped "
@@ -202,7 +204,8 @@ def _diagnose_unresponsive_node(deployment: DeploymentFacts, node: Manifest) -> 
     if deployment.state.pod and deployment.state.pod["metadata"].get("deletionTimestamp"):
         why = (
             "Kubernetes has evicted the pod, but does not replace it automatically. Longhorn "
-            f"replaces it within a minute if its {longhorn.POLICY_SETTING_NAME} setting allows that."
+            "replaces it within a minute if its "
+            f"{longhorn.POLICY_SETTING_NAME} setting allows that."
         )
     return Diagnosis(
         id="node.silent",
@@ -210,7 +213,8 @@ def _diagnose_unresponsive_node(deployment: DeploymentFacts, node: Manifest) -> 
         what=what,
         seen=evidence,
         why=f"{why} {SPLIT_BRAIN_WARNING}",
-        do=f"{CHECK_POWER_ADVICE}\nOnly if it is powered off, move the pod to another node:\n  {move_command}\n"
+        do=f"{CHECK_POWER_ADVICE}\nOnly if it is powered off, "
+        f"move the pod to another node:\n  {move_command}\n"
         "If the machine is running, fix its network instead. The pod then continues on that node",
     )
 
@@ -237,9 +241,11 @@ def _diagnose_unreachable_node(deployment: DeploymentFacts, name: str) -> Diagno
         id="node.unreachable",
         severity=Severity.SERIOUS,
         what=f"node {name} is not responding, so pod {_pod_name(deployment)} cannot be checked",
-        seen=f"the API server responds, but cannot reach the node's kubelet: {deployment.kubelet_error}",
+        seen="the API server responds, but cannot reach the node's kubelet: "
+        f"{deployment.kubelet_error}",
         why=format_possible_causes(causes),
-        do=f"{CHECK_POWER_ADVICE}\nCheck again in a minute. If the node has stopped reporting by then, "
+        do=f"{CHECK_POWER_ADVICE}\nCheck again in a minute. "
+        "If the node has stopped reporting by then, "
         f"this shows how to move the pod:\n  {deployment.commands.sturdis('doctor')}\n"
         "If the node is still reporting, allow traffic from the API server to its kubelet "
         "(port 10250)",
@@ -283,7 +289,10 @@ def describe_node_outage(deployment: DeploymentFacts, node: Manifest) -> str:
     last = condition.get("lastHeartbeatTime", "never")
     message = condition.get("message", "")
     reason = f": {message.removesuffix('.')}" if message else ""
-    return f"not ready for {format_duration(seconds)} (since {transition_time}){reason}. Last heartbeat: {last}"
+    return (
+        f"not ready for {format_duration(seconds)} (since {transition_time}){reason}. "
+        f"Last heartbeat: {last}"
+    )
 
 
 def describe_stuck_pod(deployment: DeploymentFacts) -> str:
@@ -315,7 +324,10 @@ def describe_volume_attachment(deployment: DeploymentFacts) -> str:
 OUT_OF_SERVICE_TAINT = {"key": OUT_OF_SERVICE_KEY, "value": "nodeshutdown", "effect": "NoExecute"}
 """The taint that the Kubernetes docs specify for a non-graceful node shutdown."""
 
-TAINT_ARGUMENT = f"{OUT_OF_SERVICE_TAINT['key']}={OUT_OF_SERVICE_TAINT['value']}:{OUT_OF_SERVICE_TAINT['effect']}"
+TAINT_ARGUMENT = (
+    f"{OUT_OF_SERVICE_TAINT['key']}={OUT_OF_SERVICE_TAINT['value']}:"
+    f"{OUT_OF_SERVICE_TAINT['effect']}"
+)
 
 
 @dataclass(frozen=True)
@@ -473,7 +485,10 @@ def _format_volume_warning(name: str, deployment: DeploymentFacts) -> str:
     pod_node = (pod or {"spec": {}})["spec"].get("nodeName") or "no node"
     attachments = deployment.attached if isinstance(deployment.attached, Sequence) else ()
     if is_attached(attachments, name):
-        return f"pod {_pod_name(deployment)} is on {pod_node}, but its volume is still attached to {name}"
+        return (
+            f"pod {_pod_name(deployment)} is on {pod_node}, "
+            f"but its volume is still attached to {name}"
+        )
     taint = deployment.commands.kubectl("taint", "nodes", name, TAINT_ARGUMENT, namespace="")
     raise ClusterError(
         "cluster.node",

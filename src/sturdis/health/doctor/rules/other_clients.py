@@ -67,7 +67,8 @@ def _diagnose_connection_churn(activity: ServerActivity, commands: Commands) -> 
         severity=Severity.MINOR,
         what="clients reconnect constantly",
         seen=f"{reconnects:,} connections were closed and reopened in {activity.seconds:.1f}s",
-        why=f"Each connection costs a handshake, which is expensive with TLS.\n{format_possible_causes(causes)}",
+        why="Each connection costs a handshake, "
+        f"which is expensive with TLS.\n{format_possible_causes(causes)}",
         do=join_steps(
             f"find the new connections, which have age=0:\n  {commands.redis('client', 'list')}",
             REUSE_QUEUE_ADVICE,
@@ -99,7 +100,8 @@ def _diagnose_connection_leak(clients: Sequence[ClientConnection]) -> Iterator[D
             id="clients.leak",
             severity=Severity.MINOR,
             what="one host holds many idle connections",
-            seen=f"{count:,} of {len(clients):,} connections are from {host}, have no name, and have "
+            seen=f"{count:,} of {len(clients):,} connections are from {host}, "
+            "have no name, and have "
             f"been idle for at least {MIN_IDLE_SECONDS}s",
             why="BullMQ uses one connection for a Queue and two for a Worker. If the number keeps "
             "growing, an application creates a Queue for each request and never closes it.",

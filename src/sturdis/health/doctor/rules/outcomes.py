@@ -317,7 +317,10 @@ def _diagnose_stalls(
     evidence = f"{queue.name}: " + join_sentences(
         f"{pluralize(len(stalls), 'recent job')} stalled"
         + (f", and {len(failed):,} failed as a result" if failed else ""),
-        f"the latest stall was {format_duration(newest)} ago, and {describe_later_completions(history, newest)}",
+        (
+            f"the latest stall was {format_duration(newest)} ago, "
+            f"and {describe_later_completions(history, newest)}"
+        ),
     )
     lead = (
         min((worker.age or 0 for worker in workers), default=-HOUR)
@@ -562,7 +565,8 @@ def _diagnose_repeated_retries(
         return
     evidence = (
         f"{queue.name}: {len(jobs)} of {pluralize(len(history.pending), 'sampled unfinished job')} "
-        f"failed at least once. Job {make_printable(worst.id)} failed {pluralize(worst.attempts, 'time')}"
+        f"failed at least once. Job {make_printable(worst.id)} failed "
+        f"{pluralize(worst.attempts, 'time')}"
     )
     if worst.due is not None and worst.due > 0:
         evidence += f", and its next attempt is in {format_duration(worst.due)}"
@@ -572,7 +576,8 @@ def _diagnose_repeated_retries(
         severity=Severity.SERIOUS if all_fail else Severity.MINOR,
         what="jobs keep failing and being retried",
         seen=f"{evidence}: {make_printable(worst.error)}",
-        why="Until a job has used all its attempts, it counts as delayed or waiting, not as failed. An "
+        why="Until a job has used all its attempts, "
+        "it counts as delayed or waiting, not as failed. An "
         "exponential backoff doubles the delay after each attempt.",
         do=join_steps(
             f"inspect the job, and fix the cause of its error:\n  {show}",
@@ -599,7 +604,8 @@ def _diagnose_requeue_loop(
             return
         first = next(event.age for event in fetch_events if event.job == job)
         evidence = (
-            f"{queue.name}: job {make_printable(job)} was picked up and moved back to the queue {times} "
+            f"{queue.name}: job {make_printable(job)} was picked up and moved back "
+            f"to the queue {times} "
             f"times in {format_duration(first)}"
         )
         if queue.after.waiting <= 1 or any(

@@ -171,10 +171,13 @@ def _diagnose_oom_kill(deployment: DeploymentFacts, status: Manifest) -> Iterato
         id="memory.killed",
         severity=Severity.SERIOUS,
         what=f"container {name} was killed because it ran out of memory",
-        seen=f"OOMKilled at {last['finishedAt']} ({pluralize(status.get('restartCount', 0), 'restart')} "
+        seen=f"OOMKilled at {last['finishedAt']} "
+        f"({pluralize(status.get('restartCount', 0), 'restart')} "
         f"so far). {_describe_memory_limits(deployment, name)}",
-        why=f"{OOM_KILL_MESSAGE} Writes that had not reached the disk were lost. This is likely to happen again.",
-        do="increase memory.limit in sturdis.yaml, and leave memory.maxmemory unset. Then apply the "
+        why=f"{OOM_KILL_MESSAGE} Writes that had not reached the disk were lost. "
+        "This is likely to happen again.",
+        do="increase memory.limit in sturdis.yaml, "
+        "and leave memory.maxmemory unset. Then apply the "
         f"change:\n  {deployment.commands.sturdis('apply')}",
     )
 
@@ -208,7 +211,8 @@ def _diagnose_probe_kills(deployment: DeploymentFacts, status: Manifest) -> Iter
             severity=Severity.SERIOUS,
             what=f"container {name} was killed by its liveness probe",
             seen=_summarize_kills(kills),
-            why="The server did not respond to the probe for 30s. Jobs that were interrupted will run "
+            why="The server did not respond to the probe for 30s. "
+            "Jobs that were interrupted will run "
             f"again. {format_possible_causes(causes)}",
             do=f"look for slow commands:\n  {redis('slowlog', 'get', '5')}\n"
             f"Check for delayed or failed disk writes:\n  {redis('info', 'persistence')}",
@@ -224,9 +228,11 @@ def _diagnose_probe_kills(deployment: DeploymentFacts, status: Manifest) -> Iter
             what=f"container {name} was killed by its startup probe",
             seen=_summarize_kills(kills)
             + (f". The startup time limit is {budget}" if budget else ""),
-            why="The server keeps restarting, because its data takes longer to load than the startup "
+            why="The server keeps restarting, "
+            "because its data takes longer to load than the startup "
             "probe allows. That time limit is calculated from maxmemory.",
-            do="increase memory.limit in sturdis.yaml, which also extends the time limit. Then apply "
+            do="increase memory.limit in sturdis.yaml, "
+            "which also extends the time limit. Then apply "
             f"the change:\n  {deployment.commands.sturdis('apply')}\n"
             "For an immediate workaround, increase the startupProbe's failureThreshold:\n"
             f"  {deployment.commands.kubectl('edit', 'statefulset')}",

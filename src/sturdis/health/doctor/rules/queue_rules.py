@@ -78,7 +78,8 @@ def apply_queue_rules(
                 "%s on %s: not reported, because a per-queue rule allows it", finding.id, queue.name
             )
             yield (
-                f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting, which the queue's "
+                f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting, "
+                "which the queue's "
                 "--expect rule allows"
             )
         else:
@@ -133,11 +134,15 @@ def _append_rule_hint(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
     if finding.id == "workers.none" and queue.expected.workers == "always":
         on_demand = format_expect_option(queue.queue, "workers=on-demand")
         if queue.history is not None and queue.history.last_activity_age is not None:
-            hint = f"If the workers of {make_printable(queue.queue.name)} start on demand, pass {on_demand}"
+            hint = (
+                f"If the workers of {make_printable(queue.queue.name)} start on demand, "
+                f"pass {on_demand}"
+            )
         else:
             no_workers = format_expect_option(queue.queue, "workers=none")
             hint = (
-                f"If {make_printable(queue.queue.name)} is not meant to have workers, pass {no_workers} (or "
+                f"If {make_printable(queue.queue.name)} is not meant to have workers, "
+                f"pass {no_workers} (or "
                 f"{on_demand} if they start on demand)"
             )
     elif finding.id in DELAY_ONLY_IDS and queue.expected.max_wait is None:
@@ -164,7 +169,8 @@ def _diagnose_long_wait(
         id="queue.backlog",
         severity=Severity.SERIOUS,
         what="jobs are waiting longer than expected",
-        seen=f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting, the oldest for {format_duration(wait)}. "
+        seen=f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting, "
+        f"the oldest for {format_duration(wait)}. "
         f"The queue's rule allows {format_duration(max_wait)}",
         why=format_possible_causes(
             (
@@ -172,7 +178,8 @@ def _diagnose_long_wait(
                 "a rate limit or concurrency limit is holding jobs back",
             )
         ),
-        do=f"check the queue's workers and limits:\n  {queue_command(commands, 'show', queue.queue)}",
+        do="check the queue's workers and limits:\n  "
+        f"{queue_command(commands, 'show', queue.queue)}",
         since=age_to_timestamp(activity, wait - max_wait),
     )
 
@@ -185,7 +192,8 @@ def diagnose_any_failure(
         id="jobs.failed",
         severity=Severity.SERIOUS,
         what="a job failed after all attempts",
-        seen=f"{queue.name}: {pluralize(jobs, 'job')} failed, most recently {format_duration(age)} ago",
+        seen=f"{queue.name}: {pluralize(jobs, 'job')} failed, "
+        f"most recently {format_duration(age)} ago",
         why="The queue's rule does not allow any failed jobs. A job that has used all its attempts "
         "is not retried automatically.",
         do=format_failure_advice(queue, commands),
@@ -222,8 +230,10 @@ def _check_run_intervals(
             )
         elif not is_exact:
             yield (
-                f"{queue.name}: could not check whether a {describe_job(name)} completed in the last "
-                f"{format_duration(interval)}. The queue's events and retained jobs do not have enough "
+                f"{queue.name}: could not check whether a {describe_job(name)} "
+                "completed in the last "
+                f"{format_duration(interval)}. "
+                "The queue's events and retained jobs do not have enough "
                 "information"
             )
 
@@ -284,10 +294,12 @@ def diagnose_missed_run(
         id="jobs.absent",
         severity=Severity.SERIOUS,
         what="a job has not run as often as expected",
-        seen=f"{queue.name}: no {describe_job(name)} has completed for {format_duration(silence)}. The queue's "
+        seen=f"{queue.name}: no {describe_job(name)} has completed for "
+        f"{format_duration(silence)}. The queue's "
         f"rule expects a run every {format_duration(queue.expected.runs_every[name])}",
         why=format_possible_causes(causes),
-        do=f"check the queue's schedulers and jobs:\n  {queue_command(commands, 'show', queue.queue)}",
+        do="check the queue's schedulers and jobs:\n  "
+        f"{queue_command(commands, 'show', queue.queue)}",
         since=began,
         subjects=(describe_job(name),),
     )

@@ -43,7 +43,8 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         severity=Severity.SERIOUS,
         what="Redis started empty, and may have lost its jobs and schedulers",
         seen=f"the server started {format_duration(uptime)} ago. Workers of "
-        f"{format_ids(map(str, activity.queues_with_workers))} connected right after that, and have been idle "
+        f"{format_ids(map(str, activity.queues_with_workers))} connected right after that, "
+        "and have been idle "
         "ever since. No job has been added",
         why=f"Workers reconnect without an error after a restart, even if all data is gone.\n"
         f"{format_possible_causes(causes)}",
@@ -77,7 +78,8 @@ def iter_restart_notes(activity: ServerActivity, commands: Commands) -> Iterator
             )
     elif 0 < uptime < HOUR and _has_older_data(activity):
         yield (
-            f"Redis restarted {format_duration(uptime)} ago. If that was not planned, check its log for "
+            f"Redis restarted {format_duration(uptime)} ago. "
+            "If that was not planned, check its log for "
             f"crashes:\n  {commands.sturdis('doctor', '--logs', 'redis.log')}"
         )
 
@@ -114,7 +116,8 @@ def _format_unused_note(activity: ServerActivity) -> str:
     if any(replies.get_error_count(activity.after, code) for code in WRITE_ERROR_CODES):
         causes.insert(0, "the server has refused writes")
     return (
-        f"workers are waiting on {format_ids(map(str, activity.never_used_queues))}, but no job was "
+        f"workers are waiting on {format_ids(map(str, activity.never_used_queues))}, "
+        "but no job was "
         f"ever added to this server.\n{format_possible_causes(causes)}"
     )
 

@@ -159,7 +159,10 @@ def _iter_slow_disk_evidence(activity: ServerActivity) -> Iterator[str]:
     if len(activity.disk_samples) >= MIN_DISK_SAMPLES and (
         100 * activity.fsync_sample_count >= SLOW_DISK_PERCENT * len(activity.disk_samples)
     ):
-        yield f"an fsync was running in {activity.fsync_sample_count} of {len(activity.disk_samples)} samples"
+        yield (
+            f"an fsync was running in {activity.fsync_sample_count} of "
+            f"{len(activity.disk_samples)} samples"
+        )
     for event in DISK_LATENCY_EVENTS:
         latency = activity.latencies.get(event)
         if (
@@ -265,7 +268,8 @@ def _diagnose_changed_password(deployment: DeploymentFacts) -> Iterator[Diagnosi
         id="password.changed",
         severity=SERIOUS,
         what="passwords were changed while the server was running",
-        seen=f"the server does not accept the Secret's current value of {', '.join(sorted(stale_keys))}. "
+        seen="the server does not accept the Secret's current value of "
+        f"{', '.join(sorted(stale_keys))}. "
         f"The server started at {started_at}",
         why="The server keeps using the passwords it started with. Clients, the exporter and "
         "Sturdis get WRONGPASS errors if they read the new passwords from the Secret.",
@@ -420,7 +424,8 @@ def collect_cache_notes(facts: ServerFacts) -> tuple[str, ...]:
     verify = facts.commands.sturdis("verify")
     return (
         (
-            f"{NO_QUEUE_MESSAGE}, and it is configured to evict keys like a cache. To see which settings "
+            f"{NO_QUEUE_MESSAGE}, and it is configured to evict keys like a cache. "
+            "To see which settings "
             f"BullMQ needs, run:\n  {verify}"
         ),
     )

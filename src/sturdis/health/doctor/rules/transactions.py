@@ -120,7 +120,8 @@ def _diagnose_undone_restore(
     jobs = sum(sum(queue.after.counts.values()) for queue in queues)
     names = format_list([queue.queue.base for queue in queues], MAX_NAMES_SHOWN)
     evidence = (
-        f"database {db} has {pluralize(jobs, 'restored job')} from {names}, but no client uses that "
+        f"database {db} has {pluralize(jobs, 'restored job')} from {names}, "
+        "but no client uses that "
         "database"
     )
     is_certain = "swapdb" in _get_skipped_names(activity)
@@ -135,7 +136,8 @@ def _diagnose_undone_restore(
         if is_certain
         else "a restart may have undone a restore",
         seen=evidence,
-        why=f"Sturdis 0.1 used a transaction to swap restored keys into place. {CAUSE_MESSAGE} The restored "
+        why="Sturdis 0.1 used a transaction to swap restored keys into place. "
+        f"{CAUSE_MESSAGE} The restored "
         "keys then stay in a spare database, and the keys that they replaced come back.",
         do="first rewrite the append-only file, so that the next start loads the current data:\n"
         f"  {commands.redis('bgrewriteaof')}\n"
@@ -199,7 +201,8 @@ def _diagnose_skipped_writes(activity: ServerActivity, commands: Commands) -> Di
     if names := sorted(_get_skipped_names(activity)):
         what = "the server skipped writes in its append-only file at startup"
         evidence = (
-            f"ACL LOG shows that the default user was denied access to {format_list(names, MAX_NAMES_SHOWN)} "
+            "ACL LOG shows that the default user was denied access to "
+            f"{format_list(names, MAX_NAMES_SHOWN)} "
             "while the file was loading"
         )
     else:
@@ -249,9 +252,11 @@ def _diagnose_restart_risk(activity: ServerActivity, commands: Commands) -> Diag
         id="aof.skipped",
         severity=Severity.CRITICAL,
         what="do not restart: the server would skip writes in its append-only file",
-        seen=f"the default user is not allowed to run {format_list(activity.denied_to_default, MAX_NAMES_SHOWN)} on "
+        seen="the default user is not allowed to run "
+        f"{format_list(activity.denied_to_default, MAX_NAMES_SHOWN)} on "
         "the queues' keys",
-        why=f"{CAUSE_MESSAGE} Nearly all writes by BullMQ and `{sturdis()} queues` are stored in the file as "
+        why=f"{CAUSE_MESSAGE} Nearly all writes by BullMQ and `{sturdis()} queues` are "
+        "stored in the file as "
         "transactions, so a restart would lose their changes since the last rewrite.",
         do="rewrite the append-only file to save the current data:\n"
         f"  {commands.redis('bgrewriteaof')}\n"

@@ -112,7 +112,8 @@ def diagnose_backlog(
         return None
     cause, advice = _explain_bottleneck(queue, activity, throughput)
     evidence = (
-        f"{queue.name}: {format_jobs_with_verb(waiting)} waiting. In the last {format_duration(throughput.seconds)}, "
+        f"{queue.name}: {format_jobs_with_verb(waiting)} waiting. "
+        f"In the last {format_duration(throughput.seconds)}, "
         f"jobs arrived at {_format_rate(throughput.arriving)} and were picked up at "
         f"{_format_rate(throughput.fetched)}"
     )
@@ -287,7 +288,10 @@ def _format_memory_forecast(queue: QueueSamples, activity: ServerActivity, growt
     free_bytes = activity.get_info_number("maxmemory") - get_effective_memory_usage(activity.after)
     if free_bytes <= 0 or not (size and jobs) or growth <= 0:
         return ""
-    return f". At this rate, the server will reach maxmemory in {format_duration(free_bytes * jobs / size / growth)}"
+    return (
+        ". At this rate, the server will reach maxmemory in "
+        f"{format_duration(free_bytes * jobs / size / growth)}"
+    )
 
 
 # A job is starved once it has waited `MIN_STARVED_SECONDS`, and `STARVATION_FACTOR` times the
@@ -327,7 +331,8 @@ def diagnose_starved_jobs(
         severity=Severity.SERIOUS,
         what="prioritized jobs are being starved by newer jobs",
         seen=f"{queue.name}: {pluralize(count, 'prioritized job is', 'prioritized jobs are')} "
-        f"waiting. Job {make_printable(last.id)} has waited {format_duration(wait_seconds)}. Jobs that were "
+        f"waiting. Job {make_printable(last.id)} has waited {format_duration(wait_seconds)}. "
+        "Jobs that were "
         f"picked up recently waited only about {format_precise_duration(max(0, median(waits)))}",
         why="Jobs without a priority run before all prioritized jobs. Among prioritized jobs, "
         "lower numbers run first. A job is picked up only when no job with a higher priority "
@@ -360,7 +365,10 @@ def diagnose_long_running_jobs(
     durations = history.durations
     if len(durations) < MIN_DURATION_SAMPLES:
         if (oldest := max(ages.values(), default=0)) >= LONG_JOB_NOTE_SECONDS:
-            yield f"{queue.name}: the oldest active job has been running for {format_duration(oldest)}"
+            yield (
+                f"{queue.name}: the oldest active job has been running for "
+                f"{format_duration(oldest)}"
+            )
         return
     threshold = max(MIN_LONG_JOB_SECONDS, LONG_JOB_FACTOR * max(durations))
     if not (long_jobs := {job: age for job, age in ages.items() if age >= threshold}):
@@ -379,7 +387,8 @@ def diagnose_long_running_jobs(
         seen=f"{queue.name}: {len(long_jobs)} of "
         f"{pluralize(queue.after.counts.get('active', 0), 'active job')} ({format_ids(long_jobs)}) "
         f"{'has' if len(long_jobs) == 1 else 'have'} been running for up to "
-        f"{format_duration(max(long_jobs.values()))}. The last {len(durations)} completed jobs took at most "
+        f"{format_duration(max(long_jobs.values()))}. "
+        f"The last {len(durations)} completed jobs took at most "
         f"{format_precise_duration(max(durations))}",
         why="Jobs have no timeout by default. A job keeps its lock and its worker slot until the "
         "processor returns.\n"

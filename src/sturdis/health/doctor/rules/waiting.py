@@ -128,7 +128,8 @@ def _diagnose_paused_queue(
         severity=Severity.CRITICAL if (stuck_seconds or 0) >= LONG_WAIT_SECONDS else Severity.MINOR,
         what="jobs are waiting in a paused queue",
         seen=f"{queue.name}: {format_jobs_with_verb(queue.after.held)} waiting{oldest}",
-        why=f"{cause}. It stays paused until you resume it, even if the workers or the server restart.",
+        why=f"{cause}. It stays paused until you resume it, "
+        "even if the workers or the server restart.",
         do="if the pause is no longer needed, resume the queue:\n"
         f"  {queue_command(commands, 'resume', queue.queue)}"
         + ("" if paused_by else f"\n{PAUSE_ON_SHUTDOWN_WARNING}. {close_advice}"),
@@ -142,8 +143,10 @@ def _diagnose_memory_full(queue: QueueSamples, activity: ServerActivity) -> Diag
         id="workers.refused",
         severity=Severity.CRITICAL,
         what="workers cannot pick up jobs because memory is full",
-        seen=f"{workers.describe_stuck_queue(queue, activity)}. Memory in use: {memory.format_usage(activity)}",
-        why="Picking up a job requires a write, and Redis refuses writes when it reaches maxmemory.",
+        seen=f"{workers.describe_stuck_queue(queue, activity)}. Memory in use: "
+        f"{memory.format_usage(activity)}",
+        why="Picking up a job requires a write, "
+        "and Redis refuses writes when it reaches maxmemory.",
         do=FREE_MEMORY_FIRST_ADVICE,
         since=age_to_timestamp(activity, workers.get_stuck_seconds(queue)),
     )
@@ -174,7 +177,8 @@ def _diagnose_concurrency_limit(
     limit = queue.history.limits.concurrency if queue.history else 0
     active_seconds = queue.standstill.busy
     evidence = (
-        f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting because the queue has reached its "
+        f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting because the "
+        "queue has reached its "
         f"global concurrency limit of {limit}"
     )
     if active_seconds is not None:
@@ -228,7 +232,8 @@ def _diagnose_busy_workers(
     if times.busy is None:
         return None
     evidence = (
-        f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting while the workers are busy with "
+        f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting while the "
+        "workers are busy with "
         f"{pluralize(active, 'active job')}. The most recent active job was picked up "
         f"{format_duration(times.busy)} ago"
     )
@@ -245,7 +250,8 @@ def _diagnose_busy_workers(
     if times.busy < LONG_WAIT_SECONDS:
         return (
             f"{evidence}.\n"
-            f"{done_advice}If the active jobs should have finished by now, {hang_causes}. {FREE_SLOTS_HINT}"
+            f"{done_advice}If the active jobs should have finished by now, "
+            f"{hang_causes}. {FREE_SLOTS_HINT}"
         )
     return Diagnosis(
         id="workers.busy",
@@ -286,7 +292,8 @@ def _diagnose_rate_limit(
 ) -> Diagnosis | str:
     limits = queue.history.limits if queue.history else QueueLimits()
     evidence = (
-        f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting for the rate limit, which expires "
+        f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting for the rate limit, "
+        "which expires "
         f"in {format_duration(seconds)}"
     )
     why = "The queue has processed as many jobs as its limiter allows in the current time window."
@@ -310,7 +317,8 @@ def _diagnose_rate_limit(
         do="if this is not intended, clear the current limit:\n"
         f"  {clear_command}\n"
         "Then restart the workers that remain idle\n"
-        f"Your application sets the limit with {describe_rate_limit_source(queue)}, so change it there too",
+        f"Your application sets the limit with {describe_rate_limit_source(queue)}, "
+        "so change it there too",
         since=age_to_timestamp(activity, workers.get_stuck_seconds(queue)),
         now=True,
     )

@@ -143,7 +143,8 @@ def _diagnose_disconnected(
     )
     if queue.standstill.checked is not None and may_reconnect:
         return (
-            f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting. The server restarted "
+            f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting. "
+            "The server restarted "
             f"{uptime}s ago, and workers can take {MAX_RECONNECT_SECONDS}s to reconnect"
         )
     if is_ignored:
@@ -192,7 +193,8 @@ def _diagnose_missing_scheduler(queue: QueueSamples, activity: ServerActivity) -
         seen=join_sentences(
             describe_stuck_queue(queue, activity), "the queue has the delay stream of BullMQ 1"
         ),
-        why="In BullMQ 1, only a QueueScheduler promotes delayed, repeatable, rate-limited and retried "
+        why="In BullMQ 1, only a QueueScheduler promotes delayed, repeatable, "
+        "rate-limited and retried "
         "jobs, and recovers stalled jobs. Since BullMQ 2, workers do that themselves.",
         do="run `new QueueScheduler(name, {connection})` for the queue, or upgrade BullMQ",
     )
@@ -238,7 +240,8 @@ def _diagnose_missed_wakeup(
         what="producers and workers use different major versions",
         seen=evidence,
         why=why,
-        do="use the same major version of BullMQ in producers and workers. The waiting jobs are not "
+        do="use the same major version of BullMQ in producers and workers. "
+        "The waiting jobs are not "
         "affected",
     )
 
@@ -250,7 +253,8 @@ def _diagnose_key_prefix(evidence: str, library: ClientLibrary) -> Diagnosis:
         severity=Severity.CRITICAL,
         what="workers use the queue's name, but wait on different keys",
         seen=evidence,
-        why="The key that wakes this queue's workers is not empty, so a worker that read it would not "
+        why="The key that wakes this queue's workers is not empty, "
+        "so a worker that read it would not "
         f"be blocked. With {option}, a worker has the same name but uses other keys.",
         do=f"remove {option} from the workers' connection, and give workers and producers the "
         "same prefix option. The waiting jobs are not affected",
@@ -274,7 +278,8 @@ def _diagnose_slow_clock(
         id="workers.clock",
         severity=Severity.SERIOUS,
         what="delayed jobs are overdue, and a worker's clock seems to be behind",
-        seen=f"{evidence}. A worker's current check for stalled jobs is dated {format_duration(check_age)} ago",
+        seen=f"{evidence}. A worker's current check for stalled jobs is dated "
+        f"{format_duration(check_age)} ago",
         why="Workers use their own clock to decide whether a delayed job is due. Unless "
         "stalledInterval is that long, this worker's clock is behind the server's.",
         do="synchronize the clocks of your workers and the Redis server with NTP\n"
@@ -319,7 +324,8 @@ def _diagnose_missed_failover(
             "no worker checks for stalled jobs on this server",
             replica,
         ),
-        why="A failover ends a worker's blocking read, so that connection moves to the new master. The "
+        why="A failover ends a worker's blocking read, "
+        "so that connection moves to the new master. The "
         "worker's other connection stays open to the former master, which answers READONLY. If the "
         "workers' log has no such error, they are paused or suspended instead.",
         do=join_steps(
@@ -348,7 +354,10 @@ def _diagnose_silent_workers(queue: QueueSamples, activity: ServerActivity) -> D
         seen=join_sentences(
             describe_stuck_queue(queue, activity),
             _describe_connections(activity.get_workers(queue.queue)),
-            f"no worker has asked for a job or checked for stalled jobs for {format_duration(seconds)}",
+            (
+                "no worker has asked for a job or checked for stalled jobs for "
+                f"{format_duration(seconds)}"
+            ),
         ),
         why="The server has answered the workers' last read, and an idle worker would read again "
         f"immediately. {SILENT_FAILURE_MESSAGE}\n{format_possible_causes(causes)}",
@@ -429,7 +438,8 @@ def _diagnose_idle_workers(
             describe_stuck_queue(queue, activity),
             _describe_connections(workers) if workers else disconnected_note,
         ),
-        why=f"{SILENT_FAILURE_MESSAGE}\n{format_likely_cause(causes[0], causes[1:]) if is_unstarted else format_possible_causes(causes)}",
+        why=f"{SILENT_FAILURE_MESSAGE}\n"
+        f"{format_likely_cause(causes[0], causes[1:]) if is_unstarted else format_possible_causes(causes)}",
         do=join_steps(
             run_advice,
             f"otherwise, {restart}" if run_advice else restart,
@@ -485,7 +495,8 @@ def _diagnose_queue_mismatch(queue: QueueSamples, activity: ServerActivity) -> D
             "no worker is connected to this queue",
             f"workers are waiting on {location}, to which no job was ever added",
         ),
-        why="A worker only sees jobs with exactly the same database, prefix and queue name, including "
+        why="A worker only sees jobs with exactly the same database, "
+        "prefix and queue name, including "
         "case and braces.",
         do=_adjust_for_full_memory(
             join_steps(advice, "otherwise, start the workers of this queue"), activity

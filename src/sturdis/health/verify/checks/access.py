@@ -127,7 +127,10 @@ def _check_replicas(spec: Spec, facts: ServerFacts) -> CheckResult:
         disable_step = suggest_setting_change(facts, {"min-replicas-to-write": "0"})
         advice = join_steps(
             advice,
-            f"only if the server is meant to run without any replica or backup process, {disable_step}",
+            (
+                "only if the server is meant to run without any replica or backup process, "
+                f"{disable_step}"
+            ),
         )
     return fail_result(evidence, advice)
 

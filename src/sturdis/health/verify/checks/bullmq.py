@@ -225,7 +225,10 @@ def _report_no_known_bugs(facts: ServerFacts, queues: Sequence[QueueSnapshot]) -
         facts, queues, "was last opened by a BullMQ version with such a bug"
     )
     if unversioned := [str(queue.queue) for queue in queues if not queue.release]:
-        evidence = f"no version of BullMQ for Node is recorded for {format_list(unversioned, MAX_QUEUES_SHOWN)}"
+        evidence = (
+            "no version of BullMQ for Node is recorded for "
+            f"{format_list(unversioned, MAX_QUEUES_SHOWN)}"
+        )
         return not_applicable(
             evidence,
             "compare your workers' BullMQ version with the list in docs/decisions/checks.md",

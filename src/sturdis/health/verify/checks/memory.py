@@ -150,7 +150,10 @@ def _check_memory_usage(_spec: Spec, facts: ServerFacts) -> CheckResult:
     is_set_live = not (facts.has_spec or explain_hidden_settings(facts))
     advice = join_steps(
         format_step("find out what uses the memory, and how to free some", doctor),
-        f"or {suggest_larger_plan(facts, raise_step if is_set_live else add_restart_warning(facts, raise_step))}",
+        (
+            "or "
+            f"{suggest_larger_plan(facts, raise_step if is_set_live else add_restart_warning(facts, raise_step))}"
+        ),
     )
     return (
         fail_result(evidence, advice)
@@ -195,7 +198,8 @@ def _check_rewrite_headroom(_spec: Spec, facts: ServerFacts) -> CheckResult:
     used_percent = percent(peak, limit)
     evidence = (
         f"maxmemory is {human_bytes(maxmemory)} and resident memory is "
-        f"{human_bytes(get_info_int(facts, 'used_memory_rss'))}. The larger value is {used_percent:.0f}% of "
+        f"{human_bytes(get_info_int(facts, 'used_memory_rss'))}. "
+        f"The larger value is {used_percent:.0f}% of "
         f"the {human_bytes(limit)} available ({limited_by})"
     )
     if used_percent <= MAX_SAFE_MEMORY_PERCENT:

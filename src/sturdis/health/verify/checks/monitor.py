@@ -215,7 +215,10 @@ def _check_monitored_ports(
             return pass_result(f"{summary} through service {service['metadata']['name']}")
     service_names = ", ".join(service["metadata"]["name"] for service in services)
     port_names = ", ".join(names) or "(none)"
-    evidence = f"{ref} selects service {service_names}, which has no port {port_names} that routes to the pod"
+    evidence = (
+        f"{ref} selects service {service_names}, "
+        f"which has no port {port_names} that routes to the pod"
+    )
     return fail_result(evidence, suggest_redeploy(cluster))
 
 

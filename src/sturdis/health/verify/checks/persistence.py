@@ -235,7 +235,8 @@ def _check_disk_space(_spec: Spec, facts: ServerFacts) -> CheckResult:
     )
     evidence = (
         f"{units.human_bytes(free)} free. The append-only file uses "
-        f"{units.human_bytes(aof_size)}, and a rewrite needs up to {units.human_bytes(required_bytes)} more"
+        f"{units.human_bytes(aof_size)}, "
+        f"and a rewrite needs up to {units.human_bytes(required_bytes)} more"
     )
     advice = join_steps("free up disk space, or enlarge the disk", inspect_step)
     if free < required_bytes:

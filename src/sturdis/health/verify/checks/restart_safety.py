@@ -57,7 +57,8 @@ def _check_data_dir(_spec: Spec, facts: ServerFacts) -> CheckResult:
             )
     if other_servers:
         evidence = (
-            f"{other_servers[0].name} runs in the same directory, and does not report which files it "
+            f"{other_servers[0].name} runs in the same directory, "
+            "and does not report which files it "
             "writes"
         )
         return warn_result(evidence, _suggest_separate_dir(facts))

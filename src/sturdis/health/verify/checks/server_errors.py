@@ -241,7 +241,8 @@ def _suggest_snapshot_fix(folder: str | None, facts: ServerFacts) -> str:
     commands = facts.commands
     if explain_hidden_settings(facts):
         return (
-            f"free up disk space or memory {get_settings_location(facts)}. The server accepts writes "
+            f"free up disk space or memory {get_settings_location(facts)}. "
+            "The server accepts writes "
             "again after the next successful snapshot"
         )
     allow_writes = commands.redis("config", "set", "stop-writes-on-bgsave-error", "no")

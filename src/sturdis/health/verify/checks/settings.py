@@ -387,7 +387,10 @@ def suggest_persisting_settings(facts: ServerFacts, values: Mapping[str, str]) -
         )
     warning = STALE_AOF_WARNING if "appendonly" in values else ""
     if provider := facts.provider:
-        persist_step = f"before the next restart, also add {_format_settings(values, prefix='--')} {provider.settings}"
+        persist_step = (
+            "before the next restart, also add "
+            f"{_format_settings(values, prefix='--')} {provider.settings}"
+        )
         if "appendonly" in values:
             persist_step += f", and keep the data directory on a {provider.name} volume"
         return join_steps(mark_data_loss_risk(persist_step), warning)
@@ -423,7 +426,8 @@ def _suggest_startup_flags(
     if is_container:
         where = "the container's command (`command` in Compose, `commonConfiguration` in Bitnami)"
     persist_step = (
-        f"before the next restart, also add {_format_settings(values, prefix='--')} to {where}, along with "
+        f"before the next restart, also add {_format_settings(values, prefix='--')} to {where}, "
+        "along with "
         "any other settings you changed"
     )
     if not is_container:

@@ -32,7 +32,10 @@ def _check_slot_coverage(_spec: Spec, facts: ServerFacts) -> CheckResult:
     slot_map = require_fact(facts.slots, _suggest_listing_nodes(facts))
     if slot_map.served_slot_count < SLOT_COUNT:
         return fail_result(
-            f"{SLOT_COUNT - slot_map.served_slot_count} of {SLOT_COUNT} hash slots have no working master",
+            (
+                f"{SLOT_COUNT - slot_map.served_slot_count} of {SLOT_COUNT} hash slots "
+                "have no working master"
+            ),
             _suggest_slot_fix(facts, slot_map),
         )
     evidence = f"all hash slots are covered by {pluralize(len(slot_map.masters), 'master')}"

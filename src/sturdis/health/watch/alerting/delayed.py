@@ -104,7 +104,10 @@ def _build_finding(context: QueueContext, backlog: DelayPileup, delayed: int) ->
     queue = context.queue.queue
     period = format_duration(context.now - backlog.since)
     evidence = [
-        f"{format_jobs_with_verb(delayed)} delayed, and the usual peak is {context.record.delays.usual_peak:,}",
+        (
+            f"{format_jobs_with_verb(delayed)} delayed, "
+            f"and the usual peak is {context.record.delays.usual_peak:,}"
+        ),
         f"{pluralize(backlog.completed, 'job')} completed in the last {period}",
     ]
     if retrying := context.activity.retrying:
@@ -128,7 +131,10 @@ def _build_finding(context: QueueContext, backlog: DelayPileup, delayed: int) ->
             "to see when a job is due, pass its ID to `queues show`",
             "existing jobs keep their delay after you fix the cause. To run them now, select them "
             "with `queues promote`",
-            f"if this is intended, pass {queue_rules.format_ignore_option(queue, DELAYED_PILEUP_ID)}",
+            (
+                "if this is intended, pass "
+                f"{queue_rules.format_ignore_option(queue, DELAYED_PILEUP_ID)}"
+            ),
         ),
         since=backlog.since,
     )

@@ -215,8 +215,10 @@ def _compare_same_process(
             id=FLUSHED_ID,
             severity=Severity.SERIOUS,
             what="a client flushed a database",
-            seen=f"the number of FLUSHALL and FLUSHDB calls rose from {old.flushes} to {new.flushes}",
-            why="A flush deletes all jobs and schedulers in the database. Cache libraries often flush "
+            seen="the number of FLUSHALL and FLUSHDB calls rose from "
+            f"{old.flushes} to {new.flushes}",
+            why="A flush deletes all jobs and schedulers in the database. "
+            "Cache libraries often flush "
             "in clear(), and so does a restore with --replace.",
             do="give your cache its own Redis server, or deny its user FLUSHALL and FLUSHDB",
             since=old.at,
@@ -234,7 +236,8 @@ def _build_restart_finding(
         id=RESTARTED_ID,
         severity=Severity.SERIOUS,
         what="Redis restarted",
-        seen=f"the uptime is {format_duration(new.uptime)}, and was {format_duration(old.uptime)} at the previous check",
+        seen=f"the uptime is {format_duration(new.uptime)}, "
+        f"and was {format_duration(old.uptime)} at the previous check",
         why="Writes that were not yet on disk are lost, and jobs that were active may run twice.",
         do="check the Redis log to see why it stopped\n"
         f"Check whether a restart can lose jobs:\n  {commands.sturdis('verify')}",
@@ -341,8 +344,10 @@ def _build_loss_finding(
         severity=Severity.CRITICAL,
         what="jobs were lost",
         seen=f"{name}: {'' if jobs == counters.unfinished else 'at least '}{jobs:,} of the "
-        f"{counters.unfinished:,} jobs that were unfinished at the previous check are gone. {detail}",
-        why=f"Jobs disappear like this after obliterate(), drain(), clean(), {flush}a manual DEL, or "
+        f"{counters.unfinished:,} jobs that were unfinished at the previous check are gone. "
+        f"{detail}",
+        why="Jobs disappear like this after obliterate(), drain(), clean(), "
+        f"{flush}a manual DEL, or "
         "eviction.",
         do=_suggest_manual_restore(commands),
         since=counters.at,

@@ -440,10 +440,13 @@ def _diagnose_crashing_workers(context: QueueContext) -> Diagnosis | None:
         id=WORKERS_CRASHING_ID,
         severity=Severity.CRITICAL,
         what="workers keep crashing",
-        seen=f"{context.queue.name}: for {format_duration(context.now - record.stalls[0])}, new workers have "
-        f"been exiting in the middle of jobs. {format_jobs_with_verb(context.queue.after.waiting)} waiting, "
+        seen=f"{context.queue.name}: for {format_duration(context.now - record.stalls[0])}, "
+        "new workers have "
+        "been exiting in the middle of jobs. "
+        f"{format_jobs_with_verb(context.queue.after.waiting)} waiting, "
         f"{counts.get('active', 0):,} active and {context.queue.failed_jobs:,} failed",
-        why=f"Their jobs stall, and fail once they exceed maxStalledCount.\n{format_possible_causes(causes)}",
+        why="Their jobs stall, and fail once they exceed "
+        f"maxStalledCount.\n{format_possible_causes(causes)}",
         do="check the log and the exit code of a crashed worker. Adding workers will not help",
         since=record.stalls[0],
         subjects=(WHOLE_QUEUE_SUBJECT,),

@@ -47,7 +47,10 @@ def check_rule_ids(rules: Iterable[str]) -> Iterator[str]:
     ids = get_known_ids()
     for rule in ignore.parse(rules).rules:
         if not (ignore.IgnoreRule(rule.id).matches(ids) or rule.id.startswith(LOG_ID_PREFIX)):
-            yield f"--ignore {make_printable(str(rule))} matches no finding ID{_suggest_spelling(rule.id, ids)}"
+            yield (
+                f"--ignore {make_printable(str(rule))} matches no finding "
+                f"ID{_suggest_spelling(rule.id, ids)}"
+            )
 
 
 def check_rule_queues(rules: Iterable[str], queues: Collection[Queue]) -> Iterator[str]:

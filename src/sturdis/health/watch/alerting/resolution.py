@@ -150,7 +150,10 @@ def _describe_pending_retries(finding: Diagnosis, queue: QueueSamples, round_: C
         return ""
     retrying = round_.activity.get(finding.place, QueueActivity()).retrying
     if retrying is None and (delayed := queue.after.counts.get("delayed")):
-        return f"{format_jobs_with_verb(delayed)} delayed, and some may be waiting for another attempt."
+        return (
+            f"{format_jobs_with_verb(delayed)} delayed, "
+            "and some may be waiting for another attempt."
+        )
     return (
         f"{format_jobs_with_verb(retrying)} still waiting for another attempt." if retrying else ""
     )
@@ -181,12 +184,14 @@ def _suggest_retry(
 def _describe_dropped_jobs(counts: IncidentCounts, failed: int, stored_failures: int) -> str:
     if (deleted := failed - max(counts.most_kept, counts.retried + stored_failures)) > 0:
         return (
-            f"At least {pluralize(deleted, 'failed job')} {'is' if deleted == 1 else 'are'} not in the "
+            f"At least {pluralize(deleted, 'failed job')} "
+            f"{'is' if deleted == 1 else 'are'} not in the "
             "queue. Unless you retried them, they were deleted, for example by removeOnFail."
         )
     if (unknown := counts.stalled - counts.completed - failed) > 0:
         return (
-            f"Of {pluralize(counts.stalled, 'stalled job')}, {unknown:,} were not seen to complete. "
+            f"Of {pluralize(counts.stalled, 'stalled job')}, "
+            f"{unknown:,} were not seen to complete. "
             "With maxStalledCount 0 and removeOnFail, such jobs are dropped without running."
         )
     return ""

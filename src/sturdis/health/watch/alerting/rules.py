@@ -299,7 +299,8 @@ def _record_idle_producer(context: QueueContext) -> None:
         id=PRODUCER_STOPPED_ID,
         severity=Severity.MINOR,
         what="no new jobs are being added",
-        seen=f"{context.queue.name}: no job was added for {format_duration(context.now - arrivals.last)}",
+        seen=f"{context.queue.name}: no job was added for "
+        f"{format_duration(context.now - arrivals.last)}",
         why=format_possible_causes(
             ("there is no work", "the producer has stopped", "the producer uses another queue")
         ),

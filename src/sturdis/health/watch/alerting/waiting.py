@@ -358,7 +358,10 @@ def _build_backlog_finding(context: QueueContext, backlog: Backlog) -> Diagnosis
         advice = SLOW_JOBS_ADVICE
     elif queue.after.is_limited:
         why = "The queue has a rate limit. If the limit is reached, more workers will not help."
-        advice = f"check the rate limit, which your application sets with {describe_rate_limit_source(queue)}"
+        advice = (
+            "check the rate limit, which your application sets with "
+            f"{describe_rate_limit_source(queue)}"
+        )
     elif context.now - waits.last_fetch >= STUCK_WAIT_FACTOR * context.late_seconds:
         what = "jobs are waiting, but none is being picked up"
         why = f"If the active jobs are not expected to take this long, {HANG_CAUSES_MESSAGE}."

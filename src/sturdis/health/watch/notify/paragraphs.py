@@ -182,6 +182,7 @@ def _format_status(group: NoticeGroup, detail: DetailLevel) -> str:
         "event": f"{severity.capitalize()}, {period}",
         "problem": f"{severity.capitalize()} since {format_time(since)}",
         "reminder": f"Still {severity}, since {format_time(since)}",
-        "resolved": f"Lasted {'up to' if group[1:] else 'about'} {max_duration}, until {format_time(first.at)}",
+        "resolved": f"Lasted {'up to' if group[1:] else 'about'} {max_duration}, "
+        f"until {format_time(first.at)}",
     }.get(first.kind, severity.capitalize())
     return f"{status} [{first.finding.id}]"

@@ -80,7 +80,10 @@ def summarize_backup(
             int(1000 * (at - DELETION_LOOKBACK_SECONDS)), SEARCH_TIMEOUT_SECONDS
         )
         for event in deleted.events:
-            restore_advice = f"restore the jobs, unless you already have:\n  {_build_undo_command(event, advice)}"
+            restore_advice = (
+                "restore the jobs, unless you already have:\n  "
+                f"{_build_undo_command(event, advice)}"
+            )
             losses_by_position.setdefault(
                 event.position, RestorableLoss(event.time_ms / 1000, str(event), restore_advice)
             )
@@ -171,7 +174,9 @@ def _iter_restore_steps(
         # Not --only: the first deletion after that time may be a routine clean.
         yield f"restore the jobs:\n  {_build_restore_command(advice, event.lost, last_round)}"
     elif not candidates:
-        yield f"restore the jobs:\n  {_build_restore_command(whole_server, (), last_round, '--only')}"
+        yield (
+            f"restore the jobs:\n  {_build_restore_command(whole_server, (), last_round, '--only')}"
+        )
     # List these last: most cleans delete finished jobs, and a FLUSHDB may be a cache's.
     candidates.sort(
         key=lambda deletion: (deletion.kind == "clean", deletion.kind == "flushdb", -deletion.jobs)

@@ -170,7 +170,10 @@ class _DashboardRenderer:
         now = self._axis.now
         if recent := [event for event in self._events if event.at > now - DAY]:
             worst = max(recent, key=lambda event: (get_urgency(event.finding), event.at))
-            yield f"{format_duration(now - worst.at)} ago: {worst.finding.what}. See the events below."
+            yield (
+                f"{format_duration(now - worst.at)} ago: {worst.finding.what}. "
+                "See the events below."
+            )
 
     def _render_sections(self) -> Iterator[str]:
         view = self._view

@@ -95,7 +95,10 @@ def _render_relative_time(timestamp: float, now: float) -> str:
 def _render_table(head: Sequence[str], rows: Sequence[Sequence[str]], total: int) -> Iterator[str]:
     if not rows:
         return
-    yield f'<div class="scroll"><table class="jobs"><thead><tr>{_render_cells("th", head)}</tr></thead>'
+    yield (
+        '<div class="scroll"><table '
+        f'class="jobs"><thead><tr>{_render_cells("th", head)}</tr></thead>'
+    )
     yield "<tbody>"
     yield from (
         f"<tr {render_key_attribute(head[0], row[0])}>{_render_cells('td', row)}</tr>"

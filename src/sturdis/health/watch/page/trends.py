@@ -67,7 +67,10 @@ class TrendCharts(NamedTuple):
         lanes = self._build_incident_lanes() | self._build_backup_lane()
         if not lanes:
             return ""
-        chart = f"<div>{charts.render_timeline(self.axis, lanes)}{charts.render_time_labels(self.axis)}</div>"
+        chart = (
+            f"<div>{charts.render_timeline(self.axis, lanes)}"
+            f"{charts.render_time_labels(self.axis)}</div>"
+        )
         return _render_figure("Timeline", "", "", chart)
 
     def _build_incident_lanes(self) -> dict[str, list[TimelineMark]]:

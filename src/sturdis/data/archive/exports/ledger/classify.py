@@ -3,9 +3,9 @@
 The invariant: a missing job ends up in at most one group. If it may have run or been removed on
 purpose, it is flagged with a `RestoreCaveat`, which determines whether it is restored by default.
 
-There are two steps. First, each job gets a `MissingCause` from its own events. Then the queue as a whole
-decides which `DeletionKind` of deletion each cause was. For example, one job that vanished without an event
-proves little, but many of them with no older job left are a drain.
+There are two steps. First, each job gets a `MissingCause` from its own events. Then the queue as a
+whole decides which `DeletionKind` of deletion each cause was. For example, one job that vanished
+without an event proves little, but many of them with no older job left are a drain.
 """
 
 import json

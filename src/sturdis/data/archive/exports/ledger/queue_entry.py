@@ -68,7 +68,8 @@ class QueueEntry:
     kept_number: int = 0
     """With a `cutoff`, the restarted server cannot have generated any ID below this one."""
     sampled_events: list[str] = field(default_factory=list)
-    """IDs of events before the first gap, `SAMPLE_INTERVAL_MS` apart. They identify an older snapshot."""
+    """IDs of events before the first gap, `SAMPLE_INTERVAL_MS` apart. They identify an older
+    snapshot."""
 
     @property
     def is_bull(self) -> bool:

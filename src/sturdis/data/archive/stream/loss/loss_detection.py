@@ -32,7 +32,8 @@ MAX_CHAINS_COMPARED = 50
 """How many of the newest chains are compared by their key counts; each takes a few requests."""
 
 RECOVERED_MARKER_CONTENT = b"the key count has recovered"
-"""Content of `layout.ACCEPTED_MARKER` once the key count has recovered. Lost jobs are still reported."""
+"""Content of `layout.ACCEPTED_MARKER` once the key count has recovered. Lost jobs are still
+reported."""
 
 _CAUSE_LABELS: Mapping[LossCause, str] = {
     "restart": "a restart",

@@ -43,7 +43,8 @@ class LossMonitor:
         self._thread: ThreadPoolExecutor | None = None
         self._request: Future[None] | None = None
         self._has_skipped_review = False
-        """Whether the last `start_review` was ignored, as a review or the pause after one was running."""
+        """Whether the last `start_review` was ignored, as a review or the pause after one was
+        running."""
         self._stop = Event()
         self._saved: tuple[str, list[DetectedLoss]] = ("", [])
         self._saved_offset = 0

@@ -390,7 +390,10 @@ class ReplicationSession:
             time_ms=time_ms,
             previous=sha256,
         )
-        name = f"{start.chain}/{SegmentObject(StreamPosition(start.number, start.offset, start.time_ms))}"
+        name = (
+            f"{start.chain}/"
+            f"{SegmentObject(StreamPosition(start.number, start.offset, start.time_ms))}"
+        )
         attempt = self._uploads.submit(self._store_segment, name, content, stamp)
         self._last_segment_at = time.monotonic()
         since = self._pending_since or self._last_segment_at

@@ -152,7 +152,10 @@ def _write_end_marker(store: Store, position: ResumePosition) -> ResumePosition:
         size=len(body),
     )
     content, sha256 = segments.pack_segment(head, body)
-    name = f"{position.chain}/{SegmentObject(StreamPosition(position.number, position.offset, position.time_ms))}"
+    name = (
+        f"{position.chain}/"
+        f"{SegmentObject(StreamPosition(position.number, position.offset, position.time_ms))}"
+    )
     try:
         store.create(name, content)
     except ExistsError as error:
@@ -165,7 +168,8 @@ def _wrong_server_error(store: Store, old_address: str, new_address: str) -> Arc
     return ArchiveError(
         "archive.other_writer",
         f"the backup at {store} belongs to another server",
-        why=f"it was last written for {old_address}, and {new_address} does not share that server's "
+        why=f"it was last written for {old_address}, "
+        f"and {new_address} does not share that server's "
         "replication history",
         do="use a separate directory or bucket prefix. If this server has replaced the old one, "
         "run:\n"
