@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from sturdis.former.findings import commands_last
 from sturdis.model.commands import DEFAULT_COMMANDS
-from sturdis.text.pasteable import commands_last, neutralize_commands, split_commands, wrap_line
+from sturdis.text.pasteable import neutralize_commands, split_commands, wrap_line
 
 pytestmark = pytest.mark.pure
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from sturdis.cli.shared.terminal import colorize, get_text_width
-from sturdis.text.pasteable import commands_last, wrap_line
+from sturdis.text.pasteable import split_commands, wrap_line
 
 COLOURS = {
     "pass": "green",
@@ -95,3 +95,25 @@ def entry(finding: Entry | str, cause_line: int = sys.maxsize) -> str:
 def _wrap_with_label(label: str, text: str, width: int) -> Sequence[str]:
     lines = [line for part in text.split("\n") for line in wrap_line(part, width - len(label))]
     return [label + lines[0], *(" " * len(label) + line for line in lines[1:])]
+
+
+def commands_last(advice: str) -> str:
+    """Insert a line break after each command in `advice`, and indent the text that follows.
+
+    Prose before a command stays on its line. It is often a condition, such as "or, if the loss is
+    intended:", and it keeps that command from running when several lines are pasted.
+    """
+    lines = []
+    for line in advice.split("\n"):
+        (prose, command), *rest = split_commands(line)
+        lines.append(prose + command)
+        for prose, command in rest:
+            if text := prose.lstrip(" ,;.") + command:
+                lines.append(f"  {text}")
+    return "\n".join(lines)
+
+
+def split_hint(advice: str) -> tuple[str, str]:
+    """Split advice into its steps and a final `--expect` hint, which is empty if there is none."""
+    rest, _newline, last = advice.rpartition("\n")
+    return (rest, last) if " --expect " in last else (advice, "")

@@ -9,13 +9,17 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis.client import RedisConnection
 from sturdis.cli.restore import jobs as restore_jobs
 from sturdis.cli.restore.jobs import JobRestoreArgs
-from sturdis.cli.restore.queues import recover_queues
+from sturdis.cli.restore.queues import recover
 from sturdis.cli.shared.output import Output
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore.plan import RequestedPoint
 from sturdis.data.restore.queues import run as recover
-from sturdis.data.restore.queues.outcomes import QueueRestoreOptions
+from sturdis.data.restore.queues.outcomes import (
+    QueueRestoreOptions,
+    QueueRestoreRequest,
+)
+from sturdis.data.restore.queues.run import LostJobSource
 from sturdis.data.restore.queues.stream import UndoRequest
 from sturdis.former.recovery import Recovered
 from sturdis.model.bullmq.queues import Queue
@@ -96,3 +100,18 @@ def _recover(
 ) -> None:
     source = recover.create_source(open_backup(request.store), request.store)
     recover_queues(output, source, request, server, dry_run=choices.dry_run, yes=choices.yes)
+
+
+def recover_queues(
+    output: Output,
+    source: LostJobSource,
+    request: QueueRestoreRequest,
+    server: ConnectedServer | None,
+    *,
+    dry_run: bool,
+    yes: bool,
+) -> int:
+    """Run `recover`, print its result, and return the exit status."""
+    result, _affected = recover(output, source, request, server, dry_run=dry_run, yes=yes)
+    output.print_result(result.values, result.text)
+    return result.status

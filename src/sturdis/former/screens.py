@@ -46,3 +46,9 @@ class LiveLine:
         """Clear the line."""
         progress.clear()
         self.is_shown = False
+
+
+def labelled(label: str, text: str, indent: str = "") -> str:
+    """Prefix `text` with `label` and indent continuation lines. Kept for compatibility."""
+    head = f"{indent}{label:<5}"
+    return head + text.replace("\n", "\n" + " " * len(head))

@@ -20,7 +20,7 @@ _MAGIC_BYTES = 9
 _OPCODE_AUX = 0xFA
 _OPCODE_RESIZEDB = 0xFB
 _OPCODE_SELECTDB = 0xFE
-_OPCODE_EOF = 0xFF
+OPCODE_EOF = 0xFF
 _INT_ENCODING_SIZES = {0xC0: 1, 0xC1: 2, 0xC2: 4}
 
 
@@ -45,7 +45,7 @@ def parse_rdb_format(head: bytes) -> RdbFormat | None:
 def is_empty_rdb(head: bytes) -> bool:
     """Return whether an RDB that begins with `head` contains no key and no function."""
     offset = _skip_aux_fields(head)
-    return offset is not None and head[offset : offset + 1] == bytes((_OPCODE_EOF,))
+    return offset is not None and head[offset : offset + 1] == bytes((OPCODE_EOF,))
 
 
 def count_keys(head: bytes) -> int | None:
@@ -53,7 +53,7 @@ def count_keys(head: bytes) -> int | None:
     offset = _skip_aux_fields(head)
     opcode = b"" if offset is None else head[offset : offset + 1]
     if offset is None or opcode != bytes((_OPCODE_SELECTDB,)):
-        return 0 if opcode == bytes((_OPCODE_EOF,)) else None
+        return 0 if opcode == bytes((OPCODE_EOF,)) else None
     _number, offset = _decode_length(head, offset + 1)
     return (
         _decode_length(head, offset + 1)[0]
@@ -102,14 +102,6 @@ LOAD_FAILURE_PATTERN = (
     "|loading DB"
 )
 """Matches the errors that tested servers log when they exit because of corrupt data."""
-
-
-def has_rdb_trailer(tail: bytes) -> bool:
-    """Return whether an RDB ends with its end mark and eight bytes of checksum.
-
-    The server verifies the checksum when it loads the file.
-    """
-    return tail[-9:-8] == bytes((_OPCODE_EOF,))
 
 
 Product = Literal["redis", "valkey"]

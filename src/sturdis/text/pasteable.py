@@ -48,22 +48,6 @@ def split_commands(advice: str) -> Iterator[tuple[str, str]]:
     yield advice[position:], ""
 
 
-def commands_last(advice: str) -> str:
-    """Insert a line break after each command in `advice`, and indent the text that follows.
-
-    Prose before a command stays on its line. It is often a condition, such as "or, if the loss is
-    intended:", and it keeps that command from running when several lines are pasted.
-    """
-    lines = []
-    for line in advice.split("\n"):
-        (prose, command), *rest = split_commands(line)
-        lines.append(prose + command)
-        for prose, command in rest:
-            if text := prose.lstrip(" ,;.") + command:
-                lines.append(f"  {text}")
-    return "\n".join(lines)
-
-
 def format_advice_lines(advice: str, label: str = "") -> list[tuple[str, bool]]:
     """Split advice into (line, is_command) pairs for display.
 

@@ -9,8 +9,8 @@ import pytest
 
 from sturdis.data.archive import layout
 from sturdis.data.archive.notices import InSync
-from sturdis.data.archive.segments import read_object
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.former.backups import read_object
 from tests.support.archives import SETTINGS, archiving, wait_until_stored
 from tests.support.running import error_code, extract_commands, sturdis
 from tests.support.servers import LOOPBACK, start_server

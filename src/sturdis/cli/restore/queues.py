@@ -79,21 +79,6 @@ def wait_for_archiver(output: Output, store: str, link: RedisConnection) -> bool
     return from_stream.wait_for_archiver(open_store(store), link, output.warning)
 
 
-def recover_queues(
-    output: Output,
-    source: LostJobSource,
-    request: QueueRestoreRequest,
-    server: ConnectedServer | None,
-    *,
-    dry_run: bool,
-    yes: bool,
-) -> int:
-    """Run `recover`, print its result, and return the exit status."""
-    result, _affected = recover(output, source, request, server, dry_run=dry_run, yes=yes)
-    output.print_result(result.values, result.text)
-    return result.status
-
-
 def recover(
     output: Output,
     source: LostJobSource,

@@ -124,12 +124,6 @@ def _redirect_to_devnull(stream: TextIO) -> None:
     os.close(null_fd)
 
 
-def labelled(label: str, text: str, indent: str = "") -> str:
-    """Prefix `text` with `label` and indent continuation lines. Kept for compatibility."""
-    head = f"{indent}{label:<5}"
-    return head + text.replace("\n", "\n" + " " * len(head))
-
-
 def can_prompt() -> bool:
     """Return whether stdin is a terminal, so that the user can be prompted."""
     return terminal.is_terminal(sys.stdin)

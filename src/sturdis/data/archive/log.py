@@ -3,7 +3,7 @@
 Bulk deletions include flushes, obliterates and drains.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from msgspec import Struct
 
@@ -16,7 +16,6 @@ from sturdis.data.archive.stream.loss import deletion_index, deletions
 from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex
 from sturdis.data.archive.stream.loss.deletions import (
     BULK_DELETION_KINDS,
-    FLUSH_KINDS,
     DeletionDetector,
     DeletionEvent,
 )
@@ -71,23 +70,6 @@ def _iter_segment_commands(segment: StreamSegment) -> Iterator[tuple[int, Logged
                 offset,
                 LoggedCommand(head.time_ms, layout.format_position(head.history, offset), command),
             )
-
-
-def find_events(
-    found: Iterable[StreamSegment],
-    kinds: Collection[str],
-    bases: Collection[bytes] = (),
-    start: int = 0,
-) -> Iterator[DeletionEvent]:
-    """Yield a chain's events of these kinds: flushes, and those of `bases` or all queues.
-
-    Writes before the offset `start` are ignored. The jobs of deleted states are not counted.
-    """
-    traces = deletion_index.scan(
-        found, DeletionDetector(bases), flushes_only={*kinds} <= {*FLUSH_KINDS}
-    )
-    events = deletions.group_traces(trace for trace in traces if trace.offset >= start)
-    return (event for event in events if event.kind in kinds)
 
 
 def _iter_chain_deletions(

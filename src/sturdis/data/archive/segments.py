@@ -28,7 +28,6 @@ from sturdis.data.archive.layout import (
     StreamSegmentHeader,
 )
 from sturdis.data.archive.stores import encryption, key_periods
-from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.store import ExistsError, Store
 from sturdis.errors import ArchiveError
 from sturdis.model import formats
@@ -102,16 +101,6 @@ def merge_compressed(contents: Iterable[bytes]) -> bytes:
     return b"".join(SnapshotUpload(chunks))
 
 
-def read_object(store: Store, chain: Chain, stored: SegmentObject) -> tuple[StreamSegment, ...]:
-    """Return the segments of an object.
-
-    Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
-    """
-    name = chain.segment_name(stored)
-    return tuple(_parse_object(name, stored, store.read(name)))
-
-
 def read_last(store: Store, chain: Chain, stored: SegmentObject) -> StreamSegment:
     """Return the last segment of an object, without holding the others in memory.
 
@@ -119,10 +108,10 @@ def read_last(store: Store, chain: Chain, stored: SegmentObject) -> StreamSegmen
         ArchiveError: `archive.damaged`; `archive.store`.
     """
     name = chain.segment_name(stored)
-    return deque(_parse_object(name, stored, store.read(name)), maxlen=1)[0]
+    return deque(parse_object(name, stored, store.read(name)), maxlen=1)[0]
 
 
-def _parse_object(
+def parse_object(
     name: str, stored: SegmentObject, content: Iterable[bytes]
 ) -> Iterator[StreamSegment]:
     count = 0
@@ -145,7 +134,7 @@ MAX_SINGLE_PASS_BYTES = 8 << 20
 """The maximum uncompressed size of an object that is verified and read in one pass."""
 
 
-def _download(
+def download_objects(
     store: Store, chain: Chain, objects: Sequence[SegmentObject]
 ) -> Iterator[tuple[SegmentObject, list[bytes]]]:
     """Yield each object with its compressed content, in order."""
@@ -166,18 +155,6 @@ def _download(
         pool.shutdown(wait=False, cancel_futures=True)
 
 
-def read_objects(
-    store: Store, chain: Chain, objects: Sequence[SegmentObject]
-) -> Iterator[tuple[StreamSegment, ...]]:
-    """Yield the segments of each object. `read_segments` needs less memory.
-
-    Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
-    """
-    for stored, content in _download(store, chain, objects):
-        yield tuple(_parse_object(chain.segment_name(stored), stored, content))
-
-
 def read_segments(
     store: Store, chain: Chain, objects: Sequence[SegmentObject]
 ) -> Iterator[StreamSegment]:
@@ -186,7 +163,7 @@ def read_segments(
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    for stored, content in _download(store, chain, objects):
+    for stored, content in download_objects(store, chain, objects):
         yield from _parse_verified(chain.segment_name(stored), stored, content)
 
 
@@ -224,7 +201,7 @@ def _parse_verified(
     """Yield segments only after the checksum at the end of their object has matched."""
     buffered = []
     size = 0
-    segments = _parse_object(name, stored, content)
+    segments = parse_object(name, stored, content)
     for segment in segments:
         buffered.append(segment)
         size += len(segment.body)
@@ -251,7 +228,7 @@ def read_chained(
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
     """
-    for stored, content in _download(store, chain, objects):
+    for stored, content in download_objects(store, chain, objects):
         name = chain.segment_name(stored)
         verified = _parse_verified(name, stored, content)
         for segment in itertools.islice(verified, max(0, number - stored.number), None):
@@ -434,22 +411,6 @@ def require_readable(store: Store, owner: str = "") -> None:
         )
 
 
-def require_whole(store: Store, name: str) -> None:
-    """Check that none of a chain's objects are missing. Skipped if the store is unreachable.
-
-    Raises:
-        ArchiveError: `archive.damaged`.
-    """
-    for _attempt in range(2):  # a listing may overlap a prune
-        try:
-            missing = find_first_missing(store.objects(), name)
-        except ArchiveError:
-            return
-        if not missing:
-            return
-    raise stores.missing_object_error(str(store), missing)
-
-
 def find_first_missing(objects: Sequence[tuple[str, int]], name: str, number: int = 0) -> str:
     """Name the first missing object of a chain, or "". Segments before `number` must exist."""
     if not any(object_name == layout.MARKER_FILENAME for object_name, _size in objects):
@@ -524,7 +485,7 @@ def read_replication_ids(store: Store, chain: Chain, offset: int) -> frozenset[s
     ):
         name = chain.segment_name(stored)
         # Stop early in a merged object. It is verified when its segments are actually used.
-        for segment in _parse_object(name, stored, store.read(name)):
+        for segment in parse_object(name, stored, store.read(name)):
             if segment.head.start <= offset <= segment.head.end:
                 histories.add(segment.head.history)
             if segment.head.end > offset:

@@ -14,27 +14,13 @@ from sturdis.deploy.gitops.tree import FileChange, RenderPlan
 from sturdis.errors import OutputError, SpecError
 from sturdis.model import formats
 from sturdis.model.commands import Commands, shell_command
-from sturdis.model.manifests import Manifest
-from sturdis.model.render import objects, operators
+from sturdis.model.render import operators
 from sturdis.model.render.network import get_access_warnings
 from sturdis.model.render.objects import GitSource
 from sturdis.model.render.operators import OperatorResources
 from sturdis.model.spec import Spec
 from sturdis.model.spec.file import SpecFile
 from sturdis.model.spec.load import ALTERNATE_SPEC_FILE, SPEC_FILE, STDIN_PATH, load_spec_file
-
-
-def rendered_objects(
-    spec_file: Path | None = None, environment: str | None = None
-) -> tuple[Manifest, ...]:
-    """Return the manifests for `environment`, or for the base deployment if it is None.
-
-    Raises:
-        SpecError: The spec cannot be read, or has problems.
-        UsageError: `usage`: there is no such environment.
-    """
-    spec = load_spec_file(spec_file).get_deployment(environment).spec
-    return tuple(objects.deployment(spec).values())
 
 
 def operator_resources(

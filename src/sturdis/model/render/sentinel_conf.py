@@ -83,13 +83,13 @@ def render_server_conf(spec: Spec, setup: ServerSetup) -> str:
     source = "docs/decisions/sentinel.md#long-scripts; spec failover.longestScriptSeconds"
     busy_reason = "Clients and the proxy's checks wait for a long script, instead of getting BUSY."
     limits = (
-        _make_directive(
+        make_directive(
             "busy-reply-threshold",
             f"{compute_down_after_ms(max_script_seconds)}",
             busy_reason,
             source,
         ),
-        _make_directive(
+        make_directive(
             "repl-timeout",
             f"{REPL_TIMEOUT + max_script_seconds}",
             "Replicas wait for it too.",
@@ -117,24 +117,24 @@ def _iter_access_directives(setup: SentinelSetup) -> Iterator[Directive]:
     isolation = "Deployments with a password of their own can never take each other's servers."
     reason = "Where the clients and the other sentinels reach it."
     yield Directive("bind", tuple(setup.bind.split()), reason, "sentinel.conf")
-    yield _make_directive(
+    yield make_directive(
         "port", f"{setup.me.port}", "Clients ask here who is master.", "sentinel.conf"
     )
-    yield _make_directive(
+    yield make_directive(
         "dir", setup.folder, "A place to write, as the server demands.", "sentinel.conf"
     )
-    yield _make_directive("protected-mode", "no", "The password decides who may connect.", source)
+    yield make_directive("protected-mode", "no", "The password decides who may connect.", source)
     if setup.users:
-        yield _make_directive(
+        yield make_directive(
             "aclfile", setup.users, "Applications may ask, and order nothing.", source
         )
     if setup.announced:
         reason = "An address that stays when the pod is replaced."
-        yield _make_directive("sentinel announce-ip", setup.announced, reason, "sentinel.conf")
-        yield _make_directive("sentinel announce-port", f"{setup.me.port}", reason, "sentinel.conf")
+        yield make_directive("sentinel announce-ip", setup.announced, reason, "sentinel.conf")
+        yield make_directive("sentinel announce-port", f"{setup.me.port}", reason, "sentinel.conf")
     if setup.password is not None:
-        yield _make_directive("requirepass", setup.password, isolation, source)
-        yield _make_directive("sentinel sentinel-pass", setup.password, isolation, source)
+        yield make_directive("requirepass", setup.password, isolation, source)
+        yield make_directive("sentinel sentinel-pass", setup.password, isolation, source)
 
 
 def _iter_failover_directives(setup: SentinelSetup) -> Iterator[Directive]:
@@ -167,7 +167,7 @@ def _iter_topology_directives(setup: SentinelSetup) -> Iterator[Directive]:
     """Yield the sentinel's id, replicas and peers, which it cannot discover without a master."""
     name = setup.master_name
     source = "docs/decisions/sentinel.md#who-is-master"
-    yield _make_directive(
+    yield make_directive(
         "sentinel myid", setup.me.identity, "Its name among the sentinels.", source
     )
     for host, port in setup.replicas:
@@ -178,7 +178,7 @@ def _iter_topology_directives(setup: SentinelSetup) -> Iterator[Directive]:
         yield Directive("sentinel known-sentinel", sentinel, "Has a vote too.", source)
 
 
-def _make_directive(name: str, value: str, reason: str, source: str) -> Directive:
+def make_directive(name: str, value: str, reason: str, source: str) -> Directive:
     return Directive(name, (value,), reason, source)
 
 
@@ -210,11 +210,3 @@ def is_intact(text: str) -> bool:
     return "\0" not in text and all(
         re.search(line, text, re.MULTILINE) for line in REQUIRED_LINE_PATTERNS
     )
-
-
-def replace_dir_directive(text: str, folder: str) -> str:
-    """Set `dir` to `folder` in a sentinel.conf that may have been moved or copied."""
-    if f'dir "{folder}"' in text.splitlines():  # as the sentinel rewrites it
-        return text
-    line = _make_directive("dir", folder, "", "").line
-    return re.sub(r"(?m)^dir .*$", lambda _old: line, text)

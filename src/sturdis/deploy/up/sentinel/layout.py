@@ -4,22 +4,17 @@
 Each server has an ordinary data folder, and each sentinel a folder with its sentinel.conf.
 """
 
-import os
 import secrets
 import shutil
 from pathlib import Path
-from typing import Literal
 
 import msgspec
 from msgspec import Struct
 
 from sturdis.access.local import data_folder, files, passwords, ports, replication_position
 from sturdis.access.local.data_folder import AOF_FOLDER
-from sturdis.access.local.folder_scan import read_head
-from sturdis.deploy.up.sentinel.first_master import Evidence
 from sturdis.errors import AccessError, DataError, SpecError
-from sturdis.model import formats, servers
-from sturdis.model.aof import guard, manifest
+from sturdis.model import formats
 from sturdis.model.commands import DEFAULT_COMMANDS, shell_command
 from sturdis.model.render.sentinel_conf import SentinelPeer
 from sturdis.text.invocation import sturdis
@@ -176,36 +171,6 @@ def get_or_create_password(path: Path, wanted: str | None) -> str:
     return password
 
 
-def evidence(folder: Path) -> Evidence:
-    """Return when a stopped server's AOF was last written, and whether it is empty.
-
-    Damaged data is treated as non-empty, so the damage is reported when the server starts.
-    """
-    aof_dir = folder / AOF_FOLDER
-    try:
-        parsed = manifest.parse((aof_dir / guard.MANIFEST_FILENAME).read_bytes())
-        increments = [aof_dir / os.fsdecode(entry.name) for entry in parsed.increments]
-        base = None if parsed.base is None else aof_dir / os.fsdecode(parsed.base.name)
-        aof_files = increments if base is None else [*increments, base]
-        modified_at = max((file.stat().st_mtime for file in aof_files), default=0.0)
-        has_writes = any(file.stat().st_size for file in increments)
-        is_empty = not has_writes and (base is None or servers.count_keys(read_head(base)) == 0)
-        return Evidence(modified_at, is_empty=is_empty)
-    except FileNotFoundError:
-        return Evidence(is_empty=not aof_dir.exists() or not any(aof_dir.iterdir()))
-    except (OSError, ValueError):
-        return Evidence(is_empty=False)
-
-
-def last_role(folder: Path) -> Literal["master", "replica"] | None:
-    """Return a server's role at its last run; None if its redis.conf cannot be read."""
-    try:
-        conf = (folder / data_folder.CONF_FILENAME).read_text(errors="replace")
-    except OSError:
-        return None
-    return "replica" if REPLICAOF_PATTERN.search(conf) else "master"
-
-
 def move_data_aside(folder: Path) -> None:
     """Move a former master's data aside, so that it can start as an empty replica.
 
@@ -221,16 +186,3 @@ def move_data_aside(folder: Path) -> None:
             shutil.rmtree(backup, ignore_errors=True)
             backup.mkdir(mode=0o700)
             parts.rename(backup / AOF_FOLDER)
-
-
-def hand_over(giver: Path, taker: Path) -> None:
-    """Move one server's data to another server, setting the recipient's data aside first.
-
-    Raises:
-        DataError: `data.not_writable`.
-    """
-    move_data_aside(taker)
-    with data_folder.translate_os_errors(taker):
-        if (giver / data_folder.RECORD_FILENAME).exists():
-            shutil.copy2(giver / data_folder.RECORD_FILENAME, taker)
-        (giver / AOF_FOLDER).rename(taker / AOF_FOLDER)

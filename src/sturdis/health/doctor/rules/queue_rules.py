@@ -150,12 +150,6 @@ def _append_rule_hint(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
     return replace(finding, do=f"{finding.do}\n{hint}") if hint else finding
 
 
-def split_hint(advice: str) -> tuple[str, str]:
-    """Split advice into its steps and a final `--expect` hint, which is empty if there is none."""
-    rest, _newline, last = advice.rpartition("\n")
-    return (rest, last) if " --expect " in last else (advice, "")
-
-
 def format_wait_hint(queue: Queue, wait: float) -> str:
     """Suggest a `maxWait` rule that comfortably covers a wait of `wait` seconds."""
     hours = int(2 * wait // HOUR) + 1

@@ -273,13 +273,6 @@ OTHERS = ("disable-thp", "enable-protected-configs", "snapshot_cron")
 """Unused, and kept for compatibility. Checks declare their settings in `Check.settings`."""
 
 
-def settings_looked_at() -> tuple[str, ...]:
-    """Return the name of every setting that a check reads."""
-    from sturdis.health.verify.checks import settings_to_read  # the package imports this module
-
-    return settings_to_read()
-
-
 def _is_omitted_by_provider(facts: ServerFacts, field: str) -> bool:
     """Return whether INFO lacks a field, as is normal for the server's provider."""
     is_expected = facts.provider is not None and field in facts.provider.info_omits
