@@ -17,12 +17,12 @@ from sturdis.cli.shared import completion, debug, live, suggestions
 from sturdis.cli.shared.help import (
     StyledHelpCommand,
     format_with_aliases,
-    get_help_text,
     write_examples,
     write_heading,
     write_options,
     write_rows,
 )
+from sturdis.cli.shared.help_topics import get_help_text
 from sturdis.cli.shared.output import Output
 from sturdis.errors import MachineError, SturdisError
 from sturdis.text import invocation

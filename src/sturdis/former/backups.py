@@ -1,7 +1,6 @@
 """Backup functions that earlier releases offered, and that Sturdis no longer calls."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from sturdis.data.archive.layout import (
     Chain,
@@ -18,9 +17,6 @@ from sturdis.data.archive.stream.loss.deletions import (
     DeletionEvent,
 )
 from sturdis.errors import ArchiveError
-
-if TYPE_CHECKING:
-    from sturdis.data.archive.stores.store import Store
 
 
 def store_of_exports(address: str, key_files: Sequence[str] = ()) -> "Store | None":

@@ -12,7 +12,7 @@ class _DeprecatedAlias:
 
     def __init__(self, cls: type, former_name: str, name: str) -> None:
         # Bound to this class's implementation, so that an override can call it through `super()`.
-        self._method = vars(cls)[name]
+        self._method = next(vars(base)[name] for base in cls.__mro__ if name in vars(base))
         self._message = f"{cls.__module__}.{cls.__name__}.{former_name} is deprecated: use {name}"
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:

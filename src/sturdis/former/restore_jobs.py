@@ -47,8 +47,11 @@ def apply(
 
 
 def clear_remnants(
-    link: RedisConnection, path: Path, planned: JobRestorePlan, unlinked: Collection[JobKey]
-) -> int:  # noqa: ARG001
+    link: RedisConnection,  # noqa: ARG001
+    path: Path,  # noqa: ARG001
+    planned: JobRestorePlan,
+    unlinked: Collection[JobKey],  # noqa: ARG001
+) -> int:
     """Return how many parents no longer wait for their children; `apply` clears the remnants."""
     return len(planned.parents_gone_on)
 

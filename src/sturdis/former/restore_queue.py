@@ -14,7 +14,7 @@ from sturdis.cli.shared.output import Output
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore.plan import RequestedPoint
-from sturdis.data.restore.queues import run as recover
+from sturdis.data.restore.queues import run as queue_restore
 from sturdis.data.restore.queues.outcomes import (
     QueueRestoreOptions,
     QueueRestoreRequest,
@@ -70,7 +70,7 @@ def run(
 ) -> None:
     """Find the deleted jobs in the backup, show the plan, and restore them."""
     options = QueueRestoreOptions(request.policy, release=choices.release)
-    recovery = recover.QueueRestoreRequest(
+    recovery = queue_restore.QueueRestoreRequest(
         request.store,
         request.queues,
         request.since,
@@ -86,7 +86,7 @@ def run_from_exports(
 ) -> None:
     """Find exported jobs that are missing from the server, show the plan, and restore them."""
     options = QueueRestoreOptions(request.policy, request.pause, choices.release, request.again)
-    recovery = recover.QueueRestoreRequest(
+    recovery = queue_restore.QueueRestoreRequest(
         str(request.store), request.queues, request.wanted, options
     )
     _recover(output, recovery, server, choices)
@@ -94,11 +94,11 @@ def run_from_exports(
 
 def _recover(
     output: Output,
-    request: recover.QueueRestoreRequest,
+    request: queue_restore.QueueRestoreRequest,
     server: ConnectedServer | None,
     choices: JobRestoreArgs,
 ) -> None:
-    source = recover.create_source(open_backup(request.store), request.store)
+    source = queue_restore.create_source(open_backup(request.store), request.store)
     recover_queues(output, source, request, server, dry_run=choices.dry_run, yes=choices.yes)
 
 

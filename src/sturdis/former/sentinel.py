@@ -12,7 +12,6 @@ from sturdis.access.local import data_folder
 from sturdis.access.local.data_folder import AOF_FOLDER
 from sturdis.access.local.folder_scan import read_head
 from sturdis.deploy.up.sentinel.layout import REPLICAOF_PATTERN, move_data_aside
-from sturdis.former.sentinel import Evidence
 from sturdis.model import servers
 from sturdis.model.aof import guard, manifest
 

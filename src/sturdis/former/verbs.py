@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from sturdis.deploy.apply.run import ApplyResult
     from sturdis.deploy.grow.plan import GrowPlan
     from sturdis.deploy.grow.run import GrowResult
-    from sturdis.deploy.up.deployment import UpRequest
+    from sturdis.deploy.up.request import UpRequest
 
 
 def target_request(

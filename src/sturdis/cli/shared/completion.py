@@ -42,9 +42,9 @@ def enable_path_completion(parameters: Iterable[click.Parameter]) -> None:
 def _make_completer(names: Callable[[click.Context], Iterable[str]]) -> Completer:
     """Return a click completer that filters the result of `names` by the typed prefix."""
 
-    def complete(ctx: click.Context, _parameter: click.Parameter, prefix: str) -> list[str]:
+    def complete(ctx: click.Context, _parameter: click.Parameter, typed: str) -> list[str]:
         try:
-            return [name for name in sorted(names(ctx)) if name.startswith(prefix)]
+            return [name for name in sorted(names(ctx)) if name.startswith(typed)]
         except (OSError, SturdisError):
             return []
 

@@ -1,7 +1,7 @@
 """Render the progress line with rich, as a spinner or a bar with rate and time left."""
 
 import io
-from typing import TYPE_CHECKING, TextIO
+from typing import TextIO
 
 from rich.console import Console
 from rich.progress import Progress, Task
@@ -11,10 +11,8 @@ from rich.table import Table
 from rich.text import Text
 
 from sturdis.cli.shared import terminal
+from sturdis.cli.shared.progress_step import ProgressStep
 from sturdis.text.units import escape_controls, format_duration, human_bytes
-
-if TYPE_CHECKING:
-    from sturdis.cli.shared.live import ProgressStep
 
 BAR_WIDTH = 20
 
@@ -36,7 +34,7 @@ class FrameRenderer:
         self._spinner = Spinner("dots" if self._is_unicode else "line", style="cyan")
         self._progress = Progress(console=self._console, auto_refresh=False, disable=True)
 
-    def draw(self, step: "ProgressStep", width: int) -> str:
+    def draw(self, step: ProgressStep, width: int) -> str:
         """Return the line for a step, at most `width` columns wide."""
         title = Text(
             escape_controls(step.text).replace("\n", " "), no_wrap=True, overflow="ellipsis"
@@ -57,7 +55,7 @@ class FrameRenderer:
             self._console.print(row, width=width, no_wrap=True)
         return capture.get().partition("\n")[0]
 
-    def _measure(self, step: "ProgressStep") -> Task:
+    def _measure(self, step: ProgressStep) -> Task:
         """Record a step's progress, resetting the rate if its text changes or progress drops."""
         for task in self._progress.tasks:
             if task.description != step.text or task.completed > step.done:
@@ -71,7 +69,7 @@ class FrameRenderer:
         return task
 
 
-def _build_bar(step: "ProgressStep") -> ProgressBar:
+def _build_bar(step: ProgressStep) -> ProgressBar:
     return ProgressBar(
         step.total,
         step.done,
@@ -82,7 +80,7 @@ def _build_bar(step: "ProgressStep") -> ProgressBar:
     )
 
 
-def _format_stats(step: "ProgressStep", task: Task) -> str:
+def _format_stats(step: ProgressStep, task: Task) -> str:
     """Format the progress, rate and remaining time, omitting unknown values."""
     parts = []
     if step.total:

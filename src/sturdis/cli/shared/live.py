@@ -10,28 +10,17 @@ import shutil
 import sys
 import threading
 from collections.abc import Iterator
-from typing import NamedTuple
 
 from sturdis.access import debug_log, system
 from sturdis.access.local import clock
 from sturdis.cli.shared import terminal
+from sturdis.cli.shared.progress_step import ProgressStep
 from sturdis.text.units import capitalize
 
 FRAME_SECONDS = 0.1
 
 INITIAL_DELAY_SECONDS = 0.2
 """Delay before showing progress, so that quick operations avoid importing rich."""
-
-
-class ProgressStep(NamedTuple):
-    """The description and progress of the current operation."""
-
-    text: str
-    done: float = 0
-    total: float = 0
-    """The total amount of work, or 0 if unknown."""
-    unit: str = ""
-    """What `done` counts: "bytes", or a plural such as "jobs". Without one, no rate is shown."""
 
 
 class _StatusLine:

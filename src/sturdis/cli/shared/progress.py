@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 from sturdis.cli.shared import live
 from sturdis.cli.shared.live import clear, spinner
 from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress_step import ProgressStep
 from sturdis.text.units import capitalize, format_duration, human_bytes
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ def show(text: str, done: float = 0, total: float = 0, unit: str = "") -> None:
         total: How much there is to do. If that is unknown, a spinner replaces the bar.
         unit: What the numbers count: "bytes", or a plural such as "jobs".
     """
-    live.show(live.ProgressStep(capitalize(text), done, total, unit))
+    live.show(ProgressStep(capitalize(text), done, total, unit))
 
 
 @contextlib.contextmanager

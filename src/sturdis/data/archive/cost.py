@@ -4,7 +4,7 @@ from msgspec import Struct
 
 from sturdis.data.archive import lease
 from sturdis.data.archive.stream.writer import (
-    archiver,
+    archiver_state,
     indexer,
     integrity,
     loss_watch,
@@ -18,7 +18,7 @@ READ_PRICE_USD = 0.4e-6
 """The prices of S3 Standard. A listing costs as much as an upload, and a deletion is free."""
 
 LEASE_READS_PER_DAY = DAY_SECONDS / lease.POLL_SECONDS
-CHECKS_PER_DAY = DAY_SECONDS / archiver.CHAIN_CHECK_SECONDS
+CHECKS_PER_DAY = DAY_SECONDS / archiver_state.CHAIN_CHECK_SECONDS
 """Periodic checks of the chain per day."""
 
 READS_PER_SNAPSHOT_CHECK = 2
@@ -103,7 +103,7 @@ def _estimate_requests(interval: float) -> StorageRequestCounts:
     )
     objects_per_page = min(integrity.PAGE_SIZE, merging.DELETE_DELAY_SECONDS / interval)
     skipped_share = min(
-        1, integrity.RECENT_CHECK_FRACTION * archiver.CHAIN_CHECK_SECONDS / interval
+        1, integrity.RECENT_CHECK_FRACTION * archiver_state.CHAIN_CHECK_SECONDS / interval
     )
     snapshot_checks = segments + CHECKS_PER_DAY * (1 - skipped_share)
     return StorageRequestCounts(

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from sturdis.access.local import archives
 from sturdis.access.metrics.archive import (
@@ -17,15 +16,13 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.limits import add_limit_notices
 from sturdis.data.archive.stream.writer.archiver import Archiver, run_in_background
 from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy, MaintenanceScheduler
+from sturdis.deploy.up.request import UpRequest
 from sturdis.errors import UsageError
 from sturdis.model import spec as specs
 from sturdis.model.address import Address
 
-if TYPE_CHECKING:
-    from sturdis.deploy.up.deployment import UpRequest
 
-
-def reject_unused_keep(request: "UpRequest") -> None:
+def reject_unused_keep(request: UpRequest) -> None:
     """Refuse `--keep` if it would have no effect.
 
     Raises:
@@ -47,7 +44,7 @@ def reject_unused_keep(request: "UpRequest") -> None:
 
 @contextmanager
 def run_archiver(
-    request: "UpRequest",
+    request: UpRequest,
     folder: Path,
     store: Store,
     address: Address,

@@ -26,13 +26,13 @@ from sturdis.data.archive.keys import get_key_files, get_recipients
 from sturdis.data.archive.notices import Notice
 from sturdis.deploy.up import databases
 from sturdis.deploy.up.host import ServerRunner
+from sturdis.deploy.up.request import UpRequest
 from sturdis.errors import AccessError, CommandError, DataError, SpecError, UsageError
 from sturdis.model import address, replies, servers
 from sturdis.model.address import LOOPBACK_HOSTS, PASSWORD_ENV_VAR, TARGET_ENV_VAR, Address
 from sturdis.model.commands import DEFAULT_COMMANDS, shell_command
 from sturdis.model.render import redis_conf
 from sturdis.model.servers import REDIS_PORT, CandidateOrigin, ServerCandidate
-from sturdis.model.spec import Spec
 from sturdis.model.target import LocalServerInfo, RunningLocalServer
 from sturdis.text.invocation import sturdis
 from sturdis.text.units import human_bytes
@@ -40,39 +40,6 @@ from sturdis.text.units import human_bytes
 if TYPE_CHECKING:
     from sturdis.access.metrics.samples import MetricSample
     from sturdis.data.archive.stores.store import Store
-
-
-@dataclass(frozen=True)
-class UpRequest:
-    """Options for `sturdis up`."""
-
-    spec: Spec
-    data: str | None = None
-    """The data directory, or None for a default under the user's data directory."""
-    ephemeral: bool = False
-    """Whether to use a temporary data directory, and free ports unless ports are specified."""
-    server: str | None = None
-    """The server binary: a path, a name on PATH, `embedded`, or None to auto-detect."""
-    port: int | None = None
-    """The Redis port, or 0 for any free port. Defaults to 6379 unless ephemeral."""
-    metrics_port: int | None = None
-    """The metrics port, or 0 for any free port. Defaults to the config unless ephemeral."""
-    bind: str | None = None
-    """An additional address to listen on, or None for loopback only."""
-    password: str | None = field(default=None, repr=False)
-    """The client password, if any. Required when binding to a non-loopback address."""
-    adopt: bool = False
-    """Whether to adopt an orphaned server that is still running on the data directory."""
-    command: tuple[str, ...] = ()
-    """A command to run alongside the server. The server stops when it exits."""
-    drills: bool = False
-    """Whether `sturdis drill` may inject faults into the server, which can lose data."""
-    archive: str | None = None
-    """The backup location, or None to disable backups."""
-    promote: str | None = None
-    """The Sentinel member to promote, such as `server-2`, or None to elect a master."""
-    keep: float | None = None
-    """Backup retention in seconds, or None to keep everything."""
 
 
 def require_password_if_exposed(request: UpRequest) -> None:

@@ -11,7 +11,7 @@ from sturdis.data.archive.notices import Notice
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.writer.replicas import ReplicaSelector
 from sturdis.deploy.up.archiving import run_archiver
-from sturdis.deploy.up.deployment import UpRequest
+from sturdis.deploy.up.request import UpRequest
 from sturdis.deploy.up.sentinel.group import GroupContext, LocalSentinelGroup
 from sturdis.model.address import Address
 

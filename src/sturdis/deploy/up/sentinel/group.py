@@ -18,8 +18,8 @@ from sturdis.access.local.ports import LOOPBACK, ProbeAddress
 from sturdis.access.local.process import AdoptedProcess
 from sturdis.access.redis.sentinels import SentinelConnections
 from sturdis.deploy.up import deployment
-from sturdis.deploy.up.deployment import UpRequest
 from sturdis.deploy.up.host import ServerRunner
+from sturdis.deploy.up.request import UpRequest
 from sturdis.deploy.up.sentinel import cold_start, layout
 from sturdis.deploy.up.sentinel.cold_start import ElectedData, ElectionResult
 from sturdis.deploy.up.sentinel.layout import GroupLayout

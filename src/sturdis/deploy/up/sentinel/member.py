@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from sturdis.deploy.up import run
+from sturdis.deploy.up import server_loop
 from sturdis.deploy.up.host import ServerRunner
 from sturdis.deploy.up.supervisor import (
     CommandExited,
@@ -106,7 +106,9 @@ class SupervisedMember:
     def _run(self) -> None:
         error = None
         try:
-            run.run_server(self._host, self._limits, lambda: ServerReady(self.at), self._notify)
+            server_loop.run_server(
+                self._host, self._limits, lambda: ServerReady(self.at), self._notify
+            )
         except SturdisError as failure:
             error = failure
         except StartCancelledError:

@@ -11,7 +11,7 @@ from sturdis.access.local import signals
 from sturdis.data.archive.notices import Notice as ArchiveNotice
 from sturdis.deploy.up import deployment, host
 from sturdis.deploy.up.command import UserCommand
-from sturdis.deploy.up.deployment import UpRequest
+from sturdis.deploy.up.request import UpRequest
 from sturdis.deploy.up.sentinel import group as groups
 from sturdis.deploy.up.sentinel.group import GroupContext, LocalSentinelGroup
 from sturdis.deploy.up.sentinel.member import (

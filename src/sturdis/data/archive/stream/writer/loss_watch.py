@@ -90,7 +90,7 @@ class LossMonitor:
             self._request = self._thread.submit(self._run_review, sizes)
 
     def try_advance(self) -> bool:
-        """Advance past segments without deletions. Return False if `start_review` is needed instead."""
+        """Advance past segments without deletions, or return False if a review is needed."""
         if self._thread is None or self._stop.is_set():
             return True
         if self._request is not None and not self._request.done():

@@ -10,7 +10,6 @@ from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, suppress
 from threading import Event
-from typing import TYPE_CHECKING
 
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
@@ -34,6 +33,7 @@ from sturdis.data.archive.stream.key_count import KeyCountSampler
 from sturdis.data.archive.stream.primary import FullResync, ReplicationConnection
 from sturdis.data.archive.stream.wire import MAX_NON_WRITE_BYTES, ReplicationBuffer, StreamError
 from sturdis.data.archive.stream.writer import succession
+from sturdis.data.archive.stream.writer.archiver_state import ArchiverState
 from sturdis.data.archive.stream.writer.integrity import ChainMonitor
 from sturdis.data.archive.stream.writer.master_watch import MasterChangeDetector
 from sturdis.data.archive.stream.writer.stamps import ObjectTimestamp
@@ -42,9 +42,6 @@ from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.model import replies
 from sturdis.text.invocation import sturdis
 from sturdis.text.logs import Logger
-
-if TYPE_CHECKING:
-    from sturdis.data.archive.stream.writer.archiver import Archiver
 
 logger = Logger(__name__)
 
@@ -104,7 +101,7 @@ class ReplicationSession:
 
     def __init__(
         self,
-        archiver: "Archiver",
+        archiver: ArchiverState,
         position: ResumePosition | None,
         uploads: ThreadPoolExecutor,
         background: ThreadPoolExecutor,

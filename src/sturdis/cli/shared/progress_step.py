@@ -1,0 +1,14 @@
+"""The state that the progress line displays."""
+
+from typing import NamedTuple
+
+
+class ProgressStep(NamedTuple):
+    """The description and progress of the current operation."""
+
+    text: str
+    done: float = 0
+    total: float = 0
+    """The total amount of work, or 0 if unknown."""
+    unit: str = ""
+    """What `done` counts: "bytes", or a plural such as "jobs". Without one, no rate is shown."""

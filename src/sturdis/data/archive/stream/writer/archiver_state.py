@@ -1,0 +1,185 @@
+"""The state that a backup process shares with its replication sessions."""
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from threading import Event
+from typing import TYPE_CHECKING
+
+from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.lease import Lease
+from sturdis.data.archive.notices import (
+    BackupInterrupted,
+    BackupRecovered,
+    Notice,
+    ResumePosition,
+)
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream import stale_snapshot
+from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
+from sturdis.data.archive.stream.primary import IDLE_CHECK_SECONDS
+from sturdis.data.archive.stream.writer.indexer import Indexer
+from sturdis.data.archive.stream.writer.integrity import ChainMonitor
+from sturdis.data.archive.stream.writer.loss_watch import LossMonitor
+from sturdis.data.archive.stream.writer.merging import SegmentMerger
+from sturdis.data.archive.stream.writer.stamps import TimestampGenerator
+from sturdis.model import liveness
+from sturdis.model.address import Address
+
+if TYPE_CHECKING:
+    from sturdis.data.archive.stream.writer.integrity import ChainMonitor
+
+SEGMENT_INTERVAL_SECONDS = 1.0
+"""Seconds between two segments while there are writes."""
+
+CHAIN_CHECK_SECONDS = 10.0
+"""Seconds between chain integrity checks. One LIST per check costs $1.30 per month."""
+
+FAILURES_BEFORE_ALERT = 2
+"""Consecutive failures before an alert is sent. Reconnecting usually succeeds immediately."""
+
+LEASE_HANDOVER_SECONDS = 60.0
+"""How long an archiver must have been failing before it lets another one take its store."""
+
+
+class ArchiverState:
+    """The settings, progress and alerts of a backup, which outlive each replication session.
+
+    Args:
+        address: The server.
+        store: The destination; no other archiver writes there.
+        tell: Called with each notice, from the thread that runs the archiver.
+        every: Seconds between two segments while there are writes.
+        merging: Merges small segments; None uses the defaults.
+        owner: The server's identity, if no other may be archived there.
+        known: The chain that this server is known to have written last.
+        claimed: The last chain of a server that this one is said to have replaced.
+        max_loss: Seconds that the archive may lag. The archiver stops acknowledging in time for
+            the server to refuse writes. None means no limit.
+        watch: Seconds between two checks that the chain is complete.
+        find_server: Returns the server to follow, if a failover can change it.
+        recorded_as: The address to record instead of the server's, such as that of its group.
+        quiet: Seconds of silence after which the replication link is checked.
+        advice: Names the server and its login in advice; None uses the recorded address.
+        expect: The team's expectations, as `QUEUE:KEY=VALUE`.
+    """
+
+    def __init__(
+        self,
+        address: Address,
+        store: Store,
+        tell: Callable[[Notice], None],
+        *,
+        every: float = SEGMENT_INTERVAL_SECONDS,
+        merging: SegmentMerger | None = None,
+        owner: str = "",
+        known: str = "",
+        claimed: str = "",
+        max_loss: float | None = None,
+        watch: float = CHAIN_CHECK_SECONDS,
+        find_server: Callable[[], Address] | None = None,
+        recorded_as: str = "",
+        quiet: float = IDLE_CHECK_SECONDS,
+        advice: BackupCommandBuilder | None = None,
+        expect: Sequence[str] = (),
+    ) -> None:
+        self.address = address
+        self.find_server = find_server
+        self.recorded_as = recorded_as
+        self._advice = advice
+        self.store = store
+        self.tell = tell
+        self.most_behind = (
+            math.inf if max_loss is None else liveness.compute_max_upload_lag(max_loss)
+        )
+        self.every = min(every, self.most_behind / 2)
+        self.owner = owner
+        self.merging = merging or SegmentMerger(store)
+        self.watch = watch
+        self.quiet = quiet
+        self.known = known
+        self.claimed = claimed
+        self.ended: ResumePosition | None = None
+        """The position after the end marker that this archiver gave the last chain."""
+        self.stored: ResumePosition | None = None
+        """The current end of the backup, or None while not replicating."""
+        self.wants_snapshot = Event()
+        """Set it to start a new chain with a full resync."""
+        self.chain_watch: ChainMonitor | None = None
+        self.losses = LossMonitor(store)
+        self.indexer = Indexer(store, self.losses)
+        self.lease = Lease(store, self._can_keep_lease, tell, expect)
+        self.stamps = TimestampGenerator()
+        self.proof_seconds: float | None = None
+        """Seconds between the scheduled test restores; None if there are none."""
+        self.keep: float | None = None
+        """The retention period applied after each restore test, in seconds."""
+        self.is_unproven = False
+        """Whether the scheduled test restores cannot run, or are overdue."""
+        self._reported: set[tuple[str, ...]] = set()
+        self._has_warned_of_snapshot = False
+        self._failures = 0
+        self._failing_since: float | None = None
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether replication is running, with no known problem in the store or chain."""
+        watch = self.chain_watch
+        is_intact = watch is not None and watch.is_reachable and self.losses.is_healthy
+        is_following = self.stored is not None and self._failures < FAILURES_BEFORE_ALERT
+        return is_following and is_intact and not self.is_unproven
+
+    def publish_schedule(self, chain: str) -> None:
+        """Publish this archiver's chain, schedule and retention for `status` to check."""
+        self.lease.publish_schedule(chain, self.every, self.proof_seconds, self.keep)
+
+    def _can_keep_lease(self) -> bool:
+        since = self._failing_since
+        return since is None or time.monotonic() - since < LEASE_HANDOVER_SECONDS
+
+    def now_ms(self) -> int:
+        """Return the time in ms since 1970, strictly increasing even if the clock is set back."""
+        return self.stamps.next().time_ms
+
+    def record_failure(self, what: str, why: str) -> None:
+        """Count a failure, and report it after `FAILURES_BEFORE_ALERT` consecutive failures."""
+        self._failures += 1
+        self._failing_since = self._failing_since or time.monotonic()
+        if self._failures == FAILURES_BEFORE_ALERT:
+            self.tell(BackupInterrupted(what, why))
+
+    def report_delay(self, what: str, why: str) -> None:
+        """Report immediately that the backup is lagging, unless already reported."""
+        if self._failures < FAILURES_BEFORE_ALERT:
+            self._failures = FAILURES_BEFORE_ALERT - 1
+            self.record_failure(what, why)
+
+    def report_progress(self, notice: Notice) -> None:
+        """Report progress, and the recovery if a failure was reported before."""
+        self.tell(notice)
+        if self._failures >= FAILURES_BEFORE_ALERT and self._failing_since is not None:
+            self.tell(BackupRecovered(time.monotonic() - self._failing_since))
+        self._failures = 0
+        self._failing_since = None
+        self._reported.discard(LOW_MEMORY_REPORT_KEY)
+
+    def warn_of_stale_snapshot(self) -> None:
+        """Warn once if replication leaves a stale snapshot on the server."""
+        if not self._has_warned_of_snapshot and (risk := stale_snapshot.read_risk(self.address)):
+            self._has_warned_of_snapshot = True
+            self.tell(risk.to_notice())
+
+    def report_data_loss(self, found: DetectedLoss | None) -> None:
+        """Report each loss of jobs or keys once."""
+        if (
+            found
+            and (name := (found.held_chain, found.position, found.unknown)) not in self._reported
+        ):
+            self._reported.add(name)
+            server = self.recorded_as or str(self.address.without_login())
+            advice = self._advice or BackupCommandBuilder(str(self.store), server)
+            self.tell(found.to_notice(advice.store, advice.target, advice.options))
+
+
+LOW_MEMORY_REPORT_KEY = ("archive.no_room",)
+"""The key used to report insufficient backlog memory only once."""
