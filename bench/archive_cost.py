@@ -31,7 +31,7 @@ from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.loss import deletion_index
 from sturdis.data.archive.stream.writer import integrity
-from sturdis.data.archive.stream.writer.archiver import CHAIN_CHECK_SECONDS
+from sturdis.data.archive.stream.writer.archiver_state import CHAIN_CHECK_SECONDS
 from sturdis.data.archive.stream.writer.maintenance import (
     REPLAY_THRESHOLD_BYTES,
     MaintenancePolicy,

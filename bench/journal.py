@@ -1,7 +1,7 @@
 """Benchmark the loss window and overhead of the `archive run --exports` journal.
 
-`python -m bench.journal ROW…` runs some of `ROWS`. Only `measure_losses`, `measure_remote_loss` and
-`measure_follower` depend on the time that the machine gives the archiver; the others are counts and
+`python -m bench.journal ROW…` runs some of `ROWS`. Only `accidents`, `distance` and
+`follower` depend on the time that the machine gives the archiver; the others are counts and
 CPU time.
 """
 

@@ -72,12 +72,12 @@ DEFAULT_ROUNDS = 200
 
 FAST_WATCH_SCRIPT = """
 from functools import partial
-from sturdis.__main__ import FEW_COLLECTIONS, gc, main
-gc.set_threshold(FEW_COLLECTIONS)
+from sturdis.__main__ import GC_THRESHOLD, gc, main
+gc.set_threshold(GC_THRESHOLD)
 from sturdis.cli import watch
 from sturdis.health.doctor.observe import server
-watch.SHORTEST_SECONDS = 0
-server.watch_server = partial(server.watch_server, seconds=0)
+watch.MIN_INTERVAL_SECONDS = 0
+server.sample_server = partial(server.sample_server, seconds=0)
 main()
 """
 """Runs the CLI without the 2-second sampling delay or a minimum for `--every`."""

@@ -17,7 +17,7 @@ from tests.support.servers import LOOPBACK, start_server
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stream.writer.archiver import SEGMENT_INTERVAL_SECONDS
+from sturdis.data.archive.stream.writer.archiver_state import SEGMENT_INTERVAL_SECONDS
 from sturdis.model.address import Address
 
 MAX_DELAY_SECONDS = 2.0

@@ -18,7 +18,7 @@ class Finalized:
         raise KeyboardInterrupt
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
-sys.unraisablehook = system.repeat_lost_interrupt
+sys.unraisablehook = system.reraise_lost_interrupt
 try:
     Finalized()
     threading.Event().wait()

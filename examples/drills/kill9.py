@@ -7,12 +7,12 @@ import sys
 
 from sturdis.api import Verdict
 from sturdis.drill import run
-from sturdis.drill.report import Choices, outcome_lines
+from sturdis.drill.report import DrillOptions, format_outcome
 
 
 def main() -> int:
-    outcome = run.drill("kill-9", Choices(target="up"), seed=1, rounds=2)
-    print("\n".join(outcome_lines(outcome)))
+    outcome = run.run_drill("kill-9", DrillOptions(target="up"), seed=1, rounds=2)
+    print("\n".join(format_outcome(outcome)))
     return 0 if outcome.verdict is Verdict.PASS else 1
 
 

@@ -210,7 +210,9 @@ def test_subcommand_summaries_are_not_truncated():
 
 @pytest.mark.parametrize("page", REFERENCE["PAGES"])
 def test_the_reference_is_current(page):
-    assert (ROOT / "docs" / page).read_text() == REFERENCE["current"](page), "run `make docs`"
+    assert (ROOT / "docs" / page).read_text() == REFERENCE["regenerate_page"](page), (
+        "run `make docs`"
+    )
 
 
 def test_every_command_has_the_debug_option():

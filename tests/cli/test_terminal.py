@@ -15,7 +15,7 @@ PRELUDE = """
 import itertools, sys, threading
 from sturdis.access.local import clock
 from sturdis.cli.shared import progress, screen
-from sturdis.cli.shared.output import CancelledError, Output, ask
+from sturdis.cli.shared.output import CancelledError, Output, confirm
 output = Output()
 typed = threading.Event()
 def listen():
@@ -92,7 +92,7 @@ def test_answering_no_prints_cancelled():
     script = """
 with progress.spinner("Working"):
     try:
-        ask("Continue?", yes=False, refused="nothing was changed", do="add --yes")
+        confirm("Continue?", yes=False, refused="nothing was changed", do="add --yes")
     except CancelledError as error:
         assert (error.code, error.exit_status) == ("usage.not_agreed", 2)
         output.error(error)

@@ -1,4 +1,4 @@
-"""`monitoring.watch.deployment_name` can be in any script, but cannot control how a message is shown."""
+"""`monitoring.watch.name` can be in any script, but cannot control how a message is shown."""
 
 import json
 

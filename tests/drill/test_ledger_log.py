@@ -99,14 +99,14 @@ FULL = """
 import resource, sys
 from pathlib import Path
 from sturdis.drill.load.log import LedgerLog
-from sturdis.drill.events import Acknowledged
+from sturdis.drill.events import AddAcknowledged
 from sturdis.errors import DrillError
 
 resource.setrlimit(resource.RLIMIT_FSIZE, (200, 200))
 with LedgerLog(Path(sys.argv[1]), "one") as log:
     for number in range(10):
         try:
-            log.append(Acknowledged(number, "uuid", "1")).result(10)
+            log.append(AddAcknowledged(number, "uuid", "1")).result(10)
         except DrillError as error:
             print(number, error.code, error.why)
             break

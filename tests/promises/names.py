@@ -18,6 +18,9 @@ VARIABLE = re.compile(r"(STURDIS|REDIS|REDISCLI|AWS|XDG)_[A-Z_]*[A-Z]|KUBECONFIG
 
 EXIT_STATUSES = ("OK", "CHECK_FAILED", "USAGE", "UNDETERMINED", "BUG", "INTERRUPTED")
 
+JSON_PRINTERS = ("print_json", "print_result", "value", "answer")
+"""The methods of `Output` that print JSON, with their names up to 0.5.0."""
+
 CLUSTER_VERBS = ("apply", "doctor", "grow", "migrate")
 """Some of their JSON needs a cluster, so the names of its fields are read from the source."""
 
@@ -90,7 +93,7 @@ def _from_source():
             if verb in CLUSTER_VERBS and isinstance(node, ast.Return):
                 yield from (f"json-key {verb} {key}" for key in _keys(node))
             called = getattr(getattr(node, "func", None), "attr", "")
-            if verb in CLUSTER_VERBS and called in ("value", "answer"):
+            if verb in CLUSTER_VERBS and called in JSON_PRINTERS:
                 yield from (f"json-key {verb} {key}" for key in _keys(node))
     for file in PACKAGE.rglob("board.mjs"):
         routes = re.findall(r"app\.get\('(/\w*)'", file.read_text())

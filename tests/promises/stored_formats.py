@@ -179,12 +179,15 @@ NOT_STORED = {
         data.restore.maintenance drill.load.process health.verify.redis_target queues.board""",
     "only in memory, or deleted before the command exits": """
         access.bullmq.spill data.archive.exports.ledger.job_table data.archive.stores.contract
-        data.archive.stores.caching_store data.archive.stores.store data.archive.stream.loss.job_inventory
+        data.archive.stores.caching_store data.archive.stores.store
+        data.archive.stream.loss.job_inventory
         data.archive.stream.loss.expiries data.restore.transfer health.doctor.logs.consoles
         model.bullmq.events model.spec.overrides queues.data_filter""",
     "data in BullMQ's or Redis' own format": """
         access.bullmq.restore.conflicts access.local.aof_guard model.bullmq.schedulers""",
-    "the position of a kept copy, three numbers that its sample covers": "access.local.presync_backups",
+    "the position of a kept copy, three numbers that its sample covers": (
+        "access.local.presync_backups"
+    ),
     "helpers that write for other modules": "model.formats access.local.files",
 }
 """The modules that encode or write data, but have no stored format, by the reason."""

@@ -113,12 +113,12 @@ def test_conditions_have_bounded_time_and_memory():
 import sys
 from sturdis.errors import UsageError
 from sturdis.queues import where
-from sturdis.access.bullmq.reader import Job
+from sturdis.access.bullmq.reader import RawJob
 large = b'{"tags": [' + b'"a",' * 20_000 + b'"b"]}'
-job = Job(b"7", {b"data": large, b"failedReason": b"ab" * 20_000})
+job = RawJob(b"7", {b"data": large, b"failedReason": b"ab" * 20_000})
 for expression in sys.argv[1:]:
     try:
-        where.condition(expression)(job, "failed")
+        where.compile_condition(expression)(job, "failed")
     except UsageError:
         pass
 print("done")

@@ -33,7 +33,8 @@ POLL_SECONDS = 0.5
 MAX_LOSS = 5
 BOUNDED = (
     *SETTINGS, "--min-replicas-to-write", "1",
-    "--min-replicas-max-lag", str(liveness.compute_max_replica_lag(MAX_LOSS)), "--repl-timeout", "5",
+    "--min-replicas-max-lag", str(liveness.compute_max_replica_lag(MAX_LOSS)),
+    "--repl-timeout", "5",
 )  # fmt: skip
 
 

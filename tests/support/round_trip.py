@@ -90,9 +90,8 @@ def documented_limits(trial):
                 limits.append("attempts without a backoff")
             if "completed between two reads" in item:
                 limits.append("completion between two reads")
-        if trial.accident in PARTIAL_DELETIONS:
-            if "retried after it had released" in item:
-                limits.append("retry after a release")
+        if trial.accident in PARTIAL_DELETIONS and "retried after it had released" in item:
+            limits.append("retry after a release")
     return limits
 
 

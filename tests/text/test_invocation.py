@@ -130,16 +130,16 @@ def test_completion_is_for_the_plain_name():
 @pytest.mark.pure
 def test_a_command_is_not_wrapped_after_its_first_word():
     script = (
-        f"from sturdis.text import invocation; invocation.started_as({OTHER!r});"
-        "from sturdis.text.pasteable import wrapped;"
-        "print(wrapped(f'first do that, then {invocation.sturdis()} up -d', 26)[1])"
+        f"from sturdis.text import invocation; invocation.set_invocation({OTHER!r});"
+        "from sturdis.text.pasteable import wrap_line;"
+        "print(wrap_line(f'first do that, then {invocation.sturdis()} up -d', 26)[1])"
     )
     assert subprocess.check_output([sys.executable, "-c", script], text=True) == f"{OTHER} up -d\n"
 
 
 @pytest.mark.pure
 def test_a_program_that_imports_sturdis_gets_the_plain_name():
-    script = "from sturdis.model.commands import PLAIN; print(PLAIN.sturdis('doctor'))"
+    script = "from sturdis.model.commands import DEFAULT_COMMANDS; print(DEFAULT_COMMANDS.sturdis('doctor'))"
     environ = os.environ | {COMMAND_ENV_VAR: IN_PROJECT}
     output = subprocess.check_output([sys.executable, "-c", script], env=environ, text=True)
     assert output == "sturdis doctor\n"

@@ -1,4 +1,4 @@
-"""`run_drill`: list and run drills, report on a run, and undo what a killed drill left behind."""
+"""`drill`: list and run drills, report on a run, and undo what a killed drill left behind."""
 
 import random
 import shutil
@@ -108,7 +108,7 @@ def run_drills(
 
     Raises:
         UsageError: An option is invalid.
-        DrillError: `run_drill.running`, `run_drill.left_behind` or `run_drill.not_marked`. Also
+        DrillError: `drill.running`, `drill.left_behind` or `drill.not_marked`. Also
             raised
             for an invalid or unknown drill, an unwritable log, or a failed undo step.
         SturdisError: The target does not exist.
@@ -197,7 +197,7 @@ def _list_supported_drills(target: "DrillTarget") -> list[str]:
 
 
 def _find_modules_dir(choices: DrillOptions) -> Path | None:
-    """Return the folder with Node's BullMQ: the user's choice, else one of `DEFAULT_MODULE_DIRS`."""
+    """Return the directory with BullMQ for Node.js, by default from `DEFAULT_MODULE_DIRS`."""
     if choices.modules is not None:
         return Path(choices.modules)
     candidates = map(Path, DEFAULT_MODULE_DIRS if shutil.which("node") else ())
@@ -398,9 +398,9 @@ def undo_drills(notify: "Callable[[UndoStep], None]" = lambda _step: None) -> No
     A step that fails does not stop the others.
 
     Raises:
-        DrillError: `run_drill.running`: a drill is running. `run_drill.not_undone`,
-            `run_drill.log_damaged` or
-            `run_drill.log_lost`: something is left, after everything was tried.
+        DrillError: `drill.running`: a drill is running. `drill.not_undone`,
+            `drill.log_damaged` or
+            `drill.log_lost`: something is left, after everything was tried.
         FormatError: `format.newer`: a journal was left alone; the others were undone.
     """
     from sturdis.drill import journal, store
@@ -422,7 +422,7 @@ def report_drill(named: str | None = None) -> "DrillReport":
         named: The run's name, a prefix of it, or its folder; None for the latest run.
 
     Raises:
-        DrillError: `run_drill.no_run`, `run_drill.log_damaged` or `run_drill.log_lost`. A run also
+        DrillError: `drill.no_run`, `drill.log_damaged` or `drill.log_lost`. A run also
             counts
             as damaged if its logs and final scan do not match the stored result.
         FormatError: `format.newer`.

@@ -310,7 +310,7 @@ class Commands:
         return options | {"--master-name": self.master_name}
 
     def archive_options(self) -> tuple[str, ...]:
-        """Return the connection options for `archive` and `build_restore_command`, as command-line words."""
+        """Return the command-line connection options for `archive` and `restore`."""
         if self.context:
             return tuple(options_to_args(self._get_options("restore")))
         insecure = ["--tls-insecure"] if self.tls.insecure else []

@@ -312,7 +312,7 @@ def find_drift(wanted: Any, live: Any, path: FieldPath = ()) -> Iterator[Drift]:
 
 
 def _may_be_filled_in(path: FieldPath) -> bool:
-    """Return whether others may add a field; `EXACT_MATCH_FIELDS` does not apply to items such as a volume."""
+    """Return whether others may add a field. Items such as volumes need no exact match."""
     *_, parent, key = ("", *path)
     return not isinstance(key, ListItemKey) and (
         isinstance(parent, ListItemKey) or parent not in EXACT_MATCH_FIELDS
@@ -371,7 +371,7 @@ NON_SECRET_FIELDS = frozenset({
 
 DIGEST_PATTERN = re.compile(r"[0-9a-f]{40,}")
 
-SECRET_PLACEHOLDER = "(not shown: it may contain a password)"
+REDACTED_VALUE = "(not shown: it may contain a password)"
 FOREIGN_VALUE_PLACEHOLDER = "(not shown: it was set by another tool)"
 
 
@@ -448,7 +448,7 @@ def _build_change(path: str, before: Any, after: Any, *, foreign: bool) -> Field
     )
     old = old or _format_value(old_value, path)
     new = _format_value(after, path)
-    if old == new != SECRET_PLACEHOLDER:  # both were cut before they differ
+    if old == new != REDACTED_VALUE:  # both were cut before they differ
         old, new = _excerpt_first_difference(_format_inline(old_value), _format_inline(after))
     return FieldChange(path, old, new)
 
@@ -480,7 +480,7 @@ def _diff_lines(before: str, after: str) -> Iterator[str]:
     for line in list(diff)[2:]:
         if not line.startswith("@@"):
             text = (
-                SECRET_PLACEHOLDER
+                REDACTED_VALUE
                 if SECRET_HINT_PATTERN.search(line[1:]) and line[1:2] != "#"
                 else line[1:]
             )
@@ -495,7 +495,7 @@ def _format_value(value: Any, path: str, max_length: int = 120) -> str:
     text = _format_inline(value)
     context = f"{path} {text}" if path.endswith(".value") else text  # the path names the variable
     is_suspicious = path.startswith(FREE_TEXT_FIELDS) and SECRET_HINT_PATTERN.search(context)
-    return SECRET_PLACEHOLDER if is_suspicious else truncate(text, max_length)
+    return REDACTED_VALUE if is_suspicious else truncate(text, max_length)
 
 
 def _format_inline(value: Any) -> str:

@@ -93,7 +93,7 @@ class ExportJobIndex:
     def postpone(
         self, queue: Queue, job: bytes, state: str | None, ahead: str = "", rank: int = 0
     ) -> None:
-        """Defer a parent until its children are written. See `ListPosition` for the other arguments."""
+        """Defer a parent until its children are written. See `ListPosition` for the arguments."""
         row = (self._queue_ids[queue], job, state, to_bytes(ahead), rank)
         self._database.execute("INSERT INTO parents VALUES (?, ?, ?, ?, ?)", row)
 

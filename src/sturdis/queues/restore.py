@@ -50,7 +50,7 @@ def restore(
     source_db: int | None = None,
     batch: int = BATCH_SIZE,
 ) -> JobRestoreResult:
-    """Restore a file's jobs and undo the repairs that it records. `JobRestoreOptions` explains the flags.
+    """Restore a file's jobs and undo its recorded repairs. See `JobRestoreOptions` for the flags.
 
     Raises:
         SturdisError: As for `resolve_destinations` and `run.restore`.

@@ -35,6 +35,6 @@ def set_invocation(command: str, namespace: str = "") -> None:
     The CLI calls this before importing a subcommand, so module-level constants can contain
     suggested commands.
     """
-    global _command, _pod_namespace
+    global _command, _pod_namespace  # noqa: PLW0603
     _command = command
     _pod_namespace = namespace

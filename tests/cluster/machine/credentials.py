@@ -38,7 +38,8 @@ def make() -> None:
     names.write_text(f"subjectAltName={SUBJECT_ALT_NAMES}\n")
     _openssl("req", *EC_KEY_OPTIONS, "-nodes", "-keyout", FOLDER / "api.key",
              "-out", FOLDER / "api.csr", "-subj", "/CN=kube-apiserver")  # fmt: skip
-    _openssl("x509", "-req", "-in", FOLDER / "api.csr", "-CA", crt, "-CAkey", key, "-days", VALIDITY_DAYS,
+    _openssl("x509", "-req", "-in", FOLDER / "api.csr", "-CA", crt, "-CAkey", key,
+             "-days", VALIDITY_DAYS,
              "-CAcreateserial", "-out", FOLDER / "api.crt", "-extfile", names)  # fmt: skip
     _make_kubeconfigs()
 

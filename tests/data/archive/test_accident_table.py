@@ -112,7 +112,9 @@ def test_only_unfinished_jobs_are_lost(backup_env, accident, has_unfinished, los
     saved = backup_env.save()
     is_restart = accident in ("rollback", "empty restart")
     with backup_env.backed_up():
-        backup_env.app(add_finished_jobs("mails") + add_unfinished_jobs("mails") * has_unfinished)
+        backup_env.app(
+            add_finished_jobs("mails") + (add_unfinished_jobs("mails") if has_unfinished else "")
+        )
         backup_env.catch_up()
         if not is_restart:
             ACCIDENTS[accident](backup_env, saved)

@@ -1,4 +1,4 @@
-"""How `run_doctor` reports both backup modes, deployed backups and missing backups."""
+"""How `doctor` reports both backup modes, deployed backups and missing backups."""
 
 import json
 import os

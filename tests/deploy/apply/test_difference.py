@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from sturdis.model.manifests import (
     FOREIGN_VALUE_PLACEHOLDER,
-    SECRET_PLACEHOLDER,
+    REDACTED_VALUE,
     readable_differences,
 )
 
@@ -84,7 +84,7 @@ def test_long_value_that_only_grows_shows_its_new_end():
 def test_long_values_with_a_password_stay_hidden():
     before, after = ({"args": f"--requirepass {'x' * 200}{end}"} for end in ("one", "two"))
     assert format_diff({"template": before}, {"template": after}) == [
-        f"spec.template.args: {SECRET_PLACEHOLDER} → {SECRET_PLACEHOLDER}"
+        f"spec.template.args: {REDACTED_VALUE} → {REDACTED_VALUE}"
     ]
 
 
@@ -185,5 +185,5 @@ def test_hides_foreign_config_map_contents(secret, other, keys):
 def test_shows_our_values_except_possible_passwords(line):
     (diff,) = format_diff({"a": f"port 1\n{line}\n"}, {"a": "port 2\n"}, "data")
     assert "- port 1" in diff
-    assert SECRET_PLACEHOLDER in diff
+    assert REDACTED_VALUE in diff
     assert line not in diff

@@ -272,7 +272,7 @@ def apply_move(
         if move.verb is HandoverAction.SWITCH:
             is_first = member.address == first
             member = replace(
-                member, role="master" if is_first else "slave", follows=first * (not is_first)
+                member, role="master" if is_first else "slave", follows="" if is_first else first
             )
         if move.verb is HandoverAction.ANNOUNCE or (
             move.verb is HandoverAction.SWITCH and not is_cut_short

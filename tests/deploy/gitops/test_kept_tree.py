@@ -32,7 +32,7 @@ def read_repo_url(root):
 
 
 def test_it_is_what_its_spec_renders():
-    deployment = runpy.run_path(str(ROOT / "scripts/reference.py"))["deployment"]
+    deployment = runpy.run_path(str(ROOT / "scripts/reference.py"))["render_deployment"]
     assert rendered_files(ROOT) == deployment(read_repo_url(ROOT)), "run `make docs`"
 
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sturdis.model.manifests import SECRET_PLACEHOLDER, find_drift
+from sturdis.model.manifests import REDACTED_VALUE, find_drift
 
 pytestmark = pytest.mark.pure
 
@@ -23,12 +23,12 @@ pytestmark = pytest.mark.pure
             {"a": [{"name": "p"}]},
             {"a": [{"name": "p"}, {"name": "q"}]},
             ["a[q] is set, not nothing"],
-        ),  # noqa: E501
+        ),
         (
             {"a": [{"name": "p", "n": 1}, {"name": "p", "n": 2}]},
             {"a": [{"name": "p", "n": 1}]},
             ["a[1] nothing, not {name: p, n: 2}"],
-        ),  # noqa: E501
+        ),
         ({"a": [1, 2]}, {"a": [1]}, ["a [1], not [1, 2]"]),
         ({"a": [1]}, {"a": [1, 2]}, ["a [1, 2], not [1]"]),
         ({"a": [{"x": 1}]}, {"a": [{"x": 1, "filled": "in"}]}, []),
@@ -39,8 +39,8 @@ pytestmark = pytest.mark.pure
         (
             {"data": {"a.conf": "x 1\n"}},
             {"data": {"a.conf": "requirepass hunter2\n"}},
-            [f"data[a.conf] {SECRET_PLACEHOLDER}, not x 1"],
-        ),  # noqa: E501
+            [f"data[a.conf] {REDACTED_VALUE}, not x 1"],
+        ),
         ({"selector": {"a": "b"}}, {"selector": {"a": "b", "c": 1}}, ["selector.c 1, not nothing"]),
         ({"labels": {"a": "b"}}, {"labels": {"a": "b", "c": "d"}}, []),
         ({"a": "# new\nx 1\n"}, {"a": "# old\nx 1\n"}, ["a # old, not # new"]),

@@ -33,7 +33,7 @@ DECLINED = {
 
 @contextlib.contextmanager
 def run_provider_proxy(port, declined, visible_settings):
-    """Stand in for a provider's proxy, which sends `declined` for CONFIG of all but `visible_settings`."""
+    """Stand in for a provider's proxy, which declines CONFIG except for `visible_settings`."""
 
     class Proxy(socketserver.BaseRequestHandler):
         def handle(self):

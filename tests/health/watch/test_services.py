@@ -53,8 +53,8 @@ def test_any_other_url_is_left_to_apprise(url):
 @pytest.mark.slow
 def test_the_other_services_are_not_loaded():
     script = (
-        "import sys; from sturdis.health.watch.notify.delivery import Destination\n"
-        "for url in sys.argv[1:]: Destination(url, '')\n"
+        "import sys; from sturdis.health.watch.notify.delivery import AlertDestination\n"
+        "for url in sys.argv[1:]: AlertDestination(url, '')\n"
         "sys.exit('apprise.plugins.telegram' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", script, *URLS], check=True)

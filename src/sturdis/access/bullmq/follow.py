@@ -191,7 +191,7 @@ class EventFollower(AbstractContextManager["EventFollower"]):
         cursors: dict[Queue, str],
         limit: int,
     ) -> dict[Queue, Reply]:
-        """Return the entries after the cursors, for each stream that has any, or else `REPLY_TOO_LARGE`."""
+        """Return each stream's entries after its cursor, if any, or else `REPLY_TOO_LARGE`."""
         commands = [build_xread(group, cursors, "COUNT", limit) for group in groups]
         if limit == 1:  # measuring these would take a command for each idle queue
             replies: Sequence[Reply] = budget.send(link, commands)

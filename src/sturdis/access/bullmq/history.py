@@ -70,5 +70,5 @@ def record_replaced_jobs(
 
 
 def is_file_restored(link: RedisConnection, queue: Queue, file: str) -> bool:
-    """Return whether `record_restored_file` has recorded a file. Raises like `read_restore_markers`."""
+    """Return whether a file is recorded as restored. Raises like `read_restore_markers`."""
     return execute_pipeline(link, [("HEXISTS", queue.key(HISTORY_KEY), f"from@{file}")]) == [1]

@@ -102,7 +102,7 @@ def get_source_db(line: QueueRecord) -> int | None:
 
 
 def get_line_queue(line: QueueRecord) -> Queue:
-    """Return the queue of a line, with `db` None for database 0, as in the keys of `ExportSummary`."""
+    """Return a line's queue. As in `ExportSummary`, `db` is None for database 0."""
     db = get_source_db(line)
     return Queue(line.prefix, line.queue, line.db if db is None else db or None)
 

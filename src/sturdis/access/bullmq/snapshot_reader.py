@@ -33,7 +33,7 @@ class QuickSnapshotReader:
     def read_snapshots(
         self, link: RedisConnection, names: Sequence[Queue], late_ms: int
     ) -> list[QueueSnapshot]:
-        """Return a snapshot of each queue, as `queues.snapshot_queues` does. `names` must be known queues.
+        """Like `queues.snapshot_queues`, but `names` must be known queues.
 
         Raises:
             RefusedError: The user may not read them.

@@ -122,7 +122,7 @@ def parse_inspect_output(ran: ExecResult, pod: Manifest, container: str) -> PodV
 
 
 def parse_ping_output(output: Mapping[str, str]) -> PingFromPod:
-    """Parse the output of `PING_SCRIPT`, given as a mapping keyed by the first word of each line."""
+    """Parse the output of `PING_SCRIPT`, keyed by the first word of each line."""
     reply = output.get("reply", "").strip() or f"no reply within {PING_TIMEOUT_SECONDS}s"
     return PingFromPod(reply, output.get("resolved", "").strip())
 

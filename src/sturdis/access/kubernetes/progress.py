@@ -48,7 +48,7 @@ class ProblemTimer:
     def filter_persistent(
         self, troubles: Sequence[DeploymentProblem], seconds: float
     ) -> tuple[DeploymentProblem, ...]:
-        """Return the problems that have lasted `PROBLEM_GRACE_SECONDS`; `seconds` is the time now."""
+        """Return the problems that have outlasted the grace period at the time `seconds`."""
         keys = {problem.about for problem in troubles}
         self._since = {key: self._since.get(key, seconds) for key in keys}
         return tuple(

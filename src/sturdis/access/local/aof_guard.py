@@ -206,7 +206,7 @@ def find_newer_rdb_feature(path: Path, verdict: "RdbCheckResult") -> str:
 
 
 def find_unreadable_rdb_feature(path: Path, verdict: "RdbCheckResult") -> str:
-    """Like `find_newer_rdb_feature`, but ignore an RDB in which only the version number is newer."""
+    """Like `find_newer_rdb_feature`, but ignore an RDB if only its version number is newer."""
     from sturdis.model.rdb import checksum, layouts, records
 
     reason = find_newer_rdb_feature(path, verdict)

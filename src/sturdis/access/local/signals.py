@@ -27,7 +27,7 @@ def interrupt_on_signal() -> Iterator[None]:
 
 @contextlib.contextmanager
 def interrupt_once() -> Iterator[None]:
-    """As `interrupt_on_signal`, but a signal is ignored while the block cleans up after an earlier one."""
+    """Like `interrupt_on_signal`, but ignore further signals while the block cleans up."""
 
     def handle(_number: int, _frame: FrameType | None) -> None:
         if not is_interrupt(sys.exception()):

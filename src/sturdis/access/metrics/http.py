@@ -47,7 +47,7 @@ class Response(NamedTuple):
 
 
 class MetricsServer(ThreadingHTTPServer):
-    """An HTTP server on an existing `listener`. Each scrape calls `parse_scrape` in its own thread."""
+    """An HTTP server on an existing `listener`. Each scrape calls `read` in its own thread."""
 
     daemon_threads = True
     open_paths: tuple[str, ...] = ()

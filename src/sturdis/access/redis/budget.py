@@ -171,7 +171,7 @@ def clamp_page_size(link: Connection, wanted: int, entry_bytes: int = ENTRY_BYTE
 def call_all(
     link: Connection, commands: Sequence[Command], *, is_divisible: bool = False
 ) -> Sequence[Reply]:
-    """Return the replies to commands, with `REPLY_TOO_LARGE` for those whose reply may be too large.
+    """Run commands, substituting `REPLY_TOO_LARGE` for replies that may be too large.
 
     With `is_divisible`, the caller has a way to read less, so no reply may exceed a batch.
     """
@@ -191,7 +191,7 @@ def call_all(
 def send(
     link: Connection, commands: Sequence[Command], size: float = math.inf, *, reads: bool = False
 ) -> list[Reply]:
-    """Return the replies to commands, with `REPLY_TOO_LARGE` for those that are rejected as too large.
+    """Run commands, substituting `REPLY_TOO_LARGE` for replies that are rejected as too large.
 
     Args:
         link: The connection.

@@ -56,7 +56,7 @@ class ServerOptions:
     def resolve_target(
         self, output: Output, target: str | None, *verb: str
     ) -> "TargetRequest | ClusterRequest":
-        """Resolve the target server, raising the same errors as `ConnectionOptions.build_request`."""
+        """Resolve the target server. Raises like `ConnectionOptions.build_request`."""
         commands = make_command_builder(self.spec_file, self.environment)
         return self.reach.build_request(output, target, self.where, *verb, typed=commands)
 

@@ -19,7 +19,8 @@ DELETE_COMMANDS = {"del", "hdel", "srem", "unlink", "zrem"}
 """Variadic delete commands, which would silently take a trailing address as one more argument."""
 
 SERVER_OPTIONS = {
-    TARGET_FLAG, "-u", "-h", "-p", "--master-name", "--db", "-n", "--namespace", "--context", "--spec",
+    TARGET_FLAG, "-u", "-h", "-p", "--master-name", "--db", "-n", "--namespace", "--context",
+    "--spec",
     "--env",
 }  # fmt: skip
 """Options that select the server or database."""

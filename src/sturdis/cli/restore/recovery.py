@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from sturdis.model.bullmq.queues import Queue
 
 
-SECOND_PASS_MESSAGE = (
+SECOND_ROUND_MESSAGE = (
     "A job ID counter was evicted, so new jobs could overwrite older ones until this restore "
     "raised it. Searching the backup again for such jobs."
 )
@@ -150,7 +150,7 @@ class QueueRestoreSession:
             yield result
             if result.needs_second_pass:
                 self._output.info(
-                    screen.join_sections("", screen.wrap_paragraph(SECOND_PASS_MESSAGE))
+                    screen.join_sections("", screen.wrap_paragraph(SECOND_ROUND_MESSAGE))
                 )
                 request = self._source.prepare(request, loss.point, server, self._output.warning)
                 second_result = self._recover(request, server, replace(loss, jobs=None))

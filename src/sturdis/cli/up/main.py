@@ -17,7 +17,7 @@ from sturdis.errors import OK, UsageError
 from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.deploy.up.deployment import UpRequest
+    from sturdis.deploy.up.request import UpRequest
 
 PORT_RANGE = click.IntRange(0, 65535)
 
@@ -146,7 +146,7 @@ def command(
     If you pass a COMMAND, it runs with REDIS_URL and STURDIS_TARGET set. The server stops when the
     command exits, and Sturdis returns the command's exit code.
     """
-    from sturdis.deploy.up.deployment import UpRequest
+    from sturdis.deploy.up.request import UpRequest
     from sturdis.model.spec import load
 
     string_options = {"--data": data, "--server": server, "--bind": bind, "--archive": archive}

@@ -12,7 +12,7 @@ from sturdis.cli.shared.output import Output
 from sturdis.cli.up.notices import CombinedNoticeHandler
 from sturdis.cli.watch import build_deployment_info, resolve_destinations
 from sturdis.data.archive.notices import Notice as ArchiveNotice
-from sturdis.deploy.up.deployment import UpRequest
+from sturdis.deploy.up.request import UpRequest
 from sturdis.deploy.up.supervisor import Notice, ServerReady
 from sturdis.errors import SturdisError
 from sturdis.health.watch.page.server import DashboardServer

@@ -49,7 +49,7 @@ It is empty if neither is certain, for example because a queue may have been del
 
 
 class RestoreMarkers(Struct, omit_defaults=True):
-    """Follows the hash `RESTORE_MARKERS_SUFFIX`, in which a job goes from `staged` to `merging TOKEN` or `restored`.
+    """Tracks restore markers, which go from `staged` to `merging TOKEN` or `restored`.
 
     A staged job has its hash, but is in no list yet. A field named TOKEN marks all jobs of that
     merge as restored.
@@ -133,7 +133,7 @@ class LostQueue(Struct, omit_defaults=True):
             del self.by_timestamp[timestamp]
 
     def apply_restore_markers(self, fields: Iterable[tuple[bytes, bytes]]) -> None:
-        """Process fields of the hash `RESTORE_MARKERS_SUFFIX`. Call it before `mark_present` for the same jobs."""
+        """Process restore markers. Call this before `mark_present` for the same jobs."""
         for job in self.marks.read(fields):
             self.mark_present(*job)
 

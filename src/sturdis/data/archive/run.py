@@ -42,7 +42,8 @@ from sturdis.data.archive.stream.inventory import (
 from sturdis.data.archive.stream.limits import add_limit_notices
 from sturdis.data.archive.stream.loss import loss_detection
 from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
-from sturdis.data.archive.stream.writer.archiver import SEGMENT_INTERVAL_SECONDS, Archiver
+from sturdis.data.archive.stream.writer.archiver import Archiver
+from sturdis.data.archive.stream.writer.archiver_state import SEGMENT_INTERVAL_SECONDS
 from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy, MaintenanceScheduler
 from sturdis.data.archive.stream.writer.max_loss import (
     add_settings_recheck,

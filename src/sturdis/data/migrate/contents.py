@@ -125,7 +125,7 @@ def _is_unknown_command(reply: Reply) -> bool:
 
 
 def _digest_without_script(link: RedisConnection, queues: Sequence[Queue]) -> Reply:
-    """Compute `DIGEST_SCRIPT` without Lua: Redis 6.2 has no EVAL_RO, and a write pause blocks EVAL."""
+    """Compute the digest without Lua: Redis 6.2 has no EVAL_RO, and a write pause blocks EVAL."""
     states = [queue.key(state.part) for queue in queues for state in STATES]
     kinds = dict(
         zip(states, execute_pipeline(link, (("TYPE", key) for key in states)), strict=True)

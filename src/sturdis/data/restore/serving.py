@@ -36,7 +36,8 @@ from sturdis.data.archive.stream import wire
 from sturdis.data.archive.stream.damage import recording_damage
 from sturdis.data.archive.stream.primary import ReplicationConnection
 from sturdis.data.archive.stream.writer import replicas
-from sturdis.data.archive.stream.writer.archiver import SEGMENT_INTERVAL_SECONDS, Archiver
+from sturdis.data.archive.stream.writer.archiver import Archiver
+from sturdis.data.archive.stream.writer.archiver_state import SEGMENT_INTERVAL_SECONDS
 from sturdis.data.archive.stream.writer.maintenance import DAY_SECONDS
 from sturdis.data.restore import fetching, restore_testing, snapshot
 from sturdis.data.restore.fetching import DownloadResult

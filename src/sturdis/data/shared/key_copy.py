@@ -192,7 +192,7 @@ FIRST_PAGE_COMMANDS: dict[str, Callable[[bytes], Command]] = {
 def _iter_pages(
     source: RedisConnection, key: bytes, kind: str, reply: Reply
 ) -> Iterator[Sequence[Reply]]:
-    """Yield a key's elements in pages. `reply` is the first page, from its `FIRST_PAGE_COMMANDS` command."""
+    """Yield a key's elements in pages. `reply` is the first page; see `FIRST_PAGE_COMMANDS`."""
     if kind == "string":
         yield (reply,)
         return

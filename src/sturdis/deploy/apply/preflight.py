@@ -414,12 +414,12 @@ def _build_password_command(
     """
     kubectl = facts.commands.kubectl
     loop_header = f"for key in {' '.join(keys)}; do"
-    password = "$(openssl rand -hex 32)"
+    generator = "$(openssl rand -hex 32)"
     if exists:
         patch = kubectl("patch", "secret", name, "--patch-file", "/dev/stdin")
-        return f"{loop_header} echo \"stringData: {{$key: '{password}'}}\" | {patch}; done"
+        return f"{loop_header} echo \"stringData: {{$key: '{generator}'}}\" | {patch}; done"
     create = kubectl("create", "secret", "generic", name, "--from-env-file=/dev/stdin")
-    create = f'{loop_header} echo "$key={password}"; done | {create}'
+    create = f'{loop_header} echo "$key={generator}"; done | {create}'
     if facts.namespace is None:
         return f"{kubectl('create', 'namespace', spec.namespace)} && {create}"
     return create

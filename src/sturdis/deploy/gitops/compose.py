@@ -346,7 +346,7 @@ def _build_server_service(spec: Spec, container: Manifest, files: Mapping[str, s
         restore = workload.build_restore_container(spec)["command"]
         command = ["sh", "-c", f"{' '.join(restore)} && exec {' '.join(command)}"]
     readiness_probe = container["readinessProbe"]
-    startup_probe = container["startupProbe"]
+    startup = container["startupProbe"]
     address = f"${{REDIS_PUBLISH_ADDRESS:-{LOOPBACK}}}" if spec.access.password_secret else LOOPBACK
     service = _build_base_service(spec, container, "server") | {
         "container_name": _container_name(spec),
@@ -362,7 +362,7 @@ def _build_server_service(spec: Spec, container: Manifest, files: Mapping[str, s
             "interval": f"{readiness_probe['periodSeconds']}s",
             "timeout": f"{readiness_probe['timeoutSeconds']}s",
             "retries": readiness_probe["failureThreshold"],
-            "start_period": f"{startup_probe['failureThreshold'] * startup_probe['periodSeconds']}s",
+            "start_period": f"{startup['failureThreshold'] * startup['periodSeconds']}s",
         },
     }
     return _mount_files(spec, service, files)

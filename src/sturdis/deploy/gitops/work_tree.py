@@ -27,7 +27,7 @@ class WorkTree(Struct, frozen=True):
     """The path relative to the work tree root, or empty for the root itself."""
 
     def get_origin_url(self) -> str | None:
-        """Return the URL of the `get_origin_url` remote, with any HTTP credentials removed.
+        """Return the URL of the `origin` remote, with any HTTP credentials removed.
 
         Raises:
             SpecError: `spec.work_tree`: a Git command failed.

@@ -72,7 +72,7 @@ class ClockStepFault(ShimFault):
         return int(seconds) - time.time() if isinstance(seconds, bytes) else math.inf
 
     def _wait_for_fsyncs(self, number: int) -> bool:
-        """Return whether the server completes `number` more fsyncs within `FSYNC_TIMEOUT_SECONDS`."""
+        """Return whether the server completes `number` more fsyncs before the timeout."""
         target_count = self.shim.count(ControlField.COMPLETED) + number
         return wait_for(
             lambda: self.shim.count(ControlField.COMPLETED) >= target_count, FSYNC_TIMEOUT_SECONDS

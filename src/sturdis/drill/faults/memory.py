@@ -170,7 +170,7 @@ async def _clean(
 
 
 class MemoryFullFault(LocalServerFault):
-    """Lowers `maxmemory` to the current usage until BullMQ's `clean_completed_jobs` frees memory."""
+    """Lowers `maxmemory` to the current usage until BullMQ's `clean` frees memory."""
 
     options: fault_options.MemoryFull
     _memory: MemoryLimiter

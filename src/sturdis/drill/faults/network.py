@@ -181,9 +181,7 @@ class Firewall:
             check=False,
         )
         tokens = result.stdout.split()
-        return sum(
-            int(tokens[index + 1]) for index, token in enumerate(tokens) if token == "packets"
-        )
+        return sum(int(tokens[index + 1]) for index, word in enumerate(tokens) if word == "packets")
 
     def unblock(self) -> None:
         """Stop dropping packets. This is safe to call more than once."""

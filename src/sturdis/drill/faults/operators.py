@@ -283,13 +283,13 @@ def _is_empty(deployed: DrillSentinelDeployment, replica: Address) -> bool:
 def reuse_master_address(deployed: DrillSentinelDeployment) -> None:
     """Kill the master, and start a replica of another deployment at its address."""
     master = deployed.servers[0]
-    other_password = "of another"
-    other = BareServer(deployed.workshop, "other", password=other_password)
+    foreign_auth = "of another"
+    other = BareServer(deployed.workshop, "other", password=foreign_auth)
     wait_or_raise(other.is_responsive, TIMEOUT_SECONDS, "the other deployment to start")
     deployed.kill(master)
     replicaof = ("--replicaof", f"{ports.LOOPBACK} {other.port}")
     foreign_replica = BareServer(
-        deployed.workshop, "stranger", *replicaof, port=master.port, password=other_password
+        deployed.workshop, "stranger", *replicaof, port=master.port, password=foreign_auth
     )
     wait_or_raise(
         foreign_replica.is_responsive,

@@ -76,7 +76,7 @@ class ServerUpgradeFault(VersionFault):
     """Upgrades the server, then rolls back if the old version can still read the data.
 
     `not_loaded` counts the rounds in which the newer server failed to load data that
-    `run_up_command` would allow. `unmet` counts those in which a server of another version
+    `up` would allow. `unmet` counts those in which a server of another version
     answered.
     """
 

@@ -92,8 +92,10 @@ def add_backup_pod_findings(
         deploy_step = _format_deploy_step(cluster.commands, stateful_set)
         return found.with_findings(
             notes=[
-                f"{NO_BACKUP_MESSAGE}. To start one, "
-                f"{get_enable_backup_advice(spec)}\n{deploy_step}"
+                (
+                    f"{NO_BACKUP_MESSAGE}. To start one, "
+                    f"{get_enable_backup_advice(spec)}\n{deploy_step}"
+                )
             ]
         )
     if not archiver or not any(state.get("ready") for state in container_statuses(archiver)):

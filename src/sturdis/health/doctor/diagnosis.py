@@ -312,9 +312,9 @@ def get_ignore_ids(unseen: Unavailable) -> tuple[str, ...]:
 
 
 def apply_ignore_rules(result: Diagnoses, rules: IgnoreRules) -> Diagnoses:
-    """Move the findings and gaps that match ignore rules to `ignored` and `ignored_unavailable`.
+    """Move the findings and gaps that match ignore rules to `accepted` and `accepted_unseen`.
 
-    An unavailable check with several IDs stays in `unavailable` with only its unmatched IDs.
+    An unavailable check with several IDs stays in `unseen` with only its unmatched IDs.
     """
     remaining = []
     ignored = list(result.accepted)

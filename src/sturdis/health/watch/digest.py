@@ -76,9 +76,9 @@ class Digest(Struct):
     def is_due(self, now: float) -> bool:
         """Return whether the daily send time has passed since collection started."""
         first, last = (
-            datetime.fromtimestamp(timestamp - SEND_TIME_SECONDS).date()
+            datetime.fromtimestamp(timestamp - SEND_TIME_SECONDS).date()  # noqa: DTZ006
             for timestamp in (self.since, now)
-        )  # noqa: DTZ006
+        )
         return last > first
 
     def findings(self, commands: Commands) -> list[Diagnosis]:

@@ -69,7 +69,9 @@ OUTCOMES_BY_NOTE = {
 """Maps a closing note to its outcome, for findings that end without a confirmed fix."""
 
 _LEGACY_OUTCOMES_BY_NOTE = {
-    "It ended when jobs of the queue were deleted or lost, so it may not be cured.": OUTCOME_JOBS_LOST,
+    "It ended when jobs of the queue were deleted or lost, so it may not be cured.": (
+        OUTCOME_JOBS_LOST
+    ),
     "No job is waiting any more, but no worker was seen to fetch one.": OUTCOME_UNCONFIRMED,
     "Doctor no longer finds it, but no job was seen to complete since.": OUTCOME_UNCONFIRMED,
     "No job is waiting any more, but the queue is still paused.": OUTCOME_UNCONFIRMED,

@@ -80,7 +80,7 @@ class Queue(Struct, frozen=True):
 
     @property
     def short_name(self) -> str:
-        """The name for display, without the default prefix `bull`. `parse_queue_name` parses it back."""
+        """The display name, without the default prefix `bull`. See `parse_queue_name`."""
         rest = str(self).removeprefix("bull:")
         return str(self) if ":" in rest else rest
 
@@ -95,7 +95,7 @@ class Queue(Struct, frozen=True):
         return f"{self.base}:{part}"
 
     def build_count_commands(self) -> tuple[Command, ...]:
-        """Return the commands that count its jobs by state; `parse_job_counts` parses the replies."""
+        """Return the commands that count its jobs by state. See `parse_job_counts`."""
         return (
             *((state.count, self.key(state.part)) for state in STATES),
             *(("LRANGE", self.key(part), -2, -1) for part in WAITING_LISTS),
@@ -292,7 +292,7 @@ def queue_from_base(base: bytes, db: int | None = None, *, any_bytes: bool = Fal
 
 
 def queue_from_key(key: bytes, db: int | None = None, *, any_bytes: bool = False) -> Queue | None:
-    """Return the queue that a `meta` or `id` key would belong to; options as for `queue_from_base`."""
+    """Return the queue that would own a `meta` or `id` key. See `queue_from_base` for options."""
     base, _colon, part = key.rpartition(b":")
     return queue_from_base(base, db, any_bytes=any_bytes) if part in (b"meta", b"id") else None
 

@@ -312,10 +312,12 @@ backend listening
 
 def _render_auth_failure_backend(spec: Spec) -> str:
     slow_check = f" inter {2 * CHECK_INTERVAL_MS}"
+    servers = _render_server_lines(spec, REDIS_PORT, slow_check)
+    sentinels = _render_server_lines(spec, SENTINEL_PORT, slow_check, "-sentinel")
     return f"""\
 # Up: the servers and sentinels that refuse the proxy's password.
 backend refusing
 {_CONNECT_CHECK}
   {_AUTH_CHECK}
   tcp-check expect min-recv 1 string -WRONGPASS
-{_render_server_lines(spec, REDIS_PORT, slow_check)}{_render_server_lines(spec, SENTINEL_PORT, slow_check, "-sentinel")}"""
+{servers}{sentinels}"""

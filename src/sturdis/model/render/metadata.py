@@ -22,7 +22,7 @@ EXPORTER_KEY = "exporter-password"
 STURDIS_KEY = "sturdis-password"
 """Keys of the Secret `access.passwordSecret`: for the application, the exporter, and Sturdis."""
 
-PREVIOUS_PASSWORD_KEY = "previous-password"
+PREVIOUS_PASSWORD_KEY = "previous-password"  # noqa: S105  the name of a key in the Secret
 """Optional key of that Secret: the application's old password, still accepted during a rotation."""
 
 CONFIG_FOLDER = "/etc/redis"

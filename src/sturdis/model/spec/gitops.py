@@ -6,8 +6,8 @@ import msgspec
 from msgspec import Meta
 
 from sturdis.model.spec.value_types import (
-    ASCII_TOKEN_PATTERN,
     DNS_LABEL_PATTERN,
+    VISIBLE_ASCII_PATTERN,
     Section,
     Subdomain,
 )
@@ -24,7 +24,7 @@ class GitOps(Section, frozen=True):
         ),
     ] = True
     repo_url: Annotated[
-        Annotated[str, Meta(pattern=ASCII_TOKEN_PATTERN, max_length=2048)] | None,
+        Annotated[str, Meta(pattern=VISIBLE_ASCII_PATTERN, max_length=2048)] | None,
         Meta(
             description="URL of the Git repository that Argo CD reads, without a password. "
             "Default: the current repository's origin remote."
@@ -33,7 +33,7 @@ class GitOps(Section, frozen=True):
     revision: Annotated[
         str,
         Meta(
-            pattern=ASCII_TOKEN_PATTERN,
+            pattern=VISIBLE_ASCII_PATTERN,
             max_length=256,
             description="Branch, tag or commit that Argo CD tracks. Default main.",
         ),

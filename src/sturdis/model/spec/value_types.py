@@ -39,7 +39,7 @@ _NON_ASCII_RANGES = (
 DISPLAY_NAME_PATTERN = f"^[A-Za-z0-9{_NON_ASCII_RANGES}][-A-Za-z0-9 ._/:(){_NON_ASCII_RANGES}]*$"
 """A human-readable name that is safe to include in any message."""
 
-ASCII_TOKEN_PATTERN = "^[!-~]+$"
+VISIBLE_ASCII_PATTERN = "^[!-~]+$"
 """Printable ASCII with no whitespace."""
 
 HTTP_URL_PATTERN = '^https?://[!"$-~]+$'

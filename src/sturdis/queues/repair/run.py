@@ -176,7 +176,7 @@ class _Fixer(Struct, frozen=True):
         return self.step.problem.queue
 
     def run(self, parents: set[bytes]) -> Iterator[int]:
-        """Fix all cases, yield how many each batch has fixed, and collect `RepairStepResult.parents`."""
+        """Fix all cases, yield the count for each batch, and collect the affected parents."""
         problem, action = self.step
         findings = self.checked.findings(problem)
         if action == "raise":

@@ -295,7 +295,7 @@ def test_flush_after_a_restore_loses_only_unfinished_jobs(server, backup_env, ap
         server.call("FLUSHALL")
         backup_env.next(JobsLostNotice)
         store.is_stalled = True
-        app(add(5, LATER) * (ids == "taken"))
+        app(add(5, LATER) if ids == "taken" else "")
         backup_env.restore("--all-queues", "--no-pause")
         app(finish(2) + add(1, "{ jobId: 'last', delay: 86400000 }"))
         backup_env.await_change("last")

@@ -38,9 +38,9 @@ class Application:
     """Jobs are (id, timestamp); the timestamp is unique, and is the job's data too."""
 
     def __init__(self, seed):
-        self.random = random.Random(seed)
+        self.random = random.Random(seed)  # noqa: S311
         self.units = []
-        self.accidents = []  # noqa: S311
+        self.accidents = []
         self.clock = self.counter = 0
         self.waiting = []
         self.active = []

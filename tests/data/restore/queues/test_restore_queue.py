@@ -11,10 +11,11 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import log, segments
+from sturdis.data.archive import segments
 from sturdis.data.archive.layout import SegmentObject, StreamPosition
 from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.former.backups import find_events
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
 from sturdis.queues import export_run
@@ -363,5 +364,5 @@ def test_old_damage_does_not_end_the_search_for_an_accident(backup_env):
     read = segments.read_intact(
         store, replace(chain, segments=(damaged, *chain.segments)), skipped.append
     )
-    assert [event.kind for event in log.find_events(read, ["drain"])] == ["drain"]
+    assert [event.kind for event in find_events(read, ["drain"])] == ["drain"]
     assert skipped == [damaged]

@@ -80,7 +80,7 @@ def record_jobs(
 
 
 def record_unchanged(database: sqlite3.Connection, condition: str) -> int:
-    """Like `record_jobs`, but copy jobs with unchanged IDs and positions without reading the file."""
+    """Like `record_jobs`, but without reading the file, for unchanged IDs and positions."""
     jobs = f"SELECT queue, id, place, mark, offset FROM jobs WHERE {condition}"  # noqa: S608
     return database.execute(f"INSERT OR IGNORE INTO saved {jobs}").rowcount
 
@@ -221,7 +221,7 @@ class _WaitListMerge:
         return self._append(staged, entries, live)
 
     def _iter_merged_entries(self) -> Iterator[tuple[bytes, bytes | None]]:
-        """Yield the new list's ids from head to tail, each with `RestoreEntry.mark` if it is staged."""
+        """Yield the new list's IDs from head to tail, each with its mark if it is staged."""
         execute = self._database.execute
         token = self._token
         untaken = "SELECT id, mark FROM runs WHERE token IS NOT ?"

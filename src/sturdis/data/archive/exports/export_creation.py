@@ -106,9 +106,7 @@ def create_export(
             observations, commands = _export(
                 conn, server.name, path, baseline=base, checkpoint=checkpoint
             )
-            states = {
-                observation.state.name: observation.state for observation in observations.values()
-            }
+            states = {queue.state.name: queue.state for queue in observations.values()}
             later = ObservedServerState(
                 time_ms=started_ms,
                 end_ms=max(started_ms, clock.now_ms()),
@@ -138,7 +136,8 @@ def create_export(
         journal_ms=journal.window_ms if journal else 0,
         **asdict(counters),
     )
-    storage.write_record(store, record := _merge_history(record, previous, findings, listing))
+    record = _merge_history(record, previous, findings, listing)
+    storage.write_record(store, record)
     return record
 
 

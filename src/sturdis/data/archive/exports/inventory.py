@@ -1,4 +1,4 @@
-"""Implement `archive list`, `verify`, `check_status`, `prune` and `accept` for export mode.
+"""Implement `archive list`, `verify`, `status`, `prune` and `accept` for export mode.
 
 An export's record is its metadata. The journal logs job changes between two exports, in segments. A
 bulk deletion file holds the jobs removed by a single deletion, such as a flush.
@@ -40,7 +40,7 @@ from sturdis.errors import ArchiveError
 from sturdis.text import units
 
 GAP_REPORT_WINDOW_MS = 86_400_000
-"""How long `check_status` keeps reporting a gap in the journal or an eviction."""
+"""How long `status` keeps reporting a gap in the journal or an eviction."""
 
 GAP_MERGE_WINDOW_MS = 60_000
 """Gaps that are at most this far apart are reported as one."""

@@ -238,7 +238,7 @@ class ContinuousExporter:
                 return
 
     def _get_next_allowed_time(self, exports: int) -> float:
-        """Return when the next export may begin, with at most this many in `EXPORT_INTERVAL_SECONDS` seconds."""
+        """Return when the next export may start, given a limit per `EXPORT_INTERVAL_SECONDS`."""
         exports = 1 if self._is_billed else exports
         return (
             self._start_times[-exports] + EXPORT_INTERVAL_SECONDS

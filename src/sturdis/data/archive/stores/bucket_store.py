@@ -228,7 +228,7 @@ class BucketStore(ABC):
             SettingsError: The variables or files of the provider cannot be used.
         """
 
-    def _why_no_credentials(self) -> str:
+    def _get_credentials_error(self) -> str:
         return ""
 
     @contextlib.contextmanager
@@ -277,11 +277,11 @@ class BucketStore(ABC):
 
     def _access_error(self, error: Exception) -> ArchiveError:
         why, advice = failures.explain_access_error(str(error), self.provider)
-        return store.unavailable_error(self._address, self._why_no_credentials() or why, advice)
+        return store.unavailable_error(self._address, self._get_credentials_error() or why, advice)
 
     def _failure(self, error: Exception) -> ArchiveError:
         why, advice = failures.explain_request_error(str(error), self.provider, self._name)
-        return store.unavailable_error(self._address, self._why_no_credentials() or why, advice)
+        return store.unavailable_error(self._address, self._get_credentials_error() or why, advice)
 
     def _not_found_error(self, name: str, error: Exception) -> ArchiveError:
         """Return the error for a 404, which may be about an object, a bucket or a user."""

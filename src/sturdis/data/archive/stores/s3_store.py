@@ -133,5 +133,5 @@ class S3Store(BucketStore):
             )
         return store.unavailable_error(self._address, why, advice)
 
-    def _why_no_credentials(self) -> str:
+    def _get_credentials_error(self) -> str:
         return self._credentials_error

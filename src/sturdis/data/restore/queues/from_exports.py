@@ -120,7 +120,7 @@ class ExportsSource:
     def require_coverage(
         self, request: QueueRestoreRequest, found: SearchResult, what: str, *, has_server: bool
     ) -> None:
-        """See `LostJobSource.require_coverage`. The live server was compared, so nothing was missed."""
+        """Coverage is always complete, because the backup was compared with the live server."""
 
     def causes(self, found: SearchResult) -> Iterator[str]:
         """See `LostJobSource.causes`."""

@@ -239,7 +239,7 @@ class QueueReplayState:
             job.rank = previous_job.rank  # keeps its place among the lost jobs
 
     def write(self, writes: Sequence[WriteCommand]) -> None:
-        """Apply one command or transaction of normal processing, from `DeletionDetector.group_by_queue`."""
+        """Apply this queue's writes from one command or transaction of normal processing."""
         for _db, name, args in writes:
             if name in DELETE_COMMANDS:
                 for suffix in args[1:]:
@@ -320,7 +320,7 @@ class QueueReplayState:
         fate: LossStatus,
         time_ms: int,
     ) -> None:
-        """Record the jobs whose hash or whose state was deleted. `keys` is `deleted_keys` as a set."""
+        """Record the jobs whose hash or state was deleted. `keys` is `deleted_keys` as a set."""
         missing_jobs = [self.jobs.pop(suffix) for suffix in deleted_keys if suffix in self.jobs]
         # A DEL or a flush does not show whether a job had a lock, so assume that it had.
         hides_locks = kind in ("del", "flushall", "flushdb")

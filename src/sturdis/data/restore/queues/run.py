@@ -54,7 +54,7 @@ class LostJobSource(Protocol):
     def look_up(
         self, typed: Sequence[str], program: str | None, tell: ProgressCallback
     ) -> list[Queue]:
-        """Resolve queue names against the backup. Raises the same errors as `names.resolve_queue_names`."""
+        """Resolve queue names against the backup. Raises like `names.resolve_queue_names`."""
 
     def find(
         self,

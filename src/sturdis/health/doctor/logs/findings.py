@@ -265,8 +265,10 @@ def _build_diagnosis(
     quotes = [_format_examples(occurrences, scan)] if occurrences.examples else []
     if kind.id in _CRASH_LABELS:
         quotes = [
-            f"{_CRASH_LABELS[kind.id]}: "
-            f"{occurrences.format_summary(with_names=scan.has_several_logs)}"
+            (
+                f"{_CRASH_LABELS[kind.id]}: "
+                f"{occurrences.format_summary(with_names=scan.has_several_logs)}"
+            )
         ]
     if kind.id == "thrown":
         quotes += _format_signatures(scan.of_bullmq, scan)

@@ -166,9 +166,9 @@ class MessageTemplate:
             else:
                 parts.append(
                     PLACEHOLDER_PATTERNS[token]
-                    if token == "{}"
+                    if token == "{}"  # noqa: S105  a placeholder, not a secret
                     else WORD_GAP_PATTERN + PLACEHOLDER_PATTERNS.get(token, token)
-                )  # noqa: S105  no secret
+                )
         # ioredis has `connect ETIMEDOUT` without an address, and any command may be unknown.
         if self.tokens[-1] == "{command}" or (self.tokens[-1], self.origin) == _OPTIONAL_ADDRESS:
             parts[-1] = f"(?:{parts[-1]})?"

@@ -367,7 +367,7 @@ def _diagnose_stalls(
 def _collect_stall_facts(
     queue: QueueSamples, stalls: Mapping[str, float], activity: ServerActivity, *, survived: bool
 ) -> list[str]:
-    """Return the `evidence.FACT_DESCRIPTIONS` keys that apply, which determine the causes of the stalls."""
+    """Return the keys of `evidence.FACT_DESCRIPTIONS` that apply to the stalls."""
     history = queue.history or RecentQueueHistory()
     uptime = activity.get_info_number("uptime_in_seconds")
     is_steady = timeline.has_steady_completions(queue, activity)

@@ -430,6 +430,10 @@ def _diagnose_idle_workers(
     disconnected_note = (
         "a worker checked for stalled jobs while these jobs waited, but it is not connected"
     )
+    if is_unstarted:
+        explanation = format_likely_cause(causes[0], causes[1:])
+    else:
+        explanation = format_possible_causes(causes)
     return Diagnosis(
         id="workers.idle",
         severity=Severity.CRITICAL,
@@ -438,8 +442,7 @@ def _diagnose_idle_workers(
             describe_stuck_queue(queue, activity),
             _describe_connections(workers) if workers else disconnected_note,
         ),
-        why=f"{SILENT_FAILURE_MESSAGE}\n"
-        f"{format_likely_cause(causes[0], causes[1:]) if is_unstarted else format_possible_causes(causes)}",
+        why=f"{SILENT_FAILURE_MESSAGE}\n{explanation}",
         do=join_steps(
             run_advice,
             f"otherwise, {restart}" if run_advice else restart,

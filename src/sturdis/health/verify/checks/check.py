@@ -1,4 +1,4 @@
-"""The `Check` type, and accessors for facts that raise `InconclusiveCheckError` if a fact is missing."""
+"""The `Check` type, and accessors that raise `InconclusiveCheckError` for a missing fact."""
 
 from collections.abc import Callable
 from typing import TypeVar

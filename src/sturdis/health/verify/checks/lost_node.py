@@ -62,7 +62,8 @@ def _check_lost_node(spec: Spec, facts: ServerFacts) -> CheckResult:
     )
     patch = cluster.commands.kubectl(
         "patch", longhorn.RESOURCE, longhorn.POLICY_SETTING_NAME, "--type", "merge",
-        "--patch", json.dumps({"value": desired_policy}), namespace=setting["metadata"]["namespace"],
+        "--patch", json.dumps({"value": desired_policy}),
+        namespace=setting["metadata"]["namespace"],
     )  # fmt: skip
     return fail_result(
         f"{eviction_note}, but is not moved, because {evidence}",

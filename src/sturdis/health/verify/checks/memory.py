@@ -148,12 +148,11 @@ def _check_memory_usage(_spec: Spec, facts: ServerFacts) -> CheckResult:
     doctor = facts.commands.sturdis("doctor")
     raise_step = f"raise {_get_limit_setting_name(facts)}"
     is_set_live = not (facts.has_spec or explain_hidden_settings(facts))
+    if not is_set_live:
+        raise_step = add_restart_warning(facts, raise_step)
     advice = join_steps(
         format_step("find out what uses the memory, and how to free some", doctor),
-        (
-            "or "
-            f"{suggest_larger_plan(facts, raise_step if is_set_live else add_restart_warning(facts, raise_step))}"
-        ),
+        f"or {suggest_larger_plan(facts, raise_step)}",
     )
     return (
         fail_result(evidence, advice)

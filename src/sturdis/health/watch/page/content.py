@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 from urllib.parse import urlencode
 
-from sturdis import __version__, former
+from sturdis import __version__
 from sturdis.errors import OutputError
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.history import DAY, HOUR, WEEK, HistoryDatabase

@@ -70,7 +70,7 @@ class _LiveInventory(JobInventory):
         )
 
     def events_since(self, queue: Queue, since: EventId) -> EventStreamSummary:
-        """See `JobInventory.events_since`. Events are read after the jobs, so they cover every run."""
+        """See the base class. Events are read after the jobs, so they cover every run."""
         link = self._link
         start = "-".join(map(str, since))
         with keyspace.using_database(link, queue.db or 0):
