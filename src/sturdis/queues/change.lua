@@ -1,12 +1,11 @@
--- Changes jobs that are still in the state where they were found, and leaves what BullMQ's own calls
--- leave: Queue.clean, Job.remove, Job.retry and Job.promote; docs/decisions/queues.md#changes.
--- ARGV, after what queue.lua takes: the call; an option; the key of the state; the name of the file that
--- jobs were saved in if they would run again once they are back; of a list, the first and the last offset
--- from its tail between which the jobs are; then ids. `clean` may name no ids, but a first and a last rank,
--- and in place of the file the highest score.
--- Options: `begin` records the file; `preview` writes nothing; `reset` lets a retry forget the attempts.
--- Returns the ids of the jobs that were changed, those in the state that are of no job, those that were
--- not found, those that must stay (each followed by why), and the error that ended it early, if any.
+-- Changes jobs that are still in the expected state, with the same result as BullMQ's Queue.clean,
+-- Job.remove, Job.retry and Job.promote. See docs/decisions/queues.md#changes.
+-- ARGV, after the arguments of queue.lua: the action; an option; the state key; the export file's name,
+-- if the jobs would run again when restored; for a list, the range of offsets from its tail; the job IDs.
+-- Instead of IDs, `clean` accepts a range of ranks, with the maximum score in place of the file.
+-- Options: `begin` records the file, `preview` writes nothing, and `reset` clears the attempts on retry.
+-- Returns the IDs that were changed, that are not jobs, that were not found, and that were skipped
+-- (each followed by the reason), and the error that stopped the script, if any.
 local action, option, part, file = ARGV[3], ARGV[4], ARGV[5], ARGV[6]
 local first, last, FIRST_ID = tonumber(ARGV[7]), tonumber(ARGV[8]), 9
 local state = base .. part
@@ -22,7 +21,7 @@ if action == "clean" and #ids == 0 then
 end
 
 -- Runs a command, and returns its error, if any.
-local function refusal(...)
+local function try_call(...)
   local reply = redis.pcall(...)
   return type(reply) == "table" and reply.err or nil
 end
@@ -31,30 +30,30 @@ local function is_full(failure)
   return failure:find("OOM", 1, true) or failure:find("Out of memory", 1, true)  -- Redis, Dragonfly
 end
 
--- A script is not rolled back, and a full Dragonfly refuses whatever grows, also after a first write. So
--- a change grows first and deletes last, and each write up to the one that `decides` says how to `undo` it.
--- With `run`, a function takes the place of the command, which then only says what right that needs.
-local function how(properties)
+-- Scripts are not rolled back, and a full Dragonfly rejects any write that needs memory. So a change
+-- adds first and deletes last, and each write has an `undo` until the commit point (`decides`).
+-- `run` replaces the command with a function. The command is then only used to check permissions.
+local function annotate_write(properties)
   for name, value in pairs(properties) do writes[#writes][name] = value end
 end
 
 local function undo_by(...)
   local command = {...}
-  how({undo = function() refusal(unpack(command)) end})
+  annotate_write({undo = function() try_call(unpack(command)) end})
 end
 
--- Does what was collected. Returns whether the change has taken place, and the first error, if any.
+-- Applies the buffered writes. Returns whether the change took effect, and the first error, if any.
 local function apply()
   local commands, is_decided = writes, false
   writes = {}
-  local distinct = {}  -- a step has an event for each job, and all need the same right
+  local distinct = {}  -- a step has an event for each job, and all need the same permission
   for index, command in ipairs(commands) do
     if command[1] ~= "XADD" or commands[index - 1][1] ~= "XADD" then table.insert(distinct, command) end
   end
-  local failure = missing_rights(distinct)
+  local failure = check_permissions(distinct)
   if failure then return false, failure end
   for index, command in ipairs(commands) do
-    local refused = (command.run or refusal)(unpack(command))
+    local refused = (command.run or try_call)(unpack(command))
     if refused and not is_decided then
       for earlier = index - 1, 1, -1 do
         if commands[earlier].undo then commands[earlier].undo() end
@@ -74,27 +73,27 @@ local function read_scores()
   return scores
 end
 
--- Returns for each id its offset from the tail of a list, or its score; false: it is not there.
+-- Returns each ID's offset from the tail of a list, its score, or false if it is missing.
 local function locate()
   if is_range or #ids == 0 or option == "preview" then return ids end
   if not is_list then return read_scores() end
-  local window, indexes, places = call("LRANGE", state, -last - 1, -first - 1), {}, {}
-  for index, id in ipairs(ids) do indexes[id], places[index] = index, false end
+  local window, indexes, positions = call("LRANGE", state, -last - 1, -first - 1), {}, {}
+  for index, id in ipairs(ids) do indexes[id], positions[index] = index, false end
   local length = #window
   for at = 1, length do
     local index = indexes[window[at]]
-    if index then places[index] = first + length - at end
+    if index then positions[index] = first + length - at end
   end
-  return places
+  return positions
 end
 
--- Returns the fields of a job that decide how it is changed, or nothing if the key is not a job's:
--- whoever adds `meta` to a state must not have the queue's settings deleted.
+-- Returns the fields that determine how to change a job, or nil if the key is not a job.
+-- A stray `meta` entry in a state must not cause the queue's settings to be deleted.
 local function read(id, job)
   local fields = redis.pcall("HMGET", job, "timestamp", "parentKey", "deid")
   if fields.err and not fields.err:find("WRONGTYPE", 1, true) then error(fields.err, 0) end
   if fields.err or id == "meta" or not fields[1] and call("EXISTS", job) == 1 then return end
-  if fields[2] and not may("EXISTS", fields[2]) then
+  if fields[2] and not is_allowed("EXISTS", fields[2]) then
     error("NOPERM this user lacks ~" .. fields[2]:match("^.*:") .. "*", 0)
   end
   return fields
@@ -120,38 +119,33 @@ local function is_scheduled(id, job)
   return id:find("^repeat:.+:%d+$") and call("HEXISTS", job, "finishedOn") == 0
 end
 
--- Returns why a job must stay as it is, if it must.
-local function hindrance(id, job, fields)
+-- Returns the reason to skip a job, or nil.
+local function get_skip_reason(id, job, fields)
   if not (is_removal or fields[TIMESTAMP]) then return "data" end
   if is_removal and is_awaited(job, fields[PARENT]) then return "parent" end
   if action ~= "retry" and is_scheduled(id, job) then return "scheduler" end
 end
 
--- Other keys of a job. `bull:a:b:failed` may also be a key of the queue `b` with the prefix `bull:a`, or
--- of a job there, which BullMQ would delete; these are of other types, or have options.
-local parts = {
-  [":logs"] = "list", [":dependencies"] = "set", [":processed"] = "hash", [":failed"] = "hash",
-  [":unsuccessful"] = "zset",
-}
-
+-- Appends the jobs' log and flow keys to `own`. `bull:a:b:failed` may instead belong to the queue `b`
+-- with the prefix `bull:a`. BullMQ would delete such a key; its type or `opts` field identifies it.
 local function add_parts(jobs, own)
   local keys, count = {}, 0
-  for name in pairs(parts) do
+  for name in pairs(JOB_KEY_TYPES) do
     for index = 1, #jobs do keys[count + index] = jobs[index] .. name end
     count = count + #jobs
   end
   if call("EXISTS", unpack(keys)) == 0 then return end  -- as for most jobs
   for _, key in ipairs(keys) do
     local kind = call("TYPE", key).ok
-    if kind ~= "none" and kind == parts[key:match(":%a+$")]
+    if kind ~= "none" and kind == JOB_KEY_TYPES[key:match(":%a+$")]
       and not (kind == "hash" and call("HEXISTS", key, "opts") == 1) then
       own[#own + 1] = key
     end
   end
 end
 
--- Redis cannot delete by index, and LREM searches from an end. So all entries get one value that is no
--- id, and a single LREM from the nearer end takes them out. Where LSET is refused, each needs its own.
+-- Redis cannot delete by index, and LREM scans from one end. So the entries are replaced with a
+-- tombstone, and removed by one LREM from the nearer end. If LSET fails, each needs its own LREM.
 local function leave_list(leaving, offsets)
   local TOMBSTONE, marked, nearest, farthest = "\0", 0, offsets[1], 0
   for _, offset in ipairs(offsets) do
@@ -160,25 +154,25 @@ local function leave_list(leaving, offsets)
   local direction = farthest < call("LLEN", state) - nearest and -1 or 1
 
   local function mark()
-    while marked < #leaving and not refusal("LSET", state, -offsets[marked + 1] - 1, TOMBSTONE) do
+    while marked < #leaving and not try_call("LSET", state, -offsets[marked + 1] - 1, TOMBSTONE) do
       marked = marked + 1
     end
   end
   local function unmark()
-    for index = 1, marked do refusal("LSET", state, -offsets[index] - 1, leaving[index]) end
+    for index = 1, marked do try_call("LSET", state, -offsets[index] - 1, leaving[index]) end
   end
   local function reenter(count)
     for index = 1, count or #leaving do
       local id, offset = leaving[index], offsets[index]
       local ahead = offset > 0 and call("LINDEX", state, -offset)
-      if ahead then refusal("LINSERT", state, "BEFORE", ahead, id) else refusal("RPUSH", state, id) end
+      if ahead then try_call("LINSERT", state, "BEFORE", ahead, id) else try_call("RPUSH", state, id) end
     end
   end
   local function take_out()
-    local failure = marked > 0 and refusal("LREM", state, direction * marked, TOMBSTONE)
+    local failure = marked > 0 and try_call("LREM", state, direction * marked, TOMBSTONE)
     if failure then return failure end
     for index = marked + 1, #leaving do
-      failure = refusal("LREM", state, direction, leaving[index])
+      failure = try_call("LREM", state, direction, leaving[index])
       if failure then
         reenter(index - 1)
         return failure
@@ -188,43 +182,43 @@ local function leave_list(leaving, offsets)
 
   if #leaving > 1 then
     write("LSET", state, 0, TOMBSTONE)
-    how({run = mark, undo = unmark})
+    annotate_write({run = mark, undo = unmark})
   end
   write("LREM", state, direction, TOMBSTONE)
-  how({run = take_out, undo = reenter})
+  annotate_write({run = take_out, undo = reenter})
 end
 
 local function leave_sorted_set(leaving, scores)
-  if is_range and #leaving == #ids and may("ZREMRANGEBYRANK", state, 0, 0) then
+  if is_range and #leaving == #ids and is_allowed("ZREMRANGEBYRANK", state, 0, 0) then
     write("ZREMRANGEBYRANK", state, first, first + #ids - 1)
   else
     write("ZREM", state, unpack(leaving))
   end
-  how({undo = function()
+  annotate_write({undo = function()
     for index, id in ipairs(leaving) do
       local score = is_range and (call("HGET", base .. id, "finishedOn") or latest_score) or scores[index]
-      refusal("ZADD", state, score, id)
+      try_call("ZADD", state, score, id)
     end
   end})
 end
 
--- A restore takes a job of a recorded file for removed only if it has a mark. So where there is no
--- memory for marks, the file is forgotten, and then says itself which of its jobs have stayed.
+-- If a file is recorded in the history, only its marked jobs count as removed. So if there is no
+-- memory for the marks, the file's entry is deleted, and a restore relies on the file's own content.
 local function mark_removed(marks)
   local values = {}
   for index, mark in ipairs(marks) do values[2 * index - 1], values[2 * index] = mark, "removed" end
   write("HSET", history, "format", 1, unpack(values))
   undo_by("HDEL", history, unpack(marks))
-  how({run = function(...)
-    local failure = refusal(...)
-    if failure and is_full(failure) then return refusal("HDEL", history, file) end
+  annotate_write({run = function(...)
+    local failure = try_call(...)
+    if failure and is_full(failure) then return try_call("HDEL", history, file) end
     return failure
   end})
-  write("EXPIRE", history, REMEMBERED_SECONDS)
+  write("EXPIRE", history, HISTORY_TTL_SECONDS)
 end
 
 -- Removal collects its jobs, since one command for all costs far less than one for each.
-local removed = {jobs = {}, places = {}, marks = {}, keys = {}}
+local removed = {jobs = {}, positions = {}, marks = {}, keys = {}}
 
 local function collect(id, job, fields, place)
   local deduplicated = fields[DEDUPLICATION]
@@ -233,24 +227,24 @@ local function collect(id, job, fields, place)
     table.insert(removed.keys, base .. "dn:" .. deduplicated)
   end
   local count = #removed.jobs + 1
-  removed.jobs[count], removed.places[count] = job, place
+  removed.jobs[count], removed.positions[count] = job, place
   if file ~= "" and fields[TIMESTAMP] then table.insert(removed.marks, id .. "@" .. fields[TIMESTAMP]) end
 end
 
 local function remove(leaving)
   add_parts(removed.jobs, removed.keys)
   if #removed.marks > 0 then mark_removed(removed.marks) end
-  if is_list then leave_list(leaving, removed.places) else leave_sorted_set(leaving, removed.places) end
-  write("DEL", removed.jobs[1])  -- asking for the right to each key would cost as much as deleting it
-  how({decides = true, run = function() return refusal("DEL", unpack(removed.jobs)) end})
+  if is_list then leave_list(leaving, removed.positions) else leave_sorted_set(leaving, removed.positions) end
+  write("DEL", removed.jobs[1])  -- checking permissions for each key would cost as much as deleting it
+  annotate_write({decides = true, run = function() return try_call("DEL", unpack(removed.jobs)) end})
   if #removed.keys > 0 then write("DEL", unpack(removed.keys)) end
   if call("TYPE", base .. "priority").ok == "zset" then  -- of BullMQ 3 and Bull
     write("ZREM", base .. "priority", unpack(leaving))
   end
   if action == "clean" then
-    tell("cleaned", "count", #leaving)
+    emit_event("cleaned", "count", #leaving)
   else
-    for _, id in ipairs(leaving) do tell("removed", "jobId", id, "prev", part) end
+    for _, id in ipairs(leaving) do emit_event("removed", "jobId", id, "prev", part) end
   end
   return apply()
 end
@@ -265,18 +259,18 @@ local function insert_by_priority(list, id, priority)
   undo_by("LREM", list, 1, id)
 end
 
--- Puts a job among the waiting ones. Returns their list, and the marker there that a promotion outdates.
+-- Enqueues a job. Returns the wait list, and the marker in it that a promotion makes obsolete.
 local function enqueue(id, job, push)
   local list, is_open = waiting_list()
   local length, priority = call("LLEN", list), tonumber(call("HGET", job, "priority")) or 0
   local head = action == "promote" and not is_bull and call("LINDEX", list, 0)
   local outdated = head and head:sub(1, 2) == "0:" and head  -- it woke workers for a delayed job
   if outdated then length = length - 1 end
-  if priority == 0 or action == "retry" and release > 0 and release < 6 then
+  if priority == 0 or action == "retry" and version > 0 and version < 6 then
     write(push, list, id)  -- until BullMQ 6 a retried job loses its priority
     undo_by("LREM", list, push == "LPUSH" and 1 or -1, id)
     length = length + 1
-  elseif release == 3 or is_bull then
+  elseif version == 3 or is_bull then
     insert_by_priority(list, id, priority)
   else
     local count = (tonumber(call("GET", base .. "pc")) or 0) + 1
@@ -288,10 +282,10 @@ local function enqueue(id, job, push)
   return list, outdated
 end
 
--- Returns the writes by which a parent forgets how its child has ended, so as to wait for it again.
+-- Returns the writes that clear a child's result from its parent, so that the parent waits for it again.
 local function outcomes(job, parent)
   local found = {}
-  if not parent or release > 0 and release < 5 or call("EXISTS", parent) == 0 then return found end
+  if not parent or version > 0 and version < 5 or call("EXISTS", parent) == 0 then return found end
   local ended = parent .. (part == "failed" and ":failed" or ":processed")
   if call("HEXISTS", ended, job) == 1 then table.insert(found, {"HDEL", ended, job}) end
   if part == "failed" and call("ZSCORE", parent .. ":unsuccessful", job) then
@@ -317,51 +311,51 @@ local function retry(id, job, fields, score)
   local attempts = option == "reset" and {"atm", "ats", "attemptsMade", "attemptsStarted"} or {}
   local outcome = part == "failed" and "failedReason" or "returnvalue"
   write("HDEL", job, "finishedOn", "processedOn", outcome, unpack(attempts))
-  how({decides = true})
+  annotate_write({decides = true})
   for _, command in ipairs(forgetting) do write(unpack(command)) end
   if is_bull then
     local seconds, microseconds = unpack(call("TIME"))
     write("HSET", job, "retriedOn", string.format("%d%03d", seconds, math.floor(microseconds / 1000)))
   end
-  tell("waiting", "jobId", id, "prev", part)
+  emit_event("waiting", "jobId", id, "prev", part)
   return apply()
 end
 
 local function promote(id, job)
   local list, outdated = enqueue(id, job, "LPUSH")
   write("ZREM", state, id)
-  how({decides = true})
+  annotate_write({decides = true})
   write("HSET", job, "delay", 0)
   if outdated then write("LREM", list, 1, outdated) end
-  tell("waiting", "jobId", id, "prev", "delayed")
+  emit_event("waiting", "jobId", id, "prev", "delayed")
   return apply()
 end
 
 if option ~= "preview" then
-  -- Where nothing shows which release paused the queue, a job could be put where resuming loses it.
-  if not is_removal and settings[1] and release == 0
+  -- If the BullMQ version that paused the queue is unknown, resuming it could lose the enqueued job.
+  if not is_removal and settings[1] and version == 0
     and call("EXISTS", base .. "paused", base .. "wait") == 0 then
     return redis.error_reply("PAUSED the queue is paused, and its BullMQ version is unknown")
   end
-  refusal("DEL", base .. "sturdis:nothing")  -- a full Redis allows this write, and then all that follow
+  try_call("DEL", base .. "sturdis:nothing")  -- a full Redis allows this write, and then all that follow
 end
 
 if option == "begin" then  -- if it fails, the file alone says which jobs were removed
-  refusal("HSET", history, file, "", "format", 1)
-  refusal("EXPIRE", history, REMEMBERED_SECONDS)
+  try_call("HSET", history, file, "", "format", 1)
+  try_call("EXPIRE", history, HISTORY_TTL_SECONDS)
 end
 
 local changed, leaving, others, absent, held = {}, {}, {}, {}, {}
 
--- Returns the error that ends it early. A retried or promoted job is written before the next is read,
--- since it changes where that belongs.
+-- Returns the error that stopped it, if any. Each retried or promoted job is written before the next
+-- is read, because it affects the next job's position.
 local function change_all()
-  local places = locate()
+  local positions = locate()
   for index, id in ipairs(ids) do
     local job = base .. id
-    local fields = places[index] and read(id, job)
-    local why = fields and hindrance(id, job, fields)
-    if not places[index] then
+    local fields = positions[index] and read(id, job)
+    local why = fields and get_skip_reason(id, job, fields)
+    if not positions[index] then
       absent[#absent + 1] = id  -- a worker or another person was faster
     elseif not fields then
       others[#others + 1] = id
@@ -370,10 +364,10 @@ local function change_all()
     elseif option == "preview" then
       changed[#changed + 1] = id
     elseif is_removal then
-      collect(id, job, fields, places[index])
+      collect(id, job, fields, positions[index])
       leaving[#leaving + 1] = id
     else
-      local is_done, failure = (action == "retry" and retry or promote)(id, job, fields, places[index])
+      local is_done, failure = (action == "retry" and retry or promote)(id, job, fields, positions[index])
       if is_done then changed[#changed + 1] = id end
       if failure then return failure end
     end

@@ -1,18 +1,18 @@
--- Pauses or resumes a queue as Queue.pause and Queue.resume of its release of BullMQ do;
--- docs/decisions/queues.md#changes.
--- ARGV, behind what queue.lua takes: the field for a note, and the note; without a note it resumes.
--- After the note, `restore` says that nobody listens yet, so no events stream is created.
+-- Pauses or resumes a queue, like Queue.pause and Queue.resume in the queue's BullMQ version.
+-- See docs/decisions/queues.md#changes.
+-- ARGV, after the arguments of queue.lua: the hash field for the pause note, and the note. Without a
+-- note, the queue is resumed. A final `restore` means that no events stream should be created.
 -- Returns 1, or 0 if there was nothing to do.
 local field, note, is_restore = ARGV[3], ARGV[4], ARGV[5]
 local wait, paused, paused_by_bull = base .. "wait", base .. "paused", base .. "meta-paused"
 
--- Returns the error that `paused` and `wait` both have jobs, which a rename would lose.
+-- Returns an error if both `paused` and `wait` have jobs, because the rename would lose some.
 local function pause()
   local noted, last = cjson.decode(note), call("XREVRANGE", events, "+", "-", "COUNT", 1)[1]
   noted.after = last and last[1] or "0-0"
-  write("DEL", marker)  -- a write that passes when memory is full, and on Redis lets all others pass
+  write("DEL", marker)  -- allowed when memory is full, after which Redis allows all other writes
   write("HSET", meta, field, cjson.encode(noted))  -- a full Dragonfly refuses this, before jobs move
-  if release < 6 and call("EXISTS", wait) == 1 then
+  if version < 6 and call("EXISTS", wait) == 1 then
     if call("EXISTS", paused) == 1 then return "BOTH lists have jobs" end
     write("RENAME", wait, paused)
   end
@@ -26,7 +26,7 @@ end
 
 -- Moves the paused jobs to the tail of `wait`, in their order. Redis 6.0 has no LMOVE.
 -- Each batch is added before it is removed, so a server that refuses the RPUSH loses no job.
--- LTRIM is avoided, because a backup takes it for a deletion of jobs.
+-- LTRIM is avoided, because a backup would treat it as a deletion of jobs.
 local function append_paused_to_wait(count)
   local BATCH = 1000  -- `unpack` has a limit
   for start = 0, count - 1, BATCH do
@@ -52,8 +52,8 @@ local function resume()
   local prioritized = call("ZCARD", base .. "prioritized")
   local next_delayed = call("ZRANGE", base .. "delayed", 0, 0, "WITHSCORES")[2]
   if waiting + held + prioritized > 0 then
-    if release ~= 3 then wake(waiting + held == 0) end
-  elseif next_delayed and (release == 0 or release > 4) then
+    if version ~= 3 then wake(waiting + held == 0) end
+  elseif next_delayed and (version == 0 or version > 4) then
     write("ZADD", marker, tonumber(next_delayed) / 0x1000, "1")
   end
   write("XADD", events, "*", "event", "resumed")

@@ -42,7 +42,7 @@ PAGES_PER_PIPELINE = 25
 
 MAX_READ_RETRIES = 4
 
-EXTRA_KEY_SUFFIXES = {name: b":" + name.encode() for name in layout.JOB_PARTS}
+EXTRA_KEY_SUFFIXES = {name: b":" + name.encode() for name in layout.PART_TYPES}
 """The suffixes of a job's extra keys: its logs, and a flow parent's child records."""
 
 DEDUPLICATION = "deduplication"
@@ -347,7 +347,7 @@ def _add_parts(link: RedisConnection, groups: Sequence[Sequence[DecodedJob]]) ->
         )
         owners: dict[str, list[DecodedJob]] = {name: [] for name in names}
         for (name, job), kind in zip(candidates, kinds, strict=True):
-            if kind == layout.JOB_PARTS[name].encode():
+            if kind == layout.PART_TYPES[name].encode():
                 owners[name].append(job)
         for name, jobs in owners.items():
             _add_part(link, name, jobs)
@@ -360,7 +360,7 @@ def _add_parts(link: RedisConnection, groups: Sequence[Sequence[DecodedJob]]) ->
 
 
 def _add_part(link: RedisConnection, name: str, jobs: Sequence[DecodedJob]) -> None:
-    kind = layout.JOB_PARTS[name]
+    kind = layout.PART_TYPES[name]
     contents = read_keys(link, kind, [job.key + EXTRA_KEY_SUFFIXES[name] for job in jobs])
     for job, values in zip(jobs, contents, strict=True):
         # A hash with `opts` is another job, whose id happens to end in this suffix.

@@ -10,6 +10,7 @@ from typing import Literal
 from sturdis.access.redis.client import RedisConnection, RefusedError, ReplyTooLargeError
 from sturdis.access.redis.cluster import ClusterLink
 from sturdis.errors import TargetError
+from sturdis.model.bullmq.keys import PART_TYPES, STATES
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import ErrorReply, Reply, as_text
 from sturdis.model.slots import extract_hash_tag
@@ -27,9 +28,22 @@ ScriptName = Literal[
 ]
 
 
+def _render_key_tables() -> bytes:
+    """Return BullMQ's keys as Lua tables, so that the scripts need no copy of their own."""
+    states = sorted(STATES, key=lambda state: state.precedence)
+    tables = {
+        "LIST_STATES": [f'"{state.part}"' for state in states if state.count == "LLEN"],
+        "SORTED_STATES": [f'"{state.part}"' for state in states if state.count == "ZCARD"],
+        "JOB_KEY_TYPES": [f'[":{name}"] = "{key_type}"' for name, key_type in PART_TYPES.items()],
+    }
+    lines = (f"local {name} = {{{', '.join(items)}}}" for name, items in tables.items())
+    return "\n".join(lines).encode()
+
+
 def _load_script(*paths: str) -> bytes:
     files = (f"{path}.lua" for path in ("access/bullmq/queue", *paths))
-    return b"\n".join(pkgutil.get_data("sturdis", file) or b"" for file in files)
+    sources = (pkgutil.get_data("sturdis", file) or b"" for file in files)
+    return b"\n".join((_render_key_tables(), *sources))
 
 
 SCRIPTS: Mapping[ScriptName, bytes] = {

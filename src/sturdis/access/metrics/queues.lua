@@ -1,17 +1,17 @@
 #!lua flags=no-writes
--- Looks at queues of BullMQ and Bull, for `queues.py`, which names the fields of a line.
--- ARGV: Unix time in ms, a time from which finished jobs are recent, then the beginnings of keys.
--- Returns a line for each queue: empty if the keys are not those of a queue, ? if the user may not
--- read them, ! if a cluster has them in another slot than those before, or cannot serve them now.
+-- Reads the statistics of BullMQ and Bull queues. queues.py parses the result.
+-- ARGV: Unix time in ms, the time after which a finished job counts as recent, then the key prefixes.
+-- Returns one line per queue: empty if it is not a queue, ? if the user may not read it, and ! if it
+-- is in a different cluster slot than the previous queues, or its slot is unavailable.
 local now, recent = tonumber(ARGV[1]), ARGV[2]
 local lists = {"active", "wait", "paused"}
 local sorted = {"completed", "delayed", "failed", "prioritized", "waiting-children"}
 local refused, is_elsewhere
 
-local function ask(...)
+local function query(...)
   local reply = redis.pcall(...)
   if type(reply) == "table" and reply.err then  -- a key of another type, or the ACL forbids it
-    -- The second text is that of Redis 6 and 7.0.
+    -- Redis 6 and 7.0 use the second message.
     refused = refused or reply.err:find("permission") or reply.err:find("The user executing")
     for _, sign in ipairs({"same slot", "non local key", "rehashing", "cluster is down", "not served"}) do
       is_elsewhere = is_elsewhere or reply.err:find(sign)
@@ -22,7 +22,7 @@ local function ask(...)
 end
 
 local function is_job(key, id)
-  local fields = id and ask("HMGET", key .. id, "opts", "timestamp")
+  local fields = id and query("HMGET", key .. id, "opts", "timestamp")
   return fields and fields[1] and fields[2]
 end
 
@@ -30,7 +30,7 @@ local function has_job(key, counts)
   for part, count in pairs(counts) do
     if count and count > 0 then
       local read = (part == "active" or part == "wait" or part == "paused") and "LRANGE" or "ZRANGE"
-      if is_job(key, ask(read, key .. part, 0, 0)[1]) then return true end
+      if is_job(key, query(read, key .. part, 0, 0)[1]) then return true end
     end
   end
   return false
@@ -38,27 +38,27 @@ end
 
 -- Bull writes no settings: model/bullmq/queues.py.
 local function is_idle_bull(key)
-  return (ask("EXISTS", key .. "meta-paused", key .. "stalled-check") or 0) > 0
-    or key:find("^bull:[^:]+:$") and (ask("GET", key .. "id") or ""):find("^[1-9]%d*$")
+  return (query("EXISTS", key .. "meta-paused", key .. "stalled-check") or 0) > 0
+    or key:find("^bull:[^:]+:$") and (query("GET", key .. "id") or ""):find("^[1-9]%d*$")
 end
 
--- Returns the next job of a list. BullMQ 3 to 5 wake workers by an entry 0:…, which is none.
+-- Returns the next job in a list, skipping the 0:… markers that wake BullMQ 3 to 5 workers.
 -- In Bull a job may have such an id.
 local function next_job(key, part, counts)
   if not counts[part] or counts[part] == 0 then return nil end
-  local ends, job = ask("LRANGE", key .. part, -2, -1), nil
+  local ends, job = query("LRANGE", key .. part, -2, -1), nil
   for _, id in ipairs(ends) do
     if id:sub(1, 2) == "0:" and not is_job(key, id) then counts[part] = counts[part] - 1 else job = id end
   end
   return job
 end
 
-local function look(key)
+local function read_stats(key)
   local counts = {}
   refused, is_elsewhere = false, false
-  for _, part in ipairs(lists) do counts[part] = ask("LLEN", key .. part) or false end
-  for _, part in ipairs(sorted) do counts[part] = ask("ZCARD", key .. part) or false end
-  local meta = ask("HMGET", key .. "meta", "version", "opts.maxLenEvents", "paused") or {}
+  for _, part in ipairs(lists) do counts[part] = query("LLEN", key .. part) or false end
+  for _, part in ipairs(sorted) do counts[part] = query("ZCARD", key .. part) or false end
+  local meta = query("HMGET", key .. "meta", "version", "opts.maxLenEvents", "paused") or {}
   if is_elsewhere then return "!" end
   if refused then return "?" end
   if not meta[2] and not (meta[1] and meta[1]:sub(1, 6) == "bullmq") and not has_job(key, counts)
@@ -67,23 +67,23 @@ local function look(key)
   end
   local function since(part, score)
     if not counts[part] or counts[part] == 0 then return 0 end
-    return ask("ZCOUNT", key .. part, score, "+inf") or 0
+    return query("ZCOUNT", key .. part, score, "+inf") or 0
   end
   local job, held = next_job(key, "wait", counts), next_job(key, "paused", counts)
   job = job or held
   if not job and counts.prioritized and counts.prioritized > 0 then
-    job = ask("ZRANGE", key .. "prioritized", 0, 0)[1]
+    job = query("ZRANGE", key .. "prioritized", 0, 0)[1]
   end
-  local added = job and ask("HGET", key .. job, "timestamp")
+  local added = job and query("HGET", key .. job, "timestamp")
   local due = 0
   if counts.delayed and counts.delayed > 0 then
-    due = ask("ZCOUNT", key .. "delayed", "-inf", string.format("%.0f", now * 4096 - 1)) or 0
+    due = query("ZCOUNT", key .. "delayed", "-inf", string.format("%.0f", now * 4096 - 1)) or 0
   end
-  local paused = meta[3] or ((counts.paused ~= 0 or not meta[2]) and ask("EXISTS", key .. "meta-paused") == 1)
+  local paused = meta[3] or ((counts.paused ~= 0 or not meta[2]) and query("EXISTS", key .. "meta-paused") == 1)
   local line = {
-    paused and 1 or 0, ask("XLEN", key .. "events") or 0, due, added or 0,
-    since("failed", recent), since("completed", recent), ask("GET", key .. "id") or 0,
-    ask("ZCOUNT", key .. "repeat", "-inf", ARGV[1]) or 0,
+    paused and 1 or 0, query("XLEN", key .. "events") or 0, due, added or 0,
+    since("failed", recent), since("completed", recent), query("GET", key .. "id") or 0,
+    query("ZCOUNT", key .. "repeat", "-inf", ARGV[1]) or 0,
   }
   for _, part in ipairs(lists) do line[#line + 1] = counts[part] or "-" end
   for _, part in ipairs(sorted) do line[#line + 1] = counts[part] or "-" end
@@ -91,5 +91,5 @@ local function look(key)
 end
 
 local lines = {}
-for index = 3, #ARGV do lines[index - 2] = look(ARGV[index]) end
+for index = 3, #ARGV do lines[index - 2] = read_stats(ARGV[index]) end
 return lines

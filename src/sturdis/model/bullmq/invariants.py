@@ -69,7 +69,7 @@ class JobFacts(NamedTuple):
     is_foreign: bool = False
     """Whether the key is not BullMQ's: it has the wrong type, or fields that fit no job."""
     parts: tuple[str, ...] = ()
-    """The names in `layout.JOB_PARTS` that exist; read only where there is no job."""
+    """The names in `layout.PART_TYPES` that exist; read only where there is no job."""
     is_locked: bool = False
     has_lost_parent: bool = False
     are_lists_known: bool = True

@@ -58,17 +58,19 @@ class JobStateInfo(Struct, frozen=True):
     """Its key, after `<prefix>:<queue>:`."""
     count: Literal["LLEN", "ZCARD"]
     """The command that counts its jobs."""
+    precedence: int = 0
+    """If a job is in several sorted sets, `queues repair` keeps the one with the lowest value."""
 
 
 STATES = (
     JobStateInfo("active", "active", "LLEN"),
-    JobStateInfo("completed", "completed", "ZCARD"),
-    JobStateInfo("delayed", "delayed", "ZCARD"),
-    JobStateInfo("failed", "failed", "ZCARD"),
+    JobStateInfo("completed", "completed", "ZCARD", precedence=4),
+    JobStateInfo("delayed", "delayed", "ZCARD", precedence=2),
+    JobStateInfo("failed", "failed", "ZCARD", precedence=5),
     JobStateInfo("paused", "paused", "LLEN"),
-    JobStateInfo("prioritized", "prioritized", "ZCARD"),
+    JobStateInfo("prioritized", "prioritized", "ZCARD", precedence=1),
     JobStateInfo("waiting", "wait", "LLEN"),
-    JobStateInfo("waiting-children", "waiting-children", "ZCARD"),
+    JobStateInfo("waiting-children", "waiting-children", "ZCARD", precedence=3),
 )
 """All job states.
 

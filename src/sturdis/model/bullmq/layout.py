@@ -13,7 +13,7 @@ from sturdis.model.bullmq.queues import Queue
 
 __all__ = [
     "FINISHED_CHILD_SUFFIXES",
-    "JOB_PARTS",
+    "PART_TYPES",
     "QUEUE_KEYS",
     "SCHEDULED_JOB_PREFIX",
     "KeyKind",
@@ -28,7 +28,6 @@ __all__ = [
     "next_job_ids",
 ]  # fmt: skip
 
-JOB_PARTS = PART_TYPES
 
 FINISHED_CHILD_SUFFIXES = ("processed", "failed", "unsuccessful")
 """Suffixes of the keys in which a parent lists its finished children."""
@@ -46,7 +45,7 @@ _KEY_KINDS_BY_PREFIX: Mapping[bytes, KeyKind] = {
 }
 _JOB_KEYS: Mapping[bytes, KeyKind] = {
     b"lock": KeyKind(KeyRole.LOCK, "string"),
-    **{name.encode(): KeyKind(KeyRole.JOB_PART, kind) for name, kind in JOB_PARTS.items()},
+    **{name.encode(): KeyKind(KeyRole.JOB_PART, kind) for name, kind in PART_TYPES.items()},
 }
 
 

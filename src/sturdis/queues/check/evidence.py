@@ -105,7 +105,7 @@ def _iter_ids_with_foreign_keys(checked: CheckedQueue, ids: Sequence[bytes]) -> 
     """Yield the ids with a key that BullMQ did not write: it has a TTL, or unexpected members."""
     link = checked.link
     key = checked.queue.key
-    parts = {b":" + name.encode(): kind for name, kind in layout.JOB_PARTS.items()}
+    parts = {b":" + name.encode(): kind for name, kind in layout.PART_TYPES.items()}
     batches = ([("PTTL", key(job + suffix)) for suffix in (b"", *parts)] for job in ids)
     flow_keys: list[tuple[bytes, Command]] = []
     flow_hashes: list[tuple[bytes, bytes]] = []

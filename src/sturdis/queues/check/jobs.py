@@ -98,7 +98,7 @@ def _read_hashes(checked: CheckedQueue, jobs: JobFactsById) -> None:
         if facts.fields.timestamp:
             commands.append(("HEXISTS", key(job), "opts"))
         else:
-            commands += [("TYPE", key(job + b":" + part.encode())) for part in layout.JOB_PARTS]
+            commands += [("TYPE", key(job + b":" + part.encode())) for part in layout.PART_TYPES]
             commands.append(("HLEN", key(job)))
         batches.append(commands)
     small_hash_ids = []
@@ -107,7 +107,7 @@ def _read_hashes(checked: CheckedQueue, jobs: JobFactsById) -> None:
         if facts.fields.timestamp:
             jobs[job] = facts._replace(is_job=last == 1, is_foreign=last != 1)
             continue
-        expected = zip(layout.JOB_PARTS.items(), types, strict=True)
+        expected = zip(layout.PART_TYPES.items(), types, strict=True)
         parts = tuple(part for (part, kind), actual in expected if actual == kind.encode())
         is_large = as_int(last) > len(invariants.REMNANT_FIELDS)
         jobs[job] = facts._replace(parts=parts, is_foreign=facts.is_foreign or is_large)

@@ -103,7 +103,7 @@ def _iter_job_keys(
         match fields:
             case (bytes(), bytes(), name):
                 yield job
-                others = [b"%s:%s" % (job, part.encode()) for part in layout.JOB_PARTS]
+                others = [b"%s:%s" % (job, part.encode()) for part in layout.PART_TYPES]
                 others += [b"de:" + name, b"dn:" + name] if isinstance(name, bytes) else []
                 related_keys |= {
                     suffix: layout.classify_job_key(suffix) or layout.classify(suffix)

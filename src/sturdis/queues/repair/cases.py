@@ -49,7 +49,7 @@ def build_cases_with_keys(
     """Return a case per finding, with the job's hash, logs and flow keys saved in it."""
     cases = [RepairCase(finding.name, finding.stamp) for finding in found]
     _add_keys(link, queue, "hash", [(case, case.name) for case in cases])
-    for part, kind in layout.JOB_PARTS.items():
+    for part, kind in layout.PART_TYPES.items():
         _add_keys(
             link, queue, kind, [(case, b"%s:%s" % (case.name, part.encode())) for case in cases]
         )
@@ -81,7 +81,7 @@ def find_expiring_ids(
     link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
 ) -> set[bytes]:
     """Return the ids that have a key with a TTL."""
-    suffixes = [b"", *(b":" + part.encode() for part in layout.JOB_PARTS)]
+    suffixes = [b"", *(b":" + part.encode() for part in layout.PART_TYPES)]
     batches = (
         [("PTTL", queue.key(finding.name + suffix)) for suffix in suffixes] for finding in found
     )

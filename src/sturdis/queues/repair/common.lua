@@ -1,9 +1,6 @@
--- What fix.lua and undo.lua share, after queue.lua.
-local LISTS = {"wait", "paused", "active"}
-local SORTED = {"prioritized", "delayed", "waiting-children", "completed", "failed"}  -- liveliest first
-local PARTS = {logs = "list", dependencies = "set", processed = "hash", failed = "hash", unsuccessful = "zset"}
+-- Shared by fix.lua and undo.lua, after queue.lua.
 
--- As `JobFields.stamp` in model/bullmq/invariants.py; nil: the key is no hash.
+-- Matches `JobFields.stamp` in model/bullmq/invariants.py. Returns nil if the key is not a hash.
 local function stamp_of(job)
   local fields = redis.pcall("HMGET", job, "timestamp", "processedOn", "finishedOn", "ats", "atm",
     "attemptsMade", "parentKey", "gid", "repairedOn")
@@ -12,41 +9,41 @@ local function stamp_of(job)
   return table.concat(fields, "|")
 end
 
--- Returns the names of a job's other keys. One of another type is somebody else's, and so is the hash
--- of another job, of a scheduler such as `payments:failed`, or of the queue's metrics.
+-- Returns the suffixes of a job's other keys. Skips keys of the wrong type, and the hashes of other
+-- jobs, of schedulers such as `payments:failed`, and of the queue's metrics.
 local function parts_of(job)
-  local found = {}
-  for name, kind in pairs(PARTS) do
-    local key = job .. ":" .. name
+  local suffixes = {}
+  for suffix, kind in pairs(JOB_KEY_TYPES) do
+    local key = job .. suffix
     local is_part = call("TYPE", key).ok == kind and key ~= base .. "metrics:failed"
     if is_part and kind == "hash" then
       local scheduler = key:sub(1, #base + 7) == base .. "repeat:" and key:sub(#base + 8)
       is_part = call("HEXISTS", key, "opts") == 0 and not (scheduler and call("ZSCORE", base .. "repeat", scheduler))
     end
-    if is_part then found[#found + 1] = ":" .. name end
+    if is_part then suffixes[#suffixes + 1] = suffix end
   end
-  return found
+  return suffixes
 end
 
--- A script is not rolled back, and a server may refuse any command, as Dragonfly does when it is full. So
--- a case adds before it removes, and its writes say how to take them back, up to one that `decides` it.
+-- Scripts are not rolled back, and any command can fail, for example on a full Dragonfly. So a case
+-- adds before it removes, and each write has an undo command until the commit point.
 local function undo_by(...) writes[#writes].undo = {...} end
-local function decides() writes[#writes].decides = true end
+local function mark_commit_point() writes[#writes].decides = true end
 
--- Does what was collected, as `commit`. Returns the error, if any.
+-- Like `commit`, but undoes the writes if one fails. Returns the error, if any.
 local function commit_case()
   local collected = writes
   writes = {}
-  local failure = missing_rights(collected)
+  local failure = check_permissions(collected)
   if failure then return failure end
   local undoing = {}
-  for _, one in ipairs(collected) do
-    local reply = redis.pcall(unpack(one))
+  for _, command in ipairs(collected) do
+    local reply = redis.pcall(unpack(command))
     if type(reply) == "table" and reply.err then
       for at = #undoing, 1, -1 do redis.pcall(unpack(undoing[at])) end
       return reply.err
     end
-    if one.decides then undoing = {} else undoing[#undoing + 1] = one.undo end
+    if command.decides then undoing = {} else undoing[#undoing + 1] = command.undo end
   end
 end
 

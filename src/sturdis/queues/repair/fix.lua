@@ -1,10 +1,10 @@
 -- Applies fixes of one action. Each checks its condition again, so a job that has moved is left alone.
--- ARGV, after what queue.lua takes: the action; the time of the repair in ms; then for each case its
--- name, its stamp, the number of its details, and these. Returns what `each_case` does.
+-- ARGV, after the arguments of queue.lua: the action; the time of the repair in ms; then for each case
+-- its name, its stamp, and its details as a length-prefixed list. Returns the result of `each_case`.
 local action, now, cursor = ARGV[3], ARGV[4], 4
 local fixes = {}
 
--- A script that has written may go on writing when memory is full, and DEL always passes.
+-- DEL is allowed when memory is full, and Redis then allows the script's other writes too.
 call("DEL", base .. "sturdis:spare")
 
 -- Short lists are searched whole. Longer ones only at their ends: `ListWatcher` has just read the rest.
@@ -12,7 +12,7 @@ local SEARCHED_WHOLE, END_ENTRIES, at_ends, short = 5000, 500, nil, {}
 local function is_in_a_list(id)
   if not at_ends then
     at_ends = {}
-    for _, part in ipairs(LISTS) do
+    for _, part in ipairs(LIST_STATES) do
       if call("LLEN", base .. part) <= SEARCHED_WHOLE then
         short[#short + 1] = base .. part
       else
@@ -29,7 +29,7 @@ local function is_in_a_list(id)
 end
 
 local function has_state(id)
-  for _, part in ipairs(SORTED) do
+  for _, part in ipairs(SORTED_STATES) do
     if call("ZSCORE", base .. part, id) then return true end
   end
   return is_in_a_list(id)
@@ -56,8 +56,8 @@ end
 
 local function announce_delayed(id, due)
   local _, is_open = waiting_list()
-  if is_open and (release == 0 or release > 4) then write("ZADD", marker, 0, "0") end
-  tell("delayed", "jobId", id, "delay", string.format("%.0f", due))
+  if is_open and (version == 0 or version > 4) then write("ZADD", marker, 0, "0") end
+  emit_event("delayed", "jobId", id, "delay", string.format("%.0f", due))
 end
 
 local function mark(id)
@@ -70,16 +70,16 @@ local function enter(part, score, id)
   undo_by("ZREM", base .. part, id)
 end
 
--- Makes a job runnable from a time on; `leave` takes it out of the state that it has, if any. Before
--- BullMQ 4 it waits in the list without its priority.
+-- Schedules a job to run at `due`. The optional `leave` removes it from its current state.
+-- Before BullMQ 4, the job is enqueued without its priority.
 local function enqueue(id, due, leave)
-  if settings[1] and release == 0 and call("EXISTS", base .. "paused", base .. "wait") == 0 then
+  if settings[1] and version == 0 and call("EXISTS", base .. "paused", base .. "wait") == 0 then
     error("PAUSED and it is not known by which release of BullMQ", 0)
   end
   mark(id)
   local list, is_open = waiting_list()
   local is_due = due <= tonumber(now)
-  local priority = release > 3 and tonumber(call("HGET", base .. id, "priority")) or 0
+  local priority = version > 3 and tonumber(call("HGET", base .. id, "priority")) or 0
   if not is_due then
     enter("delayed", due * 0x1000, id)
   elseif priority > 0 then
@@ -91,10 +91,10 @@ local function enqueue(id, due, leave)
     undo_by("LPOP", list)
   end
   if leave then leave() end
-  decides()
+  mark_commit_point()
   if not is_due then return announce_delayed(id, due) end
   if is_open then wake(priority > 0 and call("LLEN", list) == 0) end
-  tell("waiting", "jobId", id)
+  emit_event("waiting", "jobId", id)
 end
 
 -- Details: the number of fields that were exported, and the parts.
@@ -128,8 +128,8 @@ function fixes.relist(id, stamp)
   return true
 end
 
--- Redis cannot delete by index. So the entries of a window get a value that is no id, and one LREM
--- from the nearer end takes them all out when the script ends.
+-- Redis cannot delete by index. So the entries in a window are replaced with a tombstone, and removed
+-- by one LREM from the nearer end when the script finishes.
 local TOMBSTONE, window = "\0", nil
 local function offsets_in(part, first, last, id)
   if not window then
@@ -141,7 +141,7 @@ local function offsets_in(part, first, last, id)
       local offsets = window.offsets[entry]
       if offsets then offsets[#offsets + 1] = beyond - index end
     end
-    local refusal = missing_rights({{"LREM", window.key, 0, TOMBSTONE}})
+    local refusal = check_permissions({{"LREM", window.key, 0, TOMBSTONE}})
     if refusal then error(refusal, 0) end
   end
   return window.offsets[id]
@@ -178,7 +178,7 @@ function fixes.single(id, stamp)
     is_kept = is_kept or times > 0
   end
   local has_result = call("HEXISTS", base .. id, "returnvalue") == 1
-  for _, part in ipairs(SORTED) do
+  for _, part in ipairs(SORTED_STATES) do
     if call("ZSCORE", base .. part, id) then
       if is_kept or part == "completed" and not has_result and call("ZSCORE", base .. "failed", id) then
         write("ZREM", base .. part, id)
@@ -208,7 +208,7 @@ local function is_in_failed(job)
 end
 
 -- Returns `completed`, `failed` or `gone` for a child that will never report, with its result or error.
-local function fate_of(child, parent)
+local function read_outcome(child, parent)
   local fields = redis.pcall("HMGET", child, "timestamp", "parentKey", "finishedOn", "returnvalue", "failedReason")
   if fields.err or call("SISMEMBER", parent .. ":dependencies", child) == 0 then return end
   if not fields[1] or fields[2] ~= parent then return "gone" end
@@ -225,11 +225,11 @@ local function stop_waiting(id, stamp, children, only)
   local parent, ended = base .. id, {}
   if not is_waiting(id, stamp) then return end
   for _, child in ipairs(children) do
-    local fate, value = fate_of(child, parent)
-    if fate and fate == (only or fate) then
+    local outcome, value = read_outcome(child, parent)
+    if outcome and outcome == (only or outcome) then
       ended[#ended + 1] = child
       if value then
-        local results = parent .. (fate == "failed" and ":failed" or ":processed")
+        local results = parent .. (outcome == "failed" and ":failed" or ":processed")
         write("HSET", results, child, value)
         undo_by("HDEL", results, child)
       end
@@ -259,18 +259,18 @@ function fixes.fail(id, stamp, children)
   if not is_waiting(id, stamp) then return end
   local reason = call("SCARD", parent .. ":dependencies") == 0 and "no child is pending"
   for _, child in ipairs(children) do
-    local fate = fate_of(child, parent)
-    if fate == "failed" then reason = "child " .. child .. " failed" end
-    if fate == "gone" then reason = "child " .. child .. " is gone" end
+    local outcome = read_outcome(child, parent)
+    if outcome == "failed" then reason = "child " .. child .. " failed" end
+    if outcome == "gone" then reason = "child " .. child .. " is gone" end
   end
   if not reason then return end
   write("HSET", parent, "failedReason", reason, "finishedOn", now, "repairedOn", now)
   undo_by("HDEL", parent, "failedReason", "finishedOn", "repairedOn")
   enter("failed", now, id)
   write("ZREM", base .. "waiting-children", id)
-  decides()
+  mark_commit_point()
   end_deduplication(id)
-  tell("failed", "jobId", id, "failedReason", reason, "prev", "waiting-children")
+  emit_event("failed", "jobId", id, "failedReason", reason, "prev", "waiting-children")
   return true
 end
 
@@ -284,7 +284,7 @@ function fixes.forget(name, id)
   return true
 end
 
--- An upsert reuses the hash of a promoted job that has finished, so `finishedOn` does not tell.
+-- An upsert reuses the hash of a promoted job that has finished, so `finishedOn` is not reliable.
 local function is_pending(id)
   return call("ZSCORE", base .. "delayed", id) or call("ZSCORE", base .. "prioritized", id) or is_in_a_list(id)
 end
@@ -315,12 +315,12 @@ function fixes.restart(scheduler, due, details)
   undo_by("DEL", base .. id)
   enter("delayed", next_ms * 0x1000, id)
   write("ZADD", base .. "repeat", next_ms, scheduler)
-  decides()
+  mark_commit_point()
   announce_delayed(id, tonumber(next_ms))
   return true
 end
 
--- Details: the beginning of the keys that the job has now, and its timestamp at the check: another
+-- Details: the job's current key prefix, and its timestamp at the check: another
 -- queue may have overwritten it since.
 function fixes.move(id, stamp, details)
   local from, to = details[1] .. id, base .. id

@@ -17,7 +17,7 @@ from sturdis.access.local import clock
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.model.bullmq.invariants import LEAK_KINDS
-from sturdis.model.bullmq.layout import JOB_PARTS
+from sturdis.model.bullmq.layout import PART_TYPES
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN, Queue
 from sturdis.model.replies import as_int
@@ -302,7 +302,7 @@ class _Fixer(Struct, frozen=True):
             self.export.save(self.queue, ORPHANED, jobs, self.release)
             for job in jobs:
                 details = repair_cases.build_deletion_args(
-                    len(job.fields), JOB_PARTS.keys() & job.more.keys()
+                    len(job.fields), PART_TYPES.keys() & job.more.keys()
                 )
                 cases.append(RepairCase(job.id, stamps[job.id], details))
         self.export.sync()

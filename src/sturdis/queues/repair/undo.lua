@@ -1,9 +1,9 @@
 -- Undoes fixes of one action, unless the job has run or its id has been used since. A fix may have been
--- made in part or not at all, so each undo looks at what is there.
--- ARGV, after the action: for each fix its name, its stamp and the time of the repair; the number of its
--- details, and these; the number of its entries, and for each the state and the score; the number of its
--- keys, and for each the suffix, the type, the expiry, the number of strings, and these.
--- Returns as `each_case`, for each fix: whether anything was written, and whether all is as before it.
+-- applied partially or not at all, so each undo checks the current state.
+-- ARGV, after the action, for each fix: its name, its stamp, the time of the repair, and three
+-- length-prefixed lists: the details, the entries (state, score), and the keys (suffix, type, expiry,
+-- and a length-prefixed list of values).
+-- Returns the result of `each_case`: whether anything was written, and whether the fix is fully undone.
 local function take_list()
   local list = {}
   for index = 1, tonumber(take()) do list[index] = take() end
@@ -24,19 +24,19 @@ end
 
 -- Adds the members that a hash, set or sorted set lacks. Returns whether the others have their values.
 local function merge(key, exists)
-  local values, lacking, is_same = key.values, {}, true
+  local values, missing, is_same = key.values, {}, true
   local read = ({hash = "HGET", set = "SISMEMBER", zset = "ZSCORE"})[key.kind]
   for at = 1, #values, key.kind == "set" and 1 or 2 do
     local found = exists and call(read, key.name, values[at])
     if found and found ~= 0 then
       is_same = is_same and (key.kind ~= "hash" or found == values[at + 1])
     else
-      if key.kind == "zset" then lacking[#lacking + 1] = values[at + 1] end
-      lacking[#lacking + 1] = values[at]
-      if key.kind == "hash" then lacking[#lacking + 1] = values[at + 1] end
+      if key.kind == "zset" then missing[#missing + 1] = values[at + 1] end
+      missing[#missing + 1] = values[at]
+      if key.kind == "hash" then missing[#missing + 1] = values[at + 1] end
     end
   end
-  write_all(({hash = "HSET", set = "SADD", zset = "ZADD"})[key.kind], key.name, lacking)
+  write_all(({hash = "HSET", set = "SADD", zset = "ZADD"})[key.kind], key.name, missing)
   return is_same
 end
 
@@ -52,9 +52,9 @@ local function merge_log(key)
   write_all("RPUSH", key.name, key.values, #present + 1)
 end
 
--- Puts back what a key lacks, and overwrites nothing. Returns whether it then has all that was saved.
+-- Restores a key's missing content without overwriting. Returns whether it then has all saved content.
 local function put_key(key)
-  local kind, is_whole, first = call("TYPE", key.name).ok, true, #writes + 1
+  local kind, is_complete, first = call("TYPE", key.name).ok, true, #writes + 1
   if kind ~= "none" and kind ~= key.kind then return false end
   if key.kind == "string" then
     if kind == "string" then return call("GET", key.name) == key.values[1] end
@@ -62,17 +62,17 @@ local function put_key(key)
   elseif key.kind == "list" then
     merge_log(key)
   else
-    is_whole = merge(key, kind ~= "none")
+    is_complete = merge(key, kind ~= "none")
   end
   if kind == "none" then writes[first].undo = {"DEL", key.name} end
-  if key.expires ~= "" and is_whole and call("PTTL", key.name) < 0 then write("PEXPIREAT", key.name, key.expires) end
-  return is_whole
+  if key.expires ~= "" and is_complete and call("PTTL", key.name) < 0 then write("PEXPIREAT", key.name, key.expires) end
+  return is_complete
 end
 
--- Adds the keys and entries that are lacking, and returns whether all are there then.
+-- Adds the missing keys and entries, and returns whether all of them are then present.
 local function put_back(fix)
-  local is_whole, present = true, {}
-  for _, key in ipairs(fix.keys) do is_whole = put_key(key) and is_whole end
+  local is_complete, present = true, {}
+  for _, key in ipairs(fix.keys) do is_complete = put_key(key) and is_complete end
   for _, entry in ipairs(fix.entries) do
     local state = base .. entry.part
     if entry.score ~= "" then
@@ -83,7 +83,7 @@ local function put_back(fix)
       if present[state] < 0 then write("RPUSH", state, fix.name) end
     end
   end
-  return is_whole
+  return is_complete
 end
 
 -- Returns `repaired` if the repair has touched a job that no worker has started since, `untouched` if
@@ -98,7 +98,7 @@ end
 -- Takes a job out of the state that the repair put it in, unless that is `kept`.
 local function take_out(id, kept)
   local is_found = false
-  for _, part in ipairs(SORTED) do
+  for _, part in ipairs(SORTED_STATES) do
     local score = part ~= "completed" and call("ZSCORE", base .. part, id)
     if score and part ~= kept then
       write("ZREM", base .. part, id)
@@ -113,7 +113,7 @@ local function take_out(id, kept)
   end
 end
 
--- Each returns whether all is as before the fix, once its writes are made.
+-- Each function returns whether its writes fully undo the fix.
 local undo = {forget = put_back}
 
 function undo.drop(fix)
@@ -183,11 +183,11 @@ function undo.fail(fix)
   local progress = progress_since(fix.name, fix.at)
   if progress ~= "repaired" then return progress end
   if call("HGET", base .. fix.name, "finishedOn") ~= fix.at then return end  -- it was retried
-  local is_whole = true
-  for _, key in ipairs(fix.keys) do is_whole = put_key(key) and is_whole end
+  local is_complete = true
+  for _, key in ipairs(fix.keys) do is_complete = put_key(key) and is_complete end
   wait_again(fix)
   write("HDEL", base .. fix.name, "repairedOn", "failedReason", "finishedOn")
-  return is_whole
+  return is_complete
 end
 
 -- Details: the id of the job that was added.
@@ -205,7 +205,7 @@ function undo.restart(fix)
   return true
 end
 
--- Details: the beginning of the keys that the job had, and its timestamp.
+-- Details: the job's original key prefix, and its timestamp.
 function undo.move(fix)
   local from, to = base .. fix.name, fix.details[1] .. fix.name
   local is_back = call("HGET", to, "timestamp") == fix.details[2]
@@ -222,6 +222,6 @@ function undo.move(fix)
 end
 
 return each_case(function() return cursor < #ARGV end, function()
-  local is_whole, has_committed = undo[action](take_fix())
-  return #writes > 0 or has_committed, is_whole and 1 or 0
+  local is_complete, has_committed = undo[action](take_fix())
+  return #writes > 0 or has_committed, is_complete and 1 or 0
 end)

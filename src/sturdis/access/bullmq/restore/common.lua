@@ -1,5 +1,5 @@
--- What the scripts of `restore` begin with, after queue.lua. ARGV[3] is the action; after the word
--- `plan` it changes nothing, and only says what it would do.
+-- Shared by the restore scripts, after queue.lua. ARGV[3] is the action. With the prefix `plan`,
+-- the script is a dry run.
 local action, cursor = ARGV[3]:gsub("^plan ", ""), 3
 local is_plan = action ~= ARGV[3] or action == "check"
 local function take()

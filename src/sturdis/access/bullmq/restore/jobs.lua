@@ -1,32 +1,30 @@
--- Restores a batch of jobs. If the server refuses a command, the jobs that are in no state yet are taken back.
--- ARGV: the action; the time in ms; whether to ignore the history; in a pipeline, the mark of the job
--- that has to be restored first, or else the script returns nil; then for each job: its id, timestamp,
--- name, mark (if it would run again) and file; its deduplication id and when that ends. Unless the action
--- is `check` there follow: its `stamp`, if it was found in no state or stuck; the key of its state; its place, a
--- score or the id of the job ahead; its priority; the number of its keys, and for each the suffix, the
--- number of strings, and these.
--- The action says how jobs enter the wait list: at its `head`; not yet (`stage`); else after the job ahead.
--- `note` only records the jobs that need not return.
--- Returns the wait list's key, then a verdict for each job: destination.py.
+-- Restores a batch of jobs. If a command fails, the jobs that are not in a state yet are rolled back.
+-- ARGV: the action; the time in ms; whether to ignore the history; and in a pipeline, the mark of a job
+-- that must already be restored (otherwise the script returns nil). Then, for each job:
+--   * its ID, timestamp, name, mark (if it would run again), file, deduplication ID and its expiry;
+--   * unless the action is `check`: its `stamp` if it is orphaned or stuck, its state key, its position
+--     (a score, or the ID of the job ahead), its priority, and its number of keys;
+--   * for each key: the suffix, and the values as a length-prefixed list.
+-- The action `head` pushes jobs to the head of the wait list, `stage` does not enqueue them yet, and
+-- `note` only records the jobs that need no restore. Otherwise each job goes after the job ahead.
+-- Returns the key of the wait list, then a verdict for each job; see destination.py.
 local now, again = tonumber(take()), take() == "1"
 local required_mark = take()
 if required_mark ~= "" and progress_of(required_mark) ~= "restored" then return false end
-local SORTED = {"completed", "failed", "delayed", "prioritized", "waiting-children"}
 local list, is_open = waiting_list()
 local length = call("LLEN", list)
-local parts = {
-  [""] = {"hash", "HSET"}, [":logs"] = {"list", "RPUSH"}, [":processed"] = {"hash", "HSET"},
-  [":failed"] = {"hash", "HSET"}, [":dependencies"] = {"set"}, [":unsuccessful"] = {"zset"},
-}
+local ADD_COMMANDS = {hash = "HSET", list = "RPUSH", set = "SADD"}
+local key_types = {[""] = "hash"}  -- the job's own hash has no suffix
+for suffix, kind in pairs(JOB_KEY_TYPES) do key_types[suffix] = kind end
 
--- Writes that follow once the jobs are in their states, since they would do harm without them.
+-- Writes that are only safe once the jobs are in their states.
 local later = {}
 local function write_later(...) later[#later + 1] = {...} end
 
--- Returns a stamp of what a job has been through; nothing if a sorted set has the job, or a
--- group of BullMQ Pro may. The stamp changes when a worker starts it, and when a restore places it.
+-- Returns a fingerprint of a job's progress, or nil if the job is in a sorted set or may be in a
+-- BullMQ Pro group. It changes when a worker starts the job, and when a restore enqueues it.
 local function stamp_of(id)
-  for _, part in ipairs(SORTED) do
+  for _, part in ipairs(SORTED_STATES) do
     if call("ZSCORE", base .. part, id) then return end
   end
   local live = call("HMGET", base .. id, "processedOn", "finishedOn", "gid")
@@ -36,7 +34,7 @@ local function stamp_of(id)
   return table.concat(live, "/")
 end
 
--- What holds for the whole batch, so that it need not be read for each job. Nothing is written before `commit`.
+-- Read once for the whole batch, which is safe because nothing is written before `commit`.
 local are_ids_free, are_marks_absent = false, false
 local has_parents = redis.pcall("ZCARD", base .. "waiting-children") ~= 0
 local known_files = {}
@@ -60,7 +58,7 @@ end
 -- Returns the other id under which the server may have a job.
 local function alias_of(job) return former_id(job) or job.id .. "-" .. job.timestamp end
 
--- Returns whether a job was added since that this one would have kept out.
+-- Returns whether a newer job exists that this job would have deduplicated.
 local function is_duplicate(job)
   local owner = call("GET", base .. "de:" .. job.deduplication)
   if not owner then return false end
@@ -72,11 +70,11 @@ end
 
 -- Returns whether an id belongs to a job that `keepLastIfActive` holds back. When BullMQ adds that
 -- job, it overwrites any other with the id.
-local MOST_ACTIVE, held_ids = 1000, nil
+local MAX_ACTIVE, held_ids = 1000, nil
 local function is_held(id)
   if not held_ids then
     held_ids = {}
-    for _, active in ipairs(call("LRANGE", base .. "active", 0, MOST_ACTIVE - 1)) do
+    for _, active in ipairs(call("LRANGE", base .. "active", 0, MAX_ACTIVE - 1)) do
       local name = redis.pcall("HGET", base .. active, "deid")
       local held = type(name) == "string" and call("HGET", base .. "dn:" .. name, "jid")
       if held then held_ids[held] = true end
@@ -91,7 +89,7 @@ local function is_childless(id)
 end
 
 local taken = {}
-local function judge(job)
+local function classify(job)
   local id, seen = job.id, job.seen
   if taken[id] then return "present" end
   local is_there, is_used = is_same(id, job)
@@ -124,7 +122,7 @@ local function judge(job)
   return is_plan and "back" or "stub"
 end
 
--- Further jobs are recognised as the same again, unless another job has taken that place.
+-- Restores a job's deduplication key, unless it has expired or another job owns it.
 local function deduplicate(id, first, last)
   local name, ends = ARGV[first], tonumber(ARGV[first + 1])
   local key = base .. "de:" .. name
@@ -151,7 +149,7 @@ end
 local function expire(id, first, last)
   for at = first, last, 2 do
     local left = tonumber(ARGV[at + 1]) - now
-    if parts[ARGV[at]] and left > 0 then
+    if key_types[ARGV[at]] and left > 0 then
       write_later("PEXPIRE", base .. id .. ARGV[at], string.format("%d", left))
     end
   end
@@ -169,13 +167,13 @@ local function repoint(job, child, live)
   write("HSET", child, "parentKey", base .. job.id, "parent", cjson.encode(parent))
 end
 
--- A child may have ended meanwhile: its parent then gets what BullMQ would have given it.
+-- If a child has finished in the meantime, updates its parent as BullMQ would have.
 -- Returns `pending`, `ended`, or `release` if the parent goes on without its other children.
 -- `results` has the return values of the children that are known to have completed.
 local function await(parent, child, results)
   local job = base .. parent.id
   local fields = {"finishedOn", "returnvalue", "failedReason", "parent", "parentKey", "timestamp"}
-  local live = may("EXISTS", child) and redis.pcall("HMGET", child, unpack(fields)) or {}
+  local live = is_allowed("EXISTS", child) and redis.pcall("HMGET", child, unpack(fields)) or {}
   if not live[6] then  -- it is gone, or only a stub
     live = {}
     -- A child records its outcome under the parent's keys even if the parent's hash is gone.
@@ -193,7 +191,7 @@ local function await(parent, child, results)
   end
   local is_json, policy = pcall(cjson.decode, live[1] and live[4] or "")
   if not is_json or type(policy) ~= "table" then policy = {} end
-  if policy.fpof == true and (release == 0 or release > 4) and tonumber(live[1]) then
+  if policy.fpof == true and (version == 0 or version > 4) and tonumber(live[1]) then
     write("ZADD", job .. ":unsuccessful", live[1], child)
     write("HSET", job, "defa", "child " .. child .. " failed")
     return "release"
@@ -242,7 +240,7 @@ local unlisted = {}
 -- Takes an id out of the state in which a deletion has left it, so that it is not in two.
 local function clear_states(id)
   local is_scored = false
-  for _, part in ipairs(SORTED) do
+  for _, part in ipairs(SORTED_STATES) do
     if call("ZSCORE", base .. part, id) then
       is_scored = true
       write("ZREM", base .. part, id)
@@ -259,7 +257,7 @@ local function write_keys(job, keys)
   local hash = base .. job.id
   local outcomes = not job.is_new and {}  -- such a parent may have no child left to wait for
   for _, key in ipairs(keys) do  -- remnants of the job would double its log
-    if job.is_new and key.name ~= "" and parts[key.name] then write("DEL", hash .. key.name) end
+    if job.is_new and key.name ~= "" and key_types[key.name] then write("DEL", hash .. key.name) end
   end
   for _, key in ipairs(keys) do
     if not job.is_new and key.name ~= ":dependencies" and key.name ~= ":processed" then
@@ -272,10 +270,10 @@ local function write_keys(job, keys)
       outcomes = {}
       local results = results_in(keys)
       for at = key.first, key.last do outcomes[await(job, ARGV[at], results)] = true end
-    elseif key.name == ":unsuccessful" then
+    elseif key_types[key.name] == "zset" then
       for at = key.first, key.last, 2 do write("ZADD", hash .. key.name, ARGV[at + 1], ARGV[at]) end
     elseif key.name ~= "" then
-      write_all(parts[key.name][2], hash .. key.name, ARGV, key.first, key.last)
+      write_all(ADD_COMMANDS[key_types[key.name]], hash .. key.name, ARGV, key.first, key.last)
     end
   end
   if job.is_new then  -- last, so a job that exists is whole
@@ -284,7 +282,7 @@ local function write_keys(job, keys)
   return outcomes and (outcomes.release or not outcomes.pending)
 end
 
--- The same for a job that has kept its keys. One that was running may return as failed.
+-- Like `write_keys`, for a job whose keys still exist. An active job may be restored as failed.
 local function adopt(job, fields)
   local hash = base .. job.id
   if job.mark ~= "" then
@@ -296,17 +294,17 @@ local function adopt(job, fields)
   return call("EXISTS", hash .. ":dependencies") == 0
 end
 
--- Returns the keys of the next job in ARGV, and whether something else has the name of one.
+-- Reads the next job's keys from ARGV. Also returns whether an unrelated key uses one of their names.
 local function take_keys(id)
   local keys, is_blocked = {}, false
   for index = 1, tonumber(take()) do
     local name, size = take(), tonumber(take())
     keys[index] = {name = name, first = cursor + 1, last = cursor + size}
     cursor = cursor + size
-    if name ~= "" and parts[name] then
+    if name ~= "" and key_types[name] then
       local key = base .. id .. name
       local kind = call("TYPE", key).ok
-      is_blocked = is_blocked or kind ~= "none" and kind ~= parts[name][1]
+      is_blocked = is_blocked or kind ~= "none" and kind ~= key_types[name]
         or kind == "hash" and call("HEXISTS", key, "opts") == 1
     end
   end
@@ -323,7 +321,7 @@ end
 local function place_job(job)
   if job.part == "wait" then
     waiting[#waiting + 1] = job
-    if job.priority > 0 and (is_bull or release == 3) then
+    if job.priority > 0 and (is_bull or version == 3) then
       write_later("ZADD", base .. "priority", job.priority, job.id)
     end
   elseif job.part ~= "" then
@@ -344,7 +342,7 @@ end
 -- Collects the writes for a job, and returns its verdict.
 local function restore(job)
   local keys = job.keys
-  local verdict = judge(job)
+  local verdict = classify(job)
   job.is_new = verdict == "back" or verdict == "stub"
   if job.is_new and job.is_blocked then return "conflict" end
   if verdict == "duplicate" then set_mark(job, "replaced") end
@@ -372,7 +370,7 @@ local function restore(job)
   end
   if is_released and job.part == "waiting-children" then
     job.part, job.place = "wait", ""
-    if job.priority > 0 and not is_bull and release ~= 3 then
+    if job.priority > 0 and not is_bull and version ~= 3 then
       job.part, job.place = "prioritized", string.format("%d", job.priority * 0x100000000)
     end
   end
@@ -383,9 +381,9 @@ local function restore(job)
   return "back"
 end
 
--- After a refusal. The mark goes first: with it, a job that is gone would count as done. If the server
--- refuses this too, the job stays whole but in no state, where the next restore finds it.
-local function take_back(job)
+-- Undoes a job after a failed command. The mark is reset first, or the deleted job would count as
+-- finished. If that fails too, the job stays intact but orphaned, and the next restore finds it.
+local function roll_back(job)
   local mark = job.mark ~= "" and call("HGET", history, job.mark)
   if action == "stage" then
     if mark == "staged" then return end
@@ -396,16 +394,16 @@ local function take_back(job)
   if mark == "restored" and job.seen ~= "restored" then
     if job.seen then call("HSET", history, job.mark, job.seen) else call("HDEL", history, job.mark) end
   end
-  for name in pairs(job.is_new and parts or {}) do
+  for name in pairs(job.is_new and key_types or {}) do
     local key = base .. job.id .. name
-    local is_other = name ~= "" and (call("TYPE", key).ok ~= parts[name][1]
-      or parts[name][1] == "hash" and call("HEXISTS", key, "opts") == 1)
+    local is_other = name ~= "" and (call("TYPE", key).ok ~= key_types[name]
+      or key_types[name] == "hash" and call("HEXISTS", key, "opts") == 1)
     if not is_other then call("DEL", key) end
   end
 end
 
 if is_plan then  -- fails before the first write, if a state is a key of another program
-  for _, part in ipairs(SORTED) do call("ZCARD", base .. part) end
+  for _, part in ipairs(SORTED_STATES) do call("ZCARD", base .. part) end
 end
 
 local jobs, job_keys, job_marks = {}, {}, {}
@@ -434,13 +432,13 @@ end
 local verdicts = {list}
 for _, job in ipairs(jobs) do
   if not are_marks_absent then job.seen, job.token = progress_of(job.mark) end
-  verdicts[#verdicts + 1] = (is_plan and judge or restore)(job)
+  verdicts[#verdicts + 1] = (is_plan and classify or restore)(job)
 end
 if is_plan then return verdicts end
 
 if action == "stage" then  -- refuse now what would leave the staged jobs outside the list
   local new = merged_list("")
-  local failure = missing_rights({
+  local failure = check_permissions({
     {"RPUSH", new, ""}, {"LPUSH", new, ""}, {"RENAME", new, list}, {"PERSIST", new}, {"DEL", new},
     {"LINSERT", list, "BEFORE", "", ""}, {"LSET", new, 0, ""}, {"LREM", new, 1, ""},
   })
@@ -458,14 +456,14 @@ if action == "head" then
 else
   for _, job in ipairs(waiting) do enqueue(job) end
 end
-for _, one in ipairs(later) do write(unpack(one)) end
+for _, command in ipairs(later) do write(unpack(command)) end
 if is_open and (#waiting > 0 or scored.prioritized or scored.delayed) then
   wake(#waiting == 0 and length == 0 and scored.prioritized)
 end
 
 local is_done, failure = pcall(commit)
 if not is_done then
-  for _, job in ipairs(written) do pcall(take_back, job) end
+  for _, job in ipairs(written) do pcall(roll_back, job) end
 end
 if failure then return redis.error_reply(type(failure) == "table" and failure.err or failure) end
 return verdicts

@@ -1,9 +1,9 @@
 -- One step of inserting many staged jobs into the wait list. LINSERT searches the list for each job,
 -- and workers would take the first ones that arrive, so a copy with all of them replaces the list.
--- Workers and producers go on at both ends meanwhile; a change in the middle voids the copy.
--- ARGV: `append` or `replace`; the token; the length of the copy; then what that action takes.
+-- Workers and producers keep using both ends. A change in the middle invalidates the copy.
+-- ARGV: `append` or `replace`; the token; the length of the copy; then the action's arguments.
 -- Returns {"void"}, {"done"}, or {"more", how many entries became tombstones, the new entries at its head}.
-local STEP, MOST_SEARCHED, TOMBSTONE = 1000, 50000, "\0"
+local STEP, MAX_SEARCHED, TOMBSTONE = 1000, 50000, "\0"
 local token, copied = take(), tonumber(take())
 local list, is_open = waiting_list()
 local copy = merged_list(token)
@@ -63,7 +63,7 @@ local function replace()
 
   local new, kept, extra = length, 0, {}
   if read > 0 then
-    new = call("LPOS", list, first, "MAXLEN", MOST_SEARCHED)
+    new = call("LPOS", list, first, "MAXLEN", MAX_SEARCHED)
     -- If the first is gone, workers have taken all, and the tail of the list is none of them.
     kept, extra = compare_tail(ids, new and new + read - #ids or -1)
     if not kept or not new and kept > 0 then return void() end
@@ -82,7 +82,7 @@ local function replace()
   if tombstones > 0 then
     write("LREM", copy, 2 * (indexes[1] or 0) < copied and tombstones or -tombstones, TOMBSTONE)
   end
-  -- In this order a refusal leaves jobs in no state, which the next restore mends, and never twice in it.
+  -- With this order, a failed command never duplicates a job. It can orphan one, which the next restore fixes.
   write("PERSIST", copy)
   remember(token, "")
   if copied + #pushed + #extra > tombstones then write("RENAME", copy, list) end

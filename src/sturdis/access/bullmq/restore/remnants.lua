@@ -1,7 +1,7 @@
--- Mends what a deletion did to other keys than those of the jobs that are about to return.
--- ARGV: the action, then its values for each job. Searching a list takes time, so it may end early.
--- Returns a verdict for each job that it has reached.
-local MOST_COMPARISONS, comparisons = 100000, 0
+-- Repairs the side effects of a deletion on lists and parent jobs, before the jobs are restored.
+-- ARGV: the action, then its arguments for each job. Searching lists is slow, so the script may stop early.
+-- Returns a verdict for each job that it processed.
+local MAX_COMPARISONS, comparisons = 100000, 0
 
 local function is_listed(list, id)
   local length, index = call("LLEN", list), call("LPOS", list, id, "RANK", -1)
@@ -11,7 +11,7 @@ end
 
 local actions = {}
 
--- The job's hash was deleted, but a list still names it: it would be there twice.
+-- The job's hash was deleted, but its ID is still in a list, where the restore would duplicate it.
 function actions.unlist()
   local id, list = take(), base .. take()
   local is_deleted = call("EXISTS", base .. id) == 0 or is_stub(id)
@@ -34,7 +34,7 @@ local function hold_back(prefix, id, timestamp)
   return false
 end
 
--- BullMQ takes a deleted child from its parent, and lets the parent run once it has none left.
+-- BullMQ removes a deleted child from its parent, and runs the parent once no children are left.
 function actions.link()
   local child, saved, added = base .. take(), base .. take(), tonumber(take())
   local parent, prefix = take(), take()
@@ -56,7 +56,7 @@ function actions.link()
 end
 
 local verdicts = {}
-while cursor < #ARGV and comparisons < MOST_COMPARISONS do
+while cursor < #ARGV and comparisons < MAX_COMPARISONS do
   verdicts[#verdicts + 1] = actions[action]()
   local failure = not is_plan and commit()
   if failure then return redis.error_reply(failure) end

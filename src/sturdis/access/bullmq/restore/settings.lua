@@ -1,4 +1,4 @@
--- Restores what a queue has besides jobs. Whatever exists on the server stays as it is.
+-- Restores a queue's settings, schedulers and other keys. Existing values are not overwritten.
 -- Returns how many schedulers or keys were written; for `settings`, 1 if a pause was left out.
 local function raise(counter, value)
   local reached = redis.pcall("GET", base .. counter)
@@ -7,10 +7,10 @@ local function raise(counter, value)
   return is_lower
 end
 
--- Fails unless this user may write what a restore writes.
+-- Fails unless the user has all permissions that a restore needs.
 if action == "permissions" then
   local key = base .. "sturdis:spare"
-  local failure = missing_rights({
+  local failure = check_permissions({
     {"HSET", key, "", ""}, {"HDEL", key, ""}, {"SET", key, ""}, {"SADD", key, ""}, {"ZADD", key, 0, ""}, {"ZREM", key, ""},
     {"LPUSH", key, ""}, {"RPUSH", key, ""}, {"LINSERT", key, "BEFORE", "", ""}, {"LSET", key, 0, ""},
     {"LREM", key, 1, ""}, {"RENAME", key, key}, {"EXPIRE", key, 1}, {"PEXPIRE", key, 1},
@@ -21,25 +21,25 @@ end
 
 -- ARGV: the last id, the last priority counter, its pause (`saved`, `lost` or none), then the fields of `meta`.
 if action == "settings" then
-  local is_anew = raise("id", take()) or call("EXISTS", base .. "id") == 0
+  local is_recreated = raise("id", take()) or call("EXISTS", base .. "id") == 0
   raise("pc", take())
   local pause = take()
   local was_paused = pause ~= "" and not is_paused
-  local pauses = was_paused and (is_anew or pause == "lost")  -- otherwise somebody has resumed it since
+  local pauses = was_paused and (is_recreated or pause == "lost")  -- otherwise somebody has resumed it since
   while cursor < #ARGV do
     local name, value = take(), take()
     local is_wanted = pauses or name ~= "paused" and name ~= "sturdis:paused"
     if is_wanted and call("HEXISTS", meta, name) == 0 then write("HSET", meta, name, value) end
   end
   if pauses and is_bull then write("SET", base .. "meta-paused", 1) end
-  if pauses and release > 0 and release < 6 and call("LLEN", base .. "wait") > 0 then
+  if pauses and version > 0 and version < 6 and call("LLEN", base .. "wait") > 0 then
     write("RENAMENX", base .. "wait", base .. "paused")
   end
   if is_plan then return pauses and "pause" or #writes > 0 and "settings" or "" end
   return finish(was_paused and not pauses and 1 or 0)
 end
 
--- ARGV for each scheduler: its id, its next time, the number of strings of its hash, and these.
+-- ARGV for each scheduler: its ID, its next run time, and its hash as a length-prefixed list.
 local function restore_scheduler()
   local id, due, size = take(), take(), tonumber(take())
   local key, first = base .. "repeat:" .. id, cursor + 1
@@ -55,14 +55,14 @@ local function restore_scheduler()
   return true
 end
 
--- ARGV for each key: its suffix, type, ms left or -1, the number of its strings, and these.
+-- ARGV for each key: its suffix, type, TTL in ms or -1, and its values as a length-prefixed list.
 local function restore_key()
   local key, kind, left, size = base .. take(), take(), take(), tonumber(take())
   local first = cursor + 1
   cursor = cursor + size
   if call("EXISTS", key) == 1 then return false end
   if kind == "string" and left == "-1" then
-    -- Only its job deletes such a deduplication key. Without one it would swallow jobs for ever.
+    -- Only its job deletes such a deduplication key. Without that job, it would block new jobs forever.
     local job = redis.pcall("HMGET", base .. ARGV[first], "timestamp", "finishedOn")
     if not job[1] or job[2] then return false end
   end

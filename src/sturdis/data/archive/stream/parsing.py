@@ -9,7 +9,7 @@ from msgspec import Struct
 from sturdis.data.archive import layout
 from sturdis.data.archive.layout import StreamSegment
 from sturdis.model.aof import resp
-from sturdis.model.bullmq.layout import JOB_PARTS
+from sturdis.model.bullmq.layout import PART_TYPES
 
 NON_WRITE_COMMANDS = frozenset((b"PING", b"PUBLISH", b"REPLCONF", b"SELECT", b"SPUBLISH"))
 """Commands that change no data. They are stored only together with one that does."""
@@ -18,7 +18,7 @@ DELETE_COMMANDS = frozenset((b"DEL", b"UNLINK"))
 
 _MOVE_COMMANDS = frozenset((b"LMOVE", b"RENAME", b"RENAMENX", b"RPOPLPUSH"))
 _FRAMING_COMMANDS = NON_WRITE_COMMANDS | {b"MULTI", b"EXEC"}
-_JOB_SUFFIX_PATTERN = b"|".join(name.encode() for name in (*JOB_PARTS, "lock"))
+_JOB_SUFFIX_PATTERN = b"|".join(name.encode() for name in (*PART_TYPES, "lock"))
 
 _MEMBER_ARG_SLICES = {
     **dict.fromkeys((b"LPUSH", b"RPUSH", b"SADD", b"SREM", b"ZREM"), slice(2, None)),

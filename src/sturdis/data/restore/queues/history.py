@@ -509,7 +509,7 @@ class QueueReplayState:
         elif job is None:
             # The key may be a part of a job, such as `ID:logs`.
             owner, _colon, part = suffix.rpartition(b":")
-            job = self.jobs.get(owner) if to_text(part) in layout.JOB_PARTS else None
+            job = self.jobs.get(owner) if to_text(part) in layout.PART_TYPES else None
         if job and not part and b"deid" in names:
             job.deduplication_id = args[3 + 2 * names.index(b"deid")]
             self._replace_duplicates(job)
