@@ -155,7 +155,7 @@ bench: .venv/dev.stamp
 
 # Resumes an interrupted run. ARGS="kill-9 --server redis-7.0 --fresh" repeats one row.
 drill-record: .venv/dev.stamp examples/bullmq/node_modules/.stamp
-	@$(RUN)/python -m record $(ARGS)
+	@$(RUN)/python -m bench.durability $(ARGS)
 
 # Skips the cases that are already in docs/repair-record.jsonl.
 repair-record: .venv/dev.stamp examples/bullmq/node_modules/.stamp

@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from record.watch import EXPECTED, start_watched_app
 from tests.health.watch.weeks import score
 from tests.health.watch.weeks.applications import APPLICATIONS
 from tests.support import SUPPORT
@@ -24,6 +23,7 @@ from tests.support.servers import wait_until
 from tests.support.watching import build_waiting_queue, fill, hook, make_idle_queue, run_jobs
 
 from bench import bare, scrape
+from bench.durability.watch import EXPECTED, start_watched_app
 from bench.figures import check_at_least, check_at_most
 from sturdis.access.local import binaries, ports
 from sturdis.access.redis.bounded import BoundedSocket

@@ -2,8 +2,8 @@
 
 import msgspec
 import pytest
-from record import page, plan, results
-from record.results import Batch
+from bench.durability import page, plan, results
+from bench.durability.results import Batch
 
 from sturdis.model.report import Verdict
 from tests.data.repair import record as repair_record

@@ -4,9 +4,9 @@ from fractions import Fraction
 from math import comb
 
 import pytest
+from bench.durability import tables
 from hypothesis import given
 from hypothesis import strategies as st
-from record import tables
 
 pytestmark = pytest.mark.pure
 

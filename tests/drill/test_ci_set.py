@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import yaml
-from record import batches
+from bench.durability import batches
 
 from sturdis.drill import scenario_files
 from tests import matrix, tiers

@@ -4,10 +4,10 @@ import re
 
 import msgspec
 import pytest
+from bench.durability import results, tables
+from bench.durability.results import Batch
 from hypothesis import given
 from hypothesis import strategies as st
-from record import results, tables
-from record.results import Batch
 
 from sturdis.model.report import Verdict
 

@@ -11,8 +11,8 @@ import sys
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 
+from bench.durability import page
 from msgspec import structs
-from record import page
 
 from sturdis.access.local import binaries
 from tests import matrix, tiers

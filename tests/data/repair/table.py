@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import msgspec
-from record import tables
+from bench.durability import tables
 
 from tests.data.repair.judge import Outcome
 

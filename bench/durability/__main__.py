@@ -1,4 +1,4 @@
-"""`python -m record [DRILL…] [--server RELEASE] [--compare] [--fresh] [--page]`: the drill record.
+"""`python -m bench.durability [DRILL…] [--server RELEASE] [--compare] [--fresh] [--page]`: the drill record.
 
 Runs the missing batches for all servers in parallel, and writes docs/drill-record.md. Batches are
 recorded atomically, so an interrupted run resumes where it stopped.
@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from tests import matrix
 from tests.matrix import Row
 
-from record import batches, page, plan, results
-from record.plan import BatchRequest
+from bench.durability import batches, page, plan, results
+from bench.durability.plan import BatchRequest
 from sturdis.drill.configurations import CONFIGURATIONS, DEFAULT_CONFIGURATION
 
 NICE = 10
@@ -68,7 +68,7 @@ def run_all(words: Sequence[str], rows: Sequence[Row], wanted: Sequence[BatchReq
         row for row in rows if not row.missing() and any(request.row is row for request in wanted)
     ]
     rest = [word for word in words if word != "--fresh"]
-    start = ["nice", "-n", str(NICE), sys.executable, "-m", "record", "--worker", *rest]
+    start = ["nice", "-n", str(NICE), sys.executable, "-m", "bench.durability", "--worker", *rest]
     running = [subprocess.Popen([*start, "--server", str(row)], cwd=results.ROOT) for row in here]
     try:
         return max((process.wait() for process in running), default=0)

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import msgspec
 
-from record import plan
-from record.plan import BatchRequest
-from record.results import ROOT, Batch, Host
+from bench.durability import plan
+from bench.durability.plan import BatchRequest
+from bench.durability.results import ROOT, Batch, Host
 from sturdis.access.local import binaries
 from sturdis.drill import ledger, scenario_files, verdict
 from sturdis.drill import run as drill_run

@@ -1,6 +1,6 @@
 """Measure how many jobs are lost when only the backup survives.
 
-Usage: `python -m record.archive_loss [--trials N] [--every SECONDS]`
+Usage: `python -m bench.durability.archive_loss [--trials N] [--every SECONDS]`
 
 Each trial kills a server and its archiver (SIGKILL) at a random moment of a BullMQ load, forgets
 the server's data, restores the last moment from the archive, and accounts for every job.
@@ -40,7 +40,7 @@ class Trial(Struct, frozen=True):
 
 def main(words: list[str]) -> int:
     """Run the trials, and print what was lost."""
-    parser = argparse.ArgumentParser(prog="python -m record.archive_loss")
+    parser = argparse.ArgumentParser(prog="python -m bench.durability.archive_loss")
     parser.add_argument("--trials", type=int, default=100)
     parser.add_argument("--every", default="1")
     args = parser.parse_args(words)

@@ -1,4 +1,4 @@
-"""`python -m record.watch TASK [NUMBER...]`: test `watch` on real BullMQ workloads.
+"""`python -m bench.durability.watch TASK [NUMBER...]`: test `watch` on real BullMQ workloads.
 
 `check_incidents` lets queues run well, breaks them, and mends them. `healthy [MINUTES [SECONDS]]`
 watches a healthy application with a round every SECONDS.

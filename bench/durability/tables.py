@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import exp, lgamma, log, log1p
 
-from record.results import Batch
+from bench.durability.results import Batch
 from sturdis.model.report import Verdict, format_verdict_counts
 
 CONFIDENCE = 0.95

@@ -1,4 +1,4 @@
-"""`python -m record.n8n PROGRAM`: doctor, backup and restore with a real n8n in queue mode.
+"""`python -m bench.durability.n8n PROGRAM`: doctor, backup and restore with a real n8n in queue mode.
 
 PROGRAM is `node_modules/.bin/n8n` of an installed n8n 2, and PATH must have a Node that it accepts.
 Run this as root on Linux: it moves into a network namespace that has only loopback.
@@ -135,14 +135,22 @@ class N8n:
 
 def main(words: list[str]) -> int:
     """Run the three scenarios."""
-    parser = argparse.ArgumentParser(prog="python -m record.n8n")
+    parser = argparse.ArgumentParser(prog="python -m bench.durability.n8n")
     parser.add_argument("program", type=Path, help="node_modules/.bin/n8n of an installed n8n")
     parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args(words)
     if not options.program.is_file():
         parser.error(f"{options.program} is not a file")
     if not options.isolated:
-        command = ("unshare", "--net", sys.executable, "-m", "record.n8n", "--isolated", *words)
+        command = (
+            "unshare",
+            "--net",
+            sys.executable,
+            "-m",
+            "bench.durability.n8n",
+            "--isolated",
+            *words,
+        )
         return subprocess.call(command)
     loopback_up = ("ip", "link", "set", "lo", "up")
     subprocess.run(loopback_up, check=True)

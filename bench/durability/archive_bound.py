@@ -1,4 +1,4 @@
-"""`python -m record.archive_bound [--trials N]`: time write blocking in a storage outage.
+"""`python -m bench.durability.archive_bound [--trials N]`: time write blocking in a storage outage.
 
 Each trial makes the backup storage unavailable at a random time while a client writes continuously,
 and then restores it. The limit is `archive.maxLoss: 5s`.
@@ -26,7 +26,7 @@ MAX_DELAY_SECONDS = 2.0
 
 def main(words: list[str]) -> int:
     """Run the trials, and print how long it took to block and unblock writes."""
-    parser = argparse.ArgumentParser(prog="python -m record.archive_bound")
+    parser = argparse.ArgumentParser(prog="python -m bench.durability.archive_bound")
     parser.add_argument("--trials", type=int, default=10)
     trials = parser.parse_args(words).trials
     accepted = []

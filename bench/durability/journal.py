@@ -1,4 +1,4 @@
-"""`python -m record.journal [--package bull] SEED…`: test the journal with random losses.
+"""`python -m bench.durability.journal [--package bull] SEED…`: test the journal with random losses.
 
 A seed orders the five accidents and two healthy rounds, and places a burst and the kills of the
 archiver (SIGKILL) among them. After each round come the restores that `archive status` advises, and
@@ -51,7 +51,7 @@ class Round(Struct, frozen=True):
 
 def main(words: list[str]) -> int:
     """Run a trial for each seed, and print its rounds."""
-    parser = argparse.ArgumentParser(prog="python -m record.journal")
+    parser = argparse.ArgumentParser(prog="python -m bench.durability.journal")
     parser.add_argument("seeds", type=int, nargs="+", metavar="SEED")
     parser.add_argument("--package", choices=("bullmq", "bull"), default="bullmq")
     options = parser.parse_args(words)

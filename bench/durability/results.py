@@ -12,7 +12,7 @@ import msgspec
 
 from sturdis.model.report import Verdict
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "docs/drill-record.jsonl"
 
 

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from record import plan, results, tables
-from record.results import ROOT, Batch
+from bench.durability import plan, results, tables
+from bench.durability.results import ROOT, Batch
 from sturdis.drill.configurations import CONFIGURATIONS, DEFAULT_CONFIGURATION
 from sturdis.model.report import Verdict
 

@@ -1,4 +1,4 @@
-"""`python -m record.probes [RELEASE]`: check which probes detect rejected writes.
+"""`python -m bench.durability.probes [RELEASE]`: check which probes detect rejected writes.
 
 For each configuration, an AOF fsync is made to fail, or a snapshot if AOF is disabled. The server
 is then checked with that configuration's liveness probe.
@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests import matrix
 
-from record import tables
+from bench.durability import tables
 from sturdis.drill.configurations import CONFIGURATIONS, DEFAULT_CONFIGURATION
 from sturdis.drill.faults import rig_fault
 from sturdis.drill.journal import Journal

@@ -1,4 +1,4 @@
-"""`python -m record.round_trip BACKUP FIRST_SEED COUNT`: fuzz backup and restore.
+"""`python -m bench.durability.round_trip BACKUP FIRST_SEED COUNT`: fuzz backup and restore.
 
 Exits with 1 if a generated program's jobs are not restored exactly, and prints a minimized version
 of the first failure.
