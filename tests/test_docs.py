@@ -204,7 +204,7 @@ def test_links_lead_to_a_file_and_a_heading(path):
 
 
 def test_documents_cited_in_code_exist():
-    folders = [ROOT / name for name in ("src", "tests", "bench", "record", "scripts")]
+    folders = [ROOT / name for name in ("src", "tests", "bench", "scripts")]
     files = [path for folder in folders for path in folder.rglob("*") if path.is_file()]
     for path in files:
         is_ours = path.suffix != ".pyc" and not {"node_modules", "released"} & set(path.parts)

@@ -1,4 +1,6 @@
-"""`python -m bench.durability [DRILL…] [--server RELEASE] [--compare] [--fresh] [--page]`: the drill record.
+"""Run the drills for docs/drill-record.md.
+
+Usage: `python -m bench.durability [DRILL…] [--server RELEASE] [--compare] [--fresh] [--page]`
 
 Runs the missing batches for all servers in parallel, and writes docs/drill-record.md. Batches are
 recorded atomically, so an interrupted run resumes where it stopped.

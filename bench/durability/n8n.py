@@ -1,4 +1,6 @@
-"""`python -m bench.durability.n8n PROGRAM`: doctor, backup and restore with a real n8n in queue mode.
+"""Test doctor, backup and restore with a real n8n in queue mode.
+
+Usage: `python -m bench.durability.n8n PROGRAM`
 
 PROGRAM is `node_modules/.bin/n8n` of an installed n8n 2, and PATH must have a Node that it accepts.
 Run this as root on Linux: it moves into a network namespace that has only loopback.

@@ -4,8 +4,6 @@
 watches a healthy application with a round every SECONDS.
 """
 
-# ruff: noqa: T201  it prints its findings
-
 import subprocess
 import sys
 import tempfile

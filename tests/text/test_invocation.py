@@ -139,7 +139,10 @@ def test_a_command_is_not_wrapped_after_its_first_word():
 
 @pytest.mark.pure
 def test_a_program_that_imports_sturdis_gets_the_plain_name():
-    script = "from sturdis.model.commands import DEFAULT_COMMANDS; print(DEFAULT_COMMANDS.sturdis('doctor'))"
+    script = (
+        "from sturdis.model.commands import DEFAULT_COMMANDS;"
+        "print(DEFAULT_COMMANDS.sturdis('doctor'))"
+    )
     environ = os.environ | {COMMAND_ENV_VAR: IN_PROJECT}
     output = subprocess.check_output([sys.executable, "-c", script], env=environ, text=True)
     assert output == "sturdis doctor\n"
