@@ -13,6 +13,7 @@ import pytest
 from sturdis import former, wiring
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.errors import UsageError
+from sturdis.former.renamed_methods import RENAMED_METHODS
 from sturdis.model import address
 from sturdis.model.bullmq import events
 from sturdis.model.bullmq.queues import Queue
@@ -62,6 +63,34 @@ def test_moved_names_resolve_and_warn():
             assert [(warning.category, warning.filename) for warning in recorded] == [
                 (DeprecationWarning, __file__)
             ]
+
+
+def test_renamed_methods_resolve_and_warn():
+    for module, classes in RENAMED_METHODS.items():
+        for class_name, renames in classes.items():
+            cls = resolve_old_name(f"{module}:{class_name}")
+            assert not renames.keys() & renames.values(), "an alias would hide a current method"
+            for former_name, name in renames.items():
+                with pytest.warns(DeprecationWarning, match=f"{former_name} is .*: use {name}$"):
+                    assert getattr(cls, former_name) == getattr(cls, name)
+
+
+@quiet
+def test_renamed_methods_and_properties_work_on_instances():
+    queue = Queue("bull", "mails")
+    assert queue.short == "mails"
+    assert list(queue.counting()) == list(queue.build_count_commands())
+
+
+@quiet
+def test_overriding_a_former_method_name_overrides_the_current_one():
+    class LoudQueue(Queue):
+        @property
+        def short(self):
+            return super().short.upper()
+
+    assert LoudQueue("bull", "mails").short_name == "MAILS"
+    assert Queue("bull", "mails").short_name == "mails"
 
 
 def test_functions_and_classes_of_0_2_0_are_kept_or_listed():
