@@ -1,4 +1,4 @@
-"""A reliable Redis for BullMQ: run it, verify it, and know what a fault can cost.
+"""Run, check, monitor and back up Redis for BullMQ, and restore lost jobs.
 
 The library is `sturdis.api`. docs/architecture.md explains the other packages.
 """

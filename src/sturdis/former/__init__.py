@@ -3,7 +3,7 @@
 The tables in `moved/` list those names. All modules are below `sturdis`:
 
     ["former module"]
-    "today's module" = "name former_name=todays_name"
+    "current module" = "name former_name=current_name"
     "another module" = "*"    # all other names
 
 An import hook serves them, so a former module needs no file, and a module that has lost names needs
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 PACKAGE = "sturdis"
 
 ADAPTERS = f"{__name__}."
-"""Prefix of the modules that translate a former signature into today's."""
+"""Prefix of the modules that adapt former signatures to the current ones."""
 
 ALL = "*"
 
@@ -47,11 +47,12 @@ def moved() -> dict[str, dict[str, tuple[str, str]]]:
 
     by_module: dict[str, dict[str, tuple[str, str]]] = {}
     for table in resources.files(__name__).joinpath("moved").iterdir():
-        for module, homes in tomllib.loads(table.read_text()).items():
+        for module, destinations in tomllib.loads(table.read_text()).items():
             names = by_module.setdefault(f"{PACKAGE}.{module}", {})
-            for home, entries in homes.items():
+            for new_module, entries in destinations.items():
                 for entry in entries.split():
-                    names[entry.partition("=")[0]] = f"{PACKAGE}.{home}", entry.rpartition("=")[2]
+                    former_name, _, new_name = entry.partition("=")
+                    names[former_name] = f"{PACKAGE}.{new_module}", new_name or former_name
     return by_module
 
 
@@ -65,7 +66,7 @@ def documented() -> frozenset[str]:
 
 
 def today(module: str, name: str) -> tuple[str, str]:
-    """Return the module and the name that a name has now; it may have moved more than once."""
+    """Resolve a former module and name to the current ones, following repeated moves."""
     names = moved().get(module, {})
     if name in names:
         return today(*names[name])
@@ -80,29 +81,31 @@ def forward(name: str) -> None:
 
     def find(attribute: str) -> object:
         if attribute == "__all__":
-            return sorted(_public(module))
-        value = _moved_value(module, attribute)
+            return sorted(_list_public_names(module))
+        value = _resolve_moved_attribute(module, attribute)
         if value is _MISSING:
             raise AttributeError(f"module {name!r} has no attribute {attribute!r}", name=attribute)
         if not isinstance(value, _FormerModule) and _is_deprecated(name, attribute):
-            warnings.warn(_deprecation(name, attribute), DeprecationWarning, stacklevel=2)
+            warnings.warn(_format_warning(name, attribute), DeprecationWarning, stacklevel=2)
         return value
 
     vars(module).update(__getattr__=find)
 
 
-def _moved_value(module: ModuleType, attribute: str) -> object:
-    """Return what an attribute of a module used to be, or `_MISSING`."""
+def _resolve_moved_attribute(module: ModuleType, attribute: str) -> object:
+    """Return the value of a moved module attribute, or `_MISSING`."""
     # The import system asks every module for names such as `__path__`, and for submodules.
-    if attribute.startswith("__") or _spec_on_disk(attribute, vars(module).get("__path__", ())):
+    if attribute.startswith("__") or _find_spec_on_disk(
+        attribute, vars(module).get("__path__", ())
+    ):
         return _MISSING
 
     value = _MISSING
-    home, current = today(module.__name__, attribute)
-    if (home, current) != (module.__name__, attribute):
-        value = getattr(import_module(home), current, _MISSING)
+    new_module, current = today(module.__name__, attribute)
+    if (new_module, current) != (module.__name__, attribute):
+        value = getattr(import_module(new_module), current, _MISSING)
 
-    # Today's package may use the name of a former submodule for a different one.
+    # The current package may use the name of a former submodule for a different one.
     submodule = f"{module.__name__}.{attribute}"
     if (value is _MISSING or isinstance(value, ModuleType)) and _is_former(submodule):
         return import_module(submodule)
@@ -113,17 +116,21 @@ def _is_deprecated(module: str, name: str) -> bool:
     return module not in documented() or name in moved()[module]
 
 
-def _deprecation(module: str, name: str) -> str:
-    home, current = today(module, name)
-    advice = "see docs/upgrading.md" if home.startswith(ADAPTERS) else f"use {home}.{current}"
+def _format_warning(module: str, name: str) -> str:
+    new_module, current = today(module, name)
+    advice = (
+        "see docs/upgrading.md"
+        if new_module.startswith(ADAPTERS)
+        else f"use {new_module}.{current}"
+    )
     return f"{module}.{name} is deprecated: {advice}"
 
 
-def _public(module: ModuleType) -> set[str]:
-    """Return what `from module import *` gives."""
+def _list_public_names(module: ModuleType) -> set[str]:
+    """Return the names that `from module import *` imports."""
     names = moved().get(module.__name__, {})
     public = {name for name in (*vars(module), *names) if name[0] not in f"_{ALL}"}
-    return public | _public(import_module(names[ALL][0])) if ALL in names else public
+    return public | _list_public_names(import_module(names[ALL][0])) if ALL in names else public
 
 
 def _is_package(name: str) -> bool:
@@ -134,7 +141,7 @@ def _is_former(name: str) -> bool:
     return name in moved() or _is_package(name)
 
 
-def _spec_on_disk(name: str, folders: Sequence[str]) -> ModuleSpec | None:
+def _find_spec_on_disk(name: str, folders: Sequence[str]) -> ModuleSpec | None:
     """Return the spec of a module that has a file.
 
     An upgrade can leave behind a former package's directory, with only `__pycache__` in it.
@@ -154,7 +161,7 @@ class _FormerModule(ModuleType):
             super().__setattr__(name, value)
 
     def __dir__(self) -> list[str]:
-        return sorted({*vars(self), *_public(self)})
+        return sorted({*vars(self), *_list_public_names(self)})
 
 
 class _ForwardingLoader:
@@ -184,7 +191,7 @@ class _Finder:
     ) -> ModuleSpec | None:
         if not name.startswith(f"{PACKAGE}."):
             return None
-        if spec := _spec_on_disk(name, path or ()):
+        if spec := _find_spec_on_disk(name, path or ()):
             spec.loader = cast("Loader", _ForwardingLoader(spec))
             return spec
         if not _is_former(name):
@@ -199,10 +206,11 @@ class _Finder:
 
     def get_code(self, name: str) -> CodeType | None:
         """Support `python -m`, with which a backup process of 0.4.0 starts its maintenance."""
-        home, _name = today(name, ALL)
-        if home == name:
+        new_module, _name = today(name, ALL)
+        if new_module == name:
             return None
-        program = f"import runpy; runpy.run_module({home!r}, run_name='__main__', alter_sys=True)"
+        call = f"run_module({new_module!r}, run_name='__main__', alter_sys=True)"
+        program = f"import runpy; runpy.{call}"
         return compile(program, name, "exec")
 
 
