@@ -105,6 +105,19 @@ def test_former_modules_support_star_import():
     assert result.stdout == b"sturdis.errors\n"
 
 
+@quiet
+def test_an_explicit_export_list_includes_the_former_names():
+    exported = resolve_old_name("queues.check.run:__all__")
+    assert {"checking", "open_check_session"} <= set(exported)
+
+
+def test_a_renamed_name_is_found_in_the_modules_that_import_it():
+    with pytest.warns(DeprecationWarning, match=r"redis\.client\.RedisConnection$"):
+        assert resolve_old_name("access.bullmq.scripts:Link") is RedisConnection
+    with pytest.raises(AttributeError, match="has no attribute 'Link'"):
+        resolve_old_name("text.units:Link")
+
+
 def test_the_warning_names_the_new_place():
     with pytest.warns(DeprecationWarning, match=r"use sturdis\.errors\.SturdisError$"):
         resolve_old_name("core.errors:SturdisError")

@@ -78,15 +78,28 @@ def today(module: str, name: str) -> tuple[str, str]:
 def forward(name: str) -> None:
     """Make the module `name` serve the names that have moved out of it."""
     module = sys.modules[name]
+    # A star import also needs the former names, which `find` adds when it is asked for `__all__`.
+    exported = vars(module).pop("__all__", None)
 
     def find(attribute: str) -> object:
         if attribute == "__all__":
-            return sorted(_list_public_names(module))
-        value = _resolve_moved_attribute(module, attribute)
+            if exported is None:
+                return sorted(_list_public_names(module))
+            return sorted({*exported, *moved().get(name, ())})
+
+        owner = name
+        value = _MISSING
+        # The import system asks every module for names such as `__path__`, and for submodules.
+        directories = vars(module).get("__path__", ())
+        if not attribute.startswith("__") and not _find_spec_on_disk(attribute, directories):
+            value = _resolve_moved_attribute(module, attribute)
+            if value is _MISSING:
+                owner, value = _resolve_renamed_import(module, attribute)
         if value is _MISSING:
             raise AttributeError(f"module {name!r} has no attribute {attribute!r}", name=attribute)
-        if not isinstance(value, _FormerModule) and _is_deprecated(name, attribute):
-            warnings.warn(_format_warning(name, attribute), DeprecationWarning, stacklevel=2)
+
+        if not isinstance(value, _FormerModule) and _is_deprecated(owner, attribute):
+            warnings.warn(_format_warning(owner, attribute), DeprecationWarning, stacklevel=2)
         return value
 
     vars(module).update(__getattr__=find)
@@ -94,12 +107,6 @@ def forward(name: str) -> None:
 
 def _resolve_moved_attribute(module: ModuleType, attribute: str) -> object:
     """Return the value of a moved module attribute, or `_MISSING`."""
-    # The import system asks every module for names such as `__path__`, and for submodules.
-    if attribute.startswith("__") or _find_spec_on_disk(
-        attribute, vars(module).get("__path__", ())
-    ):
-        return _MISSING
-
     value = _MISSING
     new_module, current = today(module.__name__, attribute)
     if (new_module, current) != (module.__name__, attribute):
@@ -110,6 +117,20 @@ def _resolve_moved_attribute(module: ModuleType, attribute: str) -> object:
     if (value is _MISSING or isinstance(value, ModuleType)) and _is_former(submodule):
         return import_module(submodule)
     return value
+
+
+def _resolve_renamed_import(module: ModuleType, attribute: str) -> tuple[str, object]:
+    """Find a name that a module used to import, and now imports under its new name.
+
+    Return the module that defines the name and its value, which is `_MISSING` if there is none.
+    """
+    for owner, names in moved().items():
+        if attribute in names and owner in sys.modules:
+            _new_module, new_name = names[attribute]
+            value = vars(module).get(new_name, _MISSING)
+            if value is not _MISSING and value is vars(sys.modules[owner]).get(new_name):
+                return owner, value
+    return module.__name__, _MISSING
 
 
 def _is_deprecated(module: str, name: str) -> bool:
