@@ -78,7 +78,7 @@ def measure_losses() -> bool:
     results = []
     for rate in (SLOW_RATE, FAST_RATE):
         print(f"journal: {rate:,} jobs a second; the time before the accident of the oldest job")
-        with traffic.site() as backup_env:
+        with traffic.backup_env() as backup_env:
             backup_env.open_queues()
             backup_env.start_archiver()
             ledger = Ledger()
@@ -124,7 +124,7 @@ def measure_commands() -> bool:
     """Estimate the backup's commands per job by comparing two job rates."""
     print(f"journal: commands of the archiver at {SLOW_RATE} and at {FAST_RATE:,} jobs a second")
     results = []
-    with traffic.site() as backup_env, CountingProxy(backup_env.server.port) as proxy:
+    with traffic.backup_env() as backup_env, CountingProxy(backup_env.server.port) as proxy:
         backup_env.open_queues()
         backup_env.start_archiver(url=f"redis://{LOOPBACK}:{proxy.port}")
 
@@ -175,7 +175,7 @@ def measure_remote_loss() -> bool:
 
 
 def measure_oldest_lost_job(queues: int, seconds: float) -> float:
-    with traffic.site() as backup_env, LatencyProxy(backup_env.server.port) as proxy:
+    with traffic.backup_env() as backup_env, LatencyProxy(backup_env.server.port) as proxy:
         backup_env.app("openQueues", queues)
         backup_env.start_archiver("--no-snapshots", url=f"redis://{LOOPBACK}:{proxy.port}")
         proxy.seconds = ROUND_TRIP_SECONDS
@@ -195,7 +195,7 @@ def measure_oldest_lost_job(queues: int, seconds: float) -> float:
 def measure_idle_bull() -> bool:
     """Compare the command count for an idle Bull queue with the backup's own estimate."""
     print(f"journal: commands a day for {BULL_JOBS:,} jobs of Bull at rest")
-    with traffic.site("bull") as backup_env:
+    with traffic.backup_env("bull") as backup_env:
         backup_env.app("add", "renewals", BULL_JOBS)
         backup_env.start_archiver("--no-snapshots")
         (first,) = backup_env.exports()
@@ -214,7 +214,7 @@ def measure_idle() -> bool:
     print("journal: commands a minute while nothing happens")
     results = []
     with ExitStack() as stack:
-        sites = [stack.enter_context(traffic.site()) for _queues in IDLE_QUEUES]
+        sites = [stack.enter_context(traffic.backup_env()) for _queues in IDLE_QUEUES]
         for backup_env, queues in zip(sites, IDLE_QUEUES, strict=True):
             backup_env.app("openQueues", queues)
             backup_env.start_archiver("--no-snapshots")
@@ -255,7 +255,7 @@ def measure_server_cpu() -> bool:
         "over that of one beside it"
     )
     results = []
-    with traffic.site() as first, traffic.site() as second:
+    with traffic.backup_env() as first, traffic.backup_env() as second:
         first.open_queues()
         second.open_queues()
         for queue, workload in WORKLOADS.items():
@@ -292,13 +292,16 @@ def measure_follower() -> bool:
     """Run BullMQ as fast as it can; the follower has kept up if it records no gap."""
     print("journal: BullMQ at full speed")
     results = []
-    with traffic.site() as backup_env, start_bullmq_load((backup_env.server.port,), 1) as load:
+    with (
+        traffic.backup_env() as backup_env,
+        start_bullmq_load((backup_env.server.port,), 1) as load,
+    ):
         load(backup_env.server.port)
         backup_env.start_archiver()
         turns = [load(backup_env.server.port) for _second in range(FLOOD_SECONDS)]
         rate = sum(turn.jobs for turn in turns) / sum(turn.seconds for turn in turns)
         results.append(has_kept_up(backup_env, f"{rate:,.0f} jobs a second are added and run"))
-    with traffic.site() as backup_env:
+    with traffic.backup_env() as backup_env:
         backup_env.app("add", "mails", 1)
         backup_env.start_archiver()
 
@@ -327,7 +330,10 @@ def measure_listing() -> bool:
     print("journal: CPU time of `restore STORE --into`, which lists the losses")
     costs = []
     jobs = 0
-    with traffic.site() as backup_env, start_bullmq_load((backup_env.server.port,), 0.1) as load:
+    with (
+        traffic.backup_env() as backup_env,
+        start_bullmq_load((backup_env.server.port,), 0.1) as load,
+    ):
         backup_env.app("add", "renewals", 171)
         backup_env.start_archiver()
         backup_env.cause("drain", "renewals")

@@ -92,7 +92,7 @@ def run_trial(seed: int, package: str) -> int:
     """Play the rounds of a seed on one server and one store; return the number of faults."""
     ledger = Ledger()
     faults = 0
-    with traffic.site(package) as backup_env:
+    with traffic.backup_env(package) as backup_env:
         backup_env.open_queues()
         backup_env.start_archiver()
         for planned in plan(seed):
