@@ -87,7 +87,7 @@ def build_in_clone(clone, timezone):
     """Run the workflow's build step in a fresh clone of the last commit."""
     subprocess.run(["git", "clone", "--quiet", ROOT, clone], check=True)
     (clone / ".venv").symlink_to(ROOT / ".venv")
-    command = ["bash", "-e", "-c", build_step("Wheel and source archive")]
+    command = ["bash", "-e", "-c", build_step("Build a reproducible wheel")]
     environment = os.environ | GITHUB_ENVIRONMENT | {"TZ": timezone}
     subprocess.run(command, cwd=clone, check=True, env=environment)
     return clone

@@ -82,7 +82,7 @@ WORSE: Mapping[AllowedLoss, drills.Drill] = {
 
 
 @pytest.mark.parametrize(
-    "scenario", [metric for metric in DRILLS if metric.load], ids=lambda metric: metric.name
+    "scenario", [drill for drill in DRILLS if drill.load], ids=lambda drill: drill.name
 )
 def test_disallowed_loss_fails_the_drill(scenario):
     fine: dict[str, float | None] = {
@@ -98,10 +98,10 @@ def parse_class(kind: type) -> ast.Module:
 
 
 def find_counted_metrics(of: type) -> Iterator[str]:
-    """Name the figures that a class counts: what it only sets at the beginning is none.
+    """Yield the metrics that a class counts, excluding those that it only initializes.
 
-    Read are `x[name] += …`, where `name` may be chosen among words of the same method, and what
-    `figures` gives that is no constant.
+    This finds `x[name] += …`, where `name` can be any string in the same method, and the
+    non-constant values that `figures` or `get_stats` returns.
     """
     for method in (node for node in ast.walk(parse_class(of)) if isinstance(node, ast.FunctionDef)):
         literals = [str(node.value) for node in ast.walk(method) if isinstance(node, ast.Constant)]
@@ -109,7 +109,7 @@ def find_counted_metrics(of: type) -> Iterator[str]:
             if isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Subscript):
                 key = node.target.slice
                 yield from [str(key.value)] if isinstance(key, ast.Constant) else literals
-            if isinstance(node, ast.Dict) and method.name == "figures":
+            if isinstance(node, ast.Dict) and method.name in ("figures", "get_stats"):
                 pairs = zip(node.keys, node.values, strict=True)
                 yield from (
                     str(key.value)
@@ -126,7 +126,7 @@ def test_every_expected_figure_is_counted(scenario, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "scenario", [metric for metric in DRILLS if metric.load], ids=lambda metric: metric.name
+    "scenario", [drill for drill in DRILLS if drill.load], ids=lambda drill: drill.name
 )
 def test_fault_and_ledger_figures_have_distinct_names(scenario):
     assert not get_fault_metrics(scenario) & get_ledger_metrics(), (

@@ -24,7 +24,7 @@ STORES_DATA = re.compile(
 )
 """Matches the source of a module that may store data."""
 
-DECODING_FUNCTIONS = ("decode", "Decoder", "read_value")
+DECODING_FUNCTIONS = ("decode", "Decoder", "read_json")
 
 
 def read_recorded_shapes(release):

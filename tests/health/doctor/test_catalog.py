@@ -52,13 +52,14 @@ def find_used_ids(module):
                         kinds.load_kinds() if is_log_kind else ()
                     )
         if is_diagnosis(node):
-            used.add(node.args[0].value)
+            keywords = [keyword.value for keyword in node.keywords if keyword.arg == "id"]
+            ids = [*node.args[:1], *keywords]
+            used |= {value.value for value in ids if isinstance(value, ast.Constant)}
     return used
 
 
 def is_diagnosis(node):
-    is_call = isinstance(node, ast.Call) and getattr(node.func, "id", "") == "Diagnosis"
-    return is_call and node.args and isinstance(node.args[0], ast.Constant)
+    return isinstance(node, ast.Call) and getattr(node.func, "id", "") == "Diagnosis"
 
 
 @pytest.mark.slow
@@ -71,6 +72,7 @@ def test_no_id_in_the_source_is_misspelled():
 def test_a_misspelled_id_is_noticed():
     source = 'Diagnosis("wokers.none"); finding.id == "job.failing"; TABLE = {"jobs.stalld": 1}'
     assert find_used_ids(ast.parse(source)) == {"wokers.none", "job.failing", "jobs.stalld"}
+    assert find_used_ids(ast.parse('Diagnosis(id="wokers.none")')) == {"wokers.none"}
 
 
 def test_every_check_that_can_fail_is_declared():

@@ -110,6 +110,6 @@ def test_every_setting_that_a_check_reads_is_declared():
         path.read_text() for path in (ROOT / "src/sturdis/health/verify/checks").glob("*.py")
     )
     read = re.findall(
-        r'(?:\b(?:setting|expect)\(\s*facts,\s*|\bconfig(?:\.get\(|\[))"(.+?)"', source
+        r'(?:\b(?:get_setting|check_setting)\(\s*facts,\s*|\bconfig(?:\.get\(|\[))"(.+?)"', source
     )
     assert set(read) - set(checks.settings_to_read()) == set(), "add it to Check.settings"

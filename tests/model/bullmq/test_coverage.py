@@ -19,7 +19,7 @@ pytestmark = pytest.mark.pure
 
 SOURCE = Path(sturdis.__file__).parent
 
-WITHOUT_COVERAGE = {"named_queues"}
+WITHOUT_COVERAGE = {"scan_queue_names"}
 """Searches of access/bullmq/queues.py that see one database of one node."""
 
 

@@ -103,7 +103,7 @@ def test_causes_name_only_declared_facts_and_options():
     rules = "".join(
         path.read_text() for path in (ROOT / "src/sturdis/health/doctor/rules").glob("*.py")
     )
-    used |= set(re.findall(r"""\.change\(["'](\w+)""", rules))
+    used |= set(re.findall(r"""\.format_option_advice\(["'](\w+)""", rules))
     assert used == clients.load_client_options().keys()
     for option in clients.load_client_options().values():
         assert {*option.code, *option.environment} <= {*clients.CLIENT_FALLBACKS, "node", "any"}
