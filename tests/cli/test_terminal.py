@@ -60,7 +60,7 @@ def test_doctor_shows_progress_and_wraps_its_report(tmp_path):
 def test_a_bar_shows_the_rate_and_the_time_left_within_one_line(columns):
     script = """
 listen()
-with progress.task(output, "Exporting") as show:
+with progress.track_task(output, "Exporting") as show:
     for done in itertools.takewhile(lambda _: not typed.wait(0.01), itertools.count()):
         show("Exporting [red]" + "x" * 90, done, 100_000, "jobs")
 output.text("Done")
@@ -106,9 +106,11 @@ with progress.spinner("Working"):
 def test_users_text_is_never_markup_or_an_escape_code(variables):
     script = f"""
 for text in {HOSTILE!r}:
-    output.text(screen.sections(
-        screen.headline(text), screen.command(text), screen.fields([("Name", text)]),
-        screen.table(["a", "b"], [[text, text * 40]]), screen.problem("error", "x", text, why=text),
+    output.text(screen.join_sections(
+        screen.format_headline(text), screen.format_command(text),
+        screen.format_fields([("Name", text)]),
+        screen.format_table(["a", "b"], [[text, text * 40]]),
+        screen.format_problem("error", "x", text, why=text),
     ))
 """
     written = run(script, **variables)
