@@ -1,4 +1,4 @@
-"""Entry point of the command `sturdis` and of `python -m sturdis`."""
+"""Entry point for the `sturdis` command and `python -m sturdis`."""
 
 import gc
 
@@ -11,7 +11,7 @@ GC_THRESHOLD = 50_000
 def main() -> None:
     """Run the command line, and exit.
 
-    SIGINT is blocked while modules load, about 70 ms; `cli.main.run` then handles it.
+    SIGINT is blocked while modules load (about 70 ms). After that, `cli.main.run` handles it.
     """
     system.hold_interrupts(held=True)
     gc.set_threshold(GC_THRESHOLD)

@@ -1,4 +1,4 @@
-"""The Python library: everything that docs/library.md documents. All other modules are internal.
+"""The public Python API, documented in docs/library.md. All other modules are internal.
 
 Each name is imported when it is first used. So a program loads only what it needs, and the module
 also works on Windows, where some commands do not.

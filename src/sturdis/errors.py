@@ -1,4 +1,4 @@
-"""All error codes, and the exceptions that carry them."""
+"""Error codes and exception classes."""
 
 from collections.abc import Collection, Mapping
 from typing import ClassVar, Self
@@ -8,7 +8,7 @@ CHECK_FAILED = 1
 USAGE = 2
 UNDETERMINED = 3
 COMMAND_NOT_FOUND = 127  # Same as shells, env(1) and timeout(1)
-BUG = 70  # EX_SOFTWARE of sysexits.h
+BUG = 70  # EX_SOFTWARE from sysexits.h
 INTERRUPTED = 130  # 128 + SIGINT, as a shell reports it
 
 CODES: Mapping[str, str] = {
@@ -144,7 +144,7 @@ CODES: Mapping[str, str] = {
     "migrate.differs": "the jobs differ, so clients were not switched",
     "migrate.clients": "clients are still connected, or cannot be forwarded",
 }
-"""Codes and their meaning. The part before the dot decides the exit status."""
+"""Maps error codes to descriptions. The prefix before the dot determines the exit code."""
 
 
 class SturdisError(Exception):
@@ -210,7 +210,7 @@ class ArchiveError(SturdisError):
 
     exit_status = 19
     object_name = ""
-    """The damaged or missing object, or its chain; empty for other errors."""
+    """Name of the damaged or missing object or chain, if the error is about one."""
     is_recorded = False
     """Whether an attempt was made to record the damage at the backup location."""
 
@@ -298,7 +298,7 @@ def did_you_mean(word: str, known: Collection[str]) -> str:
 
 
 def closest(word: str, known: Collection[str]) -> str:
-    """Return the known word that `word` may be a misspelling of, or an empty string."""
+    """Return the closest match for a misspelled word, or an empty string."""
     import difflib
 
     tolerance = max(1, len(word) // 3)  # difflib alone would match "tls" to "tools".

@@ -1,4 +1,4 @@
-"""I/O that the commands share: Redis, BullMQ's keys, Kubernetes and the local machine.
+"""Shared I/O for Redis, BullMQ keys, Kubernetes and the local machine.
 
 Code belongs here if it reads or writes something outside the process. What the result means belongs
 in `model`, and what to do about it belongs in the command.

@@ -4,10 +4,10 @@ import ssl
 
 
 def create_client_context(ca_file: str | None = None) -> ssl.SSLContext:
-    """Return a context that trusts the system's authorities, and those in `ca_file`.
+    """Create an SSL context that trusts the system CAs and any CAs in `ca_file`.
 
     Raises:
-        OSError: The file cannot be read, or holds no certificate.
+        OSError: The file is unreadable or contains no certificates.
     """
     context = relax_verification(ssl.create_default_context())
     if ca_file:
@@ -16,11 +16,11 @@ def create_client_context(ca_file: str | None = None) -> ssl.SSLContext:
 
 
 def relax_verification(context: ssl.SSLContext) -> ssl.SSLContext:
-    """Let a context accept the chains that kubectl, redis-cli and Node accept, and return it.
+    """Relax a context to accept the same chains as kubectl, redis-cli and Node.
 
-    From 3.13 on, Python demands the key identifiers and key usage of RFC 5280, which certificates
-    of Memorystore, MicroK8s and older EKS clusters lack. Signatures, validity and the host name
-    are still checked. As in Go, a trusted certificate need not be a root.
+    Python 3.13 and later require the RFC 5280 key identifier and key usage extensions, which
+    Memorystore, MicroK8s and older EKS certificates lack. Signatures, validity and the hostname are
+    still checked. As in Go, a trusted certificate does not have to be a root.
     """
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

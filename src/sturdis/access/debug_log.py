@@ -1,4 +1,4 @@
-"""Sends the debug log to stderr. Only entry points call this: the library configures nothing."""
+"""Sets up debug logging to stderr. Used only by entry points, never by library code."""
 
 import os
 from contextlib import ExitStack

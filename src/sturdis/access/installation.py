@@ -26,7 +26,7 @@ def get_launch_command() -> str:
 
 
 def _get_path_without_venv() -> str:
-    """Return PATH without an activated virtual environment, which a new terminal does not have."""
+    """Return PATH as a new terminal would see it, without the active virtualenv."""
     folders = os.environ.get("PATH", "").split(os.pathsep)
     if activated := os.environ.get("VIRTUAL_ENV"):
         folders = [folder for folder in folders if Path(folder).parent != Path(activated)]
@@ -34,7 +34,7 @@ def _get_path_without_venv() -> str:
 
 
 def _find_entry_script() -> str | None:
-    """Return the absolute path of the `sturdis` that is running; None under `python -m`."""
+    """Return the running `sturdis` script's absolute path, or None under `python -m`."""
     script_path = Path(sys.argv[0])
     if script_path.stem not in {"sturdis", "kubectl-sturdis"}:
         return None
@@ -51,7 +51,7 @@ def build_install_command(package: str, python: str = "") -> str:
     options = ("--python", python, "--with", package) if python else ("--with", package)
     if (prefix / "uv-receipt.toml").exists():
         return shell_command("uv", "tool", "install", *options, _get_package_specifier())
-    if runner or python:  # uv fetches a Python that the machine lacks
+    if runner or python:  # uv downloads the Python version if it is not installed
         return shell_command("uvx", *options, "--from", _get_package_specifier(), "sturdis")
     if (prefix / "pipx_metadata.json").exists():
         return shell_command("pipx", "inject", prefix.name, package)
@@ -74,7 +74,7 @@ def read_direct_url() -> dict[str, Any]:
 
 
 def _detect_runner(prefix: str) -> tuple[str, ...]:
-    """Return the `uvx` or `pipx run` prefix if Sturdis runs from their cache; else empty."""
+    """Return the `uvx` or `pipx run` prefix if running from their cache, otherwise ()."""
     folder = Path(prefix).parent
     if re.fullmatch(r"(archive|environments)-v\d+", folder.name):
         return ("uvx", "--from")

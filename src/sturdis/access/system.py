@@ -24,14 +24,14 @@ NO_FOLLOW: int = getattr(os, "O_NOFOLLOW", 0)
 """`os.open` flag that rejects symlinks. On Windows, ordinary users cannot create them."""
 
 NO_WAIT: int = getattr(os, "O_NONBLOCK", 0)
-"""Flag of `os.open` that does not wait for the writer of a pipe."""
+"""The `os.open` flag that avoids blocking on a pipe with no writer."""
 
 STOP_SIGNALS: tuple[signal.Signals, ...] = tuple(
     getattr(signal, name)
     for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK")
     if hasattr(signal, name)
 )
-"""The signals that ask a program to stop. SIGBREAK is Ctrl-Break on Windows."""
+"""Termination signals. SIGBREAK is Ctrl-Break on Windows."""
 
 LOOPBACK = "127.0.0.1"
 
@@ -65,7 +65,7 @@ def lock(descriptor: int, *, shared: bool = False) -> None:
     """Take a flock(2) without waiting.
 
     Raises:
-        BlockingIOError: Another process holds it.
+        BlockingIOError: Another process holds the lock.
         MachineError: `machine.unsupported`.
     """
     require_posix("access to a server's data directory")
@@ -133,12 +133,12 @@ def is_closed_pipe(error: OSError) -> bool:
 
 
 def prepare_streams() -> None:
-    """On Windows, use UTF-8 in pipes instead of the code page, and let the console show colours."""
+    """On Windows, switch pipes to UTF-8 and enable console colors."""
     if IS_POSIX:
         return
     for stream in (sys.stdin, sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and not stream.isatty():
-            # PowerShell may begin what it pipes with a byte order mark.
+            # PowerShell may prefix piped input with a BOM.
             encoding = "utf-8-sig" if stream is sys.stdin else "utf-8"
             stream.reconfigure(encoding=encoding, errors="surrogateescape")
     if sys.platform == "win32":
@@ -155,13 +155,13 @@ def prepare_streams() -> None:
 
 
 def listen_at(path: str) -> "tuple[socket.socket, str]":
-    """Listen on a Unix socket; return it, and the path for `connect_to`.
+    """Listen on a Unix socket and return it with the path to pass to `connect_to`.
 
-    Python for Windows has no Unix sockets. There it is a port on loopback, as with
-    `kubectl port-forward`, and the path is `127.0.0.1:PORT`.
+    Python has no Unix sockets on Windows, so a loopback port is used instead, as with `kubectl
+    port-forward`. The path is then `127.0.0.1:PORT`.
 
     Raises:
-        OSError: The system refused.
+        OSError: The socket could not be created or bound.
     """
     import socket
 
@@ -172,7 +172,7 @@ def listen_at(path: str) -> "tuple[socket.socket, str]":
 
 
 def parse_loopback_port(path: str) -> int | None:
-    """Return the TCP port in a path that `listen_at` made on Windows; None for a real path."""
+    """Return the TCP port from a Windows `listen_at` path, or None for a real path."""
     host, _colon, port = path.partition(":")
     return int(port) if not IS_POSIX and host == LOOPBACK and port.isdecimal() else None
 
@@ -181,7 +181,7 @@ def connect_to(path: str, timeout: float | None) -> "socket.socket":
     """Connect to a Unix socket, or on Windows to the TCP port that replaces it.
 
     Raises:
-        OSError: It cannot be reached.
+        OSError: The connection failed.
     """
     import socket
 

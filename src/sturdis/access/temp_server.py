@@ -19,7 +19,7 @@ from sturdis.model.address import Address
 SOCKET_FILENAME = "s"
 
 MAX_SOCKET_DIR_BYTES = 90
-"""Longest directory path, in bytes, that can hold the socket; its path is limited to about 100."""
+"""Maximum socket directory path length in bytes. Socket paths are limited to about 100."""
 
 FALLBACK_SOCKET_DIR = "/tmp"  # noqa: S108  a private folder is created in it
 
@@ -43,7 +43,7 @@ docs/decisions/persistence.md#transactions-at-a-restart."""
 
 
 class ServerExitedError(Exception):
-    """The server exited instead of serving. The message is the end of its log."""
+    """Raised when the server exits unexpectedly. The message is the tail of its log."""
 
 
 class TemporaryServer(NamedTuple):
@@ -51,7 +51,7 @@ class TemporaryServer(NamedTuple):
 
     link: RedisConnection
     address: Address
-    """The address of its Unix socket."""
+    """The server's Unix socket address."""
 
 
 @contextlib.contextmanager
@@ -64,14 +64,14 @@ def run_temporary_server(
     """Start a server on a data directory, wait for it to load, and kill it on exit.
 
     Args:
-        program: The server.
-        folder: Its data, and its log.
-        settings: Its further arguments.
-        meanwhile: Called while it loads; what that raises ends it.
+        program: The server binary.
+        folder: The directory for the server's data and log.
+        settings: Additional server arguments.
+        meanwhile: Called while the server loads. If it raises, the server is stopped.
 
     Raises:
-        EndedError: It ended instead, or while it was asked.
-        OSError: The log or the socket cannot be made, or the program not started.
+        ServerExitedError: The server exited while loading or while being queried.
+        OSError: The log or socket cannot be created, or the binary cannot be started.
     """
     arguments = ("--dir", str(folder), "--port", "0", "--daemonize", "no")
     with _temporary_socket_path(folder) as socket, (folder / LOG_FILENAME).open("wb") as file:
@@ -103,7 +103,7 @@ def _temporary_socket_path(folder: Path) -> Iterator[Path]:
 
 
 def _build_address(socket: Path, settings: Sequence[str]) -> Address:
-    if ("--user", USER) in pairwise(settings):  # the socket's folder is private; any password fits
+    if ("--user", USER) in pairwise(settings):  # the socket is private, so any password is accepted
         return Address("", path=str(socket), username=USER, password=USER)
     return Address("", path=str(socket))
 

@@ -7,7 +7,7 @@ from sturdis.text.logs import Logger
 
 
 class TimedRequest:
-    """A context manager around one request. The block may set `result`, such as an HTTP status."""
+    """Times a single request. The block can set `result`, e.g. to an HTTP status."""
 
     def __init__(self, logger: Logger, action: str, subject: object) -> None:
         self._logger = logger
@@ -22,7 +22,7 @@ class TimedRequest:
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         took_ms = 1000 * (time.monotonic() - self._started_at)
         request = (self._action, self._subject)
-        # A caller that stops reading a download early has not made it fail.
+        # Abandoning a download early does not count as a failure.
         if error is None or isinstance(error, GeneratorExit):
             self._logger.debug("%s %s: %s (%.1fms)", *request, self.result, took_ms)
         else:

@@ -1,4 +1,5 @@
-"""The command line: a file or a directory for each command, and main.py, which prints errors.
+"""The command-line interface, with one module or package per command.
 
-Code belongs here if it parses options, asks a question or prints. No other package imports click.
+Code belongs here if it parses options, prompts or prints. Errors are printed by main.py. No other
+package imports click.
 """

@@ -125,7 +125,7 @@ def _override_namespace(spec: "Spec", namespace: str | None) -> "Spec":
     """Validate the `-n` option and return the config with that namespace.
 
     Raises:
-        UsageError: `usage`: it is a system namespace.
+        UsageError: `usage` if the namespace is a system namespace.
     """
     from msgspec import structs
 
@@ -157,7 +157,7 @@ class _ApplyProgress:
     applied: "list[ApplyStep]" = field(default_factory=list)
 
     def confirm(self, plan: "ApplyPlan") -> bool:
-        """Show the plan; return whether to carry it out.
+        """Show the plan and return whether to proceed.
 
         Raises:
             UsageError: `usage.not_agreed`.
@@ -310,7 +310,7 @@ def _describe_backup_problem(applied: "ApplyResult") -> str:
 
 
 def _format_credentials(spec: "Spec", applied: "ApplyResult") -> str:
-    """Describe a newly created password; empty if there is none.
+    """Describe the newly created password, or return an empty string if there is none.
 
     It is printed only on a terminal. Otherwise the kubectl command that reads it is shown.
     """

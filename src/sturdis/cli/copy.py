@@ -1,4 +1,4 @@
-"""`sturdis copy`: a consistent backup of a running server."""
+"""`sturdis copy`: take a consistent backup of a running server."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING

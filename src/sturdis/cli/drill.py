@@ -281,7 +281,7 @@ def run(
 
 
 def _make_progress_callback(output: Output) -> "Callable[[DrillProgressEvent], None]":
-    """Return a function that shows progress on a terminal, and each result as it comes."""
+    """Create a callback that shows terminal progress and prints results as they arrive."""
     from sturdis.drill.run import DrillFinished, DrillStarted, PhaseStarted
 
     is_live = is_terminal(sys.stderr)

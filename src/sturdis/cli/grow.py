@@ -119,7 +119,7 @@ class _GrowTarget:
 
 @dataclass
 class _GrowProgress:
-    """Asks for confirmation of the plan, and prints each step when it is done."""
+    """Prompts to confirm the plan and prints each completed step."""
 
     output: Output
     about: _GrowTarget
@@ -128,7 +128,7 @@ class _GrowProgress:
     agreed: "GrowPlan | None" = None
 
     def confirm(self, growth: "GrowPlan") -> bool:
-        """Show the plan; return whether to carry it out.
+        """Show the plan and return whether to proceed.
 
         Raises:
             UsageError: `usage.not_agreed`.
@@ -156,7 +156,7 @@ class _GrowProgress:
         self.output.info(plan_screen.format_completed_step(step))
 
     def on_interrupt(self) -> None:
-        """Print how to continue, if anything was started."""
+        """Print instructions for resuming if the expansion had already started."""
         if self.agreed is not None:
             rerun_command = self.agreed.commands.sturdis("grow")
             purpose = "Interrupted. The pod is still running. Continue the expansion:"

@@ -67,7 +67,7 @@ COMMAND_GROUPS = {
         "completion": "Print the Tab completion script for your shell.",
     },
 }
-"""The commands by task, with their summaries."""
+"""Command names and summaries, grouped by task."""
 
 ALIASES = {"backup": "archive"}
 

@@ -203,7 +203,7 @@ def _parse_goal(*, confirm: bool, abort: bool, forward: bool, copies: bool) -> "
 
 @dataclass
 class _MigrationProgress(AbstractContextManager["_MigrationProgress"]):
-    """Asks for confirmation of the plan, and prints what was done."""
+    """Prompts to confirm the migration plan and reports progress."""
 
     output: Output
     forward: bool
@@ -213,7 +213,7 @@ class _MigrationProgress(AbstractContextManager["_MigrationProgress"]):
     agreed: "MigrationPlan | None" = None
 
     def confirm(self, planned: "MigrationPlan") -> bool:
-        """Show the plan; return whether to carry it out.
+        """Show the plan and return whether to proceed.
 
         Raises:
             UsageError: `usage.not_agreed`.
@@ -234,7 +234,7 @@ class _MigrationProgress(AbstractContextManager["_MigrationProgress"]):
         return True
 
     def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        """Clear the progress line. After Ctrl-C or a lost server, print how to continue."""
+        """Clear the progress line, and explain how to resume after Ctrl-C or a disconnect."""
         self.line.end()
         is_interrupted = kind is not None and issubclass(kind, KeyboardInterrupt | TargetError)
         if not is_interrupted or self.agreed is None:
@@ -470,7 +470,7 @@ def _format_next_steps(result: "MigrationResult") -> str:
             "When everything works, make the migration final:",
             _build_rerun_command(plan, "--confirm"),
         ),
-        # There is no rollback to an old server that may have taken writes.
+        # Do not suggest a rollback if the old server may have accepted writes.
         "" if result.still_open else _rollback_suggestion(plan),
     )
 

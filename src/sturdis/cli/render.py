@@ -204,7 +204,7 @@ def _print_compose(output: Output, spec: "Spec", environment: str | None) -> Non
 
 
 def _print_resources(output: Output, resources: "OperatorResources") -> None:
-    """Print the drawbacks of an operator's custom resources, and then the resources.
+    """Print an operator's custom resources, preceded by their drawbacks.
 
     The drawbacks are YAML comments, so that a saved file keeps them. If stdout is not a terminal,
     or with `--json`, they are printed as warnings.

@@ -30,7 +30,7 @@ MAX_ITEMS_SHOWN = 3
 
 
 def format_result(repaired: "RepairResult", *, dry_run: bool, server: str | None = None) -> str:
-    """Return the result as text, or the plan of a dry run; `server` is the value of --server."""
+    """Format the repair result or dry-run plan. `server` is the --server value."""
     plan = repaired.plan
     if not plan.is_needed:
         head = f"Nothing to repair in {plan.folder}."
@@ -129,7 +129,6 @@ def _format_totals(plan: "RepairPlan") -> str:
 
 
 def format_plan(plan: "RepairPlan") -> str:
-    """Return the plan as text."""
     original_note = f"{plan.original} will get the same data in its own format."
     return screen.join_sections(
         screen.join_lines(
@@ -474,7 +473,7 @@ def _format_yes_hint(*args: str) -> str:
 def _undo_repair(
     output: Output, data: Path, *, dry_run: bool, yes: bool, keep: Path | None
 ) -> None:
-    """Restore the backup of the last repair."""
+    """Restore the backup made by the last repair."""
     from sturdis.data.repair import undo
 
     def confirm(plan: "UndoResult") -> bool:

@@ -46,7 +46,7 @@ def command(output: Output) -> int:
 
 
 def _read_member_status(status: "LocalServerStatus") -> dict[str, list[str]]:
-    """Return a Sentinel deployment's stopped members, and the backups of its servers' data."""
+    """Return a Sentinel deployment's stopped members and data backups."""
     from pathlib import Path
 
     from sturdis.access.local import data_folder, members

@@ -1,4 +1,4 @@
-"""`sturdis verify`: check a running server against what BullMQ needs."""
+"""`sturdis verify`: check that a running server meets BullMQ's requirements."""
 
 import functools
 from typing import TYPE_CHECKING
@@ -156,8 +156,8 @@ def _confirm_restart(output: Output, yes: bool, dry_run: bool, plan: "RestartPla
     """Show the restart plan and ask the user to confirm it.
 
     Raises:
-        UsageError: `usage.not_agreed`.
-        _DryRunError: The plan was only to be shown.
+        UsageError: `usage.not_agreed` if the user does not confirm.
+        _DryRunError: This is a dry run.
     """
     if dry_run:
         output.print_result({"target": plan.target, "dry_run": True, "plan": str(plan)}, str(plan))

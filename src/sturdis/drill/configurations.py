@@ -20,23 +20,23 @@ SERVER_DEFAULTS: Mapping[str, str] = {
     "maxmemory-policy": "noeviction",
     "tcp-keepalive": "300",
 }
-"""Server defaults of the settings that our redis.conf changes.
+"""Default values for the settings that our redis.conf overrides.
 
-From CONFIG GET of Redis 7.0.15 and 8.0.2, and Valkey 8.1.8 and 9.1.2, without a config file.
-"""
+Taken from CONFIG GET on Redis 7.0.15 and 8.0.2 and Valkey 8.1.8 and 9.1.2, with no config file."""
 
 CONFIGURATIONS: Mapping[str, Mapping[str, str]] = {
     DEFAULT_CONFIGURATION: {},
     # A plain StatefulSet as usually written, without redis.conf or probes:
     # `--appendonly yes --appendfsync everysec --maxmemory-policy noeviction`.
     "seed": {**SERVER_DEFAULTS, "appendonly": "yes", "appendfsync": "everysec"},
-    # valkey-io/valkey-helm 0.11.0, values.yaml and templates/init_config.yaml. The init script
-    # writes port, protected-mode, bind and dir; `valkeyConfig` is empty. Not tried here:
-    # dataStorage is off, so a pod that is deleted takes all data with it.
+    # From valkey-io/valkey-helm 0.11.0 (values.yaml and templates/init_config.yaml). The init
+    # script sets port, protected-mode, bind and dir, and `valkeyConfig` is empty. Not simulated:
+    # dataStorage is off, so deleting the pod loses all data.
     "valkey-helm": SERVER_DEFAULTS,
-    # DandyDeveloper/charts redis-ha 4.39.0, values.yaml `redis.config` and templates/_configs.tpl:
-    # snapshots after 900 s, no append-only file. Not tried here: two replicas, Sentinel's failover,
-    # and min-replicas-to-write 1, by which a single server would refuse all writes.
+    # From DandyDeveloper/charts redis-ha 4.39.0 (`redis.config` in values.yaml, and
+    # templates/_configs.tpl). Snapshots after 900s, with no AOF. Not simulated: two replicas,
+    # Sentinel failover, and min-replicas-to-write 1, which would make a single server reject all
+    # writes.
     "redis-ha": {
         **SERVER_DEFAULTS,
         "save": "900 1",
@@ -45,18 +45,17 @@ CONFIGURATIONS: Mapping[str, Mapping[str, str]] = {
         "rdbcompression": "yes",
         "rdbchecksum": "yes",
     },
-    # groundhog2k/helm-charts redis 0.7, values.yaml and templates/scripts.yaml: the same settings
-    # as valkey-helm. Not tried here: the volume has no size, so a pod that is deleted takes all
-    # data with it.
+    # From groundhog2k/helm-charts redis 0.7 (values.yaml and templates/scripts.yaml). Same settings
+    # as valkey-helm. Not simulated: no volume size is set, so deleting the pod loses all data.
     "groundhog2k": SERVER_DEFAULTS,
 }
 
 
 def get_settings(name: str) -> Mapping[str, str]:
-    """Return the settings of a configuration.
+    """Return the server settings for a named configuration.
 
     Raises:
-        UsageError: `usage`: there is none of that name.
+        UsageError: `usage` if the name is unknown.
     """
     if name in CONFIGURATIONS:
         return CONFIGURATIONS[name]

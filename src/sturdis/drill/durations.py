@@ -12,7 +12,7 @@ from sturdis.text import units
 
 
 def convert(text: ParsedYaml, model: type) -> tuple[ParsedYaml, list[YamlProblem]]:
-    """Convert durations in the time fields of `model` to numbers; also return any problems.
+    """Convert duration strings in `model`'s time fields to numbers, collecting any errors.
 
     Numbers are left unchanged, as are invalid values, which msgspec reports later.
     """

@@ -3,7 +3,7 @@
 Jobs are identified by the UUID in their data rather than by BullMQ job ID. BullMQ reuses IDs after
 a rollback, so a lost job could be mistaken for a new one.
 
-All times are whole milliseconds since 1970, by the clock of the machine that wrote them.
+All timestamps are Unix time in integer milliseconds, from the writing machine's clock.
 
 A drill injects its fault once in each round. An increment is an incremental AOF file.
 """
@@ -22,7 +22,7 @@ class PhaseName(Enum):
     STEADY = "steady"
     """The load starts and runs until jobs are being added and processed."""
     LOAD = "load"
-    """Load runs undisturbed, for a random time derived from the seed."""
+    """The load runs without faults for a random duration derived from the seed."""
     FAULT = "fault"
     """The fault is injected."""
     OBSERVE = "observe"
@@ -30,11 +30,11 @@ class PhaseName(Enum):
     UNDO = "undo"
     """The fault is reverted, and the drill waits for the server to recover."""
     RECOVERY = "recovery"
-    """Clients reconnect, until an add is acknowledged."""
+    """Clients reconnect. Ends when a job is successfully added."""
     SETTLE = "settle"
     """No new jobs are added while the remaining jobs, including stalled ones, are processed."""
     SURVEY = "survey"
-    """All jobs in Redis are read."""
+    """All jobs in Redis are scanned."""
 
 
 class _LogRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,7 +44,7 @@ class _LogRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Event(_LogRecord, frozen=True, tag_field="event", forbid_unknown_fields=True):
-    """Base of all events. `at` is in milliseconds since 1970."""
+    """Base class for events. `at` is Unix time in milliseconds."""
 
     at: int
 
@@ -56,9 +56,9 @@ class AddAttempted(_Event, frozen=True, tag="intent"):
     queue: str
     kind: str
     delay: int = 0
-    """How long the job must wait before it may start, in milliseconds."""
+    """The job's delay in milliseconds."""
     parent: str = ""
-    """UUID of the job that this one is a child of."""
+    """UUID of the parent job."""
 
 
 class AddAcknowledged(_Event, frozen=True, tag="acknowledged"):
@@ -69,14 +69,14 @@ class AddAcknowledged(_Event, frozen=True, tag="acknowledged"):
 
 
 class AddRejected(_Event, frozen=True, tag="rejected"):
-    """The server refused the add at its first write, so the producer knows that it failed."""
+    """The server rejected the job's first write, so the job was definitely not added."""
 
     uuid: str
     reason: str
 
 
 class AddOutcomeUnknown(_Event, frozen=True, tag="in doubt"):
-    """The add failed or never returned, and whether the job exists is unknown."""
+    """Adding a job failed or never returned, so the job may or may not exist."""
 
     uuid: str
     reason: str
@@ -89,13 +89,13 @@ class JobStarted(_Event, frozen=True, tag="started"):
     job_id: str
     worker: str
     starts: int
-    """BullMQ's `ats`: how many times the job has been started, including this time."""
+    """Number of times the job has been started, including this one (BullMQ's `ats`)."""
     attempts: int
-    """BullMQ's `atm`: how many attempts had failed before this start."""
+    """Number of previous failed attempts (BullMQ's `atm`)."""
 
 
 class PlannedJobFailure(_Event, frozen=True, tag="failed on purpose"):
-    """A processor failed the job as planned, so that BullMQ retries it."""
+    """A processor deliberately failed the job to trigger a BullMQ retry."""
 
     uuid: str
     job_id: str
@@ -128,22 +128,23 @@ class ServerKilled(_Event, frozen=True, tag="killed"):
     late_fsyncs: int | None = None
     """The increase in `aof_delayed_fsync` just before the kill, or None if unknown."""
     fsyncs_seen_at: int | None = None
-    """When the fsync counters were last read (ms since 1970); None if unknown, or without AOF."""
+    """Unix time in milliseconds of the last fsync counter read, or None if unknown or AOF is off.
+    """
     answered_at: int | None = None
-    """When the server last replied (ms since 1970); None if unknown."""
+    """Unix time in milliseconds of the server's last reply, or None if unknown."""
     most_lag: int | None = None
-    """Maximum lag of the promoted replica in milliseconds; None if there was no failover."""
+    """Maximum lag of the promoted replica in milliseconds, or None if there was no failover."""
 
 
 class ServerRecovered(_Event, frozen=True, tag="served"):
-    """The server answered again after a kill."""
+    """The server is responding again after being killed."""
 
     round: int
     pid: int
 
 
 class DataDestroyed(_Event, frozen=True, tag="destroyed"):
-    """Data was lost: a fault destroyed it, or the repair truncated it."""
+    """Data was destroyed by a fault or truncated by the repair."""
 
     round: int
     size: int
@@ -155,7 +156,7 @@ class DataDestroyed(_Event, frozen=True, tag="destroyed"):
 
 
 class PowerCutEvent(_Event, frozen=True, tag="power cut"):
-    """A simulated power cut discarded unsynced data after the kill of the same round."""
+    """A simulated power failure discarded unsynced data after this round's kill."""
 
     round: int
     synced_at: int | None
@@ -173,7 +174,7 @@ class PowerCutEvent(_Event, frozen=True, tag="power cut"):
 
 
 class PhaseEvent(_Event, frozen=True, tag="phase"):
-    """A phase of the run, which began at `at`."""
+    """A drill phase. `at` is its start time."""
 
     part: PhaseName
     round: int
@@ -183,7 +184,7 @@ class PhaseEvent(_Event, frozen=True, tag="phase"):
 
 
 ServerEvent = ServerKilled | ServerRecovered | DataDestroyed | PowerCutEvent | PhaseEvent
-"""Events that concern the server, its data or the drill, as opposed to a single job."""
+"""Events about the server, its data or the drill, rather than a single job."""
 
 JobEvent = (
     AddAttempted
@@ -201,12 +202,12 @@ _DECODER: msgspec.json.Decoder[Event] = msgspec.json.Decoder(Event)
 
 
 def encode(event: Event) -> bytes:
-    """Return the event as one line of the log, newline included."""
+    """Encode an event as a newline-terminated log line."""
     return msgspec.json.encode(event) + b"\n"
 
 
 def decode(line: bytes) -> Event | None:
-    """Return the event in one line of the log, or None if the line is not a valid event."""
+    """Decode a log line, or return None if it is not a valid event."""
     try:
         return _DECODER.decode(line)
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -214,7 +215,7 @@ def decode(line: bytes) -> Event | None:
 
 
 class JobState(Enum):
-    """Where a job is in Redis: the list or set that holds its id."""
+    """A job's state, determined by which Redis list or set contains its ID."""
 
     WAIT = "wait"
     PAUSED = "paused"
@@ -225,7 +226,7 @@ class JobState(Enum):
     COMPLETED = "completed"
     FAILED = "failed"
     ORPHAN = "orphan"
-    """The job's hash exists, but no list or set holds its id, so no worker will get it."""
+    """The job's hash exists but its ID is not in any list or set, so no worker will process it."""
 
 
 class ScannedJob(msgspec.Struct, frozen=True):
@@ -236,9 +237,9 @@ class ScannedJob(msgspec.Struct, frozen=True):
     state: JobState
     failed_reason: str = ""
     starts: int = 0
-    """BullMQ's `ats`: how many times the job was started."""
+    """Number of times the job was started (BullMQ's `ats`)."""
     stalls: int = 0
-    """BullMQ's `stc`: how many times the job stalled."""
+    """Number of times the job stalled (BullMQ's `stc`)."""
 
 
 class JobScan(msgspec.Struct, frozen=True):

@@ -35,7 +35,7 @@ class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field
 
 
 class ClockStep(Options, frozen=True, tag="clock-step"):
-    """The server's clock jumps ahead in odd rounds and back in even ones, and later returns."""
+    """Temporarily shift the server's clock forward in odd rounds and backward in even ones."""
 
     step: Annotated[float, msgspec.Meta(ge=120, le=10 * 365 * 86400, extra=SECONDS_METADATA)] = (
         3600.0
@@ -55,7 +55,7 @@ class NodeCrash(Options, frozen=True, tag="node-crash"):
 
 
 class KillTiming(Enum):
-    """When a process is killed."""
+    """When to kill the process."""
 
     ANY = "any"
     """After a random time under load."""
@@ -79,18 +79,18 @@ class PowerCutOptions(Options, frozen=True, tag="power-cut"):
     """The server is killed, and a random part of its unsynced data is discarded."""
 
     moment: KillTiming = KillTiming.ANY
-    """`any`, or `rewrite` to cut the power as an AOF rewrite begins on a slow disk."""
+    """Either `any`, or `rewrite` to cut power at the start of an AOF rewrite on a slow disk."""
 
 
 class FailedFsync(Options, frozen=True, tag="failed-fsync"):
-    """Fsyncs of the incremental AOF fail with EIO, and then work again."""
+    """Make fsync on the incremental AOF fail temporarily with EIO."""
 
     errors: Count = 2
     """Number of consecutive failures in odd rounds. Even rounds have a single failure."""
 
 
 class SlowFsync(Options, frozen=True, tag="slow-fsync"):
-    """Each fsync takes `least` to `most` seconds, and the server is killed during one."""
+    """Delay each fsync by `least` to `most` seconds, and kill the server mid-fsync."""
 
     least: Seconds = 1.5
     most: Seconds = 5.0
@@ -114,7 +114,7 @@ class TornTail(Options, frozen=True, tag="torn-tail"):
     """The server is killed and its AOF is truncated inside a command or transaction."""
 
     most: ByteCount = 4000
-    """Maximum number of bytes to cut off. The default is a few of BullMQ's transactions."""
+    """Maximum number of bytes to truncate. The default covers a few BullMQ transactions."""
 
 
 class NulTail(Options, frozen=True, tag="nul-tail"):
@@ -123,35 +123,35 @@ class NulTail(Options, frozen=True, tag="nul-tail"):
     most: ByteCount = 4096
     """Maximum number of zero bytes to append."""
     over: ByteCount = 400
-    """Maximum number of bytes at the end to overwrite with zeros, in half of the rounds."""
+    """Maximum number of trailing bytes to overwrite with zeros. Applies to half of the rounds."""
 
 
 class BitFlip(Options, frozen=True, tag="bit-flip"):
     """The server is killed and one bit is flipped in the RESP framing of its AOF.
 
-    The framing, a tenth of the bytes, delimits commands and arguments.
+    Framing delimits commands and arguments, and makes up about 10% of the file.
     """
 
     among: ByteCount = 20_000
-    """The flipped bit is within this many bytes of the end of the file."""
+    """Maximum distance of the flipped bit from the end of the file, in bytes."""
 
 
 class BitFlips(Options, frozen=True, tag="bit-flips"):
-    """One bit flips anywhere in an incremental AOF. Each trial uses a copy of its own."""
+    """Flip a random bit in an incremental AOF, using a fresh copy for each trial."""
 
     trials: Count = 100
 
 
 class TornMulti(Options, frozen=True, tag="torn-multi"):
-    """The incremental AOF is truncated at every offset of its last transaction, on copies.
+    """Truncate copies of the incremental AOF at every offset in its last transaction.
 
-    After each start more is written, and the server is killed and started again.
+    Each trial starts the server, writes more data, and then kills and restarts it.
     """
 
     nuls: ByteCount = 512
-    """Number of zero bytes appended after some of the cuts."""
+    """Number of zero bytes to append in the padded trials."""
     every: Count = 8
-    """Every Nth cut is also tried with zero bytes appended."""
+    """Repeat every Nth truncation with zero padding."""
 
 
 class VolumeLost(Options, frozen=True, tag="volume-lost"):
@@ -159,35 +159,35 @@ class VolumeLost(Options, frozen=True, tag="volume-lost"):
 
 
 class MemoryFull(Options, frozen=True, tag="memory-full"):
-    """`maxmemory` is lowered to what is in use, so that writes are refused."""
+    """Lower `maxmemory` to the current usage so that writes are rejected."""
 
     room: Annotated[int, msgspec.Meta(ge=0, le=1 << 32)] = 0
     """Bytes of headroom above current usage."""
 
 
 class KernelOomOptions(Options, frozen=True, tag="memory-kernel"):
-    """A server filled to `maxmemory` rewrites its AOF during writes, under a cgroup limit.
+    """Rewrite the AOF under write load and a cgroup limit, with memory at `maxmemory`.
 
-    `maxmemory` is the same share of the limit as in a deployment.
+    `maxmemory` is set to the same fraction of the limit as in a real deployment.
     """
 
     limit: MemorySize = 64 << 20
     """The cgroup's memory limit in bytes. The default is a deployment's minimum."""
     churn: Ratio = 0.4
-    """Share of the data that is overwritten during the rewrite, and so copied on write.
+    """Fraction of the data to overwrite during the rewrite, triggering copy-on-write.
 
-    From 0.75 on, Valkey 8.1 and 9.1 are OOM-killed; docs/decisions/persistence.md#memory-limit.
-    """
+    Valkey 8.1 and 9.1 are OOM-killed at 0.75 and above. See
+    docs/decisions/persistence.md#memory-limit."""
 
 
 class CutConnections(Options, frozen=True, tag="cut-connections"):
-    """Replies are dropped for a moment, and then all connections are cut, several times."""
+    """Repeatedly drop replies for a short time and then reset all connections."""
 
     swallow: Milliseconds = 60
-    """How long replies are dropped before a cut. Waits up to 2 s more for a first reply."""
+    """How long to drop replies before each reset, plus up to 2s waiting for the first reply."""
     cuts: Count = 3
     pause: Milliseconds = 400
-    """Time between two cuts, in which clients reconnect."""
+    """Delay between resets, allowing clients to reconnect."""
 
 
 class SlowLink(Options, frozen=True, tag="slow-link"):
@@ -202,7 +202,7 @@ class Partition(Options, frozen=True, tag="partition"):
     """All packets between the server and its clients are dropped."""
 
     seconds: Seconds = 3.0
-    """By default longer than the workers' locks, so that running jobs stall."""
+    """Partition duration. The default exceeds the workers' lock duration, so active jobs stall."""
 
 
 class ClientStorm(Options, frozen=True, tag="client-storm"):
@@ -217,28 +217,28 @@ class ClientStorm(Options, frozen=True, tag="client-storm"):
 
 
 class ServerUpgrade(Options, frozen=True, tag="server-upgrade"):
-    """A newer server starts on the same data, and then the old one again if it can."""
+    """Start a newer server on the same data, then roll back if possible."""
 
     to: str = ""
-    """Path of the newer server; empty for the newest installed one that can read the data."""
+    """Path to the newer server. Defaults to the newest installed one that can read the data."""
 
 
 class ServerDowngrade(Options, frozen=True, tag="server-downgrade"):
-    """An older server that cannot read the data is started, and must be refused."""
+    """Try to start an older server that cannot read the data, which must be rejected."""
 
     to: str = ""
-    """Path of the older server; empty for the newest installed one that cannot read the data."""
+    """Path to the older server. Defaults to the newest installed one that cannot read the data."""
 
 
 class FailoverOptions(Options, frozen=True, tag="failover"):
     """The master of a local Sentinel deployment is killed, and a replica takes over."""
 
     frozen: bool = False
-    """Send SIGSTOP instead."""
+    """Freeze the master with SIGSTOP instead of killing it."""
     thaws: bool = False
     """Resume a frozen master as soon as a replica has been promoted."""
     files: Literal["whole", "cut", "wiped"] = "whole"
-    """Damage to the master's AOF. Unless `whole`, all three servers are killed."""
+    """How to damage the master's AOF. Any value except `whole` kills all three servers."""
 
 
 OperatorIssue = Literal["ot-1094", "ot-1164", "ot-1403", "spotahome-205", "spotahome-297"]
@@ -248,7 +248,7 @@ class OperatorBug(Options, frozen=True, tag="operator-bug"):
     """Reproduces an operator's data-loss bug on plain servers, then tests it against Sturdis."""
 
     issue: OperatorIssue
-    """The bug to replay: the Kubernetes operator's name, and the number of its bug report."""
+    """The bug to reproduce, identified by Kubernetes operator name and issue number."""
 
 
 Fault = (

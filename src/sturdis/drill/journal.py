@@ -30,7 +30,7 @@ from sturdis.model.replies import ErrorReply
 from sturdis.text.invocation import sturdis
 
 START_TIME_INDEX = 19
-"""Position of `starttime` among the fields of /proc/PID/stat that follow the name; proc(5)."""
+"""Index of `starttime` in /proc/PID/stat, counting from after the process name. See proc(5)."""
 
 EXITED_STATES = ("Z", "X")
 """The zombie and dead process states. See proc(5)."""
@@ -39,11 +39,11 @@ KILL_TIMEOUT_SECONDS = 10.0
 """Seconds to wait after SIGKILL. A process that takes longer is stuck on disk I/O."""
 
 COMMAND_TIMEOUT_SECONDS = 60.0
-"""Timeout of an undo command, in seconds."""
+"""Undo command timeout in seconds."""
 
 
 def undo_step(step: UndoStep) -> None:
-    """Undo one step; harmless if there is nothing to undo.
+    """Undo a step. Safe to call if there is nothing to undo.
 
     Raises:
         DrillError: `drill.not_undone`.
@@ -82,7 +82,7 @@ def _undo(step: UndoStep) -> None:
 
 
 def get_process_start_time(pid: int) -> str:
-    """Return a process's start time in the system's format; empty if it has exited.
+    """Return a process's platform-specific start time, or an empty string if it exited.
 
     Pid and start time together identify a process. Zombies count as exited, since nothing reaps
     them in a container without an init.
@@ -144,7 +144,7 @@ def _run(command: Sequence[str]) -> None:
     """Run a command.
 
     Raises:
-        DrillError: `drill.not_undone`: it failed.
+        DrillError: `drill.not_undone` if the command failed.
     """
     result = subprocess.run(
         command, capture_output=True, text=True, check=False, timeout=COMMAND_TIMEOUT_SECONDS
@@ -168,7 +168,7 @@ JOURNAL_FILENAME = "undo.jsonl"
 """File name of the undo journal in the run directory."""
 
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
-"""The errno values of a full disk or exceeded quota."""
+"""errno values that indicate a full disk or exceeded quota."""
 
 
 class Journal(AbstractContextManager["Journal"]):
@@ -226,13 +226,13 @@ class Journal(AbstractContextManager["Journal"]):
             return entry.number
 
     def mark_undone(self, number: int) -> None:
-        """Mark a step as done without running it. A second call does nothing."""
+        """Mark a step as done without running it. Idempotent."""
         with self._lock:
             if self._pending_steps.pop(number, None):
                 self._write(steps.encode(StepUndone(number)))
 
     def undo(self, number: int) -> None:
-        """Carry out one step now; a second call does nothing.
+        """Run an undo step immediately, unless it has already run.
 
         Raises:
             DrillError: `drill.not_undone`.
@@ -243,7 +243,7 @@ class Journal(AbstractContextManager["Journal"]):
                 self.mark_undone(number)
 
     def undo_all(self, notify: Callable[[UndoStep], None] = lambda _step: None) -> None:
-        """Run all open steps in reverse order, calling `notify` for each that succeeds.
+        """Run all pending steps in reverse order, calling `notify` after each success.
 
         A step that fails does not stop the others.
 
@@ -264,10 +264,10 @@ class Journal(AbstractContextManager["Journal"]):
         raise_combined_error(failed)
 
     def close(self, notify: Callable[[UndoStep], None] = lambda _step: None) -> None:
-        """Undo all open steps with signals deferred, and release the lock.
+        """Undo all pending steps with signals deferred, and release the lock.
 
         Raises:
-            DrillError: As for `undo_all`.
+            DrillError: Same as `undo_all`.
         """
         with signals.defer_signals():
             try:
@@ -294,7 +294,7 @@ def find_abandoned_runs(runs: Path) -> tuple[Path, ...]:
 
 
 def _is_abandoned(path: Path) -> bool:
-    """Return whether an unlocked journal has open steps, or cannot be read.
+    """Return whether an unlocked journal has pending steps or is unreadable.
 
     A journal in a newer format counts as abandoned, because it may have pending steps. Journals
     owned by other users are ignored, because steps run commands and sudo may leave HOME unchanged.
@@ -339,10 +339,10 @@ def _require_known_format(path: Path, content: bytes) -> None:
 
 
 def raise_combined_error(failed: Sequence[SturdisError]) -> None:
-    """Combine the errors in `failed` into one and raise it; do nothing if there are none.
+    """Raise a single error that combines all errors in `failed`, if there are any.
 
     Raises:
-        SturdisError: With the class and code of the first.
+        SturdisError: Uses the class and code of the first error.
     """
     if len(failed) == 1:
         raise failed[0]

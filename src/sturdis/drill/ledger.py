@@ -50,7 +50,7 @@ class DrillJobHistory:
     failed_on_purpose: tuple[PlannedJobFailure, ...]
     done: tuple[JobProcessed, ...]
     surveyed: tuple[ScannedJob, ...]
-    """The job's copies in Redis: usually one, none if it is gone, several after a double add."""
+    """Copies of the job found in Redis. Usually one, but none if gone or several if added twice."""
 
     @property
     def was_added(self) -> bool:
@@ -64,9 +64,9 @@ class DrillJobHistory:
 
     @property
     def seen_at(self) -> int:
-        """When the job was last known to be in Redis (ms since 1970); 0 if never.
+        """When the job was last seen in Redis (Unix time in milliseconds), or 0 if never.
 
-        Completion does not count, because a worker finishes a job from its own memory.
+        Completion does not count, because a worker can finish a job that is only in its memory.
         """
         sightings = (self.acknowledged, *self.started)
         return max((event.at for event in sightings if event), default=0)
@@ -119,9 +119,9 @@ class DuplicateCause(Enum):
     DOUBLE_ADD = "double add"
     """The job ran under two IDs because the client retried the add after losing the reply."""
     REDELIVERY = "redelivery"
-    """The job stalled, and Redis gave it to a worker again."""
+    """The job stalled and was redelivered to a worker."""
     REPLAY = "replay"
-    """The same start number occurred twice, because Redis was rolled back in between."""
+    """The same attempt ran twice because Redis was rolled back in between."""
 
 
 def count_duplicates_by_cause(job: DrillJobHistory) -> Counter[DuplicateCause]:
@@ -159,15 +159,15 @@ class JobOutcome(Enum):
     """The final outcome of an acknowledged job."""
 
     PROCESSED = "processed"
-    """A processor logged that it did the work."""
+    """A worker logged that it processed the job."""
     UNLOGGED = "completed, not logged"
-    """Completed in Redis, but no worker logged it: the log has a gap."""
+    """The job completed in Redis but no worker logged it, which means the log is incomplete."""
     PENDING = "pending"
     """The job is in Redis, waiting for a worker."""
     HELD = "held by a failed child"
     """The job is in Redis, waiting for a child that has failed."""
     STALLED = "failed as stalled"
-    """BullMQ failed it because it stalled more than `maxStalledCount` times."""
+    """BullMQ failed the job after it stalled more than `maxStalledCount` times."""
     FAILED = "failed"
     """The job failed for another reason and is still in Redis."""
     ORPHAN = "orphan hash"
@@ -201,13 +201,13 @@ class AcknowledgedJob:
     acknowledged_at: int
     fate: JobOutcome
     seen_at: int
-    """When it was last known to be in Redis: its acknowledgement, or its latest start."""
+    """When the job was last seen in Redis, based on its acknowledgment or latest start."""
     detail: str = ""
     """The state of a pending job, or the failure reason of a failed job."""
     asked_at: int = 0
     """When the producer logged its intent to add the job, or 0 if it never did."""
     taken_for: str = ""
-    """UUID of an older job with the same id that a worker ran in its place after a kill."""
+    """UUID of an older job with the same ID that a worker ran instead after a kill."""
 
 
 @dataclass(frozen=True)
@@ -236,7 +236,7 @@ class JobLedger:
     duplicates: Mapping[DuplicateCause, int]
     """Number of duplicate job starts, by cause."""
     done_twice: int
-    """Jobs whose work was done more than once."""
+    """Number of jobs that were processed more than once."""
     parents_early: tuple[str, ...]
     """Parent jobs that started before all of their children had completed."""
     delayed_early: tuple[str, ...]
@@ -252,7 +252,7 @@ class JobLedger:
     power_cuts: Mapping[int, PowerCutEvent]
     """The power cut events, by round number."""
     last_due: int
-    """When the last job was due (ms since 1970); 0 without jobs."""
+    """Due time of the last job (Unix time in milliseconds), or 0 if there are no jobs."""
 
     @property
     def outcome_counts(self) -> Mapping[JobOutcome, int]:
@@ -319,7 +319,7 @@ def _build_entries(
 
 
 def _find_id_collisions(jobs: Sequence[DrillJobHistory], kills: Sequence[int]) -> dict[str, str]:
-    """Map each acknowledged job to an older job with the same id that a worker ran instead.
+    """Map each acknowledged job to an older job with the same ID that ran instead.
 
     The value is empty if there is none. The evidence is that a worker started or finished the older
     job after the kill.
@@ -412,16 +412,14 @@ def _has_started_early(job: DrillJobHistory) -> bool:
 
 
 MAX_REPLY_DELAY_MS = 1000
-"""Milliseconds after a restart in which a client may still read a reply from before the kill.
+"""How long after a restart a client can still read a reply sent before the kill.
 
-Measured: 155, on two processors with a load average of 30.
-"""
+Measured at 155 ms on two CPUs with a load average of 30."""
 
 MAX_START_DELAY_MS = 300
-"""Milliseconds after a restart in which a worker may start a job fetched before the kill.
+"""How long after a restart a worker can still start a job fetched before the kill.
 
-Measured: 167, on two processors with a load average of 14.
-"""
+Measured at 167 ms on two CPUs with a load average of 14."""
 
 
 @dataclass(frozen=True)
@@ -431,13 +429,13 @@ class LostJob:
     entry: AcknowledgedJob
     kill: ServerKilled | None
     destroyed: DataDestroyed | None = None
-    """The event that destroyed the job's bytes, if any."""
+    """The event that destroyed the job's data, if any."""
     cut: PowerCutEvent | None = None
     """The power cut event, if the server was killed by a power cut."""
     named: bool = False
     """Whether the job is listed as missing from the AOF, or as lost in the power cut."""
     late: bool = False
-    """Whether its reply was read only after the restart, so the add may predate the kill."""
+    """Whether the reply was read after the restart, though the job might predate the kill."""
 
     @property
     def is_id_collision(self) -> bool:
@@ -453,8 +451,8 @@ class LostJob:
     def buffered_ms(self) -> int:
         """Milliseconds from the acknowledgement to the server's last reply before the kill.
 
-        A server that is stalled, on a busy machine or in a write, cannot flush its buffer, so that
-        time does not count.
+        Time after the last reply is excluded, because a server stalled by a busy machine or a slow
+        write cannot flush its buffer.
         """
         answered_at = self.kill.answered_at if self.kill else None
         return (
@@ -489,7 +487,7 @@ def _build_lost_job(entry: AcknowledgedJob, account: JobLedger) -> LostJob:
 
 
 def _find_kill_by_evidence(entry: AcknowledgedJob, account: JobLedger) -> ServerKilled | None:
-    """Return the first kill whose evidence lists the job, even if a worker started it later.
+    """Return the first kill that lists the job as lost, even if a worker started it later.
 
     A worker can start a job from its own memory. A job acknowledged long after a kill was sent
     again, so that kill does not explain it. Lost bytes are better evidence than a late reply.
@@ -517,7 +515,7 @@ def _is_in_power_cut(kill: ServerKilled, entry: AcknowledgedJob, account: JobLed
 
 
 def _is_late_reply(kill: ServerKilled, entry: AcknowledgedJob, account: JobLedger) -> bool:
-    """Return whether the add's reply was read only after the server had restarted."""
+    """Return whether the job's acknowledgment was read after the server restarted."""
     return entry.acknowledged_at >= account.served.get(kill.round, math.inf)
 
 
@@ -561,7 +559,7 @@ def _find_kill_by_time(entry: AcknowledgedJob, account: JobLedger) -> ServerKill
 
 
 def count_id_collisions(account: JobLedger) -> int:
-    """Count the jobs that never ran because a worker ran an older job with the same id."""
+    """Count jobs that never ran because a worker ran an older job with the same ID."""
     lost = sum(loss.is_id_collision for loss in find_lost_jobs(account))
     return lost + sum(
         bool(entry.taken_for) for entry in account.filter_by_outcome(JobOutcome.UNLOGGED)
@@ -598,7 +596,7 @@ def compute_metrics(account: JobLedger, events: Sequence[Event]) -> Measurements
 
 
 MIN_OBSERVATION_MS = 10_000
-"""Minimum milliseconds of load after the last fault for idle workers to be counted."""
+"""Minimum load duration after the last fault needed to detect idle workers."""
 
 
 def _count_idle_workers(events: Sequence[Event]) -> int | None:
@@ -626,7 +624,7 @@ def _count_idle_workers(events: Sequence[Event]) -> int | None:
 
 
 def _count_reused_ids(events: Sequence[Event]) -> int:
-    """Count the job ids that BullMQ gave to a second job, because its counter was rolled back."""
+    """Count the job IDs that BullMQ reused after its counter was rolled back."""
     queues = {event.uuid: event.queue for event in events if isinstance(event, AddAttempted)}
     uuids_by_job_id: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
     for event in events:
@@ -636,6 +634,6 @@ def _count_reused_ids(events: Sequence[Event]) -> int:
 
 
 def _compute_downtime(events: Iterable[Event]) -> float | None:
-    """Return the longest time between two acknowledged adds, in seconds."""
+    """Return the longest gap between successful job submissions, in seconds."""
     times = sorted(event.at for event in events if isinstance(event, AddAcknowledged))
     return max((after - before for before, after in pairwise(times)), default=0) / 1000 or None

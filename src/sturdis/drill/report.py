@@ -45,7 +45,7 @@ class DrillOptions(msgspec.Struct, frozen=True):
     """The command-line options of a drill, with their defaults."""
 
     target: str = LOCAL_TARGET
-    """`local`, `up`, an address, or a cluster's context."""
+    """`local`, `up`, a server address, or a Kubernetes context."""
     server: str | None = None
     guarded: bool = True
     configuration: str | None = None
@@ -55,7 +55,7 @@ class DrillOptions(msgspec.Struct, frozen=True):
     spec: str | None = None
     environment: str | None = None
     in_cluster: bool = False
-    """Whether `target` is a context."""
+    """Whether `target` is a Kubernetes context."""
 
     def without_password(self) -> "DrillOptions":
         """Return these options with any password removed from the target's address.
@@ -69,7 +69,7 @@ class DrillOptions(msgspec.Struct, frozen=True):
 
 
 class StoredRun(msgspec.Struct, frozen=True):
-    """One run of a drill. Times are in milliseconds since 1970."""
+    """A saved drill run. Timestamps are Unix time in milliseconds."""
 
     drill: str
     """The drill's name, or the path of its file."""
@@ -85,20 +85,21 @@ class StoredRun(msgspec.Struct, frozen=True):
     began: int
     ended: int
     reasons: tuple[StoredReason, ...]
-    """Sorted worst first. The first one is the run's verdict."""
+    """Reasons for the verdict, worst first. The first one determines the overall verdict."""
     figures: Mapping[str, float | None] = {}
     longest_fsync: int | None = None
-    """The longest fsync in milliseconds; None if it was not measured."""
+    """Maximum fsync duration in milliseconds, or None if not measured."""
     lock_duration: int = 0
     stalled_interval: int = 0
-    """In milliseconds, like `lock_duration`; 0 if the drill has no load."""
+    """Stalled job check interval in milliseconds (like `lock_duration`), or 0 if there is no load.
+    """
     bullmq: str = ""
     """Version of BullMQ for Node.js that generated load, or empty if unused or unknown."""
     format: int = formats.FIRST_VERSION
 
     @property
     def verdict(self) -> Verdict:
-        """Pass, fail or unknown."""
+        """The overall verdict: pass, fail or unknown."""
         return self.reasons[0].verdict
 
     @property
@@ -108,7 +109,7 @@ class StoredRun(msgspec.Struct, frozen=True):
 
     @property
     def command(self) -> str:
-        """The command line that repeats this run."""
+        """The command line to reproduce this run."""
         choices = self.choices
         target = None if choices.target == LOCAL_TARGET else choices.target
         options = {
@@ -131,7 +132,7 @@ MIN_BUCKET_MS = 100
 """Initial timeline bucket width, multiplied by 10 until the run fits in `MAX_BUCKETS`."""
 
 MAX_BUCKETS = 6_000
-"""Ten minutes in steps of 100 ms."""
+"""Maximum number of timeline buckets (ten minutes at 100 ms each)."""
 
 BUCKET_FIELDS: Mapping[type[Event], str] = {
     AddAcknowledged: "acknowledged",
@@ -171,10 +172,10 @@ class DrillReport:
     step: int
     """The width of each bucket in milliseconds."""
     buckets: tuple[TimelineBucket, ...]
-    """Covers the time from the first phase to the last event of the load, without gaps."""
+    """Contiguous timeline buckets, from the first phase to the last load event."""
     phases: tuple[PhaseEvent, ...]
     origin: int
-    """Where the timeline begins, in milliseconds since 1970."""
+    """Start of the timeline, as Unix time in milliseconds."""
     account: JobLedger | None
     """The job ledger, or None if there was no load or no final scan."""
     timing: DrillTiming
@@ -253,7 +254,7 @@ def _iter_duplicated_jobs(events: Iterable[Event], survey: JobScan) -> Iterable[
 
 
 def aggregate_by_second(report: DrillReport) -> list[TimelineBucket]:
-    """Return the timeline merged into one-second buckets; wider buckets stay as they are."""
+    """Merge the timeline into one-second buckets, leaving wider buckets unchanged."""
     size = max(1, 1000 // report.step)
     groups = (report.buckets[first : first + size] for first in range(0, len(report.buckets), size))
     return [
@@ -319,12 +320,12 @@ def format_outcome(outcome: DrillOutcome) -> list[str]:
 
 
 def format_ledger(account: JobLedger, timing: DrillTiming) -> list[str]:
-    """Return `summarize_ledger` as plain lines."""
+    """Format the output of `summarize_ledger` as plain text lines."""
     return [_format_line(label, text) for label, text in summarize_ledger(account, timing)]
 
 
 def summarize_ledger(account: JobLedger, timing: DrillTiming) -> list[tuple[str, str]]:
-    """Return labels and values: job counts, and the timing settings behind the verdict."""
+    """Return (label, value) pairs for the job counts and timings used in the verdict."""
     return [
         ("Submitted", _format_submitted(account)),
         ("Acknowledged", _format_job_outcomes(account)),
@@ -340,7 +341,7 @@ def _format_line(label: str, text: str) -> str:
 
 
 def format_timestamp(moment: int) -> str:
-    """Format a time in milliseconds since 1970 as UTC."""
+    """Format a Unix timestamp in milliseconds as UTC."""
     return datetime.fromtimestamp(moment / 1000, UTC).isoformat(" ", "milliseconds")[:-6] + "Z"
 
 

@@ -14,7 +14,7 @@ WIDTH = 1000
 HEIGHT = 340
 MARGIN_LEFT = 48
 MARGIN_RIGHT = 18
-# The y coordinates between which throughput is drawn.
+# Vertical bounds of the throughput chart.
 CHART_TOP = 30
 CHART_BOTTOM = 220
 ERRORS_TOP = 240
@@ -22,7 +22,7 @@ ERRORS_BOTTOM = 300
 
 MAX_TICKS = 12
 MAX_FAULT_LABELS = 12
-"""Maximum number of faults that are labelled above the curve; more would overlap."""
+"""Maximum number of fault labels that fit above the chart without overlapping."""
 
 SVG_NAMESPACE = "http://www.w3.org/2000/svg"
 """SVG's XML namespace. It is only an identifier and is never fetched."""

@@ -24,7 +24,7 @@ from sturdis.model.report import Verdict
 POLL_SECONDS = 0.05
 
 DRAIN_TIMEOUT_SECONDS = 30.0
-"""Seconds to wait for the last adds, and then for each decrease in the pending jobs."""
+"""Timeout for the final job submissions, and then for each drop in the pending job count."""
 
 
 FIXED_VERDICTS = {"drill.lacking": Verdict.UNKNOWN, "drill.cut_too_far": Verdict.FAIL}
@@ -32,7 +32,7 @@ FIXED_VERDICTS = {"drill.lacking": Verdict.UNKNOWN, "drill.cut_too_far": Verdict
 
 
 class _RunAbortedError(Exception):
-    """Aborts the run. The reason is the last entry in the run's findings."""
+    """Raised to abort the run. The last entry in the run's findings gives the reason."""
 
 
 PhaseCallback = Callable[[PhaseName, int], None]
@@ -152,7 +152,7 @@ class _DrillRunner:
         self.undo_seconds = (self.served_at - started_at) / 1000
 
     def _wait_for_recovery(self, number: int) -> None:
-        """Wait until adds succeed again, so that the next fault also happens under load."""
+        """Wait until jobs can be added again, so that the next fault also happens under load."""
         min_jobs = self._scenario.steady.again
         timeout = self._scenario.serves_again_within
         with self._track_phase(PhaseName.RECOVERY, number):

@@ -1,4 +1,4 @@
-"""`drill`: list and run drills, report on a run, and undo what a killed drill left behind."""
+"""The `drill` command: list and run drills, show reports, and clean up killed runs."""
 
 import random
 import shutil
@@ -30,7 +30,7 @@ DEFAULT_MODULE_DIRS = ("examples/bullmq", ".")
 MAX_SEED = (1 << 31) - 1
 
 FATAL_ERROR_CODES = frozenset({"drill.log_lost", "drill.not_undone", "drill.not_marked"})
-"""Errors that are raised instead of becoming a verdict, because the user must act first."""
+"""Error codes that require user action, and are raised instead of reported as a verdict."""
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ class DrillAvailability:
 
     scenario: Scenario
     lacking: tuple[str, ...]
-    """Reasons why the drill cannot run; empty if it can."""
+    """Reasons why the drill cannot run, if any."""
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,7 @@ DrillProgressEvent = DrillStarted | PhaseStarted | DrillFinished
 
 
 def list_drills(choices: DrillOptions) -> tuple[DrillAvailability, ...]:
-    """Return all drills, and whether each can run on the target. Nothing is changed.
+    """List all drills and whether each can run on the target, without making changes.
 
     Raises:
         SturdisError: The target does not exist, or is not marked for drills.
@@ -300,7 +300,7 @@ def run_on_target(
     """Run a drill on a target, and return its outcome and the final scan of its jobs.
 
     Raises:
-        DrillError: The log cannot be written, or something could not be undone.
+        DrillError: The log cannot be written, or an undo step failed.
     """
     from sturdis.drill import rounds
     from sturdis.drill.load import log
@@ -337,7 +337,7 @@ def run_drill(
     rounds: int | None = None,
     folder: Path | None = None,
 ) -> DrillOutcome:
-    """Run one drill and return its outcome, which is not stored.
+    """Run a drill and return its outcome without saving it.
 
     Args:
         scenario: The drill, its name, or the path of its file.
@@ -347,7 +347,7 @@ def run_drill(
         folder: A new or empty directory for the logs and data, or None to discard them.
 
     Raises:
-        SturdisError: As for `run_drills`.
+        SturdisError: Same as `run_drills`.
     """
     resolved_scenario = (
         scenario_files.load_scenario(scenario) if isinstance(scenario, str) else scenario
@@ -393,15 +393,15 @@ def _open_target(choices: DrillOptions) -> "Iterator[DrillTarget]":
 
 
 def undo_drills(notify: "Callable[[UndoStep], None]" = lambda _step: None) -> None:
-    """Undo what killed drills left behind; `notify` is called with each step that was undone.
+    """Clean up after killed drills, calling `notify` with each undone step.
 
     A step that fails does not stop the others.
 
     Raises:
-        DrillError: `drill.running`: a drill is running. `drill.not_undone`,
-            `drill.log_damaged` or
-            `drill.log_lost`: something is left, after everything was tried.
-        FormatError: `format.newer`: a journal was left alone; the others were undone.
+        DrillError: `drill.running` if a drill is still running. `drill.not_undone`,
+            `drill.log_damaged` or `drill.log_lost` if cleanup is incomplete after
+            trying every step.
+        FormatError: `format.newer` if a journal was skipped. The others are undone.
     """
     from sturdis.drill import journal, store
 
@@ -416,15 +416,14 @@ def undo_drills(notify: "Callable[[UndoStep], None]" = lambda _step: None) -> No
 
 
 def report_drill(named: str | None = None) -> "DrillReport":
-    """Return the report of a stored run.
+    """Return the report for a saved run.
 
     Args:
-        named: The run's name, a prefix of it, or its folder; None for the latest run.
+        named: The run's name, name prefix or directory. Defaults to the latest run.
 
     Raises:
-        DrillError: `drill.no_run`, `drill.log_damaged` or `drill.log_lost`. A run also
-            counts
-            as damaged if its logs and final scan do not match the stored result.
+        DrillError: `drill.no_run`, `drill.log_damaged` or `drill.log_lost`. A run is
+            also considered damaged if its logs and final scan do not match its result.
         FormatError: `format.newer`.
     """
     from sturdis.drill import report, store

@@ -34,17 +34,17 @@ class Capability(Enum):
     KILL = "kill"
     """Send signals to the server's process."""
     RESTART = "restart"
-    """Start the server again, or have it restarted by its supervisor."""
+    """Restart the server, either directly or through its supervisor."""
     PRELOAD = "preload"
     """Run the server with the LD_PRELOAD shim, for power cuts and for fsync and clock faults."""
     SMALL_DISK = "small disk"
-    """Keep the data on a disk of a few MiB."""
+    """Store the data on a small disk (a few MiB)."""
     DATA_FILES = "data files"
-    """Change the files of the data folder while the server is down."""
+    """Modify the data files while the server is stopped."""
     OTHER_SERVER = "other server"
     """Start another version of the server on the same data."""
     SET_CONFIGURATION = "set configuration"
-    """CONFIG SET at run time."""
+    """Change settings at runtime with CONFIG SET."""
     MEMORY_LIMIT = "memory limit"
     """Run the server under a cgroup memory limit, and count OOM kills."""
     PROXY = "proxy"
@@ -52,7 +52,7 @@ class Capability(Enum):
     FIREWALL = "firewall"
     """Drop packets with nftables."""
     FILE_LIMIT = "file limit"
-    """Run the server with a limit of open files."""
+    """Run the server with an open file limit."""
     DELETE_POD = "delete pod"
     """Delete the server's pod."""
     NODE = "node"
@@ -97,7 +97,7 @@ class MetricExpectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     """Name of the metric to display as the total next to this one."""
 
     def __post_init__(self) -> None:
-        """Reject expectations that every value meets, or that no value can meet."""
+        """Reject expectations that are always or never satisfied."""
         bounds = (self.equals, self.at_least, self.at_most)
         limits = [limit for limit in bounds if limit is not None]
         if not limits:
@@ -110,7 +110,7 @@ class MetricExpectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
             raise ValueError(f"no value can be {self}")
 
     def __str__(self) -> str:
-        """Return the limits as text: `at least 1 and at most 3`."""
+        """Format the limits, e.g. `at least 1 and at most 3`."""
         limits = (("", self.equals), ("at least ", self.at_least), ("at most ", self.at_most))
         return " and ".join(f"{word}{limit:g}" for word, limit in limits if limit is not None)
 
@@ -162,7 +162,7 @@ DurationSeconds = Annotated[float, msgspec.Meta(le=3600, extra=SECONDS_METADATA)
 IntervalMs = Annotated[int, msgspec.Meta(ge=100, le=600_000, extra=MILLISECONDS_METADATA)]
 
 MAX_ROUNDS = 10_000
-"""Upper limit of `rounds`. More is probably a typo, as each round takes seconds."""
+"""Maximum number of rounds. A higher value is probably a typo, as each round takes seconds."""
 
 
 class LoadSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -182,35 +182,35 @@ class LoadSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     longest_delay: Milliseconds = 500
     """Maximum delay of a delayed job, in milliseconds."""
     lock_duration: IntervalMs = 1000
-    """BullMQ's `lockDuration` in milliseconds. Its default, 30,000, delays verdicts by 90 s."""
+    """`lockDuration` in milliseconds. BullMQ's default of 30,000 would delay the verdict by 90s."""
     stalled_interval: IntervalMs = 500
-    """BullMQ's `stalledInterval` in milliseconds, whose default is 30,000."""
+    """`stalledInterval` in milliseconds. BullMQ's default is 30,000."""
     most_stalls: NonNegativeCount = 100
-    """BullMQ's `maxStalledCount`, whose default is 1.
+    """The workers' `maxStalledCount`. BullMQ's default is 1.
 
-    Locks are 30 times shorter than usual and faults come each second, so one job may stall often.
-    """
+    Drills use locks that are 30 times shorter than usual and inject faults every second, so a job
+    can stall many times."""
 
 
 class SteadyState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The job counts to reach before the first fault. Otherwise the verdict is unknown."""
+    """Job counts required before the first fault. If not reached, the verdict is unknown."""
 
     acknowledged: NonNegativeCount = 10
     processed: NonNegativeCount = 5
     within: Seconds = 30.0
-    """Seconds allowed for reaching these job counts."""
+    """Timeout in seconds for reaching these job counts."""
     again: PositiveCount = 1
     """Number of new jobs that must be acknowledged after each fault is undone."""
 
 
 class AllowedLoss(Enum):
-    """Which acknowledged jobs may be lost, given evidence in the drill's log."""
+    """Which losses of acknowledged jobs are tolerated, if the drill's log explains them."""
 
     NONE = "none"
     WINDOW = "window"
-    """Jobs acknowledged shortly before a kill: within 2 s, or the longest fsync plus 1 s."""
+    """Jobs acknowledged shortly before a kill (within 2s, or the longest fsync plus 1s)."""
     DAMAGE = "damage"
-    """Also jobs whose only copy was in bytes that the fault destroyed."""
+    """Like `WINDOW`, plus jobs whose only copy was destroyed by the fault."""
     ALL = "all"
     """The fault destroys all data, and every lost job is reported."""
 
@@ -233,17 +233,17 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A sentence describing the expected behavior, which the drill tries to disprove."""
     fault: Fault
     undo: str
-    """A sentence that describes how the fault is undone. It is documentation only."""
+    """Description of how the fault is undone, for documentation only."""
     needs: tuple[Capability, ...]
     expect: PassCriteria = PassCriteria()
     load: LoadSpec | None = LoadSpec()
-    """None if the fault makes its own writes; the ledger then stays empty."""
+    """Load settings, or None if the fault generates its own writes and no jobs are tracked."""
     steady: SteadyState = SteadyState()
     rounds: int = 3
     under_load: tuple[DurationSeconds, DurationSeconds] = (0.3, 1.5)
     """Range of seconds to run under load before each fault, sampled using the seed."""
     observe: DurationSeconds = 0.0
-    """How long the fault is watched before it is undone, in seconds."""
+    """How long to leave the fault in place before undoing it, in seconds."""
     serves_again_within: Seconds = 60.0
     """Seconds to wait for the server to recover after a fault is undone."""
 
@@ -258,7 +258,7 @@ ALLOWED_VALUES: Mapping[KeyPath, tuple[str, ...]] = {
     ("expect", "lost"): tuple(loss.value for loss in AllowedLoss),
     ("load", "mix"): tuple(kind.value for kind in JobKind),
 }
-"""The allowed values of each enumerated key, by its path in the file."""
+"""Allowed values for each enum setting, keyed by its path in the file."""
 
 _ERROR_LOCATION_PATTERN = re.compile(r" - at `(?:key in )?\$(?P<path>.*)`$")
 _PATH_SEGMENT_PATTERN = re.compile(r"\.([A-Za-z_][\w-]*)|\[(\d+|\.\.\.)\]")
@@ -269,7 +269,7 @@ def parse_scenario(text: str, *, source: str) -> Scenario:
     """Parse a drill from `text`, which was read from the file `source`.
 
     Raises:
-        DrillError: `drill.invalid`, with the line of each problem that is found.
+        DrillError: `drill.invalid`, with a line number for each problem.
         FormatError: `format.newer`.
     """
     parsed, problems = document.read(text, "drill", source=source)

@@ -11,7 +11,7 @@ from sturdis.model.spec import document, yaml_lines
 from sturdis.text.invocation import sturdis
 
 SCENARIOS_DIR = Path(__file__).with_name("scenarios")
-"""The shipped drills: one YAML file each, named after the drill."""
+"""Directory of built-in drills, with one YAML file named after each drill."""
 
 
 @cache
@@ -53,9 +53,9 @@ def read_yaml(path: Path, kind: str, *, do: str) -> str:
     """Return a file's text, reading only enough of an oversized file to reject it.
 
     Args:
-        path: The file.
-        kind: The file's kind in error messages, such as `drill`.
-        do: The advice in the error if it cannot be read.
+        path: The file to read.
+        kind: The file type to show in error messages, such as `drill`.
+        do: The hint to show if the file cannot be read.
 
     Raises:
         DrillError: `drill.unreadable`.

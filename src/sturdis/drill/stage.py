@@ -1,4 +1,4 @@
-"""The interfaces between a drill's rounds and its target: fault, load, stage and target."""
+"""Interfaces for drill faults, load generators, environments and targets."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -35,9 +35,9 @@ class DrillRun:
     """Random seed for the timing and behavior of faults, and for the jobs that are added."""
     rounds: int
     folder: Path
-    """The run's own folder, for its logs, undo journal and data."""
+    """Directory for this run's logs, undo journal and data."""
     name: str
-    """A unique id, which is part of the run's key prefix."""
+    """Unique run ID, used in the key prefix."""
     modules: Path | None = None
     """Directory with BullMQ in its node_modules, or None to generate load only from Python."""
 
@@ -49,7 +49,7 @@ class DrillRun:
     def build_load_plans(
         self, address: Address, writers: Sequence[str], sentinels: Sentinels | None = None
     ) -> Iterator[LoadPlan]:
-        """Yield the plan of each load process in `writers`. They share the rate and the queues."""
+        """Yield a load plan for each writer. All writers share the total rate and the queues."""
         load = self.scenario.load
         if load is None:
             return
@@ -75,30 +75,31 @@ class FaultInjector(Protocol):
     """
 
     def prepare(self) -> None:
-        """Set the fault up before the load starts, such as by finding a second server.
+        """Set up the fault before the load starts, e.g. by locating a second server binary.
 
         Raises:
-            DrillError: It cannot be done here.
+            DrillError: The fault is not supported in this environment.
         """
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Inject the fault in round `number`, counted from 1; return events for the log.
+        """Inject the fault for round `number` (starting at 1) and return the events to log.
 
         Raises:
-            DrillError: It could not be injected.
+            DrillError: The fault could not be injected.
         """
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
         """Undo `inject` and wait until the server is available again.
 
-        Called once after each `inject`, even after a Ctrl-C, and harmless if nothing is broken.
+        Called once after each `inject`, even after Ctrl-C. Must be safe to call if there is nothing
+        to undo.
 
         Raises:
-            DrillError: `drill.not_served`: the target did not serve within `seconds`.
+            DrillError: `drill.not_served` if the target does not recover within `seconds`.
         """
 
     def figures(self) -> Measurements:
-        """Return the fault's own counters over all rounds."""
+        """Return fault-specific counters across all rounds."""
 
 
 class LoadGenerator(Protocol):
@@ -108,7 +109,7 @@ class LoadGenerator(Protocol):
         """Stop the producers."""
 
     def wait_until_added(self, seconds: float) -> None:
-        """Wait until every add has a reply, or is logged as in doubt."""
+        """Wait until every job submission has a reply or is logged with an unknown outcome."""
 
     def end(self) -> None:
         """Close the workers."""
@@ -121,13 +122,13 @@ class DrillEnvironment:
     run: DrillRun
     fault: FaultInjector
     find_server: Callable[[], Address]
-    """Returns the server's current address, which a failover changes."""
+    """Callback that returns the server's current address, which can change after a failover."""
     log: LedgerLog
     """The log for events recorded by the drill process itself."""
     start_loads: Callable[[], Sequence[LoadGenerator]]
     """Starts the load generators, if any, after the fault has been prepared."""
     clock: SystemClock = CLOCK
-    """The clock that gives the drill's events their timestamps."""
+    """The clock used to timestamp drill events."""
     rest: float = 0.0
     """Minimum pause before a fault, as a multiple of the last undo's duration."""
     still_allowed: Callable[[], None] = lambda: None
@@ -150,7 +151,7 @@ class DrillTarget(Protocol):
         The undo journal is in the run's folder (`drill/journal`).
 
         Raises:
-            DrillError: `drill.not_marked`, or something that the run needs cannot be made.
+            DrillError: `drill.not_marked`, or a required resource cannot be created.
         """
 
 

@@ -30,7 +30,7 @@ MAX_STORED_RUNS = 50
 """Number of runs to keep. Older runs are deleted when a new run starts."""
 
 RIG_DIRNAME = "rig"
-"""Subfolder of a run that holds its server's data and log."""
+"""Subdirectory for a run's server data and log."""
 
 RESULT_FILENAME = "run.json"
 SCAN_FILENAME = "survey.json"
@@ -44,10 +44,11 @@ def get_runs_dir() -> Path:
 
 @contextlib.contextmanager
 def hold_drill_lock() -> Iterator[None]:
-    """Hold the lock that allows only one drill at a time for this user.
+    """Hold a per-user lock that prevents concurrent drills.
 
     Raises:
-        DrillError: `drill.running`: one is running. `drill.log_lost`: the folder is not writable.
+        DrillError: `drill.running` if another drill is running, or `drill.log_lost`
+            if the directory is not writable.
     """
     try:
         get_runs_dir().mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -71,11 +72,11 @@ def hold_drill_lock() -> Iterator[None]:
 
 
 def require_no_abandoned_runs() -> None:
-    """Check that no earlier drill was killed and left something to undo.
+    """Raise an error if an earlier drill was killed with pending undo steps.
 
     Raises:
         DrillError: `drill.left_behind`.
-        FormatError: `format.newer`: an undo journal cannot be read by this release.
+        FormatError: `format.newer` if an undo journal is from a newer Sturdis version.
     """
     if runs := journal.find_abandoned_runs(get_runs_dir()):
         for folder in runs:
@@ -91,7 +92,7 @@ def require_no_abandoned_runs() -> None:
 def create_run_dir(drill: str, seed: int) -> Path:
     """Create a directory for a new run, and delete the oldest runs beyond `MAX_STORED_RUNS`.
 
-    Runs that have something to undo, or that a newer Sturdis wrote, are never removed.
+    Runs with pending undo steps, or from a newer Sturdis version, are never removed.
 
     Raises:
         DrillError: `drill.log_lost`.
@@ -110,7 +111,7 @@ def create_run_dir(drill: str, seed: int) -> Path:
 
 
 def _is_readable(folder: Path) -> bool:
-    """Return whether all files of a run can be opened, and none has a newer format."""
+    """Return whether all of a run's files are readable and in a supported format."""
     try:
         for path in (folder / RESULT_FILENAME, folder / SCAN_FILENAME):
             if path.exists():
@@ -138,7 +139,7 @@ def suggest_readable_run() -> str:
 
 
 def _list_run_dirs() -> list[Path]:
-    """Return the folders of all runs, the oldest first."""
+    """Return all run directories, oldest first."""
     return sorted(path for path in get_runs_dir().glob("*Z-*") if path.is_dir())
 
 
@@ -173,7 +174,7 @@ def remove_server_data(folder: Path) -> None:
 
 
 def find_run_dir(named: str | None) -> Path:
-    """Return the folder of a run, given its name, a prefix of its name, or its path.
+    """Find a run directory by name, name prefix or path.
 
     Args:
         named: The name, prefix or path, or None for the latest run.
@@ -220,7 +221,6 @@ def read_result(folder: Path) -> tuple[StoredRun, JobScan | None]:
 
 
 def damaged_run_error(folder: Path, why: str) -> DrillError:
-    """Return the error for a stored run that is damaged."""
     return DrillError(
         "drill.log_damaged",
         f"the run stored in {folder} is damaged",

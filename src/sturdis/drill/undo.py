@@ -1,6 +1,7 @@
 """Undo steps for drills, and their encoding in the undo journal.
 
-A step is harmless if there is nothing to undo: a process that merely reuses a pid is left alone.
+Steps are safe to run when there is nothing to undo. For example, an unrelated process that reuses a
+PID is not affected.
 """
 
 import msgspec
@@ -12,7 +13,7 @@ class _Step(msgspec.Struct, frozen=True, tag_field="step", forbid_unknown_fields
     """Base class for undo steps."""
 
     def __str__(self) -> str:
-        """Return the step as text: `end process 4711`."""
+        """Format the step, e.g. `end process 4711`."""
         fields = msgspec.structs.asdict(self)
         values = (value for name, value in fields.items() if name != "started")
         return " ".join(map(str, (self.__struct_config__.tag, *values)))
@@ -40,7 +41,7 @@ class Unmount(_Step, frozen=True, tag="unmount"):
 
 
 class RemoveFolder(_Step, frozen=True, tag="remove folder"):
-    """Remove a folder that the drill made, with its content."""
+    """Recursively remove a directory created by the drill."""
 
     path: str
 
@@ -74,7 +75,7 @@ class RunHookCommand(_Step, frozen=True, tag="run command"):
 
 
 class DeleteObject(_Step, frozen=True, tag="delete object"):
-    """Delete an object that the drill made in a cluster."""
+    """Delete a Kubernetes object created by the drill."""
 
     context: str
     kind: str
@@ -84,20 +85,20 @@ class DeleteObject(_Step, frozen=True, tag="delete object"):
 
 
 class RemoveTaint(_Step, frozen=True, tag="take off taint"):
-    """Remove the out-of-service taint that the drill put on a node, once the node is back."""
+    """Remove the drill's out-of-service taint from a node once it is back online."""
 
     context: str
     node: str
 
 
 class SetPodConfiguration(_Step, frozen=True, tag="set pod configuration"):
-    """Restore a setting of a server in a cluster with CONFIG SET."""
+    """Restore a setting on a Kubernetes server with CONFIG SET."""
 
     context: str
     namespace: str
     pod: str
     secret: str
-    """The Secret with the password of the user `sturdis`; empty if the server has no password."""
+    """The Secret containing the `sturdis` user's password, or an empty string for no password."""
     name: str
     value: str
 
@@ -138,12 +139,12 @@ _DECODER: msgspec.json.Decoder[UndoJournalEntry] = msgspec.json.Decoder(UndoJour
 
 
 def encode(entry: UndoJournalEntry) -> bytes:
-    """Return the entry as one line of the journal, newline included."""
+    """Encode an entry as a newline-terminated journal line."""
     return msgspec.json.encode(entry) + b"\n"
 
 
 def get_format_version(journal: bytes) -> int:
-    """Return the highest format version of any line; check it before the lines are decoded."""
+    """Return the highest format version in a journal. Check this before decoding it."""
     return max(map(formats.version_of, journal.split(b"\n")))
 
 

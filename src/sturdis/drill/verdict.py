@@ -36,7 +36,7 @@ MIN_LOSS_WINDOW_MS = 2000
 """How long a server buffers writes while an fsync is in progress."""
 
 FSYNC_INTERVAL_MS = 1000
-"""Milliseconds between fsyncs with `everysec`, which add to the age of an unsynced write."""
+"""The `everysec` fsync interval in milliseconds, which adds to the age of unsynced writes."""
 
 STALLED_CHECKS = 2
 """Stalled checks needed to requeue an unlocked job: one to mark it and one to move it."""
@@ -45,11 +45,11 @@ LONGEST_FSYNC_METRIC = "longest_fsync"
 """Name of the metric for the longest measured fsync, in seconds."""
 
 ID_REUSE_REASON = "because a worker mistook it for an older job with the same ID"
-"""After a rollback BullMQ reuses job ids, and workers identify jobs only by id."""
+"""Reason shown when BullMQ reuses an ID after a rollback. Workers identify jobs only by ID."""
 
 
 def compute_loss_window(longest_fsync: int) -> int:
-    """Return the age of the oldest write that may be lost, in milliseconds."""
+    """Return the maximum age of a write that is allowed to be lost, in milliseconds."""
     return max(MIN_LOSS_WINDOW_MS, longest_fsync + FSYNC_INTERVAL_MS)
 
 
@@ -58,9 +58,9 @@ class DrillTiming:
     """The workers' timing settings and the longest fsync, in milliseconds."""
 
     lock_duration: int = 30_000
-    """BullMQ's `lockDuration`, with its default."""
+    """BullMQ's `lockDuration`. The default matches BullMQ's."""
     stalled_interval: int = 30_000
-    """BullMQ's `stalledInterval`, with its default."""
+    """BullMQ's `stalledInterval`. The default matches BullMQ's."""
     longest_fsync: int | None = None
     """Duration of the longest fsync during the drill, or None if not measured."""
 
@@ -78,7 +78,7 @@ class DrillTiming:
 
     @property
     def loss_window_ms(self) -> int:
-        """Maximum age in milliseconds of a write that a kill during an fsync may lose."""
+        """Maximum age in milliseconds of a write that can be lost to a kill during fsync."""
         return compute_loss_window(self.longest_fsync or 0)
 
     @property
@@ -102,12 +102,12 @@ class RunResult:
     """The final scan of the jobs, or None if there was no load or the run was aborted."""
     figures: Measurements = field(default_factory=dict)
     ended_by: Findings = ()
-    """The findings that aborted the run; empty if it completed."""
+    """The findings that aborted the run, if any."""
 
 
 @dataclass(frozen=True)
 class DrillOutcome:
-    """The result of a run."""
+    """The result of a drill run."""
 
     found: Findings
     figures: Measurements = field(default_factory=dict)
@@ -117,7 +117,7 @@ class DrillOutcome:
 
     @property
     def verdict(self) -> Verdict:
-        """Pass, fail or unknown."""
+        """The overall verdict: pass, fail or unknown."""
         return self.found[0][0]
 
     @property
@@ -127,7 +127,7 @@ class DrillOutcome:
 
 
 def build_skipped_outcome(reasons: Iterable[str]) -> DrillOutcome:
-    """Return the outcome of a drill that was not run, for these reasons."""
+    """Return the outcome for a drill that was skipped for the given reasons."""
     return DrillOutcome(tuple((Verdict.UNKNOWN, reason) for reason in reasons))
 
 
@@ -155,7 +155,7 @@ def sort_by_severity(found: Iterable[tuple[Verdict, str]]) -> Findings:
 def _check_allowed_loss(
     account: JobLedger, expected: PassCriteria, findings: Findings
 ) -> Iterator[tuple[Verdict, str]]:
-    """Yield a failure for lost jobs that the fault explains but the drill's file does not allow."""
+    """Yield a failure for losses explained by the fault but not allowed by the drill file."""
     if any(verdict is Verdict.FAIL for verdict, _reason in findings):
         return  # A failure has already been reported.
     count = sum(
@@ -245,7 +245,7 @@ def _check_lost_jobs(account: JobLedger, timing: DrillTiming) -> Findings:
 
 
 def evaluate_loss(loss: LostJob, timing: DrillTiming) -> tuple[Verdict, str]:
-    """Return the verdict on a lost job (PASS if the fault explains it) and the cause."""
+    """Return (verdict, cause) for a lost job. The verdict is PASS if the fault explains it."""
     if loss.destroyed:
         what = "all data was" if loss.destroyed.everything else "part of the file was"
         return Verdict.PASS, f"when {what} destroyed in round {loss.destroyed.round}"

@@ -1,4 +1,4 @@
-"""Backup functions that earlier releases offered, and that Sturdis no longer calls."""
+"""Unused backup functions, kept for backward compatibility."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
@@ -40,9 +40,10 @@ def find_events(
     bases: Collection[bytes] = (),
     start: int = 0,
 ) -> Iterator[DeletionEvent]:
-    """Yield a chain's events of these kinds: flushes, and those of `bases` or all queues.
+    """Yield a chain's deletion events of the given kinds.
 
-    Writes before the offset `start` are ignored. The jobs of deleted states are not counted.
+    This includes flushes and events for the queues in `bases` (or all queues). Writes before offset
+    `start` are ignored. Jobs in deleted state keys are not counted.
     """
     traces = deletion_index.scan(
         found, DeletionDetector(bases), flushes_only={*kinds} <= {*FLUSH_KINDS}
@@ -52,10 +53,10 @@ def find_events(
 
 
 def read_object(store: Store, chain: Chain, stored: SegmentObject) -> tuple[StreamSegment, ...]:
-    """Return the segments of an object.
+    """Read the segments stored in a backup object.
 
     Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.damaged` or `archive.store`.
     """
     name = chain.segment_name(stored)
     return tuple(parse_object(name, stored, store.read(name)))
@@ -67,7 +68,7 @@ def read_objects(
     """Yield the segments of each object. `read_segments` needs less memory.
 
     Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.damaged` or `archive.store`.
     """
     for stored, content in download_objects(store, chain, objects):
         yield tuple(parse_object(chain.segment_name(stored), stored, content))

@@ -20,7 +20,7 @@ from sturdis.model.spec.load import load_spec
 from sturdis.model.target import ClusterRequest
 
 TEXT = 78
-"""The former width of a description in `drill list -v`."""
+"""Description column width used by `drill list -v` in older versions."""
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class Outcome(verdict.DrillOutcome):
 
 @dataclass(frozen=True)
 class DrillRequest:
-    """Drills to run or list; the fields are the parameters of `run.run_drills`."""
+    """A request to run or list drills. See `run.run_drills` for the fields."""
 
     choices: DrillOptions = field(default_factory=DrillOptions)
     drills: tuple[str, ...] = ()
@@ -63,7 +63,7 @@ class DrillRequest:
 
 
 class Hear(Protocol):
-    """Receives the progress of a run."""
+    """Callbacks for drill progress."""
 
     def begins(self, drill: str, seed: int, rounds: int) -> None:
         """Handle the start of a drill."""
@@ -85,7 +85,7 @@ def drill(
     configuration: str | None = None,
     folder: Path | None = None,
 ) -> Outcome:
-    """Run one drill, as `run.run_drill` does."""
+    """Run a drill. See `run.run_drill`."""
     scenario = scenario_files.load_scenario(named)
     load = scenario.load and replace(scenario.load, **changes.load)
     scenario = replace(scenario, load=load, **changes.scenario)
@@ -109,7 +109,7 @@ def drill(
 
 
 def list_drills(request: DrillRequest) -> tuple[run.DrillAvailability, ...]:
-    """Return the requested drills, or all, and whether each can run on the target."""
+    """List the requested drills (all by default) and whether each can run on the target."""
     scenarios = [scenario_files.load_scenario(name) for name in request.drills]
     if not scenarios:
         return run.list_drills(_build_options(request))
@@ -121,7 +121,7 @@ def list_drills(request: DrillRequest) -> tuple[run.DrillAvailability, ...]:
 
 
 def run_drills(request: DrillRequest, hear: Hear) -> tuple[StoredRun, ...]:
-    """Run drills and store their results, as `run.run_drills` does."""
+    """Run drills and save their results. See `run.run_drills`."""
 
     def notify(notice: run.DrillProgressEvent) -> None:
         match notice:
@@ -143,7 +143,7 @@ def run_drills(request: DrillRequest, hear: Hear) -> tuple[StoredRun, ...]:
 
 
 def undo_drills(tell: Callable[[UndoStep], None] = lambda _step: None) -> None:
-    """Undo what killed drills left behind, as `run.undo_drills` does."""
+    """Clean up after killed drills. See `run.undo_drills`."""
     run.undo_drills(tell)
 
 

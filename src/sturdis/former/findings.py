@@ -16,7 +16,7 @@ COLOURS = {
     "serious": "yellow",
     "critical": "red",
 }
-"""The colour of each verdict and severity."""
+"""Display color for each verdict and severity."""
 
 INDENT = "  "
 
@@ -26,7 +26,7 @@ class Entry:
     """A finding to display. Empty fields are omitted."""
 
     label: str
-    """Its verdict or severity."""
+    """The entry's verdict or severity."""
     id: str
     text: str
     seen: str
@@ -53,7 +53,7 @@ def report(
 
 
 def remarks(notes: Iterable[str]) -> str:
-    """Return notes as `report` prints them."""
+    """Format notes in the same style as `report`."""
     width = get_text_width(sys.stdout)
     parts = (part for note in notes for part in note.replace("\n", f"\n{INDENT}").split("\n"))
     return "\n".join(line for part in parts for line in wrap_line(part, width, INDENT))
@@ -114,6 +114,6 @@ def commands_last(advice: str) -> str:
 
 
 def split_hint(advice: str) -> tuple[str, str]:
-    """Split advice into its steps and a final `--expect` hint, which is empty if there is none."""
+    """Split advice into its steps and an optional trailing `--expect` hint."""
     rest, _newline, last = advice.rpartition("\n")
     return (rest, last) if " --expect " in last else (advice, "")

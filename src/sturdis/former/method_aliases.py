@@ -1,4 +1,4 @@
-"""Keeps renamed methods and properties working under their former names."""
+"""Backward-compatible aliases for renamed methods and properties."""
 
 import warnings
 from types import ModuleType

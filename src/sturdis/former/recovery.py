@@ -219,7 +219,7 @@ class Missing(Struct, frozen=True):
     release: int
 
     def save(self, export: UndoFile) -> int:
-        """Write the jobs to `export` and return their number; 0 if they may already have run."""
+        """Write the jobs to `export` and return the count, or 0 if they may have already run."""
         if self.ran == "unknown":
             return 0
         if self.state == "active":
@@ -276,7 +276,7 @@ def _build_job(name: str, line: JobLine) -> RawJob:
 def matching(
     record: ExportRecord, link: RedisConnection, names: Sequence[Queue]
 ) -> list[ExportQueueState]:
-    """Return the exported queues with these names, or all if there are no names.
+    """Return the exported queues matching `names`, or all queues if `names` is empty.
 
     If the target's address selects a database, queues of that database are preferred.
     """

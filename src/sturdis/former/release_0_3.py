@@ -15,7 +15,7 @@ def incident_key(target: str, deployment: str, incident: str) -> str:
 
 
 def ask_newest(queue: Queue, number: int) -> Command:
-    """Return the command that reads a queue's latest events, the newest first.
+    """Return the command that reads a queue's latest events, newest first.
 
     Unlike `events.read_latest_events`, it does not limit the reply to the server's free memory.
     """
@@ -25,11 +25,11 @@ def ask_newest(queue: Queue, number: int) -> Command:
 def read_new(
     link: RedisConnection, queue: Queue, ids: Sequence[bytes], parents: Container[bytes]
 ) -> dict[bytes, reader.DecodedJob]:
-    """Return new jobs by id, without their states. Only `parents` can have children yet.
+    """Return new jobs by ID, without states. Only jobs in `parents` can have children.
 
     Raises:
-        RefusedError: The user may not read them.
-        NoRoomError: The server has too little free memory to send one of them.
+        RefusedError: The user lacks permission to read the jobs.
+        ReplyTooLargeError: The server does not have enough free memory to send a job.
     """
     bases = {queue.key(job): queue.key(b"") for job in ids}
     childless = {queue.key(job) for job in ids if job not in parents}

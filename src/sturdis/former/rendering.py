@@ -1,4 +1,4 @@
-"""Rendering functions that earlier releases offered, and that Sturdis no longer calls."""
+"""Unused rendering functions, kept for backward compatibility."""
 
 import re
 from pathlib import Path
@@ -15,8 +15,8 @@ def rendered_objects(
     """Return the manifests for `environment`, or for the base deployment if it is None.
 
     Raises:
-        SpecError: The spec cannot be read, or has problems.
-        UsageError: `usage`: there is no such environment.
+        SpecError: The config is unreadable or invalid.
+        UsageError: `usage` if the environment does not exist.
     """
     spec = load_spec_file(spec_file).get_deployment(environment).spec
     return tuple(objects.deployment(spec).values())

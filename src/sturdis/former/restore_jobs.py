@@ -40,7 +40,7 @@ def apply(
     new_ids: bool = False,
     release: int = 0,
 ) -> JobRestoreResult:
-    """Restore the jobs in the export file `path`, as `planned` describes."""
+    """Restore the jobs in an export file according to `planned`."""
     return restore.restore(
         link, path, planned.saved, done, again=planned.again, new_ids=new_ids, release=release
     )
@@ -52,7 +52,7 @@ def clear_remnants(
     planned: JobRestorePlan,
     unlinked: Collection[JobKey],  # noqa: ARG001
 ) -> int:
-    """Return how many parents no longer wait for their children; `apply` clears the remnants."""
+    """Count parents that stopped waiting for children. The cleanup happens in `apply`."""
     return len(planned.parents_gone_on)
 
 

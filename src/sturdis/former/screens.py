@@ -27,7 +27,7 @@ def job_progress(output: Output, template: str) -> Iterator[Callable[[int], None
 
 
 def queue_names(ctx: object, _parameter: object, typed: str) -> list[str]:  # noqa: ARG001  as released
-    """Return no candidates: completion does not connect to a server."""
+    """Return an empty list, since shell completion does not connect to a server."""
     return []
 
 

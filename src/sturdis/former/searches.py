@@ -39,20 +39,21 @@ def find_queues(
     look_seconds: float = math.inf,
     late_ms: int = 0,
 ) -> FoundQueues:
-    """Find the queues of the selected database.
+    """Find the queues in the selected database.
 
     Large queues are found in the initial sample through their job keys.
 
     Args:
         link: The connection.
-        db: The number of the database, for the names of the queues.
-        sample: How many keys to sample.
-        seconds: Longest search for the other queues.
-        look_seconds: About how long to look at what was found.
-        late_ms: As for `snapshot_queues`.
+        db: The database number, used in queue names.
+        sample: Number of keys to sample.
+        seconds: Time limit for finding the remaining queues.
+        look_seconds: Approximate time limit for inspecting the queues.
+        late_ms: See `snapshot_queues`.
 
     Raises:
-        RefusedError: The user may not run a command; so do the other functions here.
+        RefusedError: The user lacks permission to run a command. The other functions
+            in this module also raise this.
     """
     names = find_names(link, db, sample=sample, seconds=seconds)
     sorted_names = names.names
@@ -77,7 +78,7 @@ def find_queues(
 def find_names(
     link: Connection, db: int | None = None, *, sample: int, seconds: float
 ) -> QueueCandidates:
-    """Find the names of possible queues in the selected database; arguments as `find_queues`."""
+    """Find candidate queue names in the selected database. See `find_queues` for arguments."""
     total, scan_reply = execute_pipeline(link, [("DBSIZE",), ("SCAN", 0, "COUNT", sample)])
     keys = as_byte_strings(scan_reply[1] if isinstance(scan_reply, tuple) else ())[: 2 * sample]
     candidates = {queue for key in keys for queue in queues.iter_candidate_queues(key, db)}
@@ -95,7 +96,7 @@ def find_names(
 
 
 def find_all(link: RedisConnection, seconds: float) -> QueueNameScan:
-    """Search all databases and masters for the names of queues, for at most `seconds`."""
+    """Search all databases and masters for queue names, for at most `seconds`."""
     with Masters(link) as masters:
         return queue_reader.find_queue_names(masters, seconds)
 

@@ -1,4 +1,4 @@
-"""Sentinel functions that earlier releases offered, and that Sturdis no longer calls."""
+"""Unused Sentinel functions, kept for backward compatibility."""
 
 import os
 import shutil
@@ -32,8 +32,8 @@ def choose(found: Sequence[Evidence], known: int | None) -> int:
     because a replica may rewrite old data.
 
     Args:
-        found: What each server has.
-        known: The last master, by the sentinels' records; None: they have none.
+        found: The state of each server's data.
+        known: The last master recorded by Sentinel, or None if unknown.
     """
     non_empty = [index for index, evidence in enumerate(found) if not evidence.is_empty]
     if known in non_empty or not non_empty:
@@ -63,7 +63,7 @@ def evidence(folder: Path) -> Evidence:
 
 
 def last_role(folder: Path) -> Literal["master", "replica"] | None:
-    """Return a server's role at its last run; None if its redis.conf cannot be read."""
+    """Return a server's last role, or None if its redis.conf is unreadable."""
     try:
         conf = (folder / data_folder.CONF_FILENAME).read_text(errors="replace")
     except OSError:

@@ -28,7 +28,7 @@ def target_request(
     tls: Tls = DEFAULT_TLS,
     naming: str = "sturdis verify",
 ) -> TargetRequest:
-    """Build a `TargetRequest` from the fields that earlier releases had."""
+    """Build a `TargetRequest` from its legacy fields."""
     commands = Commands(password_file=password_file, tls=tls)
     subcommand = tuple(shlex.split(naming)[1:])
     return TargetRequest(address, password, tls=tls, commands=commands, verb=subcommand)
@@ -42,13 +42,13 @@ def cluster_request(  # noqa: PLR0917  as released
     password: str | None = None,
     password_file: str | None = None,
 ) -> ClusterRequest:
-    """Build a `ClusterRequest` from the fields that earlier releases had."""
+    """Build a `ClusterRequest` from its legacy fields."""
     commands = Commands(password_file=password_file, spec_file=spec_file, environment=environment)
     return ClusterRequest(context, namespace, password, commands)
 
 
 def up(request: "UpRequest", tell: Callable[[Any], None]) -> int:
-    """Run a deployment on this machine, as `deploy/up/run.up` does."""
+    """Run a local deployment. See `deploy/up/run.up`."""
     from sturdis.deploy.up import run
 
     return run.up(request, tell)
@@ -64,7 +64,7 @@ def apply(
     done: "Callable[[ApplyStep], None]" = lambda _step: None,
     waiting: "Callable[[RolloutProgress], None]" = lambda _progress: None,
 ) -> "ApplyResult":
-    """Deploy a spec to a cluster, as `deploy/apply/run.apply` does."""
+    """Deploy a config to a cluster. See `deploy/apply/run.apply`."""
     from sturdis.deploy.apply import run
 
     cluster = ClusterRequest(context)
@@ -83,7 +83,7 @@ def grow(
     done: "Callable[[ApplyStep], None]" = lambda _step: None,
     waiting: "Callable[[RolloutProgress], None]" = lambda _progress: None,
 ) -> "GrowResult":
-    """Grow the volume of a deployment, as `deploy/grow/run.grow` does."""
+    """Expand a deployment's volume. See `deploy/grow/run.grow`."""
     from sturdis.deploy.grow import run
 
     return run.grow(
@@ -98,13 +98,13 @@ def grow(
 
 @dataclass(frozen=True)
 class Sized:
-    """The volume claim of a deployment."""
+    """A deployment's PersistentVolumeClaim."""
 
     name: str
     namespace: str
     claim: str
     files: tuple[str, ...]
-    """The files of the rendered tree that contain its size."""
+    """The rendered files that specify the volume size."""
 
 
 def sized(spec_file: Path | None = None, environment: str | None = None) -> Sized:

@@ -1,4 +1,4 @@
-"""Addresses of Redis: redis://, rediss:// with TLS, and unix:// with a socket's path."""
+"""Redis address handling for redis://, rediss:// (TLS) and unix:// URLs."""
 
 import ipaddress
 import re
@@ -46,16 +46,16 @@ SCHEMES = ("redis", "valkey", *_TLS_SCHEMES, *_SOCKET_SCHEMES)
 
 @dataclass(frozen=True)
 class Tls:
-    """The PEM files of a TLS connection, and how the server's certificate is verified.
+    """PEM files and certificate verification options for a TLS connection.
 
     See docs/decisions/clients.md#tls-and-passwords.
 
     Args:
-        ca: Authorities to trust, besides those of this machine.
-        cert: The client's certificate.
-        key: Its key; None: in the same file.
-        server_name: The name that the server's certificate must have; None: the host's.
-        insecure: Accept any certificate.
+        ca: CA certificates to trust in addition to the system CAs.
+        cert: The client certificate.
+        key: The client private key, or None if it is included in `cert`.
+        server_name: The expected name in the server certificate. Defaults to the host.
+        insecure: Skip certificate verification.
     """
 
     ca: str | None = None
@@ -77,25 +77,25 @@ class Address:
     db: int = 0
     username: str | None = field(default=None, repr=False)
     password: str | None = field(default=None, repr=False)
-    """Bytes that are not UTF-8 are kept as surrogate escapes."""
+    """The password. Non-UTF-8 bytes are preserved as surrogate escapes."""
     password_offered: bool = False
-    """Whether the password comes from the environment, and is dropped if the server has none."""
+    """Whether the password came from the environment and should be ignored if the server does not
+    require one."""
     path: str = ""
-    """A Unix socket, instead of host and port."""
+    """Unix socket path, used instead of host and port."""
     tls: Tls | None = None
-    """TLS settings; None for a plain connection."""
+    """TLS settings, or None for an unencrypted connection."""
     is_of_db: bool = field(default=False, compare=False)
     """Whether a database was specified, even 0. If so, commands cover only that database."""
     lone_user: bool = field(default=False, compare=False)
     """Whether the URL had a single credential before the @, with no separate password.
 
-    ioredis reads such a word as the user, redis-cli as the password. While this is set, the word
-    is a secret, and the text of the address omits it.
-    """
+    ioredis treats this value as the username, while redis-cli treats it as the password. If this
+    flag is set, the value is considered secret and is omitted when the address is printed."""
     family: int | None = field(default=None, compare=False)
     """ioredis' `family` option: 4 or 6 for the IP version, 0 for both. Sturdis tries both."""
     provider: str = field(default="", compare=False, repr=False)
-    """The key of the managed provider, if the user or INFO named one; see
+    """The managed provider key, if specified by the user or detected from INFO. See
     `providers.detect_provider`."""
 
     def points_to(self, host: str, port: int) -> bool:
@@ -122,11 +122,11 @@ class Address:
         return replace(anonymous, db=0, is_of_db=False, password_offered=False)
 
     def with_userinfo_as_username(self) -> "Address":
-        """Treat the word in `WORD@host` as the user name, which may then be printed."""
+        """Treat `VALUE` in `VALUE@host` as the username, making it safe to print."""
         return replace(self, lone_user=False)
 
     def with_userinfo_as_password(self) -> "Address":
-        """Treat the word in `WORD@host`, if there is one, as the default user's password."""
+        """Treat `VALUE` in `VALUE@host`, if present, as the default user's password."""
         if not self.lone_user:
             return self
         return replace(
@@ -151,7 +151,7 @@ class Sentinels:
 
     master_name: str
     addresses: tuple[Address, ...]
-    """The sentinels' addresses, without a password: they use the servers' password."""
+    """Sentinel addresses. These omit the password, which is shared with the servers."""
 
     def __str__(self) -> str:
         return ",".join(f"{sentinel.host}:{sentinel.port}" for sentinel in self.addresses)
@@ -168,7 +168,7 @@ _QUOTES = {'"': '"', "'": "'", "`": "`", "\u201c": "\u201d", "\u2018": "\u2019"}
 _QUERY_START_PATTERN = re.compile(
     r"\?(?=[^@]*$|(?:[^@?]*&)?(?:\w*[pP]assword|username|\w+Name|path)=)"
 )
-"""The start of the options. Another ? before an @ is part of a password."""
+"""Matches the start of the query string. Any other ? before an @ is part of the password."""
 _HOST_PORT_PATTERN = re.compile(r"(?:\[(?P<ipv6>[^\]]*)\]|(?P<name>[^:]*))(?::(?P<port>[^:]*))?")
 _FILENAME_PATTERN = re.compile(r"[^@:]*\.(?:ya?ml|json|conf|env|rdb|aof)|\.\.?(?:/.*)?|~.*")
 
@@ -190,7 +190,7 @@ def parse(text: str, *, origin: str = "") -> Address:
 
 
 def has_scheme(word: str) -> bool:
-    """Return whether a word begins with a Redis scheme, and so is meant as an address."""
+    """Return whether a string starts with a Redis URL scheme."""
     scheme = _SCHEME_PATTERN.match(_clean(word).lstrip("".join(_QUOTES)))
     return scheme is not None and scheme[0].lower() != "tcp://"
 
@@ -210,9 +210,10 @@ def widen_url_to_databases(printed: str, databases: Collection[int] = ()) -> str
 
 
 def resembles_address(word: str) -> bool:
-    """Return whether a word without a Redis scheme was most likely meant as an address.
+    """Return whether a string without a Redis scheme looks like an address.
 
-    It has a mistyped scheme, or ends in a port after a login, an IP address or a dotted host.
+    Matches a mistyped scheme, or a port combined with credentials, an IP address or a dotted
+    hostname.
     """
     location = r"(?:.*@[\w.-]+|localhost|[\w-]+(?:\.[\w-]+)+|\[[0-9a-f:]+\]):[0-9]{2,5}(?:/[0-9]+)?"
     mistyped = rf"(?:{_ANY_SCHEME})(?:[:;]+[/\\]|//).*"
@@ -222,8 +223,8 @@ def resembles_address(word: str) -> bool:
 def from_host_and_port(host: str | None, port: str | None) -> str:
     """Build a URL from REDIS_HOST and REDIS_PORT, either of which may be unset.
 
-    Kubernetes sets REDIS_PORT to tcp://IP:PORT in every pod of a namespace that has a Service
-    named redis. Its IP counts only without REDIS_HOST. A REDIS_HOST with a port keeps that.
+    Kubernetes sets REDIS_PORT to tcp://IP:PORT in every pod if the namespace has a Service named
+    redis. That IP is only used if REDIS_HOST is unset. A port in REDIS_HOST takes precedence.
 
     Raises:
         UsageError: `usage.address`.
@@ -293,7 +294,7 @@ def _parse(text: str) -> Address:
 
 
 def _add_scheme(text: str) -> str:
-    """Return the URL that a text without a scheme stands for."""
+    """Convert an address without a scheme to a URL."""
     if text[0] in _QUOTES:
         raise _InvalidAddressError("the address starts with a quote that is not closed")
     if re.match(r"(?:export\s+)?\w+=.*://", text):
@@ -377,7 +378,7 @@ def _parse_options(query: str) -> Mapping[str, str]:
 
 
 def _check_order(login: str, endpoint: str) -> None:
-    """Refuse HOST:PORT@PASSWORD, whose password would be printed as the name of the host."""
+    """Reject HOST:PORT@PASSWORD, which would expose the password as the hostname."""
     looks_like_server = re.fullmatch(r"(?:localhost|[0-9.]{7,}):[0-9]+@|[^:]+:2?63(79|80)@", login)
     if looks_like_server and not re.search(r":[0-9]+$", endpoint):
         raise _InvalidAddressError("the host and port come before the @, but they belong after it")
@@ -422,7 +423,7 @@ def _parse_host_name(host: str) -> str:
 
 
 def is_host_name(text: str) -> bool:
-    """Return whether a text has the form of a host name or an IPv4 address."""
+    """Return whether a string is a well-formed hostname or IPv4 address."""
     try:
         return re.fullmatch(rb"[\w.-]+", text.encode("idna")) is not None
     except UnicodeError:
@@ -494,7 +495,7 @@ def _apply_credentials(address: Address, login: str, options: Mapping[str, str])
 
 
 def parse_metrics_url(text: str) -> str:
-    """Return the URL of a metrics endpoint if it is valid.
+    """Validate and return a metrics endpoint URL.
 
     Raises:
         UsageError: `usage.address`. The message omits the text, which may contain a password.

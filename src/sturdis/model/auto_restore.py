@@ -1,4 +1,4 @@
-"""The record of an automatic restore, which the backup stores and `watch` sends."""
+"""Automatic restore records, stored in the backup and reported by `watch`."""
 
 from typing import Literal
 
@@ -14,46 +14,47 @@ MAX_QUEUES_SHOWN = 5
 
 
 class AutoRestore(Struct, frozen=True, kw_only=True):
-    """What `archive run --auto-restore` did after one restart or failover."""
+    """The outcome of `archive run --auto-restore` after a restart or failover."""
 
     format: int = formats.FIRST_VERSION
     run_id: str
-    """Identifies the server process that lacked the jobs."""
+    """Run ID of the server process that was missing the jobs."""
     time_ms: int
     """When the restore entered its current state, in Unix milliseconds."""
     state: Literal["started", "restored", "skipped", "failed"]
     cause: Literal["restart", "failover"]
     losses: tuple[str, ...]
-    """The IDs of the losses, as `--loss` takes them."""
+    """Loss IDs in the format accepted by `--loss`."""
     queues: tuple[Queue, ...] = ()
     jobs: int = 0
     """The number of unfinished jobs restored, or lost if the state is not "restored"."""
     schedulers: int = 0
     were_active: int = 0
-    """How many of the restored jobs were active, and so run again."""
+    """Number of restored jobs that were active and will therefore run again."""
     new_ids: int = 0
     left_out: int = 0
-    """Jobs that were not restored, since the application had added the same work again."""
+    """Number of jobs skipped because the application had already re-added them."""
     paused: tuple[Queue, ...] = ()
-    """The queues that are paused again, as they were before."""
+    """Queues whose paused state was restored."""
     is_older: bool = False
     """Whether the server came back with older data, rather than empty."""
     reason: str = ""
-    """Why it was skipped, has failed, or has withheld jobs."""
+    """The reason the restore was skipped, failed or was only partial."""
     finished: int = 0
-    """The completed and failed jobs that were restored."""
+    """Number of completed and failed jobs restored."""
     may_have_run: int = 0
     """The number of unfinished jobs that were not restored because they may have run."""
     unobserved_ms: int = 0
-    """How long the old server may have worked without being backed up."""
+    """How long the previous server may have been running without being backed up."""
     doubtful_until_ms: int = 0
-    """The end of that period if it exceeded `--max-unobserved`; otherwise 0."""
+    """End of the unobserved period if it exceeded `--max-unobserved`, otherwise 0."""
     started_empty: bool = False
     """Whether the server is known to have started without any data."""
     points: tuple[str, ...] = ()
     """The restore points that the jobs come from."""
     is_resumed: bool = False
-    """Whether it continues an interrupted restore, whose jobs the counts may not include."""
+    """Whether this resumes an interrupted restore. If so, the counts might exclude jobs restored
+    earlier."""
 
     @property
     def needs_manual_action(self) -> bool:
@@ -70,7 +71,7 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
         jobs = (
             units.pluralize(self.jobs, "job") if self.losses else "the settings and finished jobs"
         )
-        # After a partial restore, some of the queues may have got no job back.
+        # After a partial restore, some queues may have no restored jobs.
         is_partial = self.state == "restored" and self.reason
         names = units.format_list([queue.short_name for queue in self.queues], MAX_QUEUES_SHOWN)
         if names and not is_partial:

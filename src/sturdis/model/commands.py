@@ -1,7 +1,7 @@
 """Builds the shell commands that are suggested to the user.
 
-They contain names from servers, files and clusters, where a queue may be called `$(reboot)`. This
-is the only place that quotes them for the shell, and keeps them from being read as options.
+Commands include untrusted names from servers, files and clusters, such as a queue called
+`$(reboot)`. All shell quoting and option escaping happens in this module.
 """
 
 import re
@@ -14,7 +14,7 @@ from sturdis.model.address import DEFAULT_TLS, Tls, has_scheme, resembles_addres
 from sturdis.text.invocation import DEFAULT_COMMAND, pod_namespace, sturdis
 
 key_options: list[tuple[str, str]] = []
-"""The `--key-file` and `--recipient` of this process, repeated in advice about its archive."""
+"""The current `--key-file` and `--recipient` options, included in suggested backup commands."""
 
 SAVED_JOBS_FILENAME = "saved-jobs.jsonl"
 
@@ -57,16 +57,17 @@ _MIN_ARGUMENTS = {
     **dict.fromkeys(("queues find", "queues pause", "queues restore", "queues resume"), 1),
     **dict.fromkeys(("copy", "repair", "restore"), 1),
 }
-"""The minimum number of arguments, to recognise one that is spelled like an option."""
+"""Minimum argument count per subcommand, used to detect arguments that look like options."""
 
 _FLAGS = ("--adopt", "--dry-run", "--undo", "--yes")
-"""Flags that advice puts before an argument; unlike other options, they take no value."""
+"""Boolean flags that can precede a positional argument in suggested commands."""
 
 _OPTION_PATTERN = re.compile(r"--[a-z][a-z-]*|-[a-zA-Z]")
 _POWERSHELL_SAFE_PATTERN = re.compile(
     r"(?:[A-Za-z_/\\]|\.{1,2}[/\\])[\w@+=:./\\-]*|--?[A-Za-z][\w-]*|0|[1-9]\d{0,8}|[.-]", re.ASCII
 )
-"""Words that need no quotes. `1kb` would be a number, and npx.ps1 would not get a bare `--`."""
+"""Matches arguments that need no quoting in PowerShell. `1kb` would be parsed as a number, and a
+bare `--` would not reach npx.ps1."""
 
 _FILE_TOOLS = ("cd", "chmod", "chown", "cp", "ln", "mkdir", "mv", "rm")
 
@@ -132,7 +133,8 @@ def escape_positionals(names: Sequence[str]) -> list[str]:
 
 
 def _quote_for_posix(arg: str) -> str:
-    # No argument can hold a NUL. The shell would cut the word there, which may name something else.
+    # Arguments cannot contain NUL. The shell would truncate the value, which could then refer to
+    # something else.
     arg = arg.replace("\0", "\\x00")
     if not arg.isprintable():
         return _quote_ansi_c(arg)
@@ -146,7 +148,7 @@ def _escape_arguments(subcommand: str, args: Sequence[str]) -> Sequence[str]:
     name = subcommand.partition(" ")[0]
     if subcommand == "cli":
         start = 2 if args[:1] in (("--db",), ("--target",)) else 0
-        # `cli` looks for its options and for a target among the words of the Redis command too.
+        # `cli` also looks for its own options and a target in the Redis command's arguments.
         is_safe = not any(
             _OPTION_PATTERN.match(arg) or has_scheme(arg) for arg in args[start + 1 :]
         )
@@ -211,27 +213,27 @@ def _quote_ansi_c(arg: str) -> str:
 
 @dataclass(frozen=True)
 class Commands:
-    """Composes commands for the same target; none contains a password."""
+    """Builds suggested commands for a target. Passwords are never included."""
 
     address: str | None = None
     """The Redis URL to include in commands, or None if the default applies."""
     password_file: str | None = None
-    """The value of --password-file; `-` asks for the password."""
+    """The --password-file value, or `-` to prompt for the password."""
     tls: Tls = DEFAULT_TLS
     context: str | None = None
-    """The context of the kubeconfig."""
+    """The kubeconfig context."""
     namespace: str = ""
     """The deployment's namespace."""
     spec_namespace: str = ""
-    """The namespace in the spec."""
+    """The namespace from the config file."""
     spec_file: str | None = None
     environment: str | None = None
     master_name: str | None = None
     """The value of --master-name."""
     master_of: tuple[str, str] | None = None
-    """The addresses of a sentinel and of its master. Redis commands are sent to the master."""
+    """A (sentinel, master) address pair. Redis commands are sent to the master."""
     saved_jobs: str = SAVED_JOBS_FILENAME
-    """The file into which advice exports the jobs before a risky step."""
+    """The suggested file name for exporting jobs before a risky step."""
     implied: "tuple[str | None, Commands] | None" = None
     """An address from `.env`, and a builder that omits it from read-only commands."""
 
@@ -248,7 +250,7 @@ class Commands:
         is_for_master = verb == "cli" and words[:1] != ("sentinel",)
         if is_for_master and self.master_of and target == [self.master_of[0]]:
             target = [self.master_of[1]]
-        # Among other arguments, only its scheme marks the target. A placeholder has none.
+        # A positional target is only recognized by its scheme, which a placeholder lacks.
         if target and (task or verb in ("cli", "copy", "probe")) and not has_scheme(target[0]):
             target = ["--target", *target]
         options = options_to_args(self._get_options(name))
@@ -272,8 +274,8 @@ class Commands:
         """Return a command that sends a Redis command to the target.
 
         Args:
-            words: The Redis command.
-            db: Its database; None: that of the target.
+            words: The Redis command and its arguments.
+            db: The database number, or None for the target's database.
         """
         return self.sturdis("cli", *(() if db is None else ("--db", str(db))), *words)
 
@@ -281,8 +283,9 @@ class Commands:
         """Return a kubectl command line.
 
         Args:
-            words: The words after its options.
-            namespace: None: the deployment's; empty: none, for objects without one.
+            words: The kubectl subcommand and its arguments.
+            namespace: Defaults to the deployment's namespace. Pass an empty string for
+                cluster-scoped objects.
         """
         effective_namespace = self.namespace if namespace is None else namespace
         options = options_to_args({"--context": self.context, "-n": effective_namespace})
@@ -318,7 +321,7 @@ class Commands:
 
 
 def _reads_dotenv(subcommand: str, args: Sequence[str]) -> bool:
-    """Return whether a command only reads, and so takes its address from `.env` if it has none."""
+    """Return whether a command is read-only and can therefore take its address from `.env`."""
     if subcommand in ("doctor", "verify"):
         return set(args) <= {"-v", "--verbose"}
     return subcommand in ("queues", "queues check", "queues find", "queues memory", "queues show")
@@ -330,23 +333,24 @@ def options_to_args(options: Mapping[str, str | None]) -> list[str]:
 
 
 DEFAULT_COMMANDS = Commands()
-"""Commands without a target."""
+"""A command builder with no target."""
 
 
 def build_restore_command(
     store: str, which: Sequence[str], into: Sequence[str], to: Sequence[str]
 ) -> str:
-    """Return the `sturdis restore` command that brings back the jobs of some queues.
+    """Build the `sturdis restore` command for the selected queues.
 
     Args:
-        store: The archive.
-        which: The options that choose the queues.
-        into: The target and its `archive_options`. A deployment has an empty target.
-        to: The words after `--to`.
+        store: The backup location.
+        which: The queue selection options.
+        into: The target and its `archive_options`. The target is empty for a
+            Kubernetes deployment.
+        to: The arguments that follow `--to`.
     """
     if namespace := pod_namespace():
-        # This pod has neither a server program nor the memory for the data, and it cannot know
-        # what the reader's kubeconfig calls its cluster.
+        # This pod has no server binary and too little memory for the data. It also cannot know the
+        # cluster's name in the user's kubeconfig.
         quoted_args = shell_command("-n", namespace, *which, "--to", *to)
         return (
             f'{DEFAULT_COMMAND} restore --context "$(kubectl config current-context)" {quoted_args}'

@@ -23,7 +23,8 @@ class Unavailable(Struct, frozen=True, eq=False):
 
     reason: str
     ids: tuple[str, ...] = ()
-    """The ids under which `doctor --ignore` accepts this gap. Equality ignores them."""
+    """IDs that can be passed to `doctor --ignore` to suppress this entry. Not used in comparisons.
+    """
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Unavailable) and other.reason == self.reason
@@ -42,7 +43,10 @@ def failed_search_coverage(reason: Unavailable) -> SearchCoverage:
 
 
 class NotVisible(Struct, frozen=True):
-    """A fact that this kind of target never exposes: docs/decisions/checks.md#not-applicable."""
+    """A fact that this kind of target never exposes.
+
+    See docs/decisions/checks.md#not-applicable.
+    """
 
     reason: str
 
@@ -54,7 +58,7 @@ class AclCredential(Struct, frozen=True):
     """The key of the password in the Kubernetes Secret."""
     user: str
     digest: str
-    """SHA-256, as ACL SETUSER takes it."""
+    """The SHA-256 password hash, in the format expected by ACL SETUSER."""
 
 
 class PingResult(Struct, frozen=True):
@@ -65,13 +69,13 @@ class PingResult(Struct, frozen=True):
 
 
 class RefusedAttempt(Struct, frozen=True):
-    """An attempt that was refused; the reason is the server's reply."""
+    """An operation that the server rejected, with its error reply as the reason."""
 
     reason: str
 
 
 class RoundTrip(Struct, frozen=True):
-    """A key that was written, read back and deleted."""
+    """The result of writing, reading back and deleting a test key."""
 
     key: str
     written: str
@@ -85,14 +89,14 @@ class JobRun(Struct, frozen=True):
     queue: str
     job_id: str
     state: str
-    """The job's final state, as BullMQ names it."""
+    """The job's final BullMQ state."""
     sent: str
     returned: str
     milliseconds: float
 
 
 class ScrapeFailure(Struct, frozen=True):
-    """A metrics endpoint that returned no metrics, and why."""
+    """A failed metrics scrape and its cause."""
 
     url: str
     reason: str
@@ -101,7 +105,7 @@ class ScrapeFailure(Struct, frozen=True):
 
 
 class ScrapeResult(Struct, frozen=True):
-    """The samples of a metrics endpoint that have no labels, by name."""
+    """Unlabeled samples scraped from a metrics endpoint, keyed by metric name."""
 
     url: str
     samples: Mapping[str, float]
@@ -112,15 +116,15 @@ class OldSnapshot(Struct, frozen=True):
 
     path: str
     copy: str
-    """An unused path beside it, for a backup."""
+    """An unused path for backing up the snapshot in the same directory."""
     keys: int | None = None
     """The number of keys in its first database, or None if unknown."""
     is_left_out: bool = False
-    """Whether it has keys that the server's new append-only file lacks."""
+    """Whether the snapshot contains keys that are missing from the server's new AOF."""
 
     @property
     def backup_command(self) -> str:
-        """The shell command that backs it up; running it twice keeps the first backup.
+        """A shell command that backs up the snapshot without overwriting an existing backup.
 
         Snapshots are replaced atomically, so a hard link serves as a copy and uses no extra space.
         """
@@ -133,29 +137,29 @@ class ColocatedServer(Struct, frozen=True):
 
     pid: int
     address: str
-    """Its address; empty if unknown."""
+    """The server address, or an empty string if unknown."""
     files: tuple[str, ...] | None
-    """Its data files that this server writes too, or would with AOF on; None if unknown."""
+    """Data files that both servers write (or would write with AOF enabled), or None if unknown."""
     reads_config: bool = False
-    """Whether it reads the same configuration file."""
+    """Whether both servers use the same config file."""
     shares_only_aof: bool = False
-    """Whether `files` is just its AOF, which is safe while this server has AOF off."""
+    """Whether only the AOF is shared, which is safe while the inspected server has AOF disabled."""
 
     @property
     def name(self) -> str:
-        """Its process id and address, for messages."""
+        """A display name with the process ID and address."""
         return f"process {self.pid} at {self.address}" if self.address else f"process {self.pid}"
 
 
 class HostFacts(Struct, frozen=True):
-    """The machine that the server runs on; sizes are in bytes."""
+    """Facts about the server's host. All sizes are in bytes."""
 
     memory_limit: int | Unavailable
-    """The memory that the server's process may use: the machine's, or less in a cgroup."""
+    """The server's memory limit: the host's total memory or a lower cgroup limit."""
     limited_by: str
-    """The source of that limit, such as a cgroup, for messages."""
+    """A description of where the memory limit comes from, such as a cgroup."""
     available: int | Unavailable
-    """Memory for a fork: what new processes may use without swapping, and the free swap."""
+    """Memory available for a fork, calculated as available RAM plus free swap."""
     commit_room: int | Unavailable
     """Memory left below the kernel's commit limit, which applies if overcommit is 2."""
     overcommit: str | Unavailable
@@ -163,20 +167,20 @@ class HostFacts(Struct, frozen=True):
     huge_pages: str | Unavailable | NotVisible
     """Transparent huge pages: always, madvise or never."""
     disk_free: int | NotVisible | Unavailable
-    """Free space for the server on the disk with its data."""
+    """Free space available to the server on its data disk."""
     old_snapshot: OldSnapshot | NotVisible | None = None
-    """An RDB file that the next snapshot would overwrite; None if there is none."""
+    """An RDB file that the next snapshot would overwrite, if any."""
     unloaded_file: str = ""
-    """The path of an AOF that the server ignores since AOF is off; empty if none is seen."""
+    """Path of an AOF that is ignored because AOF is disabled. Empty if none was found."""
     neighbours: Sequence[ColocatedServer] | NotVisible = ()
     saved: Mapping[str, str] | NotVisible = NotVisible("the server has no configuration file")
-    """The settings in its configuration file, which options of its start command override."""
+    """Settings from the server's config file. Command-line options take precedence over these."""
     listening: Sequence[str] = ()
-    """A Dragonfly's listening addresses, which CONFIG does not show; empty if unknown."""
+    """Dragonfly's listen addresses, which CONFIG does not expose. Empty if unknown."""
 
 
 def meminfo_sum(memory: Mapping[str, int] | Unavailable, *names: str) -> int | Unavailable:
-    """Return the sum of some fields of /proc/meminfo."""
+    """Return the sum of the given /proc/meminfo fields."""
     if isinstance(memory, Unavailable):
         return memory
     missing = [name for name in names if name not in memory]
@@ -201,48 +205,49 @@ class KeySample(Struct, frozen=True):
 
     looked_at: int
     total: int
-    """All keys in the sampled databases."""
+    """Total number of keys in the sampled databases."""
     stray: int
-    """Sampled keys that belong to no BullMQ queue and never expire."""
+    """Number of sampled keys that have no TTL and are not part of a BullMQ queue."""
     stray_bytes: int
-    """Size of all such keys, estimated from some that were measured."""
+    """Total size of all stray keys, estimated from a sample."""
     examples: Sequence[str]
     other_bytes: int = 0
-    """Size of all other keys, estimated likewise."""
+    """Total size of all other keys, estimated from a sample."""
     dataset_bytes: int | None = None
-    """The server's used_memory_dataset at the time, if the sample is kept for later checks."""
+    """The value of used_memory_dataset at sampling time, if the sample is cached for later checks.
+    """
 
 
 class FeatureSupport(Struct, frozen=True):
-    """The result of trying the commands that BullMQ needs; `missing` has the error replies."""
+    """Test results for the commands BullMQ requires. `missing` contains the error replies."""
 
     missing: Mapping[str, str]
     tried: int
     needs_tags: bool = False
-    """Whether they only work for queues with a hash tag in their name or prefix."""
+    """Whether queues need a hash tag in their name or prefix for the commands to work."""
 
 
 class RestartTestResult(Struct, frozen=True):
-    """The result of a restart test: a marker key was written before, and read after."""
+    """The result of writing a marker key, restarting the server and reading the key back."""
 
     marker: str
     written: str
     read: str | None
     downtime_milliseconds: float
-    """From the server's exit to the first PONG after the restart."""
+    """Time from server exit to the first PONG after the restart."""
 
 
 class SettingChanges(Struct, frozen=True):
-    """What the server's statistics say about changes of its settings since it started."""
+    """Configuration changes since startup, as inferred from command statistics."""
 
     made: bool = False
-    """Whether CONFIG SET or REPLICAOF has changed a setting, or may have."""
+    """Whether a setting may have been changed by CONFIG SET or REPLICAOF."""
     counted: bool = True
-    """Whether the statistics go back to the start."""
+    """Whether the statistics cover the server's entire uptime."""
     is_certain: bool = True
-    """Whether `made` is known: before Redis 7.0 the statistics count CONFIG GET as well."""
+    """Whether `made` is reliable. Before Redis 7.0, the statistics also count CONFIG GET."""
     is_role_only: bool = False
-    """Whether REPLICAOF, as in a failover, is all that was called."""
+    """Whether the only change was a REPLICAOF call, as in a failover."""
 
 
 class SentinelView(Struct, frozen=True):
@@ -250,19 +255,19 @@ class SentinelView(Struct, frozen=True):
 
     address: str
     trouble: str = ""
-    """Why the sentinel could not be queried; empty if it answered."""
+    """The error from querying the sentinel, or an empty string on success."""
     master: str = ""
     """The HOST:PORT of the master that this sentinel reports."""
     agreement: str = ""
-    """Its reply to SENTINEL CKQUORUM: `OK …`, or what is missing for a failover."""
+    """The SENTINEL CKQUORUM reply: `OK …` or the reason a failover is not possible."""
     down_after: int = 0
-    """Its `down-after-milliseconds`; 0 if unknown."""
+    """The `down-after-milliseconds` setting, or 0 if unknown."""
     epoch: int = 0
-    """Its `config-epoch`, which grows with each failover that it knows of."""
+    """The sentinel's `config-epoch`, which increases with each failover it observes."""
 
 
 class ReplicaView(Struct, frozen=True):
-    """A replica, as a sentinel sees it."""
+    """A replica as reported by a sentinel."""
 
     address: str
     trouble: str = ""
@@ -281,16 +286,16 @@ class ServerFacts(Struct, frozen=True):
     """Everything observed about a running server."""
 
     address: str
-    """Its address, without the password."""
+    """The server address, without the password."""
     commands: Commands
-    """Builds the commands that advice suggests for this server."""
+    """Builder for suggested commands that target this server."""
     ping: PingResult | Unavailable
     config: Mapping[str, str] | NotVisible | Unavailable
-    """The settings from `CONFIG GET`, by name; `NotVisible` if the server shows none."""
+    """Settings from `CONFIG GET`, or `NotVisible` if the server does not expose any."""
     info: Mapping[str, str] | Unavailable
     """The fields of `INFO`."""
     guarded: bool
-    """Whether Sturdis checks the append-only file for a torn end before each start."""
+    """Whether Sturdis checks the AOF for an incomplete tail before each startup."""
     machine: HostFacts | NotVisible | Unavailable
     password_required: bool | Unavailable
     round_trip: RoundTrip | RefusedAttempt | Unavailable
@@ -302,22 +307,22 @@ class ServerFacts(Struct, frozen=True):
     restarted: RestartTestResult | RefusedAttempt | NotVisible | Unavailable | None = None
     """The result of the restart test, or None if it was not requested."""
     cluster: "ClusterFacts | None" = None
-    """The Kubernetes objects around it; None if it was not reached with --context."""
+    """The related Kubernetes objects, or None if --context was not used."""
     sentinels: SentinelFacts | None = None
-    """Its sentinels; None if none is known."""
+    """The server's sentinels, or None if none are known."""
     changes: SettingChanges = SettingChanges()
     slots: SlotMap | Unavailable | None = None
     """The slots of a Redis or Valkey Cluster, or None for a standalone server."""
     has_spec: bool = True
     """Whether there is a config file to compare the server with."""
     coverage: SearchCoverage = SearchCoverage()
-    """How much of this server the search for `queues` has seen."""
+    """Coverage of the search that produced `queues`."""
     unreached: Mapping[str, str] = field(default_factory=dict)
-    """The parts of its Redis Cluster that could not be reached, each with the reason."""
+    """Maps unreachable parts of the Redis Cluster to the failure reason."""
     may_be_cache: bool = True
-    """False if other masters of its Redis Cluster have, or may have, queues."""
+    """False if other masters in the Redis Cluster might have queues."""
     writes_paused: bool = False
-    """Whether writes were seen to be paused, as by CLIENT PAUSE."""
+    """Whether writes were paused, for example by CLIENT PAUSE."""
     is_watched: bool | None = None
     """Whether a sentinel is connected, or None if that is unknown or irrelevant."""
     needs_tags: bool = False
@@ -327,19 +332,19 @@ class ServerFacts(Struct, frozen=True):
 
     @property
     def info_or_empty(self) -> Mapping[str, str]:
-        """The fields of `INFO`; empty if it could not be read."""
+        """The `INFO` fields, or an empty mapping if unavailable."""
         return {} if isinstance(self.info, Unavailable) else self.info
 
 
 LiveObject = Manifest | None | Unavailable | NotVisible
-"""A Kubernetes object; None if it does not exist, `NotVisible` if its kind is unknown."""
+"""A Kubernetes object, None if it does not exist, or `NotVisible` if its kind is unknown."""
 
 
 class PingFromPod(Struct, frozen=True):
-    """The reply to a PING from a pod to the address for clients."""
+    """The result of sending PING from a pod to the client-facing address."""
 
     reply: str
-    """The reply, or the error of redis-cli."""
+    """The server's reply or the redis-cli error message."""
     resolved: str
     """The resolved address, or empty if the image has no DNS lookup tool."""
 
@@ -348,31 +353,31 @@ class ClusterFacts(Struct, frozen=True):
     """Everything observed about a deployment's objects."""
 
     commands: Commands
-    """Commands for the deployment."""
+    """Builder for suggested commands that target this deployment."""
     host: str
-    """The address for clients."""
+    """The address that clients connect to."""
     wanted: Sequence[Manifest]
-    """The rendered objects of the spec."""
+    """The manifests rendered from the config file."""
     pod: Manifest
     claim: LiveObject
     live: Mapping[Ref, LiveObject]
     """The live counterparts of the objects in `wanted`."""
     services: Sequence[Manifest] | Unavailable
-    """All Services of the namespace; Prometheus finds the exporter through one of them."""
+    """All Services in the namespace. Prometheus discovers the exporter through one of them."""
     events: Sequence[Manifest]
-    """The events of the namespace; only read if the pod is not ready."""
+    """Events in the namespace. Only fetched if the pod is not ready."""
     logs: Mapping[str, str]
-    """The last log lines of each container's previous run; only read if the pod is not ready."""
+    """The log tail from each container's previous run. Only fetched if the pod is not ready."""
     from_another_pod: PingFromPod | Unavailable
     from_its_own_pod: PingFromPod | Unavailable
     prometheuses: Sequence[Manifest] | Unavailable = Unavailable("Prometheus objects were not read")
-    """The Prometheus and PrometheusAgent objects of all namespaces."""
+    """Prometheus and PrometheusAgent objects across all namespaces."""
     namespace_labels: Mapping[str, str] | Unavailable = Unavailable("the namespace was not read")
     nodes: Mapping[str, str] | Unavailable = Unavailable("the pods were not read")
     """The node of each scheduled server pod, in a Sentinel deployment."""
     node_down_policy: Manifest | NotVisible | Unavailable = Unavailable(
         "Longhorn's policy was not read"
     )
-    """With `pod.lostNodeSeconds`, Longhorn's Setting for the pods on a node that is down."""
+    """Longhorn's node-down policy Setting. Only read if `pod.lostNodeSeconds` is set."""
     open_transaction: str | Unavailable = ""
-    """The transaction of the append-only file that has no EXEC; empty if there is none."""
+    """The AOF transaction that is missing its EXEC, or an empty string if there is none."""

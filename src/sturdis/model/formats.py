@@ -1,7 +1,7 @@
 """Versioning of the stored data formats. See docs/upgrading.md.
 
-Each stored JSON object has the field `format`. Without it, the version is the first. Readers check
-the version before they decode anything else, so that a newer format is never taken for damage.
+Each stored JSON object has a `format` field, which defaults to the first version. Readers check the
+version before decoding anything else, so a newer format is never mistaken for corruption.
 """
 
 import json
@@ -33,7 +33,7 @@ def version_of(content: bytes | str) -> int:
 
 
 def require_known(name: str, version: int, newest: int = FIRST_VERSION) -> None:
-    """Refuse a version above `newest`; `name` is the path or description of what was read.
+    """Reject format versions above `newest`. `name` identifies the data in the error.
 
     Raises:
         FormatError: `format.newer`.
@@ -49,7 +49,7 @@ def require_known(name: str, version: int, newest: int = FIRST_VERSION) -> None:
 
 
 def require_readable(name: str, content: bytes | str, newest: int = FIRST_VERSION) -> None:
-    """Refuse a JSON object whose format version is above `newest`.
+    """Reject a JSON object whose format version is above `newest`.
 
     Raises:
         FormatError: `format.newer`.
@@ -58,7 +58,7 @@ def require_readable(name: str, content: bytes | str, newest: int = FIRST_VERSIO
 
 
 def encode(value: object) -> bytes:
-    """Return JSON. A name that is not UTF-8 has lone surrogates, which only `json` can write."""
+    """Encode a value as JSON, falling back to `json` for surrogates in non-UTF-8 names."""
     try:
         return msgspec.json.encode(value)
     except UnicodeEncodeError:
@@ -66,10 +66,10 @@ def encode(value: object) -> bytes:
 
 
 def decode(content: bytes, kind: type[_T]) -> _T:
-    """Decode JSON that `encode` wrote, as the type `kind`.
+    """Decode the output of `encode` into an instance of `kind`.
 
     Raises:
-        ValueError: It is damaged.
+        ValueError: The data is corrupt.
     """
     try:
         return msgspec.json.decode(content, type=kind)

@@ -41,7 +41,7 @@ class IgnoreRules(Struct, frozen=True):
     rules: Sequence[IgnoreRule] = ()
 
     def with_rules(self, texts: Iterable[str]) -> "IgnoreRules":
-        """Return these rules and those parsed from `texts`. Raises as `parse` does."""
+        """Return a copy with the rules in `texts` added. Raises the same errors as `parse`."""
         return IgnoreRules((*self.rules, *parse(texts).rules))
 
     def should_ignore(self, ids: Sequence[str], queue: str = "", prefix: str | None = None) -> bool:
@@ -59,7 +59,7 @@ def get_unavailable_ids(name: str) -> tuple[str, str]:
 
 
 def get_validation_error(text: str) -> str:
-    """Return why a text is not a valid rule; empty if it is valid."""
+    """Return the validation error for a rule, or an empty string if it is valid."""
     name, colon, queue = text.partition(":")
     if not _FINDING_ID_PATTERN.fullmatch(name):
         return "the value must start with the ID of a finding, such as queue.paused"
@@ -76,7 +76,8 @@ def parse(texts: Iterable[str]) -> IgnoreRules:
     """Parse `ID[:QUEUE]` strings into rules. A single string is also accepted.
 
     Raises:
-        UsageError: `usage`: a text is no rule. It is not repeated, as it may be an address.
+        UsageError: A rule is invalid (`usage`). The message omits the value, which
+            could be a server address.
     """
     rules = []
     for text in dict.fromkeys([texts] if isinstance(texts, str) else texts):

@@ -1,4 +1,4 @@
-"""Kubernetes objects as plain values: kinds, references, and differences."""
+"""Helpers for Kubernetes manifests: resource kinds, references and diffs."""
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -11,7 +11,7 @@ from msgspec import Struct
 from sturdis.text.units import pluralize, truncate
 
 Manifest = dict[str, Any]
-"""A Kubernetes object as plain values."""
+"""A Kubernetes object represented as a plain dict."""
 
 
 class ResourceKind(Struct, frozen=True):
@@ -31,7 +31,7 @@ class ResourceKind(Struct, frozen=True):
 
     @property
     def resource(self) -> str:
-        """Its name in RBAC: statefulsets.apps."""
+        """The RBAC resource name, such as statefulsets.apps."""
         return f"{self.plural}.{self.group}" if self.group else self.plural
 
     def build_manifest(self, **fields: Any) -> Manifest:
@@ -89,7 +89,7 @@ KINDS = (
 
 
 class Ref(Struct, frozen=True):
-    """A reference to an object."""
+    """A reference to a Kubernetes object."""
 
     kind: ResourceKind
     name: str
@@ -115,7 +115,7 @@ def get_claim_names(pod_spec: Mapping[str, Any]) -> dict[str, str]:
 
 
 def selects_pod(service: Manifest, pod: Manifest) -> bool:
-    """Return whether the selector of a Service matches the labels of a pod."""
+    """Return whether a Service's selector matches a pod's labels."""
     selector = service["spec"].get("selector") or {}
     labels = pod["metadata"].get("labels") or {}
     return bool(selector) and selector.items() <= labels.items()
@@ -133,7 +133,7 @@ def is_ready(manifest: Manifest) -> bool:
 
 
 def count_ready_pods(workload: Manifest) -> tuple[int, int]:
-    """Return how many pods of a Deployment or DaemonSet are ready, and how many it should have."""
+    """Return the (ready, desired) pod counts for a Deployment or DaemonSet."""
     status = workload.get("status") or {}
     if workload["kind"] == DAEMON_SET.kind:
         return status.get("numberReady", 0), status.get("desiredNumberScheduled", 0)
@@ -144,7 +144,7 @@ def get_kind(manifest: Manifest) -> ResourceKind:
     """Return the kind of an object that Sturdis renders.
 
     Raises:
-        KeyError: Its kind is not in `KINDS`.
+        KeyError: The object's kind is not in `KINDS`.
     """
     key = (manifest["apiVersion"], manifest["kind"])
     return {(kind.api_version, kind.kind): kind for kind in KINDS}[key]
@@ -157,17 +157,17 @@ def get_ref(manifest: Manifest) -> Ref:
 
 
 class ListItemKey(str):
-    """A step in a path that identifies an item of a list: its position, or its name."""
+    """A path segment that identifies a list item by index or name."""
 
     __slots__ = ()
 
 
 FieldPath = tuple[str, ...]
-"""The path of a value in an object: keys of mappings, and an `ListItemKey` for each list."""
+"""The path to a value in an object, made up of mapping keys and `ListItemKey` segments."""
 
 
 class MissingValue(Enum):
-    """Stands for a missing value, in contrast to null."""
+    """Sentinel for a missing value, as distinct from null."""
 
     ABSENT = "nothing"
 
@@ -185,9 +185,9 @@ PairItems = Callable[[Sequence[Any], Sequence[Any]], Pairs | None]
 def iter_differences(
     before: Any, after: Any, pair_items: PairItems, path: FieldPath = ()
 ) -> Iterator[tuple[FieldPath, Any, Any]]:
-    """Yield each difference: the path, the old value, and the new one.
+    """Yield (path, old value, new value) for each difference.
 
-    In each mapping removed keys come first, the others in the order of `after`.
+    Within a mapping, removed keys come first, followed by the rest in `after` order.
     """
     pairs: Pairs | None = None
     if isinstance(before, dict) and isinstance(after, dict):
@@ -216,13 +216,13 @@ def _pair_positions(before: Sequence[Any], after: Sequence[Any]) -> Pairs:
 
 
 IDENTITY_FIELDS = ("name", "alert", "containerPort", "port", "mountPath", "ip", "key")
-"""Fields that may identify the items of a list; the first that does is used."""
+"""Fields used to identify list items, in order of preference."""
 
 UNNAMED_ITEM = ListItemKey()
 
 
 def _pair_by_identity(before: Sequence[Any], after: Sequence[Any]) -> Pairs | None:
-    """Pair objects by a field that identifies them, else by position; None for other lists."""
+    """Pair items by identity field or position. Return None unless all items are mappings."""
     if not all(isinstance(item, Mapping) for item in (*before, *after)):
         return None
     for field in IDENTITY_FIELDS:
@@ -243,7 +243,7 @@ _SIMPLE_KEY_PATTERN = re.compile(r"[A-Za-z0-9_]+")
 
 
 def format_field_path(path: FieldPath) -> str:
-    """Return a path as messages show it: `spec.ports[redis].port`, `data[redis.conf]`."""
+    """Format a path for display, such as `spec.ports[redis].port` or `data[redis.conf]`."""
     steps = (
         f".{step}"
         if _SIMPLE_KEY_PATTERN.fullmatch(step) and not isinstance(step, ListItemKey)
@@ -281,7 +281,7 @@ def _build_patch_operation(path: FieldPath, old: Any, new: Any) -> Operation:
 EXACT_MATCH_FIELDS = frozenset(
     {"data", "limits", "matchLabels", "nodeSelector", "requests", "selector"}
 )
-"""Mappings in which an additional entry is drift, since only the owner fills them in."""
+"""Mappings where extra entries count as drift because only the owner populates them."""
 
 MAX_DRIFT_VALUE_LENGTH = 60
 """The maximum length of a value in a drift message."""
@@ -291,7 +291,7 @@ class Drift(Struct, frozen=True):
     """A field whose live value differs from the desired value."""
 
     path: str
-    """In the form of `format_field_path`."""
+    """The field path, as formatted by `format_field_path`."""
     wanted: str
     live: str
 
@@ -302,9 +302,9 @@ class Drift(Struct, frozen=True):
 def find_drift(wanted: Any, live: Any, path: FieldPath = ()) -> Iterator[Drift]:
     """Yield each field of `wanted` that is missing or different in `live`.
 
-    Additional fields of `live` do not count, since the API server and controllers fill them in,
-    except in lists and in mappings such as selectors. Empty values count as missing, as for the API
-    server.
+    Extra fields in `live` are ignored because the API server and controllers add them. Lists and
+    mappings such as selectors must match exactly. Like the API server, this treats empty values as
+    missing.
     """
     for field_path, actual, expected in iter_differences(live, wanted, _pair_by_identity, path):
         if (actual or expected) and not (expected is ABSENT and _may_be_filled_in(field_path)):
@@ -320,7 +320,7 @@ def _may_be_filled_in(path: FieldPath) -> bool:
 
 
 def _build_drift(path: str, desired: Any, live: Any) -> Drift:
-    """Return the drift with shortened values; of multi-line text, the first differing line."""
+    """Build a `Drift` with truncated values, using the first changed line of multi-line text."""
     if isinstance(desired, str) and isinstance(live, str) and "\n" in desired:
         desired, live = _find_first_new_line(desired, live), _find_first_new_line(live, desired)
     elif desired is ABSENT and isinstance(live, Mapping):
@@ -331,7 +331,7 @@ def _build_drift(path: str, desired: Any, live: Any) -> Drift:
 
 
 def _find_first_new_line(text: str, other: str) -> str | MissingValue:
-    """Return the first line that `other` lacks, preferably one that is not a comment."""
+    """Return the first line that is not in `other`, preferring non-comment lines."""
     other_lines = set(other.splitlines())
     new_lines = [line.strip() for line in text.splitlines() if line not in other_lines]
     return next(
@@ -346,19 +346,19 @@ SERVER_MANAGED_FIELDS = (
 """Metadata that the API server manages."""
 
 LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
-"""Annotation of kubectl with a copy of the whole object, which may contain passwords."""
+"""The kubectl annotation that stores a copy of the whole object, which may contain passwords."""
 
 MAX_DIFF_LINES = 12
 """The maximum number of diff lines shown. The rest are only counted."""
 
 CONTEXT_CHARACTERS = 24
-"""How much of two long values is shown before their first difference."""
+"""Characters of context shown before the first difference between two long values."""
 
 SECRET_HINT_PATTERN = re.compile(
     r"pass|auth|secret|token|credential|--user\b|^\s*user\b|rename-command|://[^/\s]*@",
     re.IGNORECASE,
 )
-"""Signs that a variable, an argument or a line of text may contain a password."""
+"""Matches variables, arguments and lines that might contain a password."""
 
 FREE_TEXT_FIELDS = ("spec.template", "data", "binaryData", "metadata.annotations")
 """Fields with free text, which may contain passwords."""
@@ -379,7 +379,7 @@ class FieldChange(Struct, frozen=True):
     """A field that would change."""
 
     path: str
-    """The field, as in `spec.template.spec.containers[redis].image`."""
+    """The field path, such as `spec.template.spec.containers[redis].image`."""
     before: str
     after: str
     lines: tuple[str, ...] = ()
@@ -400,9 +400,10 @@ def readable_differences(
     """Return every field that would change, except those that the API server manages.
 
     Args:
-        before: The present object.
+        before: The current object.
         after: The object after the change.
-        foreign: Whether others wrote the present object, so that its free texts are not shown.
+        foreign: Whether the current object was created outside Sturdis. If so, its
+            free-text fields are redacted.
     """
     changes = iter_differences(
         _strip_server_fields(before), _strip_server_fields(after), _pair_by_identity
@@ -448,13 +449,13 @@ def _build_change(path: str, before: Any, after: Any, *, foreign: bool) -> Field
     )
     old = old or _format_value(old_value, path)
     new = _format_value(after, path)
-    if old == new != REDACTED_VALUE:  # both were cut before they differ
+    if old == new != REDACTED_VALUE:  # truncation hid the difference
         old, new = _excerpt_first_difference(_format_inline(old_value), _format_inline(after))
     return FieldChange(path, old, new)
 
 
 def _excerpt_first_difference(before: str, after: str) -> tuple[str, str]:
-    """Return excerpts of two texts that begin a few words before their first difference."""
+    """Return excerpts of two strings, starting a few words before the first difference."""
     pairs = enumerate(zip_longest(before, after))
     first = next((index for index, (old, new) in pairs if old != new), 0)
     earliest = max(0, first - CONTEXT_CHARACTERS)

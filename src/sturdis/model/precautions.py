@@ -1,4 +1,4 @@
-"""Adds a backup to advice that could lose jobs: docs/decisions/program.md#advice.
+"""Adds backup steps to advice that could lose jobs. See docs/decisions/program.md#advice.
 
 A step that changes a plan or persistence, or restarts or recreates a server, is written with
 `mark_data_loss_risk`, unless the data is known to survive it. Advice is composed of many such
@@ -41,7 +41,7 @@ _CLIENT_RESTART_PATTERN = re.compile(
 def mark_data_loss_risk(step: str) -> str:
     """Add a warning that a suggested step may wipe the server's data.
 
-    The mark ends the step's first line, so that it never becomes part of a command below.
+    The warning is appended to the step's first line so that it never ends up in a command.
     """
     first, line_break, rest = step.partition("\n")
     colon = ":" if first.endswith(":") else ""
@@ -49,15 +49,16 @@ def mark_data_loss_risk(step: str) -> str:
 
 
 def add_backup_steps(do: str, commands: Commands) -> str:
-    """Return advice with an export before its first step that may empty the server.
+    """Insert an export step before the first step that could wipe the server.
 
-    The restore follows the last such step. Other advice is returned as it is.
+    A restore step is added after the last risky step. Advice with no risky steps is returned
+    unchanged.
     """
     lines = _strip_precautions(do.split("\n"))  # doctor adds to the advice of a check
     risky = [number for number, line in enumerate(lines) if DATA_LOSS_MARKER in line]
     if not risky:
         return do
-    # All databases are at risk, so the export must not name one.
+    # All databases are at risk, so do not limit the export to one database.
     commands = replace(
         commands, address=commands.address and address.widen_url_to_databases(commands.address)
     )

@@ -1,6 +1,7 @@
-"""Providers of managed Redis: how each is recognised, what it refuses, and what it offers instead.
+"""Managed Redis providers: detection, restrictions and provider-specific alternatives.
 
-The rows follow the providers' documentation; none was run for real: docs/managed.md.
+The entries are based on provider documentation and have not been tested against the real services.
+See docs/managed.md.
 """
 
 import re
@@ -18,43 +19,43 @@ PROVIDER_ENV_VAR = "STURDIS_PROVIDER"
 
 @dataclass(frozen=True)
 class RedisProvider:
-    """One managed service."""
+    """A managed Redis service."""
 
     key: str
     name: str
     settings: str
     """Where the provider lets users change settings, as a phrase to follow "set maxclients"."""
     no_eviction: str
-    """How to stop evictions."""
+    """Instructions for disabling eviction."""
     persistence: Literal["file", "replicas", "built in"]
-    """What keeps jobs when a node fails: an optional AOF, only replicas, or built-in storage."""
+    """How data survives a node failure: an optional AOF, replicas only, or built-in storage."""
     durability: str
-    """Advice on how to enable persistence; a description of it if it is always on."""
+    """Instructions for enabling persistence, or a description if it is always enabled."""
     hosts: str = ""
-    """Regular expression of its host names; empty if they do not identify it."""
+    """Regex matching the provider's hostnames. Empty if it cannot be identified by hostname."""
     mark: tuple[str, str] | None = None
-    """A field of INFO and a substring of its value, which identify the provider."""
+    """An (INFO field, value substring) pair that identifies the provider."""
     refuses: tuple[str, ...] = ()
     """Commands that Sturdis would send or suggest, but that the provider blocks."""
     bills_commands: bool = False
-    """Whether each command costs money or quota, on some plans at least."""
+    """Whether any of the provider's plans bill per command or have a command quota."""
     is_container: bool = False
-    """Whether it runs a stock server, whose release and settings are up to the user."""
+    """Whether the provider runs a stock server with a user-controlled version and settings."""
     resizing_keeps_data: bool = False
-    """Whether its documentation says that the data survives the move to a larger plan or node."""
+    """Whether the provider documents that upgrading the plan or node preserves data."""
     shows_some_settings: bool = False
-    """Whether CONFIG works for a few settings, although `refuses` lists it for the others."""
+    """Whether CONFIG works for some settings despite being listed in `refuses`."""
     info_omits: tuple[str, ...] = ()
     """INFO fields that the checks read, but that the provider is known to omit."""
 
     @property
     def persistence_advice(self) -> str:
-        """The advice to turn persistence on. No provider promises that the data survives it."""
+        """Advice on enabling persistence. No provider guarantees that doing so preserves data."""
         return mark_data_loss_risk(self.durability)
 
     @property
     def upgrade_advice(self) -> str:
-        """The advice to get more memory or connections."""
+        """Advice on upgrading to get more memory or connections."""
         step = f"upgrade to a larger plan or node at {self.name}"
         return step if self.resizing_keeps_data else mark_data_loss_risk(step)
 
@@ -249,9 +250,9 @@ def detect_by_host(host: str) -> RedisProvider | None:
 def detect_provider(
     address: Address, info: Mapping[str, str] = MappingProxyType({})
 ) -> RedisProvider | None:
-    """Return a server's provider, by its address or its INFO; None if none is recognised.
+    """Detect the provider from a server's address or INFO, or return None if unrecognized.
 
-    After a connection, the address already carries the provider that INFO revealed.
+    Once connected, the address already includes any provider detected from INFO.
     """
     certificate_name = address.tls.server_name if address.tls else None
     if (
@@ -277,7 +278,7 @@ def is_billed_per_command(address: Address) -> bool:
 
 
 METERED_SAMPLE_DIVISOR = 10
-"""Samples are this many times smaller where commands are billed."""
+"""Factor by which sample sizes are reduced for providers that bill per command."""
 
 
 def sample_size(address: Address, usual: int) -> int:
@@ -288,16 +289,16 @@ def sample_size(address: Address, usual: int) -> int:
 _COMMAND_QUOTA_PATTERN = re.compile(r"ERR max (daily |monthly )?requests? limit exceeded")
 
 STORAGE_QUOTA_MESSAGE = "DB capacity quota exceeded"
-"""Part of Upstash's reply to a write, once the plan's storage is used up."""
+"""Substring of the Upstash write error returned when the storage quota is exceeded."""
 
 RAISE_QUOTA_ADVICE = (
     "upgrade your plan in the provider's console, or wait until the quota resets\n"
     "Idle workers also use up the quota. Choose a fixed-price plan, or increase the workers' "
     "drainDelay and stalledInterval"
 )
-"""What to do once the plan's commands are used up."""
+"""Advice for an exhausted command quota."""
 
 
 def is_command_quota_error(reply: str) -> bool:
-    """Return whether an error reply says that the plan's commands are used up."""
+    """Return whether an error reply indicates an exhausted command quota."""
     return _COMMAND_QUOTA_PATTERN.match(reply) is not None

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 
 class ErrorReply(Struct, frozen=True):
-    """An error reply: `OOM command not allowed …`."""
+    """A Redis error reply, such as `OOM command not allowed …`."""
 
     text: str
 
@@ -17,19 +17,19 @@ class ErrorReply(Struct, frozen=True):
 
     @property
     def is_command_unavailable(self) -> bool:
-        """Whether this user cannot run the command: it is forbidden, renamed or unknown."""
+        """Whether the command is forbidden, renamed or unknown."""
         return self.is_forbidden or any(
             marker in self.text.lower() for marker in _UNKNOWN_COMMAND_MARKERS
         )
 
     @property
     def requires_key(self) -> bool:
-        """Whether a script was refused for declaring no key, as ElastiCache Serverless does."""
+        """Whether a script was rejected for declaring no keys, as on ElastiCache Serverless."""
         return "without any input keys" in self.text
 
 
 Reply = bytes | int | None | ErrorReply | Sequence["Reply"]
-"""A reply of RESP2. Status replies and strings are both bytes."""
+"""A RESP2 reply. Simple strings and bulk strings are both represented as bytes."""
 
 Command = Sequence[str | bytes | int]
 """A command name followed by its arguments."""
@@ -50,13 +50,13 @@ _ACL_ERROR_MARKERS = (
 """Substrings that identify ACL errors, including errors raised inside scripts."""
 
 _UNKNOWN_COMMAND_MARKERS = ("unknown command", "unknown subcommand", "command is not available")
-"""Parts of error replies to an unknown or renamed command."""
+"""Error substrings that indicate an unknown or renamed command."""
 
 
 def format_for_terminal(reply: Reply, *, prose: bool = False) -> str:
-    """Return a reply as redis-cli shows it on a terminal: quoted, numbered, typed.
+    """Format a reply like interactive redis-cli, with quotes, numbering and type labels.
 
-    With `prose`, a string of several lines, such as INFO, is shown unchanged.
+    If `prose` is true, multi-line strings such as INFO output are shown as is.
     """
     if prose and isinstance(reply, bytes) and b"\n" in reply:
         return "\n".join(reply.decode(errors="replace").splitlines())
@@ -99,7 +99,7 @@ def as_int(reply: Reply) -> int:
 
 
 def format_raw(reply: Reply) -> bytes:
-    """Return a reply as redis-cli prints it into a pipe: raw bytes, with a line per element."""
+    """Format a reply like piped redis-cli output, as raw bytes with one element per line."""
     match reply:
         case None:
             return b""
@@ -114,7 +114,7 @@ def format_raw(reply: Reply) -> bytes:
 
 
 def to_jsonable(reply: Reply) -> object:
-    """Return a reply for JSON; bytes that are not UTF-8 become U+FFFD."""
+    """Convert a reply to a JSON-serializable value, replacing invalid UTF-8 with U+FFFD."""
     match reply:
         case bytes():
             return reply.decode(errors="replace")
@@ -176,7 +176,7 @@ def parse(text: str) -> dict[str, str]:
 
 
 def parse_subfields(value: str, between: str = ",") -> dict[str, str]:
-    """Return the parts of a value such as `keys=2,expires=1,avg_ttl=0`."""
+    """Parse a value such as `keys=2,expires=1,avg_ttl=0` into a dict."""
     return dict(part.split("=", 1) for part in value.split(between) if "=" in part)
 
 
@@ -187,7 +187,7 @@ def get_int_field(fields: Mapping[str, str], name: str) -> int:
 
 
 def get_effective_memory_usage(fields: Mapping[str, str]) -> int:
-    """Return the bytes that count towards maxmemory, from the fields of INFO."""
+    """Compute the memory usage that counts toward maxmemory from INFO fields."""
     return get_int_field(fields, "used_memory") - get_int_field(fields, "mem_not_counted_for_evict")
 
 
@@ -214,7 +214,7 @@ def get_error_count(fields: Mapping[str, str], word: str) -> int:
 
 
 def sum_command_stats(fields: Mapping[str, str], *commands: str, counter: str = "calls") -> int:
-    """Return a counter of INFO commandstats, summed over some commands."""
+    """Sum an INFO commandstats counter over the given commands."""
     return sum(
         get_int_field(parse_subfields(fields.get(f"cmdstat_{name}", "")), counter)
         for name in commands
@@ -222,7 +222,7 @@ def sum_command_stats(fields: Mapping[str, str], *commands: str, counter: str = 
 
 
 def find_archivers(info: Mapping[str, str]) -> list[Mapping[str, str]]:
-    """Return the INFO fields of each archiver, which connects as a replica with port 0."""
+    """Return the INFO fields for each backup process, which appears as a replica on port 0."""
     replicas = (parse_subfields(value) for name, value in info.items() if name.startswith("slave"))
     return [replica for replica in replicas if replica.get("port") == "0"]
 

@@ -31,7 +31,7 @@ class Verdict(Enum):
 
 
 VERDICT_ORDER = (Verdict.NOT_APPLICABLE, Verdict.PASS, Verdict.WARN, Verdict.UNKNOWN, Verdict.FAIL)
-"""Verdicts from the best to the worst."""
+"""Verdicts ordered from best to worst."""
 
 
 SUMMARY_LABELS = {
@@ -40,11 +40,11 @@ SUMMARY_LABELS = {
     Verdict.WARN: "with a warning",
     Verdict.NOT_APPLICABLE: "n/a",
 }
-"""How the summary names each verdict other than a pass, as in "2 failed"."""
+"""Summary labels for non-passing verdicts, as in "2 failed"."""
 
 
 def exit_status(verdicts: Iterable[Verdict]) -> int:
-    """Return 1 if a check failed, else 3 if one is unknown, else 0."""
+    """Return the exit code: 1 if any check failed, 3 if any is unknown, otherwise 0."""
     distinct = frozenset(verdicts)
     if Verdict.FAIL in distinct:
         return errors.CHECK_FAILED
@@ -52,16 +52,17 @@ def exit_status(verdicts: Iterable[Verdict]) -> int:
 
 
 def format_verdict_counts(verdicts: Iterable[Verdict]) -> str:
-    """Return the number of each verdict: `8 pass, 1 fail`."""
+    """Format verdict counts, such as `8 pass, 1 fail`."""
     counts = Counter(verdicts)
     return ", ".join(f"{counts[verdict]} {verdict.value}" for verdict in Verdict if counts[verdict])
 
 
 class Severity(Enum):
-    """How bad a problem is.
+    """The severity of a problem.
 
-    `CRITICAL`: jobs are refused, lost or not processed. `SERIOUS`: they would be after the next
-    restart, or will be if this continues. `MINOR`: neither, but it should be fixed.
+    `CRITICAL` means that jobs are being rejected, lost or left unprocessed. `SERIOUS` means that
+    this will happen after the next restart or if the problem continues. `MINOR` covers anything
+    else that should be fixed.
     """
 
     CRITICAL = "critical"
@@ -73,11 +74,11 @@ class Finding(Struct, frozen=True):
     """The result of one check."""
 
     check: str
-    """The check's id in docs/checks.md."""
+    """The check ID, as listed in docs/checks.md."""
     promise: str
     """The condition that the check expects to be true."""
     seen: str
-    """The evidence."""
+    """The evidence for this result."""
     verdict: Verdict
     why: str
     """Why the finding matters."""
@@ -94,7 +95,7 @@ class Finding(Struct, frozen=True):
     accepted: bool = False
     """Whether the user has ignored this finding, so that it does not affect the exit code."""
     cause: str = ""
-    """The id of another check that explains this result; empty if there is none."""
+    """ID of another check that explains this result, if any."""
     loses_jobs: bool = False
     """Whether this failure means that the server can lose jobs."""
 
@@ -136,7 +137,7 @@ class Report(Struct, frozen=True):
 
     @property
     def verdict(self) -> Verdict:
-        """The worst verdict: fail before unknown before warn before pass."""
+        """The worst verdict, in the order fail, unknown, warn, pass."""
         verdicts = (finding.verdict for finding in self.findings if not finding.accepted)
         return max(verdicts, key=VERDICT_ORDER.index, default=Verdict.PASS)
 
@@ -152,12 +153,12 @@ class Report(Struct, frozen=True):
 
     @property
     def exit_status(self) -> int:
-        """1 if a check failed, else 3 if one is unknown, else 0."""
+        """The exit code: 1 if any check failed, 3 if any is unknown, otherwise 0."""
         return exit_status([self.verdict])
 
     @property
     def counts(self) -> str:
-        """A summary: `27 checks passed, 1 failed, 1 n/a`."""
+        """A summary line, such as `27 checks passed, 1 failed, 1 n/a`."""
         counts = Counter(finding.verdict for finding in self.findings if not finding.accepted)
         passed = counts[Verdict.PASS]
         others = [

@@ -25,7 +25,7 @@ _INT_ENCODING_SIZES = {0xC0: 1, 0xC1: 2, 0xC2: 4}
 
 
 class RdbFormat(Struct, frozen=True):
-    """The format of an RDB, from its first nine bytes."""
+    """An RDB format, as identified by the nine-byte file header."""
 
     magic: Literal["REDIS", "VALKEY"]
     version: int
@@ -43,7 +43,7 @@ def parse_rdb_format(head: bytes) -> RdbFormat | None:
 
 
 def is_empty_rdb(head: bytes) -> bool:
-    """Return whether an RDB that begins with `head` contains no key and no function."""
+    """Return whether the RDB starting with `head` has no keys or functions."""
     offset = _skip_aux_fields(head)
     return offset is not None and head[offset : offset + 1] == bytes((OPCODE_EOF,))
 
@@ -130,10 +130,10 @@ MAX_RDB_VERSIONS: dict[Product, tuple[tuple[tuple[int, int], int], ...]] = {
 docs/decisions/servers.md#releases."""
 
 MAX_SHARED_RDB_VERSION = 11
-"""Newest RDB version of Redis that Valkey reads: docs/decisions/servers.md#releases."""
+"""The newest Redis RDB version that Valkey can read. See docs/decisions/servers.md#releases."""
 
 MAX_RELAXED_RDB_VERSION = 12
-"""Newest RDB version of Redis whose streams Valkey 9 reads with `rdb-version-check relaxed`."""
+"""The newest Redis RDB version whose streams Valkey 9 can read with `rdb-version-check relaxed`."""
 
 _VERSION_LINE_PATTERN = re.compile(r"(?P<product>Redis|Valkey) server v=(?P<version>\d+\.\d+\.\d+)")
 
@@ -204,7 +204,7 @@ class ServerCandidate(Struct, frozen=True):
 
 
 class ServerRecord(Struct, frozen=True):
-    """The server that a data folder was last used with.
+    """A record of the server that last used a data directory.
 
     The binary's path is not stored, because anyone with write access to the directory could then
     control what is executed.
@@ -286,8 +286,8 @@ def choose_server(offers: Iterable[ServerCandidate]) -> ServerCandidate:
     specified by the user, was last used with the data directory, or is embedded.
 
     Raises:
-        ServerError: `server.too_old` for a server that the user named; `server.missing`: none is
-            suitable.
+        ServerError: The user-specified server is too old (`server.too_old`), or no
+            suitable server was found (`server.missing`).
     """
     rejected = []
     for candidate in offers:
@@ -318,8 +318,9 @@ def choose_server(offers: Iterable[ServerCandidate]) -> ServerCandidate:
 def can_read(server: ServerVersion, written_by: ServerVersion) -> bool:
     """Return whether `server` can read every file that `written_by` may have written.
 
-    The base of the append-only file is an RDB, and servers read formats up to their own
-    (`MAX_RDB_VERSIONS`); Valkey reads those of Redis up to 7.2: docs/decisions/servers.md#releases.
+    The AOF base file is an RDB, and a server can read formats up to its own version
+    (`MAX_RDB_VERSIONS`). Valkey can read Redis formats up to Redis 7.2. See
+    docs/decisions/servers.md#releases.
     """
     if server.product == written_by.product:
         return server.version[:2] >= written_by.version[:2]
@@ -327,7 +328,7 @@ def can_read(server: ServerVersion, written_by: ServerVersion) -> bool:
 
 
 def require_readable_data(server: ServerVersion, record: ServerRecord | None) -> None:
-    """Raise `data.newer_server` if `server` cannot read a folder last used with `record`."""
+    """Raise `data.newer_server` if `server` cannot read data written by the recorded server."""
     if record is None or can_read(server, record.server):
         return
     raise DataError(
@@ -346,9 +347,9 @@ def can_replicate(follower: ServerVersion, leader: ServerVersion, *, relaxed: bo
     regardless of its on-disk format. See docs/decisions/migrate.md#replication.
 
     Args:
-        follower: The server that loads.
-        leader: The server that sends.
-        relaxed: Whether `rdb-version-check relaxed` may be set, which Valkey has since 9.0.
+        follower: The replica's version.
+        leader: The master's version.
+        relaxed: Whether `rdb-version-check relaxed` (Valkey 9.0+) can be used.
     """
     if follower.product == leader.product and follower.version[:2] >= leader.version[:2]:
         return True
@@ -416,7 +417,7 @@ _IMAGE_TAG_PATTERN = re.compile(
 
 
 class ServerChangeVerdict(Enum):
-    """Whether a change of servers is possible."""
+    """Whether switching to a different server version is allowed."""
 
     ALLOWED = "allowed"
     FORBIDDEN = "forbidden"
@@ -424,13 +425,13 @@ class ServerChangeVerdict(Enum):
 
 
 class ServerChange(Struct, frozen=True):
-    """A change from one server to another on the same data."""
+    """The result of checking a server version change against existing data."""
 
     verdict: ServerChangeVerdict
     why: str = ""
-    """The reason or a caveat, in one line; may be empty."""
+    """An optional one-line reason or caveat."""
     one_way: bool = False
-    """Whether the old server could not read what the new one writes."""
+    """Whether the change is irreversible because the old server cannot read the new format."""
 
 
 def parse_server_image(image: str) -> ServerBinary | None:
@@ -447,12 +448,12 @@ def parse_server_image(image: str) -> ServerBinary | None:
 def evaluate_image_change(
     old: str, new: str, *, running: ServerBinary | None = None
 ) -> ServerChange:
-    """Return whether the new image may be used with the old one's data.
+    """Check whether the new image can use data written by the old image.
 
     Args:
         old: The image that last wrote the data.
         new: The image that would read it.
-        running: The old server by its INFO; None: judge by the image's tag.
+        running: The old server version from INFO, or None to use the image tag.
     """
     if old == new:
         return ServerChange(ServerChangeVerdict.ALLOWED)
@@ -486,11 +487,11 @@ class ServerBug(Struct, frozen=True):
     do: str
     """Advice on how to work around the bug."""
     reference: str
-    """Project and number of the issue."""
+    """The project name and issue number."""
     costs_jobs: bool
     """Whether the bug can make BullMQ lose acknowledged jobs."""
     guarded: bool = False
-    """Whether Sturdis prevents it by checking the append-only file before each start."""
+    """Whether the startup AOF check protects against this bug."""
 
 
 _TORN_WRITE_MESSAGE = (
@@ -570,9 +571,9 @@ class Vulnerability(Struct, frozen=True):
 
     product: Product
     name: str
-    """Its CVE id, or else its number in the project's tracker."""
+    """The CVE ID, or the project's issue number if there is no CVE."""
     fixed: Mapping[tuple[int, int], int | None]
-    """The first fixed patch number of each (major, minor); None if that line was never fixed."""
+    """The first fixed patch version for each (major, minor) series, or None if never fixed."""
     source: str
 
 
@@ -613,8 +614,7 @@ VULNERABILITIES: Sequence[Vulnerability] = (
 )  # fmt: skip
 """The known code-execution vulnerabilities: docs/decisions/servers.md#vulnerabilities.
 
-A known release line that an entry omits never had that vulnerability.
-"""
+Known release series that are not listed in an entry were never affected."""
 
 RECOMMENDED_VERSIONS: dict[Product, tuple[Version, ...]] = {
     "redis": (
@@ -622,7 +622,7 @@ RECOMMENDED_VERSIONS: dict[Product, tuple[Version, ...]] = {
     ),
     "valkey": ((7, 2, 17), (8, 0, 14), (8, 1, 13), (9, 0, 9), (9, 1, 5)),
 }  # fmt: skip
-"""The latest known patch of each maintained line, oldest line first."""
+"""The latest known patch version of each maintained series, oldest first."""
 
 
 def find_recommended_upgrade(release: ServerVersion) -> ServerVersion | None:
@@ -648,13 +648,13 @@ def find_vulnerabilities(release: ServerVersion) -> tuple[Vulnerability, ...]:
 
 
 DEFAULT_DATABASE_COUNT = 16
-"""How many databases a server has unless it is configured otherwise."""
+"""The default number of Redis databases."""
 
 REDIS_PORT = 6379
-"""The standard port (IANA, service redis)."""
+"""The IANA-registered Redis port."""
 
 TLS_PORT = 6380
 """The conventional port for Redis over TLS."""
 
 SENTINEL_PORT = 26379
-"""The usual port of a sentinel."""
+"""The default Sentinel port."""

@@ -1,4 +1,4 @@
-"""The hash slots of Redis Cluster and Valkey Cluster, and the nodes that serve them."""
+"""Hash slots and node assignments for Redis Cluster and Valkey Cluster."""
 
 from binascii import crc_hqx
 from collections.abc import Sequence
@@ -24,17 +24,17 @@ def extract_hash_tag(key: str) -> str:
 
 
 class ClusterNode(Struct, frozen=True):
-    """A node of a cluster."""
+    """A Redis Cluster node."""
 
     id: str
     address: str
-    """HOST:PORT."""
+    """The node address as HOST:PORT."""
     flags: frozenset[str]
     master: str
-    """The id of its master, or `-` if it is a master."""
+    """The master's node ID, or `-` if this node is a master."""
     slots: Sequence[range]
     hostname: str = ""
-    """Its `cluster-announce-hostname`, if it has one."""
+    """The node's `cluster-announce-hostname`, if set."""
 
     @property
     def is_myself(self) -> bool:
@@ -43,7 +43,7 @@ class ClusterNode(Struct, frozen=True):
 
     @property
     def is_failed(self) -> bool:
-        """Whether the cluster has marked it as failed."""
+        """Whether the cluster has marked this node as failed."""
         return "fail" in self.flags
 
 
@@ -59,7 +59,7 @@ class SlotMap(Struct, frozen=True):
 
     @property
     def masters(self) -> tuple[ClusterNode, ...]:
-        """The nodes with slots."""
+        """The nodes that have slots assigned."""
         return tuple(node for node in self.nodes if node.slots)
 
     @property
@@ -85,7 +85,7 @@ class SlotMap(Struct, frozen=True):
 
 
 def parse(text: str) -> SlotMap:
-    """Return the nodes in a reply to CLUSTER NODES."""
+    """Parse a CLUSTER NODES reply."""
     return SlotMap(
         tuple(
             _parse_node(line)

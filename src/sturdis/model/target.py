@@ -31,7 +31,7 @@ MUTATING_COMMANDS = (
     "cli", "queues clean", "queues pause", "queues promote", "queues remove", "queues restore",
     "queues resume", "queues retry",
 )  # fmt: skip
-"""Commands that change data, and so by default never take their target from REDIS_URL."""
+"""Commands that modify data and therefore ignore REDIS_URL by default."""
 
 # Environment variables that locate an application's server when REDIS_URL is not set.
 HOST_ENV_VAR = "REDIS_HOST"
@@ -46,7 +46,7 @@ APPLICATION_ENV_VARS = (URL_ENV_VAR, HOST_ENV_VAR)
 """The environment variables that read-only commands fall back on, in order."""
 
 ALLOW_EVICTION_ENV_VAR = "STURDIS_ALLOW_EVICTION"
-"""Lets a command read from a server although that could make the server evict jobs."""
+"""Environment variable that allows reads even if they could cause the server to evict jobs."""
 
 EXAMPLE_URL = "redis://localhost:6379"
 
@@ -64,7 +64,7 @@ class LocalServerInfo(Struct, frozen=True):
     data: str
     ephemeral: bool
     server: str
-    """Product and version: `valkey 9.1.2`."""
+    """The product and version, such as `valkey 9.1.2`."""
     server_path: str
     chosen: str
     """Why this server binary was chosen, in a few words."""
@@ -72,15 +72,15 @@ class LocalServerInfo(Struct, frozen=True):
     """Whether the server's version is in the test matrix."""
     password_required: bool = False
     drills: bool = False
-    """Whether `sturdis drill` may inject faults into this server."""
+    """Whether `sturdis drill` is allowed to inject faults into this server."""
     note: str = ""
     """A limitation to report, if there is one."""
     sentinels: Sentinels | None = None
     """The Sentinels of a replicated deployment. If set, `port` is the current master's port."""
     first_url: str = ""
-    """With sentinels: the initial master's URL, as `up` passed it to the user's command."""
+    """The initial master URL that `sturdis up` passed to the user's command. Sentinel only."""
     password_file: str = ""
-    """With sentinels: the file with the deployment's password."""
+    """Path to the deployment's password file. Sentinel only."""
 
     def matches_address(self, address: Address) -> bool:
         """Return whether an address refers to this server or one of its Sentinels."""
@@ -93,11 +93,11 @@ class LocalServerInfo(Struct, frozen=True):
 
     @property
     def url(self) -> str:
-        """The URL for clients, without the password."""
+        """The client connection URL, without the password."""
         return f"redis://{_format_url_host(self.host)}:{self.port}"
 
     def build_url(self, password: str | None) -> str:
-        """Return the URL for clients, with the password if there is one."""
+        """Return the client connection URL, including the password if given."""
         login = "" if password is None else f":{quote(password, safe='')}@"
         return f"redis://{login}{_format_url_host(self.host)}:{self.port}"
 
@@ -113,7 +113,7 @@ class RunningLocalServer(Struct, frozen=True):
     key_files: tuple[str, ...] = ()
     """Paths of the backup's encryption key files."""
     recipients: tuple[str, ...] = ()
-    """Additional public keys for which the archive is encrypted."""
+    """Additional public keys used to encrypt the backup."""
 
 
 def _format_url_host(host: str) -> str:
@@ -130,7 +130,7 @@ class EvictionRisk(Struct, frozen=True):
 
 @dataclass(frozen=True)
 class TargetRequest:
-    """The user's choice of a server."""
+    """The target server requested by the user."""
 
     address: str | None = None
     """Defaults to STURDIS_TARGET, then the running local server, then REDIS_URL."""
@@ -139,7 +139,7 @@ class TargetRequest:
     tls: Tls = DEFAULT_TLS
     """TLS certificate and key files for a rediss:// address."""
     commands: Commands = DEFAULT_COMMANDS
-    """The user's other options, for suggested commands."""
+    """Builder for suggested commands, preserving the user's other options."""
     verb: Sequence[str] = ("verify",)
     """The subcommand being run, used to suggest a command line if several local servers are
     running."""
@@ -162,7 +162,7 @@ class TargetRequest:
 
 @dataclass(frozen=True)
 class ClusterRequest:
-    """The user's choice of a deployment in a cluster."""
+    """The Kubernetes deployment requested by the user."""
 
     context: str | None = None
     """The kubeconfig context, or None for the current context."""
@@ -172,7 +172,7 @@ class ClusterRequest:
     """The password of the sturdis user. Defaults to the password in the configured Secret, if any.
     """
     commands: Commands = DEFAULT_COMMANDS
-    """The user's other options, for suggested commands."""
+    """Builder for suggested commands, preserving the user's other options."""
 
 
 class ResolvedTarget(Struct, frozen=True):
@@ -182,12 +182,13 @@ class ResolvedTarget(Struct, frozen=True):
     running: RunningLocalServer | None
     commands: Commands
     origin: str = ORIGIN_COMMAND_LINE
-    """Where the address came from: `ORIGIN_COMMAND_LINE`, `ORIGIN_LOCAL_SERVER` or the name of a
-    variable."""
+    """The source of the address: `ORIGIN_COMMAND_LINE`, `ORIGIN_LOCAL_SERVER` or an environment
+    variable name."""
     master_name: str | None = None
     """The master name to look up if the address is a Sentinel, or None for its only master."""
     on_billed: Callable[[str, int | None], None] | None = None
-    """Called after the login if the provider bills each command; see `TargetRequest.on_billed`."""
+    """Called after authentication if the provider bills per command. See `TargetRequest.on_billed`.
+    """
     on_eviction_risk: Callable[[EvictionRisk], None] | None = None
     """See `TargetRequest.on_eviction_risk`."""
 
@@ -200,8 +201,10 @@ def resolve_target(
     If several local servers are running, the non-ephemeral one is used.
 
     Raises:
-        UsageError: `usage.address`; `usage`: the options do not suit the address.
-        TargetError: `target.none` or `target.ambiguous`.
+        UsageError: The address is invalid (`usage.address`) or is incompatible with
+            the options (`usage`).
+        TargetError: The target is missing (`target.none`) or ambiguous
+            (`target.ambiguous`).
     """
     address_text, origin = _select_address(request, environ, found)
     running: RunningLocalServer | None
@@ -244,7 +247,7 @@ def resolve_target(
 BOOLEAN_ENV_VALUES = dict.fromkeys(("true", "1", "yes", "on", "{}"), True) | dict.fromkeys(
     ("false", "0", "no", "off", ""), False
 )
-"""The values of REDIS_TLS."""
+"""Accepted REDIS_TLS values and their boolean meanings."""
 
 
 def _apply_env_vars(address: Address, environ: Mapping[str, str]) -> Address:

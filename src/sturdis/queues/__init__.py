@@ -1,5 +1,5 @@
-"""`queues`: inspects, changes, checks and repairs the jobs of a queue.
+"""The `queues` command, which inspects, modifies, checks and repairs jobs.
 
-Code belongs here if it implements a subcommand of `queues`. What a key means is in `model/bullmq`,
-and the reading and writing that other commands share is in `access/bullmq`.
+Code belongs here if it implements a `queues` subcommand. The key layout is defined in
+`model/bullmq`, and I/O shared with other commands is in `access/bullmq`.
 """

@@ -1,4 +1,4 @@
-"""Runs bull-board, the usual web dashboard for BullMQ, as a child process.
+"""Runs the bull-board web dashboard for BullMQ as a child process.
 
 bull-board is loaded from the user's node_modules. Sturdis does not ship it.
 """
@@ -24,7 +24,7 @@ from sturdis.model.render import scripts
 REQUIRED_PACKAGES = ("@bull-board/express", "bullmq")
 
 INSTALL_COMMAND = ("npm", "install", *REQUIRED_PACKAGES, "ioredis")
-"""The command that installs bull-board, plus ioredis, which BullMQ 6 needs but omits."""
+"""Command to install bull-board and ioredis, which BullMQ 6 requires but does not include."""
 
 SCRIPT_PATH = Path(scripts.__file__).with_name("board.mjs")
 
@@ -33,7 +33,7 @@ def build_command(modules: Path) -> Sequence[str]:
     """Return the command that runs bull-board with the packages in `modules`/node_modules.
 
     Raises:
-        MachineError: `machine.no_board`: Node or a package is missing.
+        MachineError: Node.js or a required package is missing (`machine.no_board`).
     """
     node_path = shutil.which("node")
     missing = [name for name in REQUIRED_PACKAGES if not (modules / "node_modules" / name).is_dir()]
@@ -54,21 +54,21 @@ def build_command(modules: Path) -> Sequence[str]:
 
 
 class BullBoardProcess(AbstractContextManager["BullBoardProcess"]):
-    """A bull-board process that listens on loopback, from construction until the context ends.
+    """A bull-board process on loopback that starts on creation and stops on context exit.
 
     Its URL has a random path, so other local users and websites cannot open it.
 
     Args:
-        command: The result of the function `build_command`.
-        address: The server.
-        port: Where it listens; 0: a free port.
-        writes: Whether it may change jobs.
-        master_name: The name by which `sentinels` know the server.
-        sentinels: Their addresses with credentials. bull-board asks them for the current master.
-        nodes: The masters of a Redis Cluster; the page then shows the queues of all.
+        command: The command returned by `build_command`.
+        address: The Redis server address.
+        port: The port to listen on, or 0 to pick a free port.
+        writes: Whether to allow modifying jobs.
+        master_name: The Sentinel master name.
+        sentinels: Sentinel addresses with credentials, used to find the master.
+        nodes: The Redis Cluster masters. Queues from all of them are shown.
 
     Raises:
-        MachineError: `machine.no_board`: it did not start.
+        MachineError: bull-board failed to start (`machine.no_board`).
     """
 
     def __init__(
@@ -126,7 +126,7 @@ class BullBoardProcess(AbstractContextManager["BullBoardProcess"]):
 
 
 def _build_node_env(address: Address) -> dict[str, str]:
-    """Return Node's environment, with the CA file.
+    """Build the Node.js environment, including any extra CA file.
 
     The TLS option `ca` would replace the system's certificate authorities instead of adding one.
     """

@@ -15,7 +15,7 @@ from sturdis.queues.data_filter import FilterEvaluationError, loads
 STRING_VARIABLES = ("id", "name", "state", "failedReason")
 INTEGER_VARIABLES = ("attempts", "timestamp", "processedOn", "finishedOn", "delay", "priority")
 JSON_VARIABLES = ("data", "opts", "returnvalue", "progress")
-"""The variables of an expression: strings, integers (times are Unix times in ms), and JSON."""
+"""Expression variables by type: string, integer and JSON. Times are Unix milliseconds."""
 
 ATTEMPT_COUNT_FIELDS = (b"atm", b"attemptsMade")
 """The attempt counter is `atm` since BullMQ 5, and `attemptsMade` in older versions and Bull."""
@@ -34,14 +34,14 @@ _UNSUPPORTED_CHAR_PATTERN = re.compile("[\0\ud800-\udfff]")
 PLACEHOLDER_PATTERN = re.compile("[\U0010f7ff-\U0010ffff]")
 
 MAX_NESTING_DEPTH = 200
-"""Maximum nesting of a value that is passed to CEL, which converts it recursively."""
+"""Maximum nesting depth for values passed to CEL, which converts them recursively."""
 
 
 def get_variable_value(job: RawJob, state: str, name: str) -> object:
     """Return the value of the CEL variable `name` for a job.
 
     Raises:
-        UnevaluableError: The field holds something that CEL has no value for.
+        FilterEvaluationError: The field value cannot be represented in CEL.
     """
     get = job.fields.get
     match name:
@@ -86,7 +86,7 @@ class CharacterReplacer:
         """Recursively replace unsupported characters in a value's strings and keys.
 
         Raises:
-            UnevaluableError: It is nested too deeply.
+            FilterEvaluationError: The value is nested too deeply.
         """
         if isinstance(value, str):
             return self.replace_in_text(value)

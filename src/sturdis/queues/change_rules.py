@@ -25,17 +25,17 @@ DEFAULT_STATES: Mapping[Action, Sequence[str]] = {
 """The states to search when none is specified."""
 
 REMOVABLE_STATES = ("waiting", "prioritized", "delayed", "failed", "completed")
-"""States whose jobs can be removed: no worker and no child depends on them."""
+"""States in which jobs can be removed without affecting a worker or child job."""
 
 MAX_IDS_SHOWN = 10
-"""Maximum number of job ids in one message."""
+"""Maximum number of job IDs shown in a message."""
 
 
 def get_search_states(action: Action, wanted: JobSearch) -> Sequence[str]:
-    """Return the states in which an action searches for its jobs.
+    """Return the job states to search for an action.
 
     Raises:
-        UsageError: `usage`: `remove` has neither a state nor a filter.
+        UsageError: `usage` if `remove` is used without a state or filter.
     """
     if wanted.states:
         return wanted.states
@@ -82,17 +82,18 @@ def plan_change(
     """Select the jobs for an action, without changing anything.
 
     Args:
-        link: The connection.
-        queue: The queue.
-        action: What to do.
-        search: Which jobs, in the states of `get_search_states`.
-        release: The major release of the queue's BullMQ, if the user names it.
+        link: The Redis connection.
+        queue: The queue to search.
+        action: The action to perform.
+        search: Job filters, applied to the states from `get_search_states`.
+        release: The BullMQ major version, if specified by the user.
         searched: Called with the number of jobs read so far.
-        resets_attempts: Whether retried jobs get all their attempts again.
+        resets_attempts: Whether to reset the attempt count of retried jobs.
 
     Raises:
-        UsageError: `usage`: there is no such queue, or none of the named jobs can be changed.
-        RefusedError: The user may not read the queue.
+        UsageError: `usage` if the queue does not exist or none of the specified jobs
+            can be changed.
+        RefusedError: The user lacks permission to read the queue.
     """
     major = version_detection.detect_version(link, queue, release)
     unevaluated = UnevaluatedJobs()
@@ -153,7 +154,7 @@ def require_known_version(link: RedisConnection, wanted: JobChangePlan) -> None:
     """Reject a plan that depends on the BullMQ version if the version is unknown.
 
     Raises:
-        UsageError: `usage`.
+        UsageError: `usage` if the version is required but unknown.
     """
     if wanted.action == "remove" or wanted.release:
         return
@@ -213,10 +214,11 @@ def execute(
 ) -> int:
     """Export a plan's jobs to `file`, apply and log the change, and return the job count.
 
-    `stayed` collects the jobs of the plan that were not changed, and why.
+    Skipped jobs are added to `stayed`, along with the reason.
 
     Raises:
-        SturdisError: As for `require_known_version` and `find.change_selected_jobs`.
+        SturdisError: Propagated from `require_known_version` or
+            `find.change_selected_jobs`.
     """
     require_known_version(link, wanted)
     total = 0
@@ -236,8 +238,9 @@ def pause(link: RedisConnection, queue: Queue, why: str, release: int | None = N
     """Pause a queue, and record who did it and why. Return False if it was already paused.
 
     Raises:
-        UsageError: `usage`: there is no such queue, or it is not known how its BullMQ pauses.
-        SturdisError: As for `pausing.pause`.
+        UsageError: `usage` if the queue does not exist or its pause mechanism cannot
+            be determined.
+        SturdisError: Propagated from `pausing.pause`.
     """
     major = version_detection.detect_pause_version(link, queue, release)
     if not major:

@@ -1,4 +1,4 @@
-"""Export jobs and then modify them in small batches using `change_jobs.lua`."""
+"""Export jobs and then modify them in small batches using `change.lua`."""
 
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -19,13 +19,13 @@ from sturdis.queues import lookup
 from sturdis.queues.undo_file import UndoFile
 
 BATCH_SIZE = 100
-"""Jobs changed per script call. It is small because a script blocks other clients."""
+"""Number of jobs changed per script call. Kept small because scripts block the server."""
 
 CLEAN_BATCH_SIZE = 250
-"""Jobs deleted per script call by `clean`, which is cheaper: it writes no event per job."""
+"""Batch size for `clean`, which is cheaper because it emits no per-job events."""
 
 EXPORT_BATCH_SIZE = 500
-"""Jobs of a sorted set that are exported per fsync."""
+"""Number of sorted set jobs to export per fsync."""
 
 INITIAL_OFFSET_MARGIN = 64
 """Initial margin around a job's list offset, since workers shift the list after it is read."""
@@ -45,17 +45,17 @@ class ChangeBatchResult(Struct, frozen=True):
     """The result of one script call."""
 
     changed: Sequence[bytes]
-    """Ids of the changed jobs."""
+    """IDs of the changed jobs."""
     others: Sequence[bytes]
-    """Ids in the state whose keys are not job hashes. They are left alone."""
+    """IDs that were skipped because their keys are not job hashes."""
     absent: Sequence[bytes] = ()
-    """Ids that were not found in the state."""
+    """IDs that were not found in the expected state."""
     stayed: int = 0
     """Number of jobs left unchanged, for example because a parent or scheduler needs them."""
     reasons: Mapping[bytes, str] = {}
-    """Why each of those jobs was left unchanged, by id."""
+    """The reason each job was left unchanged, keyed by job ID."""
     error: str = ""
-    """The error reply that aborted the script; empty on success."""
+    """The error reply that aborted the script, or an empty string on success."""
 
 
 def change_jobs(
@@ -72,17 +72,18 @@ def change_jobs(
 
     Args:
         link: The connection, with the queue's database selected.
-        action: What to do.
-        queue: The queue.
-        state: The name of the state.
-        places: Each job's position in the state, by id, as in `Job.place`.
-        export: Where they are saved.
-        release: The major release of the queue's BullMQ; 0: not known.
+        action: The action to perform.
+        queue: The queue containing the jobs.
+        state: The state name.
+        places: Job positions keyed by ID (see `RawJob.place`).
+        export: The undo file to save the jobs to.
+        release: The queue's BullMQ major version, or 0 if unknown.
 
     Raises:
-        FormatError: `format.newer`: a newer Sturdis keeps the queue's record of removed jobs.
-        OutputError: The jobs could not be saved; none was changed.
-        TargetError: `target.not_allowed`: the server refused it.
+        FormatError: `format.newer` if the queue's removal record was written by a
+            newer Sturdis version.
+        OutputError: The jobs could not be saved and were left unchanged.
+        TargetError: `target.not_allowed` if the server rejects the script.
     """
     yield from JobChanger(
         link=link, action=action, queue=queue, export=export, release=release
@@ -105,20 +106,21 @@ def preview(
 def clean_oldest(
     link: RedisConnection, queue: Queue, state: str, before_ms: int, skipped: int
 ) -> ChangeBatchResult:
-    """Delete the oldest finished jobs in one step, without saving them.
+    """Delete one batch of the oldest finished jobs without saving them.
 
-    The script selects them itself, which spares the server sending and receiving their ids.
+    The script selects the jobs on the server to avoid transferring their IDs.
 
     Args:
         link: The connection, with the queue's database selected.
-        queue: The queue.
+        queue: The queue to clean.
         state: `completed` or `failed`.
-        before_ms: Only jobs that finished before this Unix time.
-        skipped: Number of oldest entries to skip, because earlier steps could not delete them.
+        before_ms: Only delete jobs that finished before this Unix time.
+        skipped: Number of oldest entries to skip because earlier batches could not
+            delete them.
 
     Raises:
-        TargetError: `target.not_allowed`: the server refused it. If jobs were deleted before
-            that, the step has the error instead.
+        TargetError: `target.not_allowed` if the server rejects the script. If some
+            jobs were already deleted, the error is returned in the result instead.
     """
     ranks = (skipped, skipped + CLEAN_BATCH_SIZE - 1)
     step = _parse_batch_result(
@@ -132,10 +134,10 @@ def clean_oldest(
 def require_success(
     link: RedisConnection, action: Action, queue: Queue, step: ChangeBatchResult
 ) -> None:
-    """Raise the error of a step, if it has one.
+    """Raise an error if the batch failed.
 
     Raises:
-        TargetError: `target.not_allowed`.
+        TargetError: `target.not_allowed` if the script was aborted.
     """
     if step.error:
         raise scripts.script_rejected_error(
@@ -171,9 +173,9 @@ class JobChanger:
     """Whether to reset the attempt counter of retried jobs."""
     _state: str = field(default="", init=False)
     _is_recorded: bool = field(default=False, init=False)
-    """Whether the export's name is already in the queue's record of removed jobs."""
+    """Whether the export ID has been added to the queue's removal record."""
     _saved: set[bytes] = field(default_factory=set, init=False)
-    """Ids that are in the export and known to be still unchanged."""
+    """IDs of exported jobs that are known to be unchanged."""
 
     def steps(self, places: Mapping[str, Mapping[bytes, bytes]]) -> Iterator[ChangeBatchResult]:
         """Change the jobs in each state and yield the result of each batch.
@@ -199,9 +201,9 @@ class JobChanger:
 
     @property
     def _export_id(self) -> str:
-        """The export's id if unfinished jobs are being saved and removed; otherwise empty.
+        """The export ID when saving and removing unfinished jobs, otherwise an empty string.
 
-        The server records the id, since restoring such jobs makes them run.
+        The ID is recorded on the server because restoring these jobs causes them to run.
         """
         would_run = self.action == "remove" and self._state not in FINISHED_STATES
         return self.export.name if would_run and self.export.path is not None else ""
@@ -226,7 +228,7 @@ class JobChanger:
     def _change_list_jobs(self, positions: Mapping[bytes, bytes]) -> Iterator[ChangeBatchResult]:
         """Change jobs in one pass from the list's tail.
 
-        In that order, a restore puts each job's predecessor back before the job itself.
+        This ensures that each job is restored after its predecessor.
         """
         key = self.queue.key(lists.STATES_BY_NAME[self._state].part)
         cursor = ListCursor(self.link, key)
@@ -244,7 +246,7 @@ class JobChanger:
                 pending -= settled
                 self._mark_unchanged(settled)
                 yield step
-            if step.absent:  # taken by workers, or moved further than expected: look again
+            if step.absent:  # consumed by workers or outside the margin, so search again
                 margin = min(4 * margin, MAX_WINDOW_SIZE)
             elif cursor.is_at_end:
                 return
@@ -258,7 +260,7 @@ class JobChanger:
         self.export.mark_unchanged(self.queue, self._state, unchanged_ids)
 
     def _save(self, positions: Mapping[bytes, bytes]) -> None:
-        """Write the jobs that still exist to the export, durably."""
+        """Write the jobs that still exist to the export file and fsync it."""
         if self.export.path is None or not positions:
             return
         saved_ids: list[bytes] = []
@@ -294,7 +296,7 @@ class JobChanger:
         return scripts.run(self.link, "change", self.queue, self.release, *task, *ids)
 
     def _find_unchanged_ids(self, ids: set[bytes]) -> set[bytes]:
-        """Return the ids that verifiably still have their hash and are still in the state."""
+        """Return the IDs of jobs confirmed to still exist in the same state."""
         with suppress(RefusedError, TargetError):
             existing = lookup.find_existing_ids(self.link, self.queue, [*ids])
             return {*lookup.find_positions(self.link, self.queue, self._state, existing)}

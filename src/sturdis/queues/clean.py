@@ -27,7 +27,7 @@ MIN_EVENTS_TRIM_BYTES = 1 << 20
 """Event streams smaller than this are not trimmed."""
 
 BATCH_SIZE = 500
-"""Jobs that are saved and then deleted in one step."""
+"""Number of jobs to save and delete per batch."""
 
 
 class Retention(Struct, frozen=True):
@@ -35,7 +35,7 @@ class Retention(Struct, frozen=True):
 
     completed: float
     failed: float | None = None
-    """Seconds to keep failed jobs; None keeps all."""
+    """Retention for failed jobs in seconds, or None to keep them indefinitely."""
 
     def iter_max_ages(self) -> Iterator[tuple[str, float]]:
         """Yield each state that is cleaned, with its retention in seconds."""
@@ -45,16 +45,16 @@ class Retention(Struct, frozen=True):
 
 
 class PlannedDeletion(Struct, frozen=True):
-    """The planned deletion in one state, or in the events stream, of one queue."""
+    """A planned deletion from one of a queue's states or from its event stream."""
 
     queue: Queue
     kind: str
-    """A state, or `events`."""
+    """A job state name, or `events` for the event stream."""
     count: int
     size: int | None
     """Estimated size in bytes, or None if it was not measured."""
     error: int = 0
-    """Margin of error of `size` at 95 % confidence, in bytes."""
+    """The 95% margin of error for `size`, in bytes."""
     before_ms: int = 0
     """Only jobs that finished before this Unix time are deleted."""
 
@@ -84,16 +84,17 @@ def plan_cleanup(
     """Scan all keys on all cluster masters and return a plan of what can be deleted.
 
     Args:
-        link: The connection.
-        names: The queues; none: all of the server, or of the database that the address names.
-        retention: What is kept.
-        progress: Called with the progress of the search for queues.
-        whole_node: Cover all databases of this server, since they share its memory, but no other
-            master of a cluster.
+        link: The Redis connection.
+        names: The queues to clean. If empty, include all queues on the server, or in
+            the database specified in the URL.
+        retention: The retention policy.
+        progress: Progress callback for queue discovery.
+        whole_node: Include all databases on this server, since they share memory, but
+            skip other cluster masters.
 
     Raises:
-        UsageError: `usage`: there is no such queue.
-        RefusedError: The user may not read the queues.
+        UsageError: `usage` if a queue does not exist.
+        RefusedError: The user lacks permission to read the queues.
     """
     for name in names:
         discovery.require_queue(link, name)
@@ -199,16 +200,16 @@ def clean(
     """Execute a cleanup plan in small batches, saving jobs before deleting them.
 
     Args:
-        link: The connection.
-        wanted: The plan.
-        export: Where jobs are saved.
-        is_enough: Called before each step; returning True stops the cleaning.
-        done: Called after each step.
+        link: The Redis connection.
+        wanted: The plan to execute.
+        export: The undo file to save jobs to.
+        is_enough: Called before each batch. Return True to stop the cleanup.
+        done: Called after each batch.
         until_free: Stop cleaning each master as soon as it has enough free memory.
 
     Raises:
-        OutputError: Jobs could not be saved; those were not deleted.
-        TargetError: The server refused a step, or the connection broke.
+        OutputError: Some jobs could not be saved and were not deleted.
+        TargetError: The server rejected a batch or the connection was lost.
     """
     cleaned = CleanupResult()
 
@@ -234,7 +235,7 @@ def clean(
 def _delete(
     link: RedisConnection, part: PlannedDeletion, export: UndoFile, should_stop: Callable[[], bool]
 ) -> Iterator[ChangeBatchResult]:
-    """Delete finished jobs, the oldest first, and yield each step."""
+    """Delete finished jobs, oldest first, and yield the result of each batch."""
     key = part.queue.key(part.kind)
     skipped_count = 0
     while not should_stop():

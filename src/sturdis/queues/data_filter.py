@@ -1,4 +1,4 @@
-"""`--data` and `--contains`: filters on a job's data that need no expression language."""
+"""Simple job data filters for the `--data` and `--contains` options."""
 
 import json
 import re
@@ -13,7 +13,7 @@ from sturdis.text.units import make_printable
 
 
 class FilterEvaluationError(Exception):
-    """A filter cannot be evaluated on a job; the message says why."""
+    """Raised when a filter cannot be evaluated for a job."""
 
 
 class JsonNumber(NamedTuple):
@@ -31,13 +31,13 @@ def loads(
     """Parse the output of `JSON.stringify` or Python's `json`, including lone surrogates and NaN.
 
     Args:
-        name: The field, for the error.
-        stored: Its content.
-        integer: Converts the text of an integer.
-        fraction: Converts the text of any other number.
+        name: The field name, used in error messages.
+        stored: The raw field value.
+        integer: Parser for integer literals.
+        fraction: Parser for all other numeric literals.
 
     Raises:
-        UnevaluableError: It is not JSON, or is nested too deeply.
+        FilterEvaluationError: The value is invalid JSON or is nested too deeply.
     """
     try:
         return json.loads(
@@ -80,7 +80,7 @@ def parse_data_filter(typed: str) -> DataFilter:
     `42` matches both the number and the string, while `"42"` only matches the string.
 
     Raises:
-        UsageError: `usage`: the text is not of that form.
+        UsageError: `usage` if the filter is malformed.
     """
     path, equals, text = typed.partition("=")
     steps = tuple(step.replace("\\.", ".") for step in _UNESCAPED_DOT_PATTERN.split(path))
@@ -123,7 +123,7 @@ def contains(stored: bytes, text: str) -> bool:
     If `text` contains a double quote, it is also matched against the raw JSON, as in `"id":42`.
 
     Raises:
-        UnevaluableError: The text was not found in data that is not JSON.
+        FilterEvaluationError: The data is invalid JSON and the text was not found.
     """
     is_raw_match = text.encode(errors="surrogatepass") in stored
     if is_raw_match and '"' in text:

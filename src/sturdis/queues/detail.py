@@ -19,7 +19,7 @@ from sturdis.model.replies import Reply, as_byte_strings, as_int, as_text
 from sturdis.queues.export_jobs import LIST_KEY_SUFFIXES
 
 MAX_JOBS_READ = 1_000
-"""Maximum number of jobs that are read from the completed or the active state."""
+"""Maximum number of completed or active jobs to read."""
 
 MAX_ROWS_SHOWN = 5
 """Maximum rows shown in each section: failures, slow jobs, workers and schedulers."""
@@ -44,10 +44,12 @@ class SchedulerSummary(Struct, frozen=True):
     seconds: float
     """Seconds until the next job is due; negative if it is overdue."""
     label: str = ""
-    """Its name and schedule, for display."""
+    """The scheduler's name and schedule, for display."""
     status: str = "scheduled"
-    """`scheduled`, `overdue`, `dead` (no next job), `ended` (at its limit or end date), or
-    `stopped` if it is unknown which of the last two."""
+    """The scheduler status.
+
+    One of `scheduled`, `overdue`, `dead` (no next job), `ended` (limit or end date reached) or
+    `stopped` (could be either dead or ended)."""
 
 
 class QueueDetail(Struct, frozen=True):
@@ -61,7 +63,7 @@ class QueueDetail(Struct, frozen=True):
     """The connected workers, or None if connections cannot be listed."""
     schedulers: tuple[SchedulerSummary, ...]
     scheduled: int
-    """How many schedulers there are."""
+    """Total number of schedulers."""
     has_groups: bool = False
     """Whether the queue uses BullMQ Pro groups. Grouped jobs are not counted."""
 
@@ -70,8 +72,8 @@ def inspect_queue(link: RedisConnection, queue: Queue) -> QueueDetail:
     """Read a queue's counts, recent failures, slowest jobs, workers and schedulers.
 
     Raises:
-        UsageError: `usage`: there is no such queue.
-        RefusedError: The user may not read its keys.
+        UsageError: `usage` if the queue does not exist.
+        RefusedError: The user lacks permission to read the queue.
     """
     snapshot = discovery.require_queue(link, queue)
     now_ms = clock.now_ms()
@@ -96,7 +98,7 @@ def inspect_queue(link: RedisConnection, queue: Queue) -> QueueDetail:
 def _read_finished_jobs(
     link: RedisConnection, queue: Queue, state: str, *fields: str
 ) -> Mapping[str, Sequence[Reply]]:
-    """Return `fields`, followed by the finish time, for the newest jobs in a state, by id."""
+    """Return `fields` and the finish time for a state's newest jobs, keyed by job ID."""
     (reply,) = execute_pipeline(
         link, [("ZREVRANGE", queue.key(state), 0, MAX_JOBS_READ - 1, "WITHSCORES")]
     )
@@ -169,7 +171,7 @@ def _has_active_scheduled_job(link: RedisConnection, queue: Queue) -> bool:
 
 
 def _is_lost(link: RedisConnection, queue: Queue, job: bytes) -> bool:
-    """Return whether an unfinished job is in no state, as after Bull's `empty()`."""
+    """Return whether an unfinished job has no state, for example after Bull's `empty()`."""
     score_commands = [("ZSCORE", queue.key(part), job) for part in SORTED_SET_STATES]
     if execute_pipeline(link, score_commands) != [None] * len(score_commands):
         return False

@@ -32,8 +32,8 @@ class ListPosition(NamedTuple):
 class ExportJobIndex:
     """An on-disk index of the job IDs in an export.
 
-    Each queue is written in one pass. After it, all its jobs count as written except the parents
-    that were postponed.
+    Each queue is written in a single pass, after which all of its jobs are considered written
+    except for postponed parents.
     """
 
     def __init__(self, database: sqlite3.Connection, queues: Iterable[Queue]) -> None:
@@ -56,34 +56,34 @@ class ExportJobIndex:
         )
 
     def forget(self, queue: Queue, ids: Iterable[bytes]) -> None:
-        """Drop jobs that no longer exist, so that a new job of the same id counts as unwritten."""
+        """Remove deleted jobs so that a new job with the same ID is treated as unwritten."""
         rows = [(self._queue_ids[queue], job) for job in ids]
         self._database.executemany("DELETE FROM jobs WHERE queue = ? AND id = ?", rows)
 
     def iter_batches(self, queue: Queue) -> Iterator[dict[bytes, str | None]]:
         """Yield batches that map job ids to their lists.
 
-        Jobs in no list come first, with None; the others follow in list order.
+        Jobs that are not in a list come first and map to None. The rest follow in list order.
         """
         select = "SELECT id, list FROM jobs WHERE queue = ? AND rank IS"
         for query in (f"{select} NULL", f"{select} NOT NULL ORDER BY rank"):
             yield from map(dict, self._select(query, self._queue_ids[queue]))
 
     def add_unplaced(self, job: bytes, digest: int) -> None:
-        """Record a job that is in no state, with a digest of its fields."""
+        """Record a job with no known state, along with a digest of its fields."""
         self._database.execute("INSERT INTO unplaced (id, digest) VALUES (?, ?)", (job, digest))
 
     def has_unplaced(self) -> bool:
-        """Return whether `add_unplaced` has recorded any job that was in no state."""
+        """Return whether any jobs have been recorded with `add_unplaced`."""
         return bool(self._database.execute("SELECT 1 FROM unplaced LIMIT 1").fetchone())
 
     def rank_unplaced(self, state: str, ranked: RankedIds) -> None:
-        """Record the list positions of jobs that seemed to be in no state before."""
+        """Record list positions for jobs that previously had no known state."""
         rows = [(rank, state, job) for job, rank in ranked]
         self._database.executemany("UPDATE unplaced SET rank = ?, list = ? WHERE id = ?", rows)
 
     def take_unplaced(self) -> Iterator[dict[bytes, tuple[int, str | None]]]:
-        """Remove and yield the jobs that are set aside, each with its digest and list."""
+        """Remove and yield the jobs with no known state, along with their digests and lists."""
         for rows in self._select("SELECT id, digest, list FROM unplaced ORDER BY rank"):
             self._database.executemany(
                 "DELETE FROM unplaced WHERE id = ?", [row[:1] for row in rows]
@@ -112,7 +112,7 @@ class ExportJobIndex:
             yield [job for (job,) in rows]
 
     def is_written(self, queue: Queue, job: bytes) -> bool:
-        """Return whether a job is in the file; valid once every queue has had its pass."""
+        """Return whether a job has been written. Only valid after all queues are processed."""
         query = (
             "SELECT 1 FROM jobs WHERE queue = ?1 AND id = ?2"
             " AND NOT EXISTS (SELECT 1 FROM parents WHERE queue = ?1 AND id = ?2)"
@@ -128,12 +128,12 @@ class ExportJobIndex:
         return state
 
     def add_names(self, queue: Queue, kind: str, names: Iterable[bytes]) -> None:
-        """Record schedulers or key suffixes, each once."""
+        """Record scheduler names or key suffixes, ignoring duplicates."""
         rows = [(self._queue_ids[queue], kind, name) for name in names]
         self._database.executemany("INSERT OR IGNORE INTO names VALUES (?, ?, ?)", rows)
 
     def iter_name_batches(self, queue: Queue, kind: str) -> Iterator[list[bytes]]:
-        """Yield what `add_names` recorded, in batches."""
+        """Yield the names recorded by `add_names` in batches."""
         query = "SELECT name FROM names WHERE queue = ? AND kind = ?"
         for rows in self._select(query, self._queue_ids[queue], kind):
             yield [name for (name,) in rows]

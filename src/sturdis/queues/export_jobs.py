@@ -44,7 +44,7 @@ ORPHAN_CHECKS = 3
 """How many list scans must miss an unchanged job before it is considered orphaned."""
 
 MAX_PARENT_VISITS = 2 * BATCH_SIZE
-"""Limit on re-reading a parent, in case its children form a cycle or new ones keep coming."""
+"""Maximum number of reads per parent. Guards against cycles and endless new children."""
 
 
 class QueueExportStats(Struct):
@@ -54,11 +54,11 @@ class QueueExportStats(Struct):
     """Job counts by queue and state."""
     schedulers: int = 0
     idle_schedulers: int = 0
-    """Schedulers without a next job, which do not fire on the source either."""
+    """Number of schedulers with no next job. These are also inactive on the source."""
     unknown_keys: Counter[Queue] = field(default_factory=Counter)
-    """Keys under a queue's name that are not BullMQ's, and were left out."""
+    """Number of non-BullMQ keys skipped, per queue."""
     outside: set[str] = field(default_factory=set)
-    """Queues that are not in the export, but have children that an exported parent waits for."""
+    """Queues outside the export that contain pending children of exported parents."""
     unwritable: dict[Queue, set[bytes]] = field(default_factory=dict)
     """IDs of Bull jobs that were skipped because they collide with reserved BullMQ key names."""
     unread: set[bytes] | None = None
@@ -67,7 +67,7 @@ class QueueExportStats(Struct):
 
 
 class JobExporter:
-    """Writes the jobs of some queues that share a master and a database."""
+    """Exports jobs from queues on the same master and database."""
 
     def __init__(
         self,
@@ -88,10 +88,10 @@ class JobExporter:
         budget.get_budget(link).purpose = "save"
         self._owners = layout.KeyOwnerIndex(majors)
         self._last_positions: dict[Queue, tuple[str, int]] = {}
-        """For each queue, the id and rank of the last job of its lists so far."""
+        """The ID and rank of the last list job processed for each queue."""
 
     def common_fields(self, queue: Queue) -> dict[str, Any]:
-        """Return the fields that every line about a queue has."""
+        """Return the fields shared by all of a queue's export lines."""
         db = self.link.db if queue.db is None else queue.db
         names = {"prefix": queue.prefix, "queue": queue.name, "db": db}
         return {
@@ -173,10 +173,10 @@ class JobExporter:
         self._write_unplaced(queue)
 
     def _write_unplaced(self, queue: Queue) -> None:
-        """Write the jobs that were in no state, after walking the lists again.
+        """Rescan the lists and write the jobs that had no known state.
 
-        A job may have entered a list after the first walk. It is written as orphaned only if the
-        repeated walks miss it and its hash is unchanged; in doubt, it is written as waiting.
+        A job may have entered a list after the first scan. It is only marked as orphaned if
+        repeated scans miss it and its hash is unchanged. Uncertain cases are written as waiting.
         """
         was_complete = False
         for checks_left in reversed(range(ORPHAN_CHECKS)):
@@ -198,8 +198,8 @@ class JobExporter:
                     self._write_or_postpone(queue, placed)
 
     def walk_lists(self, queue: Queue, record: Callable[[str, RankedIds], None]) -> bool:
-        """Pass each list job's position to `record`; return whether the walk was complete."""
-        paused = [("EXISTS", queue.key("paused"))]  # pausing renames `wait`, until BullMQ 6
+        """Call `record` with the list positions, and return whether the scan was complete."""
+        paused = [("EXISTS", queue.key("paused"))]  # before BullMQ 6, pausing renames `wait`
         rank = 0
         before = execute_pipeline(self.link, paused)
         is_complete = True

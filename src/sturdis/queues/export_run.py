@@ -61,18 +61,18 @@ def export(
     """Export queues to a new file, recording any master, database or job that was skipped.
 
     Args:
-        link: The connection. If its address names a database, only that one is searched.
-        path: The file, which exists only once the export has ended.
-        names: The queues; none: all.
-        server: The name of the server for the header, without credentials.
-        progress: Called after each step with the number of jobs that are written.
-        skips_large: Whether to leave out jobs that the server has no room to send, or to fail.
+        link: The connection. If its URL specifies a database, others are skipped.
+        path: The output file, which only appears once the export finishes.
+        names: The queues to export. If empty, all queues are exported.
+        server: The server name for the header, without credentials.
+        progress: Called after each batch with the number of jobs written.
+        skips_large: Skip jobs too large for the server to send instead of failing.
 
     Raises:
-        UsageError: `usage`: a named queue does not exist.
-        OutputError: `output.file`.
-        RefusedError: The user may not read a queue.
-        TargetError: A server stopped answering.
+        UsageError: `usage` if a specified queue does not exist.
+        OutputError: `output.file` if the file cannot be written.
+        RefusedError: The user lacks permission to read a queue.
+        TargetError: A server stopped responding.
     """
     with ExportFile(path, ExportSource(server, link.db)) as file, Masters(link) as masters:
         snapshots, coverage = discovery.find_queues(masters, names)
@@ -133,7 +133,7 @@ def write_queues(
 
 
 def write_jobs(exporter: JobExporter) -> None:
-    """Write the jobs of all queues that were scanned, and parents after their children."""
+    """Write the jobs from all scanned queues, with children before their parents."""
     for queue in exporter.majors:
         exporter.write_queue(queue)
     for queue in exporter.majors:
@@ -148,7 +148,7 @@ def write_references(
 ) -> None:
     """Write a queue's schedulers, deduplication keys, metrics and settings.
 
-    They refer to jobs, so they are read last: no reference is then older than its job.
+    These are read last so that a reference is never older than the job it points to.
     """
     for members in scan_members(exporter.link, queue.key(b"repeat")):
         exporter.index.add_names(queue, KeyRole.SCHEDULER.value, members)
@@ -162,7 +162,7 @@ def write_references(
 
 
 def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes]) -> None:
-    """Write schedulers with their next jobs: only that job makes a scheduler fire again."""
+    """Write each scheduler along with its next job, which it needs to keep running."""
     link = exporter.link
     common = exporter.common_fields(queue)
     for attempts_left in reversed(range(MAX_SCHEDULER_READS)):
@@ -197,7 +197,7 @@ def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes
 
 
 def _write_deduplication(exporter: JobExporter, queue: Queue, suffixes: Sequence[bytes]) -> None:
-    """Write deduplication keys as lines of their own, since those with a TTL outlive their jobs."""
+    """Write deduplication keys as separate lines, since keys with a TTL outlive their jobs."""
     commands = [
         (command_name, queue.key(suffix)) for suffix in suffixes for command_name in ("PTTL", "GET")
     ]

@@ -1,4 +1,4 @@
-"""`queues find`: search the jobs of queues in small steps."""
+"""`queues find`: search for jobs in small batches."""
 
 import time
 from collections import Counter
@@ -24,14 +24,16 @@ from sturdis.queues.undo_file import UndoFile
 from sturdis.queues.where import Condition
 
 SEARCH_BATCH_SIZE = 200
-"""Jobs read per step; small, so that other clients are not delayed. See `python -m bench.find`."""
+"""Number of jobs read per batch.
+
+Kept small to avoid delaying other clients. See `python -m bench.find`."""
 
 BASE_FIELDS = (b"timestamp", b"finishedOn", b"name", b"failedReason", b"parentKey")
 """Hash fields that are always read. `data` is read only if a filter needs it."""
 
 
 class JobSearch(Struct, frozen=True):
-    """The filters of a search. A job must match all of them."""
+    """Job search filters. A job must match all of them."""
 
     states: Sequence[str]
     """The states to search, by their names in `STATES`."""
@@ -40,12 +42,12 @@ class JobSearch(Struct, frozen=True):
     """A case-insensitive substring of the job's error."""
     name: str = ""
     since: float | None = None
-    """Maximum seconds since the job finished, or since it was added if it is unfinished."""
+    """Maximum age in seconds, measured from the finish time (creation time if unfinished)."""
     data: Sequence[DataFilter] = ()
     contains: Sequence[str] = ()
     """Substrings to look for in the keys and values of the job's data."""
     ids: Sequence[bytes] = ()
-    """Only jobs with these ids; empty matches any id."""
+    """Job IDs to match. If empty, any ID matches."""
     signature: str = ""
     """The `signature_id` of the error."""
     failed_after: float | None = None
@@ -72,7 +74,7 @@ class JobSearch(Struct, frozen=True):
 
     @property
     def fields(self) -> tuple[bytes, ...]:
-        """Fields of a job that the search needs."""
+        """The job fields required by the search."""
         extra_fields = {b"data"} if self.data or self.contains else set()
         if self._has_time_range:
             extra_fields.add(b"processedOn")
@@ -82,7 +84,7 @@ class JobSearch(Struct, frozen=True):
         )
 
     def matches(self, job: RawJob, state: str, now_ms: int) -> bool:
-        """Return whether a job matches; False if the filters cannot be evaluated on it."""
+        """Return whether a job matches, treating evaluation errors as a mismatch."""
         try:
             return self.evaluate(job, state, now_ms)
         except FilterEvaluationError:
@@ -92,7 +94,7 @@ class JobSearch(Struct, frozen=True):
         """Return whether a job matches all filters.
 
         Raises:
-            UnevaluableError: A filter cannot be evaluated on this job.
+            FilterEvaluationError: A filter cannot be evaluated for this job.
         """
         get = job.fields.get
         if (self.reason or self.signature) and not self._matches_error(job):
@@ -166,15 +168,15 @@ def find_jobs(
     """Yield each matching job once.
 
     Args:
-        link: The connection.
-        queue: The queue.
-        search: The filters.
-        searched: Called at each step with the number of jobs that are read by then.
-        unevaluated: Collects the jobs that the filters cannot be applied to.
+        link: The Redis connection.
+        queue: The queue to search.
+        search: The filters to apply.
+        searched: Called for each batch with the number of jobs read so far.
+        unevaluated: Collects jobs for which filter evaluation failed.
 
     Raises:
-        RefusedError: The user may not read the queue.
-        UsageError: There is no such queue, or the condition is not valid.
+        RefusedError: The user lacks permission to read the queue.
+        UsageError: The queue does not exist or the condition is invalid.
     """
     discovery.require_queue(link, queue)
     yield from _iter_matches(link, queue, search, on_progress=searched, unevaluated=unevaluated)
@@ -191,7 +193,7 @@ def find_jobs_in_queues(
 ) -> list[tuple[Queue, JobMatch]]:
     """Like `find_jobs`, but search several queues and return up to `most` jobs with all fields.
 
-    Ids are not unique across queues, so `unevaluated` names jobs by their keys.
+    IDs are not unique across queues, so `unevaluated` identifies jobs by key.
     """
     matches: list[tuple[Queue, JobMatch]] = []
     total = previous_total = 0
@@ -283,7 +285,7 @@ def load_full_jobs(
     """Load all fields of the jobs, skipping any that were deleted or are too large to read.
 
     Raises:
-        RefusedError: The user may not read them.
+        RefusedError: The user lacks permission to read the jobs.
     """
     read = partial(reader.read_fields, link, queue)
     ids = [match.job.id for match in found]
@@ -304,12 +306,12 @@ class JobSelection(Struct, frozen=True):
 
     @property
     def count(self) -> int:
-        """How many jobs there are."""
+        """The number of selected jobs."""
         return sum(map(len, self.places.values()))
 
 
 def build_selection(found: Iterable[JobMatch]) -> JobSelection:
-    """Return the ids of the jobs that were found, and why they failed."""
+    """Collect the IDs and failure reasons of the matching jobs."""
     positions: dict[str, dict[bytes, bytes]] = {}
     reasons: Counter[str] = Counter()
     examples: dict[str, str] = {}
@@ -324,7 +326,7 @@ def is_version_dependent(link: RedisConnection, queue: Queue, selected: JobSelec
     """Return whether retrying or promoting any of these jobs depends on the BullMQ version.
 
     Raises:
-        RefusedError: The user may not read them.
+        RefusedError: The user lacks permission to read the jobs.
     """
     if discovery.require_queue(link, queue).is_paused:
         return True
@@ -343,7 +345,7 @@ def filter_changeable(
     found: Iterable[JobMatch],
     stayed: dict[bytes, str],
 ) -> Iterator[JobMatch]:
-    """Yield the jobs that an action can change; record the others in `stayed`, with the reason."""
+    """Yield the jobs that can be changed, and record skip reasons in `stayed`."""
     for state, state_matches in groupby(found, key=lambda match: match.state):
         while batch := [*islice(state_matches, changes.BATCH_SIZE)]:
             # Only a flow's child or a scheduler's job can be blocked, and most jobs are neither.
@@ -368,19 +370,19 @@ def change_selected_jobs(
 ) -> Iterator[int]:
     """Change jobs in small batches, yielding the running total after each batch.
 
-    Jobs that have left their state since they were found are left alone.
+    Jobs that have changed state since the search are skipped.
 
     Args:
-        link: The connection.
-        queue: The queue.
-        action: What to do.
-        selected: The jobs.
-        export: Where they are saved first.
-        release: The major release of the queue's BullMQ; 0: not known.
+        link: The Redis connection.
+        queue: The queue containing the jobs.
+        action: The action to perform.
+        selected: The jobs to change.
+        export: The undo file to save the jobs to first.
+        release: The queue's BullMQ major version, or 0 if unknown.
 
     Raises:
-        OutputError: Jobs could not be saved; those were not changed.
-        TargetError: The server refused a step, or the connection broke.
+        OutputError: Some jobs could not be saved and were left unchanged.
+        TargetError: The server rejected a batch or the connection was lost.
     """
     steps = changes.JobChanger(
         link=link, action=action, queue=queue, export=export, release=release

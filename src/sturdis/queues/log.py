@@ -23,7 +23,7 @@ def get_log_path() -> Path:
 
 
 def get_username() -> str:
-    """Return the user name, or the uid if there is no name, as in many containers."""
+    """Return the username, falling back to the UID (common in containers)."""
     try:
         return getpass.getuser()
     except (KeyError, OSError):
@@ -31,7 +31,7 @@ def get_username() -> str:
 
 
 def format_current_time() -> str:
-    """Return the time in UTC: 2026-12-23 14:05."""
+    """Format the current UTC time, for example "2026-12-23 14:05"."""
     return f"{datetime.now(UTC):%Y-%m-%d %H:%M}"
 
 
@@ -41,7 +41,7 @@ def write(task: str, target: str, **details: object) -> None:
     Each entry has its own format version, so different Sturdis versions can share the file.
 
     Raises:
-        OSError: It cannot be written.
+        OSError: The log file cannot be written.
     """
     file = get_log_path()
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -16,19 +16,19 @@ from sturdis.text.invocation import sturdis
 from sturdis.text.units import make_printable
 
 LIST_PAGE_SIZE = 2_000
-"""Entries of a list that are read in one step. LPOS would block the server for the whole list."""
+"""Number of list entries per page. LPOS is avoided because a full scan blocks Redis."""
 
 MAX_SEARCH_PASSES = 3
-"""Passes over all states, since a job may move into a state that was already searched."""
+"""Maximum number of search passes. A job can move to a state that was already searched."""
 
 
 def find_positions(
     link: RedisConnection, queue: Queue, state: str, ids: Collection[bytes]
 ) -> dict[bytes, bytes]:
-    """Return the positions (see `RawJob.place`) of those `ids` that are in the state.
+    """Return the position (see `RawJob.place`) of each given job found in `state`.
 
     Raises:
-        RefusedError: The user may not read the queue.
+        RefusedError: The user lacks permission to read the queue.
     """
     kind = lists.STATES_BY_NAME[state]
     if kind.count == "ZCARD":
@@ -67,13 +67,13 @@ def find_existing_ids(link: RedisConnection, queue: Queue, ids: Sequence[bytes])
 
 
 class ChildJob(Struct, frozen=True):
-    """A child of a job in a flow."""
+    """A child job in a flow."""
 
     key: bytes
     status: str
     """One of `CHILD_STATUS_BY_SUFFIX`."""
     result: bytes = b""
-    """Its return value, or its error."""
+    """The child's return value or error message."""
 
 
 CHILD_STATUS_BY_SUFFIX: Mapping[str, str] = {
@@ -112,8 +112,8 @@ def inspect_job(link: RedisConnection, queue: Queue, job: bytes) -> JobDetail:
     """Return a job with its state, logs and children.
 
     Raises:
-        UsageError: `usage`: there is no such queue or job.
-        RefusedError: The user may not read it.
+        UsageError: `usage` if the queue or job does not exist.
+        RefusedError: The user lacks permission to read the job.
     """
     discovery.require_queue(link, queue)
     if find_existing_ids(link, queue, [job]):

@@ -28,7 +28,7 @@ from sturdis.model.replies import (
 from sturdis.text.units import human_bytes, make_printable
 
 TARGET_USAGE_PERCENT = 70
-"""Cleaning may stop at this percentage of maxmemory; the check `memory.used` warns above 80."""
+"""Cleanup target as a percentage of maxmemory. The `memory.used` check warns above 80%."""
 
 
 class MemoryUsage(Struct, frozen=True):
@@ -49,10 +49,10 @@ class MemoryUsage(Struct, frozen=True):
 
 
 def get_memory_usage(link: RedisConnection) -> MemoryUsage:
-    """Return how much memory the server uses now.
+    """Return the server's current memory usage.
 
     Raises:
-        RefusedError: The user may not ask for INFO.
+        RefusedError: The user lacks permission to run INFO.
     """
     fields = info(link, "memory")
     if isinstance(fields, Unavailable):
@@ -78,8 +78,9 @@ SAMPLE_SIZE = 200
 the true size and took 22 ms of server time."""
 
 SAMPLE_ALL_FIELDS = 0
-"""Makes MEMORY USAGE measure every field of a job's hash. By default it samples 5, and misses or
-overrates `data`, the largest."""
+"""SAMPLES value that makes MEMORY USAGE measure every hash field.
+
+The default of 5 samples either misses or overweights `data`, the largest field."""
 
 AUXILIARY_KEY_SUFFIXES = tuple(part for part in keys.JOB_KEY_SUFFIXES if part not in {"", ":lock"})
 """Suffixes of a job's keys other than its hash and its lock."""
@@ -98,13 +99,13 @@ def measure(
     most: int = MAX_STATES_MEASURED,
     by_prefix: bool = False,
 ) -> tuple[MemoryShare, ...]:
-    """Return the memory of jobs by queue and state, of events, and of keys outside queues.
+    """Measure memory usage for jobs (by queue and state), events and non-queue keys.
 
     Args:
-        link: The connection.
-        databases: The queues.
-        most: Maximum number of (queue, state) pairs measured per database.
-        by_prefix: Whether to group keys outside queues by the prefix of their names.
+        link: The Redis connection.
+        databases: The queues found in each database.
+        most: Maximum number of (queue, state) pairs to measure per database.
+        by_prefix: Whether to group non-queue keys by prefix.
     """
     shares: list[MemoryShare] = []
     for database in databases:
@@ -124,7 +125,7 @@ def measure(
 def estimate_job_memory(
     link: RedisConnection, queue: Queue, state: JobStateInfo, size: int
 ) -> MemoryShare:
-    """Estimate the memory of the `size` jobs in a state from a sample."""
+    """Estimate the memory usage of a state with `size` jobs by sampling."""
     ids = _sample_ids(link, queue, state, size)
     key = queue.key
     hashes = key_sizes(link, [key(job) for job in ids], SAMPLE_ALL_FIELDS)
@@ -148,7 +149,7 @@ def estimate_job_memory(
 def _sample_ids(
     link: RedisConnection, queue: Queue, state: JobStateInfo, size: int
 ) -> Sequence[str]:
-    """Return the ids of jobs in a state: all, or a random sample."""
+    """Return a random sample of job IDs in a state, or all of them if there are few."""
     key = queue.key(state.part)
     sample_size = providers.sample_size(link.address, SAMPLE_SIZE)
     if size <= sample_size:
@@ -183,7 +184,7 @@ def _measure_events(
 def _estimate_non_queue_memory(
     link: RedisConnection, database: FoundQueues, *, by_prefix: bool
 ) -> Iterator[MemoryShare]:
-    """Estimate the memory of keys that belong to no known queue."""
+    """Estimate the memory used by keys outside any known queue."""
     names = database.get_non_queue_keys()
     if not names:
         return

@@ -30,7 +30,7 @@ class QueueNameScan(Struct, frozen=True):
     """Candidate queue names, as found by scanning a server's keys."""
 
     by_db: tuple[tuple[int | None, tuple[Queue, ...]], ...]
-    """Pairs of a database and its queues; database None is that of the connection."""
+    """(database, queues) pairs, where None means the connection's database."""
     total: int
     """Number of keys on the server."""
     searched: int
@@ -45,7 +45,7 @@ def find_queue_names(
     own_db_only: bool = False,
     progress: search.Progress | None = None,
 ) -> QueueNameScan:
-    """Search all databases and masters for names of queues, as `search.search_names` does."""
+    """Find queue names across all databases and masters using `search.search_names`."""
     result = search.search_names(
         masters,
         sample=SAMPLE_SIZE,
@@ -144,7 +144,7 @@ def _read_without_script(
     except RefusedError as error:
         if not ErrorReply(str(error)).is_command_unavailable:
             raise
-        for name in names:  # the user may still read the others
+        for name in names:  # the other queues may still be readable
             try:
                 yield from map(_snapshot_to_stats, queues.snapshot_queues(conn, [name]))
             except RefusedError:

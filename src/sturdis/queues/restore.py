@@ -53,7 +53,7 @@ def restore(
     """Restore a file's jobs and undo its recorded repairs. See `JobRestoreOptions` for the flags.
 
     Raises:
-        SturdisError: As for `resolve_destinations` and `run.restore`.
+        SturdisError: Propagated from `resolve_destinations` or `run.restore`.
     """
     options = JobRestoreOptions(again, release, new_ids, source_db)
     with Masters(link) as masters:
@@ -71,7 +71,7 @@ def write_new_ids(server: str, renamed: Sequence[Conflict], file: Path | None = 
     """Append each job's old and new ID to `file`, or to a new file if none is given.
 
     Raises:
-        OSError: It cannot be written.
+        OSError: The file cannot be written.
     """
     if file is None:
         name = f"new-ids-{clock.now_ms()}-{secrets.token_hex(2)}.jsonl"

@@ -22,10 +22,10 @@ from sturdis.queues import queue_reader, table
 from sturdis.queues.table import QueueRow, QueueStatsSnapshot
 
 SEARCH_TIMEOUT_SECONDS = 10.0
-"""Time limit of the search for queues; enough for about ten million keys."""
+"""Queue discovery timeout, long enough to scan about ten million keys."""
 
 SEARCH_INTERVAL_SECONDS = 30.0
-"""Seconds between two searches for new queues."""
+"""Queue discovery interval in seconds."""
 
 RETRY_SECONDS = 5.0
 """Seconds between searches while a cluster master is unreachable."""
@@ -33,35 +33,35 @@ RETRY_SECONDS = 5.0
 READ_ERROR_MESSAGE = "cannot read the queues on this server"
 
 SLEEP_TO_WORK_RATIO = 50
-"""Sleep at least this many times as long as the work took, to use about 2 % of a core."""
+"""Minimum ratio of sleep time to work time. Limits CPU usage to about 2% of a core."""
 
 
 class QueueTable(Struct, frozen=True):
     """A table with a row for each queue on a server."""
 
     rows: tuple[QueueRow, ...]
-    """Sorted by urgency, the most urgent first."""
+    """Table rows, most urgent first."""
     seconds: float
     """The interval over which the rates were measured."""
     unreadable: int
-    """Number of candidate queues whose keys the user may not read."""
+    """Number of candidate queues that the user lacks permission to read."""
     total: int
     searched: int
     """Number of keys scanned within the time limit, out of `total`."""
     coverage: SearchCoverage = SearchCoverage()
     server: str = ""
-    """The server that was read, which changes in a failover."""
+    """The server that was queried. This changes after a failover."""
 
 
 def watch(address: Address, *, every: float) -> Iterator[QueueTable]:
     """Yield an updated table indefinitely, starting after `every` seconds.
 
     Args:
-        address: The server's address.
-        every: Minimum interval between two readings, in seconds.
+        address: The server address.
+        every: Minimum polling interval in seconds.
 
     Raises:
-        TargetError: The server does not answer, or refuses to list its keys.
+        TargetError: The server is unreachable or does not allow listing keys.
     """
     yield from watch_server(
         connect_resolved(ResolvedTarget(address, None, DEFAULT_COMMANDS)), every=every
@@ -79,14 +79,15 @@ def watch_server(
     """Yield an updated table indefinitely, following Sentinel and Cluster failovers.
 
     Args:
-        server: The server.
-        every: Minimum interval between two readings, in seconds.
-        search_seconds: Time limit of a search for queues.
-        progress: Called with the progress of a search.
-        interrupted: Called with the error of each failed attempt during a failover.
+        server: The server to poll.
+        every: Minimum polling interval in seconds.
+        search_seconds: Queue discovery timeout.
+        progress: Progress callback for queue discovery.
+        interrupted: Error callback for each failed attempt during a failover.
 
     Raises:
-        TargetError: As for `watch`; after the first table, only if no failover is possible.
+        TargetError: Same as `watch`. After the first table, this is only raised if
+            failover is not possible.
     """
     watcher = _Watcher(every, search_seconds, progress)
     address = server.address
@@ -116,7 +117,7 @@ class _Watcher:
     has_shown: bool = False
 
     def iter_tables(self, link: RedisConnection) -> Iterator[QueueTable]:
-        """Search once, and yield tables until it is time to connect and search again."""
+        """Discover queues, then yield tables until the next reconnect and rescan is due."""
         with Masters(link) as masters:
             started_at = time.monotonic()
             names = queue_reader.find_queue_names(

@@ -1,4 +1,4 @@
-"""Builds the rows of the table of queues, and sorts them by urgency."""
+"""Build the queue table rows and sort them by urgency."""
 
 from collections.abc import Mapping, Sequence
 
@@ -12,11 +12,11 @@ BEHIND_THRESHOLD_SECONDS = 60
 
 
 class QueueRow(Struct, frozen=True):
-    """A queue in the table."""
+    """A row in the queue table."""
 
     queue: Queue
     waiting: int
-    """Jobs that a worker could fetch, or could if the queue were not paused."""
+    """Number of jobs ready to be processed, even if the queue is paused."""
     active: int
     delayed: int
     """Delayed jobs that are not due yet."""
@@ -28,7 +28,7 @@ class QueueRow(Struct, frozen=True):
     added: float | None
     """Jobs added per second, or None if not yet known."""
     finished: float | None
-    """Jobs that ended or were removed, per second."""
+    """Jobs finished or removed per second."""
     workers: int | None
     """Number of connected workers, or None if unknown."""
     is_paused: bool = False
@@ -37,11 +37,11 @@ class QueueRow(Struct, frozen=True):
     running: float = 0.0
     """Seconds since the oldest active job started, or 0 if no jobs are active."""
     parents: int = 0
-    """Parents of flows that wait for their children."""
+    """Number of parent jobs waiting for their children."""
 
     @property
     def state(self) -> str:
-        """A short label for the queue's problem; empty if there is none."""
+        """A short label for the queue's problem, or an empty string if it is healthy."""
         if self.is_paused:
             return "paused"
         if self.waiting and not self.active and self.workers == 0:
@@ -61,29 +61,29 @@ class QueueStatsSnapshot(Struct, frozen=True):
     at: float
     """Monotonic clock time, in seconds."""
     now_ms: int
-    """Unix time."""
+    """Snapshot time as a Unix timestamp in milliseconds."""
     figures: Mapping[Queue, QueueStats]
     workers: Mapping[tuple[str, int], int] | None
-    """Number of workers by client name and database; None if connections cannot be listed."""
+    """Worker counts by client name and database, or None if clients cannot be listed."""
     db: int = 0
-    """The database of the connection."""
+    """The connection's database number."""
     pauses: Mapping[Queue, str] = {}
     """Who paused each queue and why, for pauses made by Sturdis."""
     unreadable: int = 0
-    """Number of candidate queues whose keys the user may not read."""
+    """Number of candidate queues that the user lacks permission to read."""
     coverage: SearchCoverage = SearchCoverage()
     started_ms: Mapping[Queue, int] = {}
-    """When the oldest active job of each queue was started, Unix time."""
+    """Start time of each queue's oldest active job, as Unix time in milliseconds."""
 
 
 def build_rows(
     sight: QueueStatsSnapshot, before: QueueStatsSnapshot | None = None
 ) -> list[QueueRow]:
-    """Return the rows of the table, the most urgent first.
+    """Build the table rows, most urgent first.
 
     Args:
-        sight: The queues.
-        before: An earlier reading, from which the rates are computed.
+        sight: The current snapshot.
+        before: The previous snapshot, used to compute rates.
     """
     previous_stats = {} if before is None else before.figures
     seconds = 0.0 if before is None else sight.at - before.at

@@ -26,14 +26,15 @@ class UndoFile(contextlib.AbstractContextManager["UndoFile"]):
     Every line has the format version, source and reason, so that they survive `grep` and `cat`.
 
     Args:
-        path: The file; None: nothing is saved.
-        server: The name of the server that the jobs are read from, without credentials.
-        db: The database of the connection, where queues without their own `db` are; None: unknown.
-        reason: The task that writes the file: `clean`, `remove`, `retry`, `promote`, `repair`,
-            `missing`.
+        path: The output path, or None to disable saving.
+        server: The source server name, without credentials.
+        db: The connection's database number, or None if unknown. Applies to queues
+            that do not specify a `db`.
+        reason: The operation writing the file: `clean`, `remove`, `retry`, `promote`,
+            `repair` or `missing`.
 
     Raises:
-        OutputError: `output.file`: it exists, or cannot be written.
+        OutputError: `output.file` if the file already exists or cannot be written.
     """
 
     def __init__(
@@ -47,7 +48,7 @@ class UndoFile(contextlib.AbstractContextManager["UndoFile"]):
             "reason": reason,
         }
         self.name = secrets.token_hex(6)
-        """A random id under which the server records this file, so that it can be renamed."""
+        """Random ID that identifies this file on the server, even if the file is renamed."""
         self._file: LineFile | None = None
         self._committed_size = 0
         """The file is truncated to this size on exit. Any later lines describe jobs that were not
@@ -62,13 +63,13 @@ class UndoFile(contextlib.AbstractContextManager["UndoFile"]):
         """Write jobs to the file. Call `sync` to make them durable.
 
         Args:
-            queue: The queue.
-            state: The state that they are in.
-            jobs: The jobs with their places.
-            release: The major release of the queue's BullMQ; 0: not known.
+            queue: The queue containing the jobs.
+            state: The jobs' current state.
+            jobs: The jobs to save, including their positions.
+            release: The queue's BullMQ major version, or 0 if unknown.
 
         Raises:
-            OutputError: `output.file`.
+            OutputError: `output.file` if the write fails.
         """
         common_fields = {"release" if self._is_undoable else "major": release, "file": self.name}
         self._write(
@@ -80,7 +81,7 @@ class UndoFile(contextlib.AbstractContextManager["UndoFile"]):
         """Write `FixLine` records to the file. Call `sync` to make them durable.
 
         Raises:
-            OutputError: `output.file`.
+            OutputError: `output.file` if the write fails.
         """
         common_fields = {
             "format": FULL_EXPORT_FORMAT,
@@ -94,7 +95,7 @@ class UndoFile(contextlib.AbstractContextManager["UndoFile"]):
         """Record which saved jobs were left unchanged, so that a restore skips them.
 
         Raises:
-            OutputError: `output.file`.
+            OutputError: `output.file` if the write fails.
         """
         if ids:
             self._write([_queue_fields(queue) | {"state": state, "kept": [*map(to_text, ids)]}])
@@ -107,10 +108,10 @@ class UndoFile(contextlib.AbstractContextManager["UndoFile"]):
             self._file.append(encode(self._origin | value) for value in values)
 
     def sync(self) -> None:
-        """Fsync the file and its directory entry. Only then may the saved jobs be changed.
+        """Fsync the file and its directory. Must be called before modifying the saved jobs.
 
         Raises:
-            OutputError: `output.file`.
+            OutputError: `output.file` if the sync fails.
         """
         if self._file is None or self.path is None:
             return

@@ -1,4 +1,4 @@
-"""Conditions on jobs, written in CEL, the expression language of Kubernetes.
+"""Job filters written in CEL, the expression language used by Kubernetes.
 
 CEL cannot run arbitrary code. With its list macros disabled, an expression's time and memory use
 are proportional to its length and the job's size. See docs/decisions/queues.md#conditions.
@@ -50,14 +50,15 @@ class Condition(Struct, frozen=True):
 
     holds: Callable[[RawJob, str], bool]
     names: tuple[str, ...]
-    """The variables that occur in the expression."""
+    """Variables referenced by the expression."""
     evaluate: Callable[[RawJob, str], bool] | None = None
-    """Like `holds`, but raises `FilterEvaluationError` instead of returning False when
-    undecidable."""
+    """Like `holds`, but raises `FilterEvaluationError` if evaluation fails.
+
+    `holds` returns False in that case."""
 
     @property
     def fields(self) -> frozenset[bytes]:
-        """The fields of the job's hash that the expression needs."""
+        """The job hash fields needed to evaluate the expression."""
         field_names = {
             name.encode() for name in self.names if name not in {"id", "state", "attempts"}
         }
@@ -74,8 +75,8 @@ def compile_condition(expression: str) -> Condition:
     """Compile a CEL expression. A job that lacks a field used in the expression does not match.
 
     Raises:
-        UsageError: `usage`: the expression is not valid, or CEL is not installed. Calling the
-            condition can raise it too, for errors that only show on evaluation.
+        UsageError: `usage` if the expression is invalid or CEL is not installed. The
+            returned condition can also raise this at evaluation time.
     """
     try:
         from cel_expr_python import cel
@@ -159,7 +160,7 @@ class _Evaluator:
         return result
 
     def _read_variables(self, job: RawJob, state: str) -> tuple[dict[str, object], str]:
-        """Return the readable variables, and the error of an unreadable one (empty if none)."""
+        """Return the variable values and a read error message, which is empty on success."""
         values = {}
         read_error = ""
         for name in self._names:

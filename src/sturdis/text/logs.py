@@ -34,12 +34,12 @@ class Logger:
 
 
 def _sanitize(value: object) -> object:
-    """Return a value without passwords, line breaks and escape codes."""
+    """Sanitize passwords, line breaks and escape codes in a value before logging it."""
     from sturdis.text.redaction import redact_passwords
 
     if isinstance(value, int | float):
         return value
-    # The text of an error can quote a job or a credential.
+    # Error messages can contain job data or credentials.
     if isinstance(value, SturdisError):
         return value.code
     if isinstance(value, BaseException):

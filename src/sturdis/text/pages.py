@@ -28,11 +28,11 @@ svg { width: 100%; } svg text { fill: var(--dim); font: 11px system-ui, sans-ser
 """
 
 ChartStep = tuple[float, float, float | None]
-"""One step of a chart: left x, right x and y. The y is None where the value is unknown."""
+"""A chart segment as (left x, right x, y), where y is None if the value is unknown."""
 
 
 def render_page(title: str, style: str, body: Iterable[str], head: str = "") -> str:
-    """Return a whole page; `body` and `head` are markup."""
+    """Render a complete HTML page. `body` and `head` are raw HTML."""
     return "\n".join(
         [
             "<!DOCTYPE html>",
@@ -52,7 +52,7 @@ def escape_text(value: str) -> str:
 
 
 def key_value_table(rows: Iterable[tuple[str, str]]) -> str:
-    """Return a table of names and values."""
+    """Render name-value pairs as an HTML table."""
     cells = (
         f"<tr><th>{escape_text(name)}</th><td>{escape_text(value)}</td></tr>"
         for name, value in rows

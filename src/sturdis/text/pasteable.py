@@ -51,12 +51,12 @@ def split_commands(advice: str) -> Iterator[tuple[str, str]]:
 def format_advice_lines(advice: str, label: str = "") -> list[tuple[str, bool]]:
     """Split advice into (line, is_command) pairs for display.
 
-    In advice, a line that begins with `COMMAND_INDENT` is a command, or other text to copy. The
-    line before it says what it is for. A command within a line is moved to a line of its own.
+    Lines starting with `COMMAND_INDENT` contain a command or other copyable text, described by the
+    preceding line. Inline commands are moved to their own line.
 
     Args:
-        advice: The `do` text of an error or a finding.
-        label: Begins the first line, such as "Fix:".
+        advice: The `do` text of an error or finding.
+        label: Prefix for the first line, such as "Fix:".
     """
     parts: list[tuple[str, bool]] = []
     for line in advice.split("\n"):
@@ -94,7 +94,7 @@ def _punctuate(prose: str, *, before_command: bool) -> str:
 
 
 def ensure_period(sentence: str) -> str:
-    """Return a sentence with a final period, unless it ends with something that may be copied."""
+    """Add a trailing period, unless the sentence ends with text the user might copy."""
     ends_with_word = re.search(r"(?:^| )[A-Za-z][A-Za-z'_]*\)?$|`$", sentence)
     return f"{sentence}." if ends_with_word else sentence
 
@@ -107,11 +107,11 @@ def wrap_line(
     Commands and quoted text are never split, so that users cannot paste a partial command.
 
     Args:
-        line: The text.
-        width: In columns.
-        indent: Begins each line but the first.
-        start: Begins the first line.
-        measure: Returns the columns that a text takes.
+        line: The text to wrap.
+        width: Maximum width in columns.
+        indent: Prefix for continuation lines.
+        start: Prefix for the first line.
+        measure: Function that returns the display width of a string.
     """
     word = r"""(?:\$?'[^']*'|"[^"]*"|[^\s'"`])+"""
     program = f"{re.escape(sturdis())}|kubectl|sturdis|{FILE_TOOL_PATTERN}"

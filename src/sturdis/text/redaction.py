@@ -35,11 +35,13 @@ def redact_passwords(text: str, *, keep_users: bool = False, typed: Iterable[str
     """Mask the passwords in any addresses in `text`, which may include raw user input.
 
     Args:
-        text: A message.
-        keep_users: Keep a lone word before an @. It may be a password, so this is only for
-            text that Sturdis made from parsed addresses, such as a suggested command.
-        typed: Words that the text may repeat. All before their last @ is masked, since no pattern
-            can tell where a password with spaces and quotes begins in free text.
+        text: The message to redact.
+        keep_users: Preserve a bare username before an @. It could be a password, so
+            only use this for text built from parsed addresses, such as a suggested
+            command.
+        typed: User arguments that may appear in the text. Each is masked up to its
+            last @, because a regex cannot find the start of a password that contains
+            spaces and quotes.
     """
     for word in sorted(_strip_option_names(typed), key=len, reverse=True):
         if "@" in word[1:]:

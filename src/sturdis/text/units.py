@@ -30,7 +30,7 @@ _SCALES = {
 _FRACTIONAL_SUFFIXES = {"n": "billionths", "u": "millionths", "m": "thousandths"}
 
 MAX_BYTES = 2**63 - 1
-"""Largest number of bytes: a signed 64-bit integer, as in Kubernetes and the servers."""
+"""Maximum byte count. Kubernetes and Redis both use signed 64-bit integers."""
 
 MAX_QUANTITY_LENGTH = 64
 """Maximum length of a quantity string. 2^63 at Kubernetes' full precision takes 29 characters."""
@@ -40,13 +40,13 @@ QUANTITY_PATTERN = r"^[+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?0*[0-9]{1,2}|[kM
 
 
 def parse_bytes(written: str | int) -> int:
-    """Return a Kubernetes quantity such as 1Gi, 1.5G or 1e9 in bytes, from 0 to 2^63 - 1.
+    """Parse a Kubernetes quantity such as 1Gi, 1.5G or 1e9 into bytes (0 to 2^63 - 1).
 
     Fractional bytes are rounded up, as in Kubernetes. Negative quantities and units smaller than a
     byte are rejected.
 
     Raises:
-        ValueError: It is not a quantity of bytes.
+        ValueError: The value is not a valid byte quantity.
     """
     match = (
         _QUANTITY_PARTS.fullmatch(str(written))
@@ -112,9 +112,9 @@ def join_with_semicolons(texts: Iterable[str], most: int) -> str:
 
 
 def pluralize(number: int, noun: str, plural: str = "") -> str:
-    """Return a number with its noun: `1 job`, `2,000 jobs`.
+    """Format a count with a singular or plural noun, such as `1 job` or `2,000 jobs`.
 
-    Pass `plural` if it is irregular, or if a verb follows: `counted(2, "job is", "jobs are")`.
+    Pass `plural` for irregular nouns or to include a verb: `pluralize(2, "job is", "jobs are")`.
     """
     if number == 1:
         return f"1 {noun}"
@@ -142,7 +142,7 @@ _CONTROL_CHARACTERS = re.compile(
 
 
 def escape_controls(text: str) -> str:
-    """Escape the characters that would control a terminal, or be invisible."""
+    """Escape terminal control characters and invisible characters."""
     return _CONTROL_CHARACTERS.sub(lambda match: ascii(match[0])[1:-1], text)
 
 
@@ -165,7 +165,7 @@ def _format_with_suffix(count: int, step: int, suffixes: tuple[str, ...]) -> str
 
 
 def format_quantity(count: int) -> str:
-    """Return a rounded size as `sturdis.yaml` and Kubernetes write it: 614.4Mi, 1Gi, 12B."""
+    """Format a rounded size in `sturdis.yaml` and Kubernetes notation: 614.4Mi, 1Gi, 12B."""
     number, unit = _scale_to_binary_unit(count)
     return number + (unit or "B")
 
@@ -221,7 +221,7 @@ _DURATION_TERM_PATTERN = re.compile(
 _TIMEDELTA_PATTERN = re.compile(
     r"(?:([0-9]+) days?, )?([0-9]+):([0-5][0-9]):([0-5][0-9](?:\.[0-9]+)?)"
 )
-"""A duration as `datetime.timedelta` prints it."""
+"""Matches the string form of a `datetime.timedelta`."""
 _ISO_8601_PATTERN = re.compile(r"P((?:[0-9.]+[WD])*)(?:T((?:[0-9.]+[HMS])+))?")
 
 MAX_DURATION_SECONDS = 1000 * 365 * 86_400
@@ -235,14 +235,16 @@ def format_precise_duration(seconds: float) -> str:
 
 
 def parse_duration(text: str, *, bare_unit: float | None = None) -> float:
-    """Return the seconds in a duration: 500ms, 1h30m, 1.5h, 90 min, 2 days, 1w, 1:30:00, PT90M.
+    """Parse a duration into seconds.
+
+    Examples: 500ms, 1h30m, 1.5h, 90 min, 2 days, 1w, 1:30:00, PT90M.
 
     Args:
-        text: The duration. Zero needs no unit.
-        bare_unit: The seconds that a number without a unit counts; None: it is refused.
+        text: The duration string. Zero does not need a unit.
+        bare_unit: The default unit in seconds, or None to require an explicit unit.
 
     Raises:
-        ValueError: It is not a duration, or is ambiguous. The message names the cause.
+        ValueError: The duration is invalid or ambiguous. The message explains why.
     """
     try:
         seconds = _parse_duration_seconds(text.strip().removeprefix("+"), bare_unit)

@@ -26,17 +26,17 @@ from sturdis.model.replies import ErrorReply
 
 PROBE_QUEUE_NAME = "probe"
 JOB_ID = "job"
-"""Fixed, so that the job can be removed even if the reply to its add is lost."""
+"""The probe job's ID. It is fixed so the job can be removed even if the add reply is lost."""
 
 JOB_TIMEOUT_SECONDS = 30.0
-"""Longest wait for each step of the job. A local job takes about 10 ms.
+"""Timeout for each step of the probe job. A local job takes about 10 ms.
 
 A step opens connections and takes up to ten round trips, possibly through a busy Kubernetes API
 server. A slow route must not count as a server that cannot run jobs.
 """
 
 REPLY_TIMEOUT_SECONDS = 12.0
-"""Longest wait for one reply: a worker blocks for up to 10 s on an empty queue."""
+"""Reply timeout. A worker blocks for up to 10s on an empty queue."""
 
 
 def list_probe_keys(prefix: str) -> tuple[str, ...]:
@@ -50,9 +50,9 @@ def list_probe_keys(prefix: str) -> tuple[str, ...]:
 def run_probe_job(
     address: Address, prefix: str, *, seconds: float = JOB_TIMEOUT_SECONDS
 ) -> JobRun | RefusedAttempt | Unavailable:
-    """Add one job below `prefix`, process it, and remove every key of the queue.
+    """Add a job under `prefix`, process it, and delete all of the queue's keys.
 
-    `seconds` is the longest wait for each of these steps.
+    `seconds` is the timeout for each step.
     """
     with warnings.catch_warnings():
         # BullMQ warns of a policy other than noeviction; the check memory.policy reports it.
@@ -103,7 +103,7 @@ async def _run(address: Address, prefix: str, seconds: float) -> JobRun:
 async def _remove(client: Redis, leftover_keys: Sequence[str]) -> None:
     try:
         await client.unlink(*leftover_keys)
-    except ResponseError:  # a user or a server without UNLINK
+    except ResponseError:  # UNLINK is not permitted or not supported
         await client.delete(*leftover_keys)
 
 
@@ -131,7 +131,7 @@ async def _process(address: Address, prefix: str, seconds: float) -> str:
         echo,
         {"connection": _create_client(address), "prefix": prefix, "autorun": False},
     )
-    # The Python worker stops where CLIENT SETNAME is refused; the one for Node does not need it.
+    # The Python worker stops if CLIENT SETNAME is denied. The Node worker does not need it.
     worker.clientName = ""
     worker.on("completed", finish)
     worker.on("failed", finish)
@@ -157,12 +157,12 @@ def _unwrap_worker_error(error: BaseException) -> BaseException:
 
 
 def _create_client(address: Address) -> Redis:
-    """Return a client for a queue or a worker. It never retries, so that the check ends."""
+    """Create a queue or worker client, with retries disabled so the check cannot hang."""
     if port := system.parse_loopback_port(address.path):
         address = replace(address, host=system.LOOPBACK, port=port, path="")
     return redis_py.create_client(
         address,
-        protocol=2,  # redis-py does not fall back on it where HELLO is refused
+        protocol=2,  # redis-py does not fall back to RESP2 if HELLO is rejected
         decode_responses=True,
         retry=Retry(NoBackoff(), 0),
         socket_timeout=REPLY_TIMEOUT_SECONDS,

@@ -19,11 +19,11 @@ def find_queues(
 ) -> tuple[list[QueueSnapshot], SearchCoverage]:
     """Return the requested queues (all by default) and the search coverage.
 
-    If the address names a database, only that one is searched.
+    If the address specifies a database, only that database is searched.
 
     Raises:
-        UsageError: `usage`: a named queue does not exist.
-        RefusedError: The user may not list or read keys.
+        UsageError: `usage` if a requested queue does not exist.
+        RefusedError: The user lacks permission to list or read keys.
     """
     snapshots: list[QueueSnapshot] = []
     if names:
@@ -72,7 +72,7 @@ def rediscover_queues(
 def _read_queues(
     link: RedisConnection, names: Sequence[Queue], guessed: Container[Queue]
 ) -> list[QueueSnapshot]:
-    """Read the queues among these names, skipping guessed names that the ACL forbids."""
+    """Read the candidate queues, skipping guessed names that the ACL denies."""
     try:
         return queues.snapshot_queues(link, names)
     except RefusedError as error:
@@ -91,8 +91,8 @@ def require_queue(link: RedisConnection, queue: Queue) -> QueueSnapshot:
     """Read a snapshot of a queue that must exist.
 
     Raises:
-        UsageError: `usage`: there is no such queue.
-        RefusedError: The user may not read it.
+        UsageError: `usage` if the queue does not exist.
+        RefusedError: The user lacks permission to read the queue.
     """
     snapshots = queues.snapshot_queues(link, [queue])
     if not snapshots:

@@ -1,7 +1,7 @@
 """Reads BullMQ's events streams. The queue's database must be selected.
 
-Every function raises `RefusedError` if the user may not read the stream, and `ReplyTooLargeError`
-if the server has too little free memory to send its events.
+All functions raise `RefusedError` if the user lacks permission to read the stream, and
+`ReplyTooLargeError` if the server does not have enough free memory to send the events.
 """
 
 import math
@@ -38,24 +38,24 @@ MAX_BATCH_BYTES = 2 << 20
 StreamGapReason = Literal["", "trimmed", "reset", "rollback"]
 """Why an event is missing from a stream.
 
-`trimmed`: it was trimmed, perhaps with later events. `reset`: the stream was deleted. `rollback`:
-the stream is back in an earlier state.
-"""
+- `trimmed`: the event was trimmed, possibly along with later events.
+- `reset`: the stream was deleted.
+- `rollback`: the stream reverted to an earlier state."""
 
 
 class StreamExtent(Struct, frozen=True):
-    """The range of events in a stream. The ids are empty if it has none."""
+    """The range of events in a stream. The IDs are empty if the stream is empty."""
 
     first: str = ""
     last: str = ""
     """The last event ID, which is set even if all events have been trimmed."""
     added: int | None = None
-    """The stream's `entries-added`; None if the server does not report it."""
+    """The stream's `entries-added` counter, or None if the server does not report it."""
     is_untrimmed: bool = False
     """Whether the stream is known never to have been trimmed."""
 
     def classify_gap(self, missing: str) -> StreamGapReason:
-        """Return why the stream lacks an event that it once had."""
+        """Determine why a previously seen event is no longer in the stream."""
         if self.last and event_sort_key(self.first or self.last) < event_sort_key(missing):
             return "rollback"
         return "reset" if self.is_untrimmed else "trimmed"
@@ -77,7 +77,7 @@ def read_latest_events(
 
 
 def take_batch(events: Iterable[Event], number: int) -> list[Event]:
-    """Return the first events: `number` of them, or as few as two if they are large."""
+    """Return the first `number` events, or as few as two if the events are large."""
     batch = []
     size = 0
     for event in islice(events, number):
@@ -93,7 +93,7 @@ def _event_size(event: Event) -> int:
 
 
 def read_last_id(link: Connection, queue: Queue, until: str = "+") -> str:
-    """Return the id of the newest event up to an id; empty if there is none."""
+    """Return the newest event ID up to `until`, or an empty string if there is none."""
     (events,) = _read_ranges(link, [("XREVRANGE", queue.key("events"), until, "-", "COUNT", 1)])
     return next((event.id for event in events), "")
 
@@ -118,7 +118,7 @@ def read_extent(link: Connection, queue: Queue) -> StreamExtent:
     added = as_int(info[b"entries-added"]) if b"entries-added" in info else None
     if added is not None:
         is_untrimmed = added == info.get(b"length")
-    else:  # Redis 6.2 does not count, but only a queue's first job has the id 1
+    else:  # Redis 6.2 has no counter, but only a queue's first job has ID 1
         starts_with_first_job = [(event.kind, event.job) for event in oldest] == [("added", b"1")]
         is_untrimmed = is_missing or starts_with_first_job
     if not (oldest and newest):
@@ -146,13 +146,13 @@ def read(link: Connection, queue: Queue, after: str = "", last: str = "+") -> It
 def read_range(
     link: Connection, queue: Queue, verb: Literal["XRANGE", "XREVRANGE"], first: str, last: str
 ) -> Iterator[Event]:
-    """Yield the events from one id to another, including both."""
+    """Yield the events from `first` to `last`, inclusive."""
     (events,) = _read_ranges(link, [(verb, queue.key("events"), first, last, "COUNT", PAGE_SIZE)])
     yield from events
 
 
 def _read_ranges(link: Connection, commands: Sequence[Command]) -> list[Iterator[Event]]:
-    """Read the first page of each range at once, and the later ones when they are needed."""
+    """Read the first page of each range immediately, and the remaining pages lazily."""
     replies = budget.call_all(link, commands, is_divisible=True)
     return [_paginate_events(link, *pair) for pair in zip(commands, replies, strict=True)]
 

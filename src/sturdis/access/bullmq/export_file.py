@@ -32,7 +32,7 @@ class LineFile(FileIO):
         super().__init__(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
 
     def append(self, lines: Iterable[bytes]) -> int:
-        """Write encoded lines, and return their number."""
+        """Write encoded lines and return the number written."""
         pending = bytearray()
         number = 0
         for line in lines:
@@ -50,7 +50,7 @@ class LineFile(FileIO):
 
 @contextmanager
 def translate_write_errors(path: Path, effect: str, advice: str) -> Iterator[None]:
-    """Convert an OSError in the block into `output.file`. `effect` names its consequence."""
+    """Convert an OSError into an `output.file` error. `effect` describes the impact."""
     try:
         yield
     except OSError as error:
@@ -63,12 +63,13 @@ class ExportFile(AbstractContextManager["ExportFile"]):
 
     Args:
         path: The file's final path.
-        source: The server that its jobs are read from.
-        name: The file id, which a restore records on the server. Random if empty.
-        advice: What the user can do if it cannot be written.
+        source: The server being exported.
+        name: The file ID, which a restore records on the server. Random if empty.
+        advice: Advice to show if the file cannot be written.
 
     Raises:
-        OutputError: `output.file`, also from each method: it exists, or cannot be written.
+        OutputError: `output.file` if the file already exists or cannot be written.
+            Any method can also raise this error.
     """
 
     def __init__(
@@ -90,12 +91,12 @@ class ExportFile(AbstractContextManager["ExportFile"]):
             on_failure.pop_all()
 
     def write(self, lines: Iterable[QueueRecord]) -> None:
-        """Append lines."""
+        """Append records to the file."""
         with self._translate_errors():
             self._lines += self._file.append(map(encode, lines))
 
     def finish(self, gaps: Sequence[str] = ()) -> int:
-        """Write the last line, give the file its name durably, and return its size."""
+        """Write the footer, durably move the file into place, and return its size."""
         with self._translate_errors():
             self._file.append([encode(ExportFooter(file=self.name, lines=self._lines, gaps=gaps))])
             os.fsync(self._file.fileno())
@@ -103,14 +104,14 @@ class ExportFile(AbstractContextManager["ExportFile"]):
             self._file.close()  # Windows cannot rename an open file
             try:
                 os.link(self._partial, self.path)  # unlike a rename, it never replaces a file
-            except OSError:  # it exists by now, or this file system has no hard links
+            except OSError:  # the file already exists, or hard links are not supported
                 self._require_unused_path()
                 self._partial.rename(self.path)
             sync_folder(self.path.absolute().parent)
             return size
 
     def __exit__(self, *_error: object) -> None:
-        with suppress(OSError):  # a full disk, which has been reported
+        with suppress(OSError):  # the disk is full, which was already reported
             self._file.close()
         self._partial.unlink(missing_ok=True)
 

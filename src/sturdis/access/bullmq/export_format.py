@@ -17,23 +17,24 @@ from sturdis.model.bullmq.text import to_bytes as to_bytes  # noqa: PLC0414  par
 from sturdis.model.bullmq.text import to_text as to_text  # noqa: PLC0414  part of the format
 
 FULL_EXPORT_FORMAT = 2
-"""The format version of lines that a reader of version 1 would restore wrongly.
+"""Format version for lines that a version 1 reader would restore incorrectly.
 
-They lack the field `release`, so Sturdis 109b777, which ignores versions, refuses them too.
-"""
+These lines omit the `release` field, so that Sturdis 109b777, which ignores versions, also rejects
+them."""
 
 FULL_EXPORT_REASON = "export"
 """The `reason` of the lines that `queues export` writes."""
 
 NON_REMOVING_REASONS = ("promote", "retry")
-"""Reasons for an export after which the jobs are still in their queue, and will run."""
+"""Export reasons for operations that leave the jobs in their queue to run."""
 
 ORPHANED = "orphaned"
 """State of a job that is not in any of its queue's lists or sorted sets."""
 
 FIX_KIND = "fix"
-"""The `kind` of a `FixLine`. A `UnchangedJobsLine` with state `fix ACTION` lists unapplied
-fixes."""
+"""The `kind` value of a `FixLine`.
+
+Unapplied fixes are listed in an `UnchangedJobsLine` with the state `fix ACTION`."""
 
 _MIN_DETAILS_BY_ACTION = {
     "collect": 0, "drop": 0, "fail": 0, "forget": 0, "move": 2, "release": 0, "relist": 0,
@@ -67,16 +68,16 @@ class ExportSource(Struct, frozen=True):
 
 
 class ExportHeader(Struct, kw_only=True):
-    """The first line of a full export, as `queues export` writes it."""
+    """The first line of a full export written by `queues export`."""
 
     format: int = FULL_EXPORT_FORMAT
     kind: str = "header"
     file: str
-    """A random file id that all lines of the export share."""
+    """A random file ID shared by all lines of the export."""
     reason: str = FULL_EXPORT_REASON
     source: ExportSource
     started: str
-    """ISO 8601, in UTC."""
+    """The export start time in ISO 8601 format (UTC)."""
 
 
 class ExportFooter(Struct, kw_only=True):
@@ -86,7 +87,7 @@ class ExportFooter(Struct, kw_only=True):
     kind: str = "end"
     file: str
     lines: NonNegativeInt
-    """Lines between the header and this one."""
+    """The number of lines between the header and the footer."""
     gaps: Sequence[str] = ()
     """Messages about what the export does not cover."""
 
@@ -108,9 +109,9 @@ class QueueLine(QueueRecord, kw_only=True):
     """The settings and counters of a queue."""
 
     major: NonNegativeInt
-    """The queue's BullMQ major version; 0 if unknown, 2 for Bull."""
+    """The queue's BullMQ major version, 2 for Bull, or 0 if unknown."""
     settings: Mapping[str, str]
-    """The hash `meta`."""
+    """The contents of the `meta` hash."""
     is_paused: bool
     last_id: NonNegativeInt
     must_pause: bool = False
@@ -118,23 +119,23 @@ class QueueLine(QueueRecord, kw_only=True):
 
 
 class SchedulerLine(QueueRecord, kw_only=True):
-    """A scheduler or repeatable."""
+    """A job scheduler or repeatable job."""
 
     id: str
     next: str
-    """Its score in `repeat`: when its next job is due, Unix time in ms."""
+    """The next due time (the score in `repeat`), as Unix time in milliseconds."""
     fields: Mapping[str, str]
 
 
 class KeyLine(QueueRecord, kw_only=True):
-    """A key of metrics or deduplication."""
+    """A metrics or deduplication key."""
 
     key: str
     """The key's name after `PREFIX:QUEUE:`."""
     values: Sequence[str]
     """The content: one string, a list's entries, or a hash's alternating fields and values."""
     expires: NonNegativeInt | None = None
-    """Unix time in ms."""
+    """The expiry as Unix time in milliseconds."""
 
 
 class JobLine(QueueRecord, kw_only=True):
@@ -157,7 +158,7 @@ class JobLine(QueueRecord, kw_only=True):
     unsuccessful: Sequence[str] = ()
     deduplication: Sequence[str] = ()
     expiries: Sequence[str] = ()
-    """The suffixes of its keys that expire, each followed by a Unix time in ms."""
+    """Alternating key suffixes and expiry times (Unix milliseconds) for keys with a TTL."""
     doubt: RestoreCaveat = ""
     """In a bulk deletion file, the reason why restoring the job may be unsafe."""
     is_untraced: bool = False
@@ -165,7 +166,7 @@ class JobLine(QueueRecord, kw_only=True):
 
 
 class UnchangedJobsLine(QueueRecord, kw_only=True):
-    """Jobs that were saved for undo, but that the command then did not change."""
+    """Jobs that were saved for undo but were left unchanged by the command."""
 
     state: str
     kept: Sequence[str]
@@ -179,7 +180,7 @@ class SavedKey(Struct, frozen=True, omit_defaults=True):
     values: Sequence[str]
     """The content, as in `KeyLine`. A sorted set has alternating members and scores."""
     expires: NonNegativeInt | None = None
-    """Unix time in ms."""
+    """The expiry as Unix time in milliseconds."""
 
 
 class FixLine(QueueRecord, kw_only=True):
@@ -187,14 +188,14 @@ class FixLine(QueueRecord, kw_only=True):
 
     action: str
     id: str
-    """The id of the job, scheduler or deduplication key that was changed."""
+    """The ID of the job, scheduler or deduplication key that was changed."""
     stamp: str
     at: NonNegativeInt
-    """When the repair began, Unix time in ms."""
+    """The repair start time, as Unix time in milliseconds."""
     major: NonNegativeInt = 0
     details: Sequence[str] = ()
     entries: Sequence[tuple[str, str]] = ()
-    """The state keys that held the id, each with its score, which is empty for a list."""
+    """(state key, score) pairs for the keys that held the ID. The score is empty for lists."""
     keys: Sequence[SavedKey] = ()
 
 
@@ -235,7 +236,7 @@ class BadLineError(ValueError):
 
 
 def encode(line: object) -> bytes:
-    """Return a line of JSON."""
+    """Encode a record as a line of JSON."""
     try:
         return msgspec.json.encode(line) + b"\n"
     except UnicodeEncodeError:  # lone surrogates, which only the slower encoder escapes
@@ -246,8 +247,8 @@ def decode(content: bytes, name: str) -> ExportLine:
     """Decode and validate one line. `name` identifies the file in errors.
 
     Raises:
-        BadLineError: It is damaged.
-        FormatError: `format.newer`.
+        BadLineError: The line is corrupt.
+        FormatError: `format.newer` if the line uses a newer format.
     """
     line = _decode_plain_job(content) or _decode_any_line(content, name)
     if cause := _validate_line(line):
@@ -256,7 +257,7 @@ def decode(content: bytes, name: str) -> ExportLine:
 
 
 def _decode_plain_job(content: bytes) -> JobLine | None:
-    """Decode the most common line in a single pass; None if it may be anything else."""
+    """Decode a plain job line in one pass, or return None if it might be another kind."""
     try:
         job = _JOB_DECODER.decode(content)
     except (msgspec.DecodeError, ValueError, RecursionError):

@@ -24,7 +24,7 @@ def read_recent_failures(
     """Yield up to `limit` failed jobs, the newest first.
 
     Raises:
-        RefusedError: The user may not read them.
+        RefusedError: The user lacks permission to read the jobs.
     """
     limit = budget.clamp_page_size(link, limit)
     (reply,) = execute_pipeline(

@@ -17,10 +17,10 @@ PARENT_BATCH_SIZE = 25
 
 
 class StuckParent(NamedTuple):
-    """A parent in `waiting-children`, and one reason why it stays there."""
+    """A parent job stuck in `waiting-children`, with one of the causes."""
 
     parent: bytes
-    """The parent's job id."""
+    """The parent's job ID."""
     child: bytes
     """The child's key, or empty if no child is pending."""
     kind: ProblemKind
@@ -32,7 +32,7 @@ def find_stuck_parents(
     """Yield the reasons why the given parents are stuck. Unreadable children are skipped.
 
     Raises:
-        RefusedError: The user may not read the parents.
+        RefusedError: The user lacks permission to read the parent jobs.
     """
     for start in range(0, len(parents), PARENT_BATCH_SIZE):
         cursors = dict.fromkeys(parents[start : start + PARENT_BATCH_SIZE], b"0")
@@ -73,7 +73,7 @@ def _diagnose_dependencies(
             ("SISMEMBER", dependencies_key, child) if child else ("SCARD", dependencies_key),
             ("ZSCORE", queue.key("waiting-children"), job),
         ]
-    # Not `ask`: this user may be unable to read a child's queue.
+    # Avoid `execute_pipeline`, because the user might lack access to a child's queue.
     replies = iter(link.call_all(commands))
     with_errors = []
     for (job, child), fields, has_error, has_result, pending, score in zip(
@@ -96,7 +96,7 @@ def _diagnose_dependencies(
 def _find_restored_failures(
     link: Connection, queue: Queue, pairs: Sequence[tuple[bytes, bytes]]
 ) -> Iterator[StuckParent]:
-    """Yield the children that are in `failed` without a `finishedOn`, as a restore leaves them."""
+    """Yield children that were restored into `failed` and so have no `finishedOn`."""
     batches = [
         [*_build_failed_lookups(child), ("SISMEMBER", _dependencies_key(queue, job), child)]
         for job, child in pairs
@@ -128,7 +128,7 @@ def count_stuck_parents(link: Connection, queue: Queue, most: int = 200) -> int:
     """Count the stuck parents among the oldest `most`, checking up to 100 children each.
 
     Raises:
-        RefusedError: The user may not read the parents.
+        RefusedError: The user lacks permission to read the parent jobs.
     """
     (oldest,) = execute_pipeline(link, [("ZRANGE", queue.key("waiting-children"), 0, most - 1)])
     stuck = find_stuck_parents(link, queue, as_byte_strings(oldest), first_page_only=True)

@@ -1,7 +1,7 @@
-"""Follows the events of many queues, and reports where some were missed. It only reads.
+"""Follows the events of multiple queues (read-only) and reports any gaps.
 
-A read takes two commands, in a Redis Cluster for each slot, and one to measure each busy stream.
-They are sent together, so that more queues take no more round trips.
+Each read takes two commands (per slot in a Redis Cluster), plus one to measure each busy stream.
+The commands are pipelined, so additional queues do not add round trips.
 """
 
 import re
@@ -42,33 +42,33 @@ EventGapReason = events.StreamGapReason | Literal["unsubscribed"]
 
 
 class EventBatch(Struct, frozen=True):
-    """The next events of a queue."""
+    """A batch of new events from one queue."""
 
     queue: Queue
     events: Sequence[Event]
     gap: EventGapReason = ""
-    """Why events before these may be missing; empty if none are."""
+    """The reason events may be missing before this batch, or empty if there is no gap."""
     cursor: str = ""
     """The event id after which the next read continues."""
     has_more: bool = False
-    """Whether the next read is likely to return more at once."""
+    """Whether more events are likely to be available immediately."""
 
 
 class EventFollower(AbstractContextManager["EventFollower"]):
-    """Keeps a cursor in the events of each queue, across reconnections.
+    """Tracks a cursor into each queue's event stream across reconnects.
 
     For Bull queues, it holds a subscription on each master, which the server drops if it goes
     unread for too long. Methods raise `TargetError` if the server does not respond, and
     `RefusedError` if it rejects a command. A failed read does not advance any cursor.
 
     Args:
-        by_slot: Whether it is given single nodes of a Redis Cluster as its masters.
+        by_slot: Whether the masters passed in are individual Redis Cluster nodes.
     """
 
     def __init__(self, *, by_slot: bool = False) -> None:
         self._by_slot = by_slot
         self.cursors: dict[Queue, str] = {}
-        """The id of the last event read from each stream; empty if the stream had none."""
+        """The last event ID read from each stream, or an empty string for an empty stream."""
         self._unverified: set[Queue] = set()
         self.emptied: set[Queue] = set()
         """Streams that were fully trimmed. Their later events are only detected after
@@ -90,7 +90,7 @@ class EventFollower(AbstractContextManager["EventFollower"]):
 
     @property
     def queues(self) -> set[Queue]:
-        """All followed queues, of BullMQ and of Bull."""
+        """All followed BullMQ and Bull queues."""
         return {*self.cursors, *self._bull_queues}
 
     def follow(self, queue: Queue, cursor: str = "") -> None:
@@ -111,9 +111,9 @@ class EventFollower(AbstractContextManager["EventFollower"]):
         self.emptied.discard(queue)
 
     def schedule_gap_check(self, names: Collection[Queue] | None = None) -> None:
-        """Have the next read look for gaps in these streams, or in all, even without new events.
+        """Check the given streams (default: all) for gaps on the next read, even if idle.
 
-        Otherwise a stream that was deleted is noticed only with its next event.
+        Otherwise, a deleted stream is not detected until its next event arrives.
         """
         self._unverified.update(self.cursors if names is None else names)
 
@@ -126,7 +126,7 @@ class EventFollower(AbstractContextManager["EventFollower"]):
 
     @property
     def subscriptions(self) -> list[RedisConnection]:
-        """The connections on which Bull's messages arrive."""
+        """The Pub/Sub connections for Bull queues."""
         return [subscription.link for subscription in self._subscriptions.values()]
 
     def read(self, masters: Masters) -> list[EventBatch]:
@@ -160,7 +160,7 @@ class EventFollower(AbstractContextManager["EventFollower"]):
             ]
         if not queues_to_read:
             return []
-        # The last event is read again: only if it is still there has nothing been trimmed since.
+        # Re-read the last event. If it still exists, no later events have been trimmed.
         starts = {queue: previous_stream_id(self.cursors[queue]) for queue in queues_to_read}
         limit = max(
             MIN_EVENTS_PER_QUEUE, min(events.PAGE_SIZE, MAX_EVENTS_PER_READ // len(queues_to_read))
@@ -207,7 +207,8 @@ class EventFollower(AbstractContextManager["EventFollower"]):
                         case (bytes(key), stream_entries):
                             entries[names[key]] = stream_entries
             elif len(group) > 1:
-                # A proxy may hide a cluster. Or one key is too large, or is not a stream.
+                # Either there is a cluster behind a proxy, or a key is too large or is not a
+                # stream.
                 self._by_slot |= "CROSSSLOT" in reply.text
                 one_by_one += ([queue] for queue in group)
             elif reply is budget.REPLY_TOO_LARGE:
@@ -239,7 +240,7 @@ class EventFollower(AbstractContextManager["EventFollower"]):
             return EventBatch(queue, entries[1:], cursor=entries[-1].id)
         extent = events.read_extent(link, queue)
         gap = extent.classify_gap(cursor)
-        if extent.last and not (entries or extent.first):  # it was trimmed to nothing
+        if extent.last and not (entries or extent.first):  # all events were trimmed
             self.emptied.add(queue)
             return EventBatch(queue, (), "" if extent.last == cursor else gap, extent.last)
         if not (entries or cursor):
@@ -271,7 +272,7 @@ class EventFollower(AbstractContextManager["EventFollower"]):
                 self._unsubscribe(address)
         batches = []
         for queue, is_subscribed in self._bull_queues.items():
-            # The gap is reported once it is over, so that an export after it covers all of it.
+            # Report the gap only after it ends, so that the next export covers the whole gap.
             if is_subscribed and queue in self._interrupted:
                 self._interrupted.discard(queue)
                 batches.append(EventBatch(queue, received[queue], "unsubscribed"))
@@ -316,7 +317,7 @@ def _is_too_short_to_trim(link: RedisConnection, queue: Queue, extent: events.St
 def build_xread(
     names: Sequence[Queue], cursors: Mapping[Queue, str], *options: str | int
 ) -> Command:
-    """Return the command that reads the events of some queues after their cursors."""
+    """Build an XREAD command for the events after each queue's cursor."""
     streams = [queue.key(b"events") for queue in names]
     return ("XREAD", *options, "STREAMS", *streams, *(cursors[queue] or "0-0" for queue in names))
 

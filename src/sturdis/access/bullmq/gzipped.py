@@ -18,13 +18,13 @@ CHUNK_BYTES = 1 << 20
 
 @contextmanager
 def open_decompressed(file: BinaryIO, path: Path) -> Iterator[BinaryIO]:
-    """Yield the contents of a seekable file: the file itself, unless it is gzipped.
+    """Yield a decompressed copy of a seekable file, or the file itself if not gzipped.
 
     The temporary file has no name, so no jobs are left behind, even after a crash.
 
     Raises:
-        UsageError: `usage`: the compressed data is damaged.
-        OutputError: `output.file`.
+        UsageError: `usage` if the compressed data is corrupt.
+        OutputError: `output.file` if the temporary file cannot be written.
     """
     is_gzipped = file.read(len(MAGIC)) == MAGIC
     file.seek(0)
@@ -48,7 +48,7 @@ def open_decompressed(file: BinaryIO, path: Path) -> Iterator[BinaryIO]:
 
 
 def _iter_chunks(file: BinaryIO, path: Path) -> Iterator[bytes]:
-    # After a wrong checksum any job may be corrupt, so nothing is restored from such a file.
+    # A checksum mismatch means that any job could be corrupt, so reject the whole file.
     try:
         with gzip.GzipFile(fileobj=file) as archive:
             while chunk := archive.read(CHUNK_BYTES):

@@ -10,7 +10,7 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes
 
 HISTORY_KEY = "sturdis:removed"
-"""Suffix of the hash that `queue.lua` writes; its field `format` has the version."""
+"""Key suffix of the hash written by `queue.lua`. Its `format` field holds the version."""
 
 HISTORY_TTL_SECONDS = 30 * 86_400
 """Must match the expiry in `queue.lua`."""
@@ -32,12 +32,12 @@ def require_readable(link: RedisConnection, queue: Queue) -> None:
 
 
 def read_restore_markers(link: RedisConnection, queue: Queue, file: str) -> dict[bytes, bytes]:
-    """Return the fields that a restore of one file has written. The queue's database is selected.
+    """Return the markers written by restoring `file`. Select the queue's database first.
 
-    An obliterate leaves the record, so the marks of other files may be from before a loss.
+    The record survives an obliterate, so markers from other files may predate a data loss.
 
     Raises:
-        RefusedError: The user may not read it.
+        RefusedError: The user lacks permission to read the history key.
     """
     (content,) = reader.read_keys(link, "hash", [queue.key(to_bytes(HISTORY_KEY))])
     items = [*map(to_bytes, content)]
@@ -61,7 +61,7 @@ def record_replaced_jobs(
     """Mark lost jobs, given as (ID, timestamp, file), as replaced by newer jobs.
 
     Raises:
-        RefusedError: The user may not write it.
+        RefusedError: The user lacks permission to write the history key.
     """
     key = queue.key(HISTORY_KEY)
     if marks := [("HSET", key, to_bytes("@".join(job)), "replaced") for job in jobs]:

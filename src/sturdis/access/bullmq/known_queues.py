@@ -67,10 +67,12 @@ class NodeQueueCache:
     def quick_scan(
         self, link: RedisConnection, sizes: Mapping[int | None, int], late_ms: int
     ) -> tuple[FoundQueues, ...]:
-        """Re-read the known queues and scan a slice for new ones. `sizes` has each database's keys.
+        """Re-read the known queues and scan a slice of the keys for new ones.
+
+        `sizes` maps each database to its key count.
 
         Raises:
-            RefusedError: The user may not list or read the keys.
+            RefusedError: The user lacks permission to list or read keys.
         """
         self._quick_scan_count += 1
         # In a Redis Cluster a worker may be connected to a node that does not have its queue.
@@ -119,7 +121,7 @@ class NodeQueueCache:
         """Add the cached queues, and those in the next SCAN slice, to a partial search result.
 
         Raises:
-            RefusedError: The user may not list the keys.
+            RefusedError: The user lacks permission to list keys.
         """
         cache = self._databases.setdefault(db, _Database())
         if found.searched >= found.total:
@@ -169,10 +171,11 @@ def _scan_next_slice(
 
 
 class KnownQueues:
-    """The queues that earlier searches found on each master of a target.
+    """A per-master cache of previously discovered queues.
 
     Args:
-        late_ms: As for `queues.snapshot_queues`; all searches of a round share one glance.
+        late_ms: Same as in `queues.snapshot_queues`. All searches in a round share
+            one quick scan.
     """
 
     def __init__(self, late_ms: int = 0) -> None:

@@ -17,7 +17,7 @@ STATES_BY_NAME = {state.name: state for state in STATES}
 
 PAGE_SIZE = 2_000
 PAGE_OVERLAP = 100
-"""Entries that are read again, to find the end of the previous page after the list has shifted."""
+"""Number of entries re-read to locate the end of the previous page if the list shifts."""
 
 WATCH_PAGE_SIZE = 200
 """The page size of a `ListWatcher`, not counting the overlap with the previous page."""
@@ -46,8 +46,8 @@ def iter_job_positions(
     A position is the score in a sorted set, or the ID of the job ahead in a list.
 
     Raises:
-        RefusedError: The user may not read the state.
-        TargetError: `target.refused`: a list changes too fast to be read to its end.
+        RefusedError: The user lacks permission to read the state key.
+        TargetError: `target.refused` if a list changes too fast to be read in full.
     """
     spec = STATES_BY_NAME[state]
     key = queue.key(spec.part)
@@ -77,10 +77,10 @@ def iter_job_positions(
 
 
 def strip_markers(link: RedisConnection, queue: Queue, entries: Sequence[bytes]) -> list[bytes]:
-    """Drop BullMQ's marker entries from a list. A look-alike with a job hash is kept.
+    """Filter out BullMQ marker entries, keeping any entry that has a job hash.
 
     Raises:
-        RefusedError: The user may not read the jobs.
+        RefusedError: The user lacks permission to read the jobs.
     """
     candidates = [entry for entry in entries if is_marker(entry)]
     if not candidates:
@@ -104,7 +104,7 @@ def parse_scores(reply: Reply) -> dict[bytes, bytes]:
 
 
 def format_finished_on(score: bytes) -> bytes:
-    """Format a score in `failed` as `finishedOn`, which a child restored as failed lacks."""
+    """Convert a `failed` score to `finishedOn`, for a restored child that has no such field."""
     return b"%.0f" % float(score)
 
 
@@ -118,7 +118,8 @@ class _Page(NamedTuple):
 class ListScanner:
     """Yields pages from the head (the newest job) to the tail, without skipping or repeating.
 
-    Indexes shift with every push and removal, so each page continues after an id of the last one.
+    Indexes shift with every push and removal, so each page resumes after an ID from the previous
+    page.
     """
 
     def __init__(self, link: RedisConnection, key: str, page: int = PAGE_SIZE) -> None:
@@ -126,7 +127,7 @@ class ListScanner:
         self._key = key
         self._page = budget.clamp_page_size(link, page)
         self.is_complete = False
-        """Whether the walk reached the tail. It does not if the list is renamed or emptied."""
+        """Whether the scan reached the tail. False if the list was renamed or emptied."""
 
     def __iter__(self) -> Iterator[Sequence[bytes]]:
         size = self._page + PAGE_OVERLAP
@@ -152,12 +153,12 @@ class ListScanner:
             start += self._page
 
     def _find(self, previous: set[bytes], start: int) -> _Page | None:
-        """Read the page at index `start`; None if it does not overlap the `previous` page."""
+        """Read the page at `start`, or return None if it does not overlap `previous`."""
         page = self._read(previous, start)
         return page if page.known or not previous else None
 
     def _search(self, previous: set[bytes]) -> _Page | None:
-        """Return the first page from the head in which the walk can continue."""
+        """Search from the head for the first page where the scan can resume."""
         page = self._read(previous, 0)
         while not page.known and len(page.entries) == self._page + PAGE_OVERLAP:
             page = self._read(previous, page.start + self._page)
@@ -190,10 +191,10 @@ class ListCursor:
         self.is_at_end = False
 
     def read(self, wanted: Container[bytes], most: int) -> dict[bytes, int]:
-        """Return up to `most` of the next wanted entries with their offsets, without moving on.
+        """Peek at the next entries in `wanted`, returning up to `most` with their offsets.
 
         Raises:
-            RefusedError: The user may not read the list.
+            RefusedError: The user lacks permission to read the list.
         """
         overlap = WINDOW_OVERLAP
         while True:
@@ -221,9 +222,9 @@ class ListCursor:
 
 
 class ListWatcher:
-    """Tracks which wanted ids appear in some lists, without rereading the lists in full.
+    """Tracks whether given job IDs appear in lists, without re-reading them in full.
 
-    Jobs enter a list only at its ends, so each end is read up to an entry that it had before.
+    Jobs are only added at the ends of a list, so each end is read up to a previously seen entry.
     """
 
     def __init__(

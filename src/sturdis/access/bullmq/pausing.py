@@ -16,15 +16,15 @@ RESTORE_REASON_PREFIX = "restored from "
 """The prefix of the pause reason that a restore records."""
 
 IN_PLACE_PAUSE_VERSION = 6
-"""First major release of BullMQ that leaves the jobs of a paused queue in `wait`."""
+"""The first BullMQ major version that keeps a paused queue's jobs in `wait`."""
 
 
 def pause(link: RedisConnection, queue: Queue, release: int, note: PauseRecord) -> bool:
-    """Keep workers from fetching further jobs; return False if the queue was paused already.
+    """Stop workers from fetching new jobs. Return False if the queue was already paused.
 
     Raises:
-        TargetError: `target.not_allowed`: the server refused it.
-        FormatError: `format.newer`: the queue has the pause note of a newer Sturdis.
+        TargetError: `target.not_allowed` if the server rejects the command.
+        FormatError: `format.newer` if a newer Sturdis wrote the queue's pause note.
     """
     return _run_pause_script(link, queue, release, _encode_note(note))
 
@@ -33,7 +33,7 @@ def resume(link: RedisConnection, queue: Queue, release: int) -> bool:
     """Let workers fetch jobs again; return False if the queue was not paused.
 
     Raises:
-        SturdisError: As for `pause`.
+        SturdisError: Same as `pause`.
     """
     return _run_pause_script(link, queue, release)
 
@@ -47,15 +47,15 @@ def is_paused_by_restore(queue: QueueSnapshot) -> bool:
 def build_pause_commands(queue: QueueSnapshot, note: PauseRecord) -> Iterator[tuple[bytes, ...]]:
     """Yield the commands that pause a queue, for piping into a restored server.
 
-    An unknown release is paused as by BullMQ 5: BullMQ 6 resumes jobs from the list `paused` too,
-    while earlier ones would overwrite jobs in `wait`.
+    If the version is unknown, the BullMQ 5 behavior is used. BullMQ 6 also resumes jobs from the
+    `paused` list, whereas earlier versions would overwrite jobs in `wait`.
     """
     major_version = (
         LEGACY_BULL_VERSION
         if queue.is_bull
         else dialects.parse_major_version(queue.release) or IN_PLACE_PAUSE_VERSION - 1
     )
-    # No worker can use a queue with a key of the wrong type, so that must not end a restore.
+    # A queue with a key of the wrong type is unusable anyway, so do not let it abort the restore.
     script = b"pcall(function()\n" + scripts.SCRIPTS["pause"] + b"\nend)"
     base = queue.queue.base_bytes + b":"
     resume_command = (b"EVAL", script, b"0", base, b"%d" % major_version, PAUSE_FIELD.encode())

@@ -49,7 +49,7 @@ class QueueCandidates(NamedTuple):
     """Sorted by prefix, then by name."""
     sample: tuple[bytes, ...]
     total: int
-    """Keys in the database."""
+    """Total number of keys in the database."""
     searched: int
     """Number of keys searched before the time limit."""
     guessed: frozenset[Queue] = frozenset()
@@ -60,20 +60,20 @@ class FoundQueues(Struct, frozen=True):
     """The queues of a database, and a sample of its keys."""
 
     db: int | None
-    """The database's number; None for the connection's own database."""
+    """The database number, or None for the connection's default database."""
     queues: tuple[QueueSnapshot, ...]
     """Sorted by name."""
     sample: tuple[bytes, ...]
-    """Keys in the order of SCAN, which is practically random."""
+    """Sampled keys in SCAN order, which is effectively random."""
     total: int
-    """Keys in the database."""
+    """Total number of keys in the database."""
     searched: int
     """Number of keys searched for queues before the time limit."""
     left_out: frozenset[Queue] = frozenset()
-    """Possible queues that were not read because time ran out."""
+    """Candidate queues that were skipped because of the time limit."""
 
     def get_non_queue_keys(self) -> list[bytes]:
-        """Return the sampled keys that belong to no queue."""
+        """Return the sampled keys that do not belong to any queue."""
         known = {snapshot.queue for snapshot in self.queues} | self.left_out
         return [
             key
@@ -86,7 +86,8 @@ def scan_queue_names(link: Connection, db: int | None = None) -> Iterator[set[Qu
     """Scan all keys and yield the candidate queues from each batch.
 
     Raises:
-        RefusedError: The user may not run a command; so do the other functions here.
+        RefusedError: The user lacks permission to run a command. This also applies
+            to the other functions in this module.
     """
     cursor = b"0"
     while True:
@@ -110,7 +111,7 @@ def _list_names_blocking(link: Connection, db: int | None) -> Iterator[set[Queue
 def iter_queues_by_db(
     link: RedisConnection, *, is_alone: bool = False
 ) -> Iterator[tuple[int, list[Queue]]]:
-    """Select each database in turn, and yield its number with its possible queues.
+    """Select each database in turn and yield its number and candidate queues.
 
     A queue's `db` is None in database 0, regardless of the connection's own database.
 
@@ -128,7 +129,7 @@ def iter_queues_by_db(
 
 
 def _parse_scan_keys(step: Reply) -> tuple[bytes, ...]:
-    """Return the keys in a reply to SCAN."""
+    """Extract the keys from a SCAN reply."""
     match step:
         case (_cursor, [*keys]):
             return tuple(key for key in keys if isinstance(key, bytes))
@@ -146,10 +147,10 @@ def snapshot_queues(
 
     Args:
         link: The connection.
-        names: Possible queues.
+        names: The candidate queues.
         late_ms: How long a delayed job must be overdue to count as due.
-        jobs: Known job ids, by queue. A name with no other sign of being a queue is kept if one of
-            these ids, or the first id in one of its states, has a job's hash.
+        jobs: Known job IDs by queue. An otherwise unconfirmed candidate is kept if
+            a job hash exists for one of these IDs or for the first ID in any state.
     """
     parts = ("meta", "id", "meta-paused", "stalled-check", *(state.part for state in STATES))
     try:
@@ -157,7 +158,7 @@ def snapshot_queues(
     except RefusedError as error:
         if "TRYAGAIN" not in str(error):
             raise
-        existing = [1] * len(names)  # a slot is migrating, and answers only for single keys
+        existing = [1] * len(names)  # a migrating slot only accepts single-key commands
     names = [name for name, keys in zip(names, existing, strict=True) if keys or jobs.get(name)]
     due_ms = time.time_ns() // 1_000_000 - late_ms
     replies = execute_batches(
@@ -179,7 +180,7 @@ def snapshot_queues(
 def add_next_job_timestamps(
     link: Connection, found: Sequence[QueueSnapshot]
 ) -> list[QueueSnapshot]:
-    """Return the snapshots with the time at which their next job was added."""
+    """Add the creation time of each queue's next job to its snapshot."""
     first = (snapshot.queue.key(job) for snapshot in found for job in snapshot.next_jobs[:1])
     added = iter(execute_pipeline(link, (("HGET", job, "timestamp") for job in first)))
     return [
@@ -189,7 +190,7 @@ def add_next_job_timestamps(
 
 
 def _find_unconfirmed_queues(link: Connection, snapshots: Sequence[QueueSnapshot]) -> list[Queue]:
-    """Return the names that show no sign of Bull: no pause, id counter or stalled check."""
+    """Return the candidates with no Bull pause flag, ID counter or stalled check."""
     checked = execute_pipeline(
         link, (("GET", snapshot.queue.key("stalled-check")) for snapshot in snapshots)
     )
@@ -234,7 +235,7 @@ def has_pause_ended(link: Connection, queue: Queue, note: Reply) -> bool:
 def _find_queues_with_jobs(
     link: Connection, names: Sequence[Queue], jobs: Mapping[Queue, Collection[bytes]]
 ) -> set[Queue]:
-    """Return the names that have a job, recognised by the fields of its hash."""
+    """Return the candidates that contain a job, identified by its hash fields."""
     first_entries = execute_batches(link, (_build_state_reads(name, last=0) for name in names))
     ids = [
         (name, job)
@@ -252,7 +253,7 @@ def _find_queues_with_jobs(
 
 
 def _build_state_reads(name: Queue, last: int) -> list[Command]:
-    """Return the commands that read the entries of each state up to an index."""
+    """Build the commands that read each state's entries up to index `last`."""
     reads = {"LLEN": "LRANGE", "ZCARD": "ZRANGE"}
     return [(reads[state.count], name.key(state.part), 0, last) for state in STATES]
 
@@ -261,12 +262,12 @@ class WorkerConnection(NamedTuple):
     """A connection that may be a worker because it is named or, in Bull 3, blocks on jobs."""
 
     name: str
-    """The connection name up to BullMQ's `:w:` suffix; empty if it has no name."""
+    """The connection name without BullMQ's `:w:` suffix, or empty if unnamed."""
     own_name: str
     db: int
     address: str
     age: int
-    """Seconds since it was opened."""
+    """The connection age in seconds."""
     library: str
 
 
@@ -274,7 +275,7 @@ def list_worker_connections(link: Connection) -> list[WorkerConnection]:
     """Return worker connections and any other named connections."""
     (clients,) = execute_pipeline(link, [("CLIENT", "LIST")])
     connections = [parse_subfields(line, between=" ") for line in as_text(clients).splitlines()]
-    # A Python worker gives its name to the connections for its scripts too.
+    # A Python worker also sets its name on the connections it uses for scripts.
     with_reader = {
         (fields.get("name"), fields.get("db"))
         for fields in connections
@@ -301,7 +302,7 @@ def list_worker_connections(link: Connection) -> list[WorkerConnection]:
 
 
 def measure_events(link: Connection, found: Sequence[QueueSnapshot]) -> tuple[QueueSnapshot, ...]:
-    """Return the snapshots with the sizes of their events streams."""
+    """Add each queue's event stream size to its snapshot."""
     sizes = key_sizes(link, [snapshot.queue.key("events") for snapshot in found])
     pairs = zip(found, sizes, strict=True)
     return tuple(replace(snapshot, events_bytes=size) for snapshot, size in pairs)
@@ -317,16 +318,16 @@ def measure_keys(link: Connection, keys: Sequence[bytes]) -> list[int]:
 
 
 class JobIds(NamedTuple):
-    """The ids of all jobs of a queue, as bytes, since damaged ones may not be text."""
+    """All job IDs in a queue, as bytes because corrupt IDs might not be valid text."""
 
     states: Mapping[str, tuple[bytes, ...]]
-    """The ids by state, such as `wait`, in order."""
+    """Ordered job IDs for each state, such as `wait`."""
     hashes: frozenset[bytes]
-    """Ids of jobs that have a hash."""
+    """IDs of the jobs that have a hash."""
 
 
 def read_jobs(link: Connection, names: Sequence[Queue]) -> list[JobIds]:
-    """Return the ids of all jobs of each queue, which must not change meanwhile."""
+    """Return all job IDs for each queue. The queues must not change during the read."""
     hashes: dict[bytes, set[bytes]] = {name.base_bytes: set() for name in names}
     prefix = common_prefix([name.base for name in names])
     for keys in scan_batches(link, "MATCH", f"{_escape_glob(prefix)}*", "TYPE", "hash"):

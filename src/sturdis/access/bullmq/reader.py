@@ -1,7 +1,8 @@
 """Reads jobs with all their keys and their state, using plain read commands.
 
-Scripts and MULTI would be simpler, but a read-only user may run neither, and a full server refuses
-MULTI. So the state is read before and after each job, and a job that moved is read again.
+Scripts or MULTI would be simpler, but a read-only user cannot run them, and a server that is out of
+memory rejects MULTI. Instead, the state is read before and after each job, and jobs that moved are
+re-read.
 """
 
 import time
@@ -56,12 +57,12 @@ _SCAN_COMMANDS = {"hash": "HSCAN", "set": "SSCAN", "zset": "ZSCAN"}
 
 
 class RawJob(Struct, frozen=True):
-    """A job with all its Redis keys. Strings are bytes, since they may not be text."""
+    """A job and all its Redis keys. Values are bytes, as they might not be valid text."""
 
     id: bytes
     fields: Mapping[bytes, bytes]
     more: Mapping[str, Sequence[bytes]] = {}
-    """The contents of its extra keys, by the names in `EXTRA_KEY_SUFFIXES`."""
+    """The contents of the job's extra keys, keyed by the names in `EXTRA_KEY_SUFFIXES`."""
     place: bytes = b""
     """The job's score in a sorted set, or the ID of the job ahead of it in a list."""
 
@@ -77,9 +78,9 @@ class DecodedJob(Struct, gc=False):
     id: bytes
     fields: dict[str, str]
     parts: dict[str, Any]
-    """The contents of its extra keys, by the field names of `JobLine`."""
+    """The contents of the job's extra keys, keyed by `JobLine` field name."""
     state: str = ""
-    """The sorted set that holds it; empty if it is in a list, or in no state."""
+    """The sorted set containing the job, or empty if the job is in a list or has no state."""
     score: str = ""
     has_moved: bool = False
     """Whether the job changed state during the read, which proves it is not orphaned."""
@@ -98,15 +99,15 @@ _Job = TypeVar("_Job", RawJob, DecodedJob)
 def read_raw_jobs(
     link: RedisConnection, queue: Queue, places: Mapping[bytes, bytes]
 ) -> Iterator[list[RawJob]]:
-    """Yield the jobs that exist, with their extra keys, in batches.
+    """Yield batches of existing jobs, including their extra keys.
 
     Args:
         link: The connection.
         queue: The queue.
-        places: The jobs with their places.
+        places: A mapping from job ID to position.
 
     Raises:
-        RefusedError: The user may not read them.
+        RefusedError: The user lacks permission to read the jobs.
     """
     for batch in _batch_by_size(link, [*places], queue.key):
         jobs = _read_contents(link, dict.fromkeys(map(queue.key, batch), queue.key(b"")))
@@ -128,12 +129,12 @@ def read_by_key(
     bases: Mapping[bytes, bytes],
     new: Container[bytes],
 ) -> Iterator[list[DecodedJob]]:
-    """Yield jobs of any queues without their states, in batches.
+    """Yield batches of jobs from any queue, without reading their states.
 
-    `bases` has the `DecodedJob.base` of each key. `new` jobs have no logs or children yet.
+    `bases` maps each key to its `DecodedJob.base`. Jobs in `new` have no logs or children yet.
 
     Raises:
-        RefusedError: The user may not read them.
+        RefusedError: The user lacks permission to read the jobs.
     """
     for batch in _batch_by_size(link, keys, bytes):
         yield _read_contents(link, {key: bases[key] for key in batch}, new=new)
@@ -162,16 +163,16 @@ def read_skipping_oversized(
 def read_fields(
     link: RedisConnection, queue: Queue, ids: Sequence[bytes], names: Sequence[bytes] = ()
 ) -> Iterator[list[RawJob]]:
-    """Yield the jobs that exist, without their extra keys, in batches.
+    """Yield batches of existing jobs, without their extra keys.
 
     Args:
         link: The connection.
         queue: The queue.
-        ids: The jobs.
-        names: The fields to read; empty reads all.
+        ids: The job IDs.
+        names: The fields to read. If empty, all fields are read.
 
     Raises:
-        RefusedError: The user may not read them.
+        RefusedError: The user lacks permission to read the jobs.
     """
     for batch in _batch_by_size(link, ids, queue.key, names):
         command_name = "HMGET" if names else "HGETALL"
@@ -194,10 +195,10 @@ def _parse_fields(reply: Reply, names: Sequence[bytes]) -> dict[bytes, bytes]:
 def read_jobs(
     link: RedisConnection, queue: Queue, ids: Sequence[bytes]
 ) -> Iterator[list[DecodedJob]]:
-    """Yield the jobs that exist with their states, in the order of `ids`, in batches.
+    """Yield batches of existing jobs and their states, in the order of `ids`.
 
     Raises:
-        RefusedError: The user may not read them.
+        RefusedError: The user lacks permission to read the jobs.
     """
     for batch in _batch_by_size(link, ids, queue.key):
         jobs, unsettled = _read_with_states(link, queue, batch)
@@ -250,7 +251,7 @@ def _read_contents(
     measure: bool = False,
     new: Container[bytes] = (),
 ) -> list[DecodedJob]:
-    """Return the jobs that exist with their other keys, but without their states."""
+    """Read existing jobs and their extra keys, but not their states."""
     jobs = [DecodedJob(key.removeprefix(base), {}, {}, base=base) for key, base in bases.items()]
     groups = _group_by_queue(job for job in jobs if job.key not in new)
     any_part = [_build_exists_command(group, EXTRA_KEY_SUFFIXES) for group in groups]
@@ -274,7 +275,7 @@ def _read_contents(
 
 
 def _group_by_queue(jobs: Iterable[DecodedJob]) -> list[list[DecodedJob]]:
-    """Group jobs for commands with several keys, which must be in one slot of a cluster."""
+    """Group jobs by queue, so that multi-key commands stay within one cluster slot."""
     return [[*group] for _base, group in groupby(jobs, attrgetter("base"))]
 
 
@@ -287,7 +288,7 @@ def _build_exists_command(jobs: Iterable[DecodedJob], parts: Iterable[str]) -> C
 def _read_with_states(
     link: RedisConnection, queue: Queue, ids: Sequence[bytes], *, measure: bool = False
 ) -> tuple[dict[bytes, DecodedJob], list[bytes]]:
-    """Return the jobs that exist, and the ids of those whose state does not fit their fields."""
+    """Return the existing jobs, and the IDs of jobs whose state and fields disagree."""
     states: list[Command] = [("ZMSCORE", queue.key(state), *ids) for state in SORTED_SET_STATES]
     replies = execute_pipeline(link, states)
     bases = dict.fromkeys(map(queue.key, ids), queue.key(b""))
@@ -320,7 +321,7 @@ def _derive_state(job: DecodedJob) -> None:
 
 
 def to_fields(reply: Reply) -> dict[str, str]:
-    """Decode a reply to HGETALL; empty if the key is not a hash."""
+    """Decode an HGETALL reply. Return an empty dict if the key is not a hash."""
     if not isinstance(reply, tuple):
         return {}
     try:
@@ -408,7 +409,7 @@ def _add_expiries(link: RedisConnection, queue: Queue, jobs: Sequence[DecodedJob
 
 
 def ttl_to_expiry_ms(left: Reply) -> int | None:
-    """Convert a reply to PTTL to Unix ms; None if the key does not expire."""
+    """Convert a PTTL reply to Unix milliseconds, or None if the key does not expire."""
     return time.time_ns() // 1_000_000 + left if isinstance(left, int) and left >= 0 else None
 
 

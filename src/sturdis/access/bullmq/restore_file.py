@@ -1,4 +1,4 @@
-"""Reads an export file: its contents, its bad lines, and whether it is complete."""
+"""Reads an export file and checks it for corrupt lines and completeness."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -40,11 +40,11 @@ MAX_LINE_ERRORS = 100
 """Maximum number of invalid lines for which the error is recorded."""
 
 PRIORITY_UNIT = 1 << 32
-"""Scores in `prioritized` are the priority times this, plus the counter `pc`."""
+"""Priority multiplier. A `prioritized` score is `priority * PRIORITY_UNIT + pc`."""
 
 
 class KeptJobs(Struct, frozen=True):
-    """A line that names jobs which were saved, but then not removed."""
+    """A record listing jobs that were saved but not removed."""
 
     queue: Queue
     state: str
@@ -59,41 +59,42 @@ class ExportSummary(Struct):
     kept: set[tuple[Queue, bytes]] = field(default_factory=set)
     """Jobs that were saved but not removed, so a worker may have run them since."""
     releases: dict[Queue, int] = field(default_factory=dict)
-    """Each queue's BullMQ major version; 0 if unknown."""
+    """Each queue's BullMQ major version, or 0 if unknown."""
     in_turn: set[Queue] = field(default_factory=set)
-    """Queues with waiting jobs that have a priority: BullMQ 3 keeps their order elsewhere."""
+    """Queues with prioritized waiting jobs, whose order BullMQ 3 stores separately."""
     damaged: list[int] = field(default_factory=list)
-    """Numbers of lines that cannot be read."""
+    """Line numbers of the unreadable lines."""
     is_cut: bool = False
-    """Whether the last line is truncated, as after a full disk."""
+    """Whether the last line is truncated, for example because the disk was full."""
     causes: dict[int, str] = field(default_factory=dict)
-    """Why a line cannot be read, by line number, for the first `MAX_LINE_ERRORS` bad lines."""
+    """Error messages for the first `MAX_LINE_ERRORS` bad lines, keyed by line number."""
     gaps: list[str] = field(default_factory=list)
-    """Messages on why a file of `queues export` is incomplete."""
+    """Messages explaining why a `queues export` file is incomplete."""
     servers: set[str] = field(default_factory=set)
     databases: set[int] = field(default_factory=set)
-    """The source databases; empty if not recorded, as in files of Sturdis 109b777."""
+    """The source databases. Empty if not recorded, as in files written by Sturdis 109b777."""
     reasons: set[str] = field(default_factory=set)
-    """The `reason` values of its lines: the commands that wrote it."""
+    """The `reason` values in the file, which identify the commands that wrote it."""
     started: str = ""
-    """When `queues export` began."""
+    """The time at which `queues export` started."""
     settings: dict[Queue, QueueLine] = field(default_factory=dict)
     schedulers: int = 0
     last_ids: Counter[Queue] = field(default_factory=Counter)
-    """The highest id that a queue's counter has handed out."""
+    """The highest auto-generated job ID in each queue."""
     last_priorities: Counter[Queue] = field(default_factory=Counter)
     """The highest value of a queue's `pc` counter, which orders jobs of equal priority."""
     fixes: int = 0
-    """Changes by `queues repair`, other than deleted jobs."""
+    """The number of `queues repair` changes, excluding job deletions."""
     unmade: set[tuple[Queue, str, str]] = field(default_factory=set)
-    """The action and id of fixes that were saved, but then not made."""
+    """The queue, action and ID of each fix that was saved but not applied."""
     kept_at: dict[tuple[Queue, bytes], int] = field(default_factory=dict)
-    """For each job in `kept`, the offset of its `UnchangedJobsLine`. It may be saved again
-    later."""
+    """The `UnchangedJobsLine` offset for each job in `kept`.
+
+    The same job may be saved again later in the file."""
 
 
 def get_source_db(line: QueueRecord) -> int | None:
-    """Return the source database of a line; None if the file does not record it."""
+    """Return a record's source database, or None if it was not recorded."""
     if line.reason == FULL_EXPORT_REASON:
         return line.db
     if line.source is None or line.source.db is None:
@@ -108,7 +109,7 @@ def get_line_queue(line: QueueRecord) -> Queue:
 
 
 def get_priority(job: JobLine) -> int:
-    """Return a job's priority; 0 if it has none."""
+    """Return a job's priority, or 0 if it has none."""
     value = job.fields.get("priority", "")
     return int(value[:9]) if value.isascii() and value.isdigit() else 0
 
@@ -117,8 +118,8 @@ def read_summary(path: Path) -> ExportSummary:
     """Read and validate a file, and return its summary.
 
     Raises:
-        UsageError: `usage`: the file cannot be read, or has nothing to restore.
-        FormatError: `format.newer`: any of its lines has a newer format.
+        UsageError: `usage` if the file is unreadable or has nothing to restore.
+        FormatError: `format.newer` if any line uses a newer format.
     """
     saved = ExportSummary()
     exports = _CompletenessChecker()
@@ -190,7 +191,7 @@ def _add_job(saved: ExportSummary, queue: Queue, job: JobLine) -> None:
     if job.state in LIST_STATES and get_priority(job):
         saved.in_turn.add(queue)
     _update_last_id(saved, queue, job.id)
-    if job.deduplication:  # a job that is held back behind this one has its id already
+    if job.deduplication:  # a job deferred behind this one has already been assigned an ID
         held = dict(zip(job.deduplication[2::2], job.deduplication[3::2], strict=False))
         _update_last_id(saved, queue, held.get("jid", ""))
     if job.state == "prioritized" and not job.place.endswith("inf"):
@@ -234,11 +235,11 @@ class _CompletenessChecker:
 
 @contextmanager
 def open_export(path: Path) -> Iterator[BinaryIO]:
-    """Open a file that is read several times. A gzipped file is decompressed first.
+    """Open an export file for repeated reading, decompressing it if it is gzipped.
 
     Raises:
-        UsageError: `usage`: it cannot be read, or is a pipe.
-        OutputError: `output.file`: there is no room to decompress it.
+        UsageError: `usage` if the file is unreadable or is a pipe.
+        OutputError: `output.file` if there is not enough space to decompress it.
     """
     try:
         file = path.open("rb")
@@ -259,7 +260,7 @@ def iter_queue_lines(path: Path) -> Iterator[tuple[int, QueueRecord]]:
             try:
                 line = _decode(content, path)
             except BadLineError:
-                continue  # `read` has reported it
+                continue  # already reported by `read_summary`
             if isinstance(line, QueueRecord):
                 yield offset, line
 
@@ -268,7 +269,7 @@ def read_job_at(file: BinaryIO, offset: int, path: Path) -> JobLine:
     """Read the job at an offset returned by `iter_queue_lines`.
 
     Raises:
-        UsageError: `usage`: the file has changed since.
+        UsageError: `usage` if the file has changed since it was scanned.
     """
     return read_line_at(file, offset, path, JobLine)
 

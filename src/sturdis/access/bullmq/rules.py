@@ -23,7 +23,7 @@ RestoreDecision = Literal[
     "lost",  # restored as it was
     "unknown",  # restored, although it may have run
     "interrupted",  # restored as failed, since a worker was running it
-    "present",  # is on the server
+    "present",  # already on the server
     "back",  # was restored since, and is present or has run
     "ran",
     "expired",  # had finished, and was dropped by the queue's own retention
@@ -31,7 +31,7 @@ RestoreDecision = Literal[
     "removed",  # was removed by the application
     "vanished",  # disappeared while nothing was recorded, and may have run
     "later",  # was lost in a different bulk deletion
-    "reused",  # the application has added the same work again
+    "reused",  # the application re-added the same job
 ]
 
 RESTORABLE_DECISIONS = ("lost", "unknown", "interrupted")
@@ -52,11 +52,11 @@ class RestorePolicy(Struct, frozen=True):
     """Options for jobs that may not be safe to restore."""
 
     removed: bool = False
-    """Also restore jobs and schedulers that the application removed one by one."""
+    """Also restore jobs and schedulers that the application removed individually."""
     new_ids: bool = False
-    """Also restore jobs whose custom ids or deduplication ids have been used again."""
+    """Also restore jobs whose custom IDs or deduplication IDs have been reused."""
     rerun_active: bool = False
-    """Restore jobs that a worker was running as waiting instead of failed."""
+    """Restore active jobs as waiting instead of failed."""
 
 
 class MissingJobFacts(Struct, frozen=True, gc=False):
@@ -65,11 +65,11 @@ class MissingJobFacts(Struct, frozen=True, gc=False):
     explained: RestoreDecision | None = None
     """The reason the job is missing, if it is not the bulk deletion."""
     is_added_again: bool = False
-    """Whether a later job has had its custom id, or its deduplication id."""
+    """Whether a later job reused this job's custom ID or deduplication ID."""
     was_running: bool = False
     may_have_run: bool = False
     drives_scheduler: bool = False
-    """Whether it is the next job of a scheduler, which fires again only if this job runs."""
+    """Whether this is a scheduler's next job, which must run for the scheduler to continue."""
 
 
 def classify_missing_job(known: MissingJobFacts, policy: RestorePolicy) -> RestoreDecision:
@@ -98,9 +98,10 @@ def classify_missing_job(known: MissingJobFacts, policy: RestorePolicy) -> Resto
 
 
 def is_custom_job_id(job: str) -> bool:
-    """Return whether a job id is custom, so that a later job with that id is the same work.
+    """Check for a custom job ID, which makes a later job with the same ID a duplicate.
 
-    Generated ids show nothing, since they start again at 1 after a queue was deleted.
+    Auto-generated IDs are not reliable for this, because they restart at 1 after a queue is
+    deleted.
     """
     return not job.isdecimal()
 
@@ -146,7 +147,7 @@ def extract_deferred_job(job: JobLine) -> JobLine | None:
 
 
 def as_failed(job: JobLine, reason: str, time_ms: int) -> JobLine:
-    """Return a copy of a job that failed at `time_ms` with this reason."""
+    """Return a copy of the job marked as failed at `time_ms` with the given reason."""
     fields = {**job.fields, "failedReason": reason}
     if "parentKey" not in fields:  # a parent would act on the failure of a finished child
         fields["finishedOn"] = str(time_ms)
@@ -154,7 +155,7 @@ def as_failed(job: JobLine, reason: str, time_ms: int) -> JobLine:
 
 
 def apply_child_results(parent: JobLine, results: Mapping[str, str]) -> JobLine:
-    """Return a parent that no longer waits for children that have completed and are gone."""
+    """Update a parent to stop waiting for children that completed and were removed."""
     if not results:
         return parent
     waiting = [child for child in parent.dependencies if child not in results]

@@ -15,12 +15,12 @@ from sturdis.model.bullmq.schedulers import ScheduledJob, Scheduler, diagnose_sc
 from sturdis.model.replies import Command, Reply, as_byte_strings, as_int, as_mapping, as_text
 
 GRACE_MS = 10_000
-"""Milliseconds past its due time before a scheduler can count as dead."""
+"""Grace period in milliseconds before an overdue scheduler can be considered dead."""
 
 EVENT_PAGE_SIZE = 500
 
 LIST_SEARCH_DEPTH = 1_000
-"""Entries at each end of a list that are searched for a scheduler's job."""
+"""Number of entries to search at each end of a list for a scheduler's job."""
 
 _FETCHED_EVENT_KINDS = ("active", "completed", "failed")
 _JOB_FIELDS = ("timestamp", "delay", "processedOn", "finishedOn", "opts", "data")
@@ -36,7 +36,7 @@ class SchedulerRunHistory:
 
     @cached_property
     def _events(self) -> tuple[Mapping[bytes, bool], float]:
-        """Whether each job in the events was fetched, and the oldest event's time in ms."""
+        """A map of job ID to whether it was fetched, and the oldest event time in ms."""
         fetched: dict[bytes, bool] = {}
         since_ms = math.inf
         latest = events.read_range(self._link, self._queue, verb="XREVRANGE", first="+", last="-")
@@ -50,13 +50,13 @@ class SchedulerRunHistory:
         return fetched, since_ms
 
     def has_run(self, scheduler: Scheduler, ids: Sequence[bytes]) -> bool | None:
-        """Return whether a worker fetched the scheduler's job, one of `ids`; None if unknown."""
+        """Return whether a worker fetched any of the jobs in `ids`, or None if unknown."""
         fetched, since_ms = self._events
         if matches := [fetched[job] for job in ids if job in fetched]:
             return any(matches)
         if scheduler.has_template and since_ms < scheduler.due_ms:
             return False
-        return None  # the job of a repeatable may have an id that cannot be derived
+        return None  # a repeatable job's ID cannot always be derived
 
 
 def read_schedulers(
@@ -68,7 +68,7 @@ def read_schedulers(
     """Yield each scheduler with its current job, skipping any that advanced during the read.
 
     Raises:
-        RefusedError: The user may not read them.
+        RefusedError: The user lacks permission to read the schedulers.
     """
     if not (before := read_due_times(link, queue, members)):
         return
@@ -132,7 +132,7 @@ def to_job(job: bytes, reply: Reply) -> ScheduledJob | None:
 
 
 def read_due_times(link: Connection, queue: Queue, names: Sequence[bytes]) -> dict[bytes, int]:
-    """Return when the next job of each of these schedulers is due, Unix time in ms."""
+    """Return each scheduler's next due time as Unix time in milliseconds."""
     if not names:
         return {}
     (scores,) = execute_pipeline(link, [("ZMSCORE", queue.key("repeat"), *names)])
@@ -148,7 +148,7 @@ def count_dead(link: Connection, queue: Queue, now_ms: int, most: int = 200) -> 
     """Count the overdue schedulers that have no next job, checking the latest `most`.
 
     Raises:
-        RefusedError: The user may not read them.
+        RefusedError: The user lacks permission to read the schedulers.
     """
     overdue = ("ZREVRANGEBYSCORE", queue.key("repeat"), now_ms - GRACE_MS, "-inf", "LIMIT", 0, most)
     (members,) = execute_pipeline(link, [overdue])

@@ -91,15 +91,15 @@ def run(
 
     Args:
         link: The connection, with the queue's database selected.
-        name: The script.
+        name: The script name.
         queue: The queue.
-        release: The queue's BullMQ major version; 0 if unknown, 2 for Bull 3.
-        arguments: The script's own arguments.
+        release: The queue's BullMQ major version, 2 for Bull 3, or 0 if unknown.
+        arguments: Script-specific arguments.
     """
     script = SCRIPTS[name]
-    # In a cluster, declared keys lead the script to the queue's master. The second never exists, so
-    # the server refuses to run it while the slot migrates, where it could stop halfway.
-    # Dragonfly with --lock_on_hashtags takes its lock by them.
+    # In a cluster, the declared keys route the script to the queue's master. The second key never
+    # exists, so the server rejects the script during slot migration, when it could fail halfway.
+    # Dragonfly with --lock_on_hashtags also uses these keys for locking.
     keys = (queue.key("meta"), queue.key("sturdis:spare")) if extract_hash_tag(queue.base) else ()
     if isinstance(link, ClusterLink) and not keys:
         raise _missing_hash_tag_error(queue)
@@ -126,10 +126,11 @@ def run_repair_script(
     release: int,
     *arguments: str | bytes | int,
 ) -> list[bool]:
-    """Run a script of `queues repair`, and return for each case whether it was applied.
+    """Run a `queues repair` script and return whether each fix was applied.
 
     Raises:
-        TargetError: `target.not_allowed`: the server refused a case; those before it are applied.
+        TargetError: `target.not_allowed` if the server rejects a fix. Earlier fixes
+            remain applied.
     """
     match reply := run(link, name, queue, release, *arguments):
         case (tuple(outcomes),):
@@ -199,17 +200,18 @@ def get_error_advice(error: str, user: str, keys: str = "") -> str:
     """
     if ErrorReply(error).is_forbidden:
         _before, _lacks, permissions = error.partition(" lacks ")
-        if not permissions:  # the server itself names a command, or none
+        if not permissions:  # the server's own message mentions at most one command
             command_names = re.findall(r"'([a-z|]+)' command", error)
             if not command_names:
                 return f"log in as a user with read and write access to the queue's keys{keys}"
-            # Keys are not added on a guess: a user with `~*` is refused any further pattern.
+            # Do not guess key patterns. Redis rejects additional patterns for a user with `~*`.
             permissions = " ".join(f"+{name}" for name in command_names)
         return (
             "log in as a user with these permissions, such as your application's user, or ask an "
             "administrator to grant them:\n"
             f"  ACL SETUSER {user} {permissions}"
         )
-    error_codes = {*re.findall(r"[A-Z]+", error.replace("Out of memory", "OOM"))}  # of Dragonfly
+    # Dragonfly's wording.
+    error_codes = {*re.findall(r"[A-Z]+", error.replace("Out of memory", "OOM"))}
     remedies = (remedy for code, remedy in ADVICE_BY_ERROR_CODE.items() if code in error_codes)
     return next(remedies, f"run `{sturdis()} doctor` on the same server to check its health")

@@ -1,7 +1,7 @@
 """Searches all databases and masters for queues, and reports the search coverage.
 
-A sample of keys shows every queue with many jobs. Then SCAN walks over all keys while there is
-time. If it does not reach the end, the names of workers' connections add the queues in use.
+Sampling keys finds the queues with many jobs. SCAN then iterates over all keys until the time
+limit. If it does not finish, active queues are added based on worker connection names.
 """
 
 import math
@@ -45,7 +45,7 @@ SAMPLE_SIZE = 500
 """Size of a database's initial key sample, which reveals the queues with many jobs."""
 
 MAX_SCAN_COUNT = 10_000
-"""Upper limit of SCAN's COUNT. Such a call blocks about 4 ms, below the default slow log."""
+"""Maximum SCAN COUNT. One call blocks for about 4 ms, under the default slow log threshold."""
 
 SCAN_KEYS_PER_SECOND = 2_000_000
 """Approximate throughput of SCAN with a MATCH pattern."""
@@ -64,18 +64,20 @@ class NameSearchResult(Struct, frozen=True):
     """The candidate queue names found on a server."""
 
     databases: Mapping[int | None, QueueCandidates]
-    """By database; the connection's own comes first, as None. A cluster's masters are merged."""
+    """Candidates by database, merged across cluster masters.
+
+    The connection's default database comes first, with the key None."""
     coverage: SearchCoverage
 
 
 class QueueSearchResult(Struct, frozen=True):
-    """The queues of a server."""
+    """The queues found on a server."""
 
     databases: tuple[FoundQueues, ...]
-    """The connection's own database comes first. A cluster's masters are merged."""
+    """Per-database results, merged across cluster masters, with the default database first."""
     coverage: SearchCoverage
     is_glance: bool = False
-    """Whether it only repeats an earlier search, and has sampled no keys."""
+    """Whether this is a quick refresh of an earlier search, with no key sampling."""
 
     @property
     def queues(self) -> tuple[QueueSnapshot, ...]:
@@ -98,19 +100,20 @@ def search_queues(
     """Find and read the queues in all databases, and on all masters if `link` is in a cluster.
 
     Args:
-        link: The connection, with its own database selected.
-        sample: How many keys of each database to sample.
-        seconds: Longest walk over the keys, of all databases and masters together.
-        look_seconds: About how long to read what was found.
-        late_ms: As for `queues.snapshot_queues`.
-        one_node: The target is this node of a cluster alone.
-        progress: Called with the coverage after each step of the scan.
-        known: Earlier searches to build on; only used with `one_node`.
-        least_step: The fewest keys that one SCAN examines; not used with `known`.
+        link: The connection, with its default database selected.
+        sample: The number of keys to sample per database.
+        seconds: Total time limit for scanning all databases and masters.
+        look_seconds: Approximate time limit for reading the discovered queues.
+        late_ms: Same as in `queues.snapshot_queues`.
+        one_node: Search only this cluster node.
+        progress: Called with the coverage after each scan step.
+        known: Cached results of earlier searches. Only used with `one_node`.
+        least_step: The minimum number of keys per SCAN call. Ignored with `known`.
 
     Raises:
-        RefusedError: The user may not list or read keys.
-        TargetError: The server does not answer. A master of several is a gap in the coverage.
+        RefusedError: The user lacks permission to list or read keys.
+        TargetError: The server does not respond. With multiple masters, an
+            unresponsive master is reported as a coverage gap instead.
     """
     cache = known.get_node_cache(link) if known and one_node else None
     if (
@@ -139,7 +142,7 @@ def search_queues(
 def _read_databases(
     masters: Masters, name_search: NameSearchResult, seconds: float, late_ms: int
 ) -> QueueSearchResult:
-    """Read the queues that a search has found, for about `seconds` at most."""
+    """Read the discovered queues, stopping after roughly `seconds`."""
     deadline = time.monotonic() + seconds
     databases = tuple(
         _read_database(masters, db, found_names, deadline=deadline, late_ms=late_ms)
@@ -197,7 +200,7 @@ def _search_incrementally(
 
 
 def quick_search(link: RedisConnection) -> QueueSearchResult:
-    """Search with the short time limit `QUICK_SEARCH_SECONDS`; errors as for `search_queues`."""
+    """Run `search_queues` with the short `QUICK_SEARCH_SECONDS` time limit."""
     return search_queues(
         link, sample=100, seconds=QUICK_SEARCH_SECONDS, look_seconds=QUICK_SEARCH_SECONDS
     )
@@ -206,8 +209,8 @@ def quick_search(link: RedisConnection) -> QueueSearchResult:
 def list_workers(masters: Masters) -> list[WorkerConnection] | None:
     """Return the worker connections, or None if they cannot be listed, as on a replica.
 
-    A cluster client may have a connection to each master, so each name counts on the master that
-    has the most.
+    A cluster client may connect to every master, so each name is counted only on the master where
+    it has the most connections.
     """
     by_name: dict[str, list[WorkerConnection]] = {}
     if masters.is_replica:
@@ -227,7 +230,7 @@ def list_workers(masters: Masters) -> list[WorkerConnection] | None:
 def update_coverage(
     coverage: SearchCoverage, masters: Masters, *, unread: int = 0
 ) -> SearchCoverage:
-    """Return `coverage` updated with the masters that have failed, and `unread` more queues."""
+    """Return `coverage` with the failed masters and the `unread` queue count added."""
     return replace(
         coverage,
         nodes=masters.count,
@@ -264,18 +267,18 @@ def _read_database(
 
 @dataclass
 class _Scan:
-    """The state of SCAN in one database of one master."""
+    """SCAN progress for one database on one master."""
 
     db: int | None
     total: int
     any_bytes: bool
     cursor: bytes | None = None
-    """SCAN's cursor; None before the first call."""
+    """The SCAN cursor, or None before the first call."""
     examined: int = 0
     sample: tuple[bytes, ...] = ()
     names: set[Queue] = field(default_factory=set)
     guessed: set[Queue] = field(default_factory=set)
-    """Names that sampled keys suggest."""
+    """Queue names inferred from sampled keys."""
     refusal: str = ""
 
     @property
@@ -312,7 +315,7 @@ class _Scan:
 
 
 class _NodeSearch:
-    """The search of one master, a round trip at a time."""
+    """Searches a single master, one round trip at a time."""
 
     def __init__(
         self,
@@ -351,8 +354,8 @@ class _NodeSearch:
                 if worker.db == db
             )
             names = [*filter(is_here, set(chain(*candidates)) - scan.names)]
-            # Any client may have such a name, and this user may lack access to the keys that it
-            # suggests.
+            # Any client can use such a name, and this user might lack access to the corresponding
+            # keys.
             commands: list[Command] = [
                 ("EXISTS", queue.key("meta"), queue.key("id")) for queue in names
             ]
@@ -370,7 +373,7 @@ class _NodeSearch:
         """Advance several databases in one round trip.
 
         Raises:
-            RefusedError: The user may not list the keys of the connection's own database.
+            RefusedError: The user lacks permission to list keys in the default database.
         """
         scans = self.pending[:DATABASE_BATCH_SIZE]
         link = self._link
@@ -401,7 +404,7 @@ def choose_scan_count(round_trip: float) -> int:
 
 
 def parse_database_sizes(keyspace: Mapping[str, str]) -> dict[int, int]:
-    """Return the number of keys by database, from the fields of INFO."""
+    """Parse the per-database key counts from INFO fields."""
     lines = ((name.removeprefix("db"), parse_subfields(line)) for name, line in keyspace.items())
     return {int(db): get_int_field(fields, "keys") for db, fields in lines if db.isdecimal()}
 
@@ -426,10 +429,10 @@ def search_names(
     any_bytes: bool = False,
     least_step: int = 0,
 ) -> NameSearchResult:
-    """Find the names of possible queues; arguments and errors as for `search_queues`.
+    """Find candidate queue names. See `search_queues` for arguments and errors.
 
-    With `own_db_only` the target is the connection's database alone. With `any_bytes`, names that
-    are not UTF-8 are found too. `least_step` is the fewest keys that one SCAN examines.
+    `own_db_only` limits the search to the connection's database. `any_bytes` includes names that
+    are not valid UTF-8. `least_step` is the minimum number of keys per SCAN call.
     """
     nodes: dict[str, _NodeSearch] = {}
     for name in tuple(masters.links):

@@ -1,6 +1,6 @@
 """Refreshes the snapshots of known queues cheaply, with about five commands per queue.
 
-Most keys of a queue do not exist most of the time, and one EXISTS shows that for all of them.
+Most of a queue's keys are usually absent, which a single EXISTS can confirm.
 """
 
 import time
@@ -36,7 +36,7 @@ class QuickSnapshotReader:
         """Like `queues.snapshot_queues`, but `names` must be known queues.
 
         Raises:
-            RefusedError: The user may not read them.
+            RefusedError: The user lacks permission to read the queues.
         """
         batches = (names[start : start + BATCH_SIZE] for start in range(0, len(names), BATCH_SIZE))
         return [

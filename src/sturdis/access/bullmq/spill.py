@@ -1,4 +1,4 @@
-"""A temporary SQLite database for job ids, so that memory does not grow with a queue."""
+"""A temporary SQLite database for job IDs, to bound memory use on large queues."""
 
 import sqlite3
 from collections.abc import Iterator
@@ -11,12 +11,12 @@ CACHE_KIB = 8 << 10
 
 @contextmanager
 def temporary_database(schema: str, *, is_shared: bool = False) -> Iterator[sqlite3.Connection]:
-    """Yield a database with these tables. Its file has no name, so nothing is ever left behind.
+    """Yield a database with this schema, in an unnamed file that needs no cleanup.
 
     With `is_shared`, several threads may use it, one at a time.
 
     Raises:
-        OutputError: `output.file`: the temporary folder is full or cannot be written.
+        OutputError: `output.file` if the temporary directory is full or unwritable.
     """
     try:
         with closing(sqlite3.connect("", check_same_thread=not is_shared)) as database:

@@ -17,22 +17,22 @@ LEGACY_BULL_VERSION = 2
 
 
 def detect_version(link: RedisConnection, queue: Queue, asked: int | None = None) -> int:
-    """Return a queue's BullMQ major version, or `LEGACY_BULL_VERSION`; 0 if unknown.
+    """Return a queue's BullMQ major version, `LEGACY_BULL_VERSION`, or 0 if unknown.
 
-    The queue's `meta` names the version that last opened it, and its keys show which versions have
-    worked on it. If it may be 5 or 6, the result is 6 where both can use what 6 writes. `asked` is
-    the user's override.
+    The `meta` hash records the version that last opened the queue, and the keys show which versions
+    have used it. If both 5 and 6 are possible, 6 is chosen as long as both can read its format.
+    `asked` is the user's override.
 
     Raises:
-        UsageError: `usage`: there is no such queue, or its version is not supported.
-        RefusedError: The user may not read it.
+        UsageError: `usage` if the queue is missing or its version is unsupported.
+        RefusedError: The user lacks permission to read the queue.
     """
     snapshot, versions = _find_possible_versions(link, queue)
     return asked or dialects.select_job_layout_version(versions, is_paused=snapshot.is_paused)
 
 
 def detect_pause_version(link: RedisConnection, queue: Queue, asked: int | None = None) -> int:
-    """Return the version like `detect_version`, but 0 unless its pause format is certain."""
+    """Like `detect_version`, but return 0 if the pause format is ambiguous."""
     _snapshot, versions = _find_possible_versions(link, queue)
     return asked or dialects.select_pause_version(versions)
 

@@ -41,7 +41,7 @@ class EventWaiter(AbstractContextManager["EventWaiter"]):
         self._wakeup_writer.close()
 
     def wake(self) -> None:
-        """End the current or the next wait. Any thread may call this."""
+        """Interrupt the current or next wait. Safe to call from any thread."""
         with suppress(OSError):
             self._wakeup_writer.send(b"!")
 
@@ -49,7 +49,7 @@ class EventWaiter(AbstractContextManager["EventWaiter"]):
         """Wait up to `seconds` for an event, and return whether the follower should read.
 
         Raises:
-            TargetError: The server does not answer.
+            TargetError: The server does not respond.
         """
         try:
             is_blocked = self._start_blocking_reads(follower, masters)

@@ -1,1 +1,1 @@
-"""Resolves the user's target to a logged-in server. Every command connects through here."""
+"""Resolves the user's target to an authenticated server, for use by all commands."""

@@ -28,7 +28,7 @@ def connect_for_command(
     """Yield the server for the command `name`: the target, or a sentinel's master.
 
     Raises:
-        SturdisError: As for `open_server`.
+        SturdisError: Same as `open_server`.
     """
     if isinstance(target, ClusterRequest):
         with open_server(target, spec) as server:
@@ -57,19 +57,20 @@ def call(
     *,
     db: int | None = None,
 ) -> Reply:
-    """Return the target's reply to one Redis command, however long it takes.
+    """Run one Redis command on the target with no timeout and return the reply.
 
     Args:
-        words: The command.
-        target: An address, or a deployment in a cluster; None: the running `up`, else REDIS_URL.
-        spec: The spec of a deployment in a cluster; None: `load_spec()`.
-        db: The database; None uses the one in the address.
+        words: The command and its arguments.
+        target: An address or a Kubernetes deployment. Defaults to the local server,
+            then to REDIS_URL.
+        spec: The config for a Kubernetes deployment. Defaults to `load_spec()`.
+        db: The database number. Defaults to the database in the address.
 
     Raises:
         UsageError: The address is invalid, or a TLS file cannot be used.
-        TargetError: There is no target, or several, or it does not answer as Redis.
-        AccessError: The server refuses the credentials.
-        ClusterError: There is no such cluster or pod, or the user may not reach its port.
+        TargetError: The target is missing, ambiguous or not a reachable Redis server.
+        AccessError: The server rejects the credentials.
+        ClusterError: The cluster or pod does not exist, or port forwarding is denied.
     """
     name = words[0] if isinstance(words[0], str) else words[0].decode(errors="replace")
     with (
@@ -88,7 +89,7 @@ def connect_legacy(
     REDIS_URL is the fallback target, unless the command changes data.
 
     Raises:
-        SturdisError: As for `open_server`.
+        SturdisError: Same as `open_server`.
     """
     with open_server(target, spec, redis_url=_can_use_redis_url(target)) as server:
         yield server.address, server.name, server.commands

@@ -17,36 +17,38 @@ if TYPE_CHECKING:
     from sturdis.access.connect.pod import Container
 
 Kind = Literal["single", "replica", "sentinel", "cluster", "pod", "sentinel itself"]
-"""`sentinel` is the master of a Sentinel group, and only `cli` gets a `sentinel itself`. `cluster`
-is a Redis Cluster, not Kubernetes."""
+"""The kind of server.
+
+`sentinel` is the master of a Sentinel group. `sentinel itself` is a sentinel process and is only
+used by `cli`. `cluster` means Redis Cluster, not Kubernetes."""
 
 
 @dataclass(frozen=True)
 class ConnectedServer:
-    """A server that has accepted our login."""
+    """A server that we have successfully authenticated with."""
 
     address: Address
-    """The address with credentials: a Sentinel group's master, or the named node of a Cluster."""
+    """The address with credentials: the master for Sentinel, or the given node for Cluster."""
     name: str
-    """The server's name in messages."""
+    """The server's display name."""
     commands: Commands
     """Builds suggested commands for the same server."""
     kind: Kind
     origin: str
     """The source of the address, such as `REDIS_URL` or `the command line`."""
     masters: tuple[Address, ...]
-    """The servers to read for the whole data set: `address` alone, except in a Cluster."""
+    """The servers that hold the full data set. Outside a Cluster, this is just `address`."""
     unreached: Mapping[str, str] = field(default_factory=dict)
     """Unreachable parts of a Redis Cluster, each mapped to the reason."""
     slots: SlotMap | None = None
     """The Redis Cluster slot map, if the user is allowed to list the nodes."""
     replica_of: str = ""
-    """HOST:PORT of its master, if it is a replica."""
+    """The master's HOST:PORT, if the server is a replica."""
     sentinels: Sentinels | None = None
     running: RunningLocalServer | None = None
     """The `sturdis up` process that manages this server, if any."""
     container: "Container | None" = None
-    """Its container, if it is in a pod."""
+    """The server's container, if it runs in a pod."""
 
     def __iter__(self) -> Iterator[Any]:
         """Unpack as (address, name, commands) for compatibility with `verify.run.reach`."""
@@ -89,10 +91,10 @@ class ConnectedServer:
         reply_seconds: float | None = REPLY_TIMEOUT_SECONDS,
         life_seconds: float | None = None,
     ) -> RedisConnection:
-        """Connect to `address`, or to one of `masters`. In a Cluster the link follows redirects.
+        """Connect to `address` or one of `masters`, following redirects in a Cluster.
 
         Raises:
-            SturdisError: As for `RedisConnection`.
+            SturdisError: Same as `RedisConnection`.
         """
         connect = ClusterLink if self.kind == "cluster" else RedisConnection
         address = master or self.address

@@ -28,7 +28,7 @@ def sentinel_addresses(server: ConnectedServer) -> list[Address]:
 def current_address(server: ConnectedServer) -> Address:
     """Return the master reported by the sentinels, or a reachable Redis Cluster node.
 
-    The fallback is the address that was first reached.
+    Falls back to the original address.
     """
     if server.kind == "cluster":
         nodes = map(_log_in, (server.address, *server.masters))

@@ -41,13 +41,13 @@ class LoginResult(NamedTuple):
 def identify(address: Address) -> LoginResult:
     """Log in, and return the identity of the server.
 
-    A sentinel has no databases and often no password. Those in the address are then meant for its
-    master.
+    A sentinel has no databases and often no password, so the database and password in the address
+    may be intended for its master.
 
     Raises:
-        UsageError: `usage.tls`.
-        TargetError: No Redis answers, or it has no such database.
-        AccessError: The server refuses the credentials.
+        UsageError: `usage.tls` if the TLS settings are unusable.
+        TargetError: Redis is unreachable, or the database does not exist.
+        AccessError: The server rejects the credentials.
     """
     try:
         return _query_identity(client.resolve_credentials(address))
@@ -61,7 +61,7 @@ def identify(address: Address) -> LoginResult:
 
 
 def _try_sentinel_login(address: Address) -> LoginResult | None:
-    """Return the sentinel that accepts the address without its database, or without any login."""
+    """Try connecting to a sentinel without the database, then without credentials."""
     for candidate in dict.fromkeys((replace(address, db=0), address.without_login())):
         if candidate != address:
             try:
@@ -75,7 +75,7 @@ def _try_sentinel_login(address: Address) -> LoginResult | None:
 def _query_identity(address: Address) -> LoginResult:
     with RedisConnection(address, life_seconds=client.MAX_CONNECTION_SECONDS) as conn:
         info = client.info(conn)
-        if isinstance(info, Unavailable):  # no ACL denies HELLO
+        if isinstance(info, Unavailable):  # ACLs cannot deny HELLO
             info = sentinels.parse_fields(conn.call("HELLO", 2))
         logger.debug("server: %s", {name: info[name] for name in LOGGED_INFO if name in info})
         modes = {info.get(name) for name in ("redis_mode", "server_mode", "mode")}

@@ -26,10 +26,10 @@ class Container(NamedTuple):
 
 
 class PodConnection:
-    """A port forward to the pod that clients write to. Pass `serving` if that pod is known.
+    """A port forward to the master pod. Pass `serving` if the pod is already known.
 
     Raises:
-        ClusterError: `cluster.no_pod`, or the user may not read the pod.
+        ClusterError: The pod is missing (`cluster.no_pod`) or access is denied.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class PodConnection:
         """The address of the forwarded local socket, including credentials.
 
         Raises:
-            ClusterError: The password may not be read, or the port cannot be reached.
+            ClusterError: Access to the password is denied, or the port is unreachable.
         """
         if isinstance(self._login, ClusterError):
             raise self._login
@@ -77,9 +77,9 @@ class PodConnection:
         """Re-raise errors about the local socket as errors about the pod behind it.
 
         Raises:
-            ClusterError: The port cannot be reached.
-            TargetError: The pod does not answer as Redis.
-            AccessError: The server refuses the credentials.
+            ClusterError: The port is unreachable.
+            TargetError: The pod does not respond to Redis commands.
+            AccessError: The server rejects the credentials.
         """
         try:
             yield

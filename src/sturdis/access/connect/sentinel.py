@@ -32,7 +32,8 @@ def discover_master(found: ResolvedTarget, sentinel: Address) -> MonitoredMaster
     """Ask the sentinels for the requested master. `sentinel` includes accepted credentials.
 
     Raises:
-        TargetError: `target.sentinel`: it is not clear which is meant; `target.not_allowed`.
+        TargetError: `target.sentinel` if the master is ambiguous, or
+            `target.not_allowed` if the query is rejected.
     """
     name = str(sentinel.without_login())
     with RedisConnection(sentinel, life_seconds=client.MAX_CONNECTION_SECONDS) as link:
@@ -79,9 +80,10 @@ def connect_to_master(found: ResolvedTarget, sentinel: Address) -> tuple[LoginRe
     """Log in to the master reported by a sentinel. `sentinel` includes valid credentials.
 
     Raises:
-        TargetError: `target.sentinel`: it is not clear which master is meant, or another server
-            answers in its place; `target.not_allowed`; the master does not answer.
-        AccessError: The master refuses the credentials.
+        TargetError: The master is ambiguous or a different server responds at its
+            address (`target.sentinel`), the query is rejected (`target.not_allowed`),
+            or the master does not respond.
+        AccessError: The master rejects the credentials.
     """
     name = str(sentinel.without_login())
     group, master, ids = discover_master(found, sentinel)
@@ -131,7 +133,7 @@ def _select_master(sentinel: str, masters: Sequence[Fields], requested_name: str
 
 
 def _is_monitored(identity: LoginResult, sentinel_ids: Collection[str]) -> bool:
-    """Return whether one of these sentinels publishes its hello on the server, due every 2 s.
+    """Check the server for a hello message (sent every 2s) from one of the sentinels.
 
     A master that has just restarted has a run ID that its sentinels do not know yet.
     """

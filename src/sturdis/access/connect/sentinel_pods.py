@@ -29,15 +29,15 @@ class MasterPod:
 
 
 def find_master_pod(cluster: Cluster, spec: Spec, login: str | ClusterError | None) -> MasterPod:
-    """Return the master's pod, or the first existing pod if no sentinel names a master.
+    """Return the master pod, or the first existing pod if no sentinel reports a master.
 
     Args:
         cluster: The cluster.
-        spec: The deployment's spec.
-        login: The password of the user sturdis, or why it cannot be read.
+        spec: The deployment config.
+        login: The `sturdis` user's password, or the error from reading it.
 
     Raises:
-        ClusterError: The cluster does not answer.
+        ClusterError: The API server does not respond.
     """
     if not metadata.is_replicated(spec):
         return MasterPod(objects.build_cluster_deployment(spec))

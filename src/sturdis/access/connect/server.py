@@ -39,9 +39,12 @@ def locate(
     """Resolve a target request to an address, without connecting.
 
     Args:
-        target: The request, or an address; None: STURDIS_TARGET, else the running `up`.
-        reads_only: The caller changes nothing, so REDIS_URL, REDIS_HOST and `.env` serve too.
-        redis_url: REDIS_URL serves although the caller changes something; it must then say so.
+        target: A request or an address. Defaults to STURDIS_TARGET, then to the
+            local server.
+        reads_only: The caller is read-only, so REDIS_URL, REDIS_HOST and `.env` are
+            also used as fallbacks.
+        redis_url: Fall back to REDIS_URL even though the caller modifies data. The
+            caller must report this to the user.
 
     Raises:
         UsageError: The address is invalid.
@@ -87,14 +90,15 @@ def _from_dotenv(request: TargetRequest, path: Path) -> ResolvedTarget:
 
 
 def connect_resolved(found: ResolvedTarget, identity: LoginResult | None = None) -> ConnectedServer:
-    """Log in to a server that was located, or to its master if it is a sentinel.
+    """Log in to a resolved target, or to its master if the target is a sentinel.
 
     Call this again after a failover to find the new master. Pass `identity` to reuse an earlier
     login.
 
     Raises:
-        TargetError: No Redis answers; `target.sentinel`.
-        AccessError: The server refuses the credentials.
+        TargetError: Redis is unreachable, or the master cannot be determined
+            (`target.sentinel`).
+        AccessError: The server rejects the credentials.
     """
     identity = identity or login.identify(found.address)
     commands = found.commands
@@ -115,7 +119,7 @@ def connect_resolved(found: ResolvedTarget, identity: LoginResult | None = None)
     if found.address.lone_user and commands.address:
         password_file = "-" if address.username is None else commands.password_file
         commands = replace(commands, address=str(requested_address), password_file=password_file)
-    if requested_address != address:  # advice names the sentinel, and so survives a failover
+    if requested_address != address:  # suggest the sentinel's address, which survives a failover
         commands = replace(
             commands,
             address=str(requested_address),
@@ -150,10 +154,10 @@ def at_address(
     reads_only: bool = False,
     redis_url: bool = False,
 ) -> ConnectedServer:
-    """Locate a server outside Kubernetes, and log in; arguments as for `locate`.
+    """Locate and log in to a non-Kubernetes server. See `locate` for the arguments.
 
     Raises:
-        SturdisError: As for `locate` and `connect_resolved`.
+        SturdisError: Same as `locate` and `connect_resolved`.
     """
     return connect_resolved(locate(target, reads_only=reads_only, redis_url=redis_url))
 
@@ -169,8 +173,8 @@ def open_server(
     """Connect to a server by address or in a pod, closing any port forward on exit.
 
     Raises:
-        SturdisError: As for `at_address`.
-        ClusterError: There is no such cluster or pod, or the user may not reach its port.
+        SturdisError: Same as `at_address`.
+        ClusterError: The cluster or pod does not exist, or port forwarding is denied.
     """
     if not isinstance(target, ClusterRequest):
         yield at_address(target, reads_only=reads_only, redis_url=redis_url)

@@ -46,7 +46,7 @@ ACCESS_REVIEW_KIND = ResourceKind(
     namespaced=False,
 )
 DELETED_LOG_PREFIX = "unable to retrieve container logs for "
-"""The prefix of the text that a kubelet returns instead of a log that it has deleted."""
+"""Prefix of the message that a kubelet returns for a deleted log."""
 
 HTTP_GONE = 410
 """The HTTP status of a watch whose resource version has expired. The watch then restarts."""
@@ -56,8 +56,8 @@ class Cluster(AbstractContextManager["Cluster"]):
     """API client for one kubeconfig context. Closes its connections on exit.
 
     Args:
-        context: A context of the kubeconfig; None: the current one.
-        commands: Builds the commands that errors and results suggest.
+        context: The kubeconfig context, or None for the current context.
+        commands: Builds the commands suggested in errors and results.
 
     Raises:
         ClusterError: `cluster.none`, `cluster.unknown_context` or `cluster.kubeconfig`.
@@ -66,7 +66,7 @@ class Cluster(AbstractContextManager["Cluster"]):
     def __init__(self, context: str | None = None, commands: Commands = DEFAULT_COMMANDS) -> None:
         self._session = KubeSession(context, commands)
         self.commands = self._session.commands
-        """Builds suggested commands, with this context in them."""
+        """Builds suggested commands that include this context."""
         self.name = self._session.config.name
         self.namespace = self._session.config.namespace
 
@@ -76,7 +76,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         return self._session.server
 
     def stream(self, where: str, **request: Any) -> AbstractContextManager[httpx2.Response]:
-        """Return a context manager with the streaming response to a GET of the path `where`.
+        """Return a context manager for a streaming GET request to the path `where`.
 
         Raises:
             ClusterError: The connections were closed.
@@ -91,7 +91,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         """Return an object, or None if it does not exist.
 
         Raises:
-            ClusterError: It cannot be read.
+            ClusterError: The object cannot be read.
         """
         with suppress_codes("cluster.not_found"):
             return self._session.request_json("get", ref)
@@ -105,10 +105,10 @@ class Cluster(AbstractContextManager["Cluster"]):
         labels: Mapping[str, str] | None = None,
         fields: Mapping[str, str] | None = None,
     ) -> builtins.list[Manifest]:
-        """Return the objects of a kind, in one namespace or in all.
+        """List objects of the given kind in one namespace or across all namespaces.
 
         Raises:
-            ClusterError: They cannot be read.
+            ClusterError: The objects cannot be listed.
         """
         ref = Ref(kind, "", namespace or "")
         params = build_selector_params(labels, fields) | {"limit": PAGE_SIZE}
@@ -127,11 +127,12 @@ class Cluster(AbstractContextManager["Cluster"]):
 
         Args:
             manifest: The object, with every field that Sturdis manages.
-            dry_run: Change nothing; return what it would become.
-            force: Take over fields that others manage.
+            dry_run: Return the resulting object without persisting it.
+            force: Take ownership of fields from other managers.
 
         Raises:
-            ClusterError: `cluster.conflict`: others manage some of the fields; or it is refused.
+            ClusterError: Another manager owns some of the fields (`cluster.conflict`),
+                or the request is rejected.
         """
         params = {"fieldManager": FIELD_MANAGER, "force": json.dumps(force)}
         params |= {"dryRun": "All"} if dry_run else {}
@@ -143,11 +144,11 @@ class Cluster(AbstractContextManager["Cluster"]):
         """Create an object as a dry run, and return it with the API server's defaults.
 
         Args:
-            manifest: The object; one of that name may exist.
-            namespace: The namespace to try it in, if its own does not exist yet.
+            manifest: The object. Its name may already be in use.
+            namespace: A namespace to use if the object's namespace does not exist yet.
 
         Raises:
-            ClusterError: It would be refused.
+            ClusterError: The object would be rejected.
         """
         original_meta = manifest["metadata"]
         meta = {key: value for key, value in original_meta.items() if key != "name"}
@@ -166,7 +167,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         """Merge `changes` into an object (RFC 7396).
 
         Raises:
-            ClusterError: It does not exist, or the change is refused.
+            ClusterError: The object does not exist, or the patch is rejected.
         """
         params = {"fieldManager": FIELD_MANAGER}
         return self._session.request_json(
@@ -185,7 +186,8 @@ class Cluster(AbstractContextManager["Cluster"]):
             at_once: Force the deletion without a grace period, for a pod whose node is down.
 
         Raises:
-            ClusterError: `cluster.conflict`: it has another uid; or it is refused.
+            ClusterError: The UID does not match (`cluster.conflict`), or the request
+                is rejected.
         """
         options: Manifest = {"apiVersion": "v1", "kind": "DeleteOptions"}
         options["propagationPolicy"] = "Orphan" if orphan else "Background"
@@ -203,13 +205,13 @@ class Cluster(AbstractContextManager["Cluster"]):
         labels: Mapping[str, str] | None = None,
         seconds: float,
     ) -> Iterator[Manifest]:
-        """Yield the present objects, then each one again when it changes, for `seconds`.
+        """Yield the existing objects, then yield updates until `seconds` have elapsed.
 
-        A deleted object is yielded a last time; `is_gone` recognises it. After the connection was
-        interrupted, all objects are yielded again.
+        A deleted object is yielded one last time and can be detected with `is_gone`. All objects
+        are yielded again after a reconnect.
 
         Raises:
-            ClusterError: The user may not watch them; or the connection broke twice in a row.
+            ClusterError: Access is denied, or the connection failed twice in a row.
         """
         params = build_selector_params(labels, {"metadata.name": name} if name else None)
         ref = Ref(kind, "", namespace)
@@ -245,7 +247,7 @@ class Cluster(AbstractContextManager["Cluster"]):
             yield _mark_deleted(manifest) if event["type"] == "DELETED" else manifest
 
     def read_log(self, pod: Ref, container: str, *, lines: int, previous: bool = False) -> str:
-        """Return the last lines of a container's log; empty if it has none.
+        """Return the last lines of a container's log, or an empty string if it has none.
 
         Args:
             pod: The pod.
@@ -254,7 +256,7 @@ class Cluster(AbstractContextManager["Cluster"]):
             previous: Read the log of the previous run.
 
         Raises:
-            ClusterError: The user may not read it.
+            ClusterError: The user lacks permission to read the log.
         """
         params = {"container": container, "tailLines": str(lines)}
         params |= {"previous": "true"} if previous else {}
@@ -297,16 +299,16 @@ class Cluster(AbstractContextManager["Cluster"]):
         """Return the API server's version, such as (1, 34).
 
         Raises:
-            ClusterError: The API server does not answer.
+            ClusterError: The API server does not respond.
         """
         version = self._session.get_discovery_document("/version", "major")
         return int(version["major"].rstrip("+")), int(version["minor"].rstrip("+"))
 
     def supports_kind(self, kind: ResourceKind) -> bool:
-        """Return whether the API server serves a kind, such as one whose CRD may be missing.
+        """Check whether the API server supports a kind, e.g. that its CRD is installed.
 
         Raises:
-            ClusterError: The API server does not answer.
+            ClusterError: The API server does not respond.
         """
         with suppress_codes("cluster.not_found"):
             discovery = self._session.get_discovery_document(api_root_path(kind), "resources")
@@ -317,7 +319,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         """Fetch a path from a pod or Service through the API server's proxy.
 
         Raises:
-            ClusterError: The user may not read it, or nothing answers.
+            ClusterError: Access is denied, or the endpoint does not respond.
         """
         return self._session.send("GET", path, "get", path, timeout=seconds).content
 
@@ -334,13 +336,15 @@ def connect(
 ) -> Iterator[tuple[Cluster, Spec]]:
     """Yield the requested cluster, and the spec with the requested namespace.
 
-    With `helm_values`, the spec of a Helm release has that release's environment and values.
+    If `helm_values` is set and the deployment is a Helm release, the release's environment and
+    values are applied to the spec.
 
     Raises:
-        UsageError: `usage`: the namespace is invalid.
+        UsageError: `usage` if the namespace is invalid.
         SpecError: `spec.topology`.
-        ClusterError: `cluster.none`, `cluster.unknown_context` or `cluster.kubeconfig`; or it does
-            not answer.
+        ClusterError: The context cannot be loaded (`cluster.none`,
+            `cluster.unknown_context` or `cluster.kubeconfig`), or the API server
+            does not respond.
     """
     objects.ensure_sentinel_password(spec)  # reject an invalid spec before the first request
     namespace = spec.namespace if request.namespace is None else request.namespace
@@ -363,14 +367,14 @@ def connect(
 
 
 def _get_stateful_set(cluster: Cluster, spec: Spec) -> Manifest | None:
-    """Return the deployment's StatefulSet; None if it is missing or the user may not read it."""
+    """Return the deployment's StatefulSet, or None if it is missing or access is denied."""
     with suppress_codes("cluster.forbidden"):
         return cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
     return None
 
 
 def _apply_helm_values(cluster: Cluster, spec: Spec, live: Manifest, commands: Commands) -> Spec:
-    """Return the spec as Helm installed it; unchanged if the user may not read the release."""
+    """Apply the Helm release's values to the spec, if the release is readable."""
     release = owners.get_helm_release(live)
     if not release:
         return spec
@@ -386,9 +390,9 @@ def _apply_helm_values(cluster: Cluster, spec: Spec, live: Manifest, commands: C
 
 
 def _inherit_password_secret(spec: Spec, live: Manifest | None) -> Spec:
-    """Fill in the live deployment's password Secret if the spec names none.
+    """Use the live deployment's password Secret if the spec does not specify one.
 
-    So a deployment keeps its passwords unless the spec sets `access.open`.
+    This ensures that a deployment keeps its passwords unless the spec sets `access.open`.
     """
     if spec.access.open or spec.access.password_secret:
         return spec

@@ -33,7 +33,7 @@ class Credentials:
     """Credentials used to authenticate a request."""
 
     authorization: str = field(default="", repr=False)
-    """The value of the Authorization header; empty if none is sent."""
+    """The Authorization header value, or an empty string to omit the header."""
     certificate: bytes = field(default=b"", repr=False)
     """The client certificate and its key, as PEM."""
     expires: float = field(default=math.inf, compare=False)
@@ -41,7 +41,7 @@ class Credentials:
 
 
 class CredentialCache:
-    """Loads credentials when they are first needed, and again when they expire or are refused."""
+    """Loads credentials lazily and reloads them when they expire or are rejected."""
 
     def __init__(self, selection: KubeContext) -> None:
         self._selection = selection
@@ -49,7 +49,7 @@ class CredentialCache:
         self._current: Credentials | None = None
 
     def get(self, *, refused: Credentials | None = None) -> Credentials:
-        """Return valid credentials; they are loaded again if the cached ones are `refused`.
+        """Return valid credentials, reloading them if the cached ones are `refused`.
 
         Raises:
             ClusterError: `cluster.kubeconfig`.
@@ -62,7 +62,7 @@ class CredentialCache:
 
 
 def _load(selection: KubeContext) -> Credentials:
-    """Return credentials in kubectl's order: a plugin runs only if there are no others."""
+    """Load credentials with kubectl's precedence, using a plugin only as a last resort."""
     user = selection.user
     if not selection.cluster.server.lower().startswith("https://"):
         return Credentials()  # kubectl sends none without TLS
@@ -156,7 +156,7 @@ def _cluster_info(cluster: ClusterEntry) -> dict[str, Any]:
 
 
 def read_ca_bundle(cluster: ClusterEntry) -> bytes:
-    """Return a cluster's certificate authorities as PEM; empty if the kubeconfig has none.
+    """Return the cluster's PEM CA bundle, or empty bytes if the kubeconfig has none.
 
     Raises:
         ClusterError: `cluster.kubeconfig`.
@@ -177,7 +177,8 @@ class _ExecCredential(msgspec.Struct):
     status: _Status
 
 
-# Made at import: msgspec 0.22 crashes when two threads first decode a type at once.
+# Created at import time, because msgspec 0.22 crashes if two threads decode a type for the first
+# time concurrently.
 _DECODER = msgspec.json.Decoder(_ExecCredential)
 
 

@@ -1,4 +1,4 @@
-"""Converts errors of the API server and the HTTP client into `ClusterError`."""
+"""Converts API server and HTTP client errors into `ClusterError`."""
 
 import ssl
 import time
@@ -22,10 +22,10 @@ TOO_MANY_REQUESTS = 429
 SERVER_ERROR = 500
 
 MAX_CONFLICTS_SHOWN = 5
-"""Maximum number of conflicting fields that an error names; the rest are counted."""
+"""Maximum number of conflicting fields listed in an error. The rest are only counted."""
 
 MIGRATED_OWNER_SUFFIX = 'by "sturdis"'
-"""The field manager in a conflict on a Service that `migrate` has pointed at another server."""
+"""The field manager reported in conflicts on a Service that `migrate` has redirected."""
 
 
 def unreachable_error(server: str, error: Exception, commands: Commands) -> ClusterError:
@@ -55,11 +55,11 @@ def request_rejected_error(
     """Return the error for a request that the API server refused.
 
     Args:
-        status: The HTTP status.
-        answer: The Status object, or whatever else was in the answer.
-        verb: What was requested, as RBAC names it.
-        what: The object or path.
-        commands: Commands for the cluster.
+        status: The HTTP status code.
+        answer: The response body, usually a Status object.
+        verb: The request's RBAC verb.
+        what: The requested object or path.
+        commands: Builds suggested commands for the cluster.
     """
     message = str(answer.get("message") or f"HTTP status {status}")
     if status == UNAUTHORIZED:
@@ -85,11 +85,11 @@ def request_rejected_error(
 
 
 def get_retry_delay(response: httpx2.Response, until: float) -> int | None:
-    """Return the seconds to wait before retrying a request; None if it should not be retried.
+    """Return the retry delay in seconds, or None if the request should not be retried.
 
-    The API server asks for a retry when it is busy or its cache is behind, and has then changed
-    nothing. As in client-go, only the status and `Retry-After` count. `until` is the deadline for
-    retries, on the monotonic clock.
+    The API server requests a retry, without making any changes, when it is busy or its cache is
+    stale. As in client-go, only the status and `Retry-After` are considered. `until` is the retry
+    deadline on the monotonic clock.
     """
     status = response.status_code
     header = response.headers.get("Retry-After", "")
@@ -102,7 +102,7 @@ def get_retry_delay(response: httpx2.Response, until: float) -> int | None:
 def format_permission_advice(
     verb: str, kind: ResourceKind, namespace: str, commands: Commands
 ) -> str:
-    """Return advice to check a permission with `kubectl auth can-i`, and to ask for it."""
+    """Explain how to request a permission and verify it with `kubectl auth can-i`."""
     check = commands.kubectl("auth", "can-i", verb, kind.resource, namespace=namespace)
     return f"ask your cluster administrator for this permission. To check it, run:\n  {check}"
 
@@ -184,7 +184,7 @@ def _format_causes(body: Mapping[str, Any]) -> str:
 
 
 def _describe_root_cause(error: Exception) -> str:
-    """Return the text of the innermost error that has one."""
+    """Return the innermost non-empty message in an exception chain."""
     cause: BaseException | None = error
     text = ""
     while cause is not None:

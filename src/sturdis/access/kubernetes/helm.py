@@ -1,7 +1,7 @@
-"""Reads the environment and the values with which Helm installed a chart of `render --helm`.
+"""Reads the environment and values that a `render --helm` chart was installed with.
 
-The chart prints them in a comment, so that its objects stay equal to the rendered ones. Helm keeps
-that comment in the release's manifest, also for a subchart.
+The chart writes them to a comment, so that its objects stay identical to the rendered objects. Helm
+preserves the comment in the release manifest, even for a subchart.
 """
 
 import base64
@@ -17,10 +17,10 @@ from sturdis.model.manifests import Manifest
 from sturdis.model.spec import Spec, overrides
 
 VALUES_COMMENT_PREFIX = "# sturdis values of"
-"""The prefix of the chart's comment. NAMESPACE/NAME, a colon and JSON follow it."""
+"""Prefix of the chart's values comment, followed by `NAMESPACE/NAME: JSON`."""
 
 RELEASE_NAMESPACE = "meta.helm.sh/release-namespace"
-"""Annotation with the namespace of the Secrets in which Helm stores a release."""
+"""Annotation giving the namespace of a Helm release's Secrets."""
 
 
 class ReleaseOverrides(msgspec.Struct, frozen=True):
@@ -33,17 +33,17 @@ class ReleaseOverrides(msgspec.Struct, frozen=True):
 
 
 def deployed_labels(release: str) -> dict[str, str]:
-    """Return the labels of the Secret with the deployed revision of a release."""
+    """Return the labels that select the Secret for a release's deployed revision."""
     return {"owner": "helm", "name": release, "status": "deployed"}
 
 
 def apply_release_overrides(spec: Spec, secret: Manifest, *, keep_environment: bool) -> Spec:
-    """Return the spec with the settings of a release; unchanged if it has no readable record.
+    """Apply a Helm release's recorded settings to the spec, if they can be read.
 
     Args:
-        spec: The deployment.
-        secret: Helm's Secret of the release.
-        keep_environment: The user has chosen an environment, so only the values are added.
+        spec: The deployment config.
+        secret: The Helm release Secret.
+        keep_environment: Keep the user's chosen environment and apply only the values.
 
     Raises:
         FormatError: `format.newer`.

@@ -83,10 +83,10 @@ def load(context: str | None) -> KubeContext:
 
 
 def load_lightkube_config(context: str | None) -> "SingleConfig":
-    """Return a context as the configuration of a lightkube client.
+    """Convert a kubeconfig context to a lightkube client configuration.
 
     Raises:
-        ClusterError: As `load`; also if the context has a key that lightkube would ignore.
+        ClusterError: `load` fails, or the context has a key that lightkube ignores.
     """
     from lightkube.config import models
     from lightkube.config.kubeconfig import SingleConfig
@@ -149,7 +149,7 @@ def _find_config_files() -> list[Path]:
 
 
 def _exists(path: Path) -> bool:
-    """Return whether a path exists; a pipe counts too."""
+    """Return whether a path exists, even if it is a pipe."""
     try:
         path.stat()
     except (FileNotFoundError, NotADirectoryError):
@@ -251,7 +251,7 @@ def _is_named(entry: Any) -> bool:
 
 
 def _resolve_paths(kind: str, section: Any, folder: Path) -> Any:
-    """Return an entry with its paths made absolute; a command without a slash is found on PATH."""
+    """Make an entry's paths absolute. Bare command names are left for PATH lookup."""
     if not isinstance(section, dict):
         return section
     resolved = dict(section)

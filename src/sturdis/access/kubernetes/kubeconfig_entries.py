@@ -34,14 +34,14 @@ class ClusterEntry(_Entry, frozen=True):
 
 
 class ExecEnvVar(_Entry, frozen=True):
-    """An environment variable of an exec plugin."""
+    """An environment variable passed to an exec plugin."""
 
     name: str
     value: str = ""
 
 
 class ExecPlugin(_Entry, frozen=True, rename="camel"):
-    """A program that prints credentials."""
+    """An external command that provides credentials."""
 
     api_version: Literal[
         "client.authentication.k8s.io/v1",
@@ -57,7 +57,7 @@ class ExecPlugin(_Entry, frozen=True, rename="camel"):
 
 
 class UserEntry(_Entry, frozen=True):
-    """Credentials, and the identity to impersonate with them."""
+    """A kubeconfig user entry, with credentials and impersonation settings."""
 
     client_certificate: str = ""
     client_certificate_data: bytes = b""
@@ -75,7 +75,7 @@ class UserEntry(_Entry, frozen=True):
 
 
 class ContextEntry(_Entry, frozen=True):
-    """The names of a cluster and a user."""
+    """A kubeconfig context entry, which pairs a cluster with a user."""
 
     cluster: str
     user: str = ""

@@ -22,7 +22,7 @@ from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec
 
 SCRIPT_TIMEOUT_SECONDS = 20.0
-"""Timeout of each script that runs in a container."""
+"""Timeout for each script run in a container."""
 
 SCRIPT_PREAMBLE = f"""\
 cli=$(command -v redis-cli || command -v valkey-cli)
@@ -79,7 +79,7 @@ def find_pending_passwords(
     """Return the passwords in the spec's Secret that a running server does not accept yet.
 
     Raises:
-        ClusterError: The API server does not answer.
+        ClusterError: The API server does not respond.
     """
     if spec.access.password_secret is None:
         return ()
@@ -122,7 +122,7 @@ def rotate_peer_password(cluster: Cluster, pod: Ref, container: str, login: AclC
     This is needed because a peer that has restarted accepts only the new password.
 
     Raises:
-        ClusterError: `cluster.refused`: the password was not switched in time.
+        ClusterError: `cluster.refused` if the password rotation times out.
     """
     command = ("sh", "-c", ROTATE_PASSWORD_SCRIPT, "sh", str(REDIS_PORT), login.digest)
     deadline = time.monotonic() + ROTATION_TIMEOUT_SECONDS
@@ -159,7 +159,8 @@ def add_passwords(
     """Add passwords to a running server's ACL users. Their old passwords stay valid.
 
     Raises:
-        ClusterError: `cluster.refused`, or the container is not reached.
+        ClusterError: The change fails (`cluster.refused`) or the container is
+            unreachable.
     """
     pairs = (arg for login in logins for arg in (login.user, login.digest))
     command = ("sh", "-c", ADD_PASSWORDS_SCRIPT, "sh", str(port), *pairs)

@@ -1,25 +1,25 @@
-"""Longhorn's policy for the pods on a node that is down."""
+"""Longhorn's pod deletion policy for failed nodes."""
 
 from sturdis.model.manifests import Manifest, ResourceKind
 
 DRIVER = "driver.longhorn.io"
 
 NAMESPACE = "longhorn-system"
-"""Where Longhorn is usually installed."""
+"""Longhorn's default namespace."""
 
 SETTING_KIND = ResourceKind("longhorn.io", "v1beta2", "Setting", "settings")
 RESOURCE = "settings.longhorn.io"
-"""The name of the kind `SETTING_KIND` for kubectl."""
+"""The kubectl resource name for `SETTING_KIND`."""
 
 POLICY_SETTING_NAME = "node-down-pod-deletion-policy"
 POLICY_DO_NOTHING = "do-nothing"
 POLICY_DELETE_STATEFULSET = "delete-statefulset-pod"
 POLICY_DELETE_DEPLOYMENT = "delete-deployment-pod"
 POLICY_DELETE_BOTH = "delete-both-statefulset-and-deployment-pod"
-"""The name of Longhorn's setting (`POLICY_SETTING_NAME`), and its four values."""
+"""One of the four values of Longhorn's `POLICY_SETTING_NAME` setting."""
 
 
 def get_provisioner(claim: Manifest) -> str:
-    """Return the driver that provisioned a PVC's volume; empty if it was created by hand."""
+    """Return a PVC's provisioner, or an empty string for a manually created volume."""
     annotations = claim["metadata"].get("annotations") or {}
     return str(annotations.get("volume.kubernetes.io/storage-provisioner", ""))

@@ -13,7 +13,7 @@ from sturdis.model.manifests import Ref
 from sturdis.model.render import metadata
 
 SCRIPT_TIMEOUT_SECONDS = 60.0
-"""Timeout of `SCRIPT` in the container."""
+"""Timeout for running `SCRIPT` in the container."""
 
 SCRIPT = r"""cd "$1/appendonlydir" 2>/dev/null || exit 0
 for file in $(awk '/ type i/ { print $2 }' ./*.manifest); do
@@ -24,7 +24,7 @@ for file in $(awk '/ type i/ { print $2 }' ./*.manifest); do
     END { if (open) print "transaction " open " of " file }'
 done
 """
-"""Prints each transaction without an EXEC in the data folder $1."""
+"""A script that prints each transaction with no EXEC. $1 is the data directory."""
 
 
 def find(

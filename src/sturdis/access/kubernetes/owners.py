@@ -1,4 +1,4 @@
-"""Who manages an existing object: Sturdis, Argo CD, Flux, Helm, an operator, or a person."""
+"""Detects who manages an object: Sturdis, Argo CD, Flux, Helm, an operator or a user."""
 
 from collections.abc import Collection, Iterator
 
@@ -7,7 +7,7 @@ from sturdis.model.render.metadata import FIELD_MANAGER
 
 TRACKING_ID = "argocd.argoproj.io/tracking-id"
 INSTANCE_LABEL = "app.kubernetes.io/instance"
-"""The annotation and the label by which Argo CD tracks an Application's objects."""
+"""The annotation and label that Argo CD uses to track an Application's objects."""
 
 ARGO_MANAGERS = ("argocd-controller", "argocd-application-controller")
 FLUX_MANAGERS = ("kustomize-controller", "helm-controller")
@@ -32,7 +32,7 @@ def get_other_managers(manifest: Manifest) -> list[str]:
 
 
 def get_controller(manifest: Manifest) -> str:
-    """Return the controller that owns an object and would revert changes; empty if none."""
+    """Return the owning controller, which would revert changes, or an empty string."""
     for owner in manifest["metadata"].get("ownerReferences") or ():
         if owner.get("controller"):
             return f"{owner['kind']}/{owner['name']}"
@@ -40,12 +40,12 @@ def get_controller(manifest: Manifest) -> str:
 
 
 def get_helm_release(manifest: Manifest) -> str:
-    """Return the Helm release that an object belongs to; empty if none."""
+    """Return the object's Helm release name, or an empty string if it has none."""
     return str((manifest["metadata"].get("annotations") or {}).get(HELM_RELEASE, ""))
 
 
 def detect_gitops_tool(manifest: Manifest, applications: Collection[str]) -> str:
-    """Return the GitOps tool that would revert changes to an object; empty if none is known.
+    """Return the GitOps tool that would revert changes to an object, or an empty string.
 
     Args:
         manifest: The object.

@@ -1,4 +1,4 @@
-"""Whether one node runs a quorum of a deployment's servers and sentinels."""
+"""Checks whether a quorum of a deployment's servers and sentinels runs on one node."""
 
 from collections.abc import Mapping
 
@@ -10,8 +10,8 @@ def check_quorum_placement(nodes: Mapping[str, str], commands: Commands) -> tupl
     """Return evidence and advice if a quorum of pods shares one node, else None.
 
     Args:
-        nodes: The node of each server's pod, by the pod's name.
-        commands: Commands for the deployment.
+        nodes: A mapping from server pod name to node name.
+        commands: Builds suggested commands for the deployment.
     """
     for node in nodes.values():
         pods = [pod for pod in nodes if nodes[pod] == node]

@@ -27,18 +27,18 @@ from sturdis.model.spec import Spec
 from sturdis.text.units import parse_bytes
 
 INSPECT_TIMEOUT_SECONDS = 30.0
-"""Timeout of `INSPECT_SCRIPT` in the pod."""
+"""Timeout for running `INSPECT_SCRIPT` in the pod."""
 
 PING_TIMEOUT_SECONDS = 12
-"""Timeout of the script's PING. It allows for lost DNS packets, which cost 5 s each."""
+"""Timeout for the script's PING. Allows for dropped DNS packets, which cost 5s each."""
 
 CONNECT_RETRY_SECONDS = 4
-"""How long a refused connection is retried: a Service routes to a ready pod with some delay."""
+"""How long to retry refused connections, since Service routing lags behind pod readiness."""
 
 BYTES_PER_KIB = 1024
 
 UNLIMITED = 2**62
-"""In cgroup v1, a memory limit of at least this many bytes means that there is none."""
+"""Threshold in bytes at which a cgroup v1 memory limit means unlimited."""
 
 PING_SCRIPT = f"""\
 cli=$(command -v redis-cli || command -v valkey-cli)
@@ -92,12 +92,12 @@ def inspect_from_pod(
 
     Args:
         cluster: The cluster.
-        pod: The pod, for its memory limit.
-        ref: The pod's name.
-        container: The container's name.
-        folder: The server's data folder.
-        host: The address for clients.
-        port: Its port.
+        pod: The pod manifest, used to find the memory limit.
+        ref: A reference to the pod.
+        container: The container name.
+        folder: The server's data directory.
+        host: The host that clients connect to.
+        port: The port that clients connect to.
     """
     command = ["sh", "-c", INSPECT_SCRIPT, "sh", host, folder, str(port)]
     try:
@@ -150,7 +150,7 @@ def _parse_machine(output: Mapping[str, str], pod: Manifest, container: str) -> 
 def _find_memory_limit(
     output: Mapping[str, str], pod: Manifest, container: str, memory: Mapping[str, int]
 ) -> tuple[int | Unavailable, str]:
-    """Return the lowest memory limit: of the node, the cgroup, or the container's resources."""
+    """Return the lowest of the node, cgroup and container memory limits."""
     limits: list[tuple[int, str]] = []
     if "MemTotal" in memory:
         limits.append((memory["MemTotal"], "the node's total memory"))
@@ -180,7 +180,7 @@ def _parse_disk_free(output: str) -> int | Unavailable:
 
 
 def parse_integers(shown: str) -> Sequence[int]:
-    """Return the numbers in a line; an empty list if it contains anything else."""
+    """Parse a line of integers. Return an empty list if it contains anything else."""
     words = shown.split()
     return [int(word) for word in words] if all(word.isdecimal() for word in words) else []
 
@@ -189,7 +189,7 @@ def find_pod(cluster: Cluster, place: ClusterDeployment) -> Manifest:
     """Return the deployment's pod.
 
     Raises:
-        ClusterError: `cluster.no_pod`, or the user may not read it.
+        ClusterError: The pod is missing (`cluster.no_pod`) or access is denied.
     """
     pod = cluster.get(place.pod)
     if pod is not None:
@@ -198,7 +198,7 @@ def find_pod(cluster: Cluster, place: ClusterDeployment) -> Manifest:
     try:
         if cluster.get(Ref(NAMESPACE, place.pod.namespace)) is None:
             why = f"namespace {place.pod.namespace} does not exist"
-    except ClusterError:  # the user may not read namespaces
+    except ClusterError:  # the user lacks permission to read namespaces
         pass
     raise ClusterError(
         "cluster.no_pod",
@@ -210,7 +210,7 @@ def find_pod(cluster: Cluster, place: ClusterDeployment) -> Manifest:
 
 
 def read_password(cluster: Cluster, spec: Spec, password: str | None) -> str | ClusterError | None:
-    """Return the password of the ACL user `sturdis`; None if the deployment has none.
+    """Return the `sturdis` ACL user's password, or None if the deployment has none.
 
     If the Secret cannot be read, the error is returned instead of raised.
 
@@ -218,8 +218,8 @@ def read_password(cluster: Cluster, spec: Spec, password: str | None) -> str | C
 
     Args:
         cluster: The cluster.
-        spec: The deployment's spec, with the name of the Secret.
-        password: The password that the user gave instead.
+        spec: The deployment config, which specifies the Secret.
+        password: A user-supplied password that overrides the Secret.
     """
     secret = spec.access.password_secret
     if secret is None or password is not None:
@@ -231,11 +231,11 @@ def read_password(cluster: Cluster, spec: Spec, password: str | None) -> str | C
 
 
 def read_secret_password(cluster: Cluster, secret: str, namespace: str, key: str) -> str:
-    """Return the password under `key`, one of `SECRET_KEY_OWNERS`, in a Secret.
+    """Read a password from a Secret. `key` is one of `SECRET_KEY_OWNERS`.
 
     Raises:
-        ClusterError: The user may not read the Secret; or `cluster.secret`: it does not exist, or
-            lacks the key.
+        ClusterError: Access is denied, or the Secret or key does not exist
+            (`cluster.secret`).
     """
     ref = Ref(SECRET, secret, namespace)
     manifest = cluster.get(ref)
@@ -262,12 +262,12 @@ def access_denied_error(
     """Build the error for credentials that the pod's server rejected.
 
     Args:
-        place: The names of the deployment's objects.
+        place: The deployment's object names.
         pod: The pod.
-        spec: The deployment's spec, with the name of the Secret.
+        spec: The deployment config, which specifies the Secret.
         why: The server's reply.
-        commands: Commands for the deployment.
-        given: Whether the user gave a password instead of the Secret's.
+        commands: Builds suggested commands for the deployment.
+        given: Whether the password came from the user rather than the Secret.
     """
     secret = spec.access.password_secret
     if given:
@@ -319,7 +319,7 @@ def list_events(cluster: Cluster, namespace: str) -> Sequence[Manifest]:
     """Return a namespace's events, or an empty tuple if access is denied.
 
     Raises:
-        ClusterError: The API server does not answer.
+        ClusterError: The API server does not respond.
     """
     with suppress_codes("cluster.forbidden"):
         return tuple(cluster.list(EVENT, namespace))
@@ -330,7 +330,7 @@ def read_termination_logs(cluster: Cluster, pod: Manifest) -> Mapping[str, str]:
     """Return the last log lines of each container's latest terminated run, by container name.
 
     Raises:
-        ClusterError: The API server does not answer.
+        ClusterError: The API server does not respond.
     """
     by_container = {}
     for status in container_statuses(pod):
@@ -350,10 +350,10 @@ def read_container_log(
     previous: bool = False,
     lines: int = LOG_LINES,
 ) -> str:
-    """Return the last lines of a container's log; empty if the user may not read it.
+    """Return the tail of a container's log, or an empty string if access is denied.
 
     Raises:
-        ClusterError: The API server does not answer.
+        ClusterError: The API server does not respond.
     """
     ref = Ref(POD, pod["metadata"]["name"], pod["metadata"]["namespace"])
     with suppress_codes("cluster.forbidden"):
@@ -362,10 +362,10 @@ def read_container_log(
 
 
 def get_server_nodes(cluster: Cluster, spec: Spec) -> dict[str, str]:
-    """Return the node of each scheduled server pod, by the pod's name.
+    """Map the name of each scheduled server pod to its node.
 
     Raises:
-        ClusterError: The user may not read the pods, or the cluster does not answer.
+        ClusterError: Access to the pods is denied, or the API server does not respond.
     """
     nodes = {}
     for number in metadata.pod_numbers(spec):

@@ -1,4 +1,4 @@
-"""Finds out why a deployment in a cluster is not ready, and what to do about it."""
+"""Diagnoses why a Kubernetes deployment is not ready and suggests fixes."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -27,7 +27,7 @@ class LogDiagnosis(Struct, frozen=True):
 STURDIS_ERROR_PATTERN = re.compile(r"^error\[(?P<code>[a-z_.]+)\]: (?P<what>.*)$", re.MULTILINE)
 REASON_PATTERN = re.compile(r"^(?:why: +|  Reason: )(?P<text>.*)$", re.MULTILINE)
 ADVICE_PATTERN = re.compile(r"^(?:do: +|  Fix: ?)(?P<text>.*(?:\n  .*)*)$", re.MULTILINE)
-"""The parts of an error in a pod's log: from its scripts (`why:`, `do:`), or from Sturdis."""
+"""Patterns for the parts of an error logged by Sturdis or pod scripts (`why:`, `do:`)."""
 
 REPAIR_GUIDE = "see docs/repair.md#on-kubernetes"
 
@@ -165,7 +165,7 @@ CONTAINER_CREATE_ERRORS = (
     "CreateContainerError",
     "RunContainerError",
 )
-"""The kubelet's waiting reasons when an image cannot be pulled, or a container not created.
+"""Kubelet waiting reasons for image pull and container creation failures.
 
 See images/types.go and container/sync_result.go in the kubelet's source.
 """
@@ -178,13 +178,13 @@ MAX_LOG_LINES_SHOWN = 6
 
 
 class DeploymentState(Struct, frozen=True):
-    """A deployment's objects at one moment. Each is None if it is missing or not readable."""
+    """A snapshot of a deployment's objects. Missing or unreadable objects are None."""
 
     stateful_set: Manifest | None = None
     pod: Manifest | None = None
     claim: Manifest | None = None
     events: Sequence[Manifest] = ()
-    """All events of the namespace, in any order."""
+    """All events in the namespace, in no particular order."""
     logs: Mapping[str, str] = msgspec.field(default_factory=dict)
     """The last log lines of each container's latest terminated run."""
     archiver: Manifest | None = None
@@ -195,10 +195,10 @@ class DeploymentProblem(Struct, frozen=True):
     """A problem that prevents a deployment from accepting connections."""
 
     about: str
-    """A key that stays the same while the messages change, such as `claim` or `image redis`."""
+    """A stable key that identifies the problem, such as `claim` or `image redis`."""
     what: str
     why: str
-    """The evidence."""
+    """The evidence for the problem."""
     do: str
 
 
@@ -222,7 +222,6 @@ def _iter_problems(state: DeploymentState, commands: Commands) -> Iterator[Deplo
 
 
 def container_statuses(pod: Manifest) -> Sequence[Manifest]:
-    """Return the status of each container."""
     statuses: Sequence[Manifest] = (pod.get("status") or {}).get("containerStatuses") or ()
     return statuses
 
@@ -243,10 +242,10 @@ def find_latest_event(
     """Return the newest event about an object for one of these reasons, or None.
 
     Args:
-        state: The deployment, with its events.
-        about: The object.
-        reasons: The reasons.
-        container: The container of a pod that the event must be about; empty: any or none.
+        state: The deployment state, including its events.
+        about: The object that the event refers to.
+        reasons: The event reasons to match.
+        container: If set, match only events for this container.
     """
     uid = None if about is None else about["metadata"].get("uid")
     field_path = f"spec.containers{{{container}}}" if container else None
@@ -282,7 +281,7 @@ def _diagnose_missing_pod(
 
 
 def _is_owned(state: DeploymentState, pod: Manifest) -> bool:
-    """Return whether the pod belongs to the StatefulSet, as far as both can be read."""
+    """Return whether the StatefulSet owns the pod, or True if it could not be read."""
     uid = None if state.stateful_set is None else state.stateful_set["metadata"].get("uid")
     owners = pod["metadata"].get("ownerReferences") or ()
     return uid is None or any(owner.get("uid") == uid for owner in owners)
@@ -321,7 +320,7 @@ def _diagnose_unadopted_pod(
 
 
 def _missing_labels(state: DeploymentState, pod: Manifest) -> list[str]:
-    """Return the labels that a pod needs to be adopted, if it has no owner and has the claim."""
+    """Return the labels needed to adopt an unowned pod that mounts the PVC."""
     if state.stateful_set is None or state.claim is None or pod["metadata"].get("ownerReferences"):
         return []
     if state.claim["metadata"]["name"] not in get_claim_names(pod["spec"]).values():
@@ -543,7 +542,7 @@ def _waiting_reason(status: Manifest) -> str:
 
 
 def _last_termination(status: Manifest) -> Manifest:
-    """Return how the container last terminated; empty if it is ready or never terminated."""
+    """Return the last termination state, or {} if the container is ready or has none."""
     state = status.get("state") or {}
     last = status.get("lastState") or {}
     if status.get("ready"):

@@ -1,7 +1,7 @@
 """Forwards a local Unix socket, which only this user can open, to a pod's port.
 
-Each connection opens a new stream to the pod's name, and so reaches the next pod after a restart:
-docs/decisions/checks.md#clusters.
+Each connection opens a new stream by pod name, so it reaches the replacement pod after a restart.
+See docs/decisions/checks.md#clusters.
 """
 
 import selectors
@@ -23,7 +23,7 @@ from sturdis.errors import ClusterError, MachineError
 from sturdis.model.manifests import Ref
 from sturdis.text.units import truncate
 
-# Channels of a forwarded port. Each starts with the port's number, in two bytes.
+# Port forwarding channels. Each starts with the two-byte port number.
 DATA_CHANNEL = 0
 ERROR_CHANNEL = 1
 
@@ -49,8 +49,8 @@ class PortForward(AbstractContextManager["PortForward"]):
 
     Args:
         cluster: The cluster.
-        pod: The pod's name.
-        port: Its port.
+        pod: The pod to forward to.
+        port: The port in the pod.
 
     Raises:
         MachineError: `machine.socket`.
@@ -62,7 +62,7 @@ class PortForward(AbstractContextManager["PortForward"]):
         self._port = port
         self._listener, self.path, self._folder = _create_listener()
         self.refusal: ClusterError | None = None
-        """Why the last connection failed; None if it was forwarded."""
+        """The error from the last connection, or None if it was forwarded successfully."""
         self._stop_writer, self._stop_reader = socket.socketpair()
         self._connections: dict[socket.socket, threading.Thread] = {}
         self._thread = threading.Thread(target=self._accept, daemon=True)
@@ -76,7 +76,7 @@ class PortForward(AbstractContextManager["PortForward"]):
         """Open a stream to the pod and close it. This does not show whether the port is open.
 
         Raises:
-            ClusterError: The user may not do that, or the pod is not running.
+            ClusterError: Port forwarding is denied, or the pod is not running.
         """
         with self._open_stream():
             pass
@@ -134,7 +134,7 @@ class PortForward(AbstractContextManager["PortForward"]):
 
 
 def _create_listener() -> tuple[socket.socket, str, str]:
-    """Return a listening socket, its path, and the new folder that it is in.
+    """Return a listening socket, its path, and its newly created parent directory.
 
     Socket paths are limited to about 100 bytes, so /tmp is used if TMPDIR is too long.
 
@@ -161,7 +161,7 @@ def _create_listener() -> tuple[socket.socket, str, str]:
 
 
 def _summarize_error(error: str) -> str:
-    """Return a kubelet's error without network namespaces and the addresses that it tried."""
+    """Shorten a kubelet error, omitting network namespaces and attempted addresses."""
     if "connection refused" in error:
         return "nothing is listening on that port in the pod"
     return truncate(error, MAX_ERROR_LENGTH)
@@ -258,7 +258,7 @@ class _SocketRelay:
 def _update_selector(
     selector: selectors.BaseSelector, sock: socket.socket, *, read: bool, write: bool
 ) -> None:
-    """Set the events that a socket is selected for. With none, it is unregistered."""
+    """Update a socket's selector events, unregistering it if there are none."""
     events = (selectors.EVENT_READ if read else 0) | (selectors.EVENT_WRITE if write else 0)
     is_registered = sock in selector.get_map()
     if is_registered and events:

@@ -15,7 +15,7 @@ from sturdis.model.manifests import Manifest, is_ready
 from sturdis.text.units import truncate
 
 STARTUP_MARGIN_SECONDS = 120.0
-"""Added to the startup budget: to stop the previous pod (30 s), attach the volume, pull images."""
+"""Extra startup time for stopping the old pod (30s), attaching volumes and pulling images."""
 
 
 PROBLEM_GRACE_SECONDS = 3.0
@@ -28,12 +28,12 @@ class RolloutProgress(Struct, frozen=True):
     seconds: float
     """Seconds since the deployment was applied."""
     stage: str
-    """What the rollout is waiting for, in a few words."""
+    """A short description of what the rollout is waiting for."""
     troubles: tuple[DeploymentProblem, ...]
-    """The problems that keep it from becoming ready."""
+    """The problems preventing the deployment from becoming ready."""
 
     def timeout_error(self, code: str, what: str, do: str) -> ClusterError:
-        """Return the timeout error. The advice is the first problem's, or `do` if there is none."""
+        """Build a timeout error with the first problem's advice, falling back to `do`."""
         why = "\n".join(f"{problem.what}: {problem.why}" for problem in self.troubles)
         do = self.troubles[0].do if self.troubles else do
         return ClusterError(code, what, why=why or self.stage, do=do)
@@ -68,9 +68,9 @@ def is_serving(state: DeploymentState) -> bool:
 
 
 def is_available(state: DeploymentState) -> bool:
-    """Return whether the deployment serves, and every pod has passed its `minReadySeconds`.
+    """Return whether the deployment is serving and all pods have passed `minReadySeconds`.
 
-    Before that, the sentinels may not know any replica that they could promote.
+    Until then, the sentinels might not have discovered a replica to promote.
     """
     if not is_serving(state) or state.stateful_set is None:
         return False
@@ -87,7 +87,7 @@ def is_observed(stateful_set: Manifest) -> bool:
 
 
 def describe_stage(state: DeploymentState) -> str:
-    """Return what the rollout is waiting for, in a few words."""
+    """Briefly describe what the rollout is waiting for."""
     stateful_set = state.stateful_set
     pod = state.pod
     if stateful_set is None or not is_observed(stateful_set):
@@ -115,7 +115,7 @@ def _describe_pod_stage(state: DeploymentState, pod: Manifest) -> str:
 
 
 def _describe_container_stage(state: DeploymentState, pod: Manifest, status: Manifest) -> str:
-    """Return what one container is waiting for; empty if it is ready."""
+    """Describe what a container is waiting for, or return an empty string if it is ready."""
     name = status["name"]
     phase = status.get("state") or {}
     if status.get("ready"):
@@ -135,7 +135,7 @@ def _describe_container_stage(state: DeploymentState, pod: Manifest, status: Man
 
 
 REVISION_LABEL = "controller-revision-hash"
-"""Label of a pod with its StatefulSet's revision."""
+"""The pod label that holds the StatefulSet revision."""
 
 
 def is_current(stateful_set: Manifest, pod: Manifest) -> bool:

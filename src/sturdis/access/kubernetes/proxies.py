@@ -1,4 +1,4 @@
-"""Chooses the proxy for an API server from the environment, by the rules of kubectl."""
+"""Selects the API server proxy from environment variables, following kubectl's rules."""
 
 import ipaddress
 from collections.abc import Mapping
@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 
 def from_environment(server: str, environ: Mapping[str, str]) -> str:
-    """Return the URL of the proxy for a server; empty for a direct connection.
+    """Return the proxy URL for a server, or an empty string for a direct connection.
 
     Unlike Python's HTTP clients, kubectl ignores ALL_PROXY, never sends loopback traffic to a
     proxy, and takes networks such as 10.0.0.0/8 in NO_PROXY.
@@ -28,7 +28,7 @@ def _get_env_var(environ: Mapping[str, str], name: str) -> str:
 
 
 def _matches_no_proxy(entry: str, host: str, port: int) -> bool:
-    """Return whether an entry of NO_PROXY covers a server."""
+    """Return whether a NO_PROXY entry matches the host and port."""
     if entry == "*":
         return True
     if entry.count(":") == 1 or "]:" in entry:

@@ -16,7 +16,7 @@ class Permission(Struct, frozen=True):
     verb: str
     kind: ResourceKind
     namespace: str
-    """Empty for a cluster-wide permission."""
+    """The namespace, or an empty string for a cluster-wide permission."""
 
     def __str__(self) -> str:
         where = f" in namespace {self.namespace}" if self.namespace else ""
@@ -24,16 +24,17 @@ class Permission(Struct, frozen=True):
 
 
 MIN_KUBERNETES_VERSION = (1, 27)
-"""Oldest release that supports persistentVolumeClaimRetentionPolicy by default (feature gate
-StatefulSetAutoDeletePVC)."""
+"""The oldest version that enables persistentVolumeClaimRetentionPolicy by default.
+
+The feature gate is StatefulSetAutoDeletePVC."""
 
 
 MAX_PERMISSIONS_SHOWN = 8
-"""Maximum number of missing permissions that an error names; the rest are counted."""
+"""Maximum number of missing permissions listed in an error. The rest are only counted."""
 
 
 def require_supported_version(version: tuple[int, int]) -> None:
-    """Raise `cluster.too_old` for an API server that would drop fields."""
+    """Raise `cluster.too_old` if the API server is so old that it would drop fields."""
     if version < MIN_KUBERNETES_VERSION:
         min_version = ".".join(map(str, MIN_KUBERNETES_VERSION))
         raise ClusterError(

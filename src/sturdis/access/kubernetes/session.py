@@ -1,4 +1,4 @@
-"""HTTP requests to the API server of one context, and their errors."""
+"""HTTP session and error handling for the Kubernetes API server."""
 
 import json
 import socket
@@ -33,11 +33,11 @@ MAX_RETRY_SECONDS = 30.0
 
 
 class KubeSession:
-    """An HTTP client for the API server of one context.
+    """An HTTP client for a kubeconfig context's API server.
 
     Args:
-        context: A context of the kubeconfig; None: the current one.
-        commands: Commands that errors suggest; the context is added to them.
+        context: The kubeconfig context, or None for the current context.
+        commands: Builds the commands suggested in errors. The context is added to them.
 
     Raises:
         ClusterError: `cluster.none`, `cluster.unknown_context` or `cluster.kubeconfig`.
@@ -71,14 +71,14 @@ class KubeSession:
             is_idle = not self._requests
             for stream in self._streams:
                 with suppress(OSError):
-                    # SSLSocket's own method would remove TLS while another thread reads.
+                    # SSLSocket.shutdown() would tear down TLS while another thread is reading.
                     socket.socket.shutdown(stream, socket.SHUT_RDWR)
         if is_idle:
             self._http.close()
 
     @contextmanager
     def _track_request(self) -> Iterator[None]:
-        """Keep the connections open during the block; after `close`, the last block closes them.
+        """Track an in-flight request, so that `close` is deferred until the last one ends.
 
         If a socket were closed while a thread uses it, its descriptor could be reused for another
         file, and TLS would write its alert there.
@@ -103,8 +103,8 @@ class KubeSession:
         """Yield a streaming GET response, which `close` can interrupt from another thread.
 
         Args:
-            where: The path.
-            request: Further arguments of the HTTP client.
+            where: The request path.
+            request: Additional arguments for the HTTP client.
 
         Raises:
             ClusterError: The connections were closed.
@@ -136,15 +136,15 @@ class KubeSession:
         """Send a request for an object or collection and return the decoded response.
 
         Args:
-            verb: What to do, as RBAC names it.
-            ref: The object; without a name, its kind.
-            params: Parameters of the URL.
-            body: The content.
-            content_type: Its type.
-            named: The object that an error names; None: `ref`.
+            verb: The RBAC verb.
+            ref: The object, or its collection if the name is empty.
+            params: The query parameters.
+            body: The request body.
+            content_type: The body's content type.
+            named: The object to mention in errors. Defaults to `ref`.
 
         Raises:
-            ClusterError: It is refused, or not answered.
+            ClusterError: The request is rejected or gets no response.
         """
         method = {"list": "GET", "create": "POST"}.get(verb, verb.upper())
         content = None if body is None else json.dumps(body).encode()
@@ -164,7 +164,7 @@ class KubeSession:
         """Return a discovery document, such as /version, which must contain `key`.
 
         Raises:
-            ClusterError: It is refused, or not answered.
+            ClusterError: The request is rejected or gets no response.
         """
         return self._parse_object(self.send("GET", where, "get", where), key)
 
@@ -196,13 +196,13 @@ class KubeSession:
 
         Args:
             method: The HTTP method.
-            where: The path.
-            verb: What an error says was requested.
-            what: The object that an error names.
-            request: Further arguments of the HTTP client.
+            where: The request path.
+            verb: The verb to mention in errors.
+            what: The object to mention in errors.
+            request: Additional arguments for the HTTP client.
 
         Raises:
-            ClusterError: It is refused, or not answered.
+            ClusterError: The request is rejected or gets no response.
         """
         deadline = time.monotonic() + MAX_RETRY_SECONDS
         while True:
@@ -228,7 +228,7 @@ class KubeSession:
         """Yield the lines of a streaming response, such as a watch, that lasts `seconds`.
 
         Raises:
-            ClusterError: It is refused, or breaks off.
+            ClusterError: The request is rejected or the connection is lost.
         """
         limit = httpx2.Timeout(seconds + RESPONSE_TIMEOUT_SECONDS, connect=CONNECT_TIMEOUT_SECONDS)
         deadline = time.monotonic() + MAX_RETRY_SECONDS
@@ -270,7 +270,7 @@ class KubeSession:
 
 
 def api_root_path(kind: ResourceKind) -> str:
-    """Return the path of a kind's group and version."""
+    """Return the API root path for a kind's group and version."""
     return f"/apis/{kind.group}/{kind.version}" if kind.group else f"/api/{kind.version}"
 
 

@@ -28,7 +28,7 @@ from sturdis.model.commands import Commands
 from sturdis.model.manifests import Ref
 
 PROTOCOL = "v4.channel.k8s.io"
-"""The protocol that multiplexes the channels; API servers support it since Kubernetes 1.4."""
+"""The channel multiplexing protocol, supported since Kubernetes 1.4."""
 
 HANDSHAKE_SECONDS = 10.0
 """Timeout for connecting through the API server and kubelet and receiving the first bytes."""
@@ -49,7 +49,7 @@ class Stream:
         return self._frames.send(BytesMessage(bytes((channel,)) + data))
 
     def close_frame(self) -> bytes:
-        """Return the frame that closes the stream; empty if it is closed."""
+        """Return a close frame, or empty bytes if the stream is already closed."""
         try:
             return self._frames.send(CloseConnection(code=1000))
         except LocalProtocolError:
@@ -59,7 +59,8 @@ class Stream:
         """Decode received bytes.
 
         Returns:
-            The messages, each with its channel; bytes to send back; whether the stream has ended.
+            A tuple of the (channel, message) pairs, the bytes to send in response, and
+            whether the stream has ended.
         """
         messages = []
         reply = b""
@@ -86,7 +87,7 @@ def open_stream(
     """Yield a WebSocket to a pod's subresource, such as `exec`, and close it after the block.
 
     Raises:
-        ClusterError: The API server or the kubelet refuses it.
+        ClusterError: The API server or the kubelet rejects the request.
     """
     where = f"pods/{part} of {pod.name}"
     try:
@@ -137,7 +138,7 @@ MAX_OUTPUT_BYTES = 16 << 20
 """Maximum size of a program's output."""
 
 UNKNOWN_EXIT_CODE = -1
-"""The status of a program that failed without an exit status, or was left running."""
+"""Exit code used when a command fails without reporting one or is left running."""
 
 
 @dataclass(frozen=True)
@@ -158,18 +159,19 @@ def exec_in_pod(
     seconds: float,
     line: bytes | None = None,
 ) -> ExecResult:
-    """Run a program, and return its output.
+    """Run a command in a container and return its output.
 
     Args:
         cluster: The cluster.
         pod: The pod.
-        container: The container's name.
-        command: The program and its arguments, without a shell.
-        seconds: The timeout. The program is left running after it.
-        line: A line for its standard input. Unlike arguments, it does not reach the audit log.
+        container: The container name.
+        command: The command and its arguments. No shell is used.
+        seconds: The timeout. The command is not killed when it expires.
+        line: A line to send to stdin. Unlike arguments, it is not audit-logged.
 
     Raises:
-        ClusterError: The user may not do that, the container is not running, or time ran out.
+        ClusterError: Access is denied, the container is not running, or the command
+            timed out.
     """
     params = [("command", arg) for arg in command]
     params += [("container", container), ("stdout", "true"), ("stderr", "true")]
@@ -205,11 +207,11 @@ def parse_exit_status(ending: bytes, because: Callable[[str], ClusterError]) -> 
     """Return a program's exit status.
 
     Args:
-        ending: The message on the channel `STATUS_CHANNEL`.
-        because: Returns the error for a reason.
+        ending: The message received on `STATUS_CHANNEL`.
+        because: Builds the error to raise from a reason string.
 
     Raises:
-        ClusterError: `cluster.refused`: it did not start, or did not end.
+        ClusterError: `cluster.refused` if the command did not start or did not exit.
     """
     if not ending:
         raise because("the connection closed before the command exited")
@@ -236,7 +238,7 @@ def exec_failed_error(commands: Commands, pod: Ref, container: str, why: str) ->
 
 
 STDIN = 0
-"""Channel of the program's input."""
+"""The channel number for standard input."""
 
 
 def exec_interactive(
@@ -250,22 +252,22 @@ def exec_interactive(
     last: bytes | None = None,
     terminal: bool = False,
 ) -> int:
-    """Run a program with input until it ends, and return its exit status.
+    """Run an interactive command in a container and return its exit code.
 
     Args:
         cluster: The cluster.
         pod: The pod.
-        container: The container's name.
-        command: The program and its arguments, without a shell.
-        given: The file descriptor that the program's input is read from.
-        wrote: Called with `STDOUT` or `STDERR`, and what the program wrote there.
-        last: Sent when `given` ends. None: the program is left running then, and the status is
-            `UNKNOWN_EXIT_CODE`.
-        terminal: Whether the program gets a terminal; all its output is then `STDOUT`.
+        container: The container name.
+        command: The command and its arguments. No shell is used.
+        given: The file descriptor to read input from.
+        wrote: Called with the channel (`STDOUT` or `STDERR`) and the output data.
+        last: Data to send when `given` reaches EOF. If None, the command is left
+            running at EOF and `UNKNOWN_EXIT_CODE` is returned.
+        terminal: Whether to allocate a TTY, which sends all output to `STDOUT`.
 
     Raises:
-        ClusterError: The user may not do that, the container is not running, or the connection
-            broke.
+        ClusterError: Access is denied, the container is not running, or the
+            connection was lost.
     """
     options = {"container": container, "stdin": "true", "stdout": "true"}
     options["tty" if terminal else "stderr"] = "true"
@@ -314,7 +316,7 @@ class _AttachedProgram:
                         selector.unregister(self._input_fd)
 
     def _send_input(self) -> bool:
-        """Send the available input. Return False at its end."""
+        """Send any available input. Return False on EOF."""
         data = os.read(self._input_fd, READ_BYTES)
         if not data and self._final_input is None:
             self.is_left = True

@@ -36,7 +36,8 @@ class Transport(httpx2.BaseTransport):
     """HTTP transport configured from a kubeconfig context.
 
     Raises:
-        ClusterError: `cluster.kubeconfig`; from a request also `cluster.unreachable`.
+        ClusterError: `cluster.kubeconfig`. Requests can also raise
+            `cluster.unreachable`.
     """
 
     def __init__(self, selection: KubeContext, commands: Commands) -> None:
@@ -148,13 +149,13 @@ def _resolve_proxy(cluster: ClusterEntry) -> httpx2.Proxy | None:
     if url.scheme != "https":
         return httpx2.Proxy(url)
     context = certificates.create_client_context()
-    _trust_cluster(context, cluster)  # kubectl verifies a proxy as it does the cluster
+    _trust_cluster(context, cluster)  # kubectl verifies the proxy the same way as the cluster
     return httpx2.Proxy(url, ssl_context=context)
 
 
 def _create_tls_context(cluster: ClusterEntry, certificate: bytes) -> ssl.SSLContext:
     if cluster.certificate_authority or cluster.certificate_authority_data:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # trusts these alone, as kubectl does
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # trust only these CAs, as kubectl does
     else:
         context = httpx2.create_ssl_context()
     _trust_cluster(certificates.relax_verification(context), cluster)
@@ -178,7 +179,7 @@ def _trust_cluster(context: ssl.SSLContext, cluster: ClusterEntry) -> None:
 
 
 def _load_certificate(context: ssl.SSLContext, pem: bytes) -> None:
-    """Load a client certificate and its key; `ssl` reads them only from a file."""
+    """Load a client certificate and key via a temporary file, as `ssl` requires a path."""
     try:
         with tempfile.NamedTemporaryFile() as file:  # mode 0600, and removed at once
             file.write(pem)

@@ -36,13 +36,13 @@ def wait(
     """Wait until a deployment reaches a state.
 
     Args:
-        states: Its states over time; the wait ends with them.
-        is_done: Returns whether a state is the wanted one.
-        explain: Returns what a state waits for in a few words, and its troubles.
-        waiting: Called with the progress for each state that is not the wanted one.
+        states: Successive deployment states. The wait ends when they run out.
+        is_done: Returns whether a state is the desired state.
+        explain: Returns a short stage description and the problems for a state.
+        waiting: Called with the progress for each intermediate state.
 
     Returns:
-        The wanted state; or the progress when the time was over.
+        The desired state, or the latest progress on timeout.
     """
     start = time.monotonic()
     timer = ProblemTimer()
@@ -58,10 +58,10 @@ def wait(
 
 
 def find_archiver_pod(cluster: Cluster, spec: Spec) -> Manifest | None:
-    """Return the archiver's newest pod that is not terminating; None if there is none.
+    """Return the newest backup pod that is not terminating, or None.
 
     Raises:
-        ClusterError: The user may not list pods, or the API server does not answer.
+        ClusterError: Listing pods is forbidden, or the API server does not respond.
     """
     pods = cluster.list(POD, spec.namespace, labels=archive.selector(spec))
     active_pods = (pod for pod in pods if not pod["metadata"].get("deletionTimestamp"))
@@ -70,25 +70,26 @@ def find_archiver_pod(cluster: Cluster, spec: Spec) -> Manifest | None:
 
 @dataclass
 class DeploymentWatch:
-    """Watches the objects of a deployment, each kind in its own thread."""
+    """Watches a deployment's objects, using one thread per kind."""
 
     cluster: Cluster
     spec: Spec
     seconds: float
     member: int | None = None
-    """The ordinal of the only pod to watch, with its PVC; None watches all."""
+    """The ordinal of the pod and PVC to watch, or None to watch all of them."""
     _changes: "queue.SimpleQueue[Manifest | ClusterError]" = field(
         default_factory=queue.SimpleQueue, init=False
     )
     _stopped: threading.Event = field(default_factory=threading.Event, init=False)
     _logs: dict[str, tuple[str, str]] = field(default_factory=dict, init=False)
-    """By container name, the ID and last log lines of its latest terminated run."""
+    """Maps each container name to the ID and log tail of its last terminated run."""
 
     def watch_states(self) -> Iterator[DeploymentState]:
         """Yield the state on every change, and at least once a second, until the timeout.
 
         Raises:
-            ClusterError: The user may not watch the set or its pod, or the connection broke.
+            ClusterError: Watching the StatefulSet or its pod is forbidden, or the
+                connection was lost.
         """
         refs = [Ref(STATEFUL_SET, self.spec.name, self.spec.namespace)]
         for number in self._get_pod_ordinals():
@@ -157,7 +158,7 @@ class DeploymentWatch:
         return replace(state, logs=self._read_logs(state.pod))
 
     def _drain_changes(self, seconds: float) -> Iterator[Manifest | ClusterError]:
-        """Wait for a change, and yield all that have arrived by then."""
+        """Wait for a change, then yield all pending changes."""
         with contextlib.suppress(queue.Empty):
             yield self._changes.get(timeout=seconds)
             while True:

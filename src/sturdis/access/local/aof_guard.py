@@ -1,7 +1,7 @@
 """Startup AOF check, which verifies that the server will be able to load its data.
 
-A torn tail of the append-only file is truncated and saved beside it, and temporary files of dead
-servers are removed. Any other damage is refused; docs/decisions/persistence.md#guard.
+A torn tail is truncated from the AOF and saved next to it, and temporary files left by dead servers
+are removed. Any other corruption is an error. See docs/decisions/persistence.md#guard.
 """
 
 import contextlib
@@ -28,21 +28,22 @@ if TYPE_CHECKING:
     from sturdis.model.rdb.checksum import RdbCheckResult
 
 CHUNK_BYTES = 1 << 20
-"""Bytes read at once. Smaller chunks were slower to scan, and larger ones no faster."""
+"""Read chunk size in bytes. Smaller chunks scan more slowly and larger ones are no faster."""
 
 
 def check_and_repair(folder: DataFolder, server: ServerBinary) -> GuardResult | None:
-    """Repair the append-only file in `folder` for `server`. No server may be running on it.
+    """Check and repair the AOF in `folder` for `server`. The directory must not be in use.
 
     Idempotent, and safe to interrupt: the removed bytes are saved and fsynced before truncation.
 
     Returns:
-        The changes made; None if there were none.
+        The changes made, or None if nothing changed.
 
     Raises:
-        DataError: `data.rdb_only`, `data.single_file`, `data.manifest`, `data.missing_file`,
-            `data.newer_server`, `data.corrupt`, `data.torn_earlier` or `data.long_tail`, with the
-            append-only file unchanged; `data.foreign`; `data.not_writable`; `data.locked`.
+        DataError: `data.rdb_only`, `data.single_file`, `data.manifest`,
+            `data.missing_file`, `data.newer_server`, `data.corrupt`,
+            `data.torn_earlier` or `data.long_tail`, all of which leave the AOF
+            unchanged. Also `data.foreign`, `data.not_writable` or `data.locked`.
     """
     folder.lock_for_server()
     aof_folder = folder.path / AOF_FOLDER
@@ -134,7 +135,7 @@ def _require_base(aof_dir: Path, manifest: Manifest, server: ServerBinary) -> No
 
 
 def _reject_unsafe_commands(aof_dir: Path, manifest: Manifest) -> None:
-    """Scan the base file for dangerous commands, in a folder that this user has not run before.
+    """Scan the base file for dangerous commands if the directory is new to this user.
 
     Such a folder is untrusted, and a server executes any commands that follow the RDB preamble,
     including those in `resp.FORBIDDEN_COMMANDS`.
@@ -167,10 +168,10 @@ def find_torn_tail(parts: Path, manifest: Manifest) -> TruncatedTail | None:
 
 
 def plan_truncation(path: Path, found: AofScanResult, *, last: bool) -> TruncatedTail | None:
-    """Return the tail to truncate from a scanned file; None if the file is intact.
+    """Return the tail to truncate from a scanned file, or None if the file is intact.
 
     Raises:
-        DataError: As `guard.plan_truncation`.
+        DataError: Same as `guard.plan_truncation`.
     """
     torn = 0
     if found.tail_size > guard.MAX_TRUNCATE_BYTES and found.tail is not TailKind.CORRUPT:
@@ -190,7 +191,7 @@ def scan_base(path: Path) -> AofScanResult:
 
 
 def verify_rdb(path: Path, *, by_records: bool = False) -> "RdbCheckResult":
-    """Verify a file that begins as an RDB, as `checksum.verify` does."""
+    """Run `checksum.verify` on a file that starts with an RDB header."""
     from sturdis.model.rdb import checksum
 
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
@@ -198,7 +199,7 @@ def verify_rdb(path: Path, *, by_records: bool = False) -> "RdbCheckResult":
 
 
 def find_newer_rdb_feature(path: Path, verdict: "RdbCheckResult") -> str:
-    """Return which part of an RDB a newer server wrote, as `checksum.detect_newer_format` does."""
+    """Identify the newer-format feature in an RDB using `checksum.detect_newer_format`."""
     from sturdis.model.rdb import checksum
 
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
@@ -221,7 +222,7 @@ def find_unreadable_rdb_feature(path: Path, verdict: "RdbCheckResult") -> str:
 
 
 def newer_base_error(folder: Path) -> DataError | None:
-    """Return `data.newer_server` if that explains why a server did not load a data folder."""
+    """Return a `data.newer_server` error if a newer format caused the load failure."""
     aof_folder = folder / AOF_FOLDER
     with contextlib.suppress(OSError, DataError):
         manifest = read_manifest(folder, aof_folder)
@@ -278,7 +279,7 @@ def _remove_stale(folder: Path) -> tuple[str, ...]:
 
 
 def list_names(folder: Path) -> list[str]:
-    """Return the names of a folder's entries; empty if the folder does not exist."""
+    """List a directory's entry names, or return an empty list if it does not exist."""
     return [path.name for path in folder.iterdir()] if folder.is_dir() else []
 
 

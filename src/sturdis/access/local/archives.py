@@ -21,12 +21,12 @@ class KnownArchive(Struct, frozen=True):
     store: str
     """The backup location."""
     chain: str
-    """The chain (a snapshot and the writes after it) that the folder's last server archived.
+    """The backup chain (a snapshot and later writes) written by the directory's last server.
 
     A later chain belongs to another server.
     """
     is_source: bool = False
-    """Whether the folder was restored from the archive, and has not written to it yet."""
+    """Whether the directory was restored from this backup but not yet backed up to it."""
     format: int = formats.FIRST_VERSION
 
 
@@ -34,7 +34,7 @@ def save_archive_record(folder: Path, known: KnownArchive) -> None:
     """Record the backup location for a data directory, ignoring write errors.
 
     Raises:
-        FormatError: `format.newer`: a newer record is not overwritten.
+        FormatError: `format.newer` if the existing record uses a newer format.
     """
     load_archive_record(folder)
     with contextlib.suppress(OSError):

@@ -16,7 +16,7 @@ from sturdis.model.servers import CandidateOrigin, ServerBinary, ServerCandidate
 from sturdis.text.invocation import sturdis
 
 EMBEDDED = "embedded"
-"""Value of `--server` for the server that comes with Sturdis."""
+"""The `--server` value that selects the bundled server."""
 
 BINARY_NAMES = ("redis-server", "valkey-server")
 """Server binaries to search for on PATH, in order of preference."""
@@ -36,13 +36,13 @@ def iter_candidates(
 
     Args:
         asked: A path, a name on PATH, or `embedded`.
-        record: The server that used the data folder last.
-        folder: The data folder.
-        or_compatible: Whether any installed server that reads the data may stand in for the
-            recorded release, if no program is remembered for the folder.
+        record: The server that last used the data directory.
+        folder: The data directory.
+        or_compatible: If no binary is recorded for the directory, accept any
+            installed server that can read the data, not just the recorded version.
 
     Raises:
-        ServerError: The server asked for, or the one recorded, is missing or no server at all.
+        ServerError: The requested or recorded binary is missing or is not a server.
     """
     if asked is not None:
         yield ServerCandidate(CandidateOrigin.ASKED, _requested_server(asked))
@@ -54,7 +54,7 @@ def iter_candidates(
 
 
 def list_installed() -> list[ServerBinary]:
-    """Return the servers on PATH and the embedded one, without those that are too old to run."""
+    """List the bundled server and the servers on PATH, excluding unsupported old versions."""
     return [offer.server for offer in _iter_installed_candidates() if not offer.server.is_too_old]
 
 
@@ -72,7 +72,7 @@ def build_server_record(server: ServerBinary) -> ServerRecord:
 
 
 def is_embedded(server: ServerBinary) -> bool:
-    """Return whether `server` is the one that comes with Sturdis."""
+    """Return whether `server` is the binary bundled with Sturdis."""
     return server.path == find_embedded()
 
 

@@ -1,6 +1,6 @@
-"""Remembers which server binary last ran on each data folder, in the user's state folder.
+"""Records the last server binary for each data directory in the user's state directory.
 
-A data folder may come from anybody, so nothing inside it may decide which program is executed.
+A data directory is untrusted, so its contents must never determine which binary is executed.
 """
 
 import contextlib
@@ -22,10 +22,10 @@ class _Entry(msgspec.Struct, frozen=True):
 
 
 def save_last_binary(folder: Path, program: str) -> None:
-    """Record that `program` runs on the data in `folder`; a failure to write is ignored.
+    """Record the binary used for a data directory, ignoring write errors.
 
     Raises:
-        FormatError: `format.newer`: a newer entry is not overwritten.
+        FormatError: `format.newer` if the existing entry uses a newer format.
     """
     load_last_binary(folder)
     with contextlib.suppress(OSError):
@@ -46,9 +46,9 @@ def load_last_binary(folder: Path) -> str | None:
     """
     with contextlib.suppress(OSError, msgspec.DecodeError):
         path = server_registry.record_path("servers", folder)
-        if path.lstat().st_uid != system.user_id():  # sudo may leave HOME as it was
+        if path.lstat().st_uid != system.user_id():  # sudo may preserve HOME
             return None
-        if path.is_symlink():  # as earlier releases stored it
+        if path.is_symlink():  # the format used by older versions
             return str(path.readlink())
         content = files.read_small(path, follow=False)
         formats.require_readable(str(path), content)

@@ -13,12 +13,12 @@ def now_ms() -> int:
 
 
 def sleep(seconds: float) -> None:
-    """Block for `seconds`. Use it to pace a loop, never to guess when something has happened."""
+    """Sleep for `seconds`. Use this to pace loops, not to wait for an event."""
     threading.Event().wait(seconds)
 
 
 def wait_for(condition: Callable[[], bool], seconds: float, *, every: float = POLL_SECONDS) -> bool:
-    """Poll until `condition` holds; return whether it did within `seconds`."""
+    """Poll until `condition` is true. Return False if `seconds` elapse first."""
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:

@@ -1,4 +1,4 @@
-"""A server's data folder: its creation, its locks, and the record of which server uses it.
+"""Creates and locks data directories, and records which server uses them.
 
 Besides the server's `appendonlydir/` it holds `redis.conf`, `server.json` (the server that last
 used it), `server.log`, `cut/` (tails that the AOF guard truncated) and two lock files.
@@ -51,7 +51,7 @@ _SYSTEM_FILE_PATTERN = re.compile(
     r"|\.fseventsd|\.TemporaryItems|\.apdisk|@eaDir|#recycle|\.git(ignore|keep)"
     r"|System Volume Information|\$RECYCLE\.BIN|desktop\.ini|Thumbs\.db"
 )
-"""Names that file systems, desktops, storage appliances and Git put into any folder."""
+"""Matches files created by file systems, desktops, storage appliances and Git."""
 
 MAX_NAMES_SHOWN = 3
 """Maximum number of unexpected files listed in an error."""
@@ -65,7 +65,7 @@ class LockHolder:
     server: int | None = None
     address: str = ""
     socket: str = ""
-    """The server's private Unix socket; empty if it has none."""
+    """The server's private Unix socket path, or an empty string if it has none."""
     format: int = formats.FIRST_VERSION
 
 
@@ -81,23 +81,23 @@ class DataFolder:
     """PID of a server left running by a previous run, which still holds `sturdis.lock`."""
     conf_name: str = CONF_FILENAME
     locks: list[int] = field(default_factory=list, repr=False)
-    """File descriptor of `sturdis.lock`; empty until it is acquired."""
+    """The `sturdis.lock` file descriptor. The list is empty until the lock is acquired."""
 
     @property
     def conf(self) -> Path:
-        """The path of the server's configuration."""
+        """The path to the server's config file."""
         return self.path / self.conf_name
 
     @property
     def log(self) -> Path:
-        """The path of the server's log."""
+        """The path to the server's log file."""
         return self.path / LOG_FILENAME
 
     def write_conf(self, text: str) -> None:
         """Write the server's configuration with mode 0600, since it may hold a password.
 
         Raises:
-            DataError: `data.not_writable`; so do the other methods that write.
+            DataError: `data.not_writable`. This also applies to the other write methods.
         """
         with translate_os_errors(self.path):
             self.conf.unlink(missing_ok=True)
@@ -106,14 +106,14 @@ class DataFolder:
                 file.write(text.encode(errors="surrogateescape"))
 
     def replace_conf(self, text: str) -> None:
-        """Replace the configuration atomically, as a sentinel's is also its state."""
+        """Replace the config file atomically, since a sentinel stores its state there."""
         temporary = self.path / f"{self.conf_name}.new"
         with translate_os_errors(self.path):
             files.write_durably(temporary, text.encode(errors="surrogateescape"), private=True)
             temporary.replace(self.conf)
 
     def open_log(self, *, again: bool = False) -> BinaryIO:
-        """Open a log for the server, and keep the last run's as the previous one.
+        """Open the server log, rotating the log from the previous run.
 
         Within one run, a restarted server (`again`) continues the same log.
         """
@@ -134,7 +134,7 @@ class DataFolder:
         return self.locks[0]
 
     def recreate(self) -> bool:
-        """Create and lock the folder again if it was removed or emptied; return whether it was."""
+        """Recreate and lock the directory if it was removed or emptied. Return True if so."""
         if (self.path / UP_LOCK_FILENAME).exists():
             return False
         with translate_os_errors(self.path):
@@ -155,7 +155,7 @@ class DataFolder:
 
     @property
     def holder_socket(self) -> str:
-        """The private Unix socket of the last server started; empty if it has none."""
+        """The private Unix socket of the last server started, or an empty string."""
         holder = _read_lock_holder(self.path)
         return holder.socket if holder else ""
 
@@ -166,7 +166,7 @@ class DataFolder:
 
     @property
     def is_accessible_to_others(self) -> bool:
-        """Whether other users of this machine may list the folder, or open files in it."""
+        """Whether other local users can list the directory or open its files."""
         return bool(self.path.stat().st_mode & 0o077)
 
     def load_record(self) -> ServerRecord | None:
@@ -198,13 +198,13 @@ class DataFolder:
 
 
 def open_folder(path: Path, *, ephemeral: bool = False, adopt: bool = False) -> DataFolder:
-    """Create the folder `path` (mode 0700) if it is missing, and lock it. Nothing in it is changed.
+    """Lock a data directory without changing its contents, creating it (0700) if needed.
 
-    With `adopt`, a server that an earlier `up` left running there is accepted.
+    If `adopt` is set, allow a server left running by an earlier `sturdis up`.
 
     Raises:
-        DataError: `data.not_writable`: also a folder of another user; `data.foreign`,
-            `data.rdb_only`, `data.single_file` or `data.locked`.
+        DataError: `data.not_writable` (including when another user owns the directory),
+            `data.foreign`, `data.rdb_only`, `data.single_file` or `data.locked`.
         FormatError: `format.newer`.
     """
     if {"\n", "\r"} & set(str(path)):
@@ -227,7 +227,7 @@ def open_folder(path: Path, *, ephemeral: bool = False, adopt: bool = False) -> 
             raise
         return replace(folder, left_behind=holder.server)
     try:
-        # No server of ours holds the lock, but a foreign one may be running there.
+        # No Sturdis server holds the lock, but an unmanaged server could be using the directory.
         if not ephemeral:
             legacy_formats.ensure_no_running_server(
                 inspect_folder(path), _format_retry_command(path)
@@ -271,7 +271,7 @@ def is_sentinel_dir(path: Path) -> bool:
 
 def find_sentinel_dir(path: Path) -> Path | None:
     """Return the Sentinel deployment directory that contains `path`, or None."""
-    for member in (path.absolute(), Path(os.path.realpath(path))):  # either may be the link
+    for member in (path.absolute(), Path(os.path.realpath(path))):  # either path may be the symlink
         if re.fullmatch(r"(server|sentinel)-\d", member.name) and is_sentinel_dir(member.parent):
             return member.parent
     return None
@@ -291,13 +291,13 @@ def sentinel_start_advice(group: Path) -> str:
 
 
 def has_running_server(path: Path) -> bool:
-    """Return whether the process that was started last on a folder still exists."""
+    """Return whether the last server started in a directory is still running."""
     holder = _read_lock_holder(path)
     return holder is not None and holder.server is not None and is_alive(holder.server)
 
 
 def is_locked(path: Path) -> bool:
-    """Return whether another process holds the lock at `path`; nothing is changed."""
+    """Check whether another process holds the lock at `path`, without side effects."""
     try:
         lock = os.open(path, os.O_RDONLY | system.NO_FOLLOW | system.NO_WAIT)
     except FileNotFoundError:
@@ -312,7 +312,7 @@ def is_locked(path: Path) -> bool:
 
 
 def _take_lock(path: Path, name: str) -> int:
-    """Lock the file `name` in the folder `path`, creating it if needed; `up.lock` comes first.
+    """Lock the file `name` in `path`, creating it if needed. Acquire `up.lock` first.
 
     Raises:
         DataError: `data.locked` or `data.not_writable`.
@@ -336,7 +336,7 @@ def _take_lock(path: Path, name: str) -> int:
 
 
 def open_temporary() -> DataFolder:
-    """Create and lock a new folder that `close` removes.
+    """Create and lock a temporary directory that is removed on `close`.
 
     Raises:
         DataError: `data.not_writable`.
@@ -397,7 +397,7 @@ def require_known_server(folder: DataFolder, asked: str | None) -> None:
 
 
 def _reject_unrelated_files(path: Path) -> None:
-    """Refuse a folder without our record that contains anything other than Redis data."""
+    """Reject a directory that has no Sturdis record and contains non-Redis files."""
     contents = inspect_folder(path)
     # If our own server holds the lock, `data.locked` is reported later.
     if not is_locked(path / LOCK_FILENAME):
@@ -464,7 +464,7 @@ def _unrelated_files_error(path: Path, unexpected: Sequence[str]) -> DataError:
 
 
 def _read_lock_holder(path: Path) -> LockHolder | None:
-    """Return the lock's holder. Another user's lock file is ignored, as its pid gets signalled."""
+    """Read the lock holder. Other users' lock files are ignored, as we signal the PID."""
     with contextlib.suppress(OSError):
         if (path / LOCK_FILENAME).lstat().st_uid == os.geteuid():
             return files.read_json(path / LOCK_FILENAME, LockHolder)

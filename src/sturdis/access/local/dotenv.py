@@ -18,7 +18,7 @@ from sturdis.model import target
 from sturdis.model.address import APP_PASSWORD_ENV_VAR, URL_ENV_VAR
 
 ENV_FILENAMES = (".env", ".env.local")
-"""A later file overrides an earlier one in the same directory."""
+"""Env file names in load order. Later files override earlier ones in the same directory."""
 
 _ASSIGNMENT_PATTERN = re.compile(
     r"""^[ \t]*(?:export[ \t]+)?(?P<name>[\w.-]+)(?:[ \t]*=|:[ \t])[ \t]*
@@ -32,7 +32,7 @@ _VARIABLE_REF_PATTERN = re.compile(
 
 
 def find(folder: Path) -> Path | None:
-    """Return the nearest env file from a folder up to the root of its project, if there is one.
+    """Find the nearest env file, searching upward from `folder` to the project root.
 
     If a directory has both files, prefer the file that sets the server address.
     """
@@ -76,7 +76,7 @@ def find_server_env_file() -> str | None:
     """Return the relative path of the project's env file, or None if it sets no server."""
     try:
         path = find(Path.cwd())
-    except OSError:  # the current folder is deleted, or may not be searched
+    except OSError:  # the working directory was deleted or is not searchable
         return None
     with suppress(AccessError):  # reported only if the file is needed
         if path and not _find_address_file(_list_env_files(path.parent)):
@@ -84,9 +84,12 @@ def find_server_env_file() -> str | None:
     return os.path.relpath(path) if path else None
 
 
-@cache  # a long run must keep its server when the file is edited
+@cache  # editing the file must not redirect a long-running command
 def read_server_variables(path: Path) -> Mapping[str, str]:
-    """Return the variables that describe the server; empty if unset. Raises as `read`, `expand`."""
+    """Return the server connection variables, with empty values for those that are unset.
+
+    Raises the same errors as `read` and `expand`.
+    """
     variables: dict[str, str] = {}
     for file in _list_env_files(path.parent) if path.name in ENV_FILENAMES else [path]:
         variables |= read(file)
@@ -122,12 +125,14 @@ def read(path: Path) -> dict[str, str]:
 
 
 def expand(name: str, variables: Mapping[str, str]) -> str:
-    """Return a variable's value with `${OTHER}` filled in from `variables`; empty if unset.
+    """Return a variable's value with `${OTHER}` expanded, or an empty string if unset.
 
-    The process's environment is not used, or a file could send its secrets to any host.
+    References are resolved only from `variables`. Using the process environment would let a file
+    leak its secrets to any host.
 
     Raises:
-        UsageError: `usage.address`: the value refers to a variable that the file does not set.
+        UsageError: `usage.address` if the value refers to a variable that the file
+            does not define.
     """
     others = {other: value for other, value in variables.items() if other != name}
 

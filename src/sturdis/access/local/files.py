@@ -16,15 +16,15 @@ Value = TypeVar("Value")
 
 
 def write_durably(path: Path, content: bytes, *, private: bool = False) -> None:
-    """Write the file `path` and fsync it; `sync_folder` then makes its name durable.
+    """Write and fsync a file. Call `sync_folder` afterwards to persist its directory entry.
 
     Args:
-        path: The file.
-        content: All that is in it.
-        private: Whether it is for this user alone; else as the umask says.
+        path: The file to write.
+        content: The complete file contents.
+        private: Restrict access to the current user. Otherwise the umask applies.
 
     Raises:
-        OSError: The system refused, or `path` is a link.
+        OSError: The write failed, or `path` is a symlink.
     """
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | system.NO_FOLLOW
     fd = os.open(path, flags, 0o600 if private else 0o666)
@@ -42,12 +42,12 @@ def read_small(path: Path, *, follow: bool = True) -> bytes:
     """Read a small, possibly untrusted file, such as a manifest.
 
     Args:
-        path: The file.
-        follow: Whether it may be a link.
+        path: The file to read.
+        follow: Whether to follow symlinks.
 
     Raises:
-        OSError: It cannot be read, is a pipe or a device, or has more than `MAX_SMALL_FILE_BYTES`
-            bytes.
+        OSError: The file is unreadable, is a pipe or device, or is larger than
+            `MAX_SMALL_FILE_BYTES`.
     """
     # without O_NONBLOCK, opening a pipe would block until it has a writer
     fd = os.open(path, os.O_RDONLY | system.NO_WAIT | (0 if follow else system.NO_FOLLOW))
@@ -64,7 +64,7 @@ def is_private(folder: Path) -> bool:
     """Return whether a directory is owned by this user and inaccessible to others.
 
     Raises:
-        OSError: It is not there.
+        OSError: The directory does not exist.
     """
     status = folder.lstat()
     is_ours = stat.S_ISDIR(status.st_mode) and status.st_uid == system.user_id()
@@ -82,7 +82,7 @@ def sync_folder(path: Path) -> None:
     """Fsync a file or directory.
 
     Raises:
-        OSError: The system refused.
+        OSError: The path could not be opened or synced.
     """
     if not system.IS_POSIX and path.is_dir():
         return  # Windows cannot open directories; NTFS flushes entries with the file
@@ -112,7 +112,7 @@ def write_atomically(path: str, text: str) -> None:
             # Let the kernel check the link: it may refuse another user's link in /tmp.
             if file_path.is_symlink():
                 os.close(os.open(file_path, os.O_WRONLY | os.O_CREAT, 0o666))
-            _replace(Path(os.path.realpath(path)), text)  # a link stays a link
+            _replace(Path(os.path.realpath(path)), text)  # preserve symlinks
     except (OSError, ValueError) as error:
         raise OutputError(
             "output.file",
@@ -126,7 +126,7 @@ def _replace(destination: Path, text: str) -> None:
     temporary = destination.with_name(f".{destination.name}.{os.getpid()}.new")
     try:
         temporary.unlink(missing_ok=True)
-        with temporary.open("x", encoding="utf-8", newline="") as file:  # never through a link
+        with temporary.open("x", encoding="utf-8", newline="") as file:  # never follow a symlink
             file.write(text)
         temporary.replace(destination)
     except OSError:

@@ -27,14 +27,14 @@ SENTINEL_CMDLINE_PATTERN = re.compile(r"--sentinel\b|\[sentinel\]|\b(redis|valke
 """Matches a sentinel's command line, but not a path that merely contains the word."""
 
 TCP_LISTEN_STATE = b"0A"
-"""The state of a socket in /proc/net/tcp that accepts connections."""
+"""The LISTEN state code in /proc/net/tcp."""
 
 
 def inspect_folder(folder: Path) -> FolderScan:
     """Inspect a data folder without changing it.
 
     Raises:
-        OSError: It cannot be read.
+        OSError: The directory cannot be read.
     """
     names = frozenset(path.name for path in folder.iterdir())
     server, hidden = find_server(folder)
@@ -50,7 +50,7 @@ def inspect_folder(folder: Path) -> FolderScan:
 
 
 def find_unused_backup_path(path: str) -> str:
-    """Return an unused path, beside `path`, for a backup of it."""
+    """Return an unused sibling path for backing up `path`."""
     return next(name for name in iter_copy_names(path) if not os.path.lexists(name))
 
 
@@ -61,16 +61,16 @@ def read_head(path: Path) -> bytes:
 
 
 def inspect_snapshot(path: Path, parts: Path) -> OldSnapshot | None:
-    """Describe the RDB file at `path`, which the next save overwrites; None if there is none.
+    """Describe the RDB file that the next save would overwrite, or return None if absent.
 
     With `appendonly yes`, the server ignores the snapshot, starts an empty AOF and appears healthy.
 
     Args:
-        path: Where the server writes its snapshots.
-        parts: The folder of its append-only file.
+        path: The server's snapshot path.
+        parts: The AOF directory.
 
     Raises:
-        OSError: This user may not look.
+        OSError: Permission is denied.
     """
     try:
         head = read_head(path)
@@ -84,10 +84,10 @@ def inspect_snapshot(path: Path, parts: Path) -> OldSnapshot | None:
 
 
 def list_data_files(folder: Path) -> tuple[StoredData, ...]:
-    """Return the data in a folder, the newest first.
+    """List the data files in a directory, newest first.
 
     Raises:
-        OSError: It cannot be read.
+        OSError: The directory cannot be read.
     """
     newest_first = sorted(
         (*_iter_single_files(folder), *_multi_part_aofs(folder)),
@@ -127,7 +127,7 @@ def _iter_single_files(folder: Path) -> Iterator[StoredData]:
 
 
 def _multi_part_aofs(folder: Path) -> Iterator[StoredData]:
-    """Yield the multi-part AOFs in subfolders, whatever `appenddirname` is."""
+    """Yield the multi-part AOFs in any subdirectory, regardless of `appenddirname`."""
     names = {path.name for path in folder.iterdir()}
     for path in folder.glob("*/*.manifest"):
         is_copy = _is_copy(path.parent.name, names)
@@ -146,15 +146,15 @@ def _multi_part_aofs(folder: Path) -> Iterator[StoredData]:
 
 
 def _is_copy(name: str, names: Collection[str]) -> bool:
-    """Return whether a name is that of a copy beside its original, such as dump.rdb.bak."""
+    """Return whether `name` looks like a copy of a sibling file, such as dump.rdb.bak."""
     return any(name.startswith(f"{original}.") for original in names)
 
 
 def _get_empty_base_time(parts: Path) -> int:
-    """Return the creation time of the AOF's only base file if that has no keys; otherwise 0.
+    """Return the creation time of the AOF's sole base file if it is empty, otherwise 0.
 
     Raises:
-        OSError: This user may not look.
+        OSError: Permission is denied.
     """
     try:
         bases = [path for path in parts.iterdir() if path.name.endswith(".base.rdb")]
@@ -201,7 +201,7 @@ def find_server_pids(folder: Path) -> tuple[Sequence[int], tuple[int, ...]]:
         except PermissionError:
             if SERVER_NAME_PATTERN.search(_read(pid, "comm")):
                 hidden.append(pid)
-        except OSError:  # it ended
+        except OSError:  # the process exited
             continue
     # Leave out children that a server forked to save.
     return [pid for pid in pids if _get_parent_pid(pid) not in pids], tuple(hidden)
@@ -221,7 +221,7 @@ def get_process_uid(pid: int) -> int | None:
 
 
 def _is_server(pid: int) -> bool:
-    """Return whether a process is a server with data, by its name or its threads."""
+    """Check whether a process is a data server, based on its name or threads."""
     if SENTINEL_CMDLINE_PATTERN.search(_read(pid, "cmdline")):
         return False
     if SERVER_NAME_PATTERN.search(_read(pid, "comm")):
@@ -240,7 +240,7 @@ def describe(pid: int) -> FolderServer:
     """Describe a server process: its address, whether it is in a container, and its data.
 
     Raises:
-        OSError: It has ended, or is another user's.
+        OSError: The process has exited or belongs to another user.
     """
     open_files = _list_open_files(pid)
     port = min(_get_listening_ports(pid, open_files, "tcp"), default=None)
@@ -259,9 +259,10 @@ def _get_network_namespace(pid: int) -> str:
 
 
 def is_listening(pid: int, port: int) -> bool:
-    """Return whether a process listens on `port`; False if it has exited, or is another user's.
+    """Return whether a process is listening on `port`.
 
-    Only Linux can show this. Other systems have no pid namespaces, so there the result is True.
+    Returns False if the process has exited or belongs to another user. The check only works on
+    Linux. Other systems have no PID namespaces, so it always returns True there.
     """
     if sys.platform != "linux":
         return True

@@ -1,4 +1,4 @@
-"""Reads memory, disk and kernel facts about a server's host from /proc, if it is this host."""
+"""Reads memory, disk and kernel information from /proc for servers running locally."""
 
 import contextlib
 import ipaddress
@@ -47,9 +47,9 @@ def inspect_server_host(
     """Inspect the host of the server that reported `info`, if it runs on this machine.
 
     Args:
-        info: The fields of its INFO.
-        config: Its settings; empty: not known.
-        root: The folder that holds /proc and /sys.
+        info: The server's INFO fields.
+        config: The server's settings, or an empty mapping if unknown.
+        root: The directory containing /proc and /sys.
 
     The process is matched by PID and age, because the PID of a server behind a forwarded port or in
     a container may refer to an unrelated local process, or to none.
@@ -160,7 +160,7 @@ def _read_meminfo(root: Path) -> Mapping[str, int] | Unavailable:
 def _memory_limit(
     root: Path, pid: str, memory: Mapping[str, int] | Unavailable
 ) -> tuple[int | Unavailable, str]:
-    """Return the smallest of the machine's memory and the process's cgroup limits, and its name."""
+    """Return the effective memory limit (physical memory or cgroup) and its description."""
     total = meminfo_sum(memory, "MemTotal")
     limits = _cgroup_limits(root, pid)
     if isinstance(total, Unavailable) or (limits and min(limits) < total):

@@ -18,7 +18,7 @@ SENTINELS = tuple(f"sentinel-{number + 1}" for number in range(REPLICA_SET_SIZE)
 
 
 def list_backups(group: Path) -> list[str]:
-    """Return the backups that were made of any server's data before a resync."""
+    """List the pre-resync backups for all servers in the group."""
     return [str(path) for name in SERVERS for path in presync_backups.list_backups(group / name)]
 
 
@@ -38,13 +38,13 @@ def read_port(server: Path) -> str:
 
 
 def describe(holdings: Sequence[MemberDataState]) -> str:
-    """Return a line for each server that describes the data in its folder."""
+    """Describe each server's data, one line per server."""
     lines = zip(SERVERS, election.describe(holdings), strict=True)
     return "\n".join(f"{name}: {line}" for name, line in lines)
 
 
 def ambiguous_master_error(group: Path, holdings: Sequence[MemberDataState]) -> DataError:
-    """Return the error for a deployment in which the server with the newest data is unknown."""
+    """Build the error raised when it is unclear which server has the newest data."""
     loadable = [
         index for index, holding in enumerate(holdings) if holding.state in ("whole", "repaired")
     ]

@@ -1,4 +1,4 @@
-"""Passwords, read from files."""
+"""Reads passwords from files."""
 
 import codecs
 import os
@@ -16,9 +16,9 @@ STDIN_PATH = "-"
 """Path for standard input. On a terminal, the password is prompted for without echo."""
 
 MAX_BYTES = 64 << 10
-"""Size limit of a password file in bytes, so that reading /dev/zero ends."""
+"""Maximum password file size in bytes. Guards against endless inputs like /dev/zero."""
 
-_WIDE_ENCODINGS = {  # UTF-32 first: its little-endian mark begins with that of UTF-16
+_WIDE_ENCODINGS = {  # UTF-32 first, as its little-endian BOM starts with the UTF-16 BOM
     "UTF-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
     "UTF-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
 }
@@ -29,7 +29,7 @@ class PasswordFile:
     """A password read from a file, and whether that file is world-readable."""
 
     password: str = field(repr=False)
-    """Bytes that are not UTF-8 are kept as surrogate escapes."""
+    """The password. Bytes that are not valid UTF-8 are stored as surrogate escapes."""
     readable_by_all: bool
 
 
@@ -58,7 +58,7 @@ def read_password(path: str) -> PasswordFile:
 
 
 def read_new_password(path: str) -> str:
-    """Read a new server password, which must be printable for redis.conf and for typing.
+    """Read a new server password. It must be printable to be typed or put in redis.conf.
 
     Raises:
         AccessError: `access.unreadable`.
@@ -80,10 +80,10 @@ def _parse(path: str, file: BinaryIO) -> PasswordFile:
 
 
 def _decode(content: bytes) -> str:
-    """Return the text of a file; `echo … > FILE` in Windows PowerShell writes UTF-16."""
+    """Decode file contents, including the UTF-16 written by PowerShell's `echo … > FILE`."""
     for encoding, marks in _WIDE_ENCODINGS.items():
         if content.startswith(marks) and content not in marks:
-            with suppress(UnicodeDecodeError):  # a binary password may begin like a mark
+            with suppress(UnicodeDecodeError):  # a binary password may start with a BOM by chance
                 return content.decode(encoding)
     return content.removeprefix(codecs.BOM_UTF8).decode(errors="surrogateescape")
 

@@ -1,4 +1,4 @@
-"""TCP ports of this machine: finding free ones, and probing the server behind one."""
+"""Helpers for finding free local TCP ports and probing the servers on them."""
 
 import contextlib
 import errno
@@ -20,19 +20,21 @@ MAX_REPLY_LINE_BYTES = 1024
 """Size limit for a reply's first line, large enough for any error message."""
 
 MAX_BULK_REPLY_BYTES = 1 << 20
-"""Size limit of a bulk reply in bytes. Two sections of INFO have about 3,000."""
+"""Maximum bulk reply size in bytes. Two INFO sections take about 3,000 bytes."""
 
 
 @dataclass(frozen=True)
 class ProbeAddress:
-    """Where a server is probed: its address, its redis.conf, and its password, if it has one."""
+    """Connection details for probing a server: address, redis.conf and optional password."""
 
     host: str
     port: int
     conf: Path
     password: str | None = field(default=None, repr=False)
     socket: str = ""
-    """Private Unix socket for the login. Over TCP, whoever took the port would see the password."""
+    """Private Unix socket for authentication.
+
+    Over TCP, any process that took over the port would receive the password."""
 
 
 class _Connection(contextlib.AbstractContextManager["_Connection"]):
@@ -68,24 +70,24 @@ def ping_port(host: str, port: int, *, seconds: float = REPLY_TIMEOUT_SECONDS) -
     """Send PING and return the first line of the reply, such as `+PONG` or `-LOADING …`.
 
     Raises:
-        OSError: Nothing answers there.
+        OSError: The server is unreachable.
     """
     with _Connection(host, port, seconds) as connection:
         return connection.send_command(b"PING\r\n")
 
 
 def ping(place: ProbeAddress, *, seconds: float) -> str:
-    """Send PING after logging in; return the reply as `ping_port` does."""
+    """Like `ping_port`, but authenticate first."""
     with _Connection(place.host, place.port, seconds, place.socket) as connection:
         _log_in(connection, place)
         return connection.send_command(b"PING\r\n")
 
 
 def server_info(place: ProbeAddress, *more: str) -> dict[str, str]:
-    """Return the fields of the server's INFO sections `server` and `persistence`, and of `more`.
+    """Return the INFO fields for `server`, `persistence` and any sections in `more`.
 
     Raises:
-        OSError: Nothing answers there.
+        OSError: The server is unreachable.
     """
     with _Connection(place.host, place.port, REPLY_TIMEOUT_SECONDS, place.socket) as connection:
         _log_in(connection, place)
@@ -95,7 +97,7 @@ def server_info(place: ProbeAddress, *more: str) -> dict[str, str]:
 
 
 def count_keys(port: int) -> int | None:
-    """Return how many keys a server of this machine has in its first database.
+    """Return the number of keys in database 0 of a local server.
 
     Returns None if the count is unavailable, for example when a password is required.
     """
@@ -108,7 +110,7 @@ def count_keys(port: int) -> int | None:
 
 
 def uses_config_file(info: dict[str, str], conf: Path) -> bool:
-    """Return whether the server that gave `info` was started with the file `conf`.
+    """Check the INFO output to see whether the server was started with `conf`.
 
     Another program may have taken the port before the server started.
     """
@@ -124,15 +126,16 @@ def _log_in(connection: _Connection, address: ProbeAddress) -> None:
 
 
 MAX_SOCKET_PATH_BYTES = 100
-"""Longest Unix socket path, in bytes, that every system accepts."""
+"""Maximum portable Unix socket path length in bytes."""
 
 
 def choose_socket_path(folder: Path, port: int) -> str:
-    """Return a path for a Unix socket that only this user can reach; empty if there is none.
+    """Choose a private Unix socket path, or return an empty string if none is usable.
 
     Args:
-        folder: The preferred folder, created if missing. The fallback is a folder in /tmp.
-        port: The server's port, which names the socket.
+        folder: The preferred directory, created if missing. Falls back to a
+            directory in /tmp.
+        port: The server's port, used in the socket name.
     """
     fallback_dir = Path("/tmp", f"sturdis-{os.geteuid()}")  # noqa: S108  used only if it is ours alone
     return _try_socket_path(folder, port) or _try_socket_path(fallback_dir, port)
@@ -170,14 +173,14 @@ WILDCARD_ADDRESSES = ("0.0.0.0",)  # noqa: S104  what a user may ask for, with a
 
 
 def ensure_available(port: int, *, option: str, beside: str | None = None) -> int:
-    """Return `port` if it can be listened on, or a free one for 0.
+    """Check that `port` is available and return it. If it is 0, pick a free port.
 
     Another process can still take the port, so callers must later verify which server is listening.
 
     Args:
-        port: On loopback, and at the address `beside`.
-        option: The option that chooses another port, for the error.
-        beside: An address of this machine, or None.
+        port: The port to check on loopback and on `beside`.
+        option: The command-line option to suggest for choosing another port.
+        beside: An additional local address to check, or None.
 
     Raises:
         PortError: `port.taken` or `port.refused`.
@@ -210,12 +213,12 @@ def free_port() -> int:
     The port stays reserved against other callers for a minute, so its server has time to start.
 
     Raises:
-        PortError: None was free.
+        PortError: No free port was found.
     """
     end = EPHEMERAL_PORT_START
     if PORT_RANGE_PATH.exists():
         end = max(MIN_PORT + 1, int(PORT_RANGE_PATH.read_text(encoding="ascii").split()[0]))
-    rng = random.SystemRandom()  # Not the global generator, which many processes seed alike.
+    rng = random.SystemRandom()  # Avoid the global RNG, which many processes seed identically.
     for _attempt in range(PORT_ATTEMPTS - 1):
         with contextlib.suppress(OSError):
             return _reserve(rng.randrange(MIN_PORT, end))
@@ -243,14 +246,14 @@ def _reserve(port: int) -> int:
 
 
 def get_listen_addresses(bind: str | None) -> tuple[str, ...]:
-    """Return the addresses that a server listens on: loopback, and `bind` if it is another."""
+    """Return the server's listen addresses: loopback, plus `bind` if it differs."""
     if bind is None or bind in LOOPBACK_NAMES:
         return (LOOPBACK,)
     return (bind,) if bind in WILDCARD_ADDRESSES else (LOOPBACK, bind)
 
 
 def get_display_address(bind: str | None) -> str:
-    """Return the address to show to clients: `bind`, or loopback if that means every address."""
+    """Return the address to show to clients: `bind`, or loopback for a wildcard address."""
     return LOOPBACK if bind is None or bind in (*WILDCARD_ADDRESSES, *LOOPBACK_NAMES) else bind
 
 

@@ -1,7 +1,7 @@
 """Backups of a server's data, made before it syncs from a master that may lack some of it.
 
-Each is a data folder below `kept/` in the server's own.
-In pods, model/render/scripts/kept.sh does this.
+Each backup is a data directory under `kept/` in the server's data directory. In pods,
+model/render/scripts/kept.sh does the same job.
 """
 
 import contextlib
@@ -39,8 +39,8 @@ def create_backup(folder: Path, holding: MemberDataState) -> tuple[str, tuple[st
     Intact data is copied, so that the server can still be elected. Other data is moved.
 
     Returns:
-        The backup's path, and the older backups pruned for it; None if there is nothing new to
-            save.
+        The backup path and the older backups that were pruned, or None if there is
+        nothing new to save.
 
     Raises:
         DataError: `data.not_writable`.
@@ -49,7 +49,8 @@ def create_backup(folder: Path, holding: MemberDataState) -> tuple[str, tuple[st
     position = " ".join(map(str, holding.position))
     is_intact = holding.state == "whole"
     with data_folder.translate_os_errors(folder):
-        # Move dump.rdb too: a full sync leaves one, and the guard refuses a folder with only that.
+        # Move dump.rdb too. A full sync leaves one behind, and the startup AOF check rejects a
+        # directory that contains only an RDB.
         moved = [] if is_intact else [name for name in DATA_FILENAMES if (folder / name).exists()]
         if is_intact and any(_is_same(aof_folder, backup) for backup in list_backups(folder)):
             return None
@@ -76,7 +77,7 @@ def create_backup(folder: Path, holding: MemberDataState) -> tuple[str, tuple[st
 
 
 def copy_data(source: Path, target: Path) -> None:
-    """Copy the append-only file of one data folder to another, durably and all at once."""
+    """Copy the AOF from one data directory to another, atomically and durably."""
     temp_dir = target / f"{AOF_FOLDER}.new"
     shutil.rmtree(temp_dir, ignore_errors=True)
     shutil.copytree(source / AOF_FOLDER, temp_dir)
@@ -97,7 +98,7 @@ def _is_same(parts: Path, copy: Path) -> bool:
 
 
 def _prune(backups_dir: Path, newest: Path) -> tuple[str, ...]:
-    """Delete the older backups with the lowest positions, until count and size are in bounds."""
+    """Delete older backups, lowest position first, until within the count and size limits."""
     older = sorted(
         (path for path in backups_dir.glob("[0-9]*") if path != newest), key=_backup_sort_key
     )

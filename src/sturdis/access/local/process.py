@@ -42,10 +42,10 @@ class ServerProcess(Protocol):
         """Kill the server with SIGKILL."""
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait until the server exits, and return its status; negative for a signal.
+        """Wait for the server and return its exit code (negative if killed by a signal).
 
         Raises:
-            subprocess.TimeoutExpired: It has not ended after `timeout` seconds.
+            subprocess.TimeoutExpired: The server is still running after `timeout` seconds.
         """
 
 
@@ -101,7 +101,7 @@ def _parent_death_prefix() -> tuple[str, ...]:
 
 
 class AdoptedProcess:
-    """A server that this program did not start. Its exit status is unknown, and taken as 0."""
+    """A server started by another process. Its exit code is unknown and reported as 0."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
@@ -123,7 +123,7 @@ class AdoptedProcess:
         """Wait until the server exits, and return 0.
 
         Raises:
-            subprocess.TimeoutExpired: It has not ended after `timeout` seconds.
+            subprocess.TimeoutExpired: The server is still running after `timeout` seconds.
         """
         # conda's builds of Python have no pidfd_open on Linux either.
         can_await = hasattr(os, "pidfd_open")
@@ -159,7 +159,7 @@ def cpu_ticks(pid: int) -> int | None:
 
 
 def process_state(pid: int) -> str:
-    """Return the state of a process, such as T (stopped) or Z (zombie); empty if it is unknown."""
+    """Return a process state, such as T (stopped) or Z (zombie), or "" if unknown."""
     try:
         if sys.platform == "linux":
             status = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2]
@@ -174,9 +174,9 @@ def process_state(pid: int) -> str:
 if sys.platform == "linux":
 
     def _wait_with_pidfd(pid: int, timeout: float | None) -> bool:
-        """Return whether a process ended within `timeout` seconds, reaped by its parent or not.
+        """Return whether a process exits within `timeout` seconds, even if not reaped.
 
-        In a container without an init, nobody reaps it, and its id stays in use.
+        In a container without an init process, it is never reaped and its PID stays in use.
         """
         try:
             pidfd = os.pidfd_open(pid)
@@ -191,7 +191,7 @@ if sys.platform == "linux":
 
 
 def is_alive(pid: int) -> bool:
-    """Return whether the process `pid` exists, whoever owns it."""
+    """Return whether a process exists, regardless of its owner."""
     system.require_posix("working with a server's data directory")  # on Windows, signal 0 is Ctrl-C
     try:
         os.kill(pid, 0)
@@ -203,10 +203,10 @@ def is_alive(pid: int) -> bool:
 
 
 FSYNC_THREAD_PREFIX = "bio_aof"
-"""Start of the fsync thread's name: `bio_aof_fsync` in Redis 7.0, `bio_aof` elsewhere."""
+"""Prefix of the fsync thread name (`bio_aof_fsync` in Redis 7.0, otherwise `bio_aof`)."""
 
 CONTEXT_SWITCHES_FIELD = "voluntary_ctxt_switches:"
-"""Field of /proc/PID/task/TID/status that grows each time the thread waits for work again."""
+"""The /proc/PID/task/TID/status counter that increments whenever the thread goes idle."""
 
 
 def count_fsync_switches(pid: str) -> int | None:
@@ -222,6 +222,6 @@ def count_fsync_switches(pid: str) -> int | None:
                     line for line in status if line.startswith(CONTEXT_SWITCHES_FIELD)
                 )
                 return int(count_line.split()[1]) or None
-        except (OSError, StopIteration):  # it ended, or this kernel does not count
+        except (OSError, StopIteration):  # the process exited, or the kernel has no such counter
             return None
     return None

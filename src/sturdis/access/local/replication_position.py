@@ -27,15 +27,15 @@ REPLICAOF_PATTERN = re.compile(r"^replicaof \S+ \d+", re.MULTILINE)
 """Matches `replicaof` in redis.conf, which is rewritten when sentinels change the role."""
 
 FINGERPRINT_BYTES = 64
-"""Bytes at a file's end that identify it: a base's checksum, or the last write."""
+"""Number of trailing bytes used to fingerprint a file (its checksum or last write)."""
 
 _LIBRARY_OPCODE_PATTERN = re.compile(rb"\xf5(?=[\x40\xc3])")
-"""The RDB opcode of a function library, before a short or a compressed string."""
+"""Matches the RDB function library opcode followed by a short or compressed string."""
 
 _AOF_FRAMING_PATTERN = re.compile(
     rb"#TS:\d+\r\n|\*2\r\n\$6\r\nSELECT\r\n\$\d\r\n\d+\r\n|\*1\r\n\$\d\r\n(?:MULTI|EXEC)\r\n"
 )
-"""Timestamps, SELECT, MULTI and EXEC: AOF bytes that differ between servers and are not data."""
+"""Matches AOF framing that varies between servers: timestamps, SELECT, MULTI and EXEC."""
 
 
 def read(folder: Path) -> MemberDataState:
@@ -76,7 +76,7 @@ def fingerprint_closed_files(folder: Path) -> dict[str, tuple[int, bytes]]:
     """Return the size and last bytes of each AOF part that is no longer appended to."""
     aof_folder = folder / AOF_FOLDER
     fingerprints = {}
-    with contextlib.suppress(OSError, ValueError):  # what cannot be read is left out
+    with contextlib.suppress(OSError, ValueError):  # skip anything unreadable
         aof_manifest = manifest.parse(files.read_small(aof_folder / guard.MANIFEST_FILENAME))
         for entry in aof_manifest.active_files[: -1 if aof_manifest.increments else None]:
             name = os.fsdecode(entry.name)
@@ -88,7 +88,7 @@ def fingerprint_closed_files(folder: Path) -> dict[str, tuple[int, bytes]]:
 
 
 def was_replica(folder: Path) -> bool:
-    """Return whether a server's redis.conf shows that it was a replica when it ran last."""
+    """Check redis.conf to see whether the server last ran as a replica."""
     with contextlib.suppress(OSError):
         return bool(
             REPLICAOF_PATTERN.search(
@@ -102,7 +102,7 @@ def _verify(folder: Path) -> int | None:
     """Return the offset where the startup check would truncate the AOF, or None if intact.
 
     Raises:
-        DataError: No server would load the files.
+        DataError: The files cannot be loaded by any server.
     """
     aof_folder = folder / AOF_FOLDER
     aof_manifest = aof_guard.read_manifest(folder, aof_folder)
@@ -157,7 +157,7 @@ def _read_position(parts: Path, cut: int | None) -> MemberDataState:
 def _find_last_stamp(
     increments: Sequence[Path], cut: int | None
 ) -> tuple[PositionStamp | None, int]:
-    """Return the last stamp in the increments, and the bytes of writes after it."""
+    """Return the last stamp in the incremental AOFs and the number of data bytes after it."""
     trailing_bytes = 0
     for path in reversed(increments):
         end = cut if cut is not None and path is increments[-1] else path.stat().st_size

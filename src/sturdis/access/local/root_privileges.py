@@ -1,7 +1,7 @@
-"""Drops root's privileges to those of the owner while working in another user's folder.
+"""Drops root privileges while working in a directory owned by another user.
 
-The owner can create a symlink at any moment, even between a check and its use. Root would then
-read, overwrite or give away somebody else's file.
+The owner can create a symlink at any time, even between a check and the use of a path. That could
+trick root into reading, overwriting or chowning another user's file.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ def run_as_owner(folder: Path) -> Iterator[None]:
     under /root), or if a container forbids switching users.
 
     Raises:
-        OSError: The folder is not there.
+        OSError: The directory does not exist.
     """
     system.require_posix("working with a server's data directory")
     group = os.getegid()
@@ -51,10 +51,10 @@ def _become_owner(folder: Path) -> bool:
     owner = folder.stat()
     if os.geteuid() != 0 or owner.st_uid == 0:
         return False
-    try:  # the group of the folder may be root's
+    try:  # the directory's group may be root
         user = pwd.getpwuid(owner.st_uid)
         group, groups = user.pw_gid, os.getgrouplist(user.pw_name, user.pw_gid)
-    except KeyError:  # a user of a container
+    except KeyError:  # the user only exists in a container
         group, groups = owner.st_gid, [owner.st_gid]
     try:
         os.setgroups(groups)

@@ -1,4 +1,4 @@
-"""The configuration file of a server, with the files that it includes."""
+"""Parses a server's config file and its includes."""
 
 import glob
 import re
@@ -18,7 +18,7 @@ def read(path: Path) -> Mapping[str, str]:
     """Return the settings in a config file. If a setting is repeated, the last value wins.
 
     Raises:
-        OSError: It cannot be read.
+        OSError: The file cannot be read.
     """
     settings = {}
     for _file, name, value in _iter_directives(path, MAX_INCLUDE_DEPTH):
@@ -28,7 +28,7 @@ def read(path: Path) -> Mapping[str, str]:
 
 
 def includes_file(path: Path, file: Path) -> bool:
-    """Return whether a server with the configuration file `path` reads `file`, too."""
+    """Return whether the config file at `path` is or includes `file`."""
     try:
         return path.samefile(file) or any(
             used.samefile(file) for used, _, _ in _iter_directives(path, MAX_INCLUDE_DEPTH)

@@ -34,7 +34,7 @@ def state_folder() -> Path:
     """Return the user's state directory, falling back to /tmp if there is no home directory.
 
     Raises:
-        OSError: There is neither, or another user made the one in /tmp.
+        OSError: Neither is available, or another user owns the directory in /tmp.
     """
     try:
         return platformdirs.user_state_path("sturdis")
@@ -48,10 +48,10 @@ def state_folder() -> Path:
 
 
 def record_path(kind: str, folder: Path) -> Path:
-    """Return the path of a folder's record, whose file name is the folder's quoted path.
+    """Return the record path for a directory, using its URL-quoted path as the file name.
 
     Raises:
-        OSError: There is no folder for it.
+        OSError: No state directory is available.
     """
     name = quote(os.fsencode(os.path.realpath(folder)), safe="")
     return state_folder() / kind / name
@@ -61,7 +61,7 @@ def registry_dir() -> Path:
     """Return the directory that holds a registry file for each running local server.
 
     Raises:
-        OSError: As for `state_folder`.
+        OSError: Same as `state_folder`.
     """
     return state_folder() / "running"
 
@@ -96,12 +96,13 @@ def list_processes() -> tuple[LocalServerProcess, ...]:
     """Like `find`, but include each server's process.
 
     Raises:
-        FormatError: A newer Sturdis runs one. To ignore it would let REDIS_URL stand in for it.
+        FormatError: A server was registered by a newer Sturdis. Ignoring it would
+            make commands fall back to REDIS_URL by mistake.
     """
     if not system.IS_POSIX:
         return ()
     try:
-        if registry_dir().lstat().st_uid != system.user_id():  # sudo may leave HOME as it was
+        if registry_dir().lstat().st_uid != system.user_id():  # sudo may preserve HOME
             return ()
         paths = sorted(registry_dir().glob("*.json"))
     except OSError:  # An unreadable directory cannot contain this user's servers.
@@ -141,7 +142,7 @@ def resolve(target: TargetRequest | str | None = None) -> ResolvedTarget:
     The order of precedence is the explicit target, STURDIS_TARGET, a local server, then REDIS_URL.
 
     Raises:
-        UsageError: `usage.address`, or `usage` where the options do not fit the address.
+        UsageError: `usage.address`, or `usage` if options conflict with the address.
         TargetError: `target.none` or `target.ambiguous`.
     """
     request = target if isinstance(target, TargetRequest) else TargetRequest(target)

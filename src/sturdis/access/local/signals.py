@@ -1,4 +1,4 @@
-"""Handling of the signals that ask this program to stop."""
+"""Termination signal handling."""
 
 import contextlib
 import os
@@ -17,7 +17,7 @@ STOP_SIGNALS = system.STOP_SIGNALS
 
 @contextlib.contextmanager
 def interrupt_on_signal() -> Iterator[None]:
-    """Let SIGTERM and SIGHUP raise KeyboardInterrupt in the block, so that it cleans up.
+    """Raise KeyboardInterrupt on SIGTERM and SIGHUP in the block, so cleanup code runs.
 
     `ignore` then protects the clean-up from further signals, until the block ends.
     """
@@ -38,7 +38,7 @@ def interrupt_once() -> Iterator[None]:
 
 
 def is_interrupt(error: BaseException | None) -> bool:
-    """Return whether an error is a KeyboardInterrupt, or was raised while one was handled."""
+    """Return whether an error is a KeyboardInterrupt or was raised while handling one."""
     if error is None or isinstance(error, KeyboardInterrupt):
         return error is not None
     return is_interrupt(error.__context__)
@@ -46,7 +46,7 @@ def is_interrupt(error: BaseException | None) -> bool:
 
 @contextlib.contextmanager
 def suppress_signals() -> Iterator[None]:
-    """Ignore the signals in the block, which should be short."""
+    """Ignore termination signals within the block. Keep the block short."""
     with _preserve_handlers():
         ignore()
         yield
@@ -54,7 +54,7 @@ def suppress_signals() -> Iterator[None]:
 
 @contextlib.contextmanager
 def defer_signals() -> Iterator[None]:
-    """Raise KeyboardInterrupt after the block if a signal came during it.
+    """Defer signals until the block exits, then raise KeyboardInterrupt if any arrived.
 
     Unlike with `suppress_signals`, no signal is lost, and processes started in the block do not
     ignore them. In nested blocks, the outermost one raises.
@@ -119,9 +119,9 @@ def _override_default_handlers(replacement: _Handler) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _preserve_handlers() -> Iterator[Mapping[signal.Signals, _Handler]]:
-    """Yield the present signal handlers, and restore them when the block ends.
+    """Yield the current signal handlers and restore them on exit.
 
-    There are none outside the main thread, where Python handles no signals.
+    The mapping is empty outside the main thread, since only the main thread handles signals.
     """
     in_main = threading.current_thread() is threading.main_thread()
     previous = {number: signal.getsignal(number) for number in STOP_SIGNALS} if in_main else {}
@@ -129,7 +129,7 @@ def _preserve_handlers() -> Iterator[Mapping[signal.Signals, _Handler]]:
         yield previous
     finally:
         for number, handler in previous.items():
-            if handler is not None:  # None: not set by Python, which cannot restore it
+            if handler is not None:  # None is a non-Python handler, which cannot be restored
                 signal.signal(number, handler)
 
 

@@ -1,1 +1,1 @@
-"""Prometheus metrics of a server, its queues and its archive."""
+"""Prometheus metrics for a server, its queues and its backup."""

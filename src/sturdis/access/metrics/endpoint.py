@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 
 
 class MetricsEndpoint:
-    """Listens on `host`:`port` from construction until `close`; port 0 takes a free one.
+    """Listens on `host`:`port` until closed. Port 0 selects a free port.
 
     Raises:
-        OSError: The port cannot be listened on.
+        OSError: The port cannot be bound.
     """
 
     def __init__(self, host: str, port: int) -> None:
@@ -30,7 +30,7 @@ class MetricsEndpoint:
         self._thread: threading.Thread | None = None
         self.port = int(self._listener.getsockname()[1])
         self.more: list[Callable[[], list[MetricSample]]] = []
-        """Further sources of samples, such as the archiver."""
+        """Additional sample sources, such as the backup process."""
 
     def serve(self, address: Address) -> None:
         """Serve the metrics of the server at `address`, replacing any previous server."""
@@ -68,7 +68,7 @@ class MetricsEndpoint:
                 server.handle_request()
 
     def _wait_for_client(self) -> bool:
-        """Wait for a client; return False when the endpoint is closed instead."""
+        """Wait for a client. Return False if the endpoint is closed first."""
         with selectors.DefaultSelector() as selector:
             selector.register(self._listener, selectors.EVENT_READ)
             selector.register(self._closed, selectors.EVENT_READ)

@@ -19,10 +19,10 @@ from sturdis.access.metrics.samples import CONTENT_TYPE, MetricSample, format_ex
 from sturdis.model.facts import ScrapeFailure, ScrapeResult
 
 REQUEST_TIMEOUT_SECONDS = 2.0
-"""How long the endpoint waits for each part of a request."""
+"""Timeout for reading each part of a request."""
 
 SEND_TIMEOUT_SECONDS = 30.0
-"""How long a client may take to receive an answer."""
+"""Timeout for sending a response."""
 
 SCRAPE_TIMEOUT_SECONDS = 2.0
 
@@ -60,7 +60,7 @@ class MetricsServer(ThreadingHTTPServer):
         self.read = read
 
     def handle_error(self, *_request: object) -> None:
-        """Suppress the tracebacks of clients that hang up."""
+        """Suppress tracebacks caused by client disconnects."""
 
     def refusal(self, headers: Message) -> Response | None:
         """Return an error response if the request is not allowed; otherwise None.
@@ -109,7 +109,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def is_local(host: str) -> bool:
-    """Return whether a Host header is an IP address or a reserved name of this machine."""
+    """Return whether a Host header is an IP address or a reserved local hostname."""
     name = host.rpartition(":")[0] if re.search(r":\d*$", host) else host
     return not name or name.lower() in _LOCAL_HOSTNAMES or bool(_IP_ADDRESS_PATTERN.fullmatch(name))
 
@@ -130,10 +130,10 @@ def _build_opener(url: str) -> urllib.request.OpenerDirector:
 
 
 def _read(reply: http.client.HTTPResponse) -> bytes:
-    """Read a reply to its end.
+    """Read the entire response body.
 
     Raises:
-        OSError: It is longer than `MAX_SCRAPE_BYTES`.
+        OSError: The body exceeds `MAX_SCRAPE_BYTES`.
     """
     text = b""
     while part := reply.read1(65536):
@@ -148,7 +148,7 @@ def fetch(
 ) -> ScrapeResult | ScrapeFailure:
     """Scrape an HTTP or HTTPS URL without a proxy, ignoring labeled samples.
 
-    After a time-out it is tried once more, for `again` seconds: the machine may be busy.
+    On timeout, retry once for up to `again` seconds, in case the machine was busy.
     """
     result = _fetch_with_timeout(url, seconds)
     timed_out = isinstance(result, ScrapeFailure) and result.timed_out
@@ -156,7 +156,7 @@ def fetch(
 
 
 def fetch_via_socket(socket_path: str, url: str) -> ScrapeResult | ScrapeFailure:
-    """Scrape an endpoint through a Unix socket. `url` only names it in messages."""
+    """Scrape an endpoint over a Unix socket. `url` is only used in messages."""
     connection = _SocketConnection(socket_path)
     with closing(connection):
         try:

@@ -16,16 +16,16 @@ SCRIPT_WITHOUT_FLAGS = SCRIPT.partition("\n")[2]
 """The script for Redis 6, which cannot compile the `#!lua` line that marks it as read-only."""
 
 BATCH_SIZE = 100
-"""Queues per script call. Such a call blocks other clients for 1 to 2 ms."""
+"""Number of queues per script call. Each call blocks other clients for 1 to 2 ms."""
 
 CROSS_SLOT_MARKER = b"!"
-"""The script's result for a queue in another cluster slot than the earlier ones of its batch."""
+"""Script result for a queue whose cluster slot differs from earlier queues in the batch."""
 
 STATES = (
     "active", "waiting", "paused", "completed", "delayed", "failed", "prioritized",
     "waiting-children",
 )  # fmt: skip
-"""States of jobs, in the order of the script's lines."""
+"""Job states, in the order the script reports them."""
 
 
 def read_queue_stats(link: Connection, names: Sequence[Queue], now_ms: int) -> Iterator[QueueStats]:
@@ -42,10 +42,11 @@ def read_all_queue_stats(
 ) -> Iterator[QueueStats | Queue]:
     """Yield statistics for each queue, skipping names that turn out not to be queues.
 
-    If the user may not read a name's keys, the bare `Queue` is yielded, since it may be a queue.
+    If access to a candidate's keys is denied, the bare `Queue` is yielded, since it could still be
+    a queue.
 
     Raises:
-        RefusedError: The user may not run the script.
+        RefusedError: The user lacks permission to run the script.
     """
     for start in range(0, len(names), BATCH_SIZE):
         batch = names[start : start + BATCH_SIZE]
@@ -70,12 +71,12 @@ EXAMINE_SECONDS = 0.25
 def add_stuck_counts(
     link: Connection, found: Sequence[QueueStats], now_ms: int
 ) -> Iterator[QueueStats]:
-    """Add the counts of stuck parents and dead schedulers; None where time ran out."""
+    """Add stuck parent and dead scheduler counts, using None once time runs out."""
     deadline = time.monotonic() + EXAMINE_SECONDS
     for stats in found:
         parents = None if stats.counts.get("waiting-children") else 0
         dead = None if stats.late_schedulers else 0
-        with suppress(RefusedError):  # they stay unknown
+        with suppress(RefusedError):  # leave the counts unknown
             if parents is None and time.monotonic() < deadline:
                 parents = flows.count_stuck_parents(link, stats.queue, MAX_ITEMS_EXAMINED)
             if dead is None and time.monotonic() < deadline:
@@ -86,7 +87,7 @@ def add_stuck_counts(
 def _fetch_stats_lines(
     link: Connection, batches: Sequence[Sequence[Queue]], now_ms: int
 ) -> list[Reply]:
-    """Return the script's line for each queue; it runs once for each batch."""
+    """Run the script once per batch and return its output line for each queue."""
     try:
         return _run(link, SCRIPT, batches, now_ms)
     except RefusedError as error:

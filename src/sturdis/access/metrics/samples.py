@@ -1,4 +1,4 @@
-"""Metric and sample types, the Prometheus text format, and the metrics of BullMQ queues."""
+"""Metric and sample types, Prometheus text formatting, and BullMQ queue metrics."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ Kind = Literal["gauge", "counter"]
 
 @dataclass(frozen=True)
 class Metric:
-    """A metric: its name, kind, help, and the names of its labels."""
+    """A metric definition, with its name, type, help text and label names."""
 
     name: str
     kind: Kind
@@ -25,7 +25,7 @@ class Metric:
 
 @dataclass(frozen=True)
 class MetricSample:
-    """A value of a metric, with the values of its labels."""
+    """A single metric value with its label values."""
 
     metric: Metric
     value: float
@@ -35,7 +35,7 @@ class MetricSample:
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 MAX_EXACT_INTEGER = 2.0**53
-"""Up to this value a float represents every integer exactly, so all digits are printed."""
+"""Upper bound for exact integers in a float. Values up to this are printed in full."""
 
 
 def format_exposition(samples: Iterable[MetricSample]) -> bytes:
@@ -150,7 +150,7 @@ QUEUE_METRICS = (
 """All queue metrics, in the order of docs/metrics.md."""
 
 MAX_QUEUES = 1_000
-"""Maximum number of queues with metrics, which makes 16,000 series."""
+"""Maximum number of queues to export metrics for (16,000 series)."""
 
 
 def select_queues(found: Sequence[QueueStats]) -> list[QueueStats]:
@@ -183,14 +183,14 @@ def queue_samples(
     is_searched: bool,
     unsearched: int = 0,
 ) -> Iterator[MetricSample]:
-    """Yield the samples of queues.
+    """Yield metric samples for the given queues.
 
     Args:
-        found: The queues.
-        now_ms: Unix time in ms.
-        left_out: How many others there are.
+        found: The statistics for each queue.
+        now_ms: The current Unix time in milliseconds.
+        left_out: The number of queues omitted.
         is_searched: Whether all keys have been searched for queues.
-        unsearched: Keys of all databases that have not.
+        unsearched: The number of keys not yet searched, across all databases.
     """
     for stats in found:
         labels = stats.queue.prefix, stats.queue.name

@@ -1,6 +1,6 @@
-"""Server metrics with the names, labels and values of oliver006/redis_exporter 1.69.
+"""Server metrics compatible with oliver006/redis_exporter 1.69.
 
-A test compares each of them with that exporter, on every supported server.
+A test compares the names, labels and values with that exporter on every supported server.
 """
 
 import re
@@ -19,7 +19,7 @@ SECTIONS = (
 
 @dataclass(frozen=True)
 class InfoMetric:
-    """A metric that is one field of INFO, divided by `per` to convert its unit."""
+    """A metric read from one INFO field and divided by `per` to convert its unit."""
 
     field: str
     metric: Metric
@@ -208,11 +208,11 @@ _STATUS_VALUES = {"ok": 1.0, "err": 0.0, "fail": 0.0}
 def collect_samples(
     info: Mapping[str, str], databases: int = servers.DEFAULT_DATABASE_COUNT
 ) -> Iterator[MetricSample]:
-    """Yield the samples for a server's INFO. Fields that it lacks yield no sample.
+    """Yield metric samples from a server's INFO output, skipping missing fields.
 
     Args:
-        info: The fields of `INFO`, its `SECTIONS`.
-        databases: How many databases it has: those without keys are not in `info`.
+        info: The INFO fields for `SECTIONS`.
+        databases: The total number of databases, since `info` omits empty ones.
     """
     yield UP(1)
     for field in FIELDS:

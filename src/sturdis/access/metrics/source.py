@@ -1,4 +1,4 @@
-"""The metrics of one server and of the queues in it, read over one connection."""
+"""Collects server and queue metrics over a single connection."""
 
 import itertools
 import threading
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from sturdis.model.bullmq.queues import Queue
 
 SEARCH_INTERVAL_SECONDS = 10.0
-"""Minimum pause between two searches for queues."""
+"""Minimum interval between queue searches."""
 
 SEARCH_PAUSE_FACTOR = 4
 """Minimum pause after a search, as a multiple of its duration.
@@ -35,18 +35,18 @@ docs/decisions/monitoring.md#queue-metrics.
 """
 
 MAX_SCAN_DUTY_CYCLE = 0.1
-"""Maximum share of the time spent in SCAN steps during a search. It pauses in between."""
+"""Maximum fraction of a search's time spent in SCAN calls. The rest is spent sleeping."""
 
 
 FIRST_SEARCH_SECONDS = 1.0
-"""How long scrapes wait for the first search, which runs without pauses for that time.
+"""How long scrapes wait for the first search, which is unthrottled during that time.
 
 That is enough for 100,000 keys.
 """
 
 
 class BackgroundQueueSearch:
-    """Searches for queues repeatedly in a background thread. After an error it retries."""
+    """Periodically searches for queues in a background thread, retrying on errors."""
 
     def __init__(
         self, link: ReconnectingConnection, *, every_seconds: float = SEARCH_INTERVAL_SECONDS
@@ -57,15 +57,15 @@ class BackgroundQueueSearch:
         self._first_search_done = threading.Event()
         self._wait_until = 0.0
         self._queue_stats: Mapping[Queue, QueueStats] = {}
-        """Never changed, only replaced: scrapes read it in another thread."""
+        """Statistics by queue. Replaced rather than mutated, as other threads read it."""
         self._thread: threading.Thread | None = None
         self.is_complete = False
         """Whether all keys have been searched."""
         self.examined = 0
-        """About how many keys the current search has examined."""
+        """Approximate number of keys examined by the current search."""
 
     def start(self) -> None:
-        """Start searching, unless that was done before."""
+        """Start the search thread if it is not already running."""
         if self._thread is None:
             self._wait_until = time.monotonic() + FIRST_SEARCH_SECONDS
             self._thread = threading.Thread(target=self._run, daemon=True)
@@ -87,7 +87,7 @@ class BackgroundQueueSearch:
             started_at = time.monotonic()
             try:
                 self._search()
-            except RefusedError:  # The user may not read the keys.
+            except RefusedError:  # No permission to read the keys.
                 self._queue_stats = {}
                 self.is_complete = False
                 self.examined = 0
@@ -99,7 +99,7 @@ class BackgroundQueueSearch:
             )
 
     def _search(self) -> None:
-        """Scan all keys once. New queues appear at once; deleted ones are dropped at the end."""
+        """Scan all keys, adding new queues immediately and dropping deleted ones at the end."""
         current: dict[Queue, QueueStats] = {}
         started_at = time.monotonic()
         self.examined = 0
@@ -124,11 +124,12 @@ class BackgroundQueueSearch:
 
 
 class MetricsSource:
-    """Reads the server at `address`, from the first `read` until `close`.
+    """Collects metrics from the server at `address`, connecting on the first `read`.
 
     Args:
-        address: The server, with credentials. Only queues in its database are reported.
-        search_seconds: Pause between two searches for queues.
+        address: The server address, with credentials. Only queues in its database
+            are reported.
+        search_seconds: The interval between queue searches.
     """
 
     def __init__(
@@ -140,7 +141,7 @@ class MetricsSource:
         self._scrapes = itertools.count(1)
 
     def read(self) -> list[MetricSample]:
-        """Return the samples of one scrape. A server that does not answer gets `redis_up` 0."""
+        """Collect the samples for one scrape. `redis_up` is 0 if the server is unreachable."""
         started_at = time.perf_counter()
         try:
             samples, error_code = self._read()
@@ -161,7 +162,7 @@ class MetricsSource:
         self._link.close()
 
     def _read(self) -> tuple[list[MetricSample], str]:
-        """Query the server; return the samples, and the error's first word if INFO failed."""
+        """Query the server and return the samples, plus the error code if INFO failed."""
         info_reply, databases = self._link.call_all(
             [("INFO", *server.SECTIONS), ("CONFIG", "GET", "databases")]
         )
@@ -186,7 +187,7 @@ class MetricsSource:
                     self._link, list(read_queue_stats(self._link, names, now_ms)), now_ms
                 )
             )
-        except RefusedError:  # The user may not read the keys.
+        except RefusedError:  # No permission to read the keys.
             current = []
             is_searched = False
             examined = 0
@@ -202,7 +203,7 @@ class MetricsSource:
 
 
 def _parse_database_count(databases: Reply) -> int:
-    """Parse the reply to CONFIG GET databases; use the default if that was refused."""
+    """Parse the CONFIG GET databases reply, falling back to the default on error."""
     match databases:
         case (b"databases", bytes(number)):
             return int(number)

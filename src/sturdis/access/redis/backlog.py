@@ -14,11 +14,11 @@ RESERVE_BYTES = 1 << 20
 """Memory to keep free beyond the backlog, for application connections and writes."""
 
 MIN_BACKLOG_BYTES = 64 << 10
-"""A smaller backlog is not worth suggesting: every reconnection would need a full snapshot."""
+"""Minimum backlog size to suggest. Below this, every reconnect would need a full sync."""
 
 
 class BacklogShortfall(NamedTuple):
-    """A replication backlog that does not fit. Sizes are in bytes."""
+    """Describes a replication backlog that does not fit in memory. Sizes are in bytes."""
 
     backlog: int
     free: int
@@ -52,7 +52,7 @@ def check_backlog_memory(info: Mapping[str, str]) -> BacklogShortfall | None:
     backlog = get_int_field(info, "repl_backlog_size")
     if not maxmemory or not backlog:
         return None
-    if info.get("repl_backlog_active") == "1":  # all replicas share the backlog that it has
+    if info.get("repl_backlog_active") == "1":  # all replicas share the existing backlog
         return None
     free = maxmemory - get_effective_memory_usage(info)
     if free >= backlog + RESERVE_BYTES:
@@ -61,7 +61,7 @@ def check_backlog_memory(info: Mapping[str, str]) -> BacklogShortfall | None:
 
 
 def clamp_backlog_size(wanted: int, info: Mapping[str, str]) -> int:
-    """Return a size for the backlog that takes at most a quarter of the free memory."""
+    """Limit the backlog size to a quarter of the free memory."""
     maxmemory = get_int_field(info, "maxmemory")
     if not maxmemory:
         return wanted

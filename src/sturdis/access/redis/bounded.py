@@ -9,15 +9,15 @@ MAX_REPLY_BYTES = 256 << 20
 """Maximum size of a reply. A list of a million jobs takes 40 MB."""
 
 MAX_REPLY_SECONDS = 30.0
-"""Longest time from a reply's first byte to its last, in seconds."""
+"""Time limit in seconds for receiving a reply, measured from its first byte."""
 
 
 MAX_STALL_SECONDS = 5.0
-"""Maximum seconds of silence within a reply, for commands that may otherwise block forever."""
+"""Idle timeout in seconds within a reply, for commands that could otherwise block forever."""
 
 
 class UnboundedReplyError(Exception):
-    """A reply exceeded a limit. The message says which."""
+    """Raised when a reply exceeds a size or time limit."""
 
 
 class BoundedSocket:
@@ -27,7 +27,7 @@ class BoundedSocket:
     """
 
     replies = 0
-    """Approximate number of replies that this process has awaited, one for each command."""
+    """Approximate number of replies this process has waited for (one per command)."""
 
     def __init__(
         self,
@@ -48,11 +48,11 @@ class BoundedSocket:
         self._deadline: float | None = None
 
     def recv_into(self, buffer: bytearray) -> int:
-        """Receive into `buffer`, as a socket does.
+        """Receive data into `buffer`, like `socket.recv_into`.
 
         Raises:
-            UnboundedReplyError: A limit is reached.
-            OSError: As a socket.
+            UnboundedReplyError: The reply exceeds a size or time limit.
+            OSError: The underlying socket call fails.
         """
         if self._deadline is None:
             count = self.inner.recv_into(buffer)

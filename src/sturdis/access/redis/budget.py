@@ -1,6 +1,7 @@
 """Estimates reply sizes and batches commands to fit the server's free memory.
 
-Sizes are uneven, so nothing is sampled: the bound for a part of a key is the size of the whole key.
+Element sizes vary too much for sampling, so the size of the whole key is used as the upper bound
+for any part of it.
 """
 
 import math
@@ -28,7 +29,7 @@ REPLY_TOO_LARGE = oversize.REPLY_TOO_LARGE
 Connection = oversize.Connection
 
 LONG_FIELDS = (b"data", b"failedReason", b"opts", b"progress", b"returnvalue", b"stacktrace")
-"""A job's fields that are often large. They are always measured."""
+"""Job fields that are often large and are therefore always measured."""
 
 NAME_FIELDS = (b"name", b"deid", b"defa", b"nrjid", b"parent", b"parentKey", b"pb", b"rjk")
 """Other application-defined fields, measured when the whole job cannot be."""
@@ -44,7 +45,7 @@ LARGE_KEY_SUFFIXES = (":logs", ":processed", ":failed")
 """Suffixes of keys that can be large: job logs and the results of child jobs."""
 
 ENTRY_BYTES = 128
-"""The allowance for an id, a key's name, a job's numbers, or the framing of an event."""
+"""Assumed size of a short entry: an ID, key name, numeric job fields or event framing."""
 
 CLIENT_BYTES = 600
 """Estimated size of one line of CLIENT LIST output."""
@@ -55,7 +56,7 @@ LARGE_REPLY_BYTES = 256 << 10
 """Replies of at least this size may cause the server to close the connection."""
 
 MIN_RETRY_BATCH_BYTES = 64 << 10
-"""Rejected replies do not reduce a batch below this size."""
+"""Minimum batch size when shrinking batches after a rejected reply."""
 
 CLIENT_LIMITS = ("maxmemory-clients", "client-output-buffer-limit")
 
@@ -84,17 +85,17 @@ class ReplyBudget:
     """Per-connection cache of the server's memory usage, capabilities and reply limits."""
 
     memory: dict[str, str]
-    """The fields of INFO."""
+    """The server's INFO fields."""
     read_at: float = -math.inf
     has_usage: bool = True
-    """Whether MEMORY USAGE may work. Some providers and users lack it."""
+    """Whether to try MEMORY USAGE, which some providers and ACLs do not allow."""
     script_commands: tuple[str, ...] = ("EVAL_RO", "EVAL")
     """Script commands that the server has not rejected. Redis 6 supports only EVAL."""
     purpose: ReadPurpose = "look"
     has_tried_no_touch: bool = False
     """Whether CLIENT NO-TOUCH was sent. The connection remembers whether it was accepted."""
     client_limit: float | None = None
-    """The reply size at which the server's settings close a connection; None until needed."""
+    """The reply size at which the server closes the connection, or None if not yet read."""
     largest_batch: float = math.inf
     """Half the size of the last batch that the server rejected."""
     largest_entry: float = math.inf
@@ -105,7 +106,7 @@ _BUDGETS: WeakKeyDictionary[Connection, ReplyBudget] = WeakKeyDictionary()
 
 
 def get_budget(link: Connection) -> ReplyBudget:
-    """Return the budget of a connection."""
+    """Return a connection's reply budget, creating it if needed."""
     return _BUDGETS.get(link) or _BUDGETS.setdefault(link, ReplyBudget({}))
 
 
@@ -131,7 +132,7 @@ def reply_limits(link: Connection) -> ReplyLimits:
 
 
 def _refresh(link: Connection, budget: ReplyBudget) -> None:
-    """Read the server's memory, and turn on CLIENT NO-TOUCH if its policy calls for that."""
+    """Refresh memory stats and enable CLIENT NO-TOUCH if the eviction policy needs it."""
     info = budget.memory = _read_info(link)
     budget.read_at = time.monotonic()
     # Each refused command shows in the server's error counts, so it is sent only if needed.
@@ -151,7 +152,7 @@ def _read_client_limit(link: Connection, maxmemory: int) -> float:
 
 
 def _ensure_budget(link: Connection) -> ReplyBudget:
-    """Return the budget of a connection that is ready to read keys."""
+    """Return a connection's reply budget, loading memory stats on first use."""
     budget = get_budget(link)
     if budget.read_at == -math.inf:
         _refresh(link, budget)
@@ -164,7 +165,7 @@ def _read_info(link: Connection, *section: str) -> dict[str, str]:
 
 
 def clamp_page_size(link: Connection, wanted: int, entry_bytes: int = ENTRY_BYTES) -> int:
-    """Return how many ids or other short entries one command may ask for."""
+    """Return the maximum number of IDs or other short entries to request per command."""
     return min(wanted, reply_limits(link).batch // entry_bytes)
 
 
@@ -173,7 +174,8 @@ def call_all(
 ) -> Sequence[Reply]:
     """Run commands, substituting `REPLY_TOO_LARGE` for replies that may be too large.
 
-    With `is_divisible`, the caller has a way to read less, so no reply may exceed a batch.
+    If `is_divisible` is set, the caller can split the read, so each reply is limited to the batch
+    size.
     """
     bounds = estimate_reply_sizes(link, commands)
     if sum(bounds) <= MIN_BYTES:
@@ -195,9 +197,9 @@ def send(
 
     Args:
         link: The connection.
-        commands: Commands whose replies fit into the free memory.
-        size: The most bytes of all replies; infinite if that is unknown.
-        reads: Whether the commands are known to change nothing, although they may be scripts.
+        commands: Commands whose replies fit in free memory.
+        size: An upper bound on the total reply size, or infinity if unknown.
+        reads: Whether the commands, including any scripts, are known to be read-only.
     """
     budget = _ensure_budget(link)
     sender = oversize.SplittingSender(
@@ -215,7 +217,7 @@ def estimate_reply_sizes(link: Connection, commands: Sequence[Command]) -> list[
     """Return an upper bound in bytes for each reply, or 0 if it is always small."""
     budget = _ensure_budget(link)
     probes = {}
-    # Measuring every field takes more commands, and is needless while all the data would fit.
+    # Measuring every field costs extra commands and is unnecessary if all the data fits.
     limits = compute_reply_limits(budget.memory)
     is_tight = limits.item < limits.used
     for index, command in enumerate(commands):
@@ -247,7 +249,7 @@ def estimate_reply_sizes(link: Connection, commands: Sequence[Command]) -> list[
 def _build_size_probes(
     name: str, command: Command, *, has_usage: bool, is_tight: bool
 ) -> list[Command]:
-    """Return the commands that measure the application's data in the reply to a command."""
+    """Build the commands that measure how much application data a command would return."""
     key = command[1]
     key_text = key.decode("latin-1") if isinstance(key, bytes) else str(key)
     is_long_key = key_text.endswith(LARGE_KEY_SUFFIXES)
@@ -285,7 +287,7 @@ def _memory_usage_command(key: str | bytes | int) -> Command:
 
 
 def _is_unmeasured(reply: Reply) -> bool:
-    """Return whether measuring a key failed although reading it may work."""
+    """Return whether a size probe failed for a key that might still be readable."""
     key_errors = ("ASK ", "MOVED ", "WRONGTYPE", "permissions to access")
     return isinstance(reply, ErrorReply) and not any(sign in reply.text for sign in key_errors)
 
@@ -303,7 +305,7 @@ def _compute_size_bound(link: Connection, command: Command, measures: Sequence[R
             break
     if name in _STREAM_RANGES:
         entries = _count_option(command, math.inf) * len(measures)
-        # A stream stores ids and the names of fields in a fraction of what a reply takes.
+        # Stream IDs and field names take far less space in memory than in a reply.
         size += min(4 * size, ENTRY_BYTES * entries)
         return min(size, MAX_ITEM_BYTES * entries)
     return min(size, MAX_ITEM_BYTES) if name == "LINDEX" else size
@@ -319,5 +321,5 @@ def _estimate_metadata_bytes(link: Connection, command: Command) -> float:
         size = ENTRY_BYTES * abs(command[3] - command[2])
     elif name in _SCAN_COMMANDS:
         size = ENTRY_BYTES * _count_option(command, 10)
-    # The key may hold far fewer ids, so it is never left unread; `page` keeps long ranges short.
+    # The key may hold far fewer IDs, so always read it. `clamp_page_size` limits long ranges.
     return size if size <= MIN_BYTES else min(size, reply_limits(link).batch / 2)

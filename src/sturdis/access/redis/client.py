@@ -55,7 +55,7 @@ def require_allowed(reply: Reply, refusal: str, do: str) -> Reply:
     """Return the reply, or raise an exception if it is an error.
 
     Raises:
-        TargetError: `target.not_allowed`, with `refusal` as what is wrong.
+        TargetError: `target.not_allowed`, with `refusal` as the message.
     """
     if isinstance(reply, ErrorReply):
         raise TargetError("target.not_allowed", refusal, why=reply.text, do=do)
@@ -66,7 +66,7 @@ REPLY_TIMEOUT_SECONDS = 5.0
 """Reply timeout for non-blocking commands."""
 
 MAX_CONNECTION_SECONDS = 60.0
-"""Maximum lifetime in seconds of a connection of `verify`, however slowly replies arrive."""
+"""Maximum lifetime of a `verify` connection in seconds, even if replies are still arriving."""
 
 READ_BYTES = 64 << 10
 """Size of the socket read buffer."""
@@ -75,7 +75,7 @@ INCOMPLETE = object()
 """Sentinel value that hiredis returns until a complete reply has arrived."""
 
 SET_NAME_COMMAND = ("HELLO", "2", "SETNAME", CLIENT_NAME)
-"""Unlike CLIENT SETNAME, HELLO is open to every user."""
+"""Command that sets the client name. Unlike CLIENT SETNAME, HELLO needs no permission."""
 
 AUTH_ERROR_PREFIXES = ("NOAUTH", "WRONGPASS")
 """Prefixes of authentication errors."""
@@ -91,12 +91,13 @@ def encode_command(command: Command) -> bytes:
 
 
 class RedisConnection(AbstractContextManager["RedisConnection"]):
-    """A connection, opened on construction and used by one thread.
+    """A Redis connection that is opened on construction. Not thread-safe.
 
     Args:
-        address: The server's address, with credentials.
-        reply_seconds: Longest wait for a reply; None: unlimited, for blocking commands.
-        life_seconds: Time after which the connection is closed in any case; None: never.
+        address: The server address, with credentials.
+        reply_seconds: The reply timeout, or None to wait indefinitely (for blocking
+            commands).
+        life_seconds: The maximum connection lifetime, or None for no limit.
 
     Raises:
         UsageError: `usage.tls`.
@@ -120,11 +121,11 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
         self._socket: BoundedSocket | None = None
         self._lifetime_timer: threading.Timer | None = None
         self._buffer = bytearray(READ_BYTES)
-        self.sent = 0  # commands, which some providers bill
+        self.sent = 0  # command count, as some providers bill per command
         self.round_trip_seconds = math.inf
         """The duration of the fastest call so far."""
         self._session: dict[str, Command] = {}
-        """The last commands that changed the state of the connection, by name."""
+        """The most recent commands that changed connection state, keyed by name."""
         self._is_db_known = True
         self._log = create_request_log(address)
         self._open()
@@ -135,7 +136,7 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
             notEnoughData=INCOMPLETE,
         )
         self._unread = 0
-        """Number of outstanding replies. After Ctrl-C there may be some that nobody awaits."""
+        """Number of outstanding replies, including any abandoned after Ctrl-C."""
         if self._ends_at is not None:
             self._lifetime_timer = threading.Timer(self._ends_at - time.monotonic(), self._abort)
             self._lifetime_timer.daemon = True
@@ -157,10 +158,10 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
             raise
 
     def reopen(self) -> bool:
-        """Connect again, with the same database selected; False if a transaction prevents that.
+        """Reconnect to the same database. Return False if a transaction prevents this.
 
         Raises:
-            SturdisError: As on construction.
+            SturdisError: Same as the constructor.
         """
         session = dict(self._session)
         if "WATCH" in session or "MULTI" in session or not self._is_db_known:
@@ -198,16 +199,16 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
 
     @property
     def has_explicit_db(self) -> bool:
-        """Whether the address names a database, and so refers to that database only."""
+        """Whether the address specifies a database, limiting operations to that database."""
         return self._address.is_of_db
 
     @property
     def user(self) -> str:
-        """The name of the user."""
+        """The ACL username."""
         return self._address.username or "default"
 
     def call(self, *words: str | bytes | int) -> Reply:
-        """Return the reply to a command.
+        """Execute a command and return its reply.
 
         Raises:
             TargetError: `target.silent` or `target.lost`.
@@ -217,7 +218,7 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
         return reply
 
     def call_all(self, commands: Sequence[Command]) -> tuple[Reply, ...]:
-        """Return the replies to several commands, sent at once.
+        """Execute commands in a pipeline and return their replies.
 
         Raises:
             TargetError: `target.silent` or `target.lost`.
@@ -238,7 +239,7 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
         return replies
 
     def _track_session(self, command: Command, reply: Reply) -> None:
-        """Remember the commands whose effect ends with the connection."""
+        """Record commands that change per-connection state."""
         name = command_name(command)
         if name in ("EXEC", "DISCARD"):  # these end a transaction even if it fails
             self._session.pop("MULTI", None)
@@ -255,7 +256,10 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
             self._session["NO-TOUCH"] = command
 
     def _switch_touch_mode(self, commands: Sequence[Command]) -> None:
-        """Once NO-TOUCH is in use, turn it off before writes and on before reads; eviction.py."""
+        """If NO-TOUCH is in use, disable it for writes and enable it for reads.
+
+        See eviction.py for the rationale.
+        """
         if "NO-TOUCH" not in self._session or "MULTI" in self._session:
             return
         mode = eviction.choose_touch_mode(commands)
@@ -292,7 +296,7 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
         return replies
 
     def send(self, *commands: Command) -> None:
-        """Send commands without waiting; each needs one `receive` before the next `call`.
+        """Send commands without waiting. Call `receive` for each before the next `call`.
 
         Raises:
             TargetError: `target.silent` or `target.lost`.
@@ -307,7 +311,7 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
             self._active_socket.sendall(sent)
 
     def receive(self) -> Reply:
-        """Return the next reply to `send`.
+        """Read the next reply to a command sent with `send`.
 
         Raises:
             TargetError: `target.silent` or `target.lost`.
@@ -336,7 +340,7 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
     def detach(self) -> socket.socket:
         """Return the socket for raw use, such as a replication stream.
 
-        Afterwards the link must still be closed, but cannot be used for commands.
+        After this, the connection cannot run commands but must still be closed.
         """
         self._cancel_timer()
         return self._active_socket.inner
@@ -368,7 +372,7 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
         return self._socket
 
     def _abort(self) -> None:
-        """Close the connection from another thread, which ends any wait for a reply."""
+        """Close the connection from another thread, interrupting any pending read."""
         self._is_expired = True
         if self._socket is not None:
             with suppress(OSError):
@@ -418,9 +422,7 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
     def _cancel_timer(self) -> None:
         if self._lifetime_timer is not None:
             self._lifetime_timer.cancel()
-            self._lifetime_timer = (
-                None  # a cycle with this link would keep its buffer after the close
-            )
+            self._lifetime_timer = None  # break the reference cycle so the buffer is freed
 
     def __exit__(self, *_error: object) -> None:
         self.close()
@@ -429,13 +431,14 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
 def resolve_credentials(address: Address) -> Address:
     """Return the address with credentials that the server accepts.
 
-    A password from the environment is dropped if the server has none. A lone word before the @ is
-    the user if there is a password, and is otherwise tried as the password first.
+    A password from the environment is dropped if the server does not require one. A single value
+    before the @ is treated as the username if a password was provided. Otherwise it is tried as the
+    password first.
 
     Raises:
         UsageError: `usage.tls`.
-        TargetError: The server cannot be reached, or does not answer as Redis.
-        AccessError: The server refuses the credentials.
+        TargetError: The server is unreachable or is not a Redis server.
+        AccessError: The server rejects the credentials.
     """
     if address.lone_user and address.password is None:
         try:
@@ -468,7 +471,7 @@ def _normalize_reply(reply: object) -> Reply:
         return tuple(
             [item if type(item) in _SCALAR_TYPES else _normalize_reply(item) for item in reply]
         )
-    if isinstance(reply, dict):  # a map of RESP3, which is a flat array in RESP2
+    if isinstance(reply, dict):  # a RESP3 map, which is a flat array in RESP2
         return tuple(_normalize_reply(item) for pair in reply.items() for item in pair)
     if reply is None or isinstance(reply, (bytes, int, ErrorReply)):
         return reply
@@ -502,12 +505,12 @@ Connection = budget.Connection
 def execute_pipeline(
     connection: Connection, commands: Iterable[Command], *, measure: bool = True
 ) -> list[Reply]:
-    """Return the replies to any number of commands, within the server's budget for replies.
+    """Execute commands in batches that fit the reply budget, and return the replies.
 
     Pass `measure=False` if you have already checked that the replies fit.
 
     Raises:
-        RefusedError: As for `check_reply`.
+        RefusedError: Same as `check_reply`.
     """
     replies: list[Reply] = []
     remaining = iter(commands)
@@ -523,7 +526,7 @@ def execute_pipeline(
 
 
 def _emulate_zmscore(connection: Connection, zmscore: Command) -> Reply:
-    """Return what ZMSCORE would reply, including its single error for a key of another type."""
+    """Emulate ZMSCORE using ZSCORE, returning a single error if the key has the wrong type."""
     commands = (("ZSCORE", zmscore[1], member) for member in zmscore[2:])
     scores = tuple(execute_pipeline(connection, commands, measure=False))
     return next((score for score in scores if isinstance(score, ErrorReply)), scores)
@@ -533,8 +536,9 @@ def check_reply(command: Command, reply: Reply) -> Reply:
     """Return a command's reply, raising an exception if the command failed.
 
     Raises:
-        NoRoomError: The command was not sent.
-        RefusedError: It was refused, unless its key cannot be BullMQ's.
+        ReplyTooLargeError: The command was skipped because its reply is too large.
+        RefusedError: The command was rejected. Errors for non-BullMQ keys are
+            returned instead.
     """
     if isinstance(reply, ErrorReply) and not _is_foreign(command, reply):
         if reply is budget.REPLY_TOO_LARGE:
@@ -548,9 +552,10 @@ def _get_command_key(command: Command) -> str:
 
 
 def _is_foreign(command: Command, reply: ErrorReply) -> bool:
-    """Return whether an error shows that a key is not BullMQ's.
+    """Return whether an error indicates that the key does not belong to BullMQ.
 
-    It has another type, or is on another cluster node without a hash tag, which queues need.
+    Either the key has the wrong type, or it is on another cluster node and lacks the hash tag that
+    queues require.
     """
     if reply.text.startswith(("MOVED", "ASK")):
         return not extract_hash_tag(_get_command_key(command))
@@ -560,10 +565,10 @@ def _is_foreign(command: Command, reply: ErrorReply) -> bool:
 def execute_batches(
     connection: Connection, batches: Iterable[Sequence[Command]]
 ) -> list[list[Reply]]:
-    """Return the replies to several batches of commands, by batch.
+    """Execute several batches of commands and return the replies grouped by batch.
 
     Raises:
-        RefusedError: As for `execute_pipeline`.
+        RefusedError: Same as `execute_pipeline`.
     """
     batches = tuple(batches)
     replies = iter(execute_pipeline(connection, chain.from_iterable(batches)))
@@ -571,7 +576,7 @@ def execute_batches(
 
 
 def info(connection: RedisConnection, *section: str) -> Mapping[str, str] | Unavailable:
-    """Return the fields of INFO, or of a section of it."""
+    """Run INFO, optionally for a given section, and return the parsed fields."""
     reply = connection.call("INFO", *section)
     if isinstance(reply, ErrorReply):
         return Unavailable(f"the server rejected INFO: {reply.text}")
@@ -596,7 +601,7 @@ def scan_batches(
     """Yield the keys of each SCAN call, possibly with duplicates. `words` are SCAN's options.
 
     Raises:
-        TargetError: The server does not answer, or `target.refused`.
+        TargetError: The server does not respond or rejects SCAN (`target.refused`).
     """
     cursor = b"0"
     at_once = budget.clamp_page_size(link, at_once)

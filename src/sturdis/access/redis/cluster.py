@@ -1,4 +1,4 @@
-"""A connection to a node of a Redis Cluster that follows MOVED and ASK."""
+"""A Redis Cluster connection that follows MOVED and ASK redirects."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -12,7 +12,7 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 MAX_REDIRECTS = 5
-"""After this many redirects, the redirect itself is returned as the reply."""
+"""Maximum number of redirects to follow before returning the redirect as the reply."""
 
 
 class Redirect(NamedTuple):
@@ -77,10 +77,10 @@ class ClusterLink(RedisConnection):
         return [*self._nodes.values()]
 
     def call_all(self, commands: Sequence[Command]) -> tuple[Reply, ...]:
-        """Return the replies to several commands, each from the node that serves its keys.
+        """Execute each command on the node that serves its keys and return the replies.
 
         Raises:
-            SturdisError: As for `RedisConnection`, also of another node.
+            SturdisError: Same as `RedisConnection`, for any of the nodes.
         """
         replies = list(super().call_all(commands))
         was_open = self._is_in_transaction
@@ -108,7 +108,7 @@ class ClusterLink(RedisConnection):
         commands: Sequence[Command],
         replies: list[Reply],
     ) -> None:
-        """Resend commands to another node, and put its replies in place of the redirects."""
+        """Resend redirected commands to another node and substitute the new replies."""
         logger.debug("retrying %d commands on another node: %s", len(spans), redirect)
         asking = [None] if redirect.is_ask else []
         positions = [position for unit in spans for position in (*asking, *unit)]

@@ -8,10 +8,10 @@ from sturdis.model.replies import ErrorReply
 from sturdis.text.invocation import sturdis
 
 MAX_CLIENTS_ERROR_PREFIX = "ERR max number of clients"
-"""Prefix of the error with which a server at `maxclients` rejects any connection."""
+"""Prefix of the error returned when a server has reached `maxclients`."""
 
 PROTECTED_MODE_PREFIX = "DENIED"
-"""Prefix of the error with which a server in protected mode rejects a connection."""
+"""Prefix of the error returned by a server in protected mode."""
 
 CONNECT_TIMEOUT_SECONDS = 3.0
 
@@ -44,7 +44,7 @@ def auth_failed_error(address: Address, reply: ErrorReply) -> AccessError:
 
 
 def _password_hint(password: str) -> str:
-    """Return a hint if the password has white space or quotes around it; otherwise ""."""
+    """Return a hint if the password has surrounding whitespace or quotes, otherwise ""."""
     if password != password.strip():
         end = "ends" if password[-1].isspace() else "starts"
         return f"\nThe password {end} with whitespace, which is sent as part of the password."

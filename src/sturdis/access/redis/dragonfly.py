@@ -1,4 +1,4 @@
-"""Read-only queries for facts that Dragonfly's default INFO does not show."""
+"""Read-only queries for information missing from Dragonfly's default INFO output."""
 
 from collections.abc import Mapping
 
@@ -19,7 +19,7 @@ def read_full_info(link: RedisConnection) -> Mapping[str, str] | Unavailable:
 
 
 def emulates_cluster(link: RedisConnection) -> bool:
-    """Return whether a server that reports cluster mode is one Dragonfly with all the keys.
+    """Return whether the server is a single Dragonfly instance emulating a cluster.
 
     INFO is the same for --cluster_mode=emulated and =yes, but only a real cluster refuses SELECT.
     """
@@ -31,7 +31,7 @@ def emulates_cluster(link: RedisConnection) -> bool:
 
 
 def requires_hash_tags(link: RedisConnection) -> bool:
-    """Return whether scripts may use undeclared keys only by a hash tag: --lock_on_hashtags."""
+    """Check whether scripts need hash tags to access undeclared keys (--lock_on_hashtags)."""
     command = (
         "EVAL_RO",
         "return redis.call('EXISTS', ARGV[1])",

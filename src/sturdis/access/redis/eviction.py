@@ -1,4 +1,4 @@
-"""Whether reading from a nearly full server would change which keys it evicts next.
+"""Checks whether reads would affect the eviction order on a nearly full server.
 
 Under an LRU or LFU policy, a read makes a key look recently used. After a search through old
 completed jobs, the server would evict waiting jobs first. CLIENT NO-TOUCH prevents that.
@@ -38,7 +38,7 @@ _KEYLESS_COMMANDS = frozenset({
 
 
 def choose_touch_mode(commands: Iterable[Command]) -> Command | None:
-    """Return `NO_TOUCH` if commands only read keys, `TOUCH` if they may write, or else None."""
+    """Return `NO_TOUCH` for reads, `TOUCH` for possible writes, or None if no keys are used."""
     names = set(map(command_name, commands)) - _KEYLESS_COMMANDS
     if not names:
         return None
@@ -46,7 +46,7 @@ def choose_touch_mode(commands: Iterable[Command]) -> Command | None:
 
 
 def depends_on_reads(info: Mapping[str, str]) -> bool:
-    """Return whether reads affect evictions, or may because INFO does not show the policy."""
+    """Return whether reads affect eviction. Assume they do if the policy is unknown."""
     policy = info.get("maxmemory_policy")
     return policy is None or policy.endswith(("-lru", "-lfu"))
 
@@ -58,14 +58,14 @@ def may_support_no_touch(info: Mapping[str, str]) -> bool:
 
 
 def is_imminent(info: Mapping[str, str]) -> bool:
-    """Return whether a server is about to evict the keys that were read least."""
+    """Return whether a server is about to evict keys under an LRU or LFU policy."""
     limit = get_int_field(info, "maxmemory")
     is_nearly_full = limit > 0 and get_effective_memory_usage(info) >= NEARLY_FULL_RATIO * limit
     return is_nearly_full and "maxmemory_policy" in info and depends_on_reads(info)
 
 
 def format_warning(info: Mapping[str, str], reason: str) -> str:
-    """Return the warning before a bulk read. `reason` says why CLIENT NO-TOUCH is unavailable."""
+    """Format the bulk read warning. `reason` explains why CLIENT NO-TOUCH is unavailable."""
     used = human_bytes(get_effective_memory_usage(info))
     limit = human_bytes(get_int_field(info, "maxmemory"))
     policy = info["maxmemory_policy"]

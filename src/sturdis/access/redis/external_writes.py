@@ -55,5 +55,5 @@ class ExternalWriteTracker(AbstractContextManager["ExternalWriteTracker"]):
         return True
 
     def count_changed_keys(self) -> int:
-        """Return how many keys others have changed, not counting those in `passing`."""
+        """Count the keys changed by other clients, excluding the keys in `passing`."""
         return len((self.keys() or set()) - self.passing)

@@ -30,15 +30,15 @@ ELEMENT_BYTES = 4
 
 
 def key_sizes(link: Connection, keys: Sequence[Key], samples: int = 5) -> list[int]:
-    """Return the bytes of each key, estimated from its contents where MEMORY USAGE is refused.
+    """Return each key's size in bytes, estimating it if MEMORY USAGE is unavailable.
 
     Args:
         link: The connection.
-        keys: The keys; one that does not exist has no bytes.
-        samples: Elements of a key that the server measures; 0: all.
+        keys: The keys to measure. Missing keys have size 0.
+        samples: The number of elements to sample per key, or 0 for all.
 
     Raises:
-        RefusedError: The user may not read a key, or the server serves nobody now.
+        RefusedError: Access to a key is denied, or the server is rejecting all clients.
     """
     usage = (("MEMORY", "USAGE", key, "SAMPLES", samples) for key in keys)
     try:
@@ -86,7 +86,7 @@ def sample_fields(link: Connection, keys: Sequence[Key], most: int) -> list[Sequ
     """Return up to `most` field names of each hash, and at least one if the hash exists.
 
     Raises:
-        RefusedError: The user may not read a key, or the server has no room for the reply.
+        RefusedError: Access to a key is denied, or the reply would not fit in memory.
     """
     try:
         return [
@@ -118,7 +118,7 @@ def sample_fields(link: Connection, keys: Sequence[Key], most: int) -> list[Sequ
 
 
 def _scan_fields(link: Connection, key: Key) -> Sequence[bytes]:
-    """Return the field names in the first page of HSCAN that is not empty."""
+    """Return the field names from the first non-empty HSCAN page."""
     cursor = b"0"
     while True:
         (page,) = execute_pipeline(link, [("HSCAN", key, cursor, "COUNT", 1)])
@@ -128,7 +128,7 @@ def _scan_fields(link: Connection, key: Key) -> Sequence[bytes]:
 
 
 def _field_sizes(link: Connection, keys: Sequence[Key]) -> dict[Key, list[int]]:
-    """Return the bytes of some fields of each hash. Their values may be too large to read."""
+    """Sample field sizes from each hash without reading the potentially large values."""
     try:
         names = sample_fields(link, keys, SAMPLE_SIZE)
     except RefusedError:

@@ -1,4 +1,4 @@
-"""Whether a server has the memory for the latency histograms of our commands.
+"""Checks whether a server has enough memory for our commands' latency histograms.
 
 Since Redis 7, the first use of each command allocates a histogram, which stays and counts against
 maxmemory. So even a series of tiny reads can make a nearly full server evict jobs.

@@ -8,7 +8,7 @@ from sturdis.model.facts import Unavailable
 
 
 def list_databases(link: RedisConnection) -> list[int | None]:
-    """Return the databases with keys. The connection's own comes first, as None.
+    """List the non-empty databases, starting with None for the connection's default.
 
     If INFO is rejected, only the connection's own database is returned.
     """
@@ -20,10 +20,10 @@ def list_databases(link: RedisConnection) -> list[int | None]:
 
 @contextmanager
 def using_database(link: RedisConnection, db: int | None) -> Iterator[None]:
-    """Select a database within the block; None keeps the connection's own.
+    """Temporarily select a database. If `db` is None, keep the current database.
 
     Raises:
-        RefusedError: The user may not select it.
+        RefusedError: The user lacks permission to select the database.
     """
     if db is None:
         yield

@@ -27,7 +27,7 @@ class Masters(AbstractContextManager["Masters"]):
     is responsible for closing `link`. With `one_node`, only that node is used.
 
     Raises:
-        TargetError: The server behind `link` does not answer.
+        TargetError: The server for `link` does not respond.
     """
 
     def __init__(self, link: RedisConnection, *, one_node: bool = False) -> None:
@@ -35,10 +35,10 @@ class Masters(AbstractContextManager["Masters"]):
         self.links: dict[str, RedisConnection] = {}
         """Reachable masters by HOST:PORT. A standalone server uses an empty string as its key."""
         self.failures: dict[str, str] = {}
-        """A message for each master that cannot be used, by HOST:PORT."""
+        """Error messages for unavailable masters, keyed by HOST:PORT."""
         self._slots: slots.SlotMap | None = None
         self.unlisted = 0
-        """Number of `failures` that name no master: unserved slots, or a refused CLUSTER NODES."""
+        """Number of `failures` not tied to a master (unassigned slots, CLUSTER NODES denied)."""
         self.is_cluster = not one_node and _is_in_cluster(link)
         if self.is_cluster:
             self._connect()
@@ -52,7 +52,7 @@ class Masters(AbstractContextManager["Masters"]):
 
     @cached_property
     def is_replica(self) -> bool:
-        """Whether the only server is a replica, so that its clients are not the queues' workers."""
+        """Whether the target is a single replica, which workers do not connect to."""
         fields = {} if self.is_cluster else info(self.entry, "replication")
         return not isinstance(fields, Unavailable) and fields.get("role") == "slave"
 
@@ -71,14 +71,14 @@ class Masters(AbstractContextManager["Masters"]):
         return self.get_master_name(queue) == name
 
     def get_failure_reason(self, queue: Queue) -> str:
-        """Return why a queue was left out by `split`."""
+        """Return the reason `split` omitted a queue."""
         return self.failures.get(self.get_master_name(queue)) or "; ".join(self.failures.values())
 
     def get_connection(self, queue: Queue) -> RedisConnection:
         """Return the connection to the master that has a queue's keys.
 
         Raises:
-            TargetError: `target.unreachable`: that master has failed.
+            TargetError: `target.unreachable` if the master has failed.
         """
         name = self.get_master_name(queue)
         if name not in self.links:
@@ -105,7 +105,7 @@ class Masters(AbstractContextManager["Masters"]):
     def iter_queue_owners(
         self, queues: Iterable[Queue]
     ) -> Iterator[tuple[str, RedisConnection, list[Queue]]]:
-        """Yield name, connection and queues of each master that has some of these queues."""
+        """Yield (name, connection, queues) for each master that owns any of the queues."""
         for name, master_queues in self.split(queues).items():
             if master_queues and name in self.links:
                 yield name, self.links[name], master_queues
@@ -113,7 +113,7 @@ class Masters(AbstractContextManager["Masters"]):
     def group_by_location(
         self, values: Mapping[Queue, _T]
     ) -> Iterator[tuple[RedisConnection, int | None, dict[Queue, _T]]]:
-        """Yield the queues that share a master and a database. Raises as `get_connection` does."""
+        """Group queues by master and database. Raises the same errors as `get_connection`."""
         groups: dict[tuple[RedisConnection, int | None], dict[Queue, _T]] = {}
         for queue, value in values.items():
             groups.setdefault((self.get_connection(queue), queue.db), {})[queue] = value
@@ -122,7 +122,7 @@ class Masters(AbstractContextManager["Masters"]):
     def execute_per_queue(
         self, commands: Mapping[Queue, Sequence[Command]]
     ) -> dict[Queue, list[Reply]]:
-        """Return the replies for each queue, in one pipeline for each master and database.
+        """Execute each queue's commands, using one pipeline per master and database.
 
         Raises:
             RefusedError: A command was refused.
@@ -135,11 +135,13 @@ class Masters(AbstractContextManager["Masters"]):
 
     @contextmanager
     def use_master(self, name: str) -> Iterator[RedisConnection]:
-        """Yield a master's connection; in a cluster, a failure ends the block and drops the master.
+        """Yield a master's connection.
+
+        In a cluster, a failure exits the block and drops the master.
 
         Raises:
-            TargetError: The only server, or the last master, does not answer.
-            RefusedError: It refuses a command.
+            TargetError: The standalone server or last remaining master does not respond.
+            RefusedError: That server rejects a command.
         """
         link = self.links[name]
         try:

@@ -1,4 +1,4 @@
-"""Sends reads again in smaller parts if the server rejects their replies as too large.
+"""Retries reads in smaller batches if the server rejects the replies as too large.
 
 Measuring a reply first is not enough. A provider may refuse it, or the server may close the
 connection because of a `maxmemory-clients` or `client-output-buffer-limit` that it does not show.
@@ -18,7 +18,7 @@ logger = Logger(__name__)
 REPLY_TOO_LARGE = ErrorReply(
     "the server has too little free memory to send the reply, or it limits the size of replies"
 )
-"""Stands for a reply that is too large: the command was not sent, or the server rejected it."""
+"""Placeholder for an oversized reply whose command was skipped or rejected."""
 
 _READ_ONLY_COMMANDS = frozenset((
     "EVAL_RO", "EXISTS", "GET", "HEXISTS", "HGET", "HGETALL", "HKEYS", "HLEN", "HMGET", "HSCAN",
@@ -38,10 +38,10 @@ _DISCONNECT_COUNTERS = ("evicted_clients", "client_output_buffer_limit_disconnec
 
 
 class Connection(Protocol):
-    """A `Link` or a `ReconnectingConnection`."""
+    """A `RedisConnection` or a `ReconnectingConnection`."""
 
     def call_all(self, commands: Sequence[Command]) -> Sequence[Reply]:
-        """Return the replies to several commands."""
+        """Execute several commands and return their replies."""
 
 
 @runtime_checkable
@@ -56,9 +56,9 @@ class SplittingSender:
 
     Args:
         link: The connection.
-        info: The fields of INFO from before the commands.
-        may_be_large: Whether the size of the replies would explain a closed connection.
-        only_reads: Whether the caller knows that the commands change nothing.
+        info: The INFO fields, read before sending the commands.
+        may_be_large: Whether the replies could be large enough to cause a disconnect.
+        only_reads: Whether the commands are known to be read-only.
     """
 
     def __init__(
@@ -71,10 +71,10 @@ class SplittingSender:
         self.was_too_large = False
 
     def send(self, commands: Sequence[Command], *, is_last_try: bool = False) -> list[Reply]:
-        """Return the replies, with `REPLY_TOO_LARGE` for each that is too large by itself.
+        """Send commands, returning `REPLY_TOO_LARGE` for any individually oversized reply.
 
         Raises:
-            TargetError: The connection broke for another reason.
+            TargetError: The connection failed for a reason other than reply size.
         """
         try:
             replies = self._link.call_all(commands)

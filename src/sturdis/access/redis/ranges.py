@@ -29,13 +29,13 @@ class RangePage(NamedTuple):
 
 
 def read_first_page(link: Connection, command: Command) -> RangePage:
-    """Return the start of the reply to LRANGE, or to XRANGE or XREVRANGE with a COUNT.
+    """Read the first page of an LRANGE, or of an XRANGE or XREVRANGE with a COUNT.
 
-    An event that is too large by itself has its values cut; see `Event.is_truncated`.
+    The values of an oversized event are truncated. See `Event.is_truncated`.
 
     Raises:
-        NoRoomError: The first entry is too large, or may be.
-        RefusedError: The user may not read the key.
+        ReplyTooLargeError: The first entry is, or could be, too large.
+        RefusedError: The user lacks permission to read the key.
     """
     name, key, first, last = command[:4]
     max_entries = int(last) - int(first) + 1 if name == "LRANGE" else command[-1]

@@ -1,4 +1,4 @@
-"""A connection that is kept open, reopened when it breaks, and shared between threads."""
+"""A persistent, thread-safe connection that reconnects automatically."""
 
 import threading
 from collections.abc import Sequence
@@ -24,9 +24,9 @@ MAX_PIPELINE_COMMANDS = 1_000
 
 
 class ReconnectingConnection:
-    """Connects at the first call, and reconnects if the connection broke since the last.
+    """Connects on first use and reconnects if the connection has been lost.
 
-    The commands are then sent again, so they must only read.
+    Commands are resent after a reconnect, so they must be read-only.
     """
 
     def __init__(self, address: Address) -> None:
@@ -35,11 +35,11 @@ class ReconnectingConnection:
         self._lock = threading.Lock()
 
     def call_all(self, commands: Sequence[Command]) -> list[Reply]:
-        """Return the replies to several commands.
+        """Execute several commands and return their replies.
 
         Raises:
-            TargetError: The server cannot be reached, or does not answer.
-            AccessError: The server refuses the credentials.
+            TargetError: The server is unreachable or does not respond.
+            AccessError: The server rejects the credentials.
         """
         replies: list[Reply] = []
         for start in range(0, len(commands), MAX_PIPELINE_COMMANDS):

@@ -1,4 +1,4 @@
-"""Options and errors of redis-py, the client that Python's BullMQ uses.
+"""Option and error handling for redis-py, the client used by BullMQ for Python.
 
 redis-py is imported lazily, since its import takes longer than most commands take to run.
 """
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def create_client(address: Address, **settings: Any) -> "Redis":
-    """Return an asyncio client for an address, with further options."""
+    """Create an asyncio client for an address, passing through any extra options."""
     from redis.asyncio import Redis, SSLConnection
 
     connection = Redis(**build_client_options(address), **settings)
@@ -28,7 +28,7 @@ def create_client(address: Address, **settings: Any) -> "Redis":
 
 
 def build_client_options(address: Address) -> dict[str, Any]:
-    """Return redis-py's options for an address. The TLS server name needs `create_client`."""
+    """Build redis-py options for an address. Use `create_client` to set a TLS server name."""
     password = address.password
     settings: dict[str, Any] = {
         "db": address.db,

@@ -14,7 +14,7 @@ MIN_BYTES = 16 << 10
 """Size of the reply buffer that the server allocates for every connection."""
 
 MAX_BYTES = 8 << 20
-"""Upstash refuses a reply of 10 MB."""
+"""Maximum size of a batch of replies. Upstash rejects replies of 10 MB."""
 
 BATCH_MEMORY_FRACTION = 1 / 6
 """Fraction of free memory that a batch of items may use."""
@@ -37,11 +37,11 @@ MAX_ITEM_BYTES = 32 << 20
 
 
 ReadPurpose = Literal["look", "save", "change"]
-"""Why jobs are read. Saving them prevents a loss, and changing them is how memory is freed."""
+"""The purpose of a job read. Saving jobs prevents data loss, and changing them frees memory."""
 
 
 class ReplyLimits(NamedTuple):
-    """The limits for the replies of one server, in bytes."""
+    """A server's reply size limits in bytes."""
 
     item: float
     """Limit for a single job, event or log line."""
@@ -52,19 +52,19 @@ class ReplyLimits(NamedTuple):
 
     @property
     def fits_any_item(self) -> bool:
-        """Whether an item may be read without measuring it."""
+        """Whether it is safe to read any item without measuring it first."""
         return min(self.used, MAX_ITEM_BYTES) <= self.item
 
 
 def compute_reply_limits(
     memory: Mapping[str, str], purpose: ReadPurpose = "look", client_limit: float = math.inf
 ) -> ReplyLimits:
-    """Return the limits for replies.
+    """Compute a server's reply size limits.
 
     Args:
-        memory: The fields of INFO; none if it is refused.
-        purpose: Why jobs are read.
-        client_limit: The size of a reply at which the server closes the connection.
+        memory: The INFO fields, or an empty mapping if INFO was rejected.
+        purpose: The reason for reading jobs.
+        client_limit: The reply size at which the server closes the connection.
     """
     limits = _compute_memory_limits(memory, purpose)
     batch = max(MIN_BYTES, int(min(limits.batch, client_limit * CLIENT_BATCH_FRACTION)))
@@ -86,7 +86,7 @@ def _compute_memory_limits(memory: Mapping[str, str], purpose: ReadPurpose) -> R
 
 
 def _is_any_size_acceptable(memory: Mapping[str, str], free: int, purpose: ReadPurpose) -> bool:
-    """Return whether a job may be read although it is larger than the free memory."""
+    """Return whether it is acceptable to read a job larger than the free memory."""
     policy = memory.get("maxmemory_policy", "")
     if policy == "noeviction":
         # A full server already refuses writes, so leaving a job unread protects nothing.
@@ -105,7 +105,7 @@ def has_expiring_keys(info: Mapping[str, str]) -> bool:
 
 
 def parse_client_limit(settings: Mapping[str, str], maxmemory: int) -> float:
-    """Return the size of a reply at which the server closes a connection, given its settings."""
+    """Return the configured reply size at which the server closes a connection."""
     limits = []
     all_clients = settings.get("maxmemory-clients", "")
     if all_clients.isdecimal():

@@ -1,4 +1,4 @@
-"""The debug log of one connection, with a line for each batch of commands.
+"""Per-connection debug logging, with one line per batch of commands.
 
 Only command names and error codes are logged. Keys contain job ids, and arguments and replies
 contain job data and passwords.
@@ -26,7 +26,9 @@ _ERROR_CODES = frozenset({
     "MASTERDOWN", "MISCONF", "MOVED", "NOAUTH", "NOPERM", "NOREPLICAS", "NOSCRIPT", "OOM",
     "READONLY", "TRYAGAIN", "WRONGPASS", "WRONGTYPE",
 })  # fmt: skip
-"""Any other error is logged as ERR, because a script can begin its error with any word."""
+"""Error codes that are safe to log.
+
+All others are logged as ERR, because a script error can start with arbitrary text."""
 
 
 @dataclass
@@ -44,12 +46,12 @@ class RequestLog:
         self._batches: deque[_Batch] = deque()
 
     def record_sent(self, commands: Sequence[Command]) -> None:
-        """Start the clock for a batch."""
+        """Start timing a batch of commands."""
         if commands:
             self._batches.append(_Batch(deque(commands), time.monotonic()))
 
     def record_received(self, *replies: object) -> None:
-        """Count the next replies."""
+        """Match received replies to the pending batches."""
         for reply in replies:
             # Pub/Sub messages are not replies to a command.
             if not self._batches:
@@ -78,7 +80,7 @@ class RequestLog:
 
 
 def create_request_log(address: Address) -> RequestLog | None:
-    """Return the log for a new connection; None unless debug logging is on."""
+    """Create a log for a new connection, or return None if debug logging is off."""
     return RequestLog(address) if logger.is_enabled else None
 
 
@@ -94,7 +96,7 @@ def _format_outcome(command: Command, reply: object) -> str:
 def _format_command_name(command: Command, *, is_accepted: bool) -> str:
     name = command[0]
     if isinstance(name, bytes):
-        # `sturdis cli` sends what was typed as bytes, which can be a password in the wrong place.
+        # `sturdis cli` sends raw user input as bytes, which could be a misplaced password.
         return name.decode("latin-1").upper() if is_accepted else "(command)"
     if name in _WITH_SUBCOMMAND:
         return " ".join(map(str, command[:2]))

@@ -9,11 +9,11 @@ from sturdis.model.replies import as_text
 POLL_SECONDS = 0.05
 
 InfoReader = Callable[[], dict[str, str]]
-"""Returns the fields of `INFO persistence`."""
+"""A callable that returns the `INFO persistence` fields."""
 
 
 def poll_rewrite(look: InfoReader) -> Iterator[dict[str, str]]:
-    """Yield the fields of INFO until no rewrite is running or scheduled."""
+    """Yield the INFO fields repeatedly until no rewrite is running or scheduled."""
     pause = threading.Event()
     while True:
         info = look()
@@ -28,15 +28,15 @@ def rewrite_and_wait(
     look: InfoReader,
     tell: Callable[[dict[str, str]], None] = lambda _info: None,
 ) -> str:
-    """Rewrite the append-only file and wait; return why the server refuses, or an empty string.
+    """Rewrite the AOF and wait. Return the error if it is rejected, otherwise "".
 
-    A rewrite that is already running does not count, since it lacks what was written after it
-    started. Whether the rewrite succeeded is in INFO.
+    A rewrite that is already running is not sufficient, since it omits writes made after it
+    started. Check INFO to see whether the rewrite succeeded.
 
     Args:
         link: A connection to the server.
-        look: Returns the fields of INFO.
-        tell: Called with the fields of INFO while the rewrite runs.
+        look: Returns the current INFO fields.
+        tell: Called with the INFO fields while the rewrite runs.
     """
     while "already in progress" in (reply := as_text(link.call("BGREWRITEAOF"))):
         _wait_for_rewrite(look, tell)

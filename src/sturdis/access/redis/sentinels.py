@@ -50,8 +50,8 @@ def query_master(call: Callable[..., Reply], master_name: str) -> dict[str, str]
     """Return one sentinel's view of a master, or an empty dict if it reports none.
 
     Args:
-        call: Sends the words of a command to the sentinel.
-        master_name: The name under which the master is monitored.
+        call: Executes a command on the sentinel.
+        master_name: The name of the monitored master.
     """
     master = parse_fields(call("SENTINEL", "MASTER", master_name))
     if "ip" not in master:
@@ -62,7 +62,7 @@ def query_master(call: Callable[..., Reply], master_name: str) -> dict[str, str]
 
 
 def choose_master(views: Iterable[Mapping[str, str]]) -> Mapping[str, str]:
-    """Return the view of the master with the highest epoch; empty if no sentinel knows one."""
+    """Return the master view with the highest epoch, or an empty mapping if there is none."""
     valid_views = [view for view in views if view]
     ranked = [
         (replies.get_int_field(view, "config-epoch"), get_host_and_port(view))
@@ -73,7 +73,7 @@ def choose_master(views: Iterable[Mapping[str, str]]) -> Mapping[str, str]:
 
 
 def get_host_and_port(master: Mapping[str, str]) -> tuple[str, int] | None:
-    """Return the host and port in a result of `query_master`; None if that result is empty."""
+    """Return the host and port from a `query_master` result, or None if it is empty."""
     return (master["ip"], replies.get_int_field(master, "port")) if master else None
 
 
@@ -85,13 +85,13 @@ def get_reported_master(views: Iterable[SentinelView]) -> str | None:
 
 
 def find(found: ResolvedTarget) -> tuple[ResolvedTarget, Sentinels | None]:
-    """Return the master of the sentinel at an address, and all its sentinels.
+    """Resolve a sentinel target to its master and all sentinels that monitor it.
 
-    Any other target is returned as it is, and so is a sentinel with no master, or several.
+    Other targets are returned unchanged, as is a sentinel that does not monitor exactly one master.
 
     Raises:
-        TargetError: No Redis answers at the address.
-        AccessError: The server refuses the credentials.
+        TargetError: No Redis server responds at the address.
+        AccessError: The server rejects the credentials.
     """
     if found.running and found.address.points_to(found.running.at.host, found.running.at.port):
         return found, found.running.at.sentinels
@@ -118,7 +118,7 @@ def is_sentinel(info: Mapping[str, str] | Unavailable) -> bool:
     """Return whether the INFO fields come from a sentinel."""
     if isinstance(info, Unavailable):
         return False
-    return "sentinel" in (info.get("redis_mode"), info.get("server_mode"))  # Redis', Valkey's
+    return "sentinel" in (info.get("redis_mode"), info.get("server_mode"))  # Redis and Valkey
 
 
 def query_all_sentinels(sentinels: Sentinels | None, master: Address) -> SentinelFacts | None:
@@ -141,9 +141,9 @@ def query_sentinel(
     """Return one sentinel's view of the master, and of the replicas.
 
     Args:
-        name: The sentinel's name in messages.
-        address: Where it answers, with the login.
-        master_name: The name under which the master is monitored.
+        name: The sentinel's display name.
+        address: The sentinel's address, with credentials.
+        master_name: The name of the monitored master.
     """
     try:
         with RedisConnection(

@@ -1,4 +1,4 @@
-"""TLS: checks the user's files, and explains why a connection failed."""
+"""Validates TLS certificate files and explains TLS connection failures."""
 
 import socket
 import ssl
@@ -16,7 +16,7 @@ def create_context(tls: Tls) -> ssl.SSLContext:
     """Return the SSL context for these TLS options.
 
     Raises:
-        UsageError: `usage.tls`: a file cannot be used.
+        UsageError: `usage.tls` if a certificate or key file cannot be used.
     """
     try:
         ssl_context = certificates.create_client_context(tls.ca)
@@ -34,7 +34,7 @@ def create_context(tls: Tls) -> ssl.SSLContext:
 
 
 def wrap(plain: socket.socket, context: ssl.SSLContext, address: Address) -> ssl.SSLSocket:
-    """Return a connection with TLS on top of a connected socket.
+    """Wrap a connected socket in TLS.
 
     Raises:
         TargetError: `target.tls`.
@@ -66,7 +66,7 @@ def _invalid_file_error(option: str, path: str, error: OSError) -> UsageError:
 
 
 def handshake_error(address: Address, error: BaseException | None) -> TargetError:
-    """Return the error for a TLS connection that failed with the library's `error`."""
+    """Convert a TLS connection failure into a `TargetError`."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return _untrusted_cert_error(address, error)
     if isinstance(error, ssl.SSLError) and "ALERT" in (error.reason or ""):
@@ -81,7 +81,7 @@ def handshake_error(address: Address, error: BaseException | None) -> TargetErro
     )
 
 
-# OpenSSL's codes for a certificate without the host's name or IP, and for a self-signed chain.
+# OpenSSL error codes for a hostname or IP mismatch and for a self-signed chain.
 HOST_MISMATCH_CODES = (62, 64)
 SELF_SIGNED_CODES = (18, 19)
 
@@ -141,7 +141,7 @@ def _wrong_scheme_error(address: Address, what: str, scheme: str) -> TargetError
 
 
 def _speaks_tls(address: Address) -> bool:
-    """Return whether a TLS handshake is answered. Nothing is sent over the connection."""
+    """Check whether the server responds to a TLS handshake, without sending any data."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

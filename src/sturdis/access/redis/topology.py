@@ -16,7 +16,7 @@ MAX_CONCURRENT_PROBES = 16
 
 
 class Topology(NamedTuple):
-    """A Redis Cluster's reachable masters, why each other one is unreachable, and its slot map."""
+    """A Redis Cluster's reachable masters, connection failures and slot map."""
 
     reached: tuple[Address, ...]
     unreached: dict[str, str]
@@ -24,10 +24,10 @@ class Topology(NamedTuple):
 
 
 def find_masters(named: Address) -> Topology:
-    """Return the masters that accept the login of `named`, in the order of their slots.
+    """Return the masters that accept the credentials in `named`, in slot order.
 
     Raises:
-        SturdisError: The node that was named no longer answers.
+        SturdisError: The seed node no longer responds.
     """
     from concurrent.futures import ThreadPoolExecutor
 
@@ -47,15 +47,15 @@ def find_masters(named: Address) -> Topology:
 
 
 def get_node_address(named: Address, node: ClusterNode) -> Address:
-    """Return the address that a node announces, with the login of `named`."""
+    """Return a node's announced address, with the credentials from `named`."""
     host, _colon, port = node.address.rpartition(":")
-    if named.tls is not None and node.hostname:  # certificates name hosts
+    if named.tls is not None and node.hostname:  # certificates are issued for hostnames
         host = node.hostname
     return replace(named, host=host.strip("[]") or named.host, port=int(port or 0), path="")
 
 
 def _probe_master(seed_address: Address, node: ClusterNode) -> tuple[Address, str]:
-    """Return a master's working address; or its announced address and why that fails.
+    """Return a master's working address, or its announced address and an error message.
 
     The announced address is tried first, since `seed_address` may reach another node on each
     connection.

@@ -1,4 +1,4 @@
-"""`archive run --auto-restore`: runs the automatic restore, and prints what it does."""
+"""`archive run --auto-restore`: run the automatic restore and report its progress."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -108,7 +108,7 @@ def loss_to_dict(
 
 
 def format_faults(faults: Iterable[BackupFault], label: str) -> str:
-    """Return the faults of a backup, each with its fix."""
+    """Format each backup fault with its suggested fix."""
     return screen.join_lines(
         *(screen.format_problem(label, "", fault.message, fix=fault.fix) for fault in faults)
     )

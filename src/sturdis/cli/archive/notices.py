@@ -50,9 +50,9 @@ def make_notice_printer(
     """Return a function that prints notices.
 
     Args:
-        output: The destination.
-        segments: Whether JSON has an event for each segment.
-        err: Whether JSON goes to standard error too, as text always does.
+        output: The output writer.
+        segments: Whether to emit a JSON event for each segment.
+        err: Whether to write JSON to stderr. Text always goes to stderr.
     """
 
     def show(notice: Notice) -> None:

@@ -52,8 +52,8 @@ def source_options(
     """Add backup location and server options to a `TargetCommand`, passed as `source`.
 
     Args:
-        needs_store: Whether the store has no default.
-        in_cluster: Whether the command takes `--context`.
+        needs_store: Whether the backup location is required.
+        in_cluster: Whether the command accepts `--context`.
     """
 
     def decorate(command: Command) -> Command:

@@ -25,7 +25,7 @@ MAX_POINTS_SHOWN = 10
 """Maximum number of restore points that `archive list` prints in text mode."""
 
 MAX_LOSS_WARNINGS = 3
-"""Maximum number of losses that `archive prove` warns of."""
+"""Maximum number of data loss warnings printed by `archive prove`."""
 
 _NUMERIC_COLUMNS = ("keys at start", "segments", "size")
 
@@ -191,7 +191,7 @@ def accept(output: Output, backup: Backup, queues: Sequence[str], point: str | N
 
 
 def accept_losses(output: Output, backup: Backup, address: str, typed: Sequence[str]) -> None:
-    """Accept the losses that `--loss` selects, and print them."""
+    """Acknowledge and print the losses selected by `--loss`."""
     from sturdis.data.restore.queues import by_loss
 
     try:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from sturdis.data.restore.auto.run import AutoRestorer
 
 MAX_FLUSH_SECONDS = 60.0
-"""The upper limit of `--every` for the replication stream."""
+"""The maximum `--every` value in replication mode."""
 
 THRIFTY_FLUSH_SECONDS = 15.0
 
@@ -35,7 +35,7 @@ HEARTBEAT_ENV_VAR = "STURDIS_ARCHIVE_HEARTBEAT"
 """Separate from the `watch` heartbeat, since a shared URL would hide a dead process."""
 
 UNSAFE_REPLICATION_CODES = ("archive.no_room", "archive.stale_snapshot")
-"""Error codes of a server that needs other settings before a replica can attach safely."""
+"""Error codes meaning that the server must be reconfigured before a replica can attach."""
 
 EXPORT_FALLBACK_CODES = (
     "archive.refused",

@@ -132,7 +132,7 @@ def _format_losses(
 def _build_restore_command(loss: OpenLoss, advice: BackupCommandBuilder) -> str:
     if loss.queues:
         return loss_screen.format_restore_command(loss, advice)
-    # Keys outside of queues come back only with a full restore.
+    # Non-queue keys can only be recovered by a full restore.
     return DEFAULT_COMMANDS.sturdis("restore", advice.store, "--to", loss.point, "--dry-run")
 
 

@@ -1,4 +1,4 @@
-"""The options of `sturdis doctor` for Kubernetes: --node-is-off, --node-returned, --promote."""
+"""Kubernetes options for `sturdis doctor`: --node-is-off, --node-returned and --promote."""
 
 from typing import TYPE_CHECKING
 
@@ -119,7 +119,7 @@ def _require_cluster_request(request: "TargetRequest | ClusterRequest") -> "Clus
     """Return the request if it is for a Kubernetes cluster.
 
     Raises:
-        UsageError: `usage`: no cluster was selected.
+        UsageError: `usage` if no cluster was selected.
     """
     from sturdis.model.target import ClusterRequest
 

@@ -129,7 +129,7 @@ def _format_timeline(summary: ReportSummary, *, verbose: bool) -> str:
 
 
 def _select_timeline_events(summary: ReportSummary) -> list[TimelineEntry]:
-    """Return the events of the affected queues, the logs and the server, if anything is amiss."""
+    """Return the relevant queue, log and server events if there is anything to report."""
     result = summary.result
     if not (summary.problems or summary.statuses or result.concerns or result.has_logs):
         return []

@@ -27,7 +27,7 @@ MAX_FULL_TABLE_ROWS = 20
 MAX_AFFECTED_ROWS = 50
 
 RECENT_COMPLETION_SECONDS = 300
-"""Jobs are being processed if one completed within this time."""
+"""Time window in which a completed job indicates that jobs are being processed."""
 
 RUNNING_WINDOW_SECONDS = 5
 """During a server problem, a queue counts as running if a job completed this recently."""
@@ -76,7 +76,7 @@ class ReportSummary:
         self.problems = [problem for problem in all_problems if problem.is_wrong_now]
         self.warnings = [problem for problem in all_problems if not problem.is_wrong_now]
         self.statuses = _collect_queue_statuses(result)
-        """The status of each queue that has a problem or needs attention, the worst first."""
+        """The status of each queue that has a problem or needs attention, worst first."""
         self._problem_queues = {
             finding.place for finding in result.found if finding.is_active_problem
         } - {""}

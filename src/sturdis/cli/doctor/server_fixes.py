@@ -1,4 +1,4 @@
-"""The options of `sturdis doctor` that change a server: --append-only, --heal, --free-memory."""
+"""`sturdis doctor` options that modify a server: --append-only, --heal and --free-memory."""
 
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
@@ -46,7 +46,7 @@ class FixSession(ExitStack):
         self._yes = yes
         self._server: ConnectedServer | None = None
         self._details: dict[str, object] = {}
-        """The log entry of the plan that is being carried out."""
+        """The log entry for the plan in progress."""
         self._steps: list[str] = []
         self._is_announced = False
         self.callback(progress.clear)
@@ -107,7 +107,7 @@ class FixSession(ExitStack):
         self._details["steps"] = self._steps
 
     def on_deleted(self, jobs: int, events: int) -> None:
-        """Log how much was deleted so far."""
+        """Record the number of jobs and events deleted so far."""
         self._details.update(jobs=jobs, events=events)
 
 

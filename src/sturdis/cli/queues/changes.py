@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from sturdis.queues.clean import CleanPlan, CleanupResult, PlannedDeletion, Retention
 
 MAX_ENTRIES_SHOWN = 12
-"""Maximum number of entries that a plan lists, the largest first."""
+"""Maximum number of entries listed in a plan, largest first."""
 
 _DELETING_MESSAGE = "Deleting jobs (Ctrl-C stops safely)"
 
 
 @dataclass(frozen=True)
 class ChangeOptions:
-    """The options `--export`, `--no-export`, `--dry-run` and `--yes`."""
+    """The `--export`, `--no-export`, `--dry-run` and `--yes` options."""
 
     export: Path | None
     saves: bool
@@ -41,14 +41,14 @@ class ChangeOptions:
     yes: bool
 
     def get_export_path(self, task: str) -> Path | None:
-        """Return the path of the undo export; None with `--no-export`."""
+        """Return the undo export path, or None if `--no-export` was given."""
         if not self.saves:
             return None
         return self.export or Path(f"queues-{task}-{datetime.now(UTC):%Y%m%dT%H%M%S.%f}.jsonl")
 
 
 def change_options(command: Command, *, deletes: bool = True) -> Command:
-    """Add the options of `ChangeOptions` to a command, which takes them as `how`.
+    """Add the `ChangeOptions` options to a command, passed as its `how` argument.
 
     If `deletes` is false, the export options are still accepted but hidden from the help.
     """

@@ -1,4 +1,4 @@
-"""`sturdis queues check`: finds stuck jobs and leaked keys."""
+"""`sturdis queues check`: find stuck jobs and leaked keys."""
 
 from typing import TYPE_CHECKING
 
@@ -30,7 +30,7 @@ MAX_QUEUES_SHOWN = 3
 """Maximum number of queues listed per problem type, unless queues are specified."""
 
 SEVERITY_COLORS = {"jobs": "red", "leak": "yellow", "note": "green"}
-"""The color of the headline, by the severity of the worst problem."""
+"""Maps the worst problem's severity to the headline color."""
 
 INCOMPLETE_MESSAGE = "The check is incomplete:"
 
@@ -131,7 +131,7 @@ def format_problems(
 
 
 def format_headline(problem: "QueueProblem") -> str:
-    """Return the summary of a problem with its size."""
+    """Format a problem's summary, including its size if known."""
     return problem.summary + (f" ({human_bytes(problem.size)})" if problem.size else "")
 
 

@@ -19,14 +19,14 @@ LOG_INTERVAL_SECONDS = progress.LOG_INTERVAL_SECONDS
 def step_progress(
     output: Output, doing: str = "Checking queues"
 ) -> "Iterator[Callable[[str], None]]":
-    """Yield a function that shows the current step on stderr; an empty step clears it."""
+    """Yield a callback that shows the current step on stderr, or clears it if given ""."""
     with progress.track_task(output, doing) as show:
         yield lambda step: show(step) if step else progress.clear()
 
 
 @contextmanager
 def search_progress(output: Output, doing: str) -> "Iterator[Callable[[SearchCoverage], None]]":
-    """Show the text `doing` during the block, and yield a callback that adds scan progress."""
+    """Show a status message during the block and yield a scan progress callback."""
     with progress.track_task(output, doing) as show:
 
         def show_scan(coverage: "SearchCoverage") -> None:

@@ -72,7 +72,7 @@ def _format_summary(detail: QueueDetail, facts: Sequence[str]) -> str:
 
 
 def _format_failures(detail: QueueDetail, commands: Commands) -> Iterator[str]:
-    """Yield a section for each group of failed jobs, and one for the jobs that are left out."""
+    """Yield a section for each group of failed jobs, plus a summary of omitted jobs."""
     title = screen.format_headline("Failed jobs, grouped by error")
     for group in detail.failures[:MAX_ROWS_SHOWN]:
         retry = f"Latest job: {make_printable(group.newest)}. To retry this group, run:"

@@ -1,4 +1,4 @@
-"""`sturdis queues export`: save whole queues in a file."""
+"""`sturdis queues export`: export entire queues to a file."""
 
 from collections import Counter
 from pathlib import Path

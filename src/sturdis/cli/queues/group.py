@@ -48,7 +48,7 @@ class QueuesGroup(SturdisGroup):
         """Move the subcommand to the front, or insert `list`.
 
         Raises:
-            UsageError: `usage`: the first word is neither a subcommand nor an address.
+            UsageError: `usage` if the first argument is not a subcommand or an address.
         """
         is_help = bool(args) and args[0] in ctx.help_option_names
         if is_help or (ctx.resilient_parsing and not args):
@@ -117,7 +117,7 @@ class QueuesGroup(SturdisGroup):
         return f"to show the queue with that name, run:\n  {show}"
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
-        """Complete the subcommands, or the options of `list`."""
+        """Complete subcommand names and `list` options."""
         if incomplete.startswith("-"):
             return self.commands["list"].shell_complete(ctx, incomplete)
         return super().shell_complete(ctx, incomplete)
@@ -129,7 +129,7 @@ def _is_address(arg: str) -> bool:
 
 
 def _commands_from_args(args: list[str]) -> Commands:
-    """Return a `Commands` for the address or the context in a command line."""
+    """Build a `Commands` from the address or context given on the command line."""
     tokens = [part for arg in args for part in (arg.split("=", 1) if arg[:2] == "--" else [arg])]
     values = dict(pairwise(tokens))
     raw_address = values.get(TARGET_FLAG) or next(filter(addresses.has_scheme, tokens), None)

@@ -18,10 +18,10 @@ MAX_LINES_SHOWN = 20
 """Maximum number of log lines, children or stack trace lines printed in text mode."""
 
 MAX_VALUE_LENGTH = 4_000
-"""Values are truncated to this many characters."""
+"""Maximum number of characters shown for a value."""
 
 LABEL_WIDTH = 10
-"""Width of the label column. Job data is always indented, so it cannot pose as our output."""
+"""Label column width. Job data is always indented so it cannot spoof our own output."""
 
 TIMESTAMP_FIELDS = {"added": b"timestamp", "started": b"processedOn", "finished": b"finishedOn"}
 JSON_FIELDS = {
@@ -36,7 +36,7 @@ def format_job(found: JobDetail) -> str:
     """Return a job's details as text."""
     state = found.state or "not in any state"
     head = f"Job {escape_unprintable(to_text(found.job.id))} in {found.queue}: {state}"
-    # Not `screen.format_fields`: wrapping would break JSON and stack traces that are copied.
+    # Avoid `screen.format_fields`, since wrapping would break copied JSON and stack traces.
     rows = (
         f"{label.capitalize():<{LABEL_WIDTH}}{_truncate_value(escape_unprintable(value))}"
         for label, value in _iter_rows(found)

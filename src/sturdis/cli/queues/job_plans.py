@@ -38,7 +38,7 @@ STATES_BY_ACTION = {
 ACTION_PAST_TENSE = {"retry": "retried", "promote": "promoted", "remove": "removed"}
 
 MAX_REASONS_SHOWN = 5
-"""Maximum number of errors, or of example job ids, that a plan lists."""
+"""Maximum number of errors or example job IDs listed in a plan."""
 
 
 def format_unevaluated_jobs(unevaluated: "UnevaluatedJobs") -> str:
@@ -109,7 +109,7 @@ def _iter_plan_notes(plan: "JobChangePlan", file: "Path | None") -> Iterator[str
     if not (plan.selected.count or plan.stayed):
         yield _describe_searched_states(plan)
     elif "waiting" in plan.states and "prioritized" not in plan.states:
-        # The table of queues counts them as waiting.
+        # The queue overview counts prioritized jobs as waiting.
         yield "Prioritized jobs were not searched. To include them, add --state prioritized."
     if plan.resets_attempts and plan.selected.count:
         yield "The attempt counters will be reset."

@@ -61,7 +61,7 @@ __all__ = [
 ]
 
 DEFAULT_LIMIT = 100
-"""The default `--limit` of `find`."""
+"""The default `--limit` for `find`."""
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ class SearchOptions:
         return self.to_search(()).has_filters
 
     def to_search(self, default: Sequence[str], ids: Sequence[str] = ()) -> "JobSearch":
-        """Build the `JobSearch`; `default` gives the states to search without `--state`.
+        """Build a `JobSearch`, using the `default` states if `--state` was not given.
 
         Raises:
             UsageError: The condition is not valid.

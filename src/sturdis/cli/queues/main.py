@@ -37,10 +37,10 @@ if TYPE_CHECKING:
     from sturdis.queues.table import QueueRow
 
 SAMPLE_INTERVAL_SECONDS = 1.0
-"""Interval between the two readings from which the rates are computed."""
+"""Interval between the two samples used to compute rates."""
 
 WATCH_INTERVAL_SECONDS = 2.0
-"""Refresh interval of `--watch`."""
+"""Refresh interval for `--watch`."""
 
 MAX_QUEUES_SHOWN = 20
 """Maximum number of queues shown on a terminal without `--all`."""
@@ -168,7 +168,7 @@ def show(
 def _print_live_tables(
     output: Output, server: "ConnectedServer", tables: "Iterator[QueueTable]"
 ) -> None:
-    """Print each new table. On a terminal, it replaces the last one and is cut to fit."""
+    """Print each table. On a terminal, redraw it in place and truncate it to fit."""
     from sturdis.cli.queues import overview as queue_overview
 
     for overview in tables:

@@ -25,10 +25,10 @@ MEASURED = 200
 SEARCH_SECONDS = 10.0
 
 SCAN_TIMEOUT_SECONDS = 20.0
-"""Time limit of the scan without `--all`."""
+"""Scan time limit, unless `--all` is given."""
 
 MAX_ROWS_SHOWN = 30
-"""Maximum number of rows in the text output, the largest first."""
+"""Maximum number of rows in the text output, largest first."""
 
 
 @click.command("memory", cls=TargetCommand)

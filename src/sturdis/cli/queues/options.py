@@ -66,7 +66,7 @@ class ServerOptions:
         """Return the target server and the config, if one was specified.
 
         Raises:
-            SturdisError: The options do not go together, or the spec cannot be read.
+            SturdisError: The options conflict, or the config file cannot be read.
         """
         return self.resolve_target(output, target, *verb), self.spec
 
@@ -76,10 +76,10 @@ class ServerOptions:
     ) -> "Iterator[ConnectedServer]":
         """Connect to the server and yield it. Takes the same arguments as `open_connection`.
 
-        Unless `reads_only`, it must be a master, and its name is printed first.
+        Unless `reads_only` is set, the server must be a master, and its name is printed first.
 
         Raises:
-            SturdisError: The options do not go together, or the server cannot be reached.
+            SturdisError: The options conflict, or the server is unreachable.
         """
         from sturdis.access.connect.server import open_server
 
@@ -102,13 +102,13 @@ class ServerOptions:
         """Yield a connection, the server's name, and a builder for suggested commands.
 
         Args:
-            output: Where warnings go.
-            target: The address from the command line; None if there is none.
-            verb: The command's words, for messages and suggested commands.
-            reads_only: Whether the task changes nothing.
+            output: Receives warnings.
+            target: The address from the command line, if any.
+            verb: The subcommand and its arguments, for messages and suggested commands.
+            reads_only: Whether the operation is read-only.
 
         Raises:
-            SturdisError: As for `connect`; or the user may not run a command.
+            SturdisError: `connect` fails, or the user lacks permission to run a command.
         """
         from sturdis.access.bullmq import scripts
 
@@ -121,7 +121,7 @@ class ServerOptions:
 
 
 def server_options(command: Command) -> Command:
-    """Add the options of `ServerOptions` to a command, which takes them as `place`."""
+    """Add the `ServerOptions` options to a command, passed as its `place` argument."""
     spec = spec_option()
     return cluster_options(spec(connection_options(pass_server_options(command))))
 

@@ -27,7 +27,7 @@ MIN_NAME_LENGTH = 8
 """Minimum length of an abbreviated queue name."""
 
 NAME_OVERFLOW_LENGTH = 60
-"""In a pipe, queue names of this length or more do not widen the name column."""
+"""Length at which a queue name overflows its column in piped output instead of widening it."""
 
 MAX_NAMES_LISTED = 5
 """Maximum number of queues that are listed for each kind of problem."""
@@ -38,7 +38,7 @@ _PROBLEM_STYLES = {
     "paused": ("workers", "yellow", "Paused"),
     "behind": ("oldest", "yellow", "The next job has been waiting for a minute or more"),
 }
-"""For each `QueueRow.state`: the column to highlight, its color, and what it means."""
+"""Maps each `QueueRow.state` to its highlighted column, color and description."""
 
 
 def format_overview(
@@ -183,7 +183,7 @@ def _format_age(seconds: float) -> str:
 
 
 def _format_compact_number(number: float) -> str:
-    """Return a number in at most six characters: 0.4, 12, 99999, 1.2M."""
+    """Format a number in at most six characters, e.g. 0.4, 12, 99999 or 1.2M."""
     if number < 10:  # noqa: PLR2004  where a fraction matters
         return f"{number:.1f}".removesuffix(".0")
     for unit in ("", "k", "M", "G"):

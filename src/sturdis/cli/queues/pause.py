@@ -52,8 +52,8 @@ def pause(
     if output.json:
         output.print_json({"target": server, **queue_name_fields(parsed_queue), **log_entry})
     elif log_entry["changed"]:
-        # Suggest our own resume: BullMQ 5 loses jobs when it resumes a queue to which BullMQ 6 has
-        # added some.
+        # Suggest our own resume command, because BullMQ 5 loses jobs when it resumes a queue that
+        # contains jobs added by BullMQ 6.
         name = parsed_queue.base if queue.startswith("-") else queue
         resume = screen.format_suggestion(
             "To resume it, run:", commands.sturdis("queues resume", name)

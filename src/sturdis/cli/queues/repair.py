@@ -1,4 +1,4 @@
-"""`sturdis queues repair`: fixes what `queues check` finds."""
+"""`sturdis queues repair`: fix the problems found by `queues check`."""
 
 from typing import TYPE_CHECKING, Any
 

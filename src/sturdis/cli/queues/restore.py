@@ -105,7 +105,7 @@ def restore(
 
 
 def _iter_rerun_args(options: "Mapping[str, Any]") -> "Iterator[str]":
-    """Yield the options that a suggested command has to repeat."""
+    """Yield the options to carry over into suggested commands."""
     if options["source_db"] is not None:
         yield from ("--source-db", str(options["source_db"]))
     if options["release"]:

@@ -91,7 +91,7 @@ def command(
     spec = place.spec
     where = place.where
     if where.context is None and db is None and (where.namespace or "").isdecimal():
-        db = int(where.namespace or 0)  # -n of redis-cli
+        db = int(where.namespace or 0)  # redis-cli's -n option
         place = replace(place, where=ClusterOptions(None, None))
     request = place.resolve_target(output, resolve_target_address(target, url, host, port), "cli")
     return (
@@ -184,7 +184,7 @@ def _run_prompt(
 
 
 def _print_reply(output: Output, args: "Sequence[str]", reply: "Reply") -> int:
-    """Print a reply, and return the exit status for it."""
+    """Print a reply and return the corresponding exit code."""
     from sturdis.model import replies
 
     if output.json:

@@ -22,7 +22,7 @@ SENSITIVE_KEYWORDS = (
     "auth", "auth2", "masterauth", "masteruser", "requirepass", "setuser", "tls-key-file-pass",
     "tls-client-key-file-pass", "primaryauth", "primaryuser", "auth-pass", "sentinel-pass",
 )  # fmt: skip
-"""A line with one of these words may contain a password, and is kept out of the history."""
+"""Keywords that exclude a line from the history because it may contain a password."""
 
 CommandSender = Callable[[RedisConnection, Sequence[str]], Reply]
 
@@ -37,11 +37,11 @@ class Prompt:
     """An interactive prompt that sends commands to a server and prints the replies.
 
     Args:
-        output: Where errors are printed.
-        address: The server.
-        name: The server's name in the prompt.
-        send: Sends one command, prints its reply and returns it.
-        connect: Opens a connection, as `RedisConnection` does.
+        output: Receives error messages.
+        address: The server address.
+        name: The server name shown in the prompt.
+        send: Sends one command, then prints and returns the reply.
+        connect: A connection factory, such as `RedisConnection`.
 
     Raises:
         SturdisError: The server cannot be reached.
@@ -128,7 +128,7 @@ def _read_lines(prompt: Prompt) -> Iterator[str]:
 
 @contextlib.contextmanager
 def _open_history() -> Iterator[Callable[[str], None]]:
-    """Load and save the readline history, and yield the function that adds a line to it."""
+    """Load the readline history, yield a function to append to it, and save it on exit."""
     try:
         import readline
     except ImportError:  # some Python builds lack readline

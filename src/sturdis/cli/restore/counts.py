@@ -61,7 +61,7 @@ class RestoreJobCounts:
 
     @property
     def unfinished(self) -> int:
-        """The number of jobs that had not finished."""
+        """The number of unfinished jobs."""
         return count_unfinished(self.states)
 
     @property
@@ -71,7 +71,7 @@ class RestoreJobCounts:
 
     @property
     def extra_count(self) -> int:
-        """The number of jobs under "Also restored"."""
+        """The number of jobs listed under "Also restored"."""
         return self.states.total() - self.headline_count + self.held_back
 
     def format_table(self, most: int) -> str:

@@ -338,7 +338,7 @@ def _describe_blocked_parents(children: Sequence[FailedChild], commands: Command
 
 
 def _describe_special_cases(plan: JobRestorePlan, origin: RestoreOrigin) -> Iterator[str]:
-    """Yield the plan's notes about jobs that are renamed, skipped or without a parent."""
+    """Yield the plan's notes about renamed, skipped and orphaned jobs."""
     if plan.renamed:
         yield (
             f"{_format_job_ids(plan.renamed)} will get a new ID of the form ID-TIMESTAMP, "
@@ -440,7 +440,7 @@ def _iter_warnings(result: JobRestoreResult) -> Iterator[str]:
 
 
 def format_line_numbers(numbers: Sequence[int]) -> str:
-    """Format line numbers: `lines 3, 7`."""
+    """Format line numbers, e.g. `lines 3, 7`."""
     return (
         f"line{'s' if len(numbers) != 1 else ''} "
         f"{units.format_list([*map(str, numbers)], MAX_IDS_SHOWN)}"

@@ -24,14 +24,14 @@ class LossListView:
 
     status: BackupStatus
     options: Sequence[str] = ()
-    """Options from the command line, which each suggested command repeats."""
+    """Command-line options to include in each suggested command."""
 
     def build_command(self, loss: OpenLoss) -> str:
         """Return the command that restores one loss."""
         return loss_screen.format_restore_command(loss, self.status.advice, self.options)
 
     def format_losses(self, offer: RestoreOffer) -> str:
-        """Return the losses with the command for each, and the backup's warnings."""
+        """Format the losses with their restore commands, followed by any backup warnings."""
         certain_losses = [loss for loss in offer.losses if loss.is_certain]
         purpose = (
             "To restore a loss, run its command:" if certain_losses[1:] else "Restore the jobs:"
@@ -58,7 +58,7 @@ class LossListView:
         )
 
     def format_warnings(self, offer: RestoreOffer | None = None) -> str:
-        """Return the faults and notes of the backup."""
+        """Format the backup's faults and notes."""
         notes = [*self.status.notes]
         if offer and offer.earlier:
             earlier = units.pluralize(len(offer.earlier), "earlier deletion")
@@ -80,7 +80,7 @@ class LossListView:
         return {"store": status.advice.store, "losses": losses, **warning_fields}
 
     def print_without_restoring(self, output: Output, offer: RestoreOffer) -> int:
-        """Print the command for each loss, and why nothing was restored; return the exit code."""
+        """Print the restore commands and why nothing was restored. Return the exit code."""
         error = offer.refusal
         assert error is not None  # noqa: S101  otherwise all data is restored
         if not output.json:
@@ -96,7 +96,7 @@ class LossListView:
     def print_dry_run(
         self, output: Output, offer: RestoreOffer, point: Mapping[str, object]
     ) -> None:
-        """Print the losses as the result of a dry run. `point` has further fields for JSON."""
+        """Print the losses found by a dry run. `point` holds additional JSON fields."""
         error = offer.refusal
         assert error is not None  # noqa: S101  otherwise all data would be restored
         if output.json:
@@ -119,7 +119,7 @@ class LossListView:
         """Show the losses and return the selected ones, prompting the user if necessary.
 
         Raises:
-            CancelledError: `usage.not_agreed`: none was chosen, and this is not a dry run.
+            CancelledError: `usage.not_agreed` if nothing is selected, except in a dry run.
         """
         certain_losses = [loss for loss in offer.losses if loss.is_certain]
         if 0 < len(certain_losses) <= MAX_AUTO_SELECTED_LOSSES:
@@ -186,10 +186,10 @@ def _format_error_as_prose(error: SturdisError, prefix: str = "") -> str:
 
 
 def parse_choice(answer: str, count: int) -> list[int]:
-    """Return the numbers in an answer such as `1, 3`, `all` or `none`, sorted.
+    """Parse a response such as `1, 3`, `all` or `none` into a sorted list of numbers.
 
     Raises:
-        click.BadParameter: It is none of these, so the question is asked again.
+        click.BadParameter: The response is invalid, which makes click prompt again.
     """
     words = answer.lower().replace(",", " ").split()
     numbers = range(1, count + 1)

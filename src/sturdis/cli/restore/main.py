@@ -1,4 +1,4 @@
-"""`sturdis restore`: point-in-time restore of a whole server, or of single queues."""
+"""`sturdis restore`: point-in-time restore of a whole server or individual queues."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -49,7 +49,7 @@ _NO_FULL_RESTORE_CODES = (
     "target.not_allowed",
     "target.refused",
 )
-"""Error codes that rule out a restore of all data, but still allow restoring lost jobs."""
+"""Error codes that prevent a full restore but still allow restoring lost jobs."""
 
 
 @click.command(cls=TargetCommand)
@@ -159,7 +159,7 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
     is_server = target is not None or "://" in (place or "")
     place = place if target is None else target
     reach = options.pop("reach")
-    # Cached, since it may warn, and ask for the password.
+    # Cached because it may print warnings and prompt for the password.
     request = cache(lambda: reach.server(output, place, "restore", options["store"]))
     opts = RestoreOptions(place=place, is_server=is_server, target=request, **options)
     requested_point = plan.parse_moment(opts.moment, clock.now_ms())

@@ -23,7 +23,7 @@ MAX_QUEUES_SHOWN = 10
 """Maximum number of queues in the text output. JSON output is not truncated."""
 
 MAX_FLUSHES_SHOWN = 3
-"""Maximum number of other flushes mentioned besides the chosen one."""
+"""Maximum number of flushes to list in addition to the selected flush."""
 
 MAX_GAPS_SHOWN = 3
 """Maximum number of backup gaps to print."""
@@ -49,7 +49,7 @@ def to_dict(
 
 
 def format_plan(restored: RestoreResult, store: str, resolved: ResolvedPoint) -> str:
-    """Return the plan of a full restore."""
+    """Format the plan for a full restore."""
     headline = screen.format_headline(f"{_describe_contents(restored)} will be restored")
     pause_note = "All queues will be paused, because jobs that have finished since would run again."
     purpose = f"{pause_note} To resume them later, run:"
@@ -66,7 +66,7 @@ def format_plan(restored: RestoreResult, store: str, resolved: ResolvedPoint) ->
 
 
 def format_result(restored: RestoreResult, program: str | None, *parts: str) -> str:
-    """Return the result of a full restore, with `parts` before the next steps."""
+    """Format the result of a full restore, inserting `parts` before the next steps."""
     steps = []
     if "://" not in restored.place:
         server_args = () if restored.server else ("--server", program or "PATH")
@@ -170,7 +170,7 @@ def warn_if_in_future(output: Output, wanted: plan.RequestedPoint, effect: str) 
 
 
 def warn_about_other_flushes(output: Output, resolved: ResolvedPoint) -> None:
-    """Warn of the flushes that `--to` also matches."""
+    """Warn about other flushes that also match `--to`."""
     # Sort flushes that may have deleted jobs last, since only the end of the list is shown.
     others = sorted(resolved.other_flushes, key=lambda flush: flush.deleted_jobs is None)
     for flush in others[-MAX_FLUSHES_SHOWN:]:

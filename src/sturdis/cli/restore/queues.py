@@ -1,4 +1,4 @@
-"""`sturdis restore --queue` and `--all-queues`: finds lost jobs in a backup, and restores them."""
+"""`sturdis restore --queue` and `--all-queues`: restore lost jobs from a backup."""
 
 import dataclasses
 import json
@@ -44,7 +44,7 @@ from sturdis.text import units
 from sturdis.text.invocation import sturdis
 
 ExcludedLossFinder = Callable[[Collection[Queue]], Sequence[OtherDatabaseLoss]]
-"""Given the restored queues, returns the losses in databases that the target does not cover."""
+"""A callable that takes the restored queues and returns the losses in excluded databases."""
 
 _OUTCOME_MESSAGES = {
     "ran": "Skipping {} that already ran.",
@@ -96,7 +96,8 @@ def recover(
     only shows what the backup has.
 
     Raises:
-        ArchiveError: `archive.behind`: no deletion was found, but the backup may have missed one.
+        ArchiveError: `archive.behind` if no deletion was found but the backup may
+            have missed one.
     """
     options = request.options
     choices = restore_jobs.JobRestoreArgs(dry_run, yes, options.policy.new_ids, options.release)
@@ -155,7 +156,7 @@ def recover(
 
 
 def _collect_affected_queues(outcomes: Sequence[QueueRestoreOutcome], path: Path) -> set[Queue]:
-    """Return the restored queues, and the queues of their jobs' parents."""
+    """Return the restored queues plus any queues that contain their parent jobs."""
     queues = {outcome.queue for outcome in outcomes}
     parents = set[tuple[str, int | None]]()
     for _offset, line in export_reader.iter_queue_lines(path):

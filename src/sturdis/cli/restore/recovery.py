@@ -1,4 +1,4 @@
-"""`sturdis restore --loss`, `--queue` and `--all-queues`: restores jobs into a running server."""
+"""`sturdis restore --loss`, `--queue` and `--all-queues`: restore jobs to a live server."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -63,7 +63,7 @@ class QueueRestoreSession:
             server=typed.server,
         )
         self._affected_queues: dict[str, tuple[ConnectedServer, set[Queue]]] = {}
-        """The queues to check, by the address through which they were restored."""
+        """The queues to check, keyed by the server address used to restore them."""
 
     def restore_queues(self, wanted: plan.RequestedPoint) -> int:
         """Restore the queues selected by `--queue` or `--all-queues` and return the exit code."""
@@ -217,7 +217,7 @@ class QueueRestoreSession:
             self._output.print_json(values | check_result)
 
     def _report_stuck_jobs(self) -> dict[str, object]:
-        """Report the parents and schedulers that can never run, and return the JSON fields."""
+        """Report permanently stuck parent jobs and schedulers, and return the JSON fields."""
         output = self._output
         stuck = list[dict[str, object]]()
         gaps = list[str]()
@@ -283,7 +283,7 @@ class QueueRestoreSession:
 
 
 def _connect_to_master(opts: RestoreOptions, *, is_needed: bool) -> ConnectedServer | None:
-    """Return the master that queues are restored into."""
+    """Connect to the destination master for a queue restore."""
     try:
         server = at_address(opts.target())
     except TargetError as error:

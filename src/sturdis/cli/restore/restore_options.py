@@ -1,4 +1,4 @@
-"""The parsed options of `sturdis restore`."""
+"""Parsed options for `sturdis restore`."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class RestoreOptions:
-    """The parsed options of `restore`."""
+    """Parsed `restore` command-line options."""
 
     store: str
     moment: str

@@ -1,1 +1,1 @@
-"""Options, help and output that several commands share."""
+"""Option, help and output helpers shared between commands."""

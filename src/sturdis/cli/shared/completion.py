@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 Completer = Callable[[click.Context, click.Parameter, str], list[str]]
 
 COMPLETE_ENV_VAR = "_STURDIS_COMPLETE"
-"""The completion scripts set this environment variable when they run Sturdis."""
+"""Environment variable set by the shell completion scripts when they run Sturdis."""
 
 _PATH_PLACEHOLDERS = {"DIR", "DIR|ADDRESS", "FILE", "PATH", "STORE", "[STORE]"}
 

@@ -31,7 +31,7 @@ COSTS: Mapping[str, CommandCost] = {
 """Cost per subcommand. Unlisted subcommands send only a few commands per job."""
 
 KEYS_PER_SCAN = 1_000
-"""Keys covered by one SCAN call."""
+"""Number of keys covered by one SCAN call."""
 
 
 def describe(provider: str, verb: str, keys: int | None) -> str | None:

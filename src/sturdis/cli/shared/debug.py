@@ -65,7 +65,7 @@ def start() -> None:
 
 
 def log_command(ctx: click.Context) -> None:
-    """Log a command and the names of its options. Their values can be secrets or job data."""
+    """Log a command and its option names, omitting values as they may be sensitive."""
     if not logger.is_enabled:
         return
     option_names = [

@@ -1,4 +1,4 @@
-"""Types for options whose value is a duration or a point in time."""
+"""Click parameter types for durations and timestamps."""
 
 import math
 from typing import Any
@@ -9,11 +9,11 @@ from sturdis.text.units import parse_duration
 
 
 class Seconds(click.FloatRange):
-    """A duration within a range: a number of seconds, or any form of `units.parse_duration`."""
+    """A bounded duration, given in seconds or in any `units.parse_duration` format."""
 
     name = "duration"
     unit_seconds = 1.0
-    """The unit of a bare number, of the range, and of the result."""
+    """Seconds per unit. Applies to bare numbers, the range bounds and the result."""
 
     def convert(
         self, value: Any, parameter: click.Parameter | None, ctx: click.Context | None
@@ -33,7 +33,7 @@ class Seconds(click.FloatRange):
 
 
 class Days(Seconds):
-    """A duration within a range, where a bare number and the result are in days."""
+    """A bounded duration that uses days for bare numbers and for the result."""
 
     unit_seconds = 86_400.0
 

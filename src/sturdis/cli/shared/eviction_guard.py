@@ -1,4 +1,4 @@
-"""Stops a command, or warns, before its reads can make a nearly full server evict jobs."""
+"""Warns or aborts when a command's reads could make a nearly full server evict jobs."""
 
 import os
 from collections.abc import Sequence
@@ -12,13 +12,13 @@ BULK_READ_COMMANDS = frozenset((
     "queues export", "queues find", "queues memory", "queues promote", "queues remove",
     "queues repair", "queues retry", "restore", "verify", "watch",
 ))  # fmt: skip
-"""The commands that may read many keys. Only these print the warning."""
+"""Commands that can read many keys and therefore print the eviction warning."""
 
 EXEMPT_COMMANDS = frozenset(("cli", "connect", "copy"))
-"""The commands that read no queues. `cli` is also how the user raises maxmemory."""
+"""Commands exempt because they read no queues. `cli` is also needed to raise maxmemory."""
 
 CANCEL_DELAY_SECONDS = 5
-"""How long a command in a terminal waits after the warning, so that the user can cancel it."""
+"""Delay after the warning on a terminal, giving the user time to cancel."""
 
 
 class EvictionGuard:

@@ -21,7 +21,7 @@ MIN_WIDTH_FOR_BAR = 70
 
 
 class FrameRenderer:
-    """Measures the rate of the current step, and draws it."""
+    """Tracks the current step's rate and renders the progress line."""
 
     def __init__(self, stream: TextIO) -> None:
         self._is_unicode = stream.encoding.lower().startswith("utf")

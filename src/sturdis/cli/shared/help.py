@@ -15,7 +15,7 @@ from sturdis.errors import closest
 from sturdis.text.invocation import sturdis
 
 TARGETS_TOPIC = "targets"
-"""`sturdis help targets` explains how a command finds its server."""
+"""Name of the help topic that explains how commands select a server."""
 
 
 class SharedOption(click.Option):
@@ -49,12 +49,12 @@ class SturdisCommand(StyledHelpCommand):
     """A command whose help includes examples, grouped options and a link to its guide."""
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        """Add `--debug`, in the way that click adds `--help`."""
+        """Add the `--debug` option the same way click adds `--help`."""
         help_option = super().get_params(ctx)[len(self.params) :]
         return [*self.params, debug.debug_option(), *help_option]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments. During Tab completion, parameters that take a path offer files."""
+        """Parse the arguments, enabling path completion during shell completion."""
         if ctx.resilient_parsing:
             from sturdis.cli.shared.completion import enable_path_completion
 
@@ -138,7 +138,7 @@ class SturdisGroup(SturdisCommand, click.Group):
         return super().resolve_command(ctx, [name, *args[1:]])
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the subcommands in the order of `usage.toml`, which has the usual ones first."""
+        """List the subcommands in `usage.toml` order, most common first."""
         read_only: list[tuple[str, str]] = []
         mutating: list[tuple[str, str]] = []
         for path, usage in load_usage_entries().items():
@@ -152,7 +152,7 @@ class SturdisGroup(SturdisCommand, click.Group):
 
 
 def format_description(command: click.Command, usage: HelpEntry) -> str:
-    """Return a command's summary, whether it changes data, and its details."""
+    """Format a command's description, noting whether it changes data."""
     summary, gap, details = inspect.cleandoc(command.help or "").partition("\n\n")
     if usage.changes_data:
         summary += " This command changes data."
@@ -169,7 +169,7 @@ def _highlight_command(text: str) -> str:
 
 
 def write_heading(formatter: click.HelpFormatter, title: str) -> None:
-    """Start a section."""
+    """Write a section heading."""
     formatter.write(f"\n{colorize(f'{title}:', 'green')}\n")
 
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from sturdis.model.spec import Spec
 
 IgnoreSubject = tuple[Sequence[str], str, str | None]
-"""The ids, the queue and the prefix of a finding."""
+"""A finding's IDs, queue and prefix."""
 
 
 def _validate(

@@ -1,4 +1,4 @@
-"""`--context` for `restore` and `archive`: the command is run in a pod, and its output relayed."""
+"""Implements `--context` for `restore` and `archive` by running the command in a pod."""
 
 import contextlib
 import functools
@@ -41,7 +41,7 @@ RAW_OUTPUT_COMMANDS = ("log",)
 
 
 def cluster_options(command: Command) -> Command:
-    """Add `--context`, `-n`, `--spec` and `--env` to a command that has the argument `store`."""
+    """Add `--context`, `-n`, `--spec` and `--env` to a command with a `store` argument."""
 
     @functools.wraps(command)
     def dispatch(
@@ -147,7 +147,8 @@ def build_pod_args(ctx: click.Context) -> list[str]:
     """Return the subcommand and user-supplied options to run in the pod.
 
     Raises:
-        UsageError: An option cannot be used in a pod; or `usage.moment`: `--to` is invalid.
+        UsageError: An option is not supported in a pod, or `--to` is invalid
+            (`usage.moment`).
     """
     json = ["--json"] if ctx.ensure_object(Output).json else []
     return [*_get_subcommand_path(ctx), *_iter_explicit_options(ctx), *json]

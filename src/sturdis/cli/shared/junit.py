@@ -14,7 +14,7 @@ TEST_CLASS_NAME = "sturdis.verify"
 SKIPPED_VERDICTS = (Verdict.UNKNOWN, Verdict.NOT_APPLICABLE)
 
 _INVALID_XML_PATTERN = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
-"""Characters that XML 1.0 forbids, even escaped: section 2.2, Char."""
+"""Matches characters that XML 1.0 forbids even when escaped (section 2.2, Char)."""
 
 
 def render_report(report: Report) -> str:

@@ -91,7 +91,7 @@ def is_available() -> bool:
 
 
 def show(step: ProgressStep) -> None:
-    """Show a step until the next one, the next output, or `clear`."""
+    """Display a step until it is replaced, cleared or followed by other output."""
     if is_available():
         with _line.lock:
             _line.step = step

@@ -1,4 +1,4 @@
-"""Options that several commands share."""
+"""Command-line options shared between commands."""
 
 import functools
 import os
@@ -31,7 +31,7 @@ SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 if TYPE_CHECKING:
     _FloatParamType = click.ParamType[float]
     _StringParamType = click.ParamType[str]
-else:  # ParamType is generic only from click 8.4.
+else:  # ParamType is not generic before click 8.4.
     _FloatParamType = _StringParamType = click.ParamType
 
 
@@ -201,7 +201,8 @@ def make_command_builder(spec_file: Path | None, environment: str | None) -> Com
 def _find_unused_filename(preferred_name: str) -> str:
     """Return an unused file name for a suggested export.
 
-    An export refuses an existing file, and restoring that file would bring back older jobs.
+    An export will not overwrite an existing file, and restoring that file would bring back older
+    jobs.
     """
     name = preferred_name
     number = 1
@@ -305,7 +306,7 @@ class ConnectionOptions:
             master_name=self.master_name,
             on_billed=cost.make_cost_reporter(output, verb),
             dotenv=dotenv.find_server_env_file() if address is None else None,
-            on_dotenv=functools.cache(output.info),  # once
+            on_dotenv=functools.cache(output.info),  # print the message only once
             on_eviction_risk=EvictionGuard(output, verb),
         )
         _announce_unused_url(output, request)
@@ -329,7 +330,7 @@ class ConnectionOptions:
             typed: The result of `make_command_builder`.
 
         Raises:
-            UsageError: `usage.address`; `usage`: options that do not go together.
+            UsageError: `usage.address`, or `usage` if the options conflict.
             AccessError: `access.unreadable`.
         """
         if not where.is_cluster_selected(address):
@@ -344,7 +345,7 @@ class ConnectionOptions:
         """Build the request for a Kubernetes deployment.
 
         Raises:
-            UsageError: `usage`: options that do not go together.
+            UsageError: `usage` if the options conflict.
             AccessError: `access.unreadable`.
         """
         from sturdis.model.target import ClusterRequest
@@ -407,7 +408,7 @@ class ClusterOptions:
 
 
 def cluster_options(command: Command) -> Command:
-    """Add `--context` and `-n` to a command, which takes them as `where`."""
+    """Add `--context` and `-n` to a command, passed as its `where` argument."""
 
     @functools.wraps(command)
     def wrapper(*arguments: Any, context: str | None, namespace: str | None, **options: Any) -> Any:
@@ -465,7 +466,7 @@ CONNECTION_OPTIONS = tuple(
 
 
 def connection_options(command: Command) -> Command:
-    """Add the options of `ConnectionOptions` to a command, which takes them as `reach`."""
+    """Add the `ConnectionOptions` options to a command, passed as its `reach` argument."""
 
     @functools.wraps(command)
     def wrapper(
@@ -497,7 +498,7 @@ def connection_options(command: Command) -> Command:
 def parse_listen_address(
     _ctx: click.Context, _option: click.Parameter, value: str | None
 ) -> tuple[str, int] | None:
-    """Return the host and port of `[HOST:]PORT`; the host is loopback by default."""
+    """Parse `[HOST:]PORT` into a host and port. The host defaults to loopback."""
     if value is None:
         return None
     host, _colon, port = value.rpartition(":")

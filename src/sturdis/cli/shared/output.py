@@ -17,7 +17,7 @@ from sturdis.text.units import capitalize, escape_controls
 
 
 class CancelledError(UsageError):
-    """The user answered "no". Only the exit code and JSON report that as an error."""
+    """The user declined a prompt. Reported as an error only in the exit code and JSON."""
 
 
 class Output:
@@ -95,7 +95,7 @@ class Output:
             OutputError: `output.lost`.
         """
         stream = sys.stderr if err else sys.stdout
-        # As bytes, so that a path that is not UTF-8 is shown as it is.
+        # Write bytes so that non-UTF-8 paths are printed unchanged.
         data = terminal.encode(text, stream) if isinstance(text, str) else text
         try:
             with live.suspend_display():

@@ -42,13 +42,13 @@ class ProgressCallback(Protocol):
 
 
 def show(text: str, done: float = 0, total: float = 0, unit: str = "") -> None:
-    """Show a step on a terminal, until the next step or the next output.
+    """Display a step on the terminal until it is replaced or other output is printed.
 
     Args:
-        text: What is happening, such as "Exporting". Keep it the same while the work goes on.
-        done: How much is done.
-        total: How much there is to do. If that is unknown, a spinner replaces the bar.
-        unit: What the numbers count: "bytes", or a plural such as "jobs".
+        text: The step label, such as "Exporting". Keep it constant during the step.
+        done: The amount of work completed.
+        total: The total amount of work. If unknown, a spinner replaces the bar.
+        unit: The unit, either "bytes" or a plural noun such as "jobs".
     """
     live.show(ProgressStep(capitalize(text), done, total, unit))
 
@@ -57,7 +57,7 @@ def show(text: str, done: float = 0, total: float = 0, unit: str = "") -> None:
 def track_task(output: Output, text: str) -> Iterator[ProgressCallback]:
     """Show a spinner during the block and yield a progress callback.
 
-    Without a terminal, that function prints a line every `LOG_INTERVAL_SECONDS`.
+    Without a terminal, the callback prints a line every `LOG_INTERVAL_SECONDS`.
     """
     next_log = time.monotonic() + LOG_INTERVAL_SECONDS
 
@@ -102,13 +102,13 @@ class StageProgress:
         self.stage = label
 
     def end(self) -> None:
-        """Clear the live line."""
+        """Clear the progress line."""
         clear()
 
 
 @dataclass
 class KubernetesProgress:
-    """Shows progress while waiting for Kubernetes, and warns once of each problem."""
+    """Shows progress while waiting for Kubernetes, warning once per problem."""
 
     output: Output
     warned: set[str] = field(default_factory=set)
@@ -117,7 +117,7 @@ class KubernetesProgress:
     """Unused. Kept for backward compatibility of the constructor."""
 
     def show(self, now: "RolloutProgress") -> None:
-        """Show the current stage, and each new problem."""
+        """Show the current stage and any new problems."""
         for problem in now.troubles:
             if problem.about not in self.warned:
                 self.warned.add(problem.about)
@@ -130,7 +130,7 @@ class KubernetesProgress:
         self.stage = now.stage
 
     def end(self) -> None:
-        """Clear the live line."""
+        """Clear the progress line."""
         clear()
 
 

@@ -11,4 +11,4 @@ class ProgressStep(NamedTuple):
     total: float = 0
     """The total amount of work, or 0 if unknown."""
     unit: str = ""
-    """What `done` counts: "bytes", or a plural such as "jobs". Without one, no rate is shown."""
+    """The unit for `done`: "bytes" or a plural such as "jobs". If empty, no rate is shown."""

@@ -19,7 +19,7 @@ def find_spec_file(ctx: click.Context) -> Path | None:
     """Return the config file to use without --spec, or None to let `load_spec` decide.
 
     Raises:
-        UsageError: `usage`: the user has to choose the file.
+        UsageError: `usage` if the file must be specified explicitly.
     """
     deploys = ctx.info_name in DEPLOYING_COMMANDS
     # Click processes explicit options first, so --context is already known.

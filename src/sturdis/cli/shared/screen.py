@@ -18,7 +18,7 @@ INDENT = "  "
 DASH = "- "
 
 COLUMN_GAP = 2
-"""Spaces between two columns."""
+"""Number of spaces between columns."""
 
 DRY_RUN_MESSAGE = "Dry run: nothing was changed."
 
@@ -29,12 +29,12 @@ _LABEL_COLORS = {
 
 
 def join_sections(*parts: str) -> str:
-    """Join the parts that are not empty, with a blank line between them."""
+    """Join the non-empty parts with blank lines."""
     return "\n\n".join(part for part in parts if part)
 
 
 def join_lines(*parts: str) -> str:
-    """Join the parts that are not empty, each on its own line."""
+    """Join the non-empty parts with newlines."""
     return "\n".join(part for part in parts if part)
 
 
@@ -54,7 +54,7 @@ def format_bullets(items: Iterable[str], indent: str = INDENT) -> str:
 
 
 def format_fields(pairs: Iterable[tuple[str, str]], indent: str = "") -> str:
-    """Return labels with their values in a second column. Empty values are left out."""
+    """Format label and value pairs in two columns, skipping empty values."""
     present = [(label, value) for label, value in pairs if value]
     width = (
         max((len(terminal.strip_styles(label)) for label, _value in present), default=0)
@@ -97,12 +97,12 @@ def format_problem(
     """Format a problem with its reason and fix.
 
     Args:
-        label: Its severity, such as "error" or "warning".
-        code: The id to look it up by; it may be empty.
-        what: What is wrong.
-        why: The cause or the evidence.
-        fix: What to do, in the form that `pasteable.format_advice_lines` describes.
-        stream: Where it will be printed; by default stdout.
+        label: The severity, such as "error" or "warning".
+        code: The problem's ID, or an empty string.
+        what: A summary of the problem.
+        why: The cause or evidence.
+        fix: The suggested fix, in `pasteable.format_advice_lines` format.
+        stream: The output stream. Defaults to stdout.
     """
     tag = f"{label}[{code}]:" if code else f"{label}:"
     head = colorize(tag, _LABEL_COLORS.get(label, "yellow"))
@@ -129,13 +129,13 @@ def format_finding(
     """Format a `doctor` finding or the result of a `verify` check.
 
     Args:
-        label: Its severity or verdict, such as "critical" or "warn".
-        code: The id to look it up by.
-        title: What is wrong, after the queue's name if it is about one.
-        seen: The evidence. Several lines are a list or a quoted log.
-        why: Sentences on the cause and the effect. A line that begins with "- " is a list item.
-        fix: What to do, in the form that `pasteable.format_advice_lines` describes.
-        indent: Begins each line.
+        label: The severity or verdict, such as "critical" or "warn".
+        code: The finding's ID.
+        title: A summary, prefixed with the queue name if applicable.
+        seen: The evidence. Multiple lines are treated as a list or log excerpt.
+        why: The cause and impact. Lines starting with "- " are list items.
+        fix: The suggested fix, in `pasteable.format_advice_lines` format.
+        indent: The prefix for each line.
     """
     head = colorize(f"{label}[{code}]", _LABEL_COLORS.get(label, "yellow"))
     inner = indent + INDENT
@@ -176,13 +176,13 @@ def format_table(
 ) -> str:
     """Format a table, or return an empty string if there are no rows.
 
-    No cell is ever cut. On a narrow terminal, the left-aligned columns wrap.
+    Cells are never truncated. On a narrow terminal, left-aligned columns wrap.
 
     Args:
-        headers: The titles of the columns, which are printed in capitals.
-        rows: The cells. They may be painted, and are otherwise plain text.
-        right: The titles of the columns that hold numbers.
-        indent: Begins each line.
+        headers: The column titles, which are printed in uppercase.
+        rows: The cell values, as plain or colorized text.
+        right: The titles of the numeric (right-aligned) columns.
+        indent: The prefix for each line.
     """
     from sturdis.cli.shared import tables
 

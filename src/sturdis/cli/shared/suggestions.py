@@ -122,7 +122,7 @@ def unknown_command_error(path: str, word: str, known: Iterable[str], hint: str 
 
 
 def did_you_mean(path: str, command: str) -> str:
-    """Return advice that points to a command's help, since the command itself may change data."""
+    """Suggest a command's help rather than the command itself, which may change data."""
     return f"did you mean `{command}`? To see its options, run:\n  {path} {command} --help"
 
 

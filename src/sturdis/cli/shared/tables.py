@@ -14,12 +14,12 @@ MIN_COLUMN_WIDTH = 12
 def render(
     rows: Sequence[Sequence[str]], is_right: Sequence[bool], width: int | None, gap: int
 ) -> Iterator[str]:
-    """Yield the lines of a table that is at most `width` wide, if that is given and possible."""
+    """Yield the lines of a table, fitting it within `width` if possible."""
     sizes = [[cell_len(terminal.strip_styles(cell)) for cell in row] for row in rows]
     natural_widths = [max(column) for column in zip(*sizes, strict=True)]
     widths = _fit_column_widths(natural_widths, is_right, width, gap)
     for row, row_sizes in zip(rows, sizes, strict=True):
-        # rich needs a millisecond for each row, so it only gets the rows that must be wrapped.
+        # rich takes a millisecond per row, so only use it for rows that need wrapping.
         if any(size > column_width for size, column_width in zip(row_sizes, widths, strict=True)):
             yield from _wrap_row(row, widths, is_right, gap)
             continue
@@ -35,7 +35,7 @@ def render(
 def _fit_column_widths(
     natural_widths: Sequence[int], is_right: Sequence[bool], width: int | None, gap: int
 ) -> list[int]:
-    """Return the widths of the columns, after narrowing the widest text columns to fit."""
+    """Compute column widths, shrinking the widest text columns to fit."""
     widths = list(natural_widths)
     if width is None:
         return widths
@@ -63,7 +63,7 @@ def _wrap_row(
         grid.add_column(
             width=column_width, justify="right" if align_right else "left", overflow="fold"
         )
-    # `Text` is never read as markup. Our styles travel through rich as metadata.
+    # `Text` is never parsed as markup. Our styles are passed through rich as metadata.
     grid.add_row(
         *(
             Text.assemble(

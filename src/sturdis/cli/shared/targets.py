@@ -35,7 +35,7 @@ TARGETS_HELP = (
 
 
 class ArgPositions(NamedTuple):
-    """The indexes of the options and the arguments in a command line."""
+    """The positions of options and positional arguments in a command line."""
 
     options: list[int]
     arguments: list[int]
@@ -62,10 +62,10 @@ class TargetCommand(SturdisCommand):
         return [options, "TARGET" if self._needs_target else "[TARGET]", *arguments]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Turn a positional target into the option.
+        """Convert a positional target into a `--target` option.
 
         Raises:
-            UsageError: `usage`: more than one target is named.
+            UsageError: `usage` if more than one target is given.
         """
         options, arguments, literal = self.classify_args(ctx, args)
         option_names = {args[index].partition("=")[0] for index in options}
@@ -127,7 +127,7 @@ def _target_option() -> SharedOption:
 
 
 def shared_options() -> list[click.Parameter]:
-    """Return the options that select a server and log in to it."""
+    """Return the server selection and authentication options."""
     from sturdis.cli.shared.options import cluster_options, connection_options, spec_option
 
     command = click.command(cluster_options(spec_option()(connection_options(lambda: None))))
@@ -156,7 +156,8 @@ def reject_address_like_args(words: Iterable[str]) -> None:
     Otherwise the command would be sent to the default server.
 
     Raises:
-        UsageError: `usage.address`. The message omits the word, which may contain a password.
+        UsageError: `usage.address`. The message omits the argument, which may
+            contain a password.
     """
     if any(map(addresses.resembles_address, words)):
         raise UsageError(
@@ -178,5 +179,5 @@ def _context_unsupported_error(ctx: click.Context) -> UsageError:
 
 
 def announce_server(output: Output, server: "ConnectedServer") -> None:
-    """Print to stderr which server is about to be changed, and where its name came from."""
+    """Print the server about to be modified, and how it was selected, to stderr."""
     output.info(f"Server: {server.description}")

@@ -21,7 +21,7 @@ STYLES = {
     "cyan": "1;36",
     "command": "36",
 }
-"""The ANSI codes of each style. Basic colors follow the terminal's theme, dark or light."""
+"""ANSI codes for each style. Basic colors adapt to dark and light terminal themes."""
 
 # A job's error message can contain ANSI codes too. Ours end with a random number, which
 # `encode` removes. It escapes all others.
@@ -36,7 +36,7 @@ def is_terminal(stream: object) -> bool:
 
 
 def has_color(stream: object) -> bool:
-    """Return whether text on `stream` is colored."""
+    """Return whether color output is enabled for `stream`."""
     is_disabled = os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb"
     return is_terminal(stream) and not is_disabled
 
@@ -49,10 +49,10 @@ def get_text_width(stream: object) -> int:
 
 
 def colorize(text: str, style: str, stream: object = None) -> str:
-    """Return `text` marked with a style of `STYLES`, for `Output` to print.
+    """Mark up `text` with one of `STYLES` for printing through `Output`.
 
-    Without `stream`, the result suits both stdout and stderr: `Output` drops the marks on a
-    stream that has no color.
+    If `stream` is omitted, the result works for both stdout and stderr, because `Output` strips
+    styles on streams without color.
     """
     streams = (sys.stdout, sys.stderr) if stream is None else (stream,)
     if not text or style not in STYLES or not any(map(has_color, streams)):
@@ -75,8 +75,8 @@ def iter_spans(text: str) -> Iterator[tuple[str, str]]:
 
 
 def encode(text: str, stream: object) -> bytes:
-    """Return text as bytes for `stream`, with every control sequence but our own escaped."""
-    # Bytes that were not UTF-8 on their own may be a control character once they are joined.
+    """Encode text for `stream`, escaping all control sequences except our own."""
+    # Invalid UTF-8 fragments can form a control character when concatenated.
     text = text.encode(errors="surrogateescape").decode(errors="surrogateescape")
     is_colored = has_color(stream)
     parts = []

@@ -55,7 +55,7 @@ def explain(
     if env_address is not None and _is_same_server(env_address, target):
         return ""
     if target.origin == targets.ORIGIN_COMMAND_LINE:
-        # Under `up -- COMMAND`, the variable is ours, and only repeats STURDIS_TARGET.
+        # Under `up -- COMMAND`, we set the variable ourselves to match STURDIS_TARGET.
         is_ours = env_address is not None and environ.get(TARGET_ENV_VAR) == str(
             env_address.without_login()
         )

@@ -23,7 +23,7 @@ def read_urls(typed: Sequence[str], variable: str) -> list[str]:
     A value of the form `@FILE` is read as a file with one URL per line.
 
     Raises:
-        UsageError: `usage`: a file cannot be read, or a value or file is empty.
+        UsageError: `usage` if a file is unreadable, or a value or file is empty.
     """
     url_list = []
     for value in typed or os.environ.get(variable, "").split():

@@ -19,7 +19,8 @@ def attach_board(
     """Wrap `notify` so that bull-board starts once the server is ready, and stops on exit.
 
     Raises:
-        MachineError: `machine.no_board`, before any server starts if a package is missing.
+        MachineError: `machine.no_board`. A missing package is reported before any
+            server starts.
     """
     command = board.build_command(Path())
     with ExitStack() as stack:

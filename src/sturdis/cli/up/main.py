@@ -226,7 +226,7 @@ def _run(output: Output, request: "UpRequest", *, board: bool, dashboard_port: i
 
 
 def _iter_explicit_options() -> Iterator[str]:
-    """Yield the options of this command line, except -d and --json."""
+    """Yield the options given on the command line, except -d and --json."""
     ctx = click.get_current_context()
     for option in ctx.command.params:
         value = ctx.params.get(str(option.name))

@@ -24,10 +24,10 @@ CombinedNoticeHandler = Callable[[Notice | ArchiveNotice], None]
 SIGKILL = 9
 
 BAR_STEPS = 100
-"""Loading progress is measured in percent."""
+"""Number of steps in the loading progress bar (one per percent)."""
 
 LOG_STEP_PERCENT = 25
-"""Without a terminal, loading progress is printed in steps of this many percent."""
+"""Percentage interval between loading progress lines when there is no terminal."""
 
 
 def make_notice_printer(output: Output, *, beside_command: bool) -> CombinedNoticeHandler:
@@ -90,7 +90,7 @@ def make_text_printer(output: Output, *, beside_command: bool) -> ServerNoticeHa
 
 
 class _LoadingProgress:
-    """Shows the server's loading progress: a bar on a terminal, else occasional lines."""
+    """Shows loading progress as a bar on a terminal, or as periodic log lines otherwise."""
 
     def __init__(self, output: Output) -> None:
         self._output = output
@@ -199,7 +199,7 @@ def _notice_to_dict(notice: Notice) -> Mapping[str, object]:
 
 
 def build_ready_event(serving: LocalServerInfo) -> dict[str, object]:
-    """Return the JSON event `ready`."""
+    """Build the `ready` JSON event."""
     return {
         "event": "ready",
         "url": serving.url,

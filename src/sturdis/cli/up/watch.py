@@ -32,7 +32,8 @@ def attach_watcher(
     """Wrap `notify` so that `watch` starts once the server is ready, and stops on exit.
 
     Raises:
-        UsageError: `usage`, before any server starts if a URL for messages is invalid.
+        UsageError: `usage`. An invalid notification URL is reported before any
+            server starts.
     """
     urls, heartbeat = resolve_destinations((), None)
     interval = units.parse_duration(request.spec.monitoring.watch.every)

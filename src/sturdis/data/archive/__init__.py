@@ -1,6 +1,7 @@
 """`archive`: continuous backup of a server to a directory or a bucket (the store).
 
-There are two kinds, in `stream` and `exports`. `kinds.py` opens either as an `interface.Backup`.
+The two backup modes are implemented in `stream` and `exports`. `kinds.py` opens either as an
+`interface.Backup`.
 
 In replication mode, the archiver connects to the server as a replica (see run.py). It stores the
 RDB snapshot, and then the replication stream in pieces called segments. A chain is one full resync

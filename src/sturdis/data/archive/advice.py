@@ -16,7 +16,7 @@ class BackupCommandBuilder(Struct, frozen=True):
 
     store: str
     target: str = "TARGET"
-    """The server's address; empty for a Kubernetes deployment, which `options` identify."""
+    """The server address. Empty for a Kubernetes deployment, which is selected by `options`."""
     options: tuple[str, ...] = ()
     """The connection options for the server, such as `--password-file`."""
 
@@ -44,7 +44,8 @@ class BackupCommandBuilder(Struct, frozen=True):
 def build_list_losses_command(advice: BackupCommandBuilder) -> str:
     """Return the `restore` command that lists the losses and asks which to restore.
 
-    It is empty in Kubernetes, where `restore --context` without queues would replace all data.
+    Returns an empty string in Kubernetes, where `restore --context` without queues would replace
+    all data.
     """
     if not advice.target or pod_namespace():
         return ""

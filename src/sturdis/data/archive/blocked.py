@@ -1,7 +1,7 @@
 """Checks whether parents and schedulers can run after a restore.
 
-A restore checks its queues as `queues check` does, and records what is stuck in the backup.
-`archive status` then only looks at those jobs, and fails for as long as one is stuck.
+A restore checks its queues like `queues check` and records any stuck jobs in the backup. `archive
+status` then rechecks only those jobs, and fails while any of them is still stuck.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -35,18 +35,18 @@ MAX_IDS_SHOWN = 5
 
 
 class StuckCheckResult(Struct, frozen=True):
-    """The result of checking the queues of a restore."""
+    """The result of checking restored queues for stuck jobs."""
 
     stuck: Sequence[StuckItem] = ()
     gaps: Sequence[str] = ()
-    """Why the check was incomplete."""
+    """Reasons why the check was incomplete."""
 
 
 def check(link: RedisConnection, queues: Collection[Queue]) -> StuckCheckResult:
     """Find parents and schedulers that can never run, without modifying the queues.
 
     Raises:
-        SturdisError: As for `queues.check.run.check`.
+        SturdisError: Same as `queues.check.run.check`.
     """
     from sturdis.queues.check.run import CheckBudget, open_check_session
 
@@ -74,7 +74,7 @@ def check(link: RedisConnection, queues: Collection[Queue]) -> StuckCheckResult:
 
 
 def record(store: Store, link: RedisConnection, checked: StuckCheckResult) -> None:
-    """Record the result of a check, together with what is still stuck after earlier restores.
+    """Save a check result, along with any jobs still stuck from earlier restores.
 
     Raises:
         ArchiveError: `archive.store`.

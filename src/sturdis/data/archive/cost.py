@@ -15,11 +15,11 @@ from sturdis.data.archive.stream.writer.maintenance import DAY_SECONDS
 
 UPLOAD_PRICE_USD = 5e-6
 READ_PRICE_USD = 0.4e-6
-"""The prices of S3 Standard. A listing costs as much as an upload, and a deletion is free."""
+"""S3 Standard request prices. Listings cost the same as uploads, and deletions are free."""
 
 LEASE_READS_PER_DAY = DAY_SECONDS / lease.POLL_SECONDS
 CHECKS_PER_DAY = DAY_SECONDS / archiver_state.CHAIN_CHECK_SECONDS
-"""Periodic checks of the chain per day."""
+"""Number of periodic backup chain checks per day."""
 
 READS_PER_SNAPSHOT_CHECK = 2
 
@@ -95,7 +95,7 @@ def estimate_replication_load(every: float) -> BackupLoadEstimate:
 
 
 def _estimate_requests(interval: float) -> StorageRequestCounts:
-    """Estimate the requests of replication mode with a segment every `interval` seconds."""
+    """Estimate storage requests in replication mode, given the segment interval in seconds."""
     segments = DAY_SECONDS / interval
     objects = segments * (1 + 1 / merging.BATCH_SIZE)
     bookkeeping = (

@@ -41,7 +41,7 @@ class _ErrorPayload(Struct):
 
 
 class _StatusResponse(Struct):
-    """The fields of `archive status --json` that are used; an older image may lack some."""
+    """The `archive status --json` fields that we use. Older images may omit some."""
 
     error: _ErrorPayload | None = None
     proof: RestoreTestResult | None = None

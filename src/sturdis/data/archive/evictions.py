@@ -18,13 +18,13 @@ STREAM_EVICTION_KIND = "deletion or eviction"
 EVICTION_KINDS = (STREAM_EVICTION_KIND, "eviction")
 
 MAX_PAUSE_MS = 60_000
-"""Keys that are evicted at most this far apart belong to the same eviction."""
+"""Maximum gap between evicted keys for them to count as a single eviction."""
 
 MAX_QUEUES_SHOWN = 5
 
 
 def is_eviction(loss: OpenLoss) -> bool:
-    """Return whether a loss was certainly caused by the deletion of single keys."""
+    """Return whether a loss is known to be caused by individual key deletions."""
     return loss.is_certain and loss.kind in EVICTION_KINDS
 
 
@@ -44,10 +44,10 @@ def merge_evictions(losses: Iterable[OpenLoss]) -> list[OpenLoss]:
 
 
 def get_time_range(loss: OpenLoss) -> range:
-    """Return the times, in Unix milliseconds, at which keys of an eviction may have been deleted.
+    """Return the time range in which an eviction may have deleted keys, in Unix ms.
 
-    It is longer than the loss, since only deleted jobs count as a loss, and lists or schedulers
-    may have been evicted before or after them.
+    The range extends beyond the loss, because only deleted jobs count as a loss, and lists or
+    schedulers may have been evicted earlier or later.
     """
     last = loss.parts[-1] if loss.parts else loss
     return range(loss.time_ms - MAX_PAUSE_MS, last.time_ms + MAX_PAUSE_MS + 1)

@@ -9,7 +9,7 @@ from sturdis.text.units import capitalize
 FaultCode = Literal[
     "empty",  # nothing is stored yet
     "damaged",  # an object is corrupt or missing
-    "other_server",  # the store has another server or database, or this one before a restart
+    "other_server",  # the backup is of another server or database, or predates a restart
     "no_archiver",
     "behind",  # the backup lags behind the server by more than the expected delay
     "unproven",  # a test restore has failed, cannot run, or is overdue
@@ -24,7 +24,7 @@ class BackupFault(Struct, frozen=True):
     code: FaultCode
     message: str
     fix: str = ""
-    """What to do, with any command on an indented line of its own."""
+    """The suggested fix, with each command on its own indented line."""
 
     def __str__(self) -> str:
         return f"{self.message}. {capitalize(self.fix)}" if self.fix else self.message

@@ -20,7 +20,7 @@ HeartbeatSender = Callable[[], str]
 def send_heartbeats(
     beat: HeartbeatSender | None, is_current: Callable[[], bool], notify: Callable[[Notice], None]
 ) -> Iterator[None]:
-    """Call `beat`, if given, from a thread during the block. Each new failure is reported."""
+    """Send heartbeats from a background thread if `beat` is set, reporting new failures."""
     stop = Event()
 
     def run(call: HeartbeatSender) -> None:

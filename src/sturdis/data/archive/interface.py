@@ -1,7 +1,7 @@
-"""The operations that every kind of backup supports, and their result types.
+"""The interface and result types shared by all backup modes.
 
-Each kind detects losses in its own way. A result's `values` are its released JSON fields, which
-differ between the kinds.
+Each mode detects losses differently. A result's `values` holds its public JSON fields, which vary
+by mode.
 """
 
 from collections import Counter
@@ -47,12 +47,14 @@ class OpenLoss(Struct, frozen=True, kw_only=True):
     point: str
     """The `--to` value that restores the lost jobs when combined with `--only`."""
     kind: str
-    """The likely cause, such as `flush` or `drain`; empty if unknown."""
+    """The likely cause, such as `flush` or `drain`, or an empty string if unknown."""
     queues: tuple[Queue, ...]
     jobs: int | None
-    """The number of lost jobs; None if they were not counted."""
+    """The number of lost jobs, or None if they were not counted."""
     is_certain: bool
-    """False if the jobs may have run or been deleted on purpose. No check fails then."""
+    """Whether the loss is confirmed.
+
+    False if the jobs may have run or been deleted on purpose, in which case no check fails."""
     is_of_all_queues: bool
     """False if the restore must be limited to `queues` to exclude an acknowledged loss."""
     description: str
@@ -61,23 +63,23 @@ class OpenLoss(Struct, frozen=True, kw_only=True):
     is_quiet: bool = False
     """Whether the loss results from normal use and is only listed during a restore."""
     parts: "tuple[OpenLoss, ...]" = ()
-    """For an eviction that was recorded as several losses, those losses, the oldest first."""
+    """The individual losses that make up a merged eviction, oldest first."""
     noticed_ms: int = 0
-    """For a restart, when the backup first saw the server without the jobs."""
+    """The time at which the jobs were first found missing after a restart."""
     came_back: RestartDataState = ""
     command: str = ""
-    """The Redis command that caused it, if the backup has seen a flush."""
+    """The Redis command that caused the loss, if a flush was recorded."""
     is_recorded: bool = True
     """False if the loss was only found by a live comparison and cannot be acknowledged yet."""
 
     @property
     def cause(self) -> str:
-        """The cause as it is shown in lists."""
+        """The cause to display in listings."""
         return self.command or self.kind or "unknown"
 
     @property
     def short_id(self) -> str:
-        """The ID that is shown in lists, and that `--loss` takes."""
+        """The ID shown in listings and accepted by `--loss`."""
         return short_id(self.point)
 
     def has_id(self, typed: str) -> bool:
@@ -96,7 +98,7 @@ class OpenLoss(Struct, frozen=True, kw_only=True):
 
 
 class BackupStatus(Struct, frozen=True, kw_only=True):
-    """Whether a backup is restorable and current, and which lost jobs it holds."""
+    """A backup's restorability, freshness and recoverable losses."""
 
     summary: Sequence[tuple[str, str]]
     """(label, value) pairs describing the backup's contents and lag."""
@@ -108,21 +110,21 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
     advice: BackupCommandBuilder
     values: JsonFields
     suspected: OpenLoss | None = None
-    """A possible loss that the backup cannot confirm, such as a restart after its end."""
+    """An unconfirmed loss, such as a restart that happened after the backup ended."""
     quiet: Sequence[OpenLoss] = ()
     """Restorable bulk deletions that trigger no alert, oldest first. Only set for a restore."""
     stored_until_ms: int | None = None
     """The time up to which all jobs are backed up, or None if not measured."""
     auto_restores: Sequence[AutoRestore] = ()
-    """What `--auto-restore` did after the last restarts, the oldest first."""
+    """The results of `--auto-restore` for recent restarts, oldest first."""
     stuck: Sequence[StuckItem] = ()
-    """The parents and schedulers that restores have left stuck; empty without a server."""
+    """Parents and schedulers left stuck by restores. Empty if no server was checked."""
     stuck_problems: Sequence[tuple[str, str]] = ()
     """(problem, fix) pairs describing the entries in `stuck`."""
 
     @property
     def problems(self) -> list[str]:
-        """Every reason why the check fails: the faults, the certain losses, and stuck jobs."""
+        """All reasons for a failed check: faults, confirmed losses and stuck jobs."""
         losses = (f"{loss.description}: {loss.advice}" for loss in self.losses if loss.is_certain)
         stuck = (f"{problem}: {fix}" for problem, fix in self.stuck_problems)
         return [*map(str, self.faults), *losses, *stuck]
@@ -141,14 +143,14 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
 
 
 class RestorePointInfo(Struct, frozen=True, kw_only=True):
-    """An export, or a range of the stream, that can be restored."""
+    """A restorable export or replication stream range."""
 
     columns: Mapping[str, str]
     """The table cells for this restore point, keyed by column title."""
     values: JsonFields
     problems: Sequence[str] = ()
     damage: Sequence[str] = ()
-    """The damage found by reading it in full."""
+    """Any corruption found during full verification."""
     is_damaged: bool = False
     advice: str = ""
     unknown: str = ""
@@ -156,12 +158,12 @@ class RestorePointInfo(Struct, frozen=True, kw_only=True):
 
 
 class RestorableRanges(Struct, frozen=True):
-    """The times that can be restored, the oldest first."""
+    """The available restore points and ranges, oldest first."""
 
     chains: Sequence[ArchivedChain] = ()
-    """The unbroken ranges of the replication stream."""
+    """Contiguous ranges of the replication stream."""
     exports: Sequence[int] = ()
-    """The times of the exports, in Unix milliseconds."""
+    """Export timestamps, as Unix time in milliseconds."""
 
 
 class DeletionSearchResult(Struct, frozen=True):
@@ -171,14 +173,14 @@ class DeletionSearchResult(Struct, frozen=True):
     is_complete: bool = True
     """False if the search ran out of time."""
     range_end: str = ""
-    """The last position of the chain that was current at the start of the searched period."""
+    """The end position of the chain that was active when the search period began."""
 
 
 class RestoreTestReport(Struct, frozen=True):
     """The result of a test restore."""
 
     differences: Sequence[str]
-    """How the restored data differs from the expected; empty if the test passed."""
+    """Differences between the restored and expected data. Empty if the test passed."""
     description: str
     """A summary of what was restored, or the headline for `differences`."""
     values: JsonFields
@@ -201,11 +203,11 @@ class PruneResult(Struct, frozen=True):
 
 
 class Backup(Protocol):
-    """A store with the backup of one server. Every method may raise `ArchiveError`."""
+    """The backup of a single server. Any method can raise `ArchiveError`."""
 
     @property
     def kind(self) -> BackupKind:
-        """How the server is backed up."""
+        """The backup mode."""
 
     @property
     def store(self) -> Store:
@@ -217,7 +219,7 @@ class Backup(Protocol):
         advice: BackupCommandBuilder | None = None,
         use: StatusPurpose = "check",
     ) -> BackupStatus:
-        """Compare the backup with `server`, or check only the store without one.
+        """Check the backup's status, comparing it with `server` if one is given.
 
         `advice` builds suggested commands.
         """
@@ -226,30 +228,33 @@ class Backup(Protocol):
         """Return the number of skipped points and the `last` points (all if 0), oldest first."""
 
     def ranges(self) -> RestorableRanges:
-        """Return the times that can be restored."""
+        """Return the available restore points and ranges."""
 
     def last_stored_ms(self) -> int:
-        """Return when the newest write or export was stored; 0 if there is none."""
+        """Return the time of the newest stored write or export, or 0 if there is none."""
 
     def find_restart_points(self, since_ms: int) -> list[str]:
         """Return the restore point before each restart since `since_ms`, even without a loss."""
 
     def verify(self, tell: Callable[[int, int], None]) -> Iterator[RestorePointInfo]:
-        """Read each restore point in full. `tell` gets the parts read so far and their total."""
+        """Verify each restore point in full, calling `tell(done, total)` with progress."""
 
     def deletions(self, since_ms: int, seconds: float) -> DeletionSearchResult:
-        """Find bulk deletions since `since_ms`, for at most `seconds`. Exports show none."""
+        """Search for bulk deletions since `since_ms`, with a time limit of `seconds`.
+
+        Export mode never reports any.
+        """
 
     def prune(
         self, days: float, agree: Callable[[ExpiredObjects], None], *, dry_run: bool
     ) -> PruneResult:
         """Remove the objects not needed to restore the last `days` days.
 
-        `agree` is called first, and raises to cancel.
+        `agree` is called first and can raise an exception to cancel.
         """
 
     def accept(self, queues: Sequence[str] = (), point: str | None = None) -> AcknowledgedLosses:
         """Acknowledge losses as intentional, optionally only in `queues` or at `point`."""
 
     def recording_damage(self) -> AbstractContextManager[None]:
-        """Record any damage that a restore in the block runs into, so that `status` fails."""
+        """Record any corruption found by a restore within the block, so that `status` fails."""

@@ -20,10 +20,10 @@ KEY_FILE_ENV_VAR = "STURDIS_KEY_FILE"
 """The paths of the key files, separated as in PATH."""
 
 KEY_ENV_VAR = "STURDIS_KEY"
-"""Holds the content of a key file, for platforms that pass secrets in variables."""
+"""Environment variable holding key file contents, for platforms that pass secrets that way."""
 
 RECIPIENTS_ENV_VAR = "STURDIS_RECIPIENTS"
-"""Holds more public keys to encrypt for, separated by commas or spaces."""
+"""Environment variable listing extra recipient public keys, separated by commas or spaces."""
 
 MAX_KEY_FILE_BYTES = 1 << 20
 
@@ -35,18 +35,18 @@ class EncryptionKeys:
     """The encryption keys configured for this process."""
 
     secrets: Mapping[str, str] = field(repr=False)
-    """The secret keys, by their public keys."""
+    """A mapping from public key to secret key."""
     recipients: frozenset[str] = frozenset()
     """Additional public keys whose secret keys are not available here."""
 
 
 @contextlib.contextmanager
 def using_keys(*files: str | os.PathLike[str], recipients: Sequence[str] = ()) -> Iterator[None]:
-    """Open stores with these keys during the block, in all threads of the process.
+    """Use these encryption keys process-wide for the duration of the block.
 
     Args:
-        files: Files of `age-keygen`; by default, those that the environment names.
-        recipients: More public keys to encrypt for.
+        files: Key files from `age-keygen`. Defaults to those set in the environment.
+        recipients: Additional public keys to encrypt to.
 
     Raises:
         UsageError: `usage.key`.
@@ -56,7 +56,7 @@ def using_keys(*files: str | os.PathLike[str], recipients: Sequence[str] = ()) -
         values[KEY_FILE_ENV_VAR] = os.pathsep.join(paths)
     previous = {name: os.environ.get(name) for name in values}
     if values:
-        load({**os.environ, **values})  # so that a mistake is found before anything has started
+        load({**os.environ, **values})  # fail early on invalid keys
     os.environ.update(values)
     try:
         with suggest_key_options(paths, recipients):

@@ -9,7 +9,7 @@ from sturdis.data.archive.stores.opening import open_store
 
 
 def open_backup(address: str, key_files: Sequence[str] = ()) -> Backup:
-    """Open the backup at an address. An empty store counts as a replication archive.
+    """Open the backup at an address. An empty location defaults to replication mode.
 
     Raises:
         UsageError: `usage.store`.

@@ -21,7 +21,7 @@ MARKER_FILENAME = "sturdis-archive.json"
 """Name of the object that identifies an archive and its format."""
 
 EXPORTS_MARKER = "sturdis-exports.json"
-"""Name of the object that identifies a store of `archive run --exports`."""
+"""Name of the object that identifies an export-mode backup."""
 
 # Name suffixes of a stream segment, a snapshot, and the record that completes a snapshot.
 SEGMENT_SUFFIX = ".aof.zst"
@@ -29,10 +29,10 @@ SNAPSHOT_SUFFIX = ".rdb.zst"
 RECORD_SUFFIX = ".json.zst"
 
 RESTORE_TESTS_PREFIX = "proofs/"
-"""Key prefix of the results of test restores."""
+"""Key prefix for restore test results."""
 
 CHAIN_START_MARKER = "begun"
-"""Name of a chain's first object. With no snapshot after it, some writes are not archived."""
+"""Name of a chain's first object. If no snapshot follows, some writes were not backed up."""
 
 ACCEPTED_MARKER = "accepted"
 """Name of the empty object that acknowledges a drop in key count before its chain.
@@ -41,19 +41,19 @@ With a dash and a digest appended, it acknowledges the loss of jobs that exist o
 """
 
 LOST_JOBS_FILENAME = "lost-jobs.json.zst"
-"""Name of the object that lists the lost jobs, and how far the archive was searched."""
+"""Name of the object that records lost jobs and how much of the backup has been searched."""
 
 DAMAGE_FILENAME = "damaged.json"
-"""Name of the object that says why the end of its chain cannot be restored."""
+"""Name of the object that records why the end of a chain cannot be restored."""
 
 LEASE_FILENAME = "archiver.json.zst"
-"""Name of the lease object: which archiver writes to the store, and on which schedule."""
+"""Name of the lease object, which records the active backup process and its schedule."""
 
 RESTORES_PREFIX = "restores/"
-"""Key prefix of the records of automatic restores, and of the jobs that restores left stuck."""
+"""Key prefix for automatic restore records and stuck job records."""
 
 CLOCK_STEPS_PREFIX = "clock/"
-"""Key prefix of the empty objects that record when the archiver's clock was set back."""
+"""Key prefix for the empty objects that record backward clock jumps in the backup process."""
 
 DELETION_INDEX_PREFIX = "accidents/"
 """Key prefix of the bulk deletion index, a cache that avoids rereading the stream."""
@@ -62,7 +62,7 @@ HEADER_PREFIX = b"#STURDIS "
 """Prefix of a segment's header line, which servers skip as an AOF annotation."""
 
 MAX_HEADER_BYTES = 1023
-"""Longest annotation line that servers skip, in bytes."""
+"""Maximum length in bytes of an AOF annotation line that servers will skip."""
 
 
 class ArchiveMarker(Struct, frozen=True):
@@ -70,14 +70,14 @@ class ArchiveMarker(Struct, frozen=True):
 
     format: int = VERSION
     server: str | UnsetType = UNSET
-    """The only server that may be archived there; unset allows any."""
+    """The only server allowed to use this backup location, or unset to allow any server."""
 
 
 class StreamSegmentHeader(Struct, frozen=True):
     """The header line of a segment."""
 
     number: int
-    """Sequence number in its chain, from 1."""
+    """The segment's 1-based sequence number within its chain."""
     history: str
     """The server's replication ID."""
     start: int
@@ -85,20 +85,19 @@ class StreamSegmentHeader(Struct, frozen=True):
     end: int
     """Replication offset at the end of this segment."""
     db: int
-    """The database that is selected at its end."""
+    """The database selected at the end of the segment."""
     time_ms: int
-    """When its last byte arrived, in ms since 1970."""
+    """The arrival time of the segment's last byte, as Unix time in milliseconds."""
     previous: str
-    """SHA-256 of the uncompressed previous segment, or of the snapshot for the first."""
+    """SHA-256 of the uncompressed previous segment (the snapshot for the first segment)."""
     size: int
-    """Bytes after this line."""
+    """The size of the segment body in bytes."""
     keys: int | UnsetType = UNSET
-    """The server's key count, sampled shortly before. Earlier releases did not record it."""
+    """A recent sample of the server's key count. Not recorded by older versions."""
     clock_ms: int | UnsetType = UNSET
     """The backup process's actual clock time, if it had been set back to before `time_ms`."""
 
     def encode_line(self) -> bytes:
-        """Return the encoded header line."""
         return HEADER_PREFIX + msgspec.json.encode(self) + b"\r\n"
 
 
@@ -107,35 +106,35 @@ class SnapshotRecord(Struct, frozen=True):
 
     history: str
     offset: int
-    """The replication offset at which it was taken."""
+    """The replication offset at which the snapshot was taken."""
     time_ms: int
     server: str
-    """Product and version that wrote it: `valkey 9.1.2`."""
+    """The server product and version, such as `valkey 9.1.2`."""
     keys: int
-    """The server's key count at about that time."""
+    """The server's key count around the time of the snapshot."""
     size: int
-    """Bytes, uncompressed."""
+    """The uncompressed size in bytes."""
     sha256: str
     """The SHA-256 of the uncompressed snapshot."""
     chained: str
-    """The hash that the next segment has as `previous`.
+    """The expected `previous` hash of the next segment.
 
     It is the hash of the preceding segment, or the snapshot's own if it starts the chain.
     """
     db: int = 0
     """The database selected at the snapshot's offset."""
     address: str = ""
-    """The server's address without its login; another server may later adopt the archive."""
+    """The server address without credentials. Another server may adopt the backup later."""
     clock_ms: int | UnsetType = UNSET
-    """The archiver's clock, if it was set back to before `time_ms`. Only in a first snapshot."""
+    """The local time if the clock was set back before `time_ms` (first snapshot only)."""
     from_aof: bool | UnsetType = UNSET
-    """Set at a chain's start if the server keeps its data through restarts in an AOF."""
+    """Whether the server persists its data in an AOF. Only set at the start of a chain."""
     increments: int | UnsetType = UNSET
     """At a chain's start, the number of INCR calls since the server started, if reported."""
 
     @property
     def chain_end(self) -> "ChainEnd":
-        """The offset and hash that the next segment must continue."""
+        """The offset and hash that the next segment must continue from."""
         return ChainEnd(self.offset, self.chained)
 
 
@@ -146,14 +145,14 @@ class RestoreTestResult(Struct, frozen=True):
     position: str
     """The replication position at which the live and the restored server were compared."""
     keys: int
-    """Keys without an expiry."""
+    """The number of keys without a TTL."""
     jobs: int
-    """Jobs in the queues that were counted."""
+    """The total number of jobs in the counted queues."""
     queues: int
     differences: tuple[str, ...]
-    """How the restored data differs from the live server's; empty if the test passed."""
+    """Differences between the restored and live data. Empty if the test passed."""
     damaged_chain: str = ""
-    """The chain whose damage ended the restore, if that is why it failed."""
+    """The corrupt chain that caused the restore to fail, if any."""
     lacks_server: bool = False
     """Whether the test failed because no installed server could load the archive."""
 
@@ -163,7 +162,7 @@ class RestoreTestResult(Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """The name of its object; names sort by time."""
+        """The object name for this result, which sorts chronologically."""
         return f"{RESTORE_TESTS_PREFIX}{format_compact_time(self.time_ms)}{RECORD_SUFFIX}"
 
 
@@ -195,17 +194,17 @@ _INDEX_NAME_PATTERN = re.compile(
 
 
 def index_name(chain: str, offset: int) -> str:
-    """Return the name of the part of a chain's index that begins at an offset."""
+    """Return the name of the chain's index object that starts at `offset`."""
     return f"{DELETION_INDEX_PREFIX}{chain}-{offset:015}{RECORD_SUFFIX}"
 
 
 def parse_index(name: str) -> tuple[str, int] | None:
-    """Return the chain and offset in an index object's name; None for any other name."""
+    """Parse the chain and offset from an index object name, or return None for other names."""
     return (match[1], int(match[2])) if (match := _INDEX_NAME_PATTERN.fullmatch(name)) else None
 
 
 def format_compact_time(time_ms: int) -> str:
-    """Return a time in the sortable form of object names."""
+    """Format a timestamp in the sortable form used in object names."""
     utc = datetime.fromtimestamp(time_ms / 1000, UTC)
     return f"{utc:%Y%m%dT%H%M%S}.{time_ms % 1000:03}Z"
 
@@ -216,7 +215,7 @@ def _parse_compact_time(compact: str) -> int:
 
 
 def chain_name(history: str, time_ms: int) -> str:
-    """Return the name of a new chain; names sort by time."""
+    """Build a name for a new chain that sorts chronologically."""
     return f"{format_compact_time(time_ms)}-{history[:SHORT_REPLID_LENGTH]}"
 
 
@@ -239,22 +238,22 @@ def format_time_ms(time_ms: int) -> str:
 
 
 class SegmentObject(Struct, frozen=True, order=True):
-    """An object with one segment, or with several that were merged."""
+    """A stored object containing one segment or several merged segments."""
 
     place: StreamPosition
-    """The start of its first segment."""
+    """The start position of the object's first segment."""
     count: int = 1
     size: int = 0
-    """Bytes as stored."""
+    """The stored size in bytes."""
 
     @property
     def number(self) -> int:
-        """The number of its first segment."""
+        """The sequence number of the first segment."""
         return self.place.number
 
     @property
     def next_number(self) -> int:
-        """The number of the segment that follows."""
+        """The sequence number of the first segment after this object."""
         return self.place.number + self.count
 
     def __str__(self) -> str:
@@ -262,26 +261,26 @@ class SegmentObject(Struct, frozen=True, order=True):
 
 
 class Chain(Struct, frozen=True):
-    """A full resync and everything after it: its segments, and later snapshots."""
+    """A full resync and the segments and snapshots that follow it."""
 
     name: str
     snapshots: tuple[StreamPosition, ...]
     """The complete snapshots, in order."""
     segments: tuple[SegmentObject, ...]
-    """The objects with segments, in order and without duplicates."""
+    """The segment objects, sorted and deduplicated."""
 
     @property
     def started_ms(self) -> int:
-        """The time of its full resync."""
+        """The time of the full resync that started the chain."""
         return _parse_compact_time(self.name)
 
     @property
     def history(self) -> str:
-        """The shortened replication ID at its start."""
+        """The short replication ID at the start of the chain."""
         return self.name.rpartition("-")[2]
 
     def segment_name(self, stored: SegmentObject) -> str:
-        """Return the name of an object with segments."""
+        """Return the full name of a segment object."""
         return f"{self.name}/{stored}"
 
     def snapshot_name(self, place: StreamPosition) -> str:
@@ -294,7 +293,7 @@ class Chain(Struct, frozen=True):
 
     @property
     def last(self) -> StreamPosition:
-        """The latest position in an object name: a snapshot, or the start of a segment."""
+        """The position of the latest snapshot or segment start, based on object names."""
         return max((*self.snapshots, *(stored.place for stored in self.segments)))
 
     def find_missing_segments(self) -> tuple[int, ...]:
@@ -317,7 +316,7 @@ class ParsedObjectName(Struct, frozen=True):
 
 
 def parse(name: str, size: int = 0) -> ParsedObjectName | None:
-    """Parse an object's name; None if it is not part of a chain."""
+    """Parse an object name, or return None if the object is not part of a chain."""
     if start_match := _CHAIN_START_PATTERN.fullmatch(name):
         return ParsedObjectName(
             start_match[1], CHAIN_START_MARKER, SegmentObject(StreamPosition(0, 0, 0))
@@ -336,7 +335,7 @@ def group_chains(objects: Iterable[tuple[str, int]]) -> tuple[Chain, ...]:
     """Group objects into chains, oldest first.
 
     Args:
-        objects: Name and size of each, in any order. Other objects are ignored.
+        objects: (name, size) pairs in any order. Non-chain objects are ignored.
     """
     by_chain: dict[str, list[ParsedObjectName]] = {}
     for name, size in objects:
@@ -346,7 +345,7 @@ def group_chains(objects: Iterable[tuple[str, int]]) -> tuple[Chain, ...]:
 
 
 def _build_chain(name: str, parts: Iterable[ParsedObjectName]) -> Chain:
-    """Return a chain from its first complete snapshot on; earlier segments are useless.
+    """Build a chain starting at its first complete snapshot, ignoring earlier segments.
 
     Segments that are also in a merged object are left out.
     """
@@ -370,7 +369,7 @@ def _build_chain(name: str, parts: Iterable[ParsedObjectName]) -> Chain:
 
 
 class StreamSegment(Struct, frozen=True):
-    """A segment that was read: its header and its commands."""
+    """A loaded segment, with its header and commands."""
 
     head: StreamSegmentHeader
     body: bytes
@@ -384,7 +383,7 @@ class StreamSegment(Struct, frozen=True):
 
 
 def split(name: str, content: bytes) -> Iterator[tuple[StreamSegmentHeader, bytes, bytes]]:
-    """Yield each segment of an object: its header, its body, and the raw bytes of both.
+    """Yield (header, body, raw bytes) for each segment in an object.
 
     Raises:
         ArchiveError: `archive.damaged`.
@@ -396,7 +395,7 @@ def split(name: str, content: bytes) -> Iterator[tuple[StreamSegmentHeader, byte
 def split_stream(
     name: str, chunks: Iterable[bytes]
 ) -> Iterator[tuple[bytes, StreamSegmentHeader, bytes]]:
-    """Yield the first line, the header and the body of each segment of an object.
+    """Yield (header line, parsed header, body) for each segment in an object.
 
     Raises:
         ArchiveError: `archive.damaged`.
@@ -456,14 +455,14 @@ class UndecryptableRange(Struct, frozen=True):
 
 
 class ChainEnd(Struct, frozen=True):
-    """The end of a segment or snapshot, to which the next is chained."""
+    """The offset and hash that link a segment or snapshot to the next segment."""
 
     offset: int
     sha256: str
 
 
 Link = ChainEnd
-"""The name of `ChainEnd` in earlier releases."""
+"""Backward-compatible alias for `ChainEnd`."""
 
 
 def corruption_error(name: str, why: str) -> ArchiveError:

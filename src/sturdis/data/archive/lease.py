@@ -1,7 +1,7 @@
 """The lease that records which backup process writes to a store, and on what schedule.
 
-`status` checks the schedule. If a second archiver writes its own record, the first one objects by
-writing its record back, and the second exits: docs/decisions/archive.md#one-archiver.
+`status` checks the schedule. If a second backup process writes its own record, the first reasserts
+its claim by rewriting the record, and the second exits. See docs/decisions/archive.md#one-archiver.
 """
 
 import secrets
@@ -29,10 +29,10 @@ POLL_SECONDS = 2.0
 CONFLICT_POLL_SECONDS = 0.25
 
 WATCH_SECONDS = 5.0
-"""How long an archive must stay unchanged before a server that looks the same may continue it.
+"""How long a backup must be idle before an apparently identical server can resume it.
 
-A copy has the same replication ID, and `redis://redis:6379` differs in each namespace.
-"""
+A cloned server has the same replication ID, and `redis://redis:6379` refers to a different server
+in each namespace."""
 
 ANY_ARCHIVER_ID = "*"
 """The value of `answers` when the other process's record is encrypted and its ID unknown."""
@@ -49,9 +49,9 @@ class ArchiverRecord(Struct, frozen=True):
     generation: int = 0
     """Incremented with each claim, so the lower generation identifies the earlier process."""
     answers: str = ""
-    """The id of a later archiver that must exit, because this one is still running."""
+    """The ID of a newer backup process that must exit because this one is still running."""
     is_running: bool = False
-    """False once it was stopped; an archiver that is killed leaves it true."""
+    """Whether the process is running. Cleared on a clean stop, but not if it is killed."""
     chain: str = ""
     """The chain being written, or empty if there is none yet."""
     every_ms: int = 1000
@@ -63,7 +63,7 @@ class ArchiverRecord(Struct, frozen=True):
     """The data that the server lacked the memory to send, causing the last export to fail."""
     failure: str = ""
     failed_ms: int = 0
-    """Why and when an export last failed for another reason. A later export makes that obsolete."""
+    """The time of the last export `failure` (other than `unread`). Ignored after a new export."""
     expect: tuple[str, ...] = ()
     """The per-queue rules for queues that are drained intentionally."""
 
@@ -93,7 +93,7 @@ def read(store: Store) -> ArchiverRecord | None:
 
 def read_queue_rules(store: Store) -> expectations.Expectations:
     """Return the backup process's per-queue rules. Raises the same errors as `read`."""
-    with suppress_codes("archive.key"):  # it was written for a key that was replaced
+    with suppress_codes("archive.key"):  # encrypted with a key that has since been rotated
         if record := read(store):
             return expectations.parse(record.expect)
     return expectations.Expectations()
@@ -124,13 +124,14 @@ OVERWRITE_PERMISSION_HINT = (
 
 
 class Lease:
-    """Keeps the record of one archiver in the store. Failing to write it never stops a backup.
+    """Maintains a backup process's lease record. Write failures never stop the backup.
 
     Args:
-        store: The backup's store.
-        is_able: Returns whether the archiver still works. If not, another one may take over.
-        warn: Called once if the store refuses to overwrite the existing record.
-        expect: Per-queue rules. The drain rules are published for `status` and `prune`.
+        store: The backup location.
+        is_able: Returns whether this backup process is still working. If not,
+            another process can take over.
+        warn: Called once if the existing record cannot be overwritten.
+        expect: Per-queue rules. Drain rules are published for `status` and `prune`.
     """
 
     def __init__(
@@ -153,12 +154,12 @@ class Lease:
 
     @property
     def is_held(self) -> bool:
-        """Whether the record was stored, and no other archiver has objected."""
+        """Whether the lease has been written and is not contested by another process."""
         return self._is_written and not self.is_lost
 
     @property
     def restore_test_schedule(self) -> RestoreTestSchedule | None:
-        """The schedule of test restores in the record."""
+        """The restore test schedule from the lease record."""
         return self._record.proofs if self._record else None
 
     @contextmanager
@@ -187,7 +188,7 @@ class Lease:
             except ArchiveError as error:
                 if error.code == "archive.store":
                     raise
-                previous = ArchiverRecord()  # such as one for a key that was replaced
+                previous = ArchiverRecord()  # e.g. encrypted with a rotated key
             # Keep the predecessor's schedule until this archiver is admitted.
             record = replace(previous, id=secrets.token_hex(8), generation=previous.generation + 1)
             self._write(replace(record, answers="", is_running=True, chain=""))
@@ -249,7 +250,7 @@ class Lease:
         self._update_record(unread=unread)
 
     def record_failure(self, failure: str) -> None:
-        """Record why an export has just failed."""
+        """Record the reason for an export failure."""
         self._update_record(failure=failure, failed_ms=clock.now_ms())
 
     def _update_record(self, **changes: object) -> None:

@@ -27,9 +27,9 @@ class LoggedCommand(Struct, frozen=True):
     """A command that a server executed."""
 
     time_ms: int
-    """When its segment ended: at most the archiver's `--every` after the command."""
+    """The end time of the command's segment, at most `--every` after the command ran."""
     position: str
-    """The point before the command or its transaction, as `restore --to` takes it."""
+    """The position just before the command or its transaction, in `restore --to` format."""
     command: StreamCommand
 
 
@@ -38,7 +38,7 @@ def log(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[Logge
 
     Raises:
         UsageError: `usage.store`.
-        ArchiveError: `archive.none`, `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.none`, `archive.damaged` or `archive.store`.
     """
     store = open_store(address)
     for chain in _iter_decryptable_chains(store, segments.load_chains(store)):

@@ -1,7 +1,8 @@
 """Determine whether a server has lost jobs, and whether they have been restored.
 
-A job is known by its `timestamp`, the time at which it was added. A restore keeps that even under a
-new id, and a new job with a reused id has another: docs/decisions/archive.md#lost-jobs.
+A job is identified by its creation `timestamp`. A restore preserves the timestamp even if the ID
+changes, while a new job that reuses the ID has a different timestamp. See
+docs/decisions/archive.md#lost-jobs.
 
 A chain is a snapshot and the unbroken replication stream after it. A gap lies between two chains.
 """
@@ -29,10 +30,10 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 RESTORE_MARKERS_SUFFIX = b"sturdis:removed"
-"""Suffix of the hash in which a restore marks each job that it has put back."""
+"""Key suffix of the hash that holds a marker for each restored job."""
 
 EventId = tuple[int, ...]
-"""A stream entry's id as a sortable tuple; empty if there is none."""
+"""A stream entry ID as a sortable tuple, or an empty tuple for no entry."""
 
 LossCause = Literal["restart", "flushall", "flushdb", "obliterate", "drain", "del"]
 
@@ -44,8 +45,8 @@ Verdict = Literal["lost", "intact", "unknown"]
 RestartDataState = Literal["empty", "older", ""]
 """The state of a server's data after a restart or failover: empty or out of date.
 
-It is empty if neither is certain, for example because a queue may have been deleted meanwhile.
-"""
+An empty string means that neither is certain, for example because a queue may have been deleted in
+the meantime."""
 
 
 class RestoreMarkers(Struct, omit_defaults=True):
@@ -59,12 +60,13 @@ class RestoreMarkers(Struct, omit_defaults=True):
     merging: dict[bytes, set[tuple[bytes, int]]] = {}
 
     def read(self, fields: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int]]:
-        """Process fields of the hash, and yield the id and timestamp of each restored job."""
+        """Process marker fields and yield the ID and timestamp of each restored job."""
         tokens = []
         for mark, value in fields:
             if (job := parse_restore_marker(mark)) is None:
                 tokens.append(mark)
-            elif value in (b"restored", b"replaced"):  # replaced: by one with its deduplication id
+            # Replaced by a job with the same deduplication ID.
+            elif value in (b"restored", b"replaced"):
                 self.staged.discard(job)
                 yield job
             elif value == b"staged" or value.startswith(b"merging "):
@@ -82,19 +84,18 @@ class LostQueue(Struct, omit_defaults=True):
 
     queue: Queue
     last_event: EventId = ()
-    """The end of its events stream before the loss."""
+    """The queue's last event ID before the loss."""
     by_timestamp: dict[int, int] = {}
-    """How many jobs with each timestamp are missing; jobs that are added in bulk share one."""
+    """The number of missing jobs per timestamp. Jobs added in bulk share a timestamp."""
     counted: set[tuple[bytes, int]] = set()
-    """Id and timestamp of the present jobs that share a timestamp with missing ones."""
+    """(ID, timestamp) pairs for existing jobs that share a timestamp with missing jobs."""
     schedulers: set[bytes] = set()
-    """The schedulers of lost jobs. A scheduler's loss ends when it adds any job again."""
+    """The schedulers of lost jobs. A scheduler counts as recovered once it adds a new job."""
     marks: RestoreMarkers = field(default_factory=RestoreMarkers)
     by_id: dict[bytes, int] = {}
     """Lost jobs' timestamps by id. Replaces `by_timestamp` if the queue kept other jobs."""
     has_older_marks: bool = False
-    """Whether the hash `RESTORE_MARKERS_SUFFIX` survived the loss, so its marks may be of an
-    earlier restore."""
+    """Whether the restore marker hash survived the loss and may contain stale markers."""
 
     @property
     def jobs(self) -> int:
@@ -150,12 +151,12 @@ def get_original_id(job: bytes, timestamp: int) -> bytes:
 
 
 def get_scheduler_prefix(job: bytes) -> bytes:
-    """Return the `repeat:NAME` prefix of a scheduler's job id; empty for any other job."""
+    """Return the `repeat:NAME` prefix of a scheduled job's ID, or b"" for other jobs."""
     return job.rpartition(b":")[0] if job.startswith(SCHEDULED_JOB_PREFIX) else b""
 
 
 def parse_restore_marker(mark: bytes) -> tuple[bytes, int] | None:
-    """Return id and timestamp in `ID@TIMESTAMP` or `ID@TIMESTAMP@FILE`; an id may contain `@`."""
+    """Parse `ID@TIMESTAMP[@FILE]` into (ID, timestamp). The ID may itself contain `@`."""
     prefix, _at, last = mark.rpartition(b"@")
     job, at, timestamp = prefix.rpartition(b"@")
     is_file = not last.isdigit() or (len(last) != len(timestamp) == len(b"1700000000000"))
@@ -169,9 +170,9 @@ class StreamLoss(Struct):
 
     cause: LossCause
     chain: str
-    """The chain that has the jobs."""
+    """The chain that contains the lost jobs."""
     position: str
-    """The last position that still has the jobs, as `restore --to` takes it."""
+    """The last position at which the jobs existed, in `restore --to` format."""
     time_ms: int
     next_chain: str
     """The chain that continues without the jobs. Same as `chain` after a deletion."""
@@ -181,7 +182,7 @@ class StreamLoss(Struct):
     """The highest key count since the loss."""
     queues: list[LostQueue] = []
     unknown: str = ""
-    """Why it is uncertain whether jobs were lost; empty if they certainly were."""
+    """The reason the loss is uncertain, or an empty string if it is confirmed."""
     is_partly_accepted: bool = False
     came_back: RestartDataState = ""
 
@@ -213,11 +214,11 @@ class EventStreamSummary(Struct, frozen=True):
 
     has_entry: bool = False
     is_complete: bool = True
-    """Whether nothing since that entry's time was trimmed."""
+    """Whether all events after the reference entry are still in the stream."""
     ran: frozenset[bytes] = frozenset()
-    """Jobs from before that time which the queue has worked on since."""
+    """Jobs added before the reference entry and processed after it."""
     was_cleaned: bool = False
-    """Whether a `clean` has removed jobs since; its event does not name them."""
+    """Whether `clean` has removed jobs since the reference entry. Its event lists no job IDs."""
 
 
 def summarize_events_since(
@@ -248,28 +249,28 @@ class QueueGapComparison(Struct, kw_only=True):
     exists: bool
     counter_fell: bool
     events: EventStreamSummary | None
-    """Its events since the gap began; None if it had no event stream, as in Bull."""
+    """The queue's events since the gap began, or None if it has no stream (as in Bull)."""
     survivors: int = 0
-    """The number of jobs that it has both before and after the gap."""
+    """The number of jobs present both before and after the gap."""
     gone: int = 0
     has_reused_id: bool = False
     """Whether the id counter has reassigned a missing job's id to a new job."""
     lacks_job_not_due: bool = False
-    """Whether a job is gone that was delayed until after the gap."""
+    """Whether a job that was not due until after the gap is missing."""
     had_only_finished: bool = False
-    """Whether all its jobs before the gap were completed or failed."""
+    """Whether the queue had only completed or failed jobs before the gap."""
     was_drained: bool = False
-    """Whether its events are complete, and a job is gone without a final event."""
+    """Whether a job is missing with no final event, although the event history is complete."""
     cutoff: SnapshotCutoff | None = None
     """For a queue without events, the bounds on which jobs could have survived the restart."""
     lacks_newer_job: bool = False
-    """With a `cutoff`, whether an unfinished job is gone that is newer than all survivors."""
+    """Whether an unfinished job newer than all surviving jobs is missing (needs `cutoff`)."""
     lacks_future_job: bool = False
-    """Whether such a job was not due yet, so that no worker can have run it."""
+    """Whether a missing newer job was not yet due, and so cannot have run."""
 
     @property
     def is_continuous(self) -> bool:
-        """Whether its event stream continues from before the gap."""
+        """Whether the queue's event stream is continuous across the gap."""
         return self.events is not None and self.events.has_entry
 
     @property
@@ -334,7 +335,7 @@ def _evaluate_queue(
     if queue.was_rolled_back:
         return "lost", "it was deleted or rolled back"
 
-    # The queue itself proves nothing, so the rest of the server decides.
+    # The queue alone is inconclusive, so use evidence from the rest of the server.
     if has_old_data:
         if any_rolled_back:
             return "unknown", "the server kept some data, but another queue went back"
@@ -353,12 +354,12 @@ def classify_restart_data(
 ) -> RestartDataState:
     """Return whether the server was empty or had older data after a gap in the backup.
 
-    `has_older_events` says that some queue has earlier events from the backup, but not the last.
+    `has_older_events` means that a queue has some of its backed-up events, but not the latest.
     """
     comparisons = [*queues]
     if is_same_history or any(queue.was_drained for queue in comparisons):
         return ""
-    # A deleted queue keeps no job, and another server has none of this one's jobs.
+    # Surviving jobs rule out both a deleted queue and a different server.
     if has_older_events or any(queue.was_rolled_back and queue.survivors for queue in comparisons):
         return "older"
     return "" if any(queue.survivors or queue.is_continuous for queue in comparisons) else "empty"
@@ -370,7 +371,7 @@ def select_queues(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
     If nothing is lost, any name is allowed: a script may run `archive accept` after every drain.
 
     Raises:
-        UsageError: `usage`: a named queue has lost no jobs.
+        UsageError: `usage` if a given queue has no lost jobs.
     """
     queues = list(dict.fromkeys(lost))
     selected = set[Queue]()
@@ -391,7 +392,7 @@ def select_queues(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
 
 
 def require_point(point: str | None, points: Sequence[str]) -> None:
-    """Refuse a `--to` value that is not among the losses' `points`. None selects every loss.
+    """Check that the `--to` value is one of `points`. None selects all losses.
 
     Raises:
         UsageError: `usage`.
@@ -477,5 +478,5 @@ def _queue_options(queues: Sequence[Queue]) -> list[str]:
 
 
 def format_alternatives(restore: str, accept: str) -> str:
-    """Return two commands on a line each, so that pasting both runs only the first."""
+    """Format two alternative commands so that pasting both lines runs only the first."""
     return f"{restore}\nor, if the loss is intended: {accept}"

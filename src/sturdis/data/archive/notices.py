@@ -1,4 +1,4 @@
-"""The events that an archiver reports."""
+"""Event types reported by the backup process."""
 
 from msgspec import Struct
 
@@ -19,14 +19,14 @@ class ResumePosition(Struct, frozen=True):
 
 
 class SnapshotStarted(Struct, frozen=True):
-    """A full resync has started; the archive lags until its snapshot is stored."""
+    """A full resync has started. The backup lags until the snapshot is stored."""
 
     server: str
     keys: int
 
 
 class AtomicCreateUnsupported(Struct, frozen=True):
-    """The store has no atomic create, so two archivers could overwrite each other."""
+    """The storage has no atomic create, so backup processes could overwrite each other."""
 
     store: str
 
@@ -40,20 +40,20 @@ class RestoreLimited(Struct, frozen=True):
 
 
 class InSync(Struct, frozen=True):
-    """The archiver is in sync: every write from now on is archived."""
+    """The backup is in sync and is capturing all new writes."""
 
     server: str
     anew: bool
-    """Whether it took a full resync."""
+    """Whether a full resync was required."""
     time_ms: int
     chain: str
     """The chain that new writes are appended to."""
     process: str = ""
-    """The server's run ID; empty if it reports none."""
+    """The server's run ID, or an empty string if it is not reported."""
 
 
 class BackupInterrupted(Struct, frozen=True):
-    """The archive lags because of an error that is being retried."""
+    """The backup was interrupted by an error and is retrying."""
 
     what: str
     why: str
@@ -67,13 +67,13 @@ class BackupRecovered(Struct, frozen=True):
 
 
 class SegmentStored(Struct, frozen=True):
-    """A segment is stored."""
+    """Emitted after a segment has been stored."""
 
     position: ResumePosition
 
 
 class ArchiverFailed(Struct, frozen=True):
-    """The archiver has stopped because of an error that a retry does not fix."""
+    """The backup process stopped because of a non-retryable error."""
 
     what: str
     why: str
@@ -88,7 +88,7 @@ class ServerRestored(Struct, frozen=True):
     time_ms: int
     """The restore point."""
     paused: bool
-    """Whether its queues are paused: later writes were lost with its volume."""
+    """Whether the queues were paused because later writes were lost with the volume."""
 
 
 class RestoreTestFinished(Struct, frozen=True):
@@ -98,7 +98,7 @@ class RestoreTestFinished(Struct, frozen=True):
 
 
 class SnapshotRenewed(Struct, frozen=True):
-    """A new snapshot is stored; restores start from it."""
+    """Emitted after storing a new snapshot, which later restores will start from."""
 
     time_ms: int
     """The point in time captured by the snapshot."""
@@ -106,7 +106,7 @@ class SnapshotRenewed(Struct, frozen=True):
 
 
 class ObjectsPruned(Struct, frozen=True):
-    """Objects older than the retention were pruned."""
+    """Objects older than the retention period were pruned."""
 
     objects: int
     size: int
@@ -122,14 +122,14 @@ class RenewalFailed(Struct, frozen=True):
 
 
 class RestoreFailed(Struct, frozen=True):
-    """A server that replicates the archive did not get all of it, and will retry."""
+    """A server restoring by replication received only part of the backup and will retry."""
 
     what: str
     why: str
 
 
 class DataLossDetected(Struct, frozen=True):
-    """The server lacks jobs that the archive holds, or came back with far fewer keys."""
+    """The server is missing backed-up jobs, or restarted with far fewer keys."""
 
     what: str
     why: str
@@ -153,7 +153,7 @@ class StaleSnapshot(Struct, frozen=True):
 
 
 class PruningScheduled(Struct, frozen=True):
-    """Maintenance will prune the archive."""
+    """Automatic pruning is scheduled for this backup."""
 
     every_seconds: float
     keep_seconds: float
@@ -180,12 +180,12 @@ class HeartbeatFailed(Struct, frozen=True):
 
 
 class EncryptionEnabled(Struct, frozen=True):
-    """The archiver encrypts what it stores."""
+    """Encryption is enabled for this backup."""
 
     recipients: tuple[str, ...]
-    """Public keys."""
+    """The recipients' public keys."""
     dropped: tuple[str, ...]
-    """The previous archiver's recipients, which cannot decrypt anything stored from now on."""
+    """Previous recipients that will not be able to decrypt new objects."""
 
 
 Notice = (

@@ -1,4 +1,4 @@
-"""Decides whether a server is the source of a backup, and which databases correspond."""
+"""Determines whether a server is a backup's source and maps databases between them."""
 
 from msgspec import Struct
 
@@ -7,20 +7,20 @@ class ServerIdentity(Struct, frozen=True):
     """The identity of a server, taken from a backup or a live connection."""
 
     names: frozenset[str] = frozenset()
-    """Its addresses and Sentinel names, which survive a restart, and its run ids."""
+    """The server's run IDs, plus its addresses and Sentinel names, which survive a restart."""
     db: int | None = None
     """The database number in the server's address, or None for all databases."""
 
 
 class DatabasePairing(Struct, frozen=True):
-    """How the databases of a store correspond to those of a server."""
+    """A mapping between backed-up databases and server databases."""
 
     is_source: bool
     from_db: int | None
     into_db: int | None
     """The database that `from_db` is restored into. If both are None, numbers are preserved."""
     is_ambiguous: bool = False
-    """Whether several stored databases could be meant. None of them is then restored."""
+    """Whether the source database is ambiguous, in which case nothing is restored."""
 
     def should_restore(self, db: int) -> bool:
         """Return whether a restore covers a stored database."""
@@ -36,7 +36,7 @@ class DatabasePairing(Struct, frozen=True):
 def pair_databases(
     stored: ServerIdentity, databases: set[int], server: ServerIdentity
 ) -> DatabasePairing:
-    """Pair a store whose queues are in `databases` with a server; see docs/restore.md#databases."""
+    """Map the backed-up `databases` to a server. See docs/restore.md#databases."""
     is_source = not stored.names.isdisjoint(server.names)
     has_backup = server.db in databases or (is_source and stored.db in (None, server.db))
     if server.db is None or has_backup:

@@ -1,4 +1,4 @@
-"""`archive prune`: remove the objects that no restore point within the retention needs."""
+"""`archive prune`: remove objects that are not needed within the retention period."""
 
 from collections.abc import Callable, Iterable
 
@@ -45,14 +45,14 @@ def prune(
     """Remove the objects that are not needed to restore any point of the last `days` days.
 
     Args:
-        address: The store's address.
-        days: The retention.
-        agree: Called with the plan; raises to cancel.
-        dry_run: Return the plan, and remove nothing.
+        address: The backup location.
+        days: The retention period in days.
+        agree: Called with the plan. It can raise an exception to cancel.
+        dry_run: Return the plan without removing anything.
 
     Raises:
         UsageError: `usage.store`.
-        ArchiveError: As for `remove_expired`.
+        ArchiveError: Same as `remove_expired`.
     """
     since = clock.now_ms() - round(days * DAY_MS)
     return remove_expired(open_store(address), since, agree, dry_run=dry_run)
@@ -61,13 +61,14 @@ def prune(
 def remove_expired(
     store: Store, since: int, agree: Callable[[ExpiredObjects], None], *, dry_run: bool = False
 ) -> ExpiredObjects:
-    """Remove the objects that are not needed to restore any point from `since` (Unix ms) on.
+    """Remove objects that are not needed to restore to `since` (Unix ms) or later.
 
     Chains that are unreadable or belong to a server at another address are kept, as is the last
     point before each data loss. Nothing is removed if the oldest remaining snapshot is damaged.
 
     Raises:
-        ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged` or
+            `archive.store`.
     """
     # Use one fresh listing throughout, so that only reviewed objects are removed.
     objects = store.objects()
@@ -122,7 +123,7 @@ def remove_expired(
 
 
 def group_undecryptable(store: Store, names: Iterable[str]) -> tuple[RetainedObjects, ...]:
-    """Group the objects that cannot be decrypted by the key that they need."""
+    """Group undecryptable objects by the key they require."""
     by_reason: dict[str, list[str]] = {}
     for name in names:
         if period := encryption.find_locked_period(store, name):
@@ -134,7 +135,7 @@ def group_undecryptable(store: Store, names: Iterable[str]) -> tuple[RetainedObj
 
 
 def _read_server_address(store: Store, chain: Chain) -> str | None:
-    """Return the address of a chain's server; None if no record of its snapshots can be read."""
+    """Return a chain's server address, or None if no snapshot record is readable."""
     for position in chain.snapshots:
         with suppress_codes(*UNREADABLE_ERROR_CODES):
             return segments.read_record(store, chain, position).address

@@ -26,7 +26,7 @@ _TIMELINE_OBJECT = f"{layout.RESTORES_PREFIX}timeline{layout.RECORD_SUFFIX}"
 _STUCK_JOBS_OBJECT = f"{layout.RESTORES_PREFIX}blocked{layout.RECORD_SUFFIX}"
 
 MAX_AUTO_RESTORE_RECORDS = 20
-"""How many records of automatic restores are kept."""
+"""Maximum number of automatic restore records to keep."""
 
 
 class StuckItem(Struct, frozen=True):
@@ -52,7 +52,7 @@ class ServerContact(Struct, frozen=True, kw_only=True):
     current_ms: int = 0
     """When the backup was last known to be current."""
     unobserved_ms: int = 0
-    """How long the server may have worked since `current_ms`."""
+    """How long the server may have been running unobserved since `current_ms`."""
     replication_id: str = ""
     offset: int = 0
     keys: int = 0
@@ -67,7 +67,7 @@ class Outage(Struct, frozen=True, kw_only=True):
 
 
 class Timeline(Struct, frozen=True, kw_only=True):
-    """What `--auto-restore` has observed, so that the next backup process decides the same way."""
+    """Saved `--auto-restore` observations, so that decisions survive a process restart."""
 
     format: int = formats.FIRST_VERSION
     polled_ms: int = 0
@@ -77,12 +77,15 @@ class Timeline(Struct, frozen=True, kw_only=True):
 
     @property
     def is_current(self) -> bool:
-        """Whether the server answered the last poll, and the backup was current then."""
+        """Whether the server responded and the backup was up to date at the last poll."""
         return self.contact.current_ms == self.polled_ms
 
 
 def load_timeline(store: Store) -> Timeline | None:
-    """Return the stored timeline; None if there is none. Errors as for `list_auto_restores`."""
+    """Return the stored timeline, or None if there is none.
+
+    Raises the same errors as `list_auto_restores`.
+    """
     return (
         _read(store, _TIMELINE_OBJECT, Timeline) if stores.exists(store, _TIMELINE_OBJECT) else None
     )
@@ -94,7 +97,7 @@ def save_timeline(store: Store, timeline: Timeline) -> None:
 
 
 def list_auto_restores(store: Store) -> list[AutoRestore]:
-    """Return the record of each restart, the oldest first.
+    """Return the automatic restore record for each restart, oldest first.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -111,7 +114,7 @@ def list_auto_restores(store: Store) -> list[AutoRestore]:
 
 
 def claim(store: Store, record: AutoRestore) -> bool:
-    """Store a record unless another process has, and return whether it was stored."""
+    """Create the record, returning False if another process already created it."""
     try:
         store.create(_build_object_name(record), b"".join(_encode_record(record)))
     except ExistsError:
@@ -120,7 +123,7 @@ def claim(store: Store, record: AutoRestore) -> bool:
 
 
 def update(store: Store, record: AutoRestore) -> None:
-    """Replace a record, and delete the oldest ones if the credentials allow that."""
+    """Overwrite a record, and delete the oldest records if permitted."""
     store.upload(_build_object_name(record), _encode_record(record))
     with suppress_codes("archive.store"):
         for old in list_auto_restores(store)[:-MAX_AUTO_RESTORE_RECORDS]:
@@ -143,8 +146,8 @@ def record_stuck(store: Store, found: Sequence[StuckItem]) -> None:
 
 
 def _build_object_name(record: AutoRestore) -> str:
-    # A process that skips a restart must not keep a better informed one from acting.
-    # Jobs are only withheld by a restore that has started, whose record this one replaces.
+    # A process that skips a restart must not block another process that has more information. Jobs
+    # are only withheld by a restore that has already started, so in that case overwrite its record.
     suffix = "-skipped" if record.state == "skipped" and not record.may_have_run else ""
     return f"{_AUTO_RESTORE_PREFIX}{digest(record.run_id)}{suffix}{layout.RECORD_SUFFIX}"
 

@@ -1,8 +1,9 @@
 """Determine which jobs survived a server restart when no events are available.
 
-After a restart from a snapshot, a missing job of Bull has two explanations. The snapshot lacked it,
-or the snapshot had it and a worker has run it since. The queue's ID counter separates the two,
-because a snapshot has every unfinished job up to the counter's value at that time, and none after.
+After a restart from a snapshot, a Bull job can be missing for two reasons: it was not in the
+snapshot, or it was and a worker has since run it. The queue's ID counter distinguishes these cases,
+because a snapshot contains every unfinished job up to the counter's value at that time, and none
+after.
 """
 
 import math
@@ -16,13 +17,13 @@ from sturdis.model import replies
 from sturdis.model.bullmq.keys import MAX_COUNTER_DIGITS
 
 MAX_CLOCK_SKEW_MS = 5_000
-"""A job's timestamp comes from its producer's clock."""
+"""Allowed clock skew, since job timestamps come from the producer's clock."""
 
 MAX_UPTIME_SECONDS = 15 * 365 * 86_400
-"""Some proxies report the Unix time as their uptime."""
+"""Maximum plausible uptime. Some proxies report the Unix time as their uptime."""
 
 UPTIME_ERROR_MS = 2_000
-"""The server reports its uptime in whole seconds."""
+"""Error margin for the server's uptime, which is reported in whole seconds."""
 
 Presence = Literal["present", "id_reused", "missing"]
 
@@ -47,7 +48,7 @@ class SnapshotCutoff(Struct, frozen=True):
     """The highest ID and timestamp among the jobs that survived."""
     lost_number: float = math.inf
     lost_ms: float = math.inf
-    """The lowest ID and timestamp among the jobs that were certainly added after that point."""
+    """The lowest ID and timestamp among jobs known to have been added after the snapshot."""
 
     def locate(self, number: int, timestamp: int) -> JobSurvival:
         """Return whether a missing job was added before or after the cutoff."""
@@ -63,12 +64,12 @@ class SnapshotCutoff(Struct, frozen=True):
         return "kept" if is_earlier else "unknown"
 
     def ignore_survivors(self) -> "SnapshotCutoff":
-        """Return the bounds for a queue in which a restore may have added old jobs at any time."""
+        """Drop the bounds based on surviving jobs, which a restore may have re-added."""
         return SnapshotCutoff(lost_number=self.lost_number, lost_ms=self.lost_ms)
 
 
 def find_cutoff(jobs: Iterable[PreRestartJob], counter: int) -> SnapshotCutoff:
-    """Return the bounds that follow from a queue's earlier jobs, and its current ID counter."""
+    """Compute the snapshot cutoff from a queue's earlier jobs and current ID counter."""
     kept_number = 0
     kept_ms = 0
     lost_number = counter + 1
@@ -84,29 +85,30 @@ def find_cutoff(jobs: Iterable[PreRestartJob], counter: int) -> SnapshotCutoff:
 
 
 def is_consistent_snapshot(cutoffs: Collection[SnapshotCutoff]) -> bool:
-    """Return whether one snapshot can explain all queues. If not, a client has deleted jobs."""
+    """Return whether all cutoffs fit a single snapshot. If not, a client deleted jobs."""
     kept_ms = max((cutoff.kept_ms for cutoff in cutoffs), default=0)
     return all(cutoff.lost_ms >= kept_ms for cutoff in cutoffs)
 
 
 def get_held_job(event: Mapping[bytes, bytes]) -> bytes | None:
-    """Return the generated ID of a job that an event's `keepLastIfActive` may have held back.
+    """Extract the generated ID of a job that `keepLastIfActive` may have deferred.
 
-    A server that has this event adds the job by itself, with a new timestamp. So it is not lost.
+    A server that has this event adds the job automatically, with a new timestamp, so the job is not
+    lost.
     """
     job = event.get(b"deduplicatedJobId", b"")
     return job if job.isdigit() else None
 
 
 def find_start_ms(info: Mapping[str, str], now_ms: int) -> int | None:
-    """Return when a server process started; None if its uptime is missing or implausible."""
+    """Return the server's start time, or None if its uptime is missing or implausible."""
     uptime = info.get("uptime_in_seconds", "")
     is_plausible = uptime.isdecimal() and int(uptime) < MAX_UPTIME_SECONDS
     return now_ms - 1000 * int(uptime) if is_plausible else None
 
 
 def has_started_empty(info: Mapping[str, str]) -> bool:
-    """Return whether INFO proves that a server process began without any key."""
+    """Return whether INFO confirms that the server started with no keys."""
     has_aof = info.get("aof_enabled") != "0"
     return info.get("rdb_last_load_keys_loaded") == "0" and not (has_aof or _was_replica(info))
 

@@ -99,28 +99,31 @@ def run(
     patience: float = 0.0,
     refuse_stale_snapshot: bool = False,
 ) -> None:
-    """Archive every write of a server until `stop` is set.
+    """Back up every write to a server until `stop` is set.
 
     Args:
-        target: The server; None finds the running `up`.
-        address: The store's address.
-        notify: Called with each notice; with `maintenance`, from two threads.
-        stop: Set from another thread, or by a signal.
-        every: Seconds between two segments while there are writes.
-        adopt: Whether the server has replaced the one that was archived there.
-        max_loss: Seconds that the archive may lag before the server refuses writes.
-        maintenance: When to prove, snapshot and prune the archive; None disables all three.
-        expect: The team's expectations, as `QUEUE:KEY=VALUE`.
-        beat: Called regularly while the archive is current.
-        patience: Seconds to wait for the end of another archiver that has the store.
-        refuse_stale_snapshot: Whether a new backup raises `archive.stale_snapshot`, instead of
-            warning, if replication would leave a stale snapshot on the server.
+        target: The server, or None for the local server.
+        address: The backup location.
+        notify: Called with each notice, from two threads if `maintenance` is set.
+        stop: An event set by another thread or a signal handler.
+        every: The segment interval in seconds while there are writes.
+        adopt: Whether this server replaces the backup's previous source.
+        max_loss: The maximum backup lag in seconds before the server rejects writes.
+        maintenance: The schedule for restore tests, snapshots and pruning, or None
+            to disable all three.
+        expect: Per-queue rules, as `QUEUE:KEY=VALUE`.
+        beat: Called periodically while the backup is up to date.
+        patience: Seconds to wait for another backup process to release the location.
+        refuse_stale_snapshot: For a new backup, raise `archive.stale_snapshot`
+            instead of warning if replication would leave a stale snapshot on the
+            server.
 
     Raises:
-        UsageError: An address is not valid, or the server would not refuse writes.
-        TargetError: The server cannot be reached at the start.
-        AccessError: It refuses the login.
-        ArchiveError: The store or the server refuses, or another archiver writes there.
+        UsageError: An address is invalid, or the server would not enforce `max_loss`.
+        TargetError: The server is unreachable at startup.
+        AccessError: The server rejects the credentials.
+        ArchiveError: The storage or server rejects a request, or another backup
+            process is using the location.
     """
     store = open_store(address)
     server = at_address(target, reads_only=True)
@@ -199,7 +202,7 @@ def _find_last_chain(store: Store) -> str:
 def _make_server_finder(
     server: ConnectedServer, max_loss: float | None
 ) -> Callable[[], Address] | None:
-    """Return a function that finds the server to follow, if a failover can change it."""
+    """Return a callback that picks the server to replicate from, or None without Sentinel."""
     if server.kind != "sentinel":
         return None
 
@@ -222,8 +225,8 @@ def accept_losses(
     """Acknowledge losses, optionally only in `queues` or at `point`, and return them.
 
     Raises:
-        UsageError: `usage.store`; `usage`: a queue has lost no jobs.
-        ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
+        UsageError: `usage.store`, or `usage` if a given queue has no lost jobs.
+        ArchiveError: `archive.none`, `archive.foreign` or `archive.store`.
     """
     store = open_store(address)
     accepted = []

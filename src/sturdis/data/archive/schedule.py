@@ -72,7 +72,8 @@ def describe_failure(error: SturdisError) -> str:
     """Describe an error that prevents restore tests, or return an empty string if transient."""
     if error.code in TRANSIENT_ERROR_CODES:
         return ""
-    # This is stored, and the error's own advice may be a command that runs only where it arose.
+    # This message is stored, and the error's own advice may only work on the machine where it
+    # occurred.
     advice = "read the log of the backup process"
     if isinstance(error, ServerError) or error.code in _SERVER_VERSION_ERROR_CODES:
         advice = _INSTALL_SERVER_HINT

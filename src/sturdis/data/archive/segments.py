@@ -62,7 +62,7 @@ def pack_record(record: SnapshotRecord) -> bytes:
 
 
 def pack_marker(owner: str = "") -> bytes:
-    """Return the marker object; `owner` is the only server that may be archived there."""
+    """Encode the backup marker. If `owner` is set, only that server can use the backup."""
     return msgspec.json.encode(ArchiveMarker(server=owner or UNSET))
 
 
@@ -76,10 +76,10 @@ def save_restore_test(store: Store, proof: RestoreTestResult) -> None:
 
 
 def last_restore_test(store: Store) -> RestoreTestResult | None:
-    """Return the result of the last test restore; None if there is none yet.
+    """Return the latest restore test result, or None if no test has run.
 
     Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.damaged` or `archive.store`.
     """
     names = [name for name, _size in store.objects(layout.RESTORE_TESTS_PREFIX)]
     if not names:
@@ -96,7 +96,7 @@ def _compress(content: bytes) -> bytes:
 
 
 def merge_compressed(contents: Iterable[bytes]) -> bytes:
-    """Return compressed segments as one compressed object."""
+    """Merge compressed segments into a single compressed object."""
     chunks = (chunk for content in contents for chunk in decompress("a segment", (content,)))
     return b"".join(SnapshotUpload(chunks))
 
@@ -105,7 +105,7 @@ def read_last(store: Store, chain: Chain, stored: SegmentObject) -> StreamSegmen
     """Return the last segment of an object, without holding the others in memory.
 
     Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.damaged` or `archive.store`.
     """
     name = chain.segment_name(stored)
     return deque(parse_object(name, stored, store.read(name)), maxlen=1)[0]
@@ -128,7 +128,7 @@ DOWNLOAD_CONCURRENCY = 8
 """The number of concurrent downloads. Most objects are small, so latency dominates."""
 
 MAX_PREFETCH_BYTES = 16 << 20
-"""Compressed bytes that are downloaded ahead of the reader."""
+"""Maximum number of compressed bytes to prefetch."""
 
 MAX_SINGLE_PASS_BYTES = 8 << 20
 """The maximum uncompressed size of an object that is verified and read in one pass."""
@@ -158,10 +158,10 @@ def download_objects(
 def read_segments(
     store: Store, chain: Chain, objects: Sequence[SegmentObject]
 ) -> Iterator[StreamSegment]:
-    """Yield the segments of objects, one in memory at a time.
+    """Yield the segments in `objects`, holding only one in memory at a time.
 
     Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.damaged` or `archive.store`.
     """
     for stored, content in download_objects(store, chain, objects):
         yield from _parse_verified(chain.segment_name(stored), stored, content)
@@ -170,7 +170,7 @@ def read_segments(
 def read_intact(
     store: Store, chain: Chain, skipped: Callable[[SegmentObject], None] = lambda _object: None
 ) -> Iterator[StreamSegment]:
-    """Yield the segments of a chain; an object that is damaged is passed to `skipped`.
+    """Yield a chain's intact segments, calling `skipped` for each corrupt object.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -198,7 +198,7 @@ def read_intact(
 def _parse_verified(
     name: str, stored: SegmentObject, content: list[bytes]
 ) -> Iterator[StreamSegment]:
-    """Yield segments only after the checksum at the end of their object has matched."""
+    """Yield an object's segments only after verifying its trailing checksum."""
     buffered = []
     size = 0
     segments = parse_object(name, stored, content)
@@ -216,17 +216,18 @@ def _parse_verified(
 def read_chained(
     store: Store, chain: Chain, objects: Sequence[SegmentObject], number: int, before: ChainEnd
 ) -> Iterator[StreamSegment]:
-    """Yield segments from a number on, each checked against the one before it.
+    """Yield segments starting at `number`, verifying each against its predecessor.
 
     Args:
-        store: The archive's store.
-        chain: The chain of the segments.
-        objects: The objects that hold them, in order.
-        number: The first segment; earlier ones in a merged object are skipped.
-        before: The end that the first segment must continue.
+        store: The backup location.
+        chain: The chain to read.
+        objects: The segment objects, in order.
+        number: The first segment number. Earlier segments in a merged object are
+            skipped.
+        before: The offset and hash that the first segment must continue from.
 
     Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.damaged` or `archive.store`.
     """
     for stored, content in download_objects(store, chain, objects):
         name = chain.segment_name(stored)
@@ -239,10 +240,10 @@ def read_chained(
 
 
 def read_record(store: Store, chain: Chain, place: StreamPosition) -> SnapshotRecord:
-    """Return the record of a snapshot.
+    """Read a snapshot's metadata record.
 
     Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.damaged` or `archive.store`.
     """
     name = chain.record_name(place)
     try:
@@ -256,10 +257,10 @@ def read_record(store: Store, chain: Chain, place: StreamPosition) -> SnapshotRe
 def read_snapshot(
     store: Store, chain: Chain, place: StreamPosition, record: SnapshotRecord
 ) -> Iterator[bytes]:
-    """Yield a snapshot, and raise at its end if its hash does not match.
+    """Yield a snapshot in chunks and verify its hash at the end.
 
     Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.damaged` or `archive.store`.
     """
     name = chain.snapshot_name(place)
     digest = hashlib.sha256()
@@ -271,7 +272,7 @@ def read_snapshot(
 
 
 def decompress(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the content of one zstd frame, in chunks of about `CHUNK_SIZE` at most."""
+    """Decompress one zstd frame into chunks of up to roughly `CHUNK_SIZE` bytes."""
     decompressor = zstandard.ZstdDecompressor().decompressobj()
     try:
         for number, chunk in enumerate(chunks):
@@ -299,7 +300,7 @@ def decompress(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 class SnapshotUpload:
-    """Compresses a stream while it is iterated; its size and hash are known at the end."""
+    """Compresses a stream lazily. The size and hash are available after iteration."""
 
     def __init__(self, chunks: Iterable[bytes]) -> None:
         self._chunks = chunks
@@ -324,12 +325,13 @@ class SnapshotUpload:
 def load_chains(
     store: Store, objects: Sequence[tuple[str, int]] | None = None
 ) -> tuple[Chain, ...]:
-    """Return the chains of an archive, the oldest first, even if its marker is lost.
+    """Load a backup's chains, oldest first, even if its marker is missing.
 
-    `objects` is a listing of the whole store, if the caller has just made one.
+    Pass `objects` to reuse a recent listing of the whole backup location.
 
     Raises:
-        ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged` or
+            `archive.store`.
     """
     objects = store.objects() if objects is None else objects
     _reject_export_mode(store, objects)
@@ -371,8 +373,8 @@ def require_readable(store: Store, owner: str = "") -> None:
     """Check that the backup has a supported format and, if `owner` is given, belongs to it.
 
     Raises:
-        ArchiveError: `archive.foreign`, `archive.not_ours`, `archive.key`, `archive.damaged`;
-            `archive.store`.
+        ArchiveError: `archive.foreign`, `archive.not_ours`, `archive.key`,
+            `archive.damaged` or `archive.store`.
     """
     content = b"".join(store.read(layout.MARKER_FILENAME))
     supported_version = key_periods.get_supported_format(content)
@@ -412,7 +414,10 @@ def require_readable(store: Store, owner: str = "") -> None:
 
 
 def find_first_missing(objects: Sequence[tuple[str, int]], name: str, number: int = 0) -> str:
-    """Name the first missing object of a chain, or "". Segments before `number` must exist."""
+    """Return the name of a chain's first missing object, or "" if none is missing.
+
+    All segments before `number` are expected to exist.
+    """
     if not any(object_name == layout.MARKER_FILENAME for object_name, _size in objects):
         return layout.MARKER_FILENAME
     matching = layout.group_chains(entry for entry in objects if entry[0].startswith(name))
@@ -427,20 +432,20 @@ def find_first_missing(objects: Sequence[tuple[str, int]], name: str, number: in
 
 
 def open_for_writing(store: Store, owner: str = "") -> tuple[Chain, ...]:
-    """Open an archive for writing and return its chains; an empty store gets a marker.
+    """Open a backup for writing and return its chains, adding a marker if it is empty.
 
     Args:
-        store: The archive's store.
-        owner: The only server that may be archived there; empty allows any.
+        store: The backup location.
+        owner: The only server allowed to use the location, or empty to allow any.
 
     Raises:
-        ArchiveError: `archive.foreign`: something else is there; `archive.not_ours`;
-            `archive.store`.
+        ArchiveError: `archive.foreign` if the location contains other data,
+            `archive.not_ours` or `archive.store`.
     """
     objects = store.objects()
     _reject_export_mode(store, objects)
     if not objects:
-        with contextlib.suppress(ExistsError):  # another archiver was faster
+        with contextlib.suppress(ExistsError):  # another backup process created it first
             store.create(layout.MARKER_FILENAME, pack_marker(owner))
             return ()
         objects = store.objects()
@@ -459,10 +464,10 @@ def open_for_writing(store: Store, owner: str = "") -> tuple[Chain, ...]:
 def read_chain_end(
     store: Store, chain: Chain
 ) -> tuple[StreamSegmentHeader | SnapshotRecord, ChainEnd] | None:
-    """Return a chain's last header or record, and its end; None if it has no snapshot.
+    """Return a chain's last header or record and its end, or None if it has no snapshot.
 
     Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.damaged` or `archive.store`.
     """
     if not chain.snapshots:
         return None
@@ -474,10 +479,10 @@ def read_chain_end(
 
 
 def read_replication_ids(store: Store, chain: Chain, offset: int) -> frozenset[str]:
-    """Return the replication IDs of a chain at an offset: two where a replica was promoted.
+    """Return a chain's replication IDs at an offset (two at a replica promotion).
 
     Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.damaged` or `archive.store`.
     """
     histories = set()
     for stored in reversed(
@@ -502,7 +507,7 @@ def read_end_position(store: Store, chain: Chain) -> StreamPosition:
     """Return the position at which the chain's next segment would start.
 
     Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.damaged` or `archive.store`.
     """
     if not chain.segments or chain.segments[-1].next_number <= chain.last.number:
         return chain.last

@@ -42,8 +42,7 @@ from sturdis.model.facts import Unavailable
 from sturdis.model.target import TargetRequest
 
 MAX_STORE_DELAY_SECONDS = 5.0
-"""Seconds within which a healthy archiver stores a write, with a wide margin; see
-`get_store_timeout`."""
+"""A generous upper bound on the time to store a write. See `get_store_timeout`."""
 
 MAX_FLUSH_INTERVAL_SECONDS = 60.0
 """The maximum time any backup process buffers a write before storing it."""
@@ -60,49 +59,49 @@ NO_ARCHIVER_MESSAGE = (
 
 
 class StreamStatus(Struct, frozen=True):
-    """Whether the archive of a server is restorable and current."""
+    """The status of a replication backup, including whether it is restorable and current."""
 
     chain: ArchivedChain | None
     """The newest chain."""
     behind: int | None
-    """Bytes that the server wrote and that are not stored; None if unknown."""
+    """The backup lag in bytes, or None if unknown."""
     proof: RestoreTestResult | None
-    """The last test restore."""
+    """The latest restore test result."""
     problems: tuple[str, ...]
-    """Why the check fails; empty if the archive has no gap and has the server's last write."""
+    """Reasons the check failed. Empty if the backup has no gaps and is up to date."""
     losses: tuple[DetectedLoss, ...] = ()
-    """Data that only the archive still holds. Certain losses are also in `problems`."""
+    """Data that exists only in the backup. Confirmed losses also appear in `problems`."""
     notes: tuple[str, ...] = ()
-    """Remarks that do not fail the check."""
+    """Informational messages that do not fail the check."""
     advice: BackupCommandBuilder | None = None
     faults: tuple[BackupFault, ...] = ()
-    """The `problems` of the archive itself, with their codes."""
+    """The `problems` that concern the backup itself, with their error codes."""
     of_failed_jobs: tuple[QuietLoss, ...] = ()
     """Recent flushes and restarts in which only failed jobs were lost."""
 
 
 class StreamCoverage(Struct, frozen=True):
-    """How much of a server's replication stream a store had at some moment."""
+    """Describes how much of a server's replication stream has been backed up."""
 
     chains: tuple[Chain, ...]
     newest: ArchivedChain | None
     acknowledged: int | None = None
-    """The highest offset acknowledged by an archiver of any store; None without an archiver."""
+    """The highest offset acknowledged by any backup process, or None if none is connected."""
     lacking: str = ""
-    """Why the store may lack writes although an archiver has acknowledged them."""
+    """The reason that acknowledged writes may be missing from this backup."""
 
 
 def status(address: str, target: TargetRequest | None) -> StreamStatus:
-    """Return whether an archive is restorable and current.
+    """Check whether a backup is restorable and up to date.
 
     Args:
-        address: The store's address.
-        target: The archived server; None checks only the store.
+        address: The backup location.
+        target: The source server, or None to check only the backup.
 
     Raises:
-        UsageError: An address is not valid.
-        ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
-        TargetError: The server cannot be reached.
+        UsageError: An address is invalid.
+        ArchiveError: `archive.none`, `archive.foreign` or `archive.store`.
+        TargetError: The server is unreachable.
     """
     store = open_store(address)
     if target is None:
@@ -122,10 +121,12 @@ def check_status(
     *,
     advice: BackupCommandBuilder | None = None,
 ) -> StreamStatus:
-    """Run `status` on an open store and connection. `advice` or `name` names the server.
+    """Like `status`, but use an open store and connection.
+
+    `advice` or `name` identifies the server in messages.
 
     Raises:
-        SturdisError: As for `status`.
+        SturdisError: Same as `status`.
     """
     info = None if link is None else client.info(link, "replication")
     archiver = lease.read(store)
@@ -185,7 +186,7 @@ def _check_backlog(link: RedisConnection) -> Iterator[BackupFault]:
 
 
 def _find_source_address(store: Store, chains: Sequence[Chain]) -> str:
-    """Return the address of the server that was archived last, if a record of it can be read."""
+    """Return the source server address from the newest readable snapshot record."""
     for chain in reversed(chains):
         for position in reversed(chain.snapshots):
             with suppress(ArchiveError):
@@ -251,7 +252,7 @@ def _iter_notes(
 
 
 def get_store_timeout(archiver: ArchiverRecord | None) -> float:
-    """Return the seconds within which an archiver stores a write, given its `--every`."""
+    """Return the timeout in seconds for storing a write, based on the `--every` setting."""
     return (
         MAX_STORE_DELAY_SECONDS + max(0.0, archiver.every_ms / 1000 - 1)
         if archiver
@@ -267,13 +268,13 @@ def _read_coverage(store: Store, acknowledged: int | None = None) -> StreamCover
 def wait_for_coverage(
     store: Store, link: RedisConnection, info: Mapping[str, str], seconds: float
 ) -> StreamCoverage:
-    """Wait until a store has the writes up to the offset in `info`, or no archiver will add them.
+    """Wait until the backup reaches the offset in `info` or can make no more progress.
 
-    An acknowledgement does not say which store has the write. So the store is read each time that
-    another archiver has acknowledged the offset.
+    An acknowledgement does not identify the backup location that received the write, so the store
+    is rechecked each time another backup process acknowledges the offset.
 
     Raises:
-        ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
+        ArchiveError: `archive.none`, `archive.foreign` or `archive.store`.
     """
     end = replies.get_int_field(info, "master_repl_offset")
     deadline = time.monotonic() + seconds
@@ -303,7 +304,7 @@ def count_archivers(link: RedisConnection) -> int:
 
 
 def _read_acked_offsets(link: RedisConnection, *, everywhere: bool = False) -> list[int]:
-    """Return the offset that each archiver of a server or of its replicas has acknowledged."""
+    """Return the offsets acknowledged by backup processes on a server or its replicas."""
     info = client.info(link, "replication")
     if isinstance(info, Unavailable):
         return []
@@ -312,7 +313,7 @@ def _read_acked_offsets(link: RedisConnection, *, everywhere: bool = False) -> l
 
 
 def stored_offset(info: Mapping[str, str]) -> int | None:
-    """Return the archiver's acknowledged offset in INFO replication; None if none follows."""
+    """Return the backup's acknowledged offset from INFO, or None if it is not connected."""
     return max(
         (replies.get_int_field(archiver, "offset") for archiver in replies.find_archivers(info)),
         default=None,
@@ -320,7 +321,7 @@ def stored_offset(info: Mapping[str, str]) -> int | None:
 
 
 def wait_until_stored(link: RedisConnection, offset: int, seconds: float) -> int | None:
-    """Wait until an archiver of the server or its replicas acknowledges `offset`.
+    """Wait until a backup process on the server or its replicas acknowledges `offset`.
 
     Return the last acknowledged offset, which is lower than `offset` after a timeout, or None if no
     archiver is connected.
@@ -336,7 +337,7 @@ def wait_until_stored(link: RedisConnection, offset: int, seconds: float) -> int
 def _compare(
     info: Mapping[str, str], coverage: StreamCoverage, seconds: float
 ) -> tuple[int | None, list[BackupFault]]:
-    """Return the lag in bytes, if it is known, and the faults."""
+    """Return the lag in bytes (or None if unknown) and any faults."""
     end = replies.get_int_field(info, "master_repl_offset")
     newest = coverage.newest
     acknowledged = coverage.acknowledged
@@ -371,7 +372,7 @@ def belongs_to_server(chain: ArchivedChain, info: Mapping[str, str]) -> bool:
 
 
 def check_missing_writes(server: Address, info: Mapping[str, str], chain: ArchivedChain) -> str:
-    """Return why a chain may lack writes up to the offset in `info`; empty if it lacks none.
+    """Explain why a chain may be missing writes up to the offset in `info`, or return "".
 
     An archiver acknowledges PINGs without storing them, and it may write to another store. So the
     bytes between the end of the chain and that offset are read from the server's backlog.
@@ -400,8 +401,8 @@ def _end_offset(chain: ArchivedChain) -> int:
 
 
 def _has_writes(server: Address, info: Mapping[str, str], start: int, end: int) -> bool | None:
-    """Return whether the backlog has writes between two offsets; None if it is unreadable."""
-    # With a wide margin, since a PSYNC that misses the backlog makes the server fork.
+    """Return whether the backlog has writes between two offsets, or None if unreadable."""
+    # Leave a wide margin, since a PSYNC that misses the backlog makes the server fork.
     max_bytes = min(replies.get_int_field(info, "repl_backlog_size") // 2, 4 * MAX_NON_WRITE_BYTES)
     if end - start > max_bytes or start + 1 < replies.get_int_field(
         info, "repl_backlog_first_byte_offset"
@@ -409,7 +410,7 @@ def _has_writes(server: Address, info: Mapping[str, str], start: int, end: int) 
         return None
     if not replies.find_archivers(
         info
-    ):  # an archiver must not connect to this master: ask its replica
+    ):  # backups must not connect to this master, so query its replica
         server = next(iter(replicas.list_synced_replicas(info, server)), server)
     with suppress(SturdisError, StreamError), ReplicationConnection(server, Event()) as source:
         first = replies.get_int_field(source.info, "repl_backlog_first_byte_offset")

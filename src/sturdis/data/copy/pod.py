@@ -1,4 +1,4 @@
-"""The files of a server in a pod, read through exec."""
+"""Read a server's files from its pod using exec."""
 
 import os
 from collections.abc import Iterator
@@ -24,7 +24,7 @@ class PodFiles:
         """Return a file's size in bytes.
 
         Raises:
-            ClusterError: The user may not exec, or the file cannot be read.
+            ClusterError: The user lacks exec permission, or the file is unreadable.
         """
         return int(self._run("wc", "-c", os.fspath(path)).split()[0])
 

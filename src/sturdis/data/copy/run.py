@@ -33,9 +33,9 @@ def copy(
 
     Raises:
         UsageError: The address is invalid.
-        TargetError: There is no target, its files are elsewhere, or the rewrite failed.
-        AccessError: The server refuses the login.
-        DataError: The directory cannot be written, or the copied files are damaged.
+        TargetError: No server was found, its files are remote, or the rewrite failed.
+        AccessError: Authentication failed.
+        DataError: The directory is not writable, or the copied files are damaged.
     """
     with open_server(target, spec, reads_only=True) as server:
         server.require_one_server("copy", "take a snapshot of each master with BGSAVE")

@@ -1,4 +1,4 @@
-"""The source server of a copy: triggers an AOF rewrite, and keeps old files until the end."""
+"""Trigger an AOF rewrite on the source server, and retain old files during the copy."""
 
 import contextlib
 import fcntl
@@ -49,9 +49,9 @@ def lock_state_file(run_id: str, setting: str, *, name: str) -> Iterator[CopySta
     If a killed copy left the file behind, its value is used instead of `setting`.
 
     Args:
-        run_id: The server's `run_id`. A restart resets the setting, and changes this id.
+        run_id: The server's `run_id`. A restart changes it and resets the setting.
         setting: The current value of `aof-disable-auto-gc`.
-        name: The server's name, for messages.
+        name: The server's display name.
 
     Raises:
         DataError: `data.locked` or `data.not_writable`.
@@ -144,8 +144,8 @@ class CopySource:
         """Query the server for its version and the location of its AOF.
 
         Raises:
-            TargetError: `target.no_aof`, `target.not_allowed`; it cannot be reached.
-            AccessError: The server refuses the login.
+            TargetError: `target.no_aof`, `target.not_allowed`, or a connection failure.
+            AccessError: Authentication failed.
             ServerError: `server.too_old`.
         """
         with RedisConnection(self._address, life_seconds=MAX_CONNECTION_SECONDS) as conn:
@@ -169,14 +169,15 @@ class CopySource:
 
     @contextlib.contextmanager
     def preserve_aof_files(self) -> Iterator[None]:
-        """Set `aof-disable-auto-gc` during the block, so that a rewrite deletes no file.
+        """Temporarily set `aof-disable-auto-gc` so that rewrites do not delete files.
 
-        The setting is restored however the block ends, except by SIGKILL. In that case the next
-        copy finds the original value in a state file. A restart of the server also resets it.
+        The setting is always restored on exit, except after SIGKILL. In that case, the next copy
+        reads the original value from a state file. Restarting the server also resets it.
 
         Raises:
-            TargetError: `target.not_allowed`; it cannot be reached.
-            DataError: `data.locked`: another copy is running; `data.not_writable`: the state file.
+            TargetError: `target.not_allowed`, or the server is unreachable.
+            DataError: `data.locked` if another copy is running, or
+                `data.not_writable` if the state file cannot be written.
         """
         with RedisConnection(self._address, life_seconds=MAX_CONNECTION_SECONDS) as conn:
             run_id = self._fetch_info(conn, "server").get("run_id", "")
@@ -196,11 +197,11 @@ class CopySource:
     def rewrite(self, tell: Callable[[CopyProgress], None]) -> None:
         """Start a new AOF rewrite, and wait until it has finished.
 
-        A running rewrite is awaited first: only a new one is sure to include every write that has
-        been acknowledged.
+        If a rewrite is already running, wait for it first. Only a new rewrite is guaranteed to
+        include every acknowledged write.
 
         Raises:
-            TargetError: `target.rewrite_failed`; it cannot be reached any more.
+            TargetError: `target.rewrite_failed`, or the connection was lost.
         """
         with RedisConnection(self._address) as conn:
             rejection = redis_rewrite.rewrite_and_wait(

@@ -1,4 +1,4 @@
-"""Waits for the clients of a server whose address Sturdis cannot redirect."""
+"""Wait for clients to be switched manually when Sturdis cannot redirect them."""
 
 import threading
 import time
@@ -46,8 +46,8 @@ class ManualClientSwitch:
         """Do nothing: all clients have already disconnected."""
 
     def send_to(self, server: MigrationServer) -> None:
-        """Do nothing: whoever operates the clients gives them the new address."""
+        """Do nothing, since the user reconfigures the clients manually."""
 
     def see_off(self, _server: MigrationServer) -> Sequence[str]:
-        """Return no addresses: all clients have already disconnected."""
+        """Return an empty tuple, since all clients have already disconnected."""
         return ()

@@ -91,7 +91,7 @@ def connect_in_cluster(
 
 
 def _adapt_advice_to_cluster(advice: str, environment: ClusterEnvironment) -> str:
-    """Rewrite the commands in an error's advice so that they reach servers in the cluster."""
+    """Rewrite the commands in an error hint to target servers in the cluster."""
     old = str(environment.old)
     new = str(environment.new)
     commands = environment.commands
@@ -218,7 +218,7 @@ def _translate_forward_errors(
     """Replace the port forward's socket path in errors with the server's address.
 
     Raises:
-        ClusterError: Its port cannot be reached.
+        ClusterError: The server's port is unreachable.
     """
     try:
         yield

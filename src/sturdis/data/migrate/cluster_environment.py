@@ -33,10 +33,10 @@ QUIET_SECONDS = 1.5
 """How long to wait for clients to reconnect. BullMQ reconnects after one second."""
 
 MAX_DISCONNECT_SECONDS = 30.0
-"""Maximum seconds spent disconnecting clients that keep returning, while writes are paused."""
+"""Maximum time to spend disconnecting clients that keep reconnecting while writes are paused."""
 
 PROPAGATION_SECONDS = 1.2
-"""Seconds for a Service change to reach the nodes, and for them to accept the next one.
+"""Time for nodes to apply a Service change and be ready for the next one.
 
 kube-proxy syncs at most once a second (--iptables-min-sync-period).
 """
@@ -257,7 +257,7 @@ class ClusterEnvironment(MigrationEnvironment):
             self._cluster.delete(self._old_pod.keeper)
 
     def prepare(self, leader: MigrationServer) -> None:
-        """Wait until the pod that clients will be sent to is ready.
+        """Wait until the destination pod is ready.
 
         Raises:
             MigrateError: `migrate.clients`.
@@ -300,7 +300,7 @@ class ClusterEnvironment(MigrationEnvironment):
         server.renew_pause()
         self._service, _old_server_service = (
             self._old_pod.get_services()
-        )  # others may have changed it meanwhile
+        )  # it may have been modified concurrently
         self._apply_routing(self._routes[self.new if server is self.old else self.old])
         return drain_clients(server)
 
@@ -308,8 +308,8 @@ class ClusterEnvironment(MigrationEnvironment):
 def drain_clients(server: MigrationServer) -> Sequence[str]:
     """Disconnect clients repeatedly, and return the addresses that keep reconnecting.
 
-    Clients return until their node has applied the change of the Service. Their writes stay paused
-    until then, because BullMQ does not resend a flow that was rejected with READONLY.
+    Clients reconnect until their node applies the Service change. Writes stay paused until then,
+    because BullMQ does not resend a flow that was rejected with READONLY.
     """
     started_at = last_disconnect_at = time.monotonic()
     while True:

@@ -15,10 +15,10 @@ from sturdis.model.replies import Command, as_text
 from sturdis.text.units import make_printable
 
 DatabaseKey = tuple[int | None, bytes]
-"""A database and a key in it."""
+"""A (database, key) pair."""
 
 COMMON_DIALECT = CopyCapabilities(before_7=True)
-"""Restricts reads to commands from before Redis 7.0, so that both servers are read alike."""
+"""Restricts reads to pre-7.0 Redis commands, so both servers are read the same way."""
 
 ARGS_PER_ELEMENT = {"HSET": 2, "ZADD": 2, "SADD": 1}
 """Arguments per element, for write commands whose element order and batching may differ."""
@@ -30,7 +30,7 @@ def scan_for_mismatches(
     """Return the keys whose values differ, or that clients changed between the two reads.
 
     Raises:
-        RefusedError: The user may not run a command.
+        RefusedError: The user lacks permission to run a command.
     """
     mismatches: list[DatabaseKey] = []
     compared_count = 0
@@ -46,7 +46,7 @@ def scan_for_mismatches(
 def recheck_mismatches(
     leader: RedisConnection, follower: RedisConnection, keys: Iterable[DatabaseKey], seconds: float
 ) -> str:
-    """Recheck keys while writes are paused; describe the first that differs, or return ""."""
+    """Recheck keys while writes are paused, and describe the first mismatch, if any."""
     deadline = time.monotonic() + seconds
     for db, key in keys:
         if time.monotonic() > deadline:

@@ -24,7 +24,7 @@ MODULE_BY_KEY_TYPE = {
 """Maps each key type to the bundled Redis 8 module that provides it."""
 
 POD_MODULES_MESSAGE = "Sturdis pods do not load the modules that are bundled with the Redis 8 image"
-"""Added to messages about a module that a pod lacks; docs/decisions/migrate.md#modules."""
+"""Note appended to missing module errors. See docs/decisions/migrate.md#modules."""
 
 
 class UnsupportedKeys(Struct, frozen=True):
@@ -36,15 +36,15 @@ class UnsupportedKeys(Struct, frozen=True):
 
 
 class Inventory(Struct, frozen=True):
-    """Properties of a server's data that need a scan of its keys, since INFO lacks them."""
+    """Dataset properties that are not in INFO and require a key scan."""
 
     other_keys: tuple[UnsupportedKeys, ...] = ()
     fields_expire: bool | None = None
-    """Whether any hash field has an expiry; None if that was not checked."""
+    """Whether any hash field has an expiry, or None if not checked."""
     has_expiry_encoding: bool = False
     """Whether any hash uses the field-expiry encoding, which outlasts the expiring fields."""
     idempotent_streams: int = 0
-    """Streams that remember message IDs of their producers (XADD IDMP, Redis 8.6)."""
+    """Number of streams that track producer message IDs (XADD IDMP, Redis 8.6)."""
     expiring_hash: str = ""
     """The first hash that was found with an expiring field."""
 
@@ -57,10 +57,10 @@ class DataTransfer(Struct, frozen=True):
     copies: bool
     inventory: Inventory = Inventory()
     databases: int = DEFAULT_DATABASE_COUNT
-    """How many databases the receiver has."""
+    """Number of databases on the receiving server."""
     libraries: Mapping[bytes, bytes] | Unavailable = {}
     names: tuple[str, str] = ("old server", "new server")
-    """The names of sender and receiver in messages."""
+    """Display names of the sender and receiver."""
 
 
 def join_advice(remedies: Iterable[str]) -> str:
@@ -69,7 +69,7 @@ def join_advice(remedies: Iterable[str]) -> str:
 
 
 def find_incompatibilities(transfer: DataTransfer) -> Iterator[tuple[str, str]]:
-    """Yield each reason why data would be lost in the transfer, with a remedy."""
+    """Yield (problem, fix) for each incompatibility that would lose data."""
     sender = transfer.sender
     receiver = transfer.receiver
     (source, target) = transfer.names

@@ -1,4 +1,4 @@
-"""Reads and compares a server's queues: job digests, key counts and job id counters."""
+"""Read and compare job digests, key counts and job ID counters."""
 
 import hashlib
 import importlib.util
@@ -44,7 +44,7 @@ for at, key in ipairs(KEYS) do
 end
 return found
 """
-"""Lua script that returns `count:sha1` for each state key, hashing the ids at both ends."""
+"""Lua script that returns `count:sha1` for each state key, hashing the IDs at both ends."""
 
 INCREMENT_IDS_SCRIPT = """
 for _, key in ipairs(KEYS) do
@@ -92,7 +92,7 @@ def build_digest_queries(queues: Sequence[Queue]) -> tuple[DigestQuery, ...]:
 def find_difference(
     one: RedisConnection, other: RedisConnection, asked: Sequence[DigestQuery]
 ) -> str:
-    """Describe the first difference between two idle servers; empty if there is none.
+    """Describe the first difference between two idle servers, or return an empty string.
 
     Both servers are queried concurrently.
     """
@@ -189,7 +189,7 @@ def _read_keyspace_info(link: RedisConnection) -> Mapping[str, str]:
 
 
 def count_added_jobs(link: RedisConnection, queues: Sequence[Queue]) -> int:
-    """Return the sum of the queues' job id counters, which is the number of jobs ever added."""
+    """Return the total number of jobs ever added, by summing the queues' ID counters."""
     total = 0
     for db, batch in _batch_by_database(queues):
         with keyspace.using_database(link, db):

@@ -25,7 +25,7 @@ class MigrationEnvironment:
     """The old server's pod, or empty outside Kubernetes. Its Service may point elsewhere."""
 
     origins: tuple[str, str] = ("", "")
-    """Where the addresses of the old and the new server came from, for display."""
+    """Where the old and new server addresses were configured, for display."""
     to: tuple[str, ...] = ()
     """CLI options that identify the new server after a failover, if its address is not enough."""
 

@@ -21,7 +21,7 @@ CHUNK_BYTES = 1 << 16
 """Maximum number of bytes per socket read."""
 
 GRACE_SECONDS = 0.5
-"""How long clients have to read their last replies when the forwarding ends."""
+"""Time allowed for clients to read pending replies when forwarding stops."""
 
 LISTEN_BACKLOG = 512
 
@@ -32,8 +32,8 @@ class Relay(AbstractContextManager["Relay"]):
     """A TCP proxy that holds accepted connections until `send_to` sets their destination.
 
     Args:
-        hosts: Addresses of this machine to listen on.
-        port: The port.
+        hosts: Local addresses to listen on.
+        port: The port to listen on.
 
     Raises:
         OSError: The address cannot be bound.
@@ -57,7 +57,7 @@ class Relay(AbstractContextManager["Relay"]):
 
     @property
     def connection_count(self) -> int:
-        """How many clients are connected."""
+        """The number of connected clients."""
         return len(self._clients)
 
     def send_to(self, address: Address) -> None:
@@ -143,7 +143,7 @@ class ForwardedClients(AbstractContextManager["ForwardedClients"]):
 
     @property
     def connection_count(self) -> int:
-        """How many clients use the old address."""
+        """The number of clients connected to the old address."""
         return 0 if self._relay is None else self._relay.connection_count
 
     def prepare(self, leader: MigrationServer) -> None:
@@ -153,7 +153,7 @@ class ForwardedClients(AbstractContextManager["ForwardedClients"]):
             leader.write_marker(msgspec.structs.replace(marker, spare_port=ports.free_port()))
 
     def hold(self, leader: MigrationServer) -> None:
-        """Accept connections at the old address, and let them wait.
+        """Accept connections at the old address and hold them without forwarding.
 
         Raises:
             MigrateError: `migrate.clients` if the address cannot be bound.
@@ -180,7 +180,7 @@ class ForwardedClients(AbstractContextManager["ForwardedClients"]):
             self._relay.send_to(server.address)
 
     def see_off(self, _server: MigrationServer) -> Sequence[str]:
-        """Return no addresses: clients can reach the old address only through the relay."""
+        """Return an empty tuple, since all clients connect through the relay."""
         return ()
 
     def __exit__(self, *_error: object) -> None:

@@ -1,4 +1,4 @@
-"""Carries out the steps of a migration on the old and the new server.
+"""Execute migration steps on the old and new servers.
 
 The leader is the current master, and the follower is its replica. Closing a server makes it
 read-only. The migration's state is stored in a marker key, `sturdis:migrate`.
@@ -54,9 +54,8 @@ MAX_PAUSE_SECONDS = 10.0
 STALL_TIMEOUT_SECONDS = 60.0
 """How long to wait for progress while clients are not paused.
 
-The target is unresponsive while it resolves the source's name, where one lost DNS query takes 5 s.
-The source is unresponsive while it forks.
-"""
+The target is unresponsive while resolving the source's hostname, and each lost DNS query adds 5s.
+The source is unresponsive while it forks."""
 
 MAX_SYNC_ATTEMPTS = 3
 """Maximum number of full syncs before the migration gives up."""
@@ -74,10 +73,10 @@ class ClientSwitch(Protocol):
     """Controls how clients are switched from one server to the other."""
 
     def prepare(self, leader: MigrationServer) -> None:
-        """Wait until the switch may begin for the clients of `leader`."""
+        """Wait until the clients of `leader` are ready to be switched."""
 
     def hold(self, leader: MigrationServer) -> None:
-        """Keep new connections away from both servers. The caller then closes existing ones."""
+        """Block new connections to both servers. The caller closes existing ones."""
 
     def send_to(self, server: MigrationServer) -> None:
         """Route clients to `server` only. Idempotent."""
@@ -87,14 +86,14 @@ class ClientSwitch(Protocol):
 
 
 class Handover:
-    """Executes the steps of a migration, and tracks what this run has done with the clients.
+    """Executes migration steps and tracks the state of the client switchover.
 
     Args:
         source: The old server.
         target: The new server.
-        clients: Switches clients from one to the other.
+        clients: Switches clients between the servers.
         tell: Called with progress messages.
-        grace: Seconds that clients have to read their last replies.
+        grace: Seconds allowed for clients to read pending replies.
         copies: Whether to copy keys even if replication is possible.
     """
 
@@ -121,7 +120,7 @@ class Handover:
         self._sent_to: Side | None = None
         self._compared_offset: int | None = None
         self.replicas = 0
-        """How many replicas of the new server must have all data."""
+        """Number of the new server's replicas that must be fully synced."""
         self.paused = 0.0
         """How long writes were paused, in seconds."""
         self.forgetful: tuple[MigrationServer, ...] = ()
@@ -149,14 +148,14 @@ class Handover:
 
     @contextmanager
     def _reply_timeouts(self) -> Iterator[None]:
-        """Use a long reply timeout on both links, or the normal one while clients are paused."""
+        """Extend the reply timeout on both connections, unless clients are paused."""
         seconds = STALL_TIMEOUT_SECONDS if self._paused_side is None else REPLY_TIMEOUT_SECONDS
         source, target = self._servers.values()
         with source.link.override_timeout(seconds), target.link.override_timeout(seconds):
             yield
 
     def do(self, step: MigrationStep) -> None:
-        """Carry out one step."""
+        """Execute a migration step."""
         handlers = {
             StepKind.NOTE: self._create_marker,
             StepKind.FOLLOW: self._start_replication,
@@ -209,7 +208,7 @@ class Handover:
         return self._servers[side], self._servers[side.other]
 
     def _attach_job_count(self, pair: MigrationState) -> MigrationState:
-        """Add the former master's total job count to the pair, to detect jobs added there later."""
+        """Record the former master's total job count, to detect jobs added to it later."""
         old = pair.writer.other
         if self._added_job_count is None:
             link = self._servers[old].link
@@ -467,7 +466,7 @@ def _read_marker(server: MigrationServer, **changes: Any) -> MigrationMarker:
     """Read a server's migration marker, and return a copy with `changes` applied to its fields.
 
     Raises:
-        MigrateError: `migrate.unclear`: somebody has removed it.
+        MigrateError: `migrate.unclear` if the marker was deleted.
     """
     marker = server.inspect().note
     if marker is None:

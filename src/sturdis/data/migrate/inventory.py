@@ -42,7 +42,7 @@ def scan_key_types(
     """Scan the type of every key. Skipped if the server can only have the six classic types.
 
     Raises:
-        RefusedError: The user may not run a command.
+        RefusedError: The user lacks permission to run a command.
     """
     is_dragonfly = servers.is_dragonfly(seen.info)
     # Dragonfly's INFO omits hashes with expiring fields, and Redis counts them even after HPERSIST.
@@ -97,7 +97,7 @@ def has_expiring_fields(link: RedisConnection, seen: ServerState) -> bool:
 
 
 def _iter_key_types(link: RedisConnection) -> Iterator[Mapping[bytes, str]]:
-    """Yield batches of keys with their types, while their database is selected."""
+    """Select each database in turn, and yield batches of its keys with their types."""
     for db in keyspace.list_databases(link):
         with keyspace.using_database(link, db):
             for keys in scan_batches(link, at_once=key_copy.BATCH_SIZE):
@@ -110,7 +110,7 @@ def _filter_by_type(key_types: Mapping[bytes, str], key_type: str) -> list[bytes
 
 
 def _find_expiring_hash(link: RedisConnection, hashes: Sequence[bytes]) -> bytes | None:
-    """Return the first of `hashes` in which a field expires."""
+    """Return the first hash that has an expiring field."""
     fields = zip(hashes, execute_pipeline(link, (("HKEYS", key) for key in hashes)), strict=True)
     fields_by_key = {key: names for key, names in fields if isinstance(names, tuple) and names}
     commands = [("HTTL", key, "FIELDS", len(names), *names) for key, names in fields_by_key.items()]
@@ -128,7 +128,7 @@ def _count_idempotent_streams(link: RedisConnection, streams: Sequence[bytes]) -
 def count_unsupported_writes(link: RedisConnection, other: RedisConnection) -> dict[str, int]:
     """Return call counts for this server's write commands that `other` does not support.
 
-    Empty if either denies INFO or COMMAND.
+    The result is empty if either server denies INFO or COMMAND.
     """
     stats = replies.parse(as_text(link.call("INFO", "commandstats")))
     calls = {
@@ -157,7 +157,7 @@ def _parse_command_flags(reply: replies.Reply) -> Sequence[str]:
 
 
 def count_databases(link: RedisConnection, needed: int) -> int:
-    """Return how many of the first `needed` databases a server has; CONFIG may be denied."""
+    """Count a server's databases, up to `needed`, without relying on CONFIG access."""
     select_replies = link.call_all(
         [*(("SELECT", db) for db in range(1, needed)), ("SELECT", link.db)]
     )

@@ -1,4 +1,4 @@
-"""Finds the server behind the Service that clients in a cluster use."""
+"""Find the server behind the clients' Kubernetes Service."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -19,7 +19,7 @@ class OldServer:
     """The pod that the clients' Service pointed to before the migration.
 
     Raises:
-        ClusterError: There is no such Service or pod, or it may not be read.
+        ClusterError: The Service or pod does not exist, or access is denied.
     """
 
     def __init__(self, cluster: Cluster, address: Address, namespace: str) -> None:
@@ -96,7 +96,6 @@ class OldServer:
 
 
 def get_pod_ref(pod: Manifest) -> Ref:
-    """Return the reference to a pod."""
     return Ref(POD, pod["metadata"]["name"], pod["metadata"]["namespace"])
 
 

@@ -41,17 +41,17 @@ FLUSH_COMMANDS_TEXT = "REPLICAOF NO ONE, FLUSHALL and FUNCTION FLUSH"
 
 
 class MigrationGoal(Enum):
-    """The end state that the user asks for."""
+    """The end state requested by the user."""
 
     MOVE = "move"
     ABORT = "abort"
-    """Roll back: the source accepts writes again, and gets everything written since."""
+    """Roll back to the source, including all writes made since the switch."""
     CONFIRM = "confirm"
     """Finalize the migration, after which it cannot be rolled back."""
 
 
 class Side(Enum):
-    """One of the two servers."""
+    """Identifies the source or target server."""
 
     SOURCE = "source"
     TARGET = "target"
@@ -77,23 +77,23 @@ class MigrationRole(Enum):
 
 
 class MigrationMarker(Struct, frozen=True):
-    """The migration marker: a key that replication carries from one server to the other."""
+    """Migration state, stored in a key that is replicated between the servers."""
 
     move: str
-    """The migration's id, the same on both servers."""
+    """Migration ID shared by both servers."""
     source: str
     target: str
     """The server addresses, without credentials."""
     begun: int
-    """Unix time in seconds."""
+    """Migration start time, as Unix time in seconds."""
     turn: int = 0
-    """How many times clients have been switched. A closed server keeps its last value."""
+    """Number of client switchovers so far. A read-only server keeps its last value."""
     writer: Side = Side.SOURCE
-    """The server that clients were sent to by the latest switch."""
+    """The server that clients were most recently switched to."""
     left: int = 0
     """Total number of jobs added to the former master at the time of the switch."""
     closed_at: str = ""
-    """Replication id and offset at which the other server was closed; empty if it was not."""
+    """Replication ID and offset at which the other server became read-only, if it did."""
     copying: bool = False
     """Whether keys are still being copied to the server that holds this marker."""
     is_left: bool = False
@@ -122,19 +122,19 @@ class MigrationServerStatus(Struct, frozen=True):
     role: MigrationRole
     note: MigrationMarker | None = None
     is_empty: bool = False
-    """Whether it has no data other than a marker."""
+    """Whether the server is empty apart from the migration marker."""
     can_load: bool = True
-    """Whether it can replicate the other server."""
+    """Whether this server can replicate from the other server."""
     is_synced: bool = False
-    """For a follower: whether its full sync is complete and it is streaming."""
+    """Whether this replica has completed its full sync and is streaming."""
     can_resume: bool = False
-    """Whether it can follow the other server by a partial resync, which deletes nothing."""
+    """Whether a non-destructive partial resync from the other server is possible."""
     can_replace: bool = False
     """Whether the server holds only stale, unmodified data and has enough memory to resync."""
     is_open: bool = False
     """Whether this former master still accepts writes because it cannot be made read-only."""
     added: int = 0
-    """How many jobs were ever added to its queues."""
+    """Total number of jobs ever added to this server's queues."""
     may_overwrite: bool = False
     """Whether the user passed `--copy`, which allows overwriting a stale copy."""
 
@@ -147,7 +147,7 @@ class MigrationState(Struct, frozen=True):
     held: bool = False
     """Whether this run has paused the clients."""
     sent_to: Side | None = None
-    """The server to which this run has sent the clients, if any."""
+    """The server that this run redirected clients to, if any."""
 
     def get_server(self, side: Side) -> MigrationServerStatus:
         """Return the status of the server on the given side."""
@@ -155,7 +155,7 @@ class MigrationState(Struct, frozen=True):
 
     @property
     def is_same_migration(self) -> bool:
-        """Whether both servers have the marker of the same migration."""
+        """Whether both servers' markers belong to the same migration."""
         source = self.source.note
         target = self.target.note
         return source is not None and target is not None and source.move == target.move
@@ -183,13 +183,13 @@ class MigrationState(Struct, frozen=True):
 
     @property
     def has_switched(self) -> bool:
-        """Whether clients were ever sent to the other server."""
+        """Whether clients have been switched at least once."""
         marker = self.get_server(self.writer).note
         return marker is not None and marker.turn > 0
 
     @property
     def stray_job_count(self) -> int:
-        """How many jobs were added to the former master after clients had left it.
+        """The number of jobs added to the former master after the switchover.
 
         This can happen if a restart made it writable again. The count is 0 once it has the current
         master's latest marker, which means that it has been resynced.
@@ -207,7 +207,7 @@ class MigrationState(Struct, frozen=True):
 
 
 class StepKind(Enum):
-    """The kinds of step in a migration."""
+    """Migration step types."""
 
     NOTE = "note the move"
     FOLLOW = "replicate"
@@ -255,7 +255,7 @@ def is_goal_reached(goal: MigrationGoal, seen: MigrationState) -> bool:
     """Return whether both servers are in the goal's state, assuming clients have been switched.
 
     Raises:
-        MigrateError: As for `next_step`.
+        MigrateError: Same as `next_step`.
     """
     side = Side.SOURCE if goal is MigrationGoal.ABORT else Side.TARGET
     return next_step(goal, replace(seen, sent_to=side)) is None

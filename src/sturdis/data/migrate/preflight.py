@@ -1,4 +1,4 @@
-"""Preflight checks of a migration: reasons to refuse it, and warnings."""
+"""Preflight checks that block a migration or produce warnings."""
 
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -33,17 +33,17 @@ MONITORING_COMMANDS = (
 """Commands that identify monitoring clients, such as exporters, probes and redis-cli."""
 
 HANDSHAKE_COMMANDS = ("auth", "client", "hello", "info")
-"""Handshake commands of client libraries.
+"""Commands that client libraries send when connecting.
 
 A connection that has been idle since its handshake belongs to an application that has not sent
 anything yet, such as a FlowProducer.
 """
 
 FSYNC_POLICIES = ("no", "everysec", "always")
-"""Values of appendfsync, the safest last."""
+"""`appendfsync` values, from least to most durable."""
 
 SENTINEL_NAME_PREFIX = "sentinel-"
-"""Prefix of the connection names that sentinels use."""
+"""Connection name prefix used by Sentinel."""
 
 IGNORED_CLIENT_FLAGS = ("M", "S", "O")
 """CLIENT LIST flags of masters, replicas and MONITOR."""
@@ -64,18 +64,18 @@ class PreflightFacts(Struct, frozen=True):
     queues: tuple[QueueSnapshot, ...] = ()
     clients: tuple[ApplicationClient, ...] = ()
     databases: int = DEFAULT_DATABASE_COUNT
-    """How many databases the target has."""
+    """Number of databases on the target."""
     asked_to_copy: bool = False
     watched: tuple[str, ...] = ()
-    """Which of the servers a Sentinel watches: `source`, `target`."""
+    """The servers monitored by Sentinel (`source`, `target` or both)."""
     saving: tuple[Mapping[str, str], Mapping[str, str]] = ({}, {})
     """The `save` and `appendfsync` settings of the source and target, if readable."""
     unknown_users: tuple[str, ...] = ()
-    """Users of the source that the target does not have."""
+    """Users that exist on the source but not on the target."""
     libraries: Mapping[bytes, bytes] | Unavailable = {}
     """The function libraries loaded on the source."""
     inventory: Inventory = Inventory()
-    """The scan of the source's keys; only taken before a migration begins."""
+    """Results of the source key scan, which only runs before a migration starts."""
     replicas: tuple[int, int] = (0, 0)
     """The target's online and total replica counts, according to Sentinel."""
     provider: RedisProvider | None = None
@@ -100,12 +100,12 @@ class PreflightFacts(Struct, frozen=True):
 
     @property
     def jobs(self) -> int:
-        """How many jobs the source has."""
+        """The total number of jobs on the source."""
         return sum(sum(snapshot.counts.values()) for snapshot in self.queues)
 
     @property
     def used_bytes(self) -> int:
-        """Bytes of memory that the source uses."""
+        """The source's memory usage in bytes."""
         return replies.get_int_field(self.source.info, "used_memory")
 
 
@@ -152,7 +152,7 @@ def _is_monitoring_client(fields: Mapping[str, str]) -> bool:
 
 
 def has_sentinel_client(listed_clients: str) -> bool:
-    """Return whether a Sentinel is among the clients in the reply to CLIENT LIST."""
+    """Return whether CLIENT LIST output includes a Sentinel."""
     return f" name={SENTINEL_NAME_PREFIX}" in listed_clients
 
 
@@ -172,7 +172,7 @@ def validate_migration(survey: PreflightFacts) -> None:
 
 
 def _find_blockers(facts: PreflightFacts) -> Iterator[tuple[str, str]]:
-    """Yield each reason to refuse the migration, with a remedy."""
+    """Yield (problem, fix) for each problem that blocks the migration."""
     source = facts.source
     target = facts.target
     if source.is_cluster_node or target.is_cluster_node:
@@ -292,7 +292,7 @@ def _check_persistence(facts: PreflightFacts) -> Iterator[tuple[str, str]]:
 
 
 def iter_warnings(survey: PreflightFacts) -> Iterator[str]:
-    """Yield warnings about side effects of the migration, during it and afterwards."""
+    """Yield warnings about side effects during and after the migration."""
     limits = [
         replies.get_int_field(server.info, "maxmemory") for server in (survey.source, survey.target)
     ]

@@ -23,7 +23,7 @@ def check_rollback(
     This must run before the user is advised to empty the old server.
 
     Returns:
-        Warnings.
+        Warnings to show the user.
 
     Raises:
         MigrateError: `migrate.not_suited`.

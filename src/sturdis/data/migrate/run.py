@@ -1,4 +1,4 @@
-"""`migrate`: plan, confirm, and hand the clients over from one server to another."""
+"""The `migrate` command: plan, confirm and switch clients to another server."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -46,7 +46,7 @@ PROGRESS_INTERVAL_SECONDS = 1.0
 
 @dataclass(frozen=True)
 class MigrationPlan:
-    """The plan of a migration run, shown for confirmation."""
+    """A migration plan, shown to the user for confirmation."""
 
     goal: MigrationGoal
     source: str
@@ -55,7 +55,7 @@ class MigrationPlan:
     survey: PreflightFacts
     warnings: tuple[str, ...]
     is_done: bool
-    """Whether there is nothing to do."""
+    """Whether the goal has already been reached."""
     commands: Commands = DEFAULT_COMMANDS
     """Builds suggested commands, including the Kubernetes options if needed."""
     changes: tuple[tuple[str, str], ...] = ()
@@ -63,7 +63,7 @@ class MigrationPlan:
     forwards: bool = False
     """Whether clients keep the old address."""
     pod: str = ""
-    """The old server's pod; empty outside a cluster."""
+    """The old server's pod, or an empty string outside Kubernetes."""
     origins: tuple[str, str] = ("", "")
     """Where the source and target addresses were specified."""
     master_name: str = ""
@@ -84,7 +84,7 @@ class MigrationResult:
     paused: float = 0.0
     """How long writes were paused, in seconds."""
     strays: int = 0
-    """Number of jobs that were added to the former master after clients had left it."""
+    """Number of jobs added to the former master after the switchover."""
     forgetful: tuple[str, ...] = ()
     """Servers whose replication role will not survive a restart."""
     still_open: bool = False
@@ -170,15 +170,16 @@ def migrate_and_forward(
     Runs until interrupted. Call it again to resume.
 
     Args:
-        source: The server that is moved; it runs on this machine.
-        target: The server that it is moved to.
-        agree: As for `migrate`.
-        done: Called when clients use the new server.
-        tell: Called with progress messages, and then with the number of connections.
-        grace: As for `migrate`.
+        source: The server to migrate from. Must run on this machine.
+        target: The server to migrate to.
+        agree: Confirmation callback. See `migrate`.
+        done: Called once clients have switched to the new server.
+        tell: Called with progress messages, and then with the connection count.
+        grace: Seconds allowed for clients to read pending replies.
 
     Raises:
-        MigrateError: `migrate.clients`: they cannot be forwarded. Other errors as for `migrate`.
+        MigrateError: `migrate.clients` if clients cannot be forwarded. See `migrate`
+            for other errors.
     """
     with (
         signals.interrupt_on_signal(),
@@ -222,7 +223,7 @@ def _execute_plan(
     handover.replicas = migration_plan.survey.replicas[0]
     stray_count = run_handover(migration_plan.goal, handover)
     handover.finish(migration_plan.goal)
-    # Otherwise keep the old server's Service, through which its stray jobs are reached.
+    # Otherwise, keep the old server's Service so that its stray jobs remain accessible.
     if migration_plan.goal is MigrationGoal.ABORT or not stray_count:
         environment.end(migration_plan.goal)
     unpersisted_servers = tuple(map(str, handover.forgetful))
@@ -273,7 +274,7 @@ def _connect_servers(
     """Connect to both servers.
 
     Raises:
-        MigrateError: `migrate.not_suited`: they are the same.
+        MigrateError: `migrate.not_suited` if source and target are the same server.
     """
     old_target = _resolve_target(source)
     new_target = _resolve_target(target)
@@ -431,7 +432,7 @@ def _is_sentinel_group_ready(
 ) -> bool:
     """Return whether Sentinel failover is enabled again and the new server's replicas follow it.
 
-    True without sentinels. After an abort the replicas are not checked.
+    Always True if Sentinel is not used. Replicas are not checked after an abort.
     """
     if new.sentinels is None:
         return True
@@ -440,7 +441,7 @@ def _is_sentinel_group_ready(
 
 
 def _reject_other_migration(marker: MigrationMarker, old: str, new: str) -> None:
-    """Refuse if the source's migration marker shows that it is part of another migration.
+    """Raise an error if the source is already part of another migration.
 
     The source may be moving to a different target, or be the target of an unconfirmed migration.
 

@@ -25,14 +25,13 @@ Subtracting it restores the setting, so no state is lost if a run is killed.
 MAX_REPLICA_ROLE_MS = 5_000
 """Failover can safely resume if Sentinel has seen the master as a replica for at most this long.
 
-A sentinel polls the role every 10 s, and marks a master as down after 20 s as a replica. Within
-this limit it polls again in time.
-"""
+Sentinel polls the role every 10s, and marks a master as down after it has been a replica for 20s.
+This limit leaves time for another poll."""
 
 
 @dataclass(frozen=True)
 class SentinelGroup:
-    """All sentinels of one master. Each method raises `MigrateError` if one of them fails."""
+    """The Sentinels monitoring a master. Methods raise `MigrateError` if any Sentinel fails."""
 
     master_name: str
     addresses: Mapping[str, Address]
@@ -44,7 +43,7 @@ class SentinelGroup:
             self._set_down_after(name, self._get_down_after(name))
 
     def suspend(self) -> None:
-        """Keep the sentinels from promoting a replica."""
+        """Prevent the Sentinels from promoting a replica."""
         for name in self.addresses:
             if (down_after := self._get_down_after(name)) < SUSPEND_OFFSET_MS:
                 self._set_down_after(name, down_after + SUSPEND_OFFSET_MS)

@@ -35,7 +35,7 @@ CLIENT_NAME = "sturdis-migrate"
 """Connection name, used to detect concurrent migrations."""
 
 LINGER_SECONDS = 5.0
-"""Seconds for which a finished run's connection may linger behind a port forward."""
+"""How long a finished run's connection can linger behind a port forward."""
 
 POLL_SECONDS = 0.2
 
@@ -51,13 +51,13 @@ MIGRATION_SETTINGS = {"repl-backlog-size": str(MAX_BACKLOG_BYTES), "repl-backlog
 """Settings applied to the target for the duration of a migration."""
 
 SWAPDB_SETTINGS = {"repl-diskless-load": "swapdb"}
-"""Makes a replica keep its data until a full sync has loaded completely."""
+"""Settings that make a replica keep its data until a full sync has loaded completely."""
 
 SERVE_STALE_SETTING = "replica-serve-stale-data"
 """Lets a replica serve reads without a master, which the read-only former master needs."""
 
 RDB_VERSION_CHECK_SETTING = "rdb-version-check"
-"""A setting of Valkey 9 that lets it load the format of Redis 7.4 and 8.0."""
+"""Valkey 9 setting that allows loading RDB files from Redis 7.4 and 8.0."""
 
 
 class PodRoute(Struct, frozen=True):
@@ -66,7 +66,7 @@ class PodRoute(Struct, frozen=True):
     socket: str
     """Path of the local Unix socket that is forwarded to the server's pod."""
     place: tuple[str, int]
-    """The host and port at which the other server reaches this one inside the cluster."""
+    """In-cluster host and port that the other server connects to."""
     name: str
     """The host name to verify in the server's certificate, if it uses TLS."""
 
@@ -95,7 +95,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         self._inventory: Inventory | None = None
         self._pause_milliseconds = 0
         self.sentinels: SentinelGroup | None = None
-        """The sentinels that monitor it; only set for the new server."""
+        """The Sentinels monitoring this server. Only set for the new server."""
 
     def __exit__(self, *_error: object) -> None:
         self.link.close()
@@ -105,7 +105,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
 
     @property
     def address(self) -> Address:
-        """The address at which Sturdis currently reaches this server."""
+        """The address that Sturdis currently uses to connect to this server."""
         if self._route is not None:
             return replace(self.usual, host=self._route.name, path=self._route.socket)
         return replace(self.usual, port=self.port)
@@ -166,7 +166,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         """Send a command, and return its reply.
 
         Raises:
-            TargetError: `target.not_allowed`: the server refuses it.
+            TargetError: `target.not_allowed` if the server rejects the command.
         """
         reply = self.link.call(*words)
         if isinstance(reply, ErrorReply):
@@ -174,7 +174,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         return reply
 
     def list_clients(self) -> str:
-        """Return CLIENT LIST. If it is refused, return a placeholder line per client in INFO."""
+        """Return CLIENT LIST output, or one placeholder line per client in INFO if denied."""
         reply = self.link.call("CLIENT", "LIST")
         if not isinstance(reply, ErrorReply):
             return as_text(reply)
@@ -198,7 +198,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
             MigrateError: `migrate.running`.
         """
         if fallbacks.is_command_unavailable(self.link.call("CLIENT", "SETNAME", CLIENT_NAME)):
-            return  # a concurrent run is then waited for like any other client
+            return  # a concurrent run is then treated like any other client
         deadline = time.monotonic() + self._linger_seconds
         pause = threading.Event()
         while len(runs := self._list_migration_clients()) > 1:
@@ -300,8 +300,8 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
     def close(self) -> None:
         """Make the server read-only, keeping all its data.
 
-        That is impossible on a managed server, on Dragonfly, and where sentinels would restore the
-        role. There the marker only records that clients have left.
+        This is not possible on managed servers, on Dragonfly, or when Sentinel would restore the
+        role. In those cases, the marker only records that clients have left.
         """
         observation = self.inspect()
         marker = observation.note
@@ -346,7 +346,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
             pause.wait(REJOIN_POLL_SECONDS)
 
     def discard_old_copy(self, other: "MigrationServer") -> None:
-        """Delete all data, provided that it is only a stale copy of the other server's.
+        """Delete all data if it is only a stale copy of the other server's data.
 
         Raises:
             MigrateError: `migrate.not_empty`.
@@ -355,7 +355,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
             raise self._unexpected_data_error("copying keys from another server")
         self.promote()
         self.execute("FLUSHALL", "ASYNC")
-        self.link.call("FUNCTION", "FLUSH")  # unknown to Redis 6.2
+        self.link.call("FUNCTION", "FLUSH")  # not supported by Redis 6.2
 
     def _unexpected_data_error(self, what: str) -> MigrateError:
         return MigrateError(
@@ -383,7 +383,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
                 raise self._not_allowed_error("CLIENT PAUSE or KILL", reply.text)
 
     def renew_pause(self) -> None:
-        """Restart the timeout of the write pause, if this run has paused the server."""
+        """Extend the write pause, if this run has paused the server."""
         if self._pause_milliseconds:
             self.link.call("CLIENT", "PAUSE", self._pause_milliseconds, "WRITE")
 
@@ -393,7 +393,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         self.link.call("CLIENT", "UNPAUSE")
 
     def disconnect_clients(self) -> None:
-        """Close the connections of all clients except this one, if the server allows it."""
+        """Disconnect all other clients, if the server allows it."""
         reply = self.link.call("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
         if (
             isinstance(reply, ErrorReply) and not reply.is_command_unavailable
@@ -418,7 +418,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         return values
 
     def configure(self, settings: Mapping[str, str]) -> None:
-        """Change settings until the server is restarted."""
+        """Apply settings with CONFIG SET. They last until the server restarts."""
         for name, value in settings.items():
             if self.get_settings(name).get(name, value) != value:
                 self.execute("CONFIG", "SET", name, value)
@@ -437,7 +437,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
             self.port = port
 
     def restore_port(self) -> None:
-        """Listen on the usual port again."""
+        """Move the server back to its original port."""
         self.change_port(self.usual.port)
 
     def persist_role(self) -> bool:

@@ -1,4 +1,4 @@
-"""A snapshot of a server's INFO and migration marker, and its role derived from them."""
+"""Derive a server's role from a snapshot of its INFO and migration marker."""
 
 import re
 from collections.abc import Mapping
@@ -24,7 +24,7 @@ MIN_BUNDLED_MODULE_VERSION = 80_000
 """The first module version bundled with Redis 8. Unused bundled modules write no RDB data."""
 
 MAX_BACKLOG_FRACTION = 0.75
-"""Share of the backlog within which a partial resync is expected to work.
+"""Maximum lag, as a fraction of the backlog, at which a partial resync should succeed.
 
 The rest is headroom for writes that arrive before the replica has connected.
 """
@@ -34,25 +34,25 @@ class ServerState(Struct, frozen=True):
     """A snapshot of a server's state."""
 
     place: tuple[str, int]
-    """The host and port at which the other server of the migration reaches this one."""
+    """Host and port that the other server uses to connect to this one."""
     usual_place: tuple[str, int]
     """The server's original host and port, before `--forward` took over the port."""
     info: Mapping[str, str]
-    """The fields of INFO."""
+    """Parsed INFO output."""
     note: MigrationMarker | None = None
     has_functions: bool = False
     added: int = 0
-    """How many jobs were ever added to its queues, if that was counted."""
+    """Total number of jobs ever added to this server's queues, if counted."""
     is_pod: bool = False
     """Whether the server runs in Kubernetes, and so may be restarted at any time."""
     modules: Mapping[str, int] = {}
     """The version of each loaded module."""
     has_search_data: bool = False
-    """Whether its search module may have indexes, which are stored outside of keys."""
+    """Whether the search module might have indexes, which are stored outside the keyspace."""
     has_expiry_encoding: bool = False
     """Whether any hash uses the encoding for expiring fields."""
     is_watched: bool = False
-    """Whether it is the new server and is monitored by known sentinels."""
+    """Whether this is the new server and is monitored by known Sentinels."""
     emulates_cluster: bool = False
     """Whether this is a standalone server that only emulates cluster mode."""
     trial_keys: int = 0
@@ -60,7 +60,7 @@ class ServerState(Struct, frozen=True):
 
     @property
     def is_cluster_node(self) -> bool:
-        """Whether the server is a real Redis Cluster node, with only the keys of its hash slots."""
+        """Whether the server is a real (not emulated) Redis Cluster node."""
         return self.info.get("cluster_enabled") == "1" and not self.emulates_cluster
 
     @property
@@ -80,7 +80,7 @@ class ServerState(Struct, frozen=True):
 
     @property
     def supports_field_expiry(self) -> bool:
-        """Whether the server supports a TTL on single hash fields."""
+        """Whether the server supports TTLs on individual hash fields."""
         return self.release.version[:2] >= MIN_FIELD_EXPIRY_VERSIONS[self.release.product]
 
     @property
@@ -125,7 +125,7 @@ class ServerState(Struct, frozen=True):
 
     @property
     def replication_position(self) -> str:
-        """Its replication id and offset, which change with every write and every restart."""
+        """The replication ID and offset, which change with every write or restart."""
         return f"{self.info.get('master_replid')}:{self.replication_offset}"
 
     @property
@@ -146,7 +146,7 @@ class ServerState(Struct, frozen=True):
         )
 
     def find_replica(self, follower: "ServerState") -> Mapping[str, str] | None:
-        """Return the INFO fields of a replica, matched by port; None if it is not connected.
+        """Return a replica's INFO fields, matched by port, or None if it is not connected.
 
         In Kubernetes all replicas may have the same port and appear with their node's address. If
         several match, one that is not yet online is returned, so a sync is never reported too
@@ -185,7 +185,7 @@ def evaluate_status(
 def can_load(server: ServerState, other: ServerState) -> bool:
     """Return whether `server` can load the RDB that `other` sends in a full sync.
 
-    Each product has a format of its own for hashes whose fields expire.
+    Each product uses its own format for hashes with expiring fields.
     """
     if servers.is_dragonfly(other.info) or other.is_watched or find_missing_modules(server, other):
         return False
@@ -254,8 +254,8 @@ def _is_synced(follower: ServerState, leader: ServerState) -> bool:
 def get_applied_offset(follower: ServerState, leader: ServerState) -> int:
     """Return the replication offset that a follower has applied.
 
-    Redis and Valkey report it themselves, without delay. For Dragonfly it is read from the leader,
-    which learns it once a second.
+    Redis and Valkey replicas report their own offset immediately. For Dragonfly, it is read from
+    the master, where it is updated once per second.
     """
     if "dragonfly_version" not in follower.info:
         return replies.get_int_field(follower.info, "slave_repl_offset")
@@ -264,9 +264,9 @@ def get_applied_offset(follower: ServerState, leader: ServerState) -> int:
 
 
 def can_resume(server: ServerState, other: ServerState) -> bool:
-    """Return whether `server` can follow `other` by a partial resync, which deletes nothing.
+    """Return whether `server` can do a non-destructive partial resync from `other`.
 
-    That implies that all its data came from the other's history, with no writes of its own since.
+    This implies that all its data was replicated from `other`, with no local writes since.
     """
     replication_id = server.info.get("master_replid")
     offset = server.replication_offset

@@ -30,10 +30,10 @@ ROUTING_ANNOTATION = "sturdis/former-service"
 COMPONENT = "move"
 
 CLOSED_PORT = 1
-"""A port on which nothing listens, so that connections are refused at once.
+"""An unused port, so that connections are refused immediately.
 
-A Service without endpoints refuses only some, because the kernel rate-limits its rejections.
-"""
+A Service without endpoints only refuses some connections, because the kernel rate-limits
+rejections."""
 
 POD_NAME_LABEL = "statefulset.kubernetes.io/pod-name"
 """The label that identifies an individual pod in a StatefulSet."""
@@ -43,8 +43,8 @@ def parse_service_host(host: str, namespace: str) -> Ref:
     """Parse a hostname of the form NAME[.NAMESPACE[.svc[.DOMAIN]]] into a Service reference.
 
     Args:
-        host: The name, as clients in the cluster use it.
-        namespace: The default for a name that has no namespace.
+        host: The hostname used by clients in the cluster.
+        namespace: The default namespace if the hostname does not include one.
 
     Raises:
         UsageError: `usage.address` if the hostname is not a Service name.
@@ -73,7 +73,7 @@ class ServiceRouting(Struct, frozen=True):
     ports: Sequence[Mapping[str, Any]]
 
     def port(self, number: int) -> Mapping[str, Any] | None:
-        """Return the Service's entry in `ports` with this port number; None if there is none."""
+        """Return the `ports` entry with this port number, or None if not found."""
         return next((port for port in self.ports if port["port"] == number), None)
 
 
@@ -215,8 +215,8 @@ def iter_warnings(service: Manifest, ref: Ref, others: Sequence[str]) -> Iterato
 
     Args:
         service: The clients' Service.
-        ref: Its name.
-        others: Names of other Services that lead to the old server.
+        ref: A reference to that Service.
+        others: Names of other Services that route to the old server.
     """
     if others:
         yield (

@@ -50,13 +50,13 @@ def run_test_job(link: RedisConnection, address: Address, survey: PreflightFacts
 
     Args:
         link: A connection to the target.
-        address: Where BullMQ reaches the target.
-        survey: Both servers.
+        address: The target address for BullMQ to connect to.
+        survey: Preflight information about both servers.
 
     Raises:
-        MigrateError: `migrate.not_suited`: the job was not completed.
+        MigrateError: `migrate.not_suited` if the job did not complete.
     """
-    from sturdis.access.bullmq import bullmq_job  # BullMQ takes long to import
+    from sturdis.access.bullmq import bullmq_job  # slow import
 
     untagged = [
         str(snapshot.queue)

@@ -1,4 +1,4 @@
-"""Resolves the conflicts between job states that lost commands leave behind."""
+"""Resolve job state conflicts caused by lost commands."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -26,7 +26,7 @@ STATE_PRECEDENCE = (
     b"completed", b"failed", b"active", b"waiting-children", b"delayed", b"prioritized", b"wait",
     b"paused",
 )  # fmt: skip
-"""States from latest to earliest in a job's life.
+"""Job states in reverse lifecycle order.
 
 A job in two states keeps the later one, unless a surviving write shows which is right.
 """
@@ -34,7 +34,7 @@ A job in two states keeps the later one, unless a surviving write shows which is
 
 @dataclass(frozen=True)
 class ConflictResolutions:
-    """The corrective commands, and the cases left to the user."""
+    """Corrective commands, plus any conflicts that need manual resolution."""
 
     commands: tuple[CorrectiveCommand, ...]
     undecided: tuple[str, ...]
@@ -49,10 +49,11 @@ def resolve_conflicts(
     """Return the commands that make every queue consistent again.
 
     Args:
-        before: The queues after truncating at the first damage; None if that does not load.
+        before: The queues after truncating at the first damage, or None if the
+            truncated AOF does not load.
         now: The queues with all surviving writes applied.
         told: Each job's last state according to the writes after the damage.
-        lost: The highest job IDs in the lost bytes, by queue prefix.
+        lost: The highest job IDs in the damaged data, by queue prefix.
     """
     commands: list[CorrectiveCommand] = []
     undecided: list[str] = []
@@ -80,13 +81,16 @@ def _advance_id_counter(queue: QueueJobs, highest_id: int) -> CorrectiveCommand:
 
 
 def _is_in_state(state: bytes, state_counts: Mapping[bytes, int]) -> bool:
-    """Return whether a job is in `state`; BullMQ 5 renames `wait` when it pauses a queue."""
+    """Return whether a job is in `state`, treating `wait` and `paused` as equivalent.
+
+    BullMQ 5 renames `wait` when it pauses a queue.
+    """
     waiting = {b"wait", b"paused"}
     return state in state_counts or (state in waiting and bool(waiting & state_counts.keys()))
 
 
 class _QueueResolver:
-    """Resolves the conflicts of one queue."""
+    """Resolves job state conflicts within a single queue."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Backs up a data folder: every file is synced to disk, read back and compared."""
+"""Back up a data directory, syncing and verifying every file."""
 
 import itertools
 import os
@@ -76,7 +76,7 @@ MIN_FREE_BYTES = 16 << 20
 
 
 def choose_backup_path(path: Path, before: str = "repair") -> Path:
-    """Return an unused backup path next to a folder, named for the operation and the time."""
+    """Return an unused sibling path for a backup, named after the operation and time."""
     timestamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
     base_path = path.with_name(f"{path.name}.before-{before}-{timestamp}")
     numbered_paths = (
@@ -107,13 +107,14 @@ def create_backup(
     """Copy and verify the folder under a temporary name, then rename the copy to `keep`.
 
     Args:
-        path: The folder.
-        keep: The path of the backup.
+        path: The directory to back up.
+        keep: The backup path.
         tell: Progress callback.
-        require_same: Raises `data.changed` if the folder has changed.
+        require_same: Raises `data.changed` if the directory has changed.
 
     Raises:
-        DataError: `data.not_writable`, `data.not_empty` or `data.changed`; no copy is left then.
+        DataError: `data.not_writable`, `data.not_empty` or `data.changed`. The partial
+            copy is removed.
     """
     partial_dir = keep.with_name(f"{keep.name}.partial")
     error_context = data_folder.translate_os_errors(
@@ -165,7 +166,7 @@ def _copy_all(
 
 
 def _is_excluded(entry: Path, path: Path, backup_dir: Path) -> bool:
-    """Return whether to skip a path: a lock, or a backup inside the folder."""
+    """Return whether a path is a lock file or nested backup, which should be skipped."""
     top_name = entry.relative_to(path).parts[0]
     if top_name in (data_folder.LOCK_FILENAME, data_folder.UP_LOCK_FILENAME):
         return True
@@ -174,7 +175,7 @@ def _is_excluded(entry: Path, path: Path, backup_dir: Path) -> bool:
 
 
 def _copy_entry(source: Path, destination: Path, path: Path) -> int:
-    """Copy a file or folder of the data folder `path`, and return the bytes copied.
+    """Copy one entry from the data directory `path`, and return the bytes copied.
 
     Sockets and other special files are skipped.
     """
@@ -224,5 +225,5 @@ def copy_ownership(like: Path, *paths: Path) -> None:
         if current.st_uid != owner.st_uid:
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
         elif current.st_gid != owner.st_gid:
-            with suppress(PermissionError):  # the owner may not be in the folder's group
+            with suppress(PermissionError):  # the owner might not be in the directory's group
                 os.chown(path, -1, owner.st_gid, follow_symlinks=False)

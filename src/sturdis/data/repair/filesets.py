@@ -32,26 +32,26 @@ class StoredFile:
     name: bytes
     size: int = 1
     first: int | None = None
-    """Time of the first write, or when the RDB was started; None if unknown."""
+    """Time of the first write or RDB creation, or None if unknown."""
     last: int | None = None
-    """Time of the last write; None if unknown."""
+    """Time of the last write, or None if unknown."""
     modified: float | None = None
-    """The file's mtime, which a copy may have moved forward."""
+    """The file's mtime, which may have been updated by copying."""
     is_empty: bool = False
     """Whether the file is an RDB with no keys."""
     is_whole: bool = True
-    """Whether an RDB has the right checksum."""
+    """Whether the RDB checksum is valid."""
 
 
 _TIMESTAMP_PATTERN = re.compile(rb"#TS:([0-9]{10})\r\n|\r\n([0-9]{10})[0-9]{3}-[0-9]{1,9}\r\n")
-"""A timestamp annotation or a stream entry ID: both carry the server's time."""
+"""Matches a timestamp annotation or stream entry ID, both of which contain the server time."""
 
 TIMESTAMP_WINDOW_BYTES = 1 << 20
 """Number of bytes to search for timestamps at each end of an incremental file."""
 
 
 def find_write_time_range(name: bytes, text: bytes) -> tuple[int | None, int | None]:
-    """Return the times of a file's first and last write; None if unknown.
+    """Return the times of a file's first and last writes, each None if unknown.
 
     For a base file, only the leading annotation is used, since its events predate the file.
     """
@@ -71,7 +71,7 @@ def find_write_time_range(name: bytes, text: bytes) -> tuple[int | None, int | N
 
 
 class FileSetRank(NamedTuple):
-    """The penalties by which candidate file sets are sorted, the most serious first."""
+    """Sort key for candidate file sets, with the most serious penalty first."""
 
     unread: int
     """The number of skipped incremental files whose writes are missing from this set."""
@@ -93,13 +93,13 @@ class FileSet:
     base: ManifestEntry | None
     increments: tuple[ManifestEntry, ...]
     problem: str
-    """The problem with the manifest; empty if the manifest is followed."""
+    """Description of the manifest problem, or an empty string if the manifest is used as is."""
     base_lost: bool
     """Whether an expected base file is missing."""
     gap_before: frozenset[bytes]
     """Names of incremental files whose predecessor is missing."""
     undecided: tuple[str, ...] = ()
-    """Notes on files that are loaded although they may not belong to the set."""
+    """Notes about loaded files that might not belong to this set."""
     rank: FileSetRank = _NO_PENALTY
 
     @property
@@ -134,11 +134,11 @@ def _parse_filename(name: str) -> ManifestEntry | None:
 
 
 def find_file_sets(text: bytes | None, present: Collection[StoredFile]) -> tuple[FileSet, ...]:
-    """Return every plausible file set, best first; empty if the folder has no AOF.
+    """Return all plausible file sets, best first, or an empty tuple if there is no AOF.
 
     Args:
-        text: The manifest's content; None if it is missing.
-        present: The files in its folder.
+        text: The manifest contents, or None if it is missing.
+        present: The files in the AOF directory.
     """
     files = {file.name: file for file in present}
     manifest = _read_manifest(text, files)
@@ -155,7 +155,7 @@ def find_file_sets(text: bytes | None, present: Collection[StoredFile]) -> tuple
         manifest_set = _rank_file_set(
             _build_set_from_manifest(manifest, files), bases, increments, files
         )
-        # the manifest is trusted on which increments the base contains
+        # Trust the manifest about which incremental files the base includes.
         manifest_set = replace(manifest_set, rank=manifest_set.rank._replace(omitted=0))
         file_sets.append(manifest_set)
         problem = (
@@ -176,7 +176,7 @@ def find_file_sets(text: bytes | None, present: Collection[StoredFile]) -> tuple
 
 
 def _read_manifest(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Manifest | str:
-    """Return the manifest, or what is wrong with it."""
+    """Return the parsed manifest, or an error message."""
     if text is None:
         return f"{guard.MANIFEST_FILENAME} is missing"
     try:
@@ -219,7 +219,7 @@ def _check_entry(entry: ManifestEntry, files: Collection[bytes]) -> str:
 
 
 def _build_set_from_manifest(manifest: Manifest, files: Collection[bytes]) -> FileSet:
-    """Return the file set that the manifest lists, without the files that are missing."""
+    """Return the file set listed in the manifest, excluding missing files."""
     base = manifest.base
     base_lost = base is not None and base.name not in files
     present = [entry for entry in manifest.increments if entry.name in files]
@@ -239,7 +239,7 @@ def _build_set_from_manifest(manifest: Manifest, files: Collection[bytes]) -> Fi
 
 
 def _describe_manifest_mismatch(manifest_set: FileSet) -> str:
-    """Return why the manifest may list the wrong files."""
+    """Explain why the manifest might list the wrong files."""
     if manifest_set.problem:
         return manifest_set.problem
     condition = "missing" if manifest_set.base_lost else "damaged, but older files are intact"
@@ -288,7 +288,8 @@ def _base_contains(
 ) -> bool | None:
     """Return whether a base file includes an incremental file's writes, or None if unknown.
 
-    Increments in the base end before the base was started; all others begin then or later.
+    Incremental files included in the base end before the base was started. All others start at or
+    after that time.
     """
     if entry.sequence < base_entry.sequence:
         return True
@@ -373,10 +374,10 @@ def plan_renames(
     the manifest is replaced.
 
     Args:
-        found: The files.
-        changed: Names of the files whose content changes.
-        present: Names that are taken.
-        snapshots: Names of the files that begin with an RDB.
+        found: The file set being repaired.
+        changed: Names of the modified files.
+        present: Filenames already in use.
+        snapshots: Names of the files that start with an RDB.
     """
     max_sequence = get_max_sequence(found, present)
     entries: dict[bytes, ManifestEntry] = {}

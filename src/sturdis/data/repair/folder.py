@@ -95,8 +95,8 @@ def require_unused_folder(path: Path, *, but: int | None = None) -> None:
     """Raise an error if another process has locked the directory or has a file open in it.
 
     Args:
-        path: The folder.
-        but: The PID to ignore: this process, once it holds the locks.
+        path: The data directory.
+        but: A PID to ignore, used once this process holds the locks.
 
     Raises:
         DataError: `data.locked`.
@@ -202,13 +202,13 @@ class FolderContents:
     texts: Mapping[bytes, bytes]
     """The content of each file by name, mapped copy-on-write."""
     verdicts: Mapping[bytes, RdbCheckResult]
-    """The checksum verdict of each file that begins with an RDB."""
+    """Checksum result for each file that starts with an RDB."""
     record: ServerRecord | None
     """The server that last used the folder."""
 
     @property
     def format(self) -> servers.RdbFormat | None:
-        """The RDB format of the base; None if the base is missing or is not an RDB."""
+        """The base file's RDB format, or None if it is missing or not an RDB."""
         base = self.readings[0].base
         return self.verdicts[base.name].format if base and base.name in self.verdicts else None
 
@@ -226,10 +226,10 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         self.parts = self.path / guard.AOF_DIRNAME
         self.keep = keep.absolute() if keep else copies.choose_backup_path(self.path)
         self.newer = ""
-        """A warning about newer data next to the AOF; empty if there is none."""
+        """Warning about newer data found next to the AOF, or an empty string."""
         self._mapped: list[mmap.mmap] = []
         self._file_stats: dict[Path, tuple[int, int]] = {}
-        """The size in bytes and mtime in ns of each file, when it was inspected."""
+        """Each file's size in bytes and mtime in nanoseconds at inspection time."""
         self._locks: list[int] = []
 
     def __exit__(self, *_error: object) -> None:
@@ -239,7 +239,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             os.close(lock)
 
     def record_file_stats(self) -> None:
-        """Record each file's size and mtime, to detect later changes by anything but this repair.
+        """Record each file's size and mtime to detect external changes later.
 
         Raises:
             DataError: The folder has no AOF, is in use, or cannot be read.
@@ -252,7 +252,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             self._file_stats = self._stat_files()
 
     def inspect(self) -> FolderContents:
-        """Read the folder, without changing it.
+        """Read the data directory without modifying it.
 
         Raises:
             DataError: The folder has no AOF, is in use, or cannot be read.
@@ -325,7 +325,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         return self.parts / os.fsdecode(name)
 
     def _map_file(self, path: Path) -> bytes:
-        """Map a file copy-on-write, so that wrong bytes can be corrected in memory."""
+        """Map a file copy-on-write, so that corrupt bytes can be fixed in memory."""
         with path.open("rb") as file:
             if os.fstat(file.fileno()).st_size == 0:
                 return b""
@@ -334,23 +334,23 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         return cast("bytes", mapped)
 
     def read_manifest(self) -> bytes | None:
-        """Return the manifest's content; None if it is missing."""
+        """Return the manifest contents, or None if it is missing."""
         path = self.parts / guard.MANIFEST_FILENAME
         with contextlib.suppress(FileNotFoundError):
             return local_files.read_small(path)
         return None
 
     def read_pending_marker(self) -> RepairMarker | None:
-        """Read the marker of an interrupted repair; None if there is none."""
+        """Return the marker left by an interrupted repair, if any."""
         return markers.read_marker(self.path / MARKER_FILENAME)
 
     def read_last_repair(self) -> RepairMarker | None:
-        """Read the marker of the last repair; None if there was none, or it was undone."""
+        """Return the last repair's marker, or None if there was no repair or it was undone."""
         record = self.parts / REPAIRED_FILENAME
         return markers.read_marker(record) if markers.is_trusted(record) else None
 
     def require_writable(self) -> None:
-        """Check that the folder is writable and the backup path free, before planning.
+        """Check that the directory is writable and the backup path is unused before planning.
 
         Raises:
             DataError: `data.not_writable` or `data.not_empty`.
@@ -366,7 +366,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         return (self.path / MARKER_FILENAME).exists()
 
     def acquire_locks(self) -> None:
-        """Lock out servers and other repairs until the block ends; a second call does nothing.
+        """Lock out servers and other repairs until the context exits. Idempotent.
 
         Raises:
             DataError: `data.locked` or `data.not_writable`.
@@ -400,7 +400,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         """Finish an interrupted repair, or roll it back.
 
         Returns:
-            Whether it was finished, that is, its new files are in place.
+            True if the repair was completed and its new files are in place.
         """
         marker = self.read_pending_marker()
         if marker is None:
@@ -457,12 +457,12 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         *,
         undoes: bool = False,
     ) -> None:
-        """Install a new set of files; after a crash the folder has either the old or the new set.
+        """Install new files atomically, so a crash leaves either the old or the new set.
 
         Args:
-            manifest: The content of the new manifest; None if the new set has none.
+            manifest: The new manifest contents, or None for no manifest.
             stay: Names of existing files that belong to the new set.
-            new: The path of each new file's tested content, by name.
+            new: Maps each new filename to the path of its verified contents.
             tell: Progress callback.
             undoes: Whether this undoes an earlier repair.
 
@@ -492,14 +492,14 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         self.finish_or_roll_back()
 
     def _open_source(self, source: Path) -> BinaryIO:
-        """Open a new file's content; an unchanged file is a symlink back into this folder."""
+        """Open the source of a new file. Unchanged files are symlinks into this directory."""
         resolved = source.resolve()
         is_in_folder = resolved.is_relative_to(self.parts.resolve())
         with root_privileges.run_as_owner(self.path if is_in_folder else resolved.parent):
             return resolved.open("rb")
 
     def _commit_manifest(self, manifest: bytes | None) -> None:
-        """Replace the manifest: the atomic commit point."""
+        """Commit the repair by atomically replacing the manifest."""
         local_files.sync_folder(self.parts)
         if manifest is None:
             (self.parts / guard.MANIFEST_FILENAME).unlink(missing_ok=True)
@@ -521,7 +521,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
 def _is_in_place(marker: RepairMarker, manifest: bytes | None) -> bool:
     """Return whether a repair's new files are active, even if a server has run on them since.
 
-    Servers rewrite the manifest, so it suffices that it lists a file that only the new set has.
+    Servers rewrite the manifest, so it only needs to list one file that is unique to the new set.
     """
     if marker.manifest is None or manifest is None:
         return marker.manifest is None and manifest is None

@@ -1,4 +1,4 @@
-"""Corrects a single wrong byte in a command's RESP framing, or in its name.
+"""Fix a single corrupt byte in a command's RESP framing or name.
 
 The framing is redundant: each argument has its length before it and a CRLF after it, and the last
 argument ends where the next command begins. So one wrong byte is detectable, and often only one
@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from sturdis.model.aof import resp
 
 _FRAMING_BYTES = b"\r\n*$0123456789"
-"""The bytes that framing consists of."""
+"""Bytes that can appear in RESP framing."""
 
 _NEXT_COMMAND_PATTERN = re.compile(rb"\*[1-9][0-9]{0,9}\r\n\$|#|\Z")
-"""The start of the next command or annotation, or the end of the file."""
+"""Matches the start of the next command or annotation, or the end of the file."""
 
 
 @dataclass(frozen=True)
@@ -35,10 +35,10 @@ def correct_byte(
     """Fix one byte in place and return the correction, or None if there is no unique fix.
 
     Args:
-        text: A writable map; with `mmap.ACCESS_COPY` the file does not change.
-        start: Offset of the command with the wrong byte.
+        text: A writable mmap. Use `mmap.ACCESS_COPY` to leave the file unchanged.
+        start: Offset of the corrupt command.
         fault: Offset of the first invalid byte.
-        arities: The known commands, as for `model/aof/scan.scan_valid_commands`.
+        arities: Known command arities. See `model/aof/scan.scan_valid_commands`.
     """
     if _is_valid(text, start, arities):  # valid by itself, but in the wrong place
         return None
@@ -60,7 +60,7 @@ def correct_byte(
 def _iter_candidate_fixes(
     text: mmap.mmap, start: int, fault: int, arities: Mapping[bytes, int]
 ) -> Iterator[tuple[int, bytes]]:
-    """Yield each offset that may be wrong, with the replacements to try."""
+    """Yield each possibly corrupt offset with the replacement bytes to try."""
     count = resp.COUNT_PATTERN.match(text, start)
     offsets = {fault, fault - 1}
     if count is not None:
@@ -88,7 +88,7 @@ def _iter_candidate_fixes(
 def _iter_name_fixes(
     offset: int, name: bytes, arities: Mapping[bytes, int]
 ) -> Iterator[tuple[int, bytes]]:
-    """Yield the offset and letter for each known name that differs from `name` in one byte."""
+    """Yield (offset, letter) for each single-byte fix that makes `name` a known command."""
     if name in arities:
         return
     for known_name in arities:
@@ -111,7 +111,7 @@ def _is_valid_after_fix(
 
 
 def _is_valid(text: mmap.mmap, start: int, arities: Mapping[bytes, int]) -> bool:
-    """Return whether a known command is at `start`, followed by another or the end of the file."""
+    """Return whether `start` points to a known command followed by another command or EOF."""
     count = resp.COUNT_PATTERN.match(text, start)
     if count is None:
         return False

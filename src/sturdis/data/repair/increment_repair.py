@@ -30,7 +30,7 @@ MAX_NOTES = 1_000
 """Maximum number of dropped commands that are reported individually."""
 
 MAX_GAP_SCAN_BYTES = 1 << 20
-"""Bytes of each gap that are searched for key names."""
+"""Maximum number of bytes to search for key names in each damaged range."""
 
 
 @dataclass(frozen=True)
@@ -44,12 +44,12 @@ class IncrementalFile:
     start: int = 0
     """Offset of the first command; nonzero after an RDB preamble."""
     correcting: bool = True
-    """Whether to correct single wrong bytes."""
+    """Whether to fix single-byte corruption."""
 
 
 @dataclass(frozen=True)
 class CommandNote:
-    """A command that is dropped or changed, and why."""
+    """A dropped or modified command, with the reason."""
 
     file: str
     offset: int
@@ -113,7 +113,7 @@ class RepairedFile:
 
     name: str
     size: int
-    """Original size of its commands, in bytes."""
+    """Original size of the file's commands, in bytes."""
     gaps: tuple[DamagedRange, ...]
     pieces: PieceTable
     units: int
@@ -121,7 +121,7 @@ class RepairedFile:
     kept: tuple[Span, ...] = ()
     """The intact regions of the original file."""
     corrections: tuple[FrameCorrection, ...] = ()
-    """The corrected bytes."""
+    """The single-byte corrections that were applied."""
 
     @property
     def changed(self) -> bool:
@@ -152,13 +152,13 @@ class RepairedFiles:
     duplicates: int = 0
     """The number of duplicate commands and transactions."""
     lost: list[bytes] = field(default_factory=list)
-    """The beginning of each gap's bytes, up to `MAX_GAP_SCAN_BYTES`."""
+    """The first `MAX_GAP_SCAN_BYTES` bytes of each damaged range."""
     databases: DatabaseIndex = field(default_factory=lambda: DatabaseIndex({0}))
-    """The database of each key prefix."""
+    """Maps each key prefix to its database."""
 
     @property
     def damaged(self) -> bool:
-        """Whether anything is dropped or changed."""
+        """Whether the repair drops or modifies any data."""
         return any(file.gaps or file.changed for file in self.files)
 
     def note(self, note: CommandNote) -> None:
@@ -175,15 +175,14 @@ _POP_COMMANDS = frozenset(b"LMOVE LPOP RPOP RPOPLPUSH ZPOPMAX ZPOPMIN".split())
 _EDIT_COMMANDS = frozenset(b"APPEND BITFIELD LSET RENAME RENAMENX SETBIT SETRANGE".split())
 """Commands that edit an existing value. If an earlier write is lost, they are dropped.
 
-Counter and list commands are not among them: without its INCRs an application would reuse IDs, and
-without its RPOPs its workers would repeat every task.
-"""
+Counter and list commands are excluded. Dropping INCRs would make an application reuse IDs, and
+dropping RPOPs would make its workers repeat every task."""
 
 _QUEUE_KEY_SUFFIX = re.compile(rb":(?:events|marker|stalled-check)\r\n")
 """Suffixes of the keys that BullMQ and Bull write constantly."""
 
 MAX_PREFIX_BYTES = 512
-"""Longest key prefix of a queue, in bytes."""
+"""Maximum length of a queue's key prefix, in bytes."""
 
 
 def find_queue_prefixes(text: bytes, start: int = 0) -> Iterator[bytes]:
@@ -207,9 +206,9 @@ def repair_increments(
     """Determine which parts of each incremental file to keep.
 
     Args:
-        increments: In the order in which a server loads them.
-        arities: Commands that the server knows, as for `model/aof/scan.scan_valid_commands`.
-        deep: Examine the units before the first gap too, for damage that leaves all units valid.
+        increments: The incremental files, in load order.
+        arities: Known command arities. See `model/aof/scan.scan_valid_commands`.
+        deep: Also check commands before the first gap for damage that still parses.
     """
     all_regions = [
         regions.split_regions(file.text, arities, file.start, correcting=file.correcting)

@@ -16,7 +16,7 @@ MARKER_FILENAME = "repair.json"
 """Marker file that exists in the data directory while a repair is in progress."""
 
 REPAIRED_FILENAME = guard.REPAIR_RECORD_FILENAME
-"""The marker of a finished repair, next to the files that it wrote; `--undo` reads it."""
+"""Name of the marker that a completed repair leaves next to its files, used by `--undo`."""
 
 
 class RepairMarker(msgspec.Struct, frozen=True):
@@ -25,11 +25,11 @@ class RepairMarker(msgspec.Struct, frozen=True):
     keep: str
     """The path of the backup."""
     manifest: str | None
-    """The content of the new manifest; None if the new set has none."""
+    """The new manifest contents, or None if there is no manifest."""
     new: list[str]
-    """Names of the files that only the new set has."""
+    """Filenames unique to the new set."""
     old: list[str]
-    """Names of the files that only the old set has."""
+    """Filenames unique to the old set."""
     undoes: bool = False
     """Whether the change undoes an earlier repair."""
     format: int = formats.FIRST_VERSION
@@ -66,7 +66,7 @@ def is_trusted(path: Path) -> bool:
 
 
 def find_legacy_backup(folder: Path) -> Path | None:
-    """Find the backup of the last repair, if that left no marker and was not undone.
+    """Find the last repair's backup, if the repair left no marker and was not undone.
 
     The first release left only the backup, whose name ends in the time of the repair. Every repair
     gives the last increment a higher sequence number, so the numbers show whether a repair was
@@ -81,7 +81,7 @@ def find_legacy_backup(folder: Path) -> Path | None:
 
 
 def _list_backups(folder: Path, label: str) -> dict[str, Path]:
-    """Return the backups next to a folder or inside it, by the time in their names."""
+    """Return the backups in or next to a directory, keyed by the timestamp in their names."""
     backups = {}
     for parent, prefix in ((folder, label), (folder.parent, f"{folder.name}.{label}")):
         with contextlib.suppress(OSError):

@@ -108,13 +108,13 @@ def _read_rdb_format(path: Path) -> servers.RdbFormat | None:
 
 
 ChangedRecords = dict[tuple[int, bytes], bytes]
-"""The new RDB record of each key, by database and name; empty if the key was deleted."""
+"""New RDB records keyed by (database, name). Deleted keys have an empty record."""
 
 
 def _read_changed_keys(
     link: RedisConnection, resolutions: Sequence[CorrectiveCommand]
 ) -> ChangedRecords:
-    """Read the keys that the repair's commands have changed."""
+    """Read the keys modified by the repair."""
     changed_records: ChangedRecords = {}
     for db, key in dict.fromkeys((fix.db, fix.words[1]) for fix in resolutions):
         kind = as_text(execute_pipeline(link, (("SELECT", db), ("TYPE", key)))[1])

@@ -1,4 +1,4 @@
-"""The plan and result of a repair, and the drafts from which a plan is chosen."""
+"""Repair plans, results and candidate repairs."""
 
 import functools
 import itertools
@@ -36,16 +36,16 @@ JobCountsByQueue = Mapping[str, Mapping[str, int]]
 
 @dataclass(frozen=True)
 class FilePlan:
-    """The changes to one file."""
+    """The planned changes to a single file."""
 
     name: str
     becomes: str
-    """Its name after the repair."""
+    """The filename after the repair."""
     gaps: tuple[DamagedRange, ...]
     kept: int
     """Bytes kept."""
     units: int
-    """Commands or transactions kept after its first gap, or after a loss in an earlier file."""
+    """Number of commands or transactions kept after the first damage in this or an earlier file."""
     added: int
     """Bytes added."""
     corrected: int = 0
@@ -69,15 +69,15 @@ class RepairLosses:
     """The lost jobs and keys that can be identified from the readable data."""
 
     jobs: Mapping[str, int] = field(default_factory=dict)
-    """By queue, the number of jobs whose data is lost but whose ID is still readable."""
+    """Per-queue count of jobs whose data is lost but whose ID is still readable."""
     keys: Mapping[int, int] = field(default_factory=dict)
-    """By database, the number of keys in the base that cannot be read."""
+    """Per-database count of unreadable keys in the base file."""
     names: tuple[str, ...] = ()
-    """The readable key names in lost regions of the base."""
+    """Key names that are still readable in damaged regions of the base file."""
     possible_fields: int = 0
-    """The number of records in the base that are left out because they may be hash fields."""
+    """Number of base file records dropped because they might be hash fields."""
     unplaced: tuple[UnplacedKeys, ...] = ()
-    """The parts of the base that are left out because their database is unknown."""
+    """Parts of the base file dropped because their database is unknown."""
 
     @property
     def unplaced_keys(self) -> int:
@@ -91,11 +91,11 @@ class RepairPlan:
 
     folder: str
     server: str
-    """The server that loaded the result."""
+    """The server used to verify the repair."""
     keep: str
     """The path of the backup."""
     manifest: str
-    """The problem with the manifest; empty if there is none."""
+    """Description of the manifest problem, or an empty string if there is none."""
     base: BaseState
     files: tuple[FilePlan, ...]
     resolutions: tuple[CorrectiveCommand, ...]
@@ -106,11 +106,11 @@ class RepairPlan:
     notes: tuple[CommandNote, ...]
     """Commands that were dropped because their effect depends on lost data."""
     unnoted: int
-    """The number of further dropped commands, which `notes` does not list."""
+    """Number of additional dropped commands not listed in `notes`."""
     undecided: tuple[str, ...]
-    """Notes on jobs and files that the user must decide about."""
+    """Notes about jobs and files that need a manual decision."""
     signs: tuple[str, ...]
-    """Inconsistencies among the jobs once every intact write is applied."""
+    """Job inconsistencies that remain after applying all intact writes."""
     refused: tuple[str, ...]
     """The server's log messages about commands that it rejected while loading."""
     before: JobCountsByQueue
@@ -118,10 +118,10 @@ class RepairPlan:
     after: JobCountsByQueue
     keys_before: Mapping[int, int]
     keys_after: Mapping[int, int]
-    """Keys in each database."""
+    """Key count per database after the repair."""
     losses: RepairLosses = RepairLosses()
     newer: str = ""
-    """A warning about newer data next to the AOF; empty if there is none."""
+    """Warning about newer data found next to the AOF, or an empty string."""
     unread: str = ""
     """Why a base file from a newer server could not be fully read, or an empty string."""
     original: str = ""
@@ -148,28 +148,28 @@ class RepairResult:
     plan: RepairPlan
     done: bool
     finished: bool = False
-    """Whether this run cleaned up after a repair that was interrupted after its last change."""
+    """Whether this run completed an earlier repair that was interrupted during cleanup."""
 
 
 _LOADABLE_STATES = (BaseState.NONE, BaseState.WHOLE, BaseState.MENDED)
-"""Base conditions that a server may load without a repair."""
+"""Base file states that a server might be able to load without a repair."""
 
 ChunkSource = Callable[[], Iterator[bytes]]
 
 
 @dataclass(frozen=True)
 class FileSetContents:
-    """One candidate file set of a folder, with the content of its files."""
+    """A candidate file set and its contents."""
 
     files: FileSet
     texts: Mapping[bytes, bytes]
     """The content of each file, by name."""
     snapshot: RepairedSnapshot | None
-    """The RDB that the base begins with; None if the base is missing or is not an RDB."""
+    """The RDB at the start of the base file, or None if the file is missing or not an RDB."""
     correcting: bool = True
-    """Whether to correct single wrong bytes in commands."""
+    """Whether to fix single-byte corruption in commands."""
     database: int | None = None
-    """The database that the user specified for keys of the base whose database is unknown."""
+    """User-specified database for base file keys whose database is unknown."""
 
 
 @dataclass(frozen=True)
@@ -186,7 +186,7 @@ class RepairDraft:
     contents: Mapping[bytes, ChunkSource | bytes]
     """Maps each new filename to its content, or to the old filename if unchanged."""
     former: Mapping[bytes, bytes]
-    """The old name of each file, by its new name."""
+    """Maps new filenames to old filenames."""
 
     @property
     def new(self) -> tuple[bytes, ...]:
@@ -195,19 +195,19 @@ class RepairDraft:
 
     @property
     def is_intact(self) -> bool:
-        """Whether the folder needs no repair."""
+        """Whether the data directory is undamaged."""
         return not self.parts.files.problem and self.base.is_whole and not self.mending.damaged
 
     @property
     def is_complete(self) -> bool:
-        """Whether no write is lost, even if some bytes had to be corrected."""
+        """Whether all writes are preserved, possibly after byte corrections."""
         files = self.parts.files
         is_certain = not files.gap_before and not files.undecided and not self.mending.duplicates
         return is_certain and not self.base.lacks_records and not self.lost_bytes
 
     @property
     def may_load_unmodified(self) -> bool:
-        """Whether a server may load the files as they are, and lose nothing.
+        """Whether a server might load the unmodified files without data loss.
 
         Servers ignore whatever follows the number in a count or length line.
         """
@@ -230,9 +230,9 @@ def make_draft(
     """Build the candidate repair for one file set.
 
     Args:
-        parts: The file set, and the content of its files.
-        arities: Commands that the server knows, as for `model/aof/scan.scan_valid_commands`.
-        deep: Also look for damage that leaves the syntax valid, such as duplicated writes.
+        parts: The file set and its contents.
+        arities: Known command arities. See `model/aof/scan.scan_valid_commands`.
+        deep: Also look for damage that still parses, such as duplicated writes.
     """
     files = _ensure_increment(parts.files)
     texts = list(_iter_increments(files, parts))
@@ -342,7 +342,7 @@ def _ensure_increment(files: FileSet) -> FileSet:
 def truncate_at_first_damage(
     draft: RepairDraft,
 ) -> tuple[Manifest, Mapping[bytes, ChunkSource | bytes]] | None:
-    """Return the files truncated at the first damage; None if they would not load."""
+    """Return the files truncated at the first damage, or None if they would not load."""
     files = draft.parts.files
     texts = draft.parts.texts
     if files.problem or draft.base.lacks_records or draft.base is BaseState.CORRECTED:
@@ -407,7 +407,7 @@ def build_rewrite_plan(file: increment_repair.RepairedFile, becomes: str) -> Fil
 
 
 _JOB_ID_PATTERN = re.compile(rb":([0-9]{1,%d})(?=\r\n|[:\"])" % MAX_NUMERIC_ID_DIGITS)
-"""A numeric job ID with its delimiter, so that a UUID's leading digits do not match."""
+"""Matches a numeric job ID. The delimiter prevents matching a UUID's leading digits."""
 
 
 def extract_job_ids(lost: Sequence[bytes], bases: Sequence[bytes]) -> dict[bytes, set[bytes]]:
@@ -437,8 +437,8 @@ def count_losses(
 
     Args:
         draft: The candidate repair.
-        now: The queues after loading it.
-        named: The job IDs that the lost bytes mention, by queue prefix.
+        now: The queues after loading the candidate.
+        named: Job IDs found in the damaged data, by queue prefix.
         told: Each job's last state according to the surviving writes.
     """
     salvaged = draft.snapshot.found if draft.snapshot else None

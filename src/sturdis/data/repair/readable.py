@@ -1,8 +1,8 @@
 """Verifies that a repair preserves all data that is still readable.
 
-The files are read a second time, command by command and record by record, to find the last state of
-each key and job. A server that has loaded the result must agree. This catches a wrong choice of
-files, or a bug in the repair: docs/decisions/repair.md#rule.
+The files are parsed a second time to determine the final state of each key and job, which is
+compared with a server that loaded the repaired files. This catches repair bugs and incorrect file
+selection. See docs/decisions/repair.md#rule.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -41,11 +41,11 @@ _CREATE_COMMANDS = frozenset(
 
 _EXPIRE_COMMANDS = frozenset(b"EXPIRE EXPIREAT GETEX PEXPIRE PEXPIREAT PSETEX SETEX".split())
 _SET_TTL_OPTIONS = frozenset((b"EX", b"EXAT", b"KEEPTTL", b"PX", b"PXAT"))
-"""Options of SET that set or keep a TTL."""
+"""SET options that set or preserve a TTL."""
 _FINISHED_STATES = frozenset((*job_states.FINISHED_STATES, REMOVED_STATE))
 
 _KEYLESS_WRITES = frozenset((b"SFLUSH", b"SWAPDB", b"TRIMSLOTS"))
-"""Commands that move or remove keys without naming them."""
+"""Commands that move or delete keys without taking key arguments."""
 
 _MULTI_KEY_COMMANDS = frozenset((b"MSETEX", b"MSETNX"))
 
@@ -65,9 +65,9 @@ class ExpectedState:
     told: dict[JobIdentity, InferredJobState] = field(default_factory=dict)
     """Each job's last state according to the readable commands."""
     unplaced: set[bytes] = field(default_factory=set)
-    """The arguments, keys included, of commands whose database is unknown."""
+    """Keys and other arguments from commands whose database is unknown."""
     flushed: set[int] = field(default_factory=set)
-    """Flushed databases, whose keys in the base no longer count."""
+    """Databases that were flushed. Their keys in the base file are ignored."""
     is_certain: bool = True
     """False if a command moved or removed whole databases or slots."""
 
@@ -123,11 +123,11 @@ class ExpectedState:
     def find_mismatched_keys(
         self, existing: KeyLookup, base: Iterable[tuple[int, RdbRecord]]
     ) -> Iterator[tuple[int, bytes]]:
-        """Yield each key that is wrongly missing, or wrongly present.
+        """Yield keys that are unexpectedly missing or present.
 
         Args:
-            existing: Queries the server that has loaded the result.
-            base: The records of the base, with their databases.
+            existing: Looks up keys on the server that loaded the repaired files.
+            base: (database, record) pairs from the base file.
         """
         if not self.is_certain:
             return
@@ -181,7 +181,7 @@ def _has_ttl_option(args: CommandArgs) -> bool:
 def _batch_base_keys(
     base: Iterable[tuple[int, RdbRecord]], flushed: set[int], wrong: set[tuple[int, bytes]]
 ) -> Iterator[tuple[int, list[bytes]]]:
-    """Yield the base's keys in batches. Expiring keys are skipped, and removed from `wrong`."""
+    """Yield batches of base file keys. Expiring keys are skipped and removed from `wrong`."""
     batches: dict[int, list[bytes]] = {}
     for db, record in base:
         if db in flushed or record.key is None:
@@ -197,7 +197,7 @@ def _batch_base_keys(
 
 
 def iter_snapshot_keys(text: Data, snapshot: RepairedSnapshot) -> Iterator[tuple[int, RdbRecord]]:
-    """Yield each record of an RDB that holds a key, with its database.
+    """Yield (database, record) for each key in an RDB.
 
     An intact RDB is read up to the first unknown type.
     """

@@ -1,4 +1,4 @@
-"""Finds the intact regions of one incremental file, resynchronising after corruption.
+"""Find the intact regions of an incremental file, resynchronizing after corruption.
 
 After an invalid byte, the search continues at the next offset where a run of complete units
 (commands or transactions) begins. It skips complete arguments, so that a command embedded in a
@@ -28,9 +28,9 @@ MAX_LOOKBACK_BYTES = 4 << 20
 SAMPLE_BYTES = 64
 """Size of the sample after a damaged range that is used to detect duplicated data."""
 MAX_SAMPLE_MATCHES = 16
-"""Maximum number of earlier occurrences of that sample that are compared in full."""
+"""Maximum number of earlier sample matches to compare in full."""
 COMPARE_CHUNK_BYTES = 1 << 14
-"""Bytes that are compared at a time."""
+"""Chunk size for byte comparisons."""
 
 
 def find_duplicate_end(text: bytes, end: int, start: int, least: int) -> int | None:
@@ -89,7 +89,7 @@ def find_repeated_ranges(text: bytes, start: int, end: int) -> Iterator[tuple[in
 
 
 def _count_matching_backward(text: bytes, start: int, shift: int) -> int:
-    """Count the bytes directly before `start` that equal those `shift` bytes earlier."""
+    """Return the length of the match going backward from `start` and `start - shift`."""
     match_length = 0
     while match_length < shift and start - match_length - shift > 0:
         size = min(COMPARE_CHUNK_BYTES, shift - match_length, start - match_length - shift)
@@ -103,7 +103,7 @@ def _count_matching_backward(text: bytes, start: int, shift: int) -> int:
 
 
 def _count_matching_forward(text: bytes, start: int, shift: int) -> int:
-    """Count the bytes from `start` on that equal those `shift` bytes earlier."""
+    """Return the length of the match going forward from `start` and `start - shift`."""
     match_length = 0
     while match_length < shift and start + match_length < len(text):
         size = min(COMPARE_CHUNK_BYTES, shift - match_length, len(text) - start - match_length)
@@ -117,7 +117,7 @@ def _count_matching_forward(text: bytes, start: int, shift: int) -> int:
 
 
 FileBuffer = bytes
-"""A file's bytes: in memory, or an `mmap`, which is sliced and searched in the same way."""
+"""File contents, as bytes or an `mmap` with the same slicing and search interface."""
 
 CHUNK_BYTES = 1 << 20
 MIN_VALID_COMMANDS = 8
@@ -130,7 +130,7 @@ _HEADER_PATTERN = re.compile(rb"\*[1-9][0-9]{0,9}\r\n|#[^\n\0]{0,1021}\n")
 _NEXT_TOKEN_PATTERN = re.compile(rb"\$[0-9]{1,9}\r\n|\*[0-9]{1,9}\r\n|#|\Z")
 _MULTI_PATTERN = re.compile(rb"\*1\r\n\$5\r\n(?i:MULTI)\r\n")
 _PARTIAL_MULTI_PATTERN = re.compile(rb"\*1\r\n|\$5\r\n(?i:MULT)|(?i:ULTI)\r\n")
-"""The remains of a MULTI that is damaged at either end."""
+"""Matches a MULTI command whose start or end is damaged."""
 
 
 class GapKind(Enum):
@@ -145,7 +145,7 @@ class GapKind(Enum):
 
 @dataclass(frozen=True)
 class DamagedRange:
-    """A byte range that is dropped."""
+    """A damaged byte range that the repair drops."""
 
     start: int
     end: int
@@ -165,18 +165,18 @@ class FileRegions:
 
     size: int
     kept: tuple[Span, ...]
-    """The intact regions in order; the first begins at the first command, and may be empty."""
+    """Intact regions in file order. The first starts at the first command and can be empty."""
     gaps: tuple[DamagedRange, ...]
     corrections: tuple[FrameCorrection, ...] = ()
-    """The corrected bytes."""
+    """The single-byte corrections that were applied."""
 
 
 def split_regions(
     text: FileBuffer, arities: Mapping[bytes, int], start: int = 0, *, correcting: bool = True
 ) -> FileRegions:
-    """Split the commands of a file, from `start` on, into intact regions and gaps.
+    """Split a file into intact and damaged regions, starting at `start`.
 
-    If `correcting` is set and `text` is an mmap, single wrong bytes are corrected in place.
+    If `correcting` is set and `text` is an mmap, single-byte corruption is fixed in place.
     """
     size = len(text)
     reader = _Reader(text, arities, UnknownCommandFilter(text, arities))
@@ -263,7 +263,7 @@ def apply_corrections(
 
 
 def _iter_growing_chunks(text: FileBuffer, start: int) -> Iterator[bytes]:
-    """Yield growing chunks from `start`; most candidate offsets fail within a few bytes."""
+    """Yield chunks of increasing size, since most candidate offsets fail within a few bytes."""
     step = CHUNK_BYTES if start == 0 else 1 << 12
     while start < len(text):
         yield text[start : start + step]
@@ -293,7 +293,7 @@ def _classify_gap(text: FileBuffer, gap: Span, run: CommandScanResult) -> GapKin
 class _ResyncSearch:
     """Finds the next intact command or transaction after a damaged range.
 
-    `run` is the scan that the damage stopped, and `end` the offset up to which the file is intact.
+    `run` is the scan that stopped at the damage, and `end` is the end offset of the intact data.
     """
 
     def __init__(self, reader: _Reader, end: int, run: CommandScanResult) -> None:
@@ -305,7 +305,7 @@ class _ResyncSearch:
         self.fault = base + run.scan.fault
         self._command = base + run.command
         self._exec_end: int | None = None
-        """End of the last EXEC of a damaged transaction."""
+        """End offset of the last EXEC that closed a damaged transaction."""
 
     def find_next(self) -> tuple[int, CommandScanResult] | None:
         """Return the offset and scan result of the next intact region, or None."""
@@ -337,14 +337,14 @@ class _ResyncSearch:
         return command + 1
 
     def _find_argument_end(self, header: re.Match[bytes]) -> int | None:
-        """Return the end of the argument at `header`; None if it is not a complete argument."""
+        """Return the end offset of the argument at `header`, or None if it is incomplete."""
         end = header.end() + int(header["size"])
         text = self._text
         is_complete = text[end : end + 2] == resp.CRLF and _NEXT_TOKEN_PATTERN.match(text, end + 2)
         return end + 2 if is_complete else None
 
     def _is_transaction_tail(self, start: int, run: CommandScanResult) -> bool:
-        """Return whether the rest of a transaction follows: an EXEC without a MULTI."""
+        """Return whether the commands at `start` reach an EXEC with no matching MULTI."""
         stop_offset = start + run.command
         return bool(EXEC_PATTERN.match(self._text, stop_offset)) and not self._has_multi(
             start, stop_offset
@@ -373,7 +373,7 @@ class _ResyncSearch:
         return not after.startswith(b"\r\n") and self._has_enough_commands(start, end)
 
     def _may_be_in_transaction(self, start: int) -> bool:
-        """Return whether the commands after this gap may belong to a MULTI lost in it."""
+        """Return whether the next commands might be in a transaction whose MULTI was lost."""
         if self._exec_end is None and self.first.in_transaction:
             return True
         search_start = self._end if self._exec_end is None else self._exec_end
@@ -386,11 +386,11 @@ class _ResyncSearch:
 
 _SELECT_PATTERN = re.compile(rb"\$6\r\n(?i:SELECT)\r\n\$[0-9]{1,2}\r\n([0-9]{1,2})\r\n")
 MAX_TRACKED_PREFIXES = 200_000
-"""Maximum number of key prefixes whose database is remembered."""
+"""Maximum number of entries in the prefix-to-database map."""
 
 
 def find_selected_databases(text: bytes) -> set[int]:
-    """Return every database that a file selects, in damaged regions too."""
+    """Return all databases selected in a file, including in damaged regions."""
     return {int(match[1]) for match in _SELECT_PATTERN.finditer(text)}
 
 
@@ -407,11 +407,11 @@ class DatabaseIndex:
 
     @property
     def single_db(self) -> int | None:
-        """The database, if only one is used."""
+        """The only database in use, or None if there is not exactly one."""
         return next(iter(self.seen)) if len(self.seen) == 1 else None
 
     def record_key(self, key: bytes, db: int) -> None:
-        """Remember that a key is in a database."""
+        """Record which database a key belongs to."""
         prefix = key_prefix(key)
         if self._db_by_prefix.setdefault(prefix, db) != db and self._db_by_prefix[prefix] >= 0:
             self._db_by_prefix[prefix] = AMBIGUOUS_DB
@@ -419,7 +419,7 @@ class DatabaseIndex:
             self._db_by_prefix.pop(prefix)
 
     def infer(self, keys: Iterable[bytes], following: int | None) -> int | None:
-        """Return the database of the commands with these keys; None if it is ambiguous.
+        """Infer the database from a set of keys. Return None if it is ambiguous.
 
         Args:
             keys: The keys of all commands from the gap to the next SELECT.

@@ -40,10 +40,10 @@ from sturdis.text.invocation import sturdis
 ProgressCallback = Callable[[CopyProgress], None]
 
 MAX_TIED_CANDIDATES = 3
-"""Maximum number of equally ranked file sets that are compared by their unreadable bytes."""
+"""Maximum number of equally ranked file sets to compare by unreadable byte count."""
 
 _LOG_PREFIX = re.compile(r"[0-9]+:[A-Z] [0-9]{1,2} [A-Z][a-z]{2} [0-9]{4} [0-9:.]{12} [#*.-] ")
-"""The prefix of each line in a server's log."""
+"""Matches the prefix of a server log line."""
 
 _UNKNOWN_COMMAND = "Unknown command"
 
@@ -55,11 +55,11 @@ class VerifiedPlan:
     plan: RepairPlan
     manifest: Manifest
     new: Mapping[bytes, Path]
-    """The path of each new file's tested content, by name."""
+    """Maps each new filename to the path of its verified contents."""
 
 
 class _RepairOutcome(NamedTuple):
-    """The corrections to jobs, the losses, and the inconsistencies that were found."""
+    """The job fixes, losses and inconsistencies resulting from a repair."""
 
     resolved: ConflictResolutions = ConflictResolutions((), ())
     losses: RepairLosses = RepairLosses()
@@ -93,14 +93,14 @@ class RepairPlanner:
         self._progress = tell
         self._snapshots: dict[bytes, snapshots.RepairedSnapshot] = {}
         self._corrections: dict[bytes, tuple[frames.FrameCorrection, ...]] = {}
-        """The corrected bytes of each file."""
+        """Byte corrections by filename."""
         self._newer_format_cache: dict[bytes, str] = {}
         """The cached result of `checksum.detect_newer_format` for each base."""
         self._rejected_commands: tuple[str, ...] = ()
-        """The server's log messages about commands that it rejected in the last draft."""
+        """Server log messages about commands rejected while loading the last candidate."""
 
     def plan(self) -> VerifiedPlan:
-        """Return the plan of the first draft that passes the test.
+        """Return the plan for the first candidate repair that passes verification.
 
         Raises:
             DataError: `data.not_proven`, `data.newer_server` or `data.no_room`.
@@ -124,7 +124,7 @@ class RepairPlanner:
         raise failures[0]
 
     def _iter_drafts(self) -> Iterator[RepairDraft]:
-        """Yield a draft for each of the best-ranked file sets, best first."""
+        """Yield candidate repairs for the top-ranked file sets, best first."""
         file_sets = self._contents.readings
         first = file_sets[0]
         tied = [file_set for file_set in file_sets if file_set.rank == first.rank][
@@ -172,7 +172,7 @@ class RepairPlanner:
         return corrected
 
     def _verify_uncorrected(self, files: FileSet) -> VerifiedPlan | None:
-        """Test the files without byte corrections; None if that fails."""
+        """Verify the files without byte corrections. Return None on failure."""
         try:
             return self._verify_draft(self._build_draft(files, correcting=False))
         except DataError:
@@ -181,7 +181,7 @@ class RepairPlanner:
             self._set_corrections(files, right=True)
 
     def _set_corrections(self, files: FileSet, *, right: bool) -> None:
-        """Reapply the byte corrections of the files, or revert them."""
+        """Apply or revert the byte corrections for a file set."""
         for entry in files.loaded:
             corrections = self._corrections.get(entry.name, ())
             regions.apply_corrections(
@@ -218,7 +218,7 @@ class RepairPlanner:
         return draft
 
     def _verify_draft(self, draft: RepairDraft) -> VerifiedPlan:
-        """Test a draft, and return its plan.
+        """Verify a candidate repair and return its plan.
 
         Raises:
             DataError: `data.not_proven` or `data.no_room`.
@@ -273,7 +273,7 @@ class RepairPlanner:
     def _rewrite(
         self, draft: RepairDraft, scratch: TemporaryDataDir
     ) -> tuple[Manifest, QueueScan] | None:
-        """Let a server load and rewrite the files; None if it fails or loses data."""
+        """Load and rewrite the files on a server. Return None on failure or data loss."""
         try:
             with scratch.run_server() as server:
                 queue_scan = server.scan_queues()
@@ -468,7 +468,7 @@ class RepairPlanner:
         queue_scans: tuple[QueueScan | None, QueueScan],
         outcome: _RepairOutcome,
     ) -> RepairPlan:
-        """Return the plan, without its file plans."""
+        """Build the repair plan, excluding the per-file plans."""
         before, after = queue_scans
         resolutions, losses, inconsistencies = outcome
         repaired_files = draft.mending

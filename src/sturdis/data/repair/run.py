@@ -43,10 +43,11 @@ def repair(
         assume_database: The database for keys whose database is unknown, or None to drop them.
 
     Raises:
-        DataError: The folder cannot be repaired or changed; nothing was. `data.not_proven`: no
-            server loads the result. `data.newer_server`: a newer server wrote its base.
+        DataError: The directory cannot be repaired or modified, and is left unchanged.
+            The code is `data.not_proven` if no server can load the result, or
+            `data.newer_server` if a newer server wrote the base file.
         FormatError: `format.newer`.
-        ServerError: There is no server to test the result with.
+        ServerError: No server binary is available to verify the result.
     """
     with signals.interrupt_on_signal(), RepairFolder(data, keep) as folder:
         contents = folder.inspect()
@@ -80,7 +81,7 @@ def _install(
     originals: Mapping[str, Path],
     on_progress: Callable[[CopyProgress], None],
 ) -> None:
-    """Back up the folder, and put the tested files in place."""
+    """Back up the data directory and install the verified files."""
     new_files = (*verified_plan.new.values(), *originals.values())
     folder.require_disk_space(sum(path.stat().st_size for path in new_files))
     folder.acquire_locks()
@@ -104,10 +105,10 @@ def _finish_interrupted(folder: RepairFolder) -> bool:
 
 
 def _choose_server(requested: str | None, contents: FolderContents, data: Path) -> ServerBinary:
-    """Return the server that tests the result; it must be able to read the base.
+    """Choose a server binary that can read the base file, for verifying the repair.
 
     Raises:
-        ServerError: There is none, or not the one asked for.
+        ServerError: No server is installed, or the requested one was not found.
         DataError: `data.newer_server`.
     """
     advice = f"use the server version that wrote the data:\n  {sturdis()} repair DIR --server PATH"
@@ -144,7 +145,7 @@ def _choose_server(requested: str | None, contents: FolderContents, data: Path) 
 
 
 def _find_compatible_server(base: servers.RdbFormat | None) -> ServerBinary | None:
-    """Return any installed server that reads this RDB format; None if there is none.
+    """Return an installed server that supports this RDB format, or None.
 
     An untested version is acceptable, because the repair is verified by loading its result.
     """

@@ -33,12 +33,12 @@ class BaseState(Enum):
 
     @property
     def is_whole(self) -> bool:
-        """Whether the base needs no repair."""
+        """Whether the base file is intact or not needed."""
         return self in (BaseState.NONE, BaseState.WHOLE)
 
     @property
     def lacks_records(self) -> bool:
-        """Whether some of its keys may be lost."""
+        """Whether keys may have been lost from the base file."""
         return self in (BaseState.SALVAGED, BaseState.DAMAGED, BaseState.LOST)
 
 
@@ -50,7 +50,7 @@ class RepairedSnapshot:
     end: int
     """End offset of the RDB in the file; commands may follow it."""
     found: SalvageResult | None = None
-    """The salvaged records; None if no salvage was needed."""
+    """The salvaged records, or None if no salvage was needed."""
 
     def iter_chunks(self, text: bytes) -> Iterator[bytes]:
         """Yield the repaired content, given the original file."""
@@ -67,7 +67,7 @@ class RepairedSnapshot:
 
 
 _VERSION_AUX_FIELDS = (b"redis-ver", b"valkey-ver")
-"""The names that an RDB's first AUX field can have."""
+"""Valid names for the first AUX field in an RDB."""
 
 _COMMAND_START_PATTERN = re.compile(rb"\*[0-9]+\r\n|#TS:")
 
@@ -82,7 +82,7 @@ def is_snapshot(name: str, head: bytes) -> bool:
 
 
 def verify(text: bytes) -> RdbCheckResult:
-    """Verify an RDB. Commands after its end are a problem, even if the checksum matches."""
+    """Verify an RDB. Trailing commands are reported even if the checksum matches."""
     verdict = checksum.verify(text)
     if checksum.has_hidden_commands(text, verdict):
         return replace(verdict, problem="there are commands after the end of the RDB data")
@@ -90,7 +90,7 @@ def verify(text: bytes) -> RdbCheckResult:
 
 
 def examine(text: bytes, verdict: RdbCheckResult) -> RepairedSnapshot:
-    """Return an RDB's condition; if `text` is an mmap, correct it in place where possible."""
+    """Check an RDB for damage. If `text` is an mmap, fix it in place where possible."""
     if verdict.intact:
         return RepairedSnapshot(BaseState.WHOLE, verdict.end)
     mapped: object = text
@@ -118,10 +118,10 @@ def assign_databases(
     """Assign a database to the keys whose SELECTDB was lost, or count them as lost.
 
     Args:
-        text: The file.
+        text: The file contents.
         snapshot: The result of `examine`.
-        seen: Databases that the increments select.
-        evidence: The keys that the increments write there, and what the user has specified.
+        seen: Databases selected by the incremental files.
+        evidence: Keys written to those databases, plus any user-specified database.
     """
     if snapshot.found is None or not snapshot.found.doubtful:
         return snapshot

@@ -1,6 +1,6 @@
-"""Undoes the last repair: restores the files that the folder had before it.
+"""Undo the last repair by restoring the original files.
 
-The current folder is backed up first, with everything written since the repair.
+The data directory is backed up first, including everything written since the repair.
 """
 
 import filecmp
@@ -25,9 +25,9 @@ class UndoResult:
 
     folder: str
     source: str
-    """The repair's backup; empty if there is no repair to undo."""
+    """Path of the pre-repair backup, or an empty string if there is nothing to undo."""
     keep: str
-    """The path of the current folder's backup."""
+    """Where the current data directory is backed up."""
     done: bool = False
 
 
@@ -38,16 +38,17 @@ def undo(
     keep: Path | None = None,
     tell: Callable[[CopyProgress], None] = lambda _step: None,
 ) -> UndoResult:
-    """Restore the backup of the last repair. A second call does nothing.
+    """Restore the backup taken before the last repair. Idempotent.
 
     Args:
-        data: The folder that was repaired.
-        agree: Called before anything is changed; returns whether to continue.
-        keep: Where to back up the folder first; None: `<data>.before-undo-<time>`.
+        data: The repaired data directory.
+        agree: Called before making any changes. Returns whether to continue.
+        keep: Where to back up the directory. Defaults to `<data>.before-undo-<time>`.
         tell: Progress callback.
 
     Raises:
-        DataError: The folder cannot be changed, or the copy is not there; nothing was changed.
+        DataError: The directory cannot be modified, or the backup is missing. No
+            changes are made.
         FormatError: `format.newer`.
     """
     keep = keep or copies.choose_backup_path(data.absolute(), "undo")
@@ -79,7 +80,7 @@ def undo(
 
 
 def _find_last_backup(folder: RepairFolder) -> Path | None:
-    """Return the last repair's backup; None if there is no repair to undo."""
+    """Return the last repair's backup, or None if there is no repair to undo."""
     if not os.path.lexists(folder.parts / REPAIRED_FILENAME):
         return markers.find_legacy_backup(folder.path)
     marker = folder.read_last_repair()
@@ -104,7 +105,7 @@ def _is_missing(folder: RepairFolder, name: str, path: Path) -> bool:
     """Return whether a file is missing from the data directory.
 
     Raises:
-        DataError: `data.changed`: it has a different file of that name.
+        DataError: `data.changed` if a different file with that name exists.
     """
     existing = folder.parts / name
     if not existing.exists():

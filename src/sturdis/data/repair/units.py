@@ -14,17 +14,17 @@ _BLOCK_BYTES = 1 << 16
 """Number of bytes to split into lines at a time."""
 
 _size_line = tuple(b"$%d" % size for size in range(4096)).__getitem__
-"""Return the `$LENGTH` line for a length; longer arguments take the slow path."""
+"""Lookup table of precomputed `$LENGTH` lines. Longer arguments take the slow path."""
 
 
 class Command(NamedTuple):
-    """One command, with its offsets."""
+    """A parsed command and its file offsets."""
 
     start: int
     end: int
     words: CommandArgs
     name: bytes
-    """The name in upper case."""
+    """The uppercase command name."""
 
 
 class AtomicWrite(NamedTuple):
@@ -69,11 +69,10 @@ def iter_commands(text: bytes, start: int, end: int) -> Iterator[Command]:
 
 
 def _parse_block(block: bytes, offset: int) -> list[Command]:
-    """Return the leading commands of a block, up to one that needs the slow path.
+    """Parse commands from a block, stopping at the first one that needs the slow path.
 
-    Splitting at CRLF is several times faster than reading argument by argument. A line is an
-    argument if it has the length that the line before declares, which fails for one that contains a
-    CRLF.
+    Splitting on CRLF is several times faster than reading one argument at a time. Each line must
+    match its declared length, so arguments that contain CRLF need the slow path.
     """
     lines = block.split(resp.CRLF)
     last = len(lines) - 1
@@ -110,7 +109,7 @@ def _parse_command(text: bytes, offset: int) -> Command:
 
 
 def encode_command(*words: bytes) -> bytes:
-    """Encode a command in RESP, as servers write it."""
+    """Encode a command as RESP, in the format used by the AOF."""
     return b"*%d\r\n" % len(words) + b"".join(
         b"$%d\r\n%b\r\n" % (len(word), word) for word in words
     )
@@ -184,16 +183,16 @@ ARITIES: tuple[tuple[int, str], ...] = (
 )
 """Arities of the write commands and of SELECT, MULTI and EXEC.
 
-An arity counts the name too, and is a minimum if negative. The values are COMMAND's on Redis 7.0 to
-8.8 and Valkey 8.1 and 9.1. PFCOUNT is included because it caches its result in the key.
-"""
+Arities include the command name, and negative values are minimums. They match COMMAND output on
+Redis 7.0 to 8.8 and Valkey 8.1 and 9.1. PFCOUNT is included because it caches its result in the
+key."""
 
 KNOWN_COMMANDS: dict[bytes, int] = {
     name.encode(): words for words, names in ARITIES for name in names.split()
 }
 
 _COMMAND_NAME_PATTERN = re.compile(rb"[A-Z][A-Z0-9._|-]+")
-"""The form of server and module command names."""
+"""Matches a well-formed server or module command name."""
 
 EXEC_PATTERN = re.compile(rb"\*1\r\n\$4\r\n(?i:EXEC)\r\n")
 _MULTI_OR_EXEC = re.compile(rb"\*1\r\n\$(?:5\r\n(?i:MULTI)|4\r\n(?i:EXEC))\r\n")
@@ -214,8 +213,8 @@ class UnknownCommandFilter:
     example, a partly overwritten MULTI may read MUATS.
 
     Args:
-        text: The file.
-        arities: The known commands, as for `model/aof/scan.scan_valid_commands`.
+        text: The file contents.
+        arities: Known command arities. See `model/aof/scan.scan_valid_commands`.
     """
 
     def __init__(self, text: bytes, arities: Mapping[bytes, int]) -> None:
@@ -223,10 +222,10 @@ class UnknownCommandFilter:
         self._arities = arities
         self._verdicts: dict[bytes, bool] = {}
         self._last: bytes | None = None
-        """The last name that was accepted."""
+        """The most recently accepted command name."""
 
     def __call__(self, name: bytes) -> bool:
-        """Return whether an upper-case name is a command."""
+        """Return whether an uppercase name looks like a real command."""
         if name not in self._verdicts:
             if len(self._verdicts) >= MAX_CACHED_NAMES:
                 self._verdicts.clear()

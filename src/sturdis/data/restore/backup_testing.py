@@ -1,4 +1,4 @@
-"""`archive prove` for either kind of backup."""
+"""Implements `archive prove` for both backup modes."""
 
 import msgspec
 

@@ -90,9 +90,10 @@ def _find_surrounding_points(
 def _find_point_by_clock(
     store: Store, restorable: Sequence[Chain], step: ObjectTimestamp, time_ms: int
 ) -> _TimedPosition | None:
-    """Return the last point after a clock step at which the clock read `time_ms` or less.
+    """Return the last point after a clock jump with a wall-clock time of at most `time_ms`.
 
-    Return None if there is none, or if the archive's times matched the clock again by then.
+    Return None if there is no such point, or if the clock had caught up with the backup timestamps
+    by then.
     """
     later_points = (
         point for point in _iter_points(store, restorable, step.time_ms) if point.stamp >= step
@@ -117,7 +118,7 @@ def _iter_points(
                 record = segments.read_record(store, chain, chain.snapshots[0])
                 yield _make_point(record, record.offset)
         for segment in segments.read_intact(store, replace(chain, segments=chain.segments[start:])):
-            if segment.head.time_ms > last_ms:  # an end marker repeats the time before it
+            if segment.head.time_ms > last_ms:  # end markers reuse the previous timestamp
                 last_ms = segment.head.time_ms
                 yield _make_point(segment.head, segment.head.end)
 

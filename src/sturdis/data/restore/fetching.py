@@ -49,17 +49,17 @@ DOWNLOAD_MANIFEST = Manifest(
 complete."""
 
 MAX_LOAD_BYTES_PER_SECOND = 300_000_000
-"""The assumed top speed, in bytes per second, at which a server loads a snapshot.
+"""Estimated maximum snapshot load rate, in bytes per second.
 
 Jobs of 1 kB load at 250 MB/s, larger ones faster. A server that overtakes the download is
 restarted, so a wrong guess only costs time.
 """
 
 HEAD_START_BYTES = 1 << 25
-"""Bytes to download before the server starts, since neither rate is steady."""
+"""Bytes to download before starting the server, since download and load rates fluctuate."""
 
 FEED_BYTES = 1 << 14
-"""Bytes fed to hiredis at once. It moves the rest of its buffer after each kilobyte parsed."""
+"""Parser input chunk size. hiredis shifts its remaining buffer after each kilobyte parsed."""
 
 ProgressCallback = Callable[[CopyProgress], None]
 
@@ -68,10 +68,10 @@ class DownloadResult(Struct, frozen=True):
     """The restore point that a download has reached."""
 
     record: SnapshotRecord
-    """The record of its snapshot."""
+    """The snapshot's metadata record."""
     position: str
     time_ms: int
-    """The time of its last write."""
+    """Time of the last downloaded write."""
     segments: int
     is_latest: bool
     """Whether this is the latest point in the backup."""
@@ -82,10 +82,11 @@ class DownloadResult(Struct, frozen=True):
 
 
 class RestoreDownload:
-    """A download into files that a server can start to load before they are complete.
+    """Downloads AOF files that a server can start loading before they are complete.
 
     Raises:
-        ArchiveError: An object is damaged; `archive.moment` names the last point before it.
+        ArchiveError: `archive.moment` if an object is damaged. The message includes
+            the last intact restore point.
         OSError: The files cannot be written.
     """
 
@@ -115,7 +116,8 @@ class RestoreDownload:
         self._on_progress = tell
         self.record = segments.read_record(store, selection.chain, selection.snapshot)
         (parts / guard.MANIFEST_FILENAME).write_bytes(DOWNLOAD_MANIFEST.write())
-        (parts / os.fsdecode(INCREMENT_FILENAME)).touch()  # the server looks for all files first
+        # The server checks that all files exist first.
+        (parts / os.fsdecode(INCREMENT_FILENAME)).touch()
         self._snapshot = self._write_snapshot()
         started_at = time.monotonic()
         for done in self._snapshot:
@@ -137,7 +139,7 @@ class RestoreDownload:
         """Rewrite the snapshot for the embedded server; `finish` then translates the stream.
 
         Raises:
-            ValueError: The snapshot has an unknown type; also `IndexError`.
+            ValueError, IndexError: The snapshot contains an unknown type.
         """
         base = self.finish_snapshot()
         self._translator = Translator()
@@ -205,12 +207,12 @@ def strip_transactions(body: bytes) -> bytes:
 
 
 def has_enough_head_start(done: int, size: int, seconds: float) -> bool:
-    """Return whether the download of a snapshot will end before a server could load it.
+    """Return whether the snapshot download will finish before a server could load it.
 
     Args:
         done: Bytes downloaded.
-        size: Bytes in all.
-        seconds: Time so far.
+        size: Total size in bytes.
+        seconds: Elapsed time.
     """
     return (
         done >= HEAD_START_BYTES
@@ -244,7 +246,8 @@ def iter_stream(
     The first part is empty, and ends at the snapshot.
 
     Raises:
-        ArchiveError: `archive.moment`: an object is damaged; the last point before it is named.
+        ArchiveError: `archive.moment` if an object is damaged. The message includes
+            the last intact restore point.
     """
     position = layout.format_position(record.history, record.offset)
     fetched = DownloadResult(
@@ -266,11 +269,11 @@ def read_segment_remainder(store: Store, selection: RestoreObjects) -> tuple[Str
     """Return the segment that contains the restore point, and its bytes after that point.
 
     Args:
-        store: The archive's store.
-        selection: The objects of a restore point that is an offset after the snapshot.
+        store: The backup location.
+        selection: The objects for a restore to an offset after the snapshot.
 
     Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.damaged` or `archive.store`.
     """
     end_offset = selection.until_offset or 0
     last_object = segments.read_segments(store, selection.chain, selection.segments[-1:])

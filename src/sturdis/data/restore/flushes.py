@@ -9,17 +9,17 @@ from sturdis.data.archive.stream.loss.deletions import DeletionEvent
 from sturdis.data.archive.stream.parsing import WriteCommand, WriteUnit
 
 FlushId = tuple[str, int, int | None]
-"""The position of a flush and its database; a transaction may flush several."""
+"""Identifies a flush by position and database, since a transaction can flush several."""
 
 _CROSS_DB_COMMANDS = (b"COPY", b"MOVE", b"SWAPDB")
 
 
 class SkippedFlush(Struct, frozen=True):
-    """A flush that was not chosen."""
+    """A flush that was skipped when choosing the restore point."""
 
     event: DeletionEvent
     deleted_jobs: bool | None
-    """Whether it deleted jobs; None if that was not checked."""
+    """Whether the flush deleted jobs, or None if not checked."""
 
 
 def choose_flush(
@@ -27,14 +27,14 @@ def choose_flush(
     deleted_jobs: Callable[[DeletionEvent], bool],
     known_empty: Callable[[], Iterable[FlushId]],
 ) -> tuple[int, list[SkippedFlush]]:
-    """Return the index of the last flush that deleted jobs, and the flushes passed over.
+    """Return the index of the last flush that deleted jobs, and the skipped flushes.
 
     If none deleted jobs, the last flush is chosen.
 
     Args:
-        flushes: Oldest first.
-        deleted_jobs: Checks the data before a flush, which costs a restore.
-        known_empty: Returns the flushes known to have deleted no jobs, by reading the stream.
+        flushes: The candidate flushes, oldest first.
+        deleted_jobs: Checks the data before a flush, which requires a restore.
+        known_empty: Scans the stream for flushes known to have deleted no jobs.
     """
     last = len(flushes) - 1
     get_empty_flushes = cache(lambda: frozenset(known_empty()))
@@ -55,7 +55,7 @@ def choose_flush(
 
 def find_empty_flushes(units: Iterable[WriteUnit]) -> Iterator[FlushId]:
     """Yield flushes of databases that have received no jobs since an earlier flush."""
-    flushed: set[int | None] = set()  # None: all databases
+    flushed: set[int | None] = set()  # None means all databases
     refilled: set[int] = set()
     for unit in units:
         for write in unit.writes:

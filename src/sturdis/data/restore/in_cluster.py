@@ -51,7 +51,7 @@ class TaskPod:
         See `exec_interactive` for the arguments.
 
         Raises:
-            ClusterError: The user may not do that, or the connection broke.
+            ClusterError: The user lacks exec permission, or the connection was lost.
         """
         return streams.exec_interactive(
             self.cluster,
@@ -65,12 +65,12 @@ class TaskPod:
         )
 
     def save_new_ids(self, folder: Path, stdin: int) -> None:
-        """Download the lists of job ids that a restore reassigned, before the pod is deleted.
+        """Download the lists of reassigned job IDs before the pod is deleted.
 
         `stdin` is a pipe that is at EOF.
 
         Raises:
-            ClusterError: As for `run`, or a list cannot be read.
+            ClusterError: A list cannot be read, or exec failed (see `run`).
             OSError: A list cannot be written.
         """
         list_command = ["sh", "-c", f"ls {task_pod.NEW_IDS_PATH_PREFIX}*"]
@@ -122,8 +122,8 @@ def start_task_pod(
         with_server: Whether to give the pod the server binary and enough memory for the data.
 
     Raises:
-        ArchiveError: `archive.none`: the deployment has no archiver.
-        ClusterError: The pod is refused, or does not start.
+        ArchiveError: `archive.none` if the deployment has no backup process.
+        ClusterError: The pod was rejected or failed to start.
     """
     name = pod_scripts.archive_name(spec)
     archiver = cluster.get(Ref(DEPLOYMENT, name, spec.namespace))

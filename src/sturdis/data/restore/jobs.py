@@ -12,19 +12,19 @@ PAUSE_REASON = "jobs that were finished after the restore point would run again"
 DELETE_MIGRATION_MARKER = CorrectiveCommand(
     0, (b"DEL", b"sturdis:migrate"), "a migration in progress belonged to the archived server"
 )
-"""Deletes the key of an unfinished migration.
+"""Command that deletes the marker left by an unfinished migration.
 
 Otherwise `migrate` would mistake the restored server for its source or target, and make the other
 server read-only."""
 
 
 def drop_staging(databases: Iterable[int]) -> list[CorrectiveCommand]:
-    """Return the commands that empty the databases in which `restore --replace` staged keys."""
+    """Return commands that flush the staging databases used by `restore --replace`."""
     return [CorrectiveCommand(db, (b"FLUSHDB",), "its keys were never in use") for db in databases]
 
 
 def prepare_queue(queue: QueueSnapshot, db: int, *, pause: bool) -> Iterator[CorrectiveCommand]:
-    """Yield the commands that keep a queue from reusing ids and, with `pause`, pause it."""
+    """Yield commands that prevent job ID reuse and optionally pause the queue."""
     base = queue.queue.base_bytes
     why = "ids that were given out after the restore point are not given out again"
     yield CorrectiveCommand(db, (b"INCRBY", base + b":id", b"%d" % ID_COUNTER_MARGIN), why)

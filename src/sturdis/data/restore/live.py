@@ -24,13 +24,12 @@ from sturdis.model.servers import MIN_FIELD_EXPIRY_VERSIONS, ServerVersion
 from sturdis.text.units import make_printable
 
 DELETE_BATCH_SIZE = 200
-"""Keys deleted per transaction when a failed copy is undone."""
+"""Number of keys deleted per transaction when rolling back a failed copy."""
 
 LINGER_SECONDS = 3.0
-"""How long a server may still list a connection that we have closed.
+"""How long a closed connection can remain in the server's client list.
 
-Proxies and port-forward are slow to pass on a disconnect.
-"""
+Proxies and port forwards are slow to propagate a disconnect."""
 
 
 def require_unused(link: RedisConnection, address: Address) -> None:
@@ -78,7 +77,7 @@ def _cannot_inspect_error(address: Address, why: str) -> TargetError:
 
 
 def require_no_eviction(link: RedisConnection, address: Address) -> None:
-    """Raise `target.refused` for a server that may evict keys."""
+    """Raise `target.refused` if the server is configured to evict keys."""
     memory = client.info(link, "memory")
     fields = {} if isinstance(memory, Unavailable) else memory
     policy = fields.get("maxmemory_policy", "noeviction")
@@ -107,12 +106,12 @@ def find_marked_databases(link: RedisConnection) -> dict[int, bool]:
 
 
 def find_staging_databases(link: RedisConnection) -> set[int]:
-    """Return the databases in which `restore --replace` is, or was, staging keys."""
+    """Return current or leftover staging databases from `restore --replace`."""
     return {db for db, is_unused in find_marked_databases(link).items() if is_unused}
 
 
 def build_cleanup_commands(link: RedisConnection) -> list[CorrectiveCommand]:
-    """Return the commands that remove what an unfinished `restore --replace` has written."""
+    """Return commands that clean up after an unfinished `restore --replace`."""
     marked_dbs = find_marked_databases(link)
     in_use = [db for db, is_unused in marked_dbs.items() if not is_unused]
     unmark_commands = [
@@ -123,7 +122,7 @@ def build_cleanup_commands(link: RedisConnection) -> list[CorrectiveCommand]:
 
 
 def count_libraries(link: RedisConnection) -> int:
-    """Return the number of a server's function libraries, without Sturdis' position stamp."""
+    """Count a server's function libraries, excluding the Sturdis offset library."""
     libraries = link.call("FUNCTION", "LIST")
     return len(libraries) - _has_stamp(link) if isinstance(libraries, tuple) else 0
 
@@ -144,10 +143,10 @@ def get_server_version(link: RedisConnection) -> ServerVersion | None:
 def choose_dialect(
     source: RedisConnection, target: ServerVersion | None, address: Address
 ) -> CopyCapabilities | None:
-    """Return the dialect for copying keys by value; None if DUMP and RESTORE will work.
+    """Return the capabilities for copying by value, or None if DUMP and RESTORE will work.
 
     Raises:
-        TargetError: `target.refused`: the target cannot hold something that the source has.
+        TargetError: `target.refused` if the target does not support the source's data.
     """
     release = get_server_version(source)
     if target is None or release is None or servers.can_restore_dump(target, release):
@@ -216,7 +215,7 @@ class ServerCopier:
         """Copy all data. On failure, delete the copied keys unless a client has changed them.
 
         Raises:
-            TargetError: `target.refused`; `target.in_use`; `target.lost`.
+            TargetError: `target.refused`, `target.in_use` or `target.lost`.
         """
         with ExternalWriteTracker(self._target, self._address) as external_changes, KeyLog() as log:
             is_handled = False
@@ -266,19 +265,19 @@ class ServerCopier:
                     raise in_use_error(self._address, why, "all workers and producers stopped")
                 self._on_progress(CopyProgress("copying keys", log.count, total, "keys"))
         with signals.defer_signals():
-            self._copy_functions()  # last and atomically, so that no function has to be undone
+            self._copy_functions()  # last and atomic, so it never needs a rollback
 
     def _copy_functions(self) -> None:
         if not count_libraries(self._source):
             return
-        if self._dialect is not None or _has_stamp(self._source):  # no stamp is copied
+        if self._dialect is not None or _has_stamp(self._source):  # skip the offset library
             self._load_functions()
         elif isinstance(payload := self._source.call("FUNCTION", "DUMP"), bytes):
             reply = self._target.call("FUNCTION", "RESTORE", payload, "APPEND")
             require_success(reply, "the functions", self._address)
 
     def _load_functions(self) -> None:
-        """Load the libraries from their source code: all of them, or none."""
+        """Load the function libraries from source, rolling back if any of them fails."""
         libraries = functions.read_libraries(self._source)
         loaded: list[bytes] = []
         for name, code in () if isinstance(libraries, Unavailable) else libraries.items():

@@ -39,7 +39,7 @@ MEMORY_MARGIN = 1.25
 """Free memory needed for a temporary server, as a multiple of the live server's usage."""
 
 MAX_LISTING_AGE_SECONDS = merging.DELETE_DELAY_SECONDS / 6
-"""How long the test restore's listing may be reused. Merged segments are deleted later."""
+"""How long the restore test's listing can be reused. Merged segments outlive this period."""
 
 CANNOT_SNAPSHOT_CODES = ("server.missing", "data.newer_server", "target.not_allowed")
 """Error codes meaning that this machine or user can never verify and store a snapshot."""
@@ -127,12 +127,12 @@ def _require_memory(live: RedisConnection) -> None:
 
 
 def _available_memory() -> int | None:
-    """Return the available bytes, within a container's limit; None if unknown."""
+    """Return available memory in bytes, respecting container limits, or None if unknown."""
     limits = []
     with suppress(OSError, KeyError, ValueError):
         fields = replies.parse(Path("/proc/meminfo").read_text().replace("\n", "\r\n"))
         limits.append(int(fields["MemAvailable"].split()[0]) << 10)
-    with suppress(OSError, KeyError, ValueError):  # `max`: no limit
+    with suppress(OSError, KeyError, ValueError):  # `max` means no limit
         group = Path("/sys/fs/cgroup")
         usage = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
         limits.append(max(0, int((group / "memory.max").read_text()) - int(usage["anon"])))
@@ -148,7 +148,7 @@ def main() -> None:
         debug_log.enable()
     invocation.set_invocation(request.command)
     os.nice(10)
-    with suppress(OSError):  # if memory runs out, the kernel kills this and not the live server
+    with suppress(OSError):  # make the OOM killer prefer this process to the live server
         Path("/proc/self/oom_score_adj").write_text("1000")
     with suppress(KeyboardInterrupt, BrokenPipeError):
         sys.stdout.buffer.write(msgspec.json.encode(run_maintenance(request)))

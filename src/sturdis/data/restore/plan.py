@@ -24,7 +24,7 @@ RESTORE_POINT_FORMATS = (
 )
 """The accepted restore point formats, for help text."""
 
-# Numbers that can be Unix times: the years 2001 to 2286.
+# Plausible Unix timestamps, covering the years 2001 to 2286.
 EPOCH_SECONDS = range(10**9, 10**10)
 EPOCH_MS = range(10**12, 10**13)
 
@@ -48,7 +48,7 @@ class AtOffset(Struct, frozen=True):
 
 
 class LiveOffset(Struct, frozen=True):
-    """A server's current offset. It can lie past the chain's end if only pings followed."""
+    """A server's current offset, which can be past the chain's end if only pings followed."""
 
     offset: int
     histories: tuple[str, str]
@@ -63,7 +63,7 @@ class BeforeBulkDeletion(Struct, frozen=True):
     """The point just before a bulk deletion."""
 
     kind: str = ""
-    """One of `deletions.BULK_DELETION_KINDS`; empty matches any."""
+    """One of `deletions.BULK_DELETION_KINDS`, or an empty string to match any kind."""
 
 
 RequestedPoint = Latest | AtTime | AtOffset | LiveOffset | BeforeFlush | BeforeBulkDeletion
@@ -77,7 +77,7 @@ _LEADING_ZERO_PATTERN = re.compile(r"0[0-9]{1,13}")
 def parse_moment(text: str, now_ms: int | None = None) -> RequestedPoint:
     """Parse the value of `--to`. A bare number is initially treated as an offset.
 
-    A time without a zone is local. An age, or a time without a date, needs `now_ms`.
+    Times without a time zone are local. Relative times and times without a date require `now_ms`.
 
     Raises:
         UsageError: `usage.moment`.
@@ -148,14 +148,14 @@ class ChainGap(Struct, frozen=True):
     """An interval between two backup chains during which nothing was backed up."""
 
     since_ms: int
-    """The last restore point before it."""
+    """Time of the last restore point before the gap."""
     until_ms: int
     keys: int | None
-    """Keys in the snapshot after it; None if its record is damaged."""
+    """Key count in the snapshot after the gap, or None if its record is damaged."""
 
 
 class RestoreObjects(Struct, frozen=True):
-    """The objects that a restore point needs; the last one may extend past it."""
+    """The objects needed for a restore. The last one can extend past the restore point."""
 
     chain: Chain
     snapshot: StreamPosition
@@ -164,9 +164,9 @@ class RestoreObjects(Struct, frozen=True):
     reaches_end: bool
     """Whether the selection includes the last object in the backup."""
     until_ms: int | None = None
-    """Writes after this time are left out; None means no limit."""
+    """Exclude writes after this time, or None for no limit."""
     until_offset: int | None = None
-    """Writes after this replication offset are left out; None means no limit."""
+    """Exclude writes after this replication offset, or None for no limit."""
     gaps: tuple[ChainGap, ...] = ()
     """Gaps after the matched deletion, newest first. They may hide later deletions."""
 
@@ -175,7 +175,7 @@ ChainEndLookup = Callable[[Chain], StreamPosition]
 """A callback that returns the position where a chain's next segment would start."""
 
 ReplicationIdLookup = Callable[[Chain, int], Collection[str]]
-"""Returns the replication IDs that a chain has at an offset."""
+"""Callback that returns a chain's replication IDs at a given offset."""
 
 
 def select_objects(
@@ -184,7 +184,7 @@ def select_objects(
     end_of: ChainEndLookup,
     histories_at: ReplicationIdLookup,
 ) -> RestoreObjects:
-    """Select the snapshot and the segments of a restore point.
+    """Select the snapshot and segments needed for a restore point.
 
     Raises:
         ArchiveError: `archive.moment` if the point is not in the backup.
@@ -248,7 +248,8 @@ def _find_chain_by_position(
     """Return the newest backup chain that contains the given position.
 
     Raises:
-        ArchiveError: `archive.moment`: there is none, or several histories have the offset.
+        ArchiveError: `archive.moment` if the offset is not found, or matches several
+            replication histories.
     """
     offset = requested.offset
     candidates = [
@@ -309,7 +310,7 @@ def _build_selection(
     """Select a snapshot and the segments after it, checking that none is missing.
 
     Raises:
-        ArchiveError: `archive.moment`: one of them is missing.
+        ArchiveError: `archive.moment` if a segment is missing.
     """
     required_objects = tuple(
         segment for segment in objects if segment.next_number > snapshot.number

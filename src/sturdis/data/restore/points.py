@@ -65,7 +65,7 @@ class ResolvedPoint(Struct, frozen=True):
     earlier: DetectedLoss | None = None
     """An earlier backup chain with far more keys, or None if not found or not checked."""
     other_flushes: tuple[flushes.SkippedFlush, ...] = ()
-    """The flushes that `before:flushall` did not choose, oldest first."""
+    """Flushes skipped by `before:flushall`, oldest first."""
     doubt: str = ""
     """A warning if the point is ambiguous, for example after a clock jump or a partial search."""
 
@@ -152,7 +152,7 @@ def reject_time_of_day(store: Store, chains: Sequence[Chain], text: str) -> None
 
     Raises:
         UsageError: `usage.moment`.
-        ArchiveError: `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.damaged` or `archive.store`.
     """
     if times.expand_compact_time(text) and not any(
         _is_boundary(store, chain, int(text)) for chain in chains
@@ -184,7 +184,8 @@ def select_restore_objects(
     """Return the objects that a restore point needs.
 
     Raises:
-        SturdisError: As for `resolve`; `archive.moment` also if the archive lacks the point.
+        SturdisError: `archive.moment` if the point is not in the backup. See `resolve`
+            for other errors.
     """
 
     def histories_at(chain: Chain, offset: int) -> frozenset[str]:
@@ -221,7 +222,7 @@ def find_earlier_key_loss(
     """Find an earlier backup chain with far more keys than the one containing `point`.
 
     Raises:
-        SturdisError: As for `select_restore_objects`.
+        SturdisError: Same as `select_restore_objects`.
     """
     name = select_restore_objects(store, chains, point).chain.name
     return loss_detection.find_last_restart_loss(
@@ -307,7 +308,7 @@ def search_deletions(
         skipped: list[SegmentObject] = []
         read = partial(_read_segments, store, skipped, tell, "searching the archive")
         traces = index.iter_traces(chain, read, bases, flushes_only=flushes_only)
-        # A flush is not counted here: that would take as long as the restore.
+        # Skip job counts for flushes, which would take as long as the restore itself.
         events = group_traces(index.add_job_counts(chain, traces, {"del"} & {*kinds}))
         matching_events = (event for event in events if event.kind in kinds)
         matches += [

@@ -49,7 +49,7 @@ MAX_BACKUP_LAG_SECONDS = 1.0
 The server disconnects a backup process that falls too far behind."""
 
 TRANSFER_BUFFER_BYTES = 4 * BATCH_BYTES
-"""Memory that a batch of keys takes in the server's buffers."""
+"""Server buffer memory needed for one batch of keys."""
 
 POLL_SECONDS = 0.1
 REPLY_TIMEOUT_SECONDS = 60.0
@@ -62,7 +62,7 @@ class Replacement(Struct, frozen=True):
 
     restored: RestoreResult
     replaced_keys: int
-    """How many keys the server had when the plan was made."""
+    """The server's key count at planning time."""
     empties_first: bool
     """Whether the server must be flushed first because both datasets do not fit in memory."""
     undo: str | None = None
@@ -78,14 +78,17 @@ def replace_data(
     tell: ProgressCallback = lambda _step: None,
     on_undo: Callable[[str], None] = lambda _position: None,
 ) -> Replacement:
-    """Replace all keys and functions of a running server; its clients stay connected.
+    """Replace all keys and functions on a running server without disconnecting clients.
 
     Args:
-        request: The restore point. Unless the server is empty, the store must be its own archive.
-        target: The server, or one of its sentinels.
-        agree: Called with the plan before anything is written; False returns the plan.
-        tell: Called with the progress.
-        on_undo: Called with `Replacement.undo` at once if the server is emptied first.
+        request: The restore point. Must come from the server's own backup, unless the
+            server is empty.
+        target: The server, or one of its Sentinels.
+        agree: Called with the plan before any writes. If it returns False, the plan
+            is returned without being applied.
+        tell: Progress callback.
+        on_undo: Called immediately with `Replacement.undo` if the server is flushed
+            first.
 
     Raises:
         ArchiveError: `archive.behind` if the server's current data is not backed up.
@@ -101,7 +104,7 @@ def replace_data(
         live.require_no_eviction(server.link, address)
         server.require_archived()
         version = live.get_server_version(server.link)
-        if request.pause is None and server.keys():  # workers go on while the archive is loaded
+        if request.pause is None and server.keys():  # workers keep running while the backup loads
             request = dataclasses.replace(request, pause=True)
     with (
         run.temporary_restore(request, tell, version) as (loaded, temp_server),
@@ -227,7 +230,7 @@ class _LiveServer:
             self._run(swap.build_flush_commands(live.find_staging_databases(self.link)))
             self._run(self._build_marker_commands({spare: spare for spare in spares}))
             yield
-        finally:  # after the swap no mark is left
+        finally:  # no markers remain after the swap
             with (
                 signals.suppress_signals(),
                 suppress(SturdisError),
@@ -307,7 +310,7 @@ class _LiveServer:
         raise _staging_conflict_error(self._address)
 
     def _build_marker_commands(self, spares: Mapping[int, int]) -> list[Command]:
-        """Return the commands that set `swap.MARKER_KEY` in each database, naming `spares[db]`."""
+        """Return commands that point each database's `swap.MARKER_KEY` at `spares[db]`."""
         commands: list[Command] = []
         for db, spare in spares.items():
             commands += [
@@ -319,7 +322,7 @@ class _LiveServer:
     def _find_marked_databases(
         self, conn: RedisConnection, databases: Collection[int]
     ) -> list[int]:
-        """Return the databases that carry this restore's mark."""
+        """Return the databases that contain this restore's marker."""
         marks = conn.call_all(_build_marker_queries(databases))[1::2]
         return [db for db, mark in zip(databases, marks, strict=True) if self._is_own_marker(mark)]
 
@@ -347,7 +350,8 @@ class _LiveServer:
         due = 0.0
         while True:
             if time.monotonic() >= due:
-                if status.wait_until_stored(self.link, 0, 0) is not None:  # it has an archiver
+                # A backup process is attached.
+                if status.wait_until_stored(self.link, 0, 0) is not None:
                     self._wait_for_archiver(offset)
                 offset = replies.get_int_field(
                     _read_info(self.link, "replication"), "master_repl_offset"

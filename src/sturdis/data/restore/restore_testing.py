@@ -1,4 +1,4 @@
-"""`archive prove`: a test restore, compared with the live server at the same offset."""
+"""`archive prove`: restore a backup and compare it with the live server at the same offset."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -44,7 +44,7 @@ CATCH_UP_TIMEOUT_SECONDS = 60.0
 """How long to wait for the backup to reach the measured offset, on top of `--every`."""
 
 REQUIRED_ACL_RULES = ("+@read", "+@transaction", "+select", "+time", "~*")
-"""The ACL rules that a test restore needs on the live server, beyond a replica's."""
+"""ACL rules that a restore test needs on the live server, in addition to replication rules."""
 
 POLL_SECONDS = 0.1
 
@@ -56,9 +56,9 @@ class KeyAndJobCounts(Struct, frozen=True):
     """A server's key and job counts at a given replication offset."""
 
     lasting: Mapping[str, int]
-    """Keys without an expiry, by database; the others may expire between the two counts."""
+    """Per-database count of keys without a TTL. Other keys could expire between counts."""
     jobs: Sequence[int]
-    """Jobs by queue, then by state."""
+    """Job counts, ordered by queue and then by state."""
 
 
 class LiveMeasurement(Struct, frozen=True):
@@ -75,7 +75,7 @@ class LiveMeasurement(Struct, frozen=True):
     """The backup's chains, listed after the backup process acknowledged this position."""
 
     def is_backup_valid(self, proof: RestoreTestResult) -> bool:
-        """Return whether the test restore passed, apart from the server's own losses."""
+        """Return whether the restore test passed, ignoring data loss on the server itself."""
         return proof.differences == self.losses
 
 
@@ -109,14 +109,14 @@ def run_restore_test_at(
     """Run a restore test against a server whose address and credentials are resolved.
 
     Raises:
-        SturdisError: As for `run_restore_test`.
+        SturdisError: Same as `run_restore_test`.
     """
     with RedisConnection(source) as link:
         measurement = measure(link, address)
     try:
         return restore_and_compare(measurement, address, server, tell)[0]
     except DataError as error:
-        if error.code == "data.newer_server":  # `status` must not pass after that
+        if error.code == "data.newer_server":  # make `status` fail too
             failed_result = replace(
                 _build_result(measurement, (f"{error.what}: {error.why}",)), lacks_server=True
             )
@@ -134,7 +134,7 @@ def restore_and_compare(
     """Finish a test restore after `measure`. Return its result and the snapshot it used.
 
     Raises:
-        SturdisError: As for `run_restore_test`.
+        SturdisError: Same as `run_restore_test`.
     """
     try:
         restore = RestoreSession(
@@ -168,7 +168,7 @@ def measure(link: RedisConnection, address: str, *, with_losses: bool = True) ->
     If `with_losses` is false, job losses on the server do not fail the restore test.
 
     Raises:
-        ArchiveError: `archive.behind`; `archive.none`, `archive.store`.
+        ArchiveError: `archive.behind`, `archive.none` or `archive.store`.
         TargetError: `target.not_allowed`.
     """
     try:
@@ -243,7 +243,7 @@ def get_conservative_now_ms(live: RedisConnection) -> int:
 
 
 def compare(live: LiveMeasurement, restored: RedisConnection, store: Store) -> RestoreTestResult:
-    """Compare a server that was restored to the measured offset, and store the result."""
+    """Compare the restored server with the live measurement and save the result."""
     _position, counts, _info = _read_counts(restored, live.queues)
     result = _build_result(live, _compare_counts(live.queues, live.counted, counts))
     if result.differences or not live.problems:  # `status` detects these problems directly
@@ -275,7 +275,7 @@ def _build_result(live: LiveMeasurement, differences: Sequence[str]) -> RestoreT
 
 
 def _list_queues(link: RedisConnection) -> list[Queue]:
-    """Return up to `MAX_QUEUES` queues of all databases."""
+    """Return up to `MAX_QUEUES` queues across all databases."""
     all_queues = (queue for _db, names in queues.iter_queues_by_db(link) for queue in names)
     return list(islice(all_queues, MAX_QUEUES))
 

@@ -1,4 +1,4 @@
-"""`restore`: select a restore point, download and verify it, load it, and put it in place."""
+"""The `restore` command: select, download, verify and install a restore point."""
 
 import os
 import re
@@ -69,7 +69,7 @@ class RestoreResult(Struct, frozen=True):
     """The result of a restore."""
 
     place: str
-    """The directory or the server's address; empty in a dry run."""
+    """The destination directory or server address, or an empty string for a dry run."""
     time_ms: int
     """The time of the last restored write."""
     position: str
@@ -77,10 +77,9 @@ class RestoreResult(Struct, frozen=True):
     is_latest: bool
     """Whether this is the latest restore point in the backup."""
     unfinished_ms: int | None
-    """When a later, incomplete snapshot began; None if there is none.
+    """Start time of a later, incomplete snapshot, or None if there is none.
 
-    Such a snapshot means that the archive lacks newer writes.
-    """
+    An incomplete snapshot means that the backup is missing newer writes."""
     paused: bool
     """Whether the restored queues were paused."""
     jobs: Mapping[str, Mapping[str, int]]
@@ -93,9 +92,9 @@ class RestoreResult(Struct, frozen=True):
     server: str | None = None
     """The server binary that `sturdis up` would use, or None if `--server` is required."""
     described: str = ""
-    """The target server and where its address came from; empty without a target server."""
+    """Description of the target server and the source of its address, if there is a target."""
     idempotent_streams: tuple[str, ...] = ()
-    """Streams that are restored without the records and settings of XADD IDMP."""
+    """Streams restored without their XADD IDMP records and settings."""
 
 
 @dataclass(frozen=True)
@@ -108,7 +107,7 @@ class RestoreRequest:
     server: str | None = None
     """The binary for the temporary server, or None to use an installed or embedded one."""
     pause: bool | None = None
-    """Whether to pause the queues; None pauses them if later writes are known to exist."""
+    """Whether to pause the queues. If None, pause them only if later writes are known to exist."""
 
 
 def restore(
@@ -120,15 +119,16 @@ def restore(
 
     Args:
         request: The restore point.
-        folder: The destination, which is empty or does not exist.
-        tell: Called with the progress.
+        folder: The destination directory, which must be empty or not exist.
+        tell: Progress callback.
 
     Raises:
         UsageError: `usage.store`.
-        ArchiveError: `archive.moment`: it is not in the archive; `archive.damaged`; …
-        DataError: The folder is not empty, or cannot be written; `data.not_proven`;
-            `data.newer_server`: no server here can hold all of it.
-        ServerError: There is no server.
+        ArchiveError: `archive.moment` if the point is not in the backup, or another
+            code such as `archive.damaged`.
+        DataError: The directory is not empty or not writable, verification failed
+            (`data.not_proven`), or the data needs a newer server (`data.newer_server`).
+        ServerError: No server binary was found.
     """
     session = RestoreSession(request, tell)
     archives.load_archive_record(folder)  # fail early if a newer version wrote the record
@@ -154,7 +154,7 @@ def preview_restore(
     """Load a restore point into a temporary server and summarize its contents.
 
     Raises:
-        SturdisError: As for `restore`.
+        SturdisError: Same as `restore`.
     """
     with temporary_restore(request, tell) as (restored, _scratch):
         return restored
@@ -166,17 +166,17 @@ def restore_into(
     agree: Callable[[RestoreResult], None],
     tell: ProgressCallback = lambda _step: None,
 ) -> RestoreResult:
-    """Restore an archive into a running server that is empty and has no clients.
+    """Restore a backup into a running server that is empty and has no clients.
 
     Args:
         request: The restore point.
-        target: The server.
-        agree: Called with the plan before anything is written; raises to cancel.
-        tell: Called with the progress.
+        target: The destination server.
+        agree: Called with the plan before any writes. Can raise an exception to cancel.
+        tell: Progress callback.
 
     Raises:
-        TargetError: `target.in_use`, `target.refused`; it cannot be reached.
-        SturdisError: As for `restore`.
+        TargetError: `target.in_use`, `target.refused`, or the server is unreachable.
+        SturdisError: Same as `restore`.
     """
     with stage_restore(request, check_destination(target), tell) as (restored, write):
         agree(restored)
@@ -208,7 +208,7 @@ def check_destination(target: TargetRequest) -> RestoreDestination:
 def stage_restore(
     request: RestoreRequest, into: RestoreDestination, tell: ProgressCallback
 ) -> Iterator[tuple[RestoreResult, Callable[[], None]]]:
-    """Load a restore point, and yield the plan and the function that writes it to a server."""
+    """Load a restore point, and yield the plan and a function that applies it."""
     address = into.server.address
     with (
         temporary_restore(request, tell, into.release) as (point, temp_server),
@@ -255,10 +255,10 @@ def wrap_target_errors() -> Iterator[None]:
 def temporary_restore(
     request: RestoreRequest, tell: ProgressCallback, target: ServerVersion | None = None
 ) -> Iterator[tuple[RestoreResult, LoadedTempServer]]:
-    """Load a restore point into a temporary server, prepare its queues, and yield both.
+    """Restore to a temporary server, prepare its queues, and yield (result, server).
 
     Raises:
-        SturdisError: As for `restore`.
+        SturdisError: Same as `restore`.
     """
     session = RestoreSession(request, tell, target)
     try:
@@ -280,11 +280,11 @@ def temporary_server_at(
     Anything listed in `DownloadResult.left_out` is omitted. That never includes queue data.
 
     Args:
-        restoring: The restore point.
-        for_any_user: Whether to write and load the files as a restore into a folder does.
+        restoring: The restore session.
+        for_any_user: Write and load the files the same way as a directory restore.
 
     Raises:
-        SturdisError: As for `restore`.
+        SturdisError: Same as `restore`.
     """
     with signals.interrupt_on_signal(), temporary_folder("restore") as folder:
         files = CopyDestination(folder / "data")
@@ -300,7 +300,7 @@ def make_flush_checker(
 ) -> FlushPredicate:
     """Return a function that checks whether a flush deleted jobs by loading the prior data.
 
-    With `names`, only the jobs of those queues count.
+    If `names` is given, only jobs in those queues are considered.
     """
     bases = {queue.base for queue in names}
 
@@ -320,7 +320,7 @@ def make_flush_checker(
 
 
 class RestoreSession:
-    """The steps of one restore: select the objects, download them, prepare the queues.
+    """Runs a restore by selecting objects, downloading them and preparing the queues.
 
     Args:
         request: The restore point.
@@ -357,7 +357,7 @@ class RestoreSession:
         """Start the download, and return it with a server binary that can read the snapshot.
 
         Raises:
-            ServerError: There is no server, or not the one asked for.
+            ServerError: No server is installed, or the requested one was not found.
             DataError: `data.newer_server`.
         """
         download = self._download(files, for_any_user=for_any_user)
@@ -398,7 +398,7 @@ class RestoreSession:
         """Download the restore point and yield a temporary server that has loaded it.
 
         Raises:
-            SturdisError: As for `fetch` and `load_while_downloading`.
+            SturdisError: See `fetch` and `load_while_downloading`.
         """
         settings = (*settings, *(DISABLE_DEFAULT_USER_ARGS if for_any_user else ()))
         download, program = self.fetch(files, for_any_user=for_any_user)
@@ -505,10 +505,10 @@ _UNSUPPORTED_DATA_PATTERN = (
 These do not indicate corruption, because the hashes have already been verified."""
 
 NO_CHECKSUM_ARGS = ("--rdbchecksum", "no")
-"""Server flags that skip the RDB checksum (a seventh of the load time). We check in parallel."""
+"""Server flags that skip the RDB checksum (1/7 of load time), which we verify in parallel."""
 
 NO_COMPRESSION_ARGS = ("--rdbcompression", "no")
-"""Server flags that keep DUMP from compressing, which takes longer than loading did."""
+"""Server flags that disable DUMP compression, which takes longer than loading the data."""
 
 
 @contextmanager
@@ -529,8 +529,9 @@ def load_while_downloading(
         is_kept: Whether to fsync the files.
 
     Raises:
-        ArchiveError: An object is damaged; `archive.moment` names the last point before it.
-        DataError: `data.not_proven`, `data.not_writable`.
+        ArchiveError: `archive.moment` if an object is damaged. The message includes
+            the last intact restore point.
+        DataError: `data.not_proven` or `data.not_writable`.
     """
     folder = TemporaryDataDir(files.work, program, DOWNLOAD_MANIFEST)
     all_fetched = list[DownloadResult]()
@@ -591,7 +592,7 @@ def _find_candidate_servers(requested: str | None) -> list[ServerBinary]:
     """Return the requested server binary, or all installed binaries if none was requested.
 
     Raises:
-        ServerError: There is none, or not the one asked for.
+        ServerError: No server is installed, or the requested one was not found.
     """
     installed = binaries.list_installed() if requested is None else []
     return installed or [servers.choose_server(binaries.iter_candidates(requested, None)).server]

@@ -62,7 +62,7 @@ MAX_ARGUMENT_BYTES = 1 << 16
 PROMOTE_COMMAND = ("REPLICAOF", "NO", "ONE")
 
 PLACEHOLDER_REPLICATION_ID = b"0" * 40
-"""The replication ID that we announce; the server makes its own when it is promoted."""
+"""Dummy replication ID sent to the server, which generates its own when promoted."""
 
 
 def run(
@@ -85,23 +85,26 @@ def run(
     server may be waiting for a restore.
 
     Args:
-        target: The server.
-        address: The store's address.
+        target: The server to back up.
+        address: The backup location.
         notify: Called with each notice, from several threads.
-        stop: Set from another thread, or by a signal.
-        port: Where the server asks for its data.
-        authority: Certificate of the cluster's authority; it tells servers of one address apart.
-        every: Seconds between two segments while something is written.
-        keep: The retention in seconds, applied after each proof; None disables pruning.
-        max_loss: Seconds that the archive may be behind before the server refuses writes.
-        sentinel: An address that resolves to all sentinels, if `target` is the first server of a
-            group. A replica of their master is followed, and `target` only names the archive.
-        expect: As for `Archiver`.
+        stop: Set from another thread or a signal handler.
+        port: The port to listen on for restore requests.
+        authority: The cluster's CA certificate, used to distinguish servers that have
+            the same address.
+        every: Segment upload interval in seconds while there are writes.
+        keep: Retention period in seconds, applied after each restore test, or None
+            to disable pruning.
+        max_loss: Maximum backup lag in seconds before the server rejects writes.
+        sentinel: An address that resolves to all Sentinels, if `target` is the first
+            server in a group. Data is then read from one of the master's replicas,
+            and `target` only identifies the backup.
+        expect: Per-queue rules. See `Archiver`.
 
     Raises:
-        ArchiveError: `archive.not_ours`, `archive.foreign`, `archive.refused`; another archiver
-            writes there.
-        AccessError: The server refuses the login.
+        ArchiveError: `archive.not_ours`, `archive.foreign`, `archive.refused`, or
+            another process is writing to the backup.
+        AccessError: Authentication failed.
     """
     server = locate(target, reads_only=True).address
     store = open_store(address)
@@ -140,9 +143,10 @@ def _make_master_resolver(login: Address, sentinel: str) -> Callable[[], Address
 
 
 def _record_test_schedule(archiver: Archiver, keep: float | None) -> None:
-    """Record a daily schedule of test restores in the store, for `archive status` to check.
+    """Record a daily restore test schedule in the backup, for `archive status` to check.
 
-    A CronJob starts them, so the archiver only learns of them when the first one begins.
+    The tests are run by a CronJob, so the backup process is unaware of them until the first one
+    starts.
     """
     archiver.proof_seconds = DAY_SECONDS
     archiver.keep = keep
@@ -150,7 +154,7 @@ def _record_test_schedule(archiver: Archiver, keep: float | None) -> None:
 
 
 def build_owner_id(server: Address, authority: Path | None) -> str:
-    """Return the identity of the only server that may write to the archive."""
+    """Return the ID of the only server allowed to write to the backup."""
     address = str(server.without_login())
     if authority is None:
         return address
@@ -167,12 +171,12 @@ class RestoreSource:
     """The address and credentials of the backed-up server."""
     tell: Callable[[Notice], None]
     keep: float | None
-    """The retention in seconds; None keeps everything."""
+    """Retention period in seconds, or None to keep everything."""
     stop: Event
     renewing: Lock = field(default_factory=Lock)
-    """Serializes test restores: two snapshots at one position would have the same name."""
+    """Lock that serializes restore tests, since snapshots at the same position share a name."""
     find_master: Callable[[], Address] | None = None
-    """Returns the master of a Sentinel group; None for a single server."""
+    """Callback that returns a Sentinel group's master, or None for a single server."""
     on_proof: Callable[[], None] = lambda: None
     """Called when the nightly test restore begins."""
 
@@ -184,7 +188,7 @@ class RestoreSource:
         """Return whether there is anything to restore.
 
         Raises:
-            ArchiveError: `archive.not_ours`, `archive.foreign`; `archive.store`.
+            ArchiveError: `archive.not_ours`, `archive.foreign` or `archive.store`.
         """
         return any(chain.snapshots for chain in segments.open_for_writing(self.store, self.owner))
 
@@ -230,14 +234,14 @@ class _RequestHandler(socketserver.StreamRequestHandler):
 
     timeout = SOCKET_TIMEOUT_SECONDS
     _bytes_sent = 0
-    """Bytes of the stream sent after the snapshot."""
+    """Number of stream bytes sent after the snapshot."""
 
     @property
     def _source(self) -> RestoreSource:
         return cast("_Listener", self.server).source
 
     def handle(self) -> None:
-        """Answer requests until the client disconnects."""
+        """Handle requests until the client disconnects."""
         with contextlib.suppress(OSError, ValueError):  # it disconnected, or does not speak RESP
             self._handle_commands()
 
@@ -333,7 +337,7 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         )
 
     def _restore(self, replica: Address) -> Notice:
-        """Send the latest point, prepare its queues, and promote the server."""
+        """Send the latest restore point, prepare the queues, and promote the server."""
         self._require_server_down()
         RedisConnection(replica).close()  # the DNS name may still resolve to a deleted pod
         chains = segments.load_chains(self._source.store)
@@ -384,7 +388,7 @@ class _RequestHandler(socketserver.StreamRequestHandler):
             conn.call(*(PROMOTE_COMMAND if is_done else ("SHUTDOWN", "NOSAVE")))
 
     def _snapshot_and_prune(self, replica: Address, selection: RestoreObjects, now_ms: int) -> bool:
-        """Store the snapshot of a verified server, and prune the archive.
+        """Upload a snapshot from a verified server and prune the backup.
 
         The snapshot it was restored from has also been verified, and is always kept. Return False
         if no snapshot could be stored or the backup is damaged. A denied deletion does not count as

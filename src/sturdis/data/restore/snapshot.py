@@ -34,12 +34,11 @@ from sturdis.text.invocation import sturdis
 NO_EXPIRY_ARGS = ("--replicaof", "127.0.0.1 0")
 """Server flags that disable key expiry by replicating from a nonexistent master.
 
-The data is from the past, and a later command may extend a key's life with PERSIST or EXPIRE.
-"""
+The data is historical, and a later PERSIST or EXPIRE command might extend a key's TTL."""
 
 
 class SnapshotResult(Struct, frozen=True):
-    """A snapshot that was stored."""
+    """The result of creating a snapshot."""
 
     time_ms: int
     """The point in time that the snapshot represents."""
@@ -57,7 +56,7 @@ def create_snapshot(
     tell: ProgressCallback = lambda _step: None,
     chains: tuple[Chain, ...] = (),
 ) -> SnapshotResult:
-    """Load the latest point of an archive, and store its snapshot after the last segment.
+    """Load the latest restore point and store a new snapshot after the last segment.
 
     Args:
         address: The backup location.
@@ -66,8 +65,8 @@ def create_snapshot(
         chains: The chains from a recent listing, which then determine the latest point.
 
     Raises:
-        ServerError: `server.missing`: no program of that release is installed.
-        SturdisError: As for `restore`.
+        ServerError: `server.missing` if the required server version is not installed.
+        SturdisError: Same as `restore`.
     """
     session = RestoreSession(RestoreRequest(address, Latest(), server), tell, chains=chains)
     store = session.store
@@ -103,18 +102,18 @@ def create_snapshot(
 def snapshot_replica(
     server: ReplicationConnection, store: Store, chain: Chain, last: StreamSegment, archived: str
 ) -> SnapshotResult:
-    """Store the snapshot of a server that replicates the archive up to the end of a segment.
+    """Upload a snapshot from a replica that has replayed the backup through a segment.
 
     Args:
-        server: The server. While it is a replica, it deletes no key that expires.
-        store: The archive's store.
-        chain: The segment's chain.
-        last: The segment.
-        archived: The address of the server that was archived.
+        server: The replica. Replicas do not delete expired keys.
+        store: The backup location.
+        chain: The chain containing the segment.
+        last: The last replayed segment.
+        archived: The address of the backed-up server.
 
     Raises:
-        ArchiveError: `archive.refused`; `archive.store`.
-        TargetError: It is not ready, or is gone.
+        ArchiveError: `archive.refused` or `archive.store`.
+        TargetError: The server is not ready or has disconnected.
     """
     server.send_psync("?", -1)
     origin = SnapshotOrigin(server.server, server.keys, archived)

@@ -30,12 +30,13 @@ def restore_if_empty(
         server: The binary for the temporary server. Defaults to an installed one.
 
     Returns:
-        None if there was nothing to restore.
+        The restore result, or None if there was nothing to restore.
 
     Raises:
-        ArchiveError: The backup belongs to another server (`archive.not_ours`), is missing
-            (`archive.none`), or is unreachable. Starting empty would hide the data loss.
-        DataError: As for `restore`.
+        ArchiveError: The backup belongs to another server (`archive.not_ours`), is
+            missing (`archive.none`), or is unreachable. Starting empty would hide the
+            data loss.
+        DataError: Same as `restore`.
     """
     if (folder / guard.AOF_DIRNAME).exists():
         return None

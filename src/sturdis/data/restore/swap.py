@@ -13,7 +13,7 @@ from sturdis.model.replies import Command
 from sturdis.text.units import human_bytes
 
 MARKER_KEY = b"sturdis:restore:spare"
-"""The key that marks a staging database. Its value names that database's number.
+"""The key that marks a staging database. Its value contains the database number.
 
 The marker is only valid in the database that its value refers to. Keys in that database are not in
 use and are never restored. A single SWAPDB therefore activates one set of keys and retires the
@@ -30,7 +30,7 @@ class DatasetSize(Struct, frozen=True):
     """The key counts and memory usage of a server."""
 
     keys: Mapping[int, int]
-    """Key counts by database, without empty databases."""
+    """Key count for each non-empty database."""
     memory: int
     """Memory used by the keys, in bytes."""
     overhead: int = 0
@@ -43,23 +43,23 @@ class SwapPlan(Struct, frozen=True):
     spares: Mapping[int, int]
     """Maps each restored database to the spare database used to stage it."""
     empties_first: bool
-    """Whether the old data must go first, since both do not fit into memory."""
+    """Whether to delete the old data first because both datasets do not fit in memory."""
 
 
 def plan_swap(
     live: DatasetSize, restored: DatasetSize, databases: int, maxmemory: int, name: str
 ) -> SwapPlan:
-    """Decide where the restored keys are staged.
+    """Choose the staging databases for the restored keys.
 
     Args:
-        live: The running server's data.
-        restored: The data that replaces it.
-        databases: The running server's `databases` setting.
-        maxmemory: Its `maxmemory` in bytes; 0 means no limit.
-        name: The server, for errors.
+        live: Size of the running server's data.
+        restored: Size of the replacement data.
+        databases: The server's `databases` setting.
+        maxmemory: The server's `maxmemory` in bytes, or 0 for no limit.
+        name: The server's name, for error messages.
 
     Raises:
-        TargetError: `target.refused`: it has too few databases, or too little memory.
+        TargetError: `target.refused` if the server lacks enough databases or memory.
     """
     needed = sorted(restored.keys)
     free = [db for db in reversed(range(databases)) if db not in {*live.keys, *needed}]
@@ -92,21 +92,21 @@ def is_spare(db: int, value: bytes) -> bool:
 
 
 def build_commands(swap: SwapPlan, in_use: Collection[int]) -> list[Command]:
-    """Return the commands that put the staged keys in place, and drop all others.
+    """Return commands that activate the staged keys and delete all others.
 
-    They must not run in a transaction: a restart would skip those that the user `default` may not
-    run (docs/decisions/persistence.md#transactions-at-a-restart).
+    Do not run them in a transaction, or a restart would skip any that the `default` user lacks
+    permission for. See docs/decisions/persistence.md#transactions-at-a-restart.
     """
     return [*build_swapdb_commands(swap), *build_cleanup_commands(swap, in_use)]
 
 
 def build_swapdb_commands(swap: SwapPlan) -> list[Command]:
-    """Return the SWAPDB commands that activate the staged keys. A second run undoes them."""
+    """Return SWAPDB commands that activate the staged keys. Run them again to swap back."""
     return [("SWAPDB", db, spare) for db, spare in swap.spares.items()]
 
 
 def build_cleanup_commands(swap: SwapPlan, in_use: Collection[int]) -> list[Command]:
-    """Return the commands that drop the old keys and the marks after the exchange."""
+    """Return commands that delete the old keys and markers after the swap."""
     old = {*in_use, *swap.spares.values()} - set(swap.spares)
     return [*build_flush_commands(old), *build_unmark_commands(swap.spares)]
 

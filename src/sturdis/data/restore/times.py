@@ -46,7 +46,7 @@ def expand_compact_time(text: str) -> str:
 
 
 def parse(text: str, now_ms: int | None) -> int:
-    """Parse a time or an age, and return it in Unix milliseconds.
+    """Parse an absolute or relative time into Unix time in milliseconds.
 
     A time of day without a date resolves to the occurrence nearest to `now_ms`.
 

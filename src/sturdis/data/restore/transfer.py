@@ -34,7 +34,7 @@ class KeyLog(AbstractContextManager["KeyLog"]):
     def __init__(self) -> None:
         self._file = tempfile.TemporaryFile()  # noqa: SIM115  closed by __exit__
         self._last_batch = (0, 0)
-        """The last batch's offset in the file, and `count` before it."""
+        """File offset of the last batch, and the value of `count` before it was added."""
         self.count = 0
 
     def __exit__(self, *_error: object) -> None:
@@ -48,7 +48,6 @@ class KeyLog(AbstractContextManager["KeyLog"]):
         self.count += len(keys)
 
     def replace_last_batch(self, db: int, keys: Sequence[bytes]) -> None:
-        """Replace the last batch."""
         position, self.count = self._last_batch
         self._file.truncate(position)
         self.add(db, keys)
@@ -60,7 +59,7 @@ class KeyLog(AbstractContextManager["KeyLog"]):
             yield msgspec.msgpack.decode(self._file.read(length), type=tuple[int, list[bytes]])
 
     def find_recorded(self, db: int, keys: Sequence[bytes]) -> set[bytes]:
-        """Return which of these keys were recorded. This reads the whole file."""
+        """Return the subset of `keys` found in the log. This reads the whole file."""
         requested = set(keys)
         return {
             key
@@ -71,14 +70,14 @@ class KeyLog(AbstractContextManager["KeyLog"]):
 
 
 class KeyTransfer:
-    """Copies batches of keys, and never overwrites a key.
+    """Copies keys in batches without overwriting existing keys.
 
     Args:
-        source: A server whose keys change only by expiring.
-        target: The running server.
-        address: The target's address, for errors.
-        log: Records each key before it is sent, so that it can be removed after a lost reply.
-        dialect: How to copy by value; None uses DUMP and RESTORE.
+        source: The source server. Its keys must not change, except by expiring.
+        target: The running destination server.
+        address: The target's address, for error messages.
+        log: Records each key before it is sent, for cleanup if a reply is lost.
+        dialect: Capabilities for copying by value, or None to use DUMP and RESTORE.
     """
 
     def __init__(
@@ -126,7 +125,8 @@ class KeyTransfer:
         """Copy keys, and return those that have an expiry.
 
         Raises:
-            TargetError: `target.refused`; `target.in_use`: another client has created one.
+            TargetError: `target.refused`, or `target.in_use` if another client created
+                one of the keys.
         """
         if self._dialect is not None:
             return self._copy_values(keys, self._dialect)
@@ -138,7 +138,7 @@ class KeyTransfer:
         commands = [
             (b"RESTORE", key, deadline or b"0", payload, b"ABSTTL")
             for key, deadline, payload in zip(keys, deadlines, payloads, strict=True)
-            if type(payload) is bytes  # else it has expired
+            if type(payload) is bytes  # otherwise the key has expired
         ]
         names = keys if len(commands) == len(keys) else [command[1] for command in commands]
         self._log.add(self._db, names)

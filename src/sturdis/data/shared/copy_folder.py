@@ -23,7 +23,7 @@ from sturdis.model.aof.scan import TailKind
 from sturdis.text.invocation import sturdis
 
 WORK_DIR_NAME = ".copying"
-"""The subdirectory that holds a copy in progress. `up` refuses a directory that has it."""
+"""Subdirectory for a copy in progress. `sturdis up` refuses to start if it exists."""
 
 
 class SourceFiles(Protocol):
@@ -70,11 +70,11 @@ class CopyDestination:
     def open_work_dir(self) -> Iterator[None]:
         """Create and lock the work directory, and remove it when the block ends.
 
-        Leftovers of a copy that was killed are removed as well.
+        Files left behind by a killed copy are also removed.
 
         Raises:
             DataError: `data.not_empty`, `data.locked` or `data.not_writable`.
-            FormatError: `format.newer`: a newer Sturdis has recorded state for this path.
+            FormatError: `format.newer` if a newer Sturdis saved state for this path.
         """
         binary_records.load_last_binary(self._path)
         with self.translate_write_errors():
@@ -243,7 +243,7 @@ class CopyDestination:
 
 
 def find_installed_server(folder: Path) -> str | None:
-    """Return an installed server that matches the version of a copy, or None.
+    """Return an installed server binary that matches the copied server's version, or None.
 
     The executable path that the copied server reports is never used.
     """

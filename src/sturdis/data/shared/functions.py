@@ -20,7 +20,7 @@ OFFSET_LIBRARY_NAME = stamp.LIBRARY_NAME.encode()
 
 
 def read_libraries(link: RedisConnection) -> Mapping[bytes, bytes] | Unavailable:
-    """Return the source code of each library by its name."""
+    """Return a mapping of library names to source code."""
     reply = link.call("FUNCTION", "LIST", "WITHCODE")
     if isinstance(reply, ErrorReply):
         return Unavailable(reply.text)
@@ -37,7 +37,7 @@ def copy_libraries(source: RedisConnection, target: RedisConnection) -> None:
     """Copy all libraries from `source` to `target`, replacing any with the same name.
 
     Raises:
-        RefusedError: The target refuses one.
+        RefusedError: The target rejected a library.
     """
     code_by_name = read_libraries(source)
     if not isinstance(code_by_name, Unavailable):
@@ -52,7 +52,7 @@ def require_loadable_libraries(source: RedisConnection, target: RedisConnection)
     Each library is loaded and then deleted in a single transaction.
 
     Raises:
-        MigrateError: `migrate.not_suited`: one cannot be loaded there.
+        MigrateError: `migrate.not_suited` if the target cannot load a library.
     """
     code_by_name = read_libraries(source)
     for name, code in () if isinstance(code_by_name, Unavailable) else code_by_name.items():

@@ -1,6 +1,7 @@
 """Infers the states of BullMQ jobs from commands and keys.
 
-The AOF records the effects of BullMQ's scripts, not their calls: `LREM active`, `ZADD completed`.
+The AOF records the effects of BullMQ's scripts (such as `LREM active` and `ZADD completed`) rather
+than the script calls.
 """
 
 import re
@@ -37,7 +38,7 @@ class JobIdentity(NamedTuple):
 
     db: int
     base: bytes
-    """The queue's key prefix: `bull:mails`."""
+    """The queue's key prefix, e.g. `bull:mails`."""
     id: bytes
 
     @property
@@ -129,7 +130,7 @@ def _parse_zadd_members(args: CommandArgs) -> Iterator[tuple[bytes, bytes]]:
 
 
 def split_queue_key(key: bytes) -> tuple[bytes, bytes]:
-    """Split a queue's key at its last colon: `bull:mails:wait` into `bull:mails` and `wait`."""
+    """Split a key at its last colon, e.g. `bull:mails:wait` into `bull:mails` and `wait`."""
     base, _colon, part = key.rpartition(b":")
     return base, part
 
@@ -144,7 +145,7 @@ def is_positional_pop(words: CommandArgs) -> bool:
 def rewrite_positional_pop(
     words: CommandArgs, unit: Sequence[CommandArgs]
 ) -> tuple[CommandArgs, ...] | None:
-    """Rewrite a pop by position, such as RPOPLPUSH, into commands that name the job.
+    """Rewrite a positional pop, such as RPOPLPUSH, as commands with an explicit job ID.
 
     Return None if the surrounding transaction, `unit`, does not identify the job.
     """
@@ -187,7 +188,7 @@ def find_event_id(commands: Sequence[CommandArgs]) -> tuple[int, int] | None:
 
 
 ORPHANED_STATE = "orphaned"
-"""Pseudo-state of a job that has a hash but is in no state."""
+"""Pseudo-state for a job that has a hash but is not in any state list or set."""
 
 
 PENDING_STATES = frozenset(
@@ -207,7 +208,7 @@ HASH_FIELDS = (
     b"finishedOn",
     b"returnvalue",
 )
-"""The fields of a job's hash from which its state can be inferred."""
+"""Job hash fields used to infer a job's state."""
 
 
 def infer_state_from_hash(
@@ -248,11 +249,11 @@ class QueueJobs:
 
     db: int
     base: bytes
-    """The queue's key prefix: `bull:mails`."""
+    """The queue's key prefix, e.g. `bull:mails`."""
     states: Mapping[bytes, tuple[bytes, ...]]
-    """The job IDs in each state, in order, by key suffix such as `wait`."""
+    """Ordered job IDs for each state, keyed by suffix (such as `wait`)."""
     hashes: frozenset[bytes]
-    """IDs that have a hash."""
+    """IDs of jobs whose hash exists."""
     without_data: frozenset[bytes]
     """IDs whose hash has no `data` field."""
     by_hash: Mapping[bytes, InferredJobState]
@@ -310,7 +311,7 @@ class QueueScan:
                     yield f"{format_key_name(queue.db, queue.base + b':' + job_id)} ({states})"
 
     def describe_id_collisions(self) -> Iterator[str]:
-        """Describe each job that the next new job would overwrite, by reusing its ID."""
+        """Describe jobs that would be overwritten when the next job ID is assigned."""
         for queue in self.queues:
             next_id = b"%d" % (queue.counter + 1)
             if next_id in queue.hashes:
@@ -319,7 +320,7 @@ class QueueScan:
 
 
 def format_key_name(db: int, key: bytes) -> str:
-    """Format a key for messages, with its database unless that is 0."""
+    """Format a key for display, including the database number if it is not 0."""
     text = key.decode(errors="backslashreplace")
     return f"{text} (database {db})" if db else text
 

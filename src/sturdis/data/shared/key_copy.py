@@ -25,18 +25,18 @@ KEY_MISSING = -2
 
 
 class CopyCapabilities(NamedTuple):
-    """The capabilities of both servers, which decide the commands that copy a key."""
+    """Capabilities of the source and target that determine how keys are copied."""
 
     fields_expire: bool = False
     """Whether individual hash fields can expire."""
     before_7: bool = False
-    """Whether a server is older than Redis 7.0: no PEXPIRETIME, and no counters in streams."""
+    """Whether either server predates Redis 7.0, which added PEXPIRETIME and stream counters."""
     to_dragonfly: bool = False
     """Whether the target is Dragonfly, which lacks stream counters and sub-second field TTLs."""
 
     @property
     def has_counters(self) -> bool:
-        """Whether XSETID and XGROUP CREATE take the counters of a stream."""
+        """Whether XSETID and XGROUP CREATE accept stream counters."""
         return not (self.before_7 or self.to_dragonfly)
 
 
@@ -75,7 +75,7 @@ def copy_all(
     passing: set[bytes],
     fields_expire: bool = False,
 ) -> None:
-    """Copy the keys of all databases. Keys that an interrupted run has copied are copied again.
+    """Copy all keys in all databases, overwriting any left by an interrupted run.
 
     Args:
         source: A server with no active writers.
@@ -86,8 +86,8 @@ def copy_all(
         fields_expire: Whether individual hash fields can expire.
 
     Raises:
-        RefusedError: A server refuses a command.
-        MigrateError: `migrate.not_suited`: there is a key of a type that cannot be copied.
+        RefusedError: A server rejected a command.
+        MigrateError: `migrate.not_suited` if a key has an unsupported type.
     """
     before_7 = is_older_than_redis_7(source) or is_older_than_redis_7(target)
     copied = 0
@@ -120,8 +120,8 @@ def read_values(
     """Return the commands needed to recreate each key, skipping expired keys.
 
     Raises:
-        RefusedError: The source refuses a command.
-        MigrateError: `migrate.not_suited`: a key has a type that cannot be copied.
+        RefusedError: The source rejected a command.
+        MigrateError: `migrate.not_suited` if a key has an unsupported type.
     """
     types = [as_text(kind) for kind in execute_pipeline(source, (("TYPE", key) for key in keys))]
     kinds = {key: kind for key, kind in zip(keys, types, strict=True) if kind != "none"}  # expired
@@ -186,7 +186,7 @@ FIRST_PAGE_COMMANDS: dict[str, Callable[[bytes], Command]] = {
     "set": lambda key: ("SSCAN", key, 0, "COUNT", BATCH_SIZE),
     "stream": lambda key: ("XRANGE", key, "-", "+", "COUNT", BATCH_SIZE),
 }
-"""The command that reads the first elements of a key, by its type."""
+"""For each key type, a function that builds the command to read the first page of elements."""
 
 
 def _iter_pages(
@@ -272,7 +272,7 @@ WRITE_COMMAND_BUILDERS: dict[str, Callable[[bytes, Sequence[Reply]], list[Comman
 def _iter_stream_meta_commands(
     source: RedisConnection, key: bytes, dialect: CopyCapabilities
 ) -> Iterator[Command]:
-    """Yield the commands that restore a stream's last id, counters and consumer groups."""
+    """Yield commands that restore a stream's last ID, counters and consumer groups."""
     (reply,) = execute_pipeline(source, [("XINFO", "STREAM", key)])
     stream = reply_to_dict(reply)
     last_id = as_text(stream["last-generated-id"])

@@ -29,15 +29,15 @@ from sturdis.model.servers import ServerBinary
 from sturdis.text.invocation import sturdis
 
 _WRITE_FLAGS = {b"write", b"may_replicate"}
-"""COMMAND flags of the commands that can occur in an AOF."""
+"""COMMAND flags that identify commands which can appear in an AOF."""
 
-# Indexes in an entry of COMMAND's reply.
+# Field indexes within a COMMAND reply entry.
 _FLAGS_INDEX = 2
 _SUBCOMMANDS_INDEX = 9
 
 
 def get_write_command_arities(link: RedisConnection) -> dict[bytes, int]:
-    """Return the arity of each write command, by upper-case name.
+    """Return the arity of each write command, keyed by uppercase name.
 
     The arity counts the command name and its arguments. A negative value is a minimum.
     """
@@ -69,7 +69,7 @@ def scan_all_queues(link: RedisConnection) -> QueueScan:
 
 
 def _count_keys(link: RedisConnection) -> dict[int, int]:
-    """Return how many keys there are in each database."""
+    """Return the key count for each database."""
     info = client.info(link, "keyspace")
     fields = {} if isinstance(info, Unavailable) else info
     return {
@@ -80,7 +80,7 @@ def _count_keys(link: RedisConnection) -> dict[int, int]:
 
 
 def _read_queues(link: RedisConnection, db: int) -> Iterator[QueueJobs]:
-    """Read the queues of the selected database, pipelining each query over all of them."""
+    """Read all queues in the selected database using pipelined queries."""
     split_keys = (
         job_states.split_queue_key(key) for keys in client.scan_batches(link) for key in keys
     )
@@ -189,7 +189,7 @@ class TemporaryWorkspace:
     def folder(
         self, manifest: Manifest, contents: Mapping[bytes, FileContent]
     ) -> "TemporaryDataDir":
-        """Write a set of files; the last is a real copy, the others may be symlinks.
+        """Create a data directory. The last file is always copied, and others may be symlinked.
 
         Raises:
             DataError: `data.no_room`.
@@ -201,7 +201,7 @@ class TemporaryWorkspace:
         return folder
 
     def read_command_arities(self) -> dict[bytes, int]:
-        """Ask an empty server for the arities of its write commands.
+        """Start an empty server and query its write command arities.
 
         The result is empty if the server fails to start. The error is reported later, when a
         candidate repair is loaded.
@@ -216,7 +216,7 @@ class TemporaryWorkspace:
 
 
 class TemporaryDataDir:
-    """A private, temporary data folder."""
+    """A private, temporary data directory."""
 
     def __init__(self, path: Path, server: ServerBinary, manifest: Manifest) -> None:
         self.path = path
@@ -250,7 +250,7 @@ class TemporaryDataDir:
         return self.get_path(self._manifest.active_files[-1].name)
 
     def read_manifest(self) -> Manifest:
-        """Return the manifest as the server last wrote it."""
+        """Read the current manifest from disk."""
         return manifests.parse((self._aof_dir / guard.MANIFEST_FILENAME).read_bytes())
 
     def truncate_last_file(self, size: int) -> None:
@@ -258,21 +258,21 @@ class TemporaryDataDir:
         os.truncate(self.last_file, size)
 
     def remove(self) -> None:
-        """Delete the folder now, to free disk space."""
+        """Delete the directory early to free disk space."""
         shutil.rmtree(self.path, ignore_errors=True)
 
     @contextlib.contextmanager
     def run_server(
         self, *settings: str, meanwhile: Callable[[], None] = lambda: None
     ) -> Iterator["LoadedTempServer"]:
-        """Start a server on the folder, wait until it has loaded, and kill it after the block.
+        """Start a server on this directory, wait for it to load, and kill it on exit.
 
         Args:
-            settings: Further arguments of the server.
-            meanwhile: Called while it loads; an exception from it stops the server.
+            settings: Additional server arguments.
+            meanwhile: Called while the server loads. An exception stops the server.
 
         Raises:
-            EndedError: The server exited while loading, or during the block.
+            ServerExitedError: The server exited while loading, or during the block.
             DataError: `data.no_room`.
         """
         arguments = (*SERVER_ARGS, *settings)
@@ -289,14 +289,14 @@ class TemporaryDataDir:
 
 
 class LoadedTempServer:
-    """A server that has loaded its data."""
+    """A temporary server that has finished loading."""
 
     def __init__(self, link: RedisConnection, folder: TemporaryDataDir) -> None:
         self.link = link
         self._folder = folder
 
     def scan_queues(self) -> QueueScan:
-        """Read the queues of all databases."""
+        """Scan the queues in all databases."""
         return scan_all_queues(self.link)
 
     def keys(self) -> dict[int, int]:
@@ -321,10 +321,10 @@ class LoadedTempServer:
         return tuple(line.partition(" == ")[2] for line in lines if "== CRITICAL ==" in line)
 
     def apply(self, resolutions: Sequence[CorrectiveCommand]) -> int:
-        """Run the corrections, one transaction per database, and return the last file's size.
+        """Apply fixes in one transaction per database, and return the last AOF file's size.
 
         Raises:
-            DataError: `data.not_proven`: the server rejected a command.
+            DataError: `data.not_proven` if the server rejected a command.
         """
         for db in sorted({resolution.db for resolution in resolutions}):
             commands = [
@@ -344,7 +344,7 @@ class LoadedTempServer:
         return self._folder.last_file.stat().st_size
 
     def rewrite(self) -> Manifest | None:
-        """Rewrite the AOF, and return the new manifest; None if the rewrite failed."""
+        """Rewrite the AOF and return the new manifest, or None on failure."""
 
         def read_info() -> dict[str, str]:
             return infos.parse(as_text(self.link.call("INFO", "persistence")))
@@ -355,7 +355,7 @@ class LoadedTempServer:
         return None if failed else self._folder.read_manifest()
 
     def write_test_key(self) -> None:
-        """Write a test key, to check that later appends load too."""
+        """Write a test key to verify that newly appended data can be loaded."""
         self.link.call_all([("SELECT", 0), ("SET", TEST_KEY, "1")])
 
     def delete_test_key(self) -> bool:

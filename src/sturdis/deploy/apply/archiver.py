@@ -46,10 +46,10 @@ class ArchiverHealth(Struct, frozen=True):
 
 
 def inspect_archiver(cluster: Cluster, spec: Spec) -> ArchiverHealth:
-    """Return the state of a deployment's archiver.
+    """Return the health of a deployment's backup pod.
 
     Raises:
-        ClusterError: The API server does not answer.
+        ClusterError: The API server is unreachable.
     """
     try:
         newest = find_archiver_pod(cluster, spec)
@@ -65,7 +65,7 @@ def inspect_archiver(cluster: Cluster, spec: Spec) -> ArchiverHealth:
 
 
 def _diagnose_missing_pod(cluster: Cluster, spec: Spec) -> DeploymentProblem | None:
-    """Return why the Deployment cannot create its pod, such as a missing ServiceAccount."""
+    """Diagnose a pod creation failure, such as a missing ServiceAccount."""
     deployment = cluster.get(Ref(DEPLOYMENT, pod_scripts.archive_name(spec), spec.namespace))
     for condition in ((deployment or {}).get("status") or {}).get("conditions") or ():
         if (condition["type"], condition["status"]) == ("ReplicaFailure", "True"):
@@ -78,7 +78,7 @@ def _diagnose_missing_pod(cluster: Cluster, spec: Spec) -> DeploymentProblem | N
 
 
 def evaluate_archiver(spec: Spec, pod: Manifest, log: str, commands: Commands) -> ArchiverHealth:
-    """Return an archiver's state, given its pod and the end of its log."""
+    """Evaluate the backup pod's health from its manifest and log tail."""
     pod_problems = find_problems(DeploymentState(pod=pod, logs={archive.COMPONENT: log}), commands)
     if pod_problems:
         first = pod_problems[0]
@@ -114,7 +114,7 @@ def wait_for_image(cluster: Cluster, spec: Spec) -> None:
     """Wait until the archiver's image is pulled. Give up silently after `STATUS_TIMEOUT_SECONDS`.
 
     Raises:
-        ClusterError: `cluster.not_serving`: the image cannot be pulled.
+        ClusterError: `cluster.not_serving` if the image cannot be pulled.
     """
     deadline = time.monotonic() + STATUS_TIMEOUT_SECONDS
     pause = threading.Event()
@@ -127,7 +127,7 @@ def wait_for_image(cluster: Cluster, spec: Spec) -> None:
             return
         for status in (pod.get("status") or {}).get("containerStatuses") or ():
             if pod["spec"]["containers"][0]["image"] != spec.tools.image:
-                continue  # the pod of an earlier attempt
+                continue  # left over from an earlier attempt
             cause = diagnose_stopped_archiver(DeploymentState(archiver=pod), cluster.commands)
             if cause and cause.about.startswith("image"):
                 raise ClusterError(
@@ -146,7 +146,7 @@ def wait_until_healthy(cluster: Cluster, spec: Spec) -> DeploymentProblem | None
     """Wait for the backup pod to become healthy, and return any problem left at the timeout.
 
     Raises:
-        ClusterError: The API server does not answer.
+        ClusterError: The API server is unreachable.
     """
     deadline = time.monotonic() + STATUS_TIMEOUT_SECONDS
     pause = threading.Event()
@@ -159,7 +159,7 @@ def wait_until_healthy(cluster: Cluster, spec: Spec) -> DeploymentProblem | None
 
 
 def start_first_restore_test(cluster: Cluster, spec: Spec) -> str:
-    """Run the test restore's CronJob now if it has never run. Return a note, or an empty string.
+    """Trigger the restore test CronJob if it has never run, and return any note to show.
 
     The backup image has no Redis server to test with. Running the job immediately reveals missing
     permissions before the first nightly run.

@@ -74,10 +74,10 @@ TERMINAL_POD_PHASES = ("Succeeded", "Failed")
 def query_persistence(
     cluster: Cluster, spec: Spec, pod: Manifest | None, live: Mapping[Ref, Manifest | None]
 ) -> AofPersistenceState | Unavailable | None:
-    """Return the AOF state of a server not deployed by Sturdis, or None if there is none.
+    """Return the AOF state of a server not deployed by Sturdis, if one exists.
 
     Raises:
-        ClusterError: The cluster does not answer.
+        ClusterError: The cluster is unreachable.
     """
     container = takeover.find_unmanaged_container(
         live.get(Ref(STATEFUL_SET, spec.name, spec.namespace)), pod
@@ -106,7 +106,7 @@ def find_service_pods(
     """For each Service that Sturdis did not create, return the other pods that it selects.
 
     Raises:
-        ClusterError: The cluster does not answer.
+        ClusterError: The cluster is unreachable.
     """
     return {
         ref: _list_matching_pods(cluster, spec, service["spec"]["selector"])
@@ -139,10 +139,10 @@ POLL_SECONDS = 1.0
 """The polling interval while waiting for a workload or a deletion."""
 
 VERSION_COMMAND = ("sh", "-c", "valkey-server --version 2>/dev/null || redis-server --version")
-"""The command that prints the version. Valkey is tried first: it also ships `redis-server`."""
+"""Command to print the server version. Tries Valkey first, as it also ships `redis-server`."""
 
 VERSION_TIMEOUT_SECONDS = 10.0
-"""Timeout of the version command."""
+"""Timeout for `VERSION_COMMAND`."""
 
 READY_TIMEOUT_SECONDS = 180.0
 """How long to wait for a Deployment's first pod, including the image pull."""
@@ -152,7 +152,7 @@ FALLBACK_NAMESPACE = "default"
 
 
 class LiveDeployment:
-    """A deployment, and the cluster it is applied to."""
+    """A deployment and its target cluster."""
 
     def __init__(
         self,
@@ -175,13 +175,13 @@ class LiveDeployment:
         namespaces = [item for item in rendered if item["kind"] == NAMESPACE.kind]
         rest = [item for item in rendered if item["kind"] != NAMESPACE.kind]
         self.objects = (*namespaces, *secrets, *rest)
-        """The manifests, in the order in which they are applied."""
+        """The manifests, in apply order."""
 
     def version(self) -> tuple[int, int]:
         """Return the major and minor version of the API server.
 
         Raises:
-            ClusterError: It does not answer.
+            ClusterError: The API server is unreachable.
         """
         return self.cluster.version()
 
@@ -225,7 +225,7 @@ class LiveDeployment:
         """Add the facts needed for a restart or topology change, including unused objects.
 
         Raises:
-            ClusterError: The cluster does not answer.
+            ClusterError: The cluster is unreachable.
         """
         spec = self.spec
         live = found.stateful_set(spec)
@@ -269,7 +269,7 @@ class LiveDeployment:
         )
 
     def _iter_unused_config_maps(self) -> Iterator[Ref]:
-        """Yield the ConfigMaps that a change to the plain profile leaves unused."""
+        """Yield ConfigMaps that are no longer used after switching to the plain profile."""
         spec = self.spec
         if not metadata.is_plain(spec):
             return
@@ -289,7 +289,7 @@ class LiveDeployment:
     def _get_server_pod(self) -> Manifest | None:
         """Return the server's pod.
 
-        Among several, prefer one that is not ready: it blocks rollouts.
+        If there are several, prefer an unready pod, since it would block a rollout.
         """
         pods = map(self.cluster.get, self._iter_pod_refs())
         existing = [pod for pod in pods if pod is not None]
@@ -323,7 +323,7 @@ class LiveDeployment:
     def _iter_missing_logins(
         self,
     ) -> Iterator[tuple[tuple[Ref, str, int], Sequence[AclCredential]]]:
-        """Yield the pod, container, port and missing passwords of each server and sentinel."""
+        """Yield ((pod, container, port), missing passwords) for each server and Sentinel."""
         containers = {objects.SERVER_CONTAINER_NAME: REDIS_PORT}
         if metadata.is_replicated(self.spec):
             containers[workload.SENTINEL_CONTAINER_NAME] = SENTINEL_PORT
@@ -339,7 +339,7 @@ class LiveDeployment:
         """Return the template a pod was created from, as stored in its ControllerRevision.
 
         Raises:
-            ClusterError: The cluster does not answer.
+            ClusterError: The cluster is unreachable.
         """
         name = (pod["metadata"].get("labels") or {}).get(REVISION_LABEL)
         revision = self._get_if_allowed(Ref(REVISION, name, self.spec.namespace)) if name else None
@@ -349,10 +349,10 @@ class LiveDeployment:
         return template
 
     def missing(self, rights: Sequence[Permission]) -> Sequence[Permission]:
-        """Return the given permissions that the user lacks.
+        """Return which of the given permissions the user is missing.
 
         Raises:
-            ClusterError: The cluster does not answer.
+            ClusterError: The cluster is unreachable.
         """
         return self.cluster.find_missing_permissions(rights)
 
@@ -360,11 +360,11 @@ class LiveDeployment:
         """Dry-run a step, and return the object as the API server would store it.
 
         Args:
-            step: Of the actions `CREATE`, `CHANGE` or `RECREATE`.
-            has_namespace: Whether its namespace exists.
+            step: A `CREATE`, `CHANGE` or `RECREATE` step.
+            has_namespace: Whether the object's namespace exists.
 
         Raises:
-            ClusterError: It would be refused.
+            ClusterError: The API server rejected the dry run.
         """
         manifest = step.manifest or {}
         if not has_namespace and step.ref.kind.namespaced:
@@ -381,7 +381,7 @@ class LiveDeployment:
         """Apply a manifest. This operation is idempotent.
 
         Raises:
-            ClusterError: It is refused.
+            ClusterError: The API server rejected the manifest.
         """
         self.cluster.apply(manifest, force=force)
 
@@ -389,7 +389,7 @@ class LiveDeployment:
         """Add passwords to the running servers' ACL users. Their old passwords stay valid.
 
         Raises:
-            ClusterError: The server does not take them.
+            ClusterError: A server rejected the new passwords.
         """
         for (pod, container, port), unknown in self._iter_missing_logins():
             if to_add := [login for login in unknown if login in new]:
@@ -402,7 +402,7 @@ class LiveDeployment:
                 )
 
     def rewrite(self, pod: Ref) -> None:
-        """Have a server rewrite its append-only file.
+        """Run an AOF rewrite on a server.
 
         Raises:
             ClusterError: The rewrite failed.
@@ -413,7 +413,7 @@ class LiveDeployment:
         """Promote the first server to master and suspend failover.
 
         Raises:
-            ClusterError: `cluster.not_serving`: that did not succeed in time.
+            ClusterError: `cluster.not_serving` if the switchover timed out.
         """
         self._group.hand_over()
 
@@ -421,18 +421,18 @@ class LiveDeployment:
         """Re-enable Sentinel failover if it was suspended for a switchover.
 
         Raises:
-            ClusterError: A pod refuses.
+            ClusterError: A pod rejected the change.
         """
         self._group.resume_failover()
 
     def wait_available(self, ref: Ref, *, on_every_node: bool = True) -> None:
-        """Wait until a workload has the pods that the next step needs.
+        """Wait until a workload has enough pods available for the next step.
 
         A Deployment needs one ready pod, and a DaemonSet one per node if `on_every_node` is set. A
         StatefulSet needs all pods, at least one of them updated. The archiver only needs its image.
 
         Raises:
-            ClusterError: `cluster.not_serving`: it does not have them in time.
+            ClusterError: `cluster.not_serving` on timeout.
         """
         if ref == Ref(DEPLOYMENT, pod_scripts.archive_name(self.spec), self.spec.namespace):
             archiver_state.wait_for_image(self.cluster, self.spec)
@@ -480,12 +480,12 @@ class LiveDeployment:
         """Delete the object with the given UID, if it exists, and wait until it is gone.
 
         Args:
-            ref: The object.
-            uid: A newer object of the same name is left alone.
-            orphan: Keep the objects that it owns.
+            ref: The object to delete.
+            uid: The expected UID. A newer object with the same name is not deleted.
+            orphan: Whether to keep the object's dependents.
 
         Raises:
-            ClusterError: It is refused, or is still there after a minute.
+            ClusterError: The deletion was rejected or did not finish within a minute.
         """
         try:
             self.cluster.delete(ref, orphan=orphan, uid=uid)
@@ -497,10 +497,10 @@ class LiveDeployment:
             _wait_until_gone(self.cluster, ref, uid)
 
     def scenes(self, seconds: float) -> Iterator[DeploymentState]:
-        """Yield the deployment's state at every change, and each second, for `seconds`.
+        """Yield the deployment's state on every change and once per second, until timeout.
 
         Raises:
-            ClusterError: It may not be watched, or the connection broke.
+            ClusterError: The user lacks watch permission, or the connection was lost.
         """
         return DeploymentWatch(self.cluster, self.spec, seconds).watch_states()
 
@@ -536,7 +536,7 @@ class LiveDeployment:
         return servers.parse_version_line(result.out.decode(errors="replace"), str(image))
 
     def _read_secret_keys(self, name: str | None) -> frozenset[str] | Unavailable | None:
-        """Return the non-empty keys of a Secret; None if it is missing or `name` is None."""
+        """Return a Secret's non-empty keys, or None if it is missing or `name` is None."""
         if name is None:
             return None
         secret = self._get_if_allowed(Ref(SECRET, name, self.spec.namespace))
@@ -567,10 +567,10 @@ def _get_unavailable_reason(workload: Manifest | None, *, on_every_node: bool) -
 
 
 def _wait_until_gone(cluster: Cluster, ref: Ref, uid: str) -> None:
-    """Wait until an object is gone.
+    """Wait for an object to be deleted.
 
     Raises:
-        ClusterError: `cluster.lost`: it still exists after a minute.
+        ClusterError: `cluster.lost` if the object still exists after a minute.
     """
     deadline = time.monotonic() + DELETE_TIMEOUT_SECONDS
     while time.monotonic() < deadline:

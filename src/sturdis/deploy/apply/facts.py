@@ -19,7 +19,7 @@ ARGOCD_APPLICATION = ResourceKind("argoproj.io", "v1alpha1", "Application", "app
 POD_LOG = ResourceKind("", "v1", "Pod", "pods/log")
 
 ObservedManifest = Manifest | Unavailable | None
-"""A live object; None if it does not exist, and `Unavailable` if the user may not read it."""
+"""A live object, None if it does not exist, or `Unavailable` if access is denied."""
 
 
 @dataclass(frozen=True)
@@ -40,16 +40,16 @@ class ApplyFacts:
     claim: Manifest | None
     storage_class: ObservedManifest
     secret_keys: frozenset[str] | Unavailable | None
-    """The non-empty keys of the Secret `access.passwordSecret`; None if it does not exist."""
+    """Non-empty keys in the `access.passwordSecret` Secret, or None if it does not exist."""
     page_secret_keys: frozenset[str] | Unavailable | None = None
-    """Like `secret_keys`, for the Secret `monitoring.board.passwordSecret`."""
+    """Same as `secret_keys`, but for `monitoring.board.passwordSecret`."""
     applications: frozenset[str] = frozenset()
     """Names of the Argo CD Applications visible to the user."""
     server: ServerBinary | None = None
     """The version reported by the running server, or None if unknown."""
 
     persistence: "AofPersistenceState | Unavailable | None" = None
-    """The AOF state of a server that Sturdis did not deploy; None if there is no such server."""
+    """AOF state of a server not deployed by Sturdis, or None if there is no such server."""
     logins: Sequence[AclCredential] = ()
     """Passwords in the Secret that the running server does not accept yet."""
     service_pods: Mapping[Ref, Sequence[str] | Unavailable] = field(default_factory=dict)
@@ -59,13 +59,13 @@ class ApplyFacts:
     leftovers: Mapping[Ref, Manifest] = field(default_factory=dict)
     """Sentinel, `watch` or full-profile objects that the config no longer includes."""
     earlier_claims: Sequence[Ref] = ()
-    """The existing PVCs of all pods but the first. Read only when the topology changes."""
+    """Existing PVCs for all pods except the first. Only populated for topology changes."""
     has_archiver: bool = False
-    """Whether an archiver is deployed. Read only when the topology changes."""
+    """Whether a backup pod is deployed. Only populated for topology changes."""
     nodes: Mapping[str, str] = field(default_factory=dict)
     """Maps each scheduled server pod to its node, if the StatefulSet runs sentinels."""
     watch_secret_keys: frozenset[str] | Unavailable | None = None
-    """Like `secret_keys`, for the Secret `monitoring.watch.secret`."""
+    """Same as `secret_keys`, but for `monitoring.watch.secret`."""
     open_transaction: str | Unavailable = ""
     """The unfinished transaction (no EXEC) in the pod's AOF, or an empty string."""
     running: "PodServerInfo | Unavailable | None" = None
@@ -83,11 +83,11 @@ class ApplyFacts:
         return self.commands.sturdis("apply", "--prepare" if is_in_git else "--adopt")
 
     def stateful_set(self, spec: Spec) -> Manifest | None:
-        """Return the deployment's StatefulSet; None if it does not exist."""
+        """Return the deployment's StatefulSet, or None if it does not exist."""
         return self.live.get(Ref(manifests.STATEFUL_SET, spec.name, spec.namespace))
 
     def find(self, ref: Ref) -> Manifest | None:
-        """Return a live object; None if it does not exist or may not be read."""
+        """Return a live object, or None if it does not exist or access is denied."""
         if ref.kind == manifests.NAMESPACE:
             return self.namespace if isinstance(self.namespace, dict) else None
         return self.live.get(ref)
@@ -97,8 +97,8 @@ def required_permissions(spec: Spec, facts: ApplyFacts) -> list[Permission]:
     """Return the permissions required to apply the deployment.
 
     Args:
-        spec: The deployment.
-        facts: Its state in the cluster.
+        spec: The deployment config.
+        facts: The current cluster state.
     """
     namespace = spec.namespace
     missing = {ref.kind for ref, live in facts.live.items() if live is None}

@@ -1,6 +1,6 @@
 """Promote the first pod and suspend failover before scaling in, or resume failover.
 
-Commands to servers and sentinels run inside their pods, which have the password:
+Server and Sentinel commands run inside the pods, where the password is available. See
 docs/move-or-scale.md#how-it-works.
 """
 
@@ -27,7 +27,7 @@ from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT
 from sturdis.model.spec import Spec
 
 SCRIPT_TIMEOUT_SECONDS = 40.0
-"""Timeout of each script that runs in a pod."""
+"""Timeout for each script executed in a pod."""
 
 HANDOVER_TIMEOUT_SECONDS = 120.0
 """A handover usually takes about 15s, mostly waiting for sentinels to see a new priority."""
@@ -53,7 +53,7 @@ echo '{SECTION_PREFIX}replicas'; sentinel replicas "$master_name"
 """
 
 SWITCHOVER_SCRIPT = f"successors=$first\n{step_down_script()}"
-"""The switchover. It runs as one script in the master's pod, so that Ctrl-C cannot split it."""
+"""Runs the whole switchover in the master's pod, so that Ctrl-C cannot interrupt it halfway."""
 
 SCRIPTS = {
     HandoverAction.PREFER: f"must server config set replica-priority {PREFERRED_REPLICA_PRIORITY}",
@@ -91,7 +91,7 @@ class SentinelPodGroup:
         """Return the state of each member, ordered by pod number.
 
         Raises:
-            ClusterError: The cluster does not answer.
+            ClusterError: The cluster is unreachable.
         """
         names = (
             metadata.pod_name(self._spec, number) for number in range(metadata.SENTINEL_POD_COUNT)
@@ -107,7 +107,7 @@ class SentinelPodGroup:
         """Make the first pod master, suspend failover, and mark the volumes.
 
         Raises:
-            ClusterError: `cluster.not_serving`: that did not succeed in time.
+            ClusterError: `cluster.not_serving` if the switchover timed out.
         """
         deadline = time.monotonic() + HANDOVER_TIMEOUT_SECONDS
         pause = threading.Event()
@@ -125,10 +125,10 @@ class SentinelPodGroup:
             pause.wait(POLL_SECONDS)
 
     def resume_failover(self) -> None:
-        """Undo a hand-over on each pod whose sentinel is suspended or whose volume is marked.
+        """Revert the handover on every pod with a suspended Sentinel or a marked volume.
 
         Raises:
-            ClusterError: A pod refuses, or cannot be reached any more.
+            ClusterError: A pod rejected the change or became unreachable.
         """
         # Start with the first pod, because its marker allows a standalone server to start.
         for member in self.inspect_members():

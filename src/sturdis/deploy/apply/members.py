@@ -35,22 +35,22 @@ class SentinelPodState:
     role: str = ""
     """`master` or `slave`, or empty if the server is not responding."""
     address: str = ""
-    """The IP address of the pod's Service; empty if unknown."""
+    """IP address of the pod's Service, or an empty string if unknown."""
     is_alone: bool = False
     """Whether the pod still runs as a single server, without a sentinel."""
     follows: str = ""
-    """The address of its master if the replication link is up; otherwise empty."""
+    """The master's address, or an empty string if the replication link is not up."""
     is_preferred: bool = False
     is_marked: bool = False
     """Whether the pod's volume has the marker file that allows scaling in to a single server."""
     sentinel: SentinelState | None = None
-    """The state of the pod's sentinel; None if it does not answer."""
+    """State of the pod's Sentinel, or None if it is not responding."""
     trouble: str = ""
     """The reason the pod could not be queried."""
 
     @property
     def is_suspended(self) -> bool:
-        """Whether the pod's sentinel answers, and has automatic failover suspended."""
+        """Whether the pod's Sentinel is reachable and has automatic failover suspended."""
         return self.sentinel is not None and self.sentinel.is_suspended
 
 
@@ -109,7 +109,7 @@ class HandoverAction(Enum):
     """The next action in a master handover."""
 
     BLOCKED = "blocked"
-    """No step is possible, and waiting may not help."""
+    """The handover cannot proceed, and waiting might not help."""
     WAIT = "wait"
     PREFER = "prefer"
     SWITCH = "switch"
@@ -127,7 +127,7 @@ class HandoverStep:
     pods: tuple[str, ...] = ()
     """The names of the pods to run the step on."""
     why: str = ""
-    """Why the hand-over is waiting or blocked."""
+    """The reason the handover is waiting or blocked."""
 
 
 def plan_next_step(members: Sequence[SentinelPodState]) -> HandoverStep:

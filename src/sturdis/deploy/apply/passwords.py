@@ -17,7 +17,7 @@ from sturdis.model.render.redis_conf import SECRET_KEY_OWNERS
 from sturdis.model.spec import Spec
 
 PASSWORD_BYTES = 24
-"""Random bytes in a password. They are hex-encoded, so the password is safe in any URL."""
+"""Number of random bytes per password. They are hex-encoded to be URL-safe."""
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,7 @@ class NewSecret:
 
     name: str
     passwords: Mapping[str, str] = field(repr=False)
-    """The passwords, by their key in the Secret."""
+    """Maps Secret keys to passwords."""
 
     def to_manifest(self, spec: Spec) -> Manifest:
         """Return the Secret's manifest."""
@@ -37,7 +37,7 @@ class NewSecret:
 
 
 def ensure_passwords(cluster: Cluster, spec: Spec) -> tuple[Spec, NewSecret | None]:
-    """Password-protect a new deployment. Return its spec, and the Secret to create or None.
+    """Password-protect a new deployment. Return the spec and the Secret to create, if any.
 
     An existing deployment without a password is left open, because its clients do not authenticate.
 

@@ -28,7 +28,7 @@ from sturdis.model.render.narrowing import get_stricter_policy_warnings
 from sturdis.model.spec import Spec
 
 IMMUTABLE_FIELDS = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
-"""Fields of a StatefulSet's spec that cannot be changed (Kubernetes API, StatefulSetSpec)."""
+"""Immutable StatefulSet spec fields. See StatefulSetSpec in the Kubernetes API reference."""
 
 
 API_SERVER_DEFAULTS = {"podManagementPolicy": "OrderedReady"}
@@ -71,25 +71,25 @@ MUTATING_ACTIONS = (
 )
 
 PATCH_ACTIONS = (Action.LABEL, Action.GROW)
-"""Actions that patch an object which a controller owns, such as a pod or a PVC."""
+"""Actions that patch a controller-owned object, such as a pod or PVC."""
 
 DELETE_ACTIONS = (Action.RECREATE, Action.REPLACE, Action.REMOVE)
-"""Actions that begin by deleting their object."""
+"""Actions that delete the object first."""
 
 DRY_RUN_ACTIONS = (Action.CREATE, Action.CHANGE, Action.RECREATE)
-"""Actions that a dry run can show in detail."""
+"""Actions that can be previewed with a dry run."""
 
 
 @dataclass(frozen=True)
 class ApplyStep:
-    """One action on one object."""
+    """A single action on a Kubernetes object."""
 
     action: Action
     ref: Ref
     manifest: Manifest | None = None
     """The manifest to apply, or the patch for a pod or PVC."""
     uid: str | None = None
-    """The UID of the object to delete. A newer object of the same name is left alone."""
+    """UID of the object to delete, so that a newer object with the same name is not affected."""
     changes: Sequence[FieldChange] = ()
     note: str = ""
     force: bool = False
@@ -113,7 +113,7 @@ class ApplyPlan:
     warnings: Sequence[str] = ()
     """Warnings about the plan, including admission warnings from the API server."""
     downtime: str = ""
-    """A description of how long writes will pause; empty if no server or proxy restarts."""
+    """Description of the expected write downtime. Empty if no server or proxy restarts."""
     unchecked: Sequence[str] = ()
     """Requirements of the new pod that could not be checked. Also included in the warnings."""
 
@@ -124,7 +124,7 @@ class ApplyPlan:
 
     @property
     def is_create_only(self) -> bool:
-        """Whether no existing object is changed."""
+        """Whether the plan only creates new objects."""
         return all(step.action is Action.CREATE for step in self.mutating_steps)
 
 
@@ -136,10 +136,10 @@ def plan_initial_steps(
     A dry run is needed to find out what a `CHANGE` step would actually modify.
 
     Args:
-        spec: The deployment.
-        objects: Its objects, in the order in which they are applied.
-        facts: The state of the deployment, after `preflight.run_preflight_checks` has passed.
-        adopt: Whether to take over objects that others made.
+        spec: The deployment config.
+        objects: The rendered manifests, in apply order.
+        facts: The cluster state, which has passed `preflight.run_preflight_checks`.
+        adopt: Whether to take over objects not created by Sturdis.
     """
     label = plan_label_step(spec, facts)
     steps = tuple(_plan_object_step(manifest, facts, adopt=adopt) for manifest in objects)
@@ -193,7 +193,7 @@ def _plan_stateful_set_step(manifest: Manifest, live: Manifest, *, adopt: bool) 
 
 
 def find_immutable_changes(manifest: Manifest, live: Manifest) -> list[str]:
-    """Return the fields that differ and cannot be changed."""
+    """Return the immutable fields that differ from the live object."""
     desired = API_SERVER_DEFAULTS | manifest["spec"]
     actual = API_SERVER_DEFAULTS | live["spec"]
     return [
@@ -253,7 +253,7 @@ def _is_orphaned(spec: Spec, pod: Manifest) -> bool:
 
 
 def merge_dry_run_result(step: ApplyStep, live: Manifest | None, result: Manifest) -> ApplyStep:
-    """Return a step with the changes that a dry run showed.
+    """Return a step updated with the changes from its dry run.
 
     Args:
         step: A `CREATE`, `CHANGE` or `RECREATE` step.
@@ -299,7 +299,7 @@ def handle_dry_run_failure(
 def append_pod_steps(
     spec: Spec, facts: ApplyFacts, steps: Sequence[ApplyStep]
 ) -> tuple[ApplyStep, ...]:
-    """Append the steps that add new passwords, and replace a pod that would block the rollout."""
+    """Append steps to add new passwords and replace any pod that would block the rollout."""
     return (*steps, *_plan_password_update(spec, facts), *_plan_pod_replacement(spec, facts, steps))
 
 
@@ -343,7 +343,7 @@ def _plan_pod_replacement(
 ) -> Iterator[ApplyStep]:
     """Yield a step that replaces an unready pod, which would otherwise block the rollout.
 
-    Kubernetes documents this as a known issue: StatefulSets, Forced rollback.
+    This is a known issue. See "Forced rollback" in the Kubernetes StatefulSet documentation.
     """
     pod = facts.pod
     if pod is None or manifests.is_ready(pod) or pod["metadata"].get("deletionTimestamp"):
@@ -383,10 +383,10 @@ class ClusterWriter(Protocol):
         """Add passwords to the running servers' ACL users."""
 
     def delete(self, ref: Ref, uid: str, *, orphan: bool) -> None:
-        """Delete the object with that uid, and wait until it is gone."""
+        """Delete the object with the given UID and wait until it is gone."""
 
     def rewrite(self, pod: Ref) -> None:
-        """Have a server rewrite its append-only file."""
+        """Run an AOF rewrite on a server."""
 
     def hand_over(self) -> None:
         """Promote the first server to master and suspend failover."""
@@ -395,19 +395,19 @@ class ClusterWriter(Protocol):
         """Re-enable automatic Sentinel failover."""
 
     def wait_available(self, ref: Ref) -> None:
-        """Wait until a workload has the pods that the next step needs."""
+        """Wait until a workload has enough pods available for the next step."""
 
 
 def execute(plan: ApplyPlan, writer: ClusterWriter, done: Callable[[ApplyStep], None]) -> None:
     """Execute the steps of a plan that modify the cluster.
 
     Args:
-        plan: The plan that was confirmed.
-        writer: Changes the objects.
+        plan: The confirmed plan.
+        writer: Applies changes to the cluster.
         done: Called with each completed step.
 
     Raises:
-        ClusterError: A step was refused. The next plan continues from there.
+        ClusterError: A step was rejected. The next run resumes from that step.
     """
     for step in plan.mutating_steps:
         if step.uid is not None and step.action in DELETE_ACTIONS:

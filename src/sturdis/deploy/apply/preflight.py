@@ -25,7 +25,7 @@ from sturdis.text import units
 
 
 def _check_pod_owner(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
-    """Yield an error if another controller owns the pod, which then cannot be adopted."""
+    """Yield an error if the pod cannot be adopted because another controller owns it."""
     pod = _get_orphaned_pod(spec, facts)
     if pod is not None and (owner := owners.get_controller(pod)):
         yield ClusterError(
@@ -37,7 +37,7 @@ def _check_pod_owner(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
 
 
 def _get_orphaned_pod(spec: Spec, facts: ApplyFacts) -> Manifest | None:
-    """Return the server's pod if it exists without its StatefulSet; otherwise None."""
+    """Return the server's pod if it has no StatefulSet, otherwise None."""
     return None if facts.stateful_set(spec) else facts.pod
 
 
@@ -76,9 +76,9 @@ def run_preflight_checks(spec: Spec, facts: ApplyFacts, *, adopt: bool) -> None:
     """Raise an error if applying would fail, cause damage, or be reverted.
 
     Args:
-        spec: The deployment.
-        facts: Its state in the cluster.
-        adopt: Whether objects that others made may be taken over.
+        spec: The deployment config.
+        facts: The current cluster state.
+        adopt: Whether to allow taking over objects not created by Sturdis.
 
     Raises:
         ClusterError: A preflight check failed.
@@ -377,7 +377,7 @@ def _check_watch_secret(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]
 def _build_secret_restore_command(spec: Spec, facts: ApplyFacts) -> str:
     """Return the command that recreates a deleted Secret from the running pod's environment.
 
-    That keeps the passwords that clients use. The result is empty if no ready pod has them.
+    This preserves the clients' passwords. Return an empty string if no ready pod has them.
     """
     name = spec.access.password_secret or ""
     if facts.pod is None or facts.secret_keys is not None or not is_ready(facts.pod):

@@ -1,4 +1,4 @@
-"""Finds out why the proxy's pods are not ready."""
+"""Diagnose proxy pods that are not ready."""
 
 from msgspec.structs import replace
 
@@ -24,7 +24,7 @@ def diagnose_proxy_pods(
     The result is empty if no cause is found or the user cannot list pods.
 
     Raises:
-        ClusterError: The API server does not answer.
+        ClusterError: The API server is unreachable.
     """
     try:
         pods = cluster.list(POD, spec.namespace, labels=metadata.proxy_selector(spec))

@@ -62,7 +62,8 @@ def rewrite_aof(cluster: Cluster, ref: Ref) -> None:
     """Run BGREWRITEAOF in a pod and wait for it to finish.
 
     Raises:
-        ClusterError: `cluster.refused`: the file may still have the open transaction.
+        ClusterError: `cluster.refused` if the rewrite failed. The AOF may still contain
+            the unfinished transaction.
     """
     pod = cluster.get(ref)
     reply = "the pod no longer exists"

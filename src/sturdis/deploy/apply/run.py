@@ -43,11 +43,11 @@ class ApplyResult:
     done: bool
     """Whether the plan was carried out."""
     serves: bool
-    """Whether the deployment became ready; False if nothing was applied, or waiting was off."""
+    """Whether the deployment became ready. False if nothing was applied or waiting was disabled."""
     seconds: float
     """The time from the first change until the deployment was ready."""
     secret: NewSecret | None = None
-    """The generated passwords; None if none were needed."""
+    """The generated passwords, or None if none were needed."""
     not_archived: DeploymentProblem | None = None
     """The problem preventing backups, or None if backups work or were not checked."""
     crowded: tuple[str, str] | None = None
@@ -69,17 +69,18 @@ def apply(
     """Deploy a spec to a cluster, and wait until the deployment is ready.
 
     Args:
-        target: The cluster; None: that of the current context.
-        spec: The deployment; None: `load_spec()`.
-        agree: Called with the plan before anything is changed; returns whether to continue.
-        adopt: Take over objects that others created, and their volume claim.
-        seconds: Readiness timeout. 0 does not wait; None is the start budget plus 120 s, per pod.
+        target: The cluster. Defaults to the current context.
+        spec: The deployment config. Defaults to `load_spec()`.
+        agree: Called with the plan before any changes. Returns whether to continue.
+        adopt: Take over objects not created by Sturdis, including their PVC.
+        seconds: Readiness timeout, or 0 to skip waiting. The default for each pod is
+            its startup timeout plus 120s.
         done: Called with each completed step.
-        waiting: Called at least once a second until the deployment is ready.
+        waiting: Called at least once per second until the deployment is ready.
 
     Raises:
-        ClusterError: The plan or one of its steps was refused; or `cluster.not_serving`.
-        DataError: `data.newer_server`: the server could not read what the running one wrote.
+        ClusterError: The plan or a step was rejected, or `cluster.not_serving`.
+        DataError: `data.newer_server` if the new server cannot read the existing data.
     """
     request = target or ClusterRequest()
     with connect(request, spec or load_spec(), helm_values=False) as (cluster, resolved):
@@ -134,8 +135,8 @@ def prepare(
     created deployment. The arguments are the same as for `apply`.
 
     Raises:
-        ClusterError: There is no such deployment, or its servers are not fit for the change.
-        SpecError: `spec.topology`: something else must be changed first.
+        ClusterError: The deployment does not exist or is not ready for the change.
+        SpecError: `spec.topology` if another change is required first.
     """
     with connect(target or ClusterRequest(), spec or load_spec()) as (cluster, desired_spec):
         deployment = LiveDeployment(cluster, desired_spec)
@@ -200,7 +201,7 @@ def _prepare_takeover(
 
 
 def _default_rollout_timeout(spec: Spec) -> float:
-    """Return the default time limit of a rollout, which replaces the pods one by one."""
+    """Return the default rollout timeout, allowing for pods to be replaced one at a time."""
     per_pod = (
         liveness.compute_start_timeout(specs.maxmemory(spec)) + progress.STARTUP_MARGIN_SECONDS
     )
@@ -248,7 +249,7 @@ def _build_plan(deployment: LiveDeployment, *, adopt: bool, waits: bool) -> Appl
 
 
 def _dry_run_step(step: ApplyStep, facts: ApplyFacts, deployment: LiveDeployment) -> ApplyStep:
-    """Return a step with the changes that a dry run shows."""
+    """Dry-run a step and return it with the resulting changes."""
     if step.action not in plan.DRY_RUN_ACTIONS or step.manifest is None:
         return step
     existing = facts.find(step.ref)
@@ -284,7 +285,7 @@ def _wait_for_rollout(
         problems = find_problems(state, commands)
         if (
             not problems and deployment.spec.archive.store
-        ):  # a server without data waits for its archive
+        ):  # an empty server waits for the backup pod
             problem = archiver.inspect_archiver(deployment.cluster, deployment.spec).trouble
             problems = (problem,) if problem else ()
         return progress.describe_stage(state), problems

@@ -24,7 +24,7 @@ DATA_PATH_OPTIONS = ("--dir", "--appenddirname", "--appendfilename")
 
 
 def is_handwritten(spec: Spec, facts: ApplyFacts) -> bool:
-    """Return whether the StatefulSet was neither applied nor rendered by Sturdis."""
+    """Return whether the StatefulSet was created outside of Sturdis."""
     live = facts.stateful_set(spec)
     return live is not None and not metadata.is_rendered(live)
 
@@ -187,7 +187,6 @@ def _find_obsolete_dns_service(spec: Spec, facts: ApplyFacts, live: Manifest) ->
 
 
 def _get_command_line(container: Mapping[str, Any]) -> list[str]:
-    """Return the command line of a container."""
     return [*(container.get("command") or ()), *(container.get("args") or ())]
 
 
@@ -309,7 +308,7 @@ def server_warnings(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
 
 
 def get_running_image(pod: Manifest | None) -> str | None:
-    """Return the image of the running server; None if none is running."""
+    """Return the running server's image, or None if it is not running."""
     if pod is None:
         return None
     container = find_server_container(pod["spec"])
@@ -320,7 +319,7 @@ def get_running_image(pod: Manifest | None) -> str | None:
 
 
 def find_server_container(pod_spec: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    """Return the container that mounts the data volume; None if there is none."""
+    """Return the container that mounts the data volume, if any."""
     volume = find_data_volume(pod_spec)
     for container in pod_spec.get("containers") or ():
         mounts = container.get("volumeMounts") or ()
@@ -331,7 +330,7 @@ def find_server_container(pod_spec: Mapping[str, Any]) -> Mapping[str, Any] | No
 
 
 def get_data_mount_path(container: Mapping[str, Any], volume: str = DATA_VOLUME_NAME) -> str:
-    """Return where the server's container mounts the data volume."""
+    """Return the data volume's mount path in the server container."""
     mounts = (mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] == volume)
     return str(next(mounts)).rstrip("/")
 
@@ -349,7 +348,7 @@ START_COMMAND = ["sh", f"{metadata.CONFIG_FOLDER}/{workload.START_SCRIPT_FILENAM
 """The container command of a server deployed by Sturdis, which always has AOF enabled."""
 
 SETTING_PREFIX = "config-"
-"""The prefix of the lines with settings in the output of `deployment.PERSISTENCE_SCRIPT`."""
+"""Prefix that marks config lines in `deployment.PERSISTENCE_SCRIPT` output."""
 
 MULTI_PART_AOF_VERSION = 7
 """The first major Redis version that uses a multi-part AOF with a manifest."""
@@ -358,7 +357,7 @@ LOGIN_SCRIPT = """\
 [ -n "$REDISCLI_AUTH" ] || REDISCLI_AUTH=$REDIS_PASSWORD
 if [ -n "$REDISCLI_AUTH" ]; then export REDISCLI_AUTH; else unset REDISCLI_AUTH; fi
 cli=$(command -v redis-cli || echo valkey-cli)"""
-"""Takes the password from the container's environment, where common Helm charts put it."""
+"""Shell snippet that reads the password from environment variables used by common Helm charts."""
 
 STDIN_LOGIN_SCRIPT = f"""\
 IFS= read -r offered
@@ -373,7 +372,7 @@ DEFAULT_AOF_SETTINGS = {"appendfilename": "appendonly.aof", "appenddirname": "ap
 
 
 def parse_persistence(text: str) -> AofPersistenceState | Unavailable:
-    """Read `INFO persistence`, `INFO server`, and a line `config-NAME:VALUE` for each setting."""
+    """Parse `INFO persistence` and `INFO server` output, plus `config-NAME:VALUE` lines."""
     fields = replies.parse(text)
     if "aof_enabled" not in fields:
         return Unavailable(text.strip().partition("\n")[0].strip() or "the server did not respond")
@@ -394,7 +393,7 @@ def parse_persistence(text: str) -> AofPersistenceState | Unavailable:
 
 
 def find_unmanaged_container(stateful_set: Manifest | None, pod: Manifest | None) -> str | None:
-    """Return the server's container if Sturdis did not deploy the pod; otherwise None."""
+    """Return the server container's name if Sturdis did not deploy the pod, otherwise None."""
     if pod is None or not _is_unmanaged(stateful_set, pod["spec"]):
         return None
     container = find_server_container(pod["spec"])

@@ -48,13 +48,13 @@ def list_sentinel_only_refs(spec: Spec) -> list[Ref]:
 
 
 def is_scale_out(spec: Spec, facts: ApplyFacts) -> bool:
-    """Return whether the spec turns a single server into three with sentinels."""
+    """Return whether the config scales a single server out to a Sentinel group."""
     live = facts.stateful_set(spec)
     return live is not None and metadata.is_replicated(spec) and not hand_over.has_sentinels(live)
 
 
 def is_scale_in(spec: Spec, facts: ApplyFacts) -> bool:
-    """Return whether the spec turns three servers with sentinels into a single one."""
+    """Return whether the config scales a Sentinel group in to a single server."""
     live = facts.stateful_set(spec)
     return live is not None and not metadata.is_replicated(spec) and hand_over.has_sentinels(live)
 
@@ -198,7 +198,7 @@ def _check_scale_out(spec: Spec, facts: ApplyFacts, live: Manifest) -> Iterator[
 
 
 def _is_stuck_after_scale_in(pod: Manifest | None) -> bool:
-    """Return whether a pod refuses to start because it was scaled in without a hand-over."""
+    """Return whether a pod fails to start because it was scaled in without a handover."""
     if pod is None or manifests.is_ready(pod):
         return False
     terminations = (
@@ -234,7 +234,7 @@ def plan_server_steps(spec: Spec, facts: ApplyFacts) -> Iterator[ApplyStep]:
 
 
 def order_steps(spec: Spec, facts: ApplyFacts, steps: Sequence[ApplyStep]) -> tuple[ApplyStep, ...]:
-    """Add the steps that a change of topology needs, and put all steps in a safe order.
+    """Add the steps required for a topology change, and order all steps safely.
 
     The clients' Service never routes to a replica, even if `apply` is interrupted between steps.
     """
@@ -286,8 +286,9 @@ def avoid_double_failover(
 ) -> tuple[ApplyStep, ...]:
     """Add steps that avoid a second failover in a rollout when the last pod is master.
 
-    Kubernetes replaces the last pod first. The first pod would become master, and fail over again
-    at its own turn. So the rollout is held back until the first pod has been replaced.
+    Kubernetes replaces the last pod first. The first pod would become master and then fail over
+    again when it is replaced. To avoid this, the rollout is delayed until the first pod has been
+    replaced.
     """
     pod = facts.pod
     roles = [member.role for member in facts.members]
@@ -358,7 +359,7 @@ def iter_warnings(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
 
 
 def describe_downtime(spec: Spec, facts: ApplyFacts, steps: Sequence[ApplyStep]) -> str:
-    """Describe how long the steps pause writes; empty if no server or proxy restarts."""
+    """Describe the expected write downtime, or return an empty string if there is none."""
     notices = []
     if any(step.action is Action.HAND_OVER for step in steps) and facts.members[0].role != "master":
         notices.append(downtime.switchover_notice(spec))
@@ -386,5 +387,5 @@ def _is_proxy_replaced(spec: Spec, steps: Sequence[ApplyStep]) -> bool:
 
 
 def _will_adopt_pod(step: ApplyStep, facts: ApplyFacts) -> bool:
-    """Return whether a step concerns a StatefulSet that will adopt an existing pod."""
+    """Return whether a step applies to a StatefulSet that will adopt an existing pod."""
     return step.ref.kind == STATEFUL_SET and facts.pod is not None

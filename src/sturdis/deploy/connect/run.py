@@ -1,4 +1,4 @@
-"""`connect`: find out how an application reaches a server, and whether it needs a password."""
+"""`connect`: determine a server's connection settings and whether it needs a password."""
 
 from dataclasses import replace
 from os import environ
@@ -42,8 +42,9 @@ def find_login(
 
     Raises:
         UsageError: The address is invalid.
-        TargetError: There is no target, or several; a sentinel watches several masters.
-        ClusterError: The cluster does not answer, or `cluster.no_pod`.
+        TargetError: The target is missing or ambiguous, or a Sentinel monitors several
+            masters.
+        ClusterError: The cluster is unreachable, or `cluster.no_pod`.
     """
     if isinstance(target, ClusterRequest):
         return _find_kubernetes_login(target, spec or load_spec())
@@ -97,7 +98,7 @@ def _build_login(
 
 
 def _build_fallback_login(address: Address, error: SturdisError) -> AppConnectionInfo:
-    """Return a login that assumes a single server, because the target could not be identified."""
+    """Return standalone connection settings for a server whose type could not be detected."""
     note = (
         f"{error.what}: {error.why}\n"
         "The code below assumes a standalone server. Sturdis could not check whether this "
@@ -129,7 +130,7 @@ def _find_sentinel_login(resolved: ResolvedTarget, identity: LoginResult) -> App
     except (AccessError, TargetError) as error:
         group = sentinel.discover_master(
             resolved, identity.address
-        ).group  # raises if the group is unclear
+        ).group  # raises if the group is ambiguous
         is_refused = isinstance(error, AccessError)
         address, notes = _resolve_username(resolved.address if is_open else identity.address)
         if not is_refused:

@@ -1,7 +1,7 @@
 """Render sturdis.yaml as a Helm chart that can be installed alone or as a dependency.
 
-Without values, the chart installs the rendered objects of an environment as they are. With values,
-it fills in a template that is derived from the same code: docs/decisions/kubernetes.md#helm-chart.
+If no values are set, the chart installs an environment's rendered objects unchanged. Otherwise, it
+uses a template generated from the same code. See docs/decisions/kubernetes.md#helm-chart.
 """
 
 import hashlib
@@ -142,7 +142,7 @@ def checksum_file_path(file: SpecFile) -> str:
 
 
 def _render_templates(file: SpecFile, deployments: Mapping[str, Spec]) -> dict[str, str]:
-    """Return the named templates, and the data that they read.
+    """Render the named templates and their data files.
 
     Helm shares one template namespace between a parent chart and its subcharts, which may come from
     other configs or Sturdis versions. Each name therefore includes a content digest.
@@ -203,7 +203,7 @@ def _build_environment_entry(base: Spec, spec: Spec, options: str, template: str
 
 
 def _iter_unused_values(spec: Spec) -> Iterator[tuple[str, str]]:
-    """Yield the values that are refused because they would have no effect, with the reason."""
+    """Yield (key, reason) for each Helm value that is rejected because it has no effect."""
     if spec.access.open:
         yield "access.passwordSecret", "the spec has access.open: true; remove that first"
     if not (spec.archive.store or spec.monitoring.watch.secret):
@@ -223,7 +223,7 @@ def _iter_unused_values(spec: Spec) -> Iterator[tuple[str, str]]:
 
 
 def _render_values(environment: str, deployments: Mapping[str, Spec]) -> str:
-    """Return values.yaml. The defaults are comments, since each environment has its own."""
+    """Render values.yaml. Defaults are commented out because they vary by environment."""
     unused = dict(_iter_unused_values(deployments[environment]))
     defaults = values.get_defaults(deployments[environment])
     nested_defaults = overrides.unflatten_settings(

@@ -31,7 +31,7 @@ HEADER_TEMPLATE = "Written by {} from the spec; edit the spec, not this file."
 ENVIRONMENT_PATTERN = re.compile(r"# Written by sturdis render --as compose --env (\S+) ")
 
 SHADOWED_FILENAMES = ("compose.yml", "docker-compose.yaml", "docker-compose.yml")
-"""Files that Compose no longer reads once there is a compose.yaml beside them."""
+"""Files that Compose ignores if the directory also contains compose.yaml."""
 
 LOOPBACK = "127.0.0.1"
 
@@ -41,7 +41,7 @@ PASSWORD_ENV_VARS = {
     metadata.STURDIS_KEY: "REDIS_STURDIS_PASSWORD",
     metadata.PREVIOUS_PASSWORD_KEY: "REDIS_PREVIOUS_PASSWORD",
 }
-"""Maps each key of the password Secret to the variable in .env that replaces it."""
+"""Maps password Secret keys to the equivalent .env variables."""
 
 INSTALLATION_ENV_VAR = "REDIS_INSTALLATION"
 """Environment variable that identifies the host that owns the backup.
@@ -83,7 +83,7 @@ ADVICE_REPLACEMENTS = {
         "give it a value in .env, then docker compose up --detach"
     ),
 }
-"""Maps the Kubernetes advice in the scripts' error messages to its Compose equivalent."""
+"""Maps Kubernetes hints in script error messages to their Compose equivalents."""
 
 Service = dict[str, Any]
 
@@ -95,7 +95,7 @@ def build_document(spec: Spec) -> dict[str, Any]:
     that application's volumes.
 
     Raises:
-        SpecError: `spec.invalid`: the spec has a setting that only a cluster provides.
+        SpecError: `spec.invalid` if the config uses a Kubernetes-only setting.
     """
     _require_supported(spec)
     config = None if metadata.is_plain(spec) else workload.build_config_map(spec)
@@ -216,8 +216,9 @@ def _require_supported(spec: Spec) -> None:
 def _container_name(spec: Spec) -> str:
     """Return the server's container name, which is also the prefix of its volume name.
 
-    Neither depends on the project's folder, so the data survive a move. A second project with the
-    same spec fails on the container's name, instead of running two servers on one volume.
+    Neither name depends on the project directory, so the project can be moved without losing data.
+    A second project with the same config fails with a container name conflict instead of running
+    two servers on one volume.
     """
     return f"sturdis-{spec.namespace}.{spec.name}"
 
@@ -303,7 +304,7 @@ def _config_name(spec: Spec, file: str) -> str:
 
 
 def _mount_files(spec: Spec, service: Service, files: Mapping[str, str]) -> Service:
-    """Mount files into a service. Their digest is a label, so a change recreates the container."""
+    """Mount files into a service, with a digest label so changes recreate the container."""
     if not files:
         return service
     digest = {workload.CONFIG_DIGEST_ANNOTATION: workload.config_digest({"data": files})}
@@ -342,7 +343,7 @@ def _restore_test_mounts(spec: Spec) -> dict[str, str]:
 
 def _build_server_service(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Service:
     command = container["command"]
-    if spec.archive.store:  # in one container, since a restart of Docker ignores depends_on
+    if spec.archive.store:  # use one container, since Docker ignores depends_on when it restarts
         restore = workload.build_restore_container(spec)["command"]
         command = ["sh", "-c", f"{' '.join(restore)} && exec {' '.join(command)}"]
     readiness_probe = container["readinessProbe"]
@@ -397,7 +398,7 @@ def _add_archive_credentials(spec: Spec, service: Service, store: str) -> Servic
     """Add the environment variables and files that a service needs to access the backup."""
     variables = STORE_ENV_VARS.get(store.partition(":")[0], S3_ENV_VARS)
     return service | {
-        # A variable without a value is passed on if it is set.
+        # Variables without a value are inherited from the host, if set.
         "environment": dict.fromkeys(variables) | service.get("environment", {}),
         "configs": [
             {"source": name, "target": path} for name, path, _ in _iter_archiver_files(spec)
@@ -406,7 +407,10 @@ def _add_archive_credentials(spec: Spec, service: Service, store: str) -> Servic
 
 
 def _build_watch_service(spec: Spec) -> Service:
-    """Return the `watch` service. Its status page needs a password: other containers reach it."""
+    """Build the `watch` service.
+
+    The dashboard needs a password because other containers can reach it.
+    """
     service = _build_base_service(spec, watch.build_container(spec), "watch", archive.USER_ID)
     del service["environment"][invocation.POD_NAMESPACE_ENV_VAR]
     service["environment"] |= {
@@ -432,7 +436,7 @@ def _engine_name(spec: Spec) -> str:
 
 
 def _build_tool_services(spec: Spec, server: Manifest, archiver: Service) -> dict[str, Service]:
-    """Return the service for `docker compose run`, and one that copies the server binary for it.
+    """Build the `docker compose run` service and a helper that copies the server binary.
 
     A restore loads the data into a temporary server, which needs the deployment's server version
     and more memory than the backup process has. A profile excludes both services from `docker

@@ -83,7 +83,7 @@ def check_environments(
 
 
 def check_image_change(plan: RenderPlan, old: str, new: str, prefix: str = "") -> RenderPlan:
-    """Add a problem if the new image cannot read the old one's data, or a note if it is risky."""
+    """Report an error if the new image cannot read the existing data, or a note if risky."""
     move = servers.evaluate_image_change(old, new)
     if move.verdict is ServerChangeVerdict.FORBIDDEN:
         return replace(plan, problems=(*plan.problems, f"{prefix}{move.why}"))
@@ -94,9 +94,9 @@ def check_for_rename(plan: RenderPlan, origin: str, others: Mapping[str, str]) -
     """Add a problem to the plan if this config was previously rendered under another name.
 
     Args:
-        plan: The plan.
-        origin: The path of the spec, as the checksum file records it.
-        others: The checksum file's text of each sibling deployment, by its folder.
+        plan: The render plan.
+        origin: The config path, as recorded in the checksum file.
+        others: Checksum file contents of sibling deployments, keyed by directory.
     """
     for folder, sums in others.items():
         if origin and tree.parse_spec_path(sums) == origin:
@@ -115,7 +115,7 @@ def check_for_rename(plan: RenderPlan, origin: str, others: Mapping[str, str]) -
 
 
 def check_removed_environments(plan: RenderPlan) -> Iterator[str]:
-    """Yield a problem for each environment whose overlay, or file in the chart, is removed."""
+    """Yield a problem for each environment whose overlay or chart file would be removed."""
     for change in plan.changes:
         if change.new is None and (match := ENVIRONMENT_FILE_PATTERN.search(change.path)):
             name = match[1] or match[2]

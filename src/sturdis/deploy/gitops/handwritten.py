@@ -22,9 +22,9 @@ def find_problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Itera
     """Yield a problem with migration steps if syncing the new tree would disconnect clients.
 
     Args:
-        spec: The deployment that the Application selects.
-        texts: The existing YAML files of the deployment's folder, and that of its Application.
-        commands: Builds the command lines for that deployment.
+        spec: The deployment selected by the Application.
+        texts: Existing YAML from the deployment's directory and its Application file.
+        commands: Builds suggested commands for the deployment.
     """
     existing = list(_parse_objects(texts))
     deployment_labels = [labels for kind, _name, labels in existing if kind in DEPLOYMENT_KINDS]

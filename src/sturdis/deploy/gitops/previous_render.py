@@ -15,7 +15,7 @@ PARSE_ERRORS = (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeErr
 
 
 def load_stateful_set(name: str, environment: str, found: Mapping[str, str]) -> Manifest | None:
-    """Return an environment's StatefulSet from the existing files; None if it cannot be read."""
+    """Load an environment's previously rendered StatefulSet, or None if it is unreadable."""
     root = f"{tree.APPS_DIR}/{name}"
     overlay = f"{root}/overlays/{environment}"
     if (
@@ -35,7 +35,7 @@ def load_stateful_set(name: str, environment: str, found: Mapping[str, str]) -> 
 def load_chart_objects(
     name: str, environment: str, found: Mapping[str, str]
 ) -> dict[str, Manifest]:
-    """Return the first object of each kind in an environment of the chart."""
+    """Return the first object of each kind in a chart environment."""
     text = found.get(f"{tree.CHARTS_DIR}/{name}/environments/{environment}.yaml", "")
     try:
         return {
@@ -47,7 +47,7 @@ def load_chart_objects(
 
 
 def get_selected_environment(name: str, files: Mapping[str, str]) -> str | None:
-    """Return the environment that the chart's values or the Application select, if any."""
+    """Return the environment selected in values.yaml or the Application, if any."""
     try:
         if text := files.get(f"{tree.CHARTS_DIR}/{name}/values.yaml"):
             return str(_load_yaml(text)["environment"])
@@ -62,7 +62,7 @@ def _load_yaml(text: str) -> Any:
 
 
 def _apply_patch(manifest: Manifest, operation: Manifest) -> None:
-    """Apply one JSON patch operation in place; supports only those that our overlays use."""
+    """Apply a JSON patch operation in place. Only supports those used by our overlays."""
     *parents, last = (
         part.replace("~1", "/").replace("~0", "~") for part in operation["path"].split("/")[1:]
     )

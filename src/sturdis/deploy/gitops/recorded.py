@@ -1,4 +1,4 @@
-"""Finds the spec files from which the trees and charts in a directory were rendered."""
+"""Find the config files that a directory's trees and charts were rendered from."""
 
 import os
 from pathlib import Path
@@ -8,7 +8,7 @@ from sturdis.model.spec.load import SPEC_FILE
 
 
 def find_recorded_specs(root: Path) -> list[Path]:
-    """Return each spec file that a checksum file below `root` records, sorted by path.
+    """Return the config paths recorded in checksum files under `root`, sorted.
 
     The default spec is recorded as sturdis.yaml, so that path is returned even if it is missing.
     Other missing files are left out, and so are checksum files that cannot be read.

@@ -29,8 +29,9 @@ def operator_resources(
     """Return the resources for an operator; `form` is a key of `operators.RENDERERS`.
 
     Raises:
-        SpecError: The spec cannot be read, or has problems.
-        UsageError: `usage`: there is no such environment, or the operator lacks something.
+        SpecError: The config is unreadable or invalid.
+        UsageError: `usage` if the environment does not exist, or the operator does not
+            support the config.
     """
     return operators.RENDERERS[form](load_spec_file(spec_file).get_deployment(environment).spec)
 
@@ -44,23 +45,27 @@ def render(
     helm: bool = False,
     commands: Commands | None = None,
 ) -> RenderPlan:
-    """Render the tree of a spec into `folder`, and return what that changes.
+    """Render a config into `folder` and return the changes.
 
     Args:
-        folder: The root of the tree, which need not exist yet.
-        spec_file: The spec; None: sturdis.yaml in this folder, else the defaults.
-        environment: The environment that the Application deploys; None: as in the spec.
-        agree: Called before an edited file is overwritten, or a server is replaced by one that
-            would not get its data; may raise to stop. None: nothing is written.
+        folder: The output directory, which does not need to exist.
+        spec_file: The config file. Defaults to ./sturdis.yaml, or the built-in
+            defaults if that is missing.
+        environment: The environment that the Application deploys. Defaults to the
+            one set in the config.
+        agree: Called before overwriting an edited file, or making a change that would
+            leave the server without its data. Can raise an exception to cancel. If
+            None, nothing is written.
         helm: Whether to render a Helm chart instead.
-        commands: How warnings spell commands for this spec; None: without options.
+        commands: Builds suggested commands for warnings. Defaults to no extra options.
 
     Raises:
-        SpecError: The spec cannot be read, has problems, or no repository is known; or Git
-            cannot describe the work tree.
-        UsageError: `usage`: there is no such environment.
+        SpecError: The config is unreadable or invalid, the repository is unknown, or
+            a Git command failed.
+        UsageError: `usage` if the environment does not exist.
         OutputError: `output.file`.
-        FormatError: `format.newer`: a newer release rendered the tree; nothing is written.
+        FormatError: `format.newer` if a newer Sturdis rendered the tree. Nothing is
+            written.
     """
     file = load_spec_file(spec_file)
     if environment is not None:
@@ -120,7 +125,7 @@ def _build_plan(
 
 
 def _find_takeover_problems(folder: Path, file: SpecFile, commands: Commands) -> Iterable[str]:
-    """Return the problems of rendering over a deployment that was written by hand."""
+    """Return the problems caused by overwriting a handwritten deployment."""
     environment = file.base.spec.gitops.environment if file.environments else None
     spec = file.get_deployment(environment).spec
     root = f"{tree.APPS_DIR}/{file.base.spec.name}"
@@ -172,7 +177,7 @@ def render_compose(
     a later render cannot drop it by accident.
 
     Raises:
-        SpecError: `spec.invalid`: the spec has a setting that only a cluster provides.
+        SpecError: `spec.invalid` if the config uses a Kubernetes-only setting.
         OutputError: `output.file`.
         FormatError: `format.newer`.
     """
@@ -222,7 +227,7 @@ def _read_files(root: Path, paths: Iterable[str]) -> dict[str, str]:
 
 
 def _apply_change(root: Path, change: FileChange) -> None:
-    """Write or remove one file as planned, atomically."""
+    """Atomically write or remove a file."""
     file = root / change.path
     try:
         if change.new is None:
@@ -237,7 +242,7 @@ def _apply_change(root: Path, change: FileChange) -> None:
 
 
 def _reject_symlinks(root: Path, file: Path) -> None:
-    """Refuse symlinks in the tree: an untrusted branch could point them at any file.
+    """Reject symlinks in the tree, since an untrusted branch could point them anywhere.
 
     Raises:
         OutputError: `output.file`.
@@ -266,14 +271,14 @@ def _file_error(file: Path, action: str, error: OSError) -> OutputError:
 
 
 def _select_environment(file: SpecFile, environment: str) -> SpecFile:
-    file.get_deployment(environment)  # raises if there is none
+    file.get_deployment(environment)  # raises if the environment does not exist
     spec = file.base.spec
     gitops = replace(spec.gitops, environment=environment)
     return replace(file, base=replace(file.base, spec=replace(spec, gitops=gitops)))
 
 
 def _find_git_source(file: SpecFile, folder: Path) -> GitSource | None:
-    """Return the repository and folder for the Argo CD Application; None if none is wanted."""
+    """Return the repository and path for the Argo CD Application, or None if disabled."""
     if not file.base.spec.gitops.application:
         return None
     from sturdis.deploy.gitops.work_tree import find_work_tree

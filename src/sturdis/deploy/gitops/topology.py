@@ -17,9 +17,9 @@ def iter_warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) 
     """Yield a warning for each previously rendered deployment that needs `apply --prepare`.
 
     Args:
-        file: The spec.
-        found: The existing files of the tree or the chart: path to text.
-        commands: Builds the command lines that messages suggest for the spec.
+        file: The config file.
+        found: Contents of the existing tree or chart files, keyed by path.
+        commands: Builds suggested commands for this config.
     """
     for name, deployment in (
         dict(file.environments) or {chart.BASE_ENVIRONMENT: file.base}

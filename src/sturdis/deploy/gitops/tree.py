@@ -1,7 +1,7 @@
 """Renders a sturdis.yaml as a GitOps tree: Kustomize base, overlays and Argo CD Application.
 
-Each overlay is computed as the difference between the objects of its environment and those of
-the base, so `kubectl kustomize` of it gives exactly the environment's objects.
+Each overlay is the diff between an environment and the base, so running `kubectl kustomize` on it
+produces exactly that environment's objects.
 """
 
 import hashlib
@@ -31,7 +31,7 @@ CHARTS_DIR = "charts"
 COMPOSE_FILENAME = "compose.yaml"
 
 SHARED_DIR = f"{APPS_DIR}/storage/"
-"""Folder for objects that all deployments share, such as the StorageClass."""
+"""Directory for objects shared by all deployments, such as the StorageClass."""
 
 GENERATED_HEADER = "Written by sturdis render from the spec; edit the spec, not this file."
 
@@ -56,8 +56,8 @@ def render_tree(file: SpecFile, source: GitSource | None) -> FileTree:
     """Render all files of the GitOps tree, sorted by path.
 
     Args:
-        file: The spec.
-        source: Where Argo CD finds the tree; None: there is no Application.
+        file: The config file.
+        source: The Git source for Argo CD, or None to omit the Application.
     """
     name = file.base.spec.name
     deployments = (file.base, *file.environments.values())
@@ -96,7 +96,7 @@ def format_checksums(rendered: FileTree) -> str:
 
 
 def parse_format_version(sums: str) -> int:
-    """Return the format version of a tree, from the text of its checksum file."""
+    """Parse the format version from a checksum file."""
     match = re.search(r"(?m)^# format: ([0-9]{1,18})", sums)
     return int(match[1]) if match else formats.FIRST_VERSION
 
@@ -108,7 +108,7 @@ def parse_spec_path(sums: str) -> str:
 
 
 def file_digest(text: str) -> str:
-    """Return the SHA-256 of a file's text, with surrogates for bytes that are not UTF-8."""
+    """Return the SHA-256 of a file's text, which can contain surrogate-escaped bytes."""
     return hashlib.sha256(text.encode(errors="surrogateescape")).hexdigest()
 
 
@@ -119,7 +119,7 @@ def parse_checksums(text: str) -> dict[str, str]:
 
 
 def _is_inside_tree(path: str) -> bool:
-    """Return whether `path` is inside the tree: the file may have been tampered with."""
+    """Check that `path` is inside the tree, in case the checksum file was tampered with."""
     return path == COMPOSE_FILENAME or (
         path.startswith((f"{APPS_DIR}/", f"{CHARTS_DIR}/"))
         and ".." not in path.split("/")
@@ -192,12 +192,12 @@ YAML_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 def find_image_changes(
     root: str, found: Mapping[str, str], rendered: Mapping[str, str]
 ) -> Iterator[tuple[str, ServerChange]]:
-    """Yield each folder whose server image changes, and whether the new one can read the data.
+    """Yield (directory, data compatibility) for each server image change.
 
     Args:
-        root: Folder of the deployment in the tree.
-        found: The existing files: path to text.
-        rendered: The new files.
+        root: The deployment's directory in the tree.
+        found: Contents of the existing files, keyed by path.
+        rendered: The newly rendered files.
     """
     stateful_set_paths = [
         path for path in rendered if path.endswith((BASE_STATEFUL_SET_PATH, PATCH_FILENAME))
@@ -287,7 +287,7 @@ def check_network_policies(file: SpecFile, found: Mapping[str, str]) -> tuple[st
 
 
 class FileChangeKind(Enum):
-    """What happens to a file."""
+    """The type of change made to a file."""
 
     NEW = "new"
     REPLACED = "replaced"
@@ -295,19 +295,19 @@ class FileChangeKind(Enum):
 
 
 class FileChange(Struct, frozen=True):
-    """A file that differs from the rendered one."""
+    """A difference between an existing file and the rendered output."""
 
     path: str
-    """Relative to the output folder."""
+    """Path relative to the output directory."""
     change: FileChangeKind
     old: str | None
     new: str | None
     edited: bool
-    """Whether the existing file was written or edited by someone else."""
+    """Whether the existing file was created or edited outside of Sturdis."""
 
 
 class RenderPlan(Struct, frozen=True):
-    """The changes that rendering makes to a folder."""
+    """The changes that rendering makes to the output directory."""
 
     folder: str
     changes: tuple[FileChange, ...]
@@ -316,13 +316,13 @@ class RenderPlan(Struct, frozen=True):
     problems: tuple[str, ...] = ()
     """Reasons why the new servers could not access or read the existing data."""
     notes: tuple[str, ...] = ()
-    """Notes on image upgrades that cannot be reverted, or may fail."""
+    """Notes about image upgrades that are irreversible or might fail."""
     warnings: tuple[str, ...] = ()
     """Warnings that need no confirmation, such as a missing password or a narrower policy."""
 
     @property
     def edited(self) -> tuple[str, ...]:
-        """The edited files, which would be overwritten."""
+        """Paths of manually edited files that would be overwritten."""
         return tuple(change.path for change in self.changes if change.edited)
 
 
@@ -332,11 +332,11 @@ def plan_changes(
     """Compare the rendered files with the existing ones and return the changes.
 
     Args:
-        folder: The folder, for display.
+        folder: The output directory, for display.
         rendered: The rendered files.
-        sums_path: The path of the checksum file.
-        found: The text of each existing file, of those rendered now and before.
-        origin: The path of the spec from the folder, to be recorded.
+        sums_path: Path of the checksum file.
+        found: Current contents of the files in this render and the previous one.
+        origin: The config path to record, relative to the output directory.
     """
     before = parse_checksums(found.get(sums_path, ""))
     sums = format_checksums(rendered)
@@ -373,7 +373,7 @@ def plan_changes(
 def _check_image_changes(
     sums_path: str, existing: Mapping[str, str], desired: Mapping[str, str]
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the problems and the notes that changed server images cause."""
+    """Return (problems, notes) for any server image changes."""
     problems: list[str] = []
     notes: list[str] = []
     for name, move in find_image_changes(sums_path.rpartition("/")[0], existing, desired):

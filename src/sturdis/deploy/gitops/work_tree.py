@@ -12,17 +12,17 @@ GIT_TIMEOUT_SECONDS = 20.0
 """Timeout for Git commands, which only read a few local files."""
 
 GIT_HOOK_ENV_VARS = ("GIT_COMMON_DIR", "GIT_DIR", "GIT_INDEX_FILE", "GIT_PREFIX", "GIT_WORK_TREE")
-"""Variables to unset: inside a Git hook they point every command to the hook's work tree."""
+"""Environment variables to unset, since Git hooks use them to select the hook's work tree."""
 
 NOT_A_REPOSITORY_MESSAGE = "not a git repository"
-"""Part of Git's error message, in the C locale, outside a work tree."""
+"""Substring of the error that Git prints outside a work tree (in the C locale)."""
 
 
 class WorkTree(Struct, frozen=True):
-    """A folder's position in a Git work tree."""
+    """A directory's location within a Git work tree."""
 
     place: Path
-    """An existing folder in which to run Git."""
+    """An existing directory to run Git commands in."""
     folder: str
     """The path relative to the work tree root, or empty for the root itself."""
 
@@ -30,7 +30,7 @@ class WorkTree(Struct, frozen=True):
         """Return the URL of the `origin` remote, with any HTTP credentials removed.
 
         Raises:
-            SpecError: `spec.work_tree`: a Git command failed.
+            SpecError: `spec.work_tree` if a Git command failed.
         """
         if "origin" not in (_run_git(self.place, "remote") or "").split():
             return None
@@ -44,7 +44,7 @@ def find_work_tree(folder: Path) -> WorkTree | None:
     Return None if there is no work tree or Git is not installed.
 
     Raises:
-        SpecError: `spec.work_tree`: Git fails in the work tree.
+        SpecError: `spec.work_tree` if a Git command failed.
     """
     try:
         folder = folder.resolve()

@@ -1,9 +1,9 @@
-"""Plans a volume expansion from the cluster's state, so a rerun completes an interrupted one.
+"""Plan a volume expansion from the cluster state, so interrupted runs can be resumed.
 
-    claim requests less         grow it
-    volume has less             wait until it has grown
-    template requests less      re-create the StatefulSet, whose pod keeps running
-    pod without StatefulSet     re-create the one that it came from
+- If the PVC request is too small, increase it.
+- If the volume is too small, wait for the resize.
+- If the claim template is too small, recreate the StatefulSet, keeping its pod.
+- If the pod has no StatefulSet, recreate the original one.
 
 Completed steps are skipped. The PVC is resized first, so that a storage failure is detected before
 the StatefulSet is changed.
@@ -60,7 +60,7 @@ def get_requested_bytes(claim: Manifest) -> int:
 
 
 def get_capacity_bytes(claim: Manifest) -> int:
-    """Return a PVC's actual capacity in bytes; 0 if unknown."""
+    """Return a PVC's actual capacity in bytes, or 0 if unknown."""
     capacity = (claim.get("status") or {}).get("capacity") or {}
     return units.parse_bytes(capacity.get("storage", "0"))
 
@@ -88,7 +88,7 @@ def is_expanded(claim: Manifest, pod: Manifest | None, wanted: int) -> bool:
 
 
 def get_template_size(stateful_set: Manifest) -> int:
-    """Return the bytes that a StatefulSet's `data` claim template requests; 0 without one."""
+    """Return the size in bytes of a StatefulSet's `data` claim template, or 0 if missing."""
     for template in stateful_set["spec"].get("volumeClaimTemplates") or ():
         if template["metadata"]["name"] == DATA_VOLUME_NAME:
             return get_requested_bytes(template)
@@ -124,8 +124,8 @@ def rebuild_stateful_set(rendered: Manifest, template: Manifest | None) -> Manif
     """Return the StatefulSet to create for a pod whose StatefulSet was deleted.
 
     Args:
-        rendered: The StatefulSet of the spec.
-        template: The template that the pod was created from; None: not known.
+        rendered: The StatefulSet rendered from the config.
+        template: The template that the pod was created from, or None if unknown.
     """
     if template is None:
         return rendered
@@ -139,8 +139,8 @@ def find_pod_template_changes(rendered: Manifest, made: Manifest) -> tuple[str, 
     """Return the pod template fields that differ from the config and require `apply`.
 
     Args:
-        rendered: The StatefulSet of the spec.
-        made: The StatefulSet that is applied.
+        rendered: The StatefulSet rendered from the config.
+        made: The StatefulSet being applied.
     """
     desired = rendered["spec"]["template"]
     current = made["spec"]["template"]
@@ -148,7 +148,7 @@ def find_pod_template_changes(rendered: Manifest, made: Manifest) -> tuple[str, 
 
 
 def _resize_claim_template(template: Manifest, desired_size: int) -> Manifest:
-    """Return a claim template's metadata and spec. The `data` template gets the wanted size."""
+    """Copy a claim template's metadata and spec, resizing it if it is the `data` template."""
     meta = template["metadata"]
     spec = copy.deepcopy(template["spec"])
     if meta["name"] == DATA_VOLUME_NAME:
@@ -157,7 +157,7 @@ def _resize_claim_template(template: Manifest, desired_size: int) -> Manifest:
 
 
 def _strip_nulls(value: Any) -> Any:
-    """Return a value without the nulls that the API server adds."""
+    """Recursively remove null fields added by the API server."""
     if isinstance(value, dict):
         return {key: _strip_nulls(child) for key, child in value.items() if child is not None}
     if isinstance(value, list):
@@ -170,27 +170,27 @@ STORAGE_REQUEST_PATH = "spec.resources.requests.storage"
 
 @dataclass(frozen=True)
 class GrowPlan:
-    """The plan of a volume expansion."""
+    """A volume expansion plan."""
 
     commands: Commands
     """Builds the command lines suggested in messages about this deployment."""
     size: str
     """The desired volume size."""
     claim: ApplyStep | None
-    """The step that resizes the PVC; None if it already requests that size."""
+    """The PVC resize step, or None if the PVC already requests the desired size."""
     waits: bool
-    """Whether the volume is still too small, so that `grow` must wait for it."""
+    """Whether `grow` needs to wait for the volume to reach the desired size."""
     stateful_set: ApplyStep | None
-    """The step that re-creates the StatefulSet; None if it is up to date or managed in Git."""
+    """The step that recreates the StatefulSet, or None if it is up to date or managed in Git."""
     keeper: str = ""
-    """The GitOps tool or Helm release that must be given the new size; empty if none."""
+    """The GitOps tool or Helm release that needs the new size, if any."""
     warnings: Sequence[str] = ()
     other_claims: Sequence[ApplyStep] = ()
     """The steps for the remaining PVCs when there are several servers."""
     downtime: str = ""
     """A description of how long writes will pause, or empty if no pod restarts."""
     helm_release: str = ""
-    """The Helm release whose next upgrade must set the new size; empty if none, or under GitOps."""
+    """The Helm release to upgrade with the new size. Empty if there is none or GitOps is used."""
 
     @property
     def resize_steps(self) -> Sequence[ApplyStep]:
@@ -222,10 +222,10 @@ def plan_expansion(
     """Build the expansion plan. Call `ensure_expandable` first.
 
     Args:
-        spec: The deployment, with the wanted size.
-        rendered: Its StatefulSet.
-        facts: Its state in the cluster.
-        former: The template of a pod whose StatefulSet is gone; None: not known.
+        spec: The deployment config, with the desired size.
+        rendered: The StatefulSet rendered from the config.
+        facts: The current cluster state.
+        former: The orphaned pod's template, or None if unknown.
     """
     claim = facts.claim or {}
     desired_size = specs.storage_size(spec)
@@ -260,13 +260,13 @@ def add_member_claims(spec: Spec, growth: GrowPlan, members: Sequence[ApplyFacts
     """Extend the plan to cover the PVC of every server.
 
     Args:
-        spec: The deployment, with the wanted size.
-        growth: The plan for its StatefulSet.
-        members: The facts of each server, with its own pod and claim. A missing claim is left out:
-            the StatefulSet creates it.
+        spec: The deployment config, with the desired size.
+        growth: The plan for the StatefulSet.
+        members: Each server's state, including its pod and PVC. Missing PVCs are
+            skipped because the StatefulSet creates them.
 
     Raises:
-        ClusterError: A claim cannot grow, or is larger than the spec.
+        ClusterError: A PVC cannot be expanded, or exceeds the configured size.
     """
     desired_size = specs.storage_size(spec)
     claims = [(member.claim, member) for member in members if member.claim is not None]
@@ -283,7 +283,7 @@ def add_member_claims(spec: Spec, growth: GrowPlan, members: Sequence[ApplyFacts
 
 
 def find_gitops_tool(facts: ApplyFacts) -> str:
-    """Return the GitOps tool that manages the deployment; empty if none is visible."""
+    """Return the GitOps tool managing the deployment, or an empty string if none is found."""
     tools = (
         kubernetes_owners.detect_gitops_tool(manifest, facts.applications)
         for manifest in facts.live.values()
@@ -293,7 +293,7 @@ def find_gitops_tool(facts: ApplyFacts) -> str:
 
 
 def _find_helm_release(spec: Spec, facts: ApplyFacts) -> str:
-    """Return the Helm release of the deployment; empty if it has none, or is managed in Git."""
+    """Return the Helm release name, or an empty string if there is none or GitOps is used."""
     # The Service stays while the StatefulSet is deleted for the upgrade.
     service = facts.live.get(Ref(manifests.SERVICE, metadata.headless_name(spec), spec.namespace))
     if service is None or service["spec"].get("selector") != metadata.selector(spec):
@@ -447,8 +447,8 @@ def find_resize_problems(
     """Return the problems reported by Kubernetes that block the PVC resize.
 
     Args:
-        scene: The state of the deployment.
-        commands: Builds the command lines that messages suggest for the deployment.
+        scene: The deployment's current state.
+        commands: Builds suggested commands for the deployment.
     """
     return () if scene.claim is None else tuple(_iter_resize_problems(scene, scene.claim, commands))
 
@@ -518,8 +518,8 @@ def ensure_expandable(spec: Spec, facts: ApplyFacts) -> None:
     """Raise an error if the resize would fail, shrink the volume, or be reverted.
 
     Args:
-        spec: The deployment, with the wanted size.
-        facts: Its state in the cluster.
+        spec: The deployment config, with the desired size.
+        facts: The current cluster state.
 
     Raises:
         ClusterError: A preflight check failed.
@@ -624,14 +624,14 @@ def _check_storage_class(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError
 
 
 def list_affected_files(file: SpecFile, environment: str | None) -> tuple[str, ...]:
-    """Return the rendered file that holds a deployment's volume size, and the checksum file.
+    """Return the paths of the manifest that sets the volume size and the checksum file.
 
     Args:
-        file: The whole spec.
-        environment: Which deployment; None: the base.
+        file: The config file.
+        environment: The environment name, or None for the base.
 
     Raises:
-        UsageError: `usage`: there is no such environment.
+        UsageError: `usage` if the environment does not exist.
     """
     base = file.base.spec
     spec = file.get_deployment(environment).spec

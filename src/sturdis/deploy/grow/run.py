@@ -27,14 +27,14 @@ from sturdis.model.spec.load import load_spec
 from sturdis.model.target import ClusterRequest
 
 RESIZE_TIMEOUT_SECONDS = 600.0
-"""The default timeout for a volume to grow. Cloud storage can take minutes."""
+"""Default volume resize timeout. Cloud storage can take minutes to resize."""
 
 ADOPTION_TIMEOUT_SECONDS = 60.0
 """How long to wait for the new StatefulSet to adopt the pod, which is normally quick."""
 
 
 class ResizableDeployment(ClusterWriter, Protocol):
-    """A deployment in a cluster, real or simulated."""
+    """Interface to a real or simulated Kubernetes deployment."""
 
     def version(self) -> tuple[int, int]:
         """Return the major and minor version of the API server."""
@@ -49,7 +49,7 @@ class ResizableDeployment(ClusterWriter, Protocol):
         """Return the given permissions that the user lacks."""
 
     def scenes(self, seconds: float) -> Iterator[DeploymentState]:
-        """Yield the deployment's state at every change, and each second, for `seconds`."""
+        """Yield the deployment's state on every change and once per second, until timeout."""
 
 
 @dataclass(frozen=True)
@@ -61,12 +61,12 @@ class StatefulSetMember:
     number: int
 
     def gather_facts(self, facts: ApplyFacts) -> ApplyFacts:
-        """Return the deployment's facts with this server's pod and claim."""
+        """Return a copy of `facts` with this server's pod and PVC."""
         refs = objects.build_cluster_deployment(self.spec, self.number)
         return replace(facts, pod=self.cluster.get(refs.pod), claim=self.cluster.get(refs.claim))
 
     def scenes(self, seconds: float) -> Iterator[DeploymentState]:
-        """Yield this server's state at every change, and each second, for `seconds`."""
+        """Yield this server's state on every change and once per second, until timeout."""
         return watch.DeploymentWatch(self.cluster, self.spec, seconds, self.number).watch_states()
 
 
@@ -78,7 +78,7 @@ class GrowResult:
     done: bool
     """Whether the plan was carried out."""
     seconds: float
-    """The time from the first change until the StatefulSet owned its pod again."""
+    """Seconds from the first change until the new StatefulSet adopted its pod."""
     ran_on: bool | None
     """Whether all pods kept running, or None if there was no pod or nothing was done."""
 
@@ -95,20 +95,20 @@ def grow(
     """Expand a deployment's volume to the configured size while its pod keeps running.
 
     Args:
-        target: The cluster; None: that of the current context.
-        spec: The deployment; None: `load_spec()`.
-        agree: Called with the plan before anything is changed; returns whether to continue.
-        seconds: Longest wait until a volume has grown.
+        target: The cluster. Defaults to the current context.
+        spec: The deployment config. Defaults to `load_spec()`.
+        agree: Called with the plan before any changes. Returns whether to continue.
+        seconds: Timeout for each volume resize.
         done: Called with each completed step.
-        waiting: Called at least once a second while the volume grows.
+        waiting: Called at least once per second during the resize.
 
     Raises:
-        ClusterError: It is refused, before anything was changed or at a step; `cluster.not_grown`:
-            the next run continues from there.
+        ClusterError: A preflight check or step failed. After `cluster.not_grown`,
+            the next run resumes the expansion.
     """
     spec = spec or load_spec()
     with connect(target or ClusterRequest(), spec) as (cluster, installed):
-        # The values of a Helm release have the old size.
+        # The Helm release values still have the old size.
         desired_spec = structs.replace(
             installed, storage=structs.replace(installed.storage, size=spec.storage.size)
         )

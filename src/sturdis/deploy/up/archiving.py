@@ -23,7 +23,7 @@ from sturdis.model.address import Address
 
 
 def reject_unused_keep(request: UpRequest) -> None:
-    """Refuse `--keep` if it would have no effect.
+    """Reject `--keep` if it would have no effect.
 
     Raises:
         UsageError: `usage`.

@@ -43,7 +43,7 @@ def log_file() -> Path:
     """Return the default log file for a background server.
 
     Raises:
-        OSError: There is no folder for it.
+        OSError: The state directory is unavailable.
     """
     return server_registry.state_folder() / "up.log"
 
@@ -73,10 +73,10 @@ def start(words: Sequence[str]) -> LocalServerInfo | StartupFailure:
     """Run `sturdis up` as a detached process and wait until the server is ready.
 
     Args:
-        words: What follows `sturdis up` on its command line.
+        words: Command-line arguments for `sturdis up`.
 
     Raises:
-        OutputError: `output.file`: its messages cannot be kept.
+        OutputError: `output.file` if the log file cannot be opened.
     """
     try:
         log = _open_exclusive_log()
@@ -129,11 +129,11 @@ def stop(address: str | None = None) -> LocalServerInfo | None:
     """Stop a local server and wait for it to exit. Return None if none is running.
 
     Args:
-        address: The address of its server; None if only one is running.
+        address: The server's address. Optional if only one server is running.
 
     Raises:
-        UsageError: `usage.address`, or `usage`: no `up` runs there.
-        TargetError: `target.ambiguous`: several are running.
+        UsageError: `usage.address`, or `usage` if no local server has that address.
+        TargetError: `target.ambiguous` if several servers are running.
     """
     processes = server_registry.list_processes()
     if not processes and address is None:
@@ -173,7 +173,7 @@ def _find_process(
 
 
 def _has_exited(process: LocalServerProcess) -> bool:
-    """Return whether a process has exited; a zombie that nobody reaps still counts as running."""
+    """Return whether a process has exited. Unreaped zombies count as running."""
     try:
         os.kill(process.pid, 0)
     except ProcessLookupError:
@@ -186,11 +186,11 @@ class LocalServerStatus(Struct, frozen=True):
 
     at: LocalServerInfo
     trouble: str = ""
-    """Why the server could not be queried; empty if it answered."""
+    """The error from querying the server, or an empty string on success."""
     seconds: int = 0
     """The server's uptime."""
     memory: int = 0
-    """Bytes in use."""
+    """Memory usage in bytes."""
     limit: int = 0
     """The server's maxmemory in bytes."""
 

@@ -24,7 +24,7 @@ class UserCommand:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, ended: Callable[[int], None]) -> None:
-        """Start the command. `ended` is called with its exit status, negative for a signal.
+        """Start the command, and call `ended` with its exit code (negative if signaled).
 
         Raises:
             CommandError: `command.not_found`.
@@ -48,6 +48,6 @@ class UserCommand:
         self._process.send_signal(number)
 
     def close(self) -> None:
-        """Stop the command with SIGTERM, and with SIGKILL if it does not exit in time."""
+        """Send SIGTERM to the command, then SIGKILL if it does not exit in time."""
         if self._process is not None:
             process.stop_process(self._process)

@@ -1,4 +1,4 @@
-"""Finds how many databases existing data needs, since too few would corrupt it on loading.
+"""Determine the `databases` setting needed to load existing data without corruption.
 
 A server skips a SELECT that is out of range, and applies the following commands, such as FLUSHDB,
 to the previous database.
@@ -18,13 +18,13 @@ _SELECT_PATTERN = re.compile(rb"\$6\r\n(?i:SELECT)\r\n\$[0-9]\r\n([0-9]{1,6})\r\
 
 
 def databases_directive(folder: DataFolder) -> str:
-    """Return the `databases` line for redis.conf; empty if the default is enough.
+    """Return the `databases` line for redis.conf, or an empty string to use the default.
 
     A rewrite leaves no SELECT in the AOF, so the previous start's setting counts too. RDB files
     need no check: a server refuses to load one with too many databases.
 
     Raises:
-        DataError: `data.not_writable`: the folder cannot be read.
+        DataError: `data.not_writable` if the data directory cannot be read.
     """
     if folder.is_fresh:
         return ""
@@ -41,7 +41,7 @@ def databases_directive(folder: DataFolder) -> str:
 
 
 def _count_databases(path: Path) -> int:
-    """Return how many databases the commands in a file select."""
+    """Return the database count required by the SELECT commands in a file."""
     if path.is_symlink() or not path.is_file() or not path.stat().st_size:
         return 0  # symlinks and pipes are rejected later
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:

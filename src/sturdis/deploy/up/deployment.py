@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 
 def require_password_if_exposed(request: UpRequest) -> None:
-    """Refuse to listen beyond loopback without a password.
+    """Require a password when binding to a non-loopback address.
 
     Raises:
         UsageError: `usage`.
@@ -100,7 +100,7 @@ def reject_single_server_options(request: UpRequest, *, board: bool = False) -> 
 
 
 def adopted_binary(folder: DataFolder) -> ServerCandidate:
-    """Return the binary of the running server to adopt, from the folder's record.
+    """Return the adopted server's binary, as recorded in the data directory.
 
     Raises:
         DataError: `data.locked` if the running binary is unknown.
@@ -116,7 +116,7 @@ def adopted_binary(folder: DataFolder) -> ServerCandidate:
 
 
 def resolve_adopted_address(folder: DataFolder, request: UpRequest) -> ports.ProbeAddress:
-    """Return the address of the server to adopt, after checking that it runs on this folder.
+    """Verify that the server being adopted uses this directory, and return its address.
 
     Raises:
         DataError: `data.locked` if the server is unresponsive or is a different server.
@@ -177,12 +177,12 @@ class LocalDeployment:
     offer: ServerCandidate
     stack: ExitStack
     archived: "tuple[Store, Address] | None" = None
-    """The archive's store, and the address at which the archiver reaches the server."""
+    """The backup location and the server address that the backup process connects to."""
     more_metrics: "list[Callable[[], list[MetricSample]]]" = field(default_factory=list)
     """Additional metrics sources, which the endpoint reads on each scrape."""
 
     def announce(self, notify: Callable[[Notice], None]) -> LocalServerInfo:
-        """Record the server in its data folder, publish it, and return how to reach it.
+        """Record and register the running server, and return its connection details.
 
         This also starts the backup process, if a backup was requested.
         """
@@ -214,7 +214,7 @@ class LocalDeployment:
     def _start_archiver(
         self, store: "Store", address: Address, notify: Callable[[Notice], None]
     ) -> str:
-        """Start the archiver, and return the address of its store."""
+        """Start the backup process and return the backup location."""
         from sturdis.deploy.up.archiving import run_archiver
 
         binary = self.offer.server.path
@@ -232,7 +232,7 @@ class LocalDeployment:
         return str(store)
 
     def _get_memory_warning(self) -> str:
-        """Return a warning if the server is already at `maxmemory`; otherwise an empty string."""
+        """Return a warning if the server has reached `maxmemory`, otherwise an empty string."""
         try:
             info = ports.server_info(self.host.place, "memory")
         except OSError:  # The server has just exited, which is reported elsewhere.
@@ -254,11 +254,11 @@ def prepare(request: UpRequest) -> Iterator[LocalDeployment]:
     """Acquire the resources for a local deployment, and release them on exit.
 
     Raises:
-        DataError: The folder cannot be used, or not with this server.
-        ServerError: There is no server to run.
-        PortError: A port cannot be listened on.
-        AccessError: An adopted server wants another password.
-        CommandError: There is no such command.
+        DataError: The data directory is unusable or incompatible with this server.
+        ServerError: No server binary was found.
+        PortError: A port cannot be bound.
+        AccessError: An adopted server requires a different password.
+        CommandError: The user's command was not found.
     """
     require_command(request)
     with signals.interrupt_on_signal(), ExitStack() as stack:
@@ -322,13 +322,13 @@ def _open_archive_store(request: UpRequest, folder: DataFolder) -> "Store | None
 
 
 def build_command_env(at: LocalServerInfo, password: str | None) -> dict[str, str]:
-    """Return the variables to add to the environment of the user's command."""
+    """Return the extra environment variables for the user's command."""
     variables = {"REDIS_URL": at.build_url(password), TARGET_ENV_VAR: at.url}
     return variables if password is None else variables | {PASSWORD_ENV_VAR: password}
 
 
 def _prepare_address(request: UpRequest, folder: DataFolder) -> ports.ProbeAddress:
-    """Return the server's address. Claim a port and write redis.conf, unless it is adopted."""
+    """Return the server's address, claiming a port and writing redis.conf for a new server."""
     if folder.left_behind is not None:
         return resolve_adopted_address(folder, request)
     port = _claim_redis_port(request)
@@ -385,8 +385,9 @@ def resolve_data_dir(request: UpRequest) -> Path:
     """Return the data directory of a non-ephemeral deployment.
 
     Raises:
-        DataError: `data.not_writable`: none is named, and this user has no home.
-        SpecError: `spec.topology`: it is a part of a Sentinel deployment.
+        DataError: `data.not_writable` if no directory was specified and the user has
+            no home directory.
+        SpecError: `spec.topology` if the directory belongs to a Sentinel deployment.
     """
     if request.data is not None:
         path = Path(request.data).absolute()
@@ -419,7 +420,7 @@ def choose_server(request: UpRequest, folder: DataFolder) -> ServerCandidate:
 
     Raises:
         DataError: `data.unknown_server` or `data.newer_server`.
-        ServerError: There is none, or not the one that wrote the data.
+        ServerError: No server is installed, or the one that wrote the data is missing.
         FormatError: `format.newer`.
     """
     binary_records.load_last_binary(folder.path)  # fail early if a newer version wrote the record
@@ -437,7 +438,7 @@ def choose_server(request: UpRequest, folder: DataFolder) -> ServerCandidate:
 
 
 def record_server_binary(folder: DataFolder, offer: ServerCandidate) -> None:
-    """Record in the data folder which server binary uses it."""
+    """Record which server binary uses the data directory."""
     folder.save_record(binaries.build_server_record(offer.server))
     if not folder.ephemeral:
         binary_records.save_last_binary(folder.path, offer.server.path)
@@ -452,7 +453,7 @@ def _claim_redis_port(request: UpRequest) -> int:
 def build_server_info(
     request: UpRequest, folder: DataFolder, offer: ServerCandidate, port: int, metrics_port: int
 ) -> LocalServerInfo:
-    """Return the description of a server: its addresses, data folder and binary."""
+    """Collect a server's addresses, data directory and binary details."""
     return LocalServerInfo(
         host=ports.get_display_address(request.bind),
         port=port,
@@ -472,7 +473,7 @@ def listen_for_metrics(request: UpRequest) -> MetricsEndpoint:
     """Bind the metrics port. Metrics are served only after `serve` is called.
 
     Raises:
-        PortError: The port cannot be listened on.
+        PortError: The port cannot be bound.
     """
     default = 0 if request.ephemeral else request.spec.monitoring.exporter.port
     requested_port = default if request.metrics_port is None else request.metrics_port

@@ -63,19 +63,19 @@ LOG_TAIL_BYTES = 8192
 class ServerRunner:
     """Runs one server on a data directory, along with an optional user command.
 
-    The server has a session of its own, so that Ctrl-C reaches only this program, which then stops
-    the server cleanly. The command shares this program's terminal and process group.
+    The server runs in its own session, so Ctrl-C only reaches this process, which then shuts the
+    server down cleanly. The command shares this process's terminal and process group.
 
     Args:
         server: The server binary.
-        folder: The data folder. A server already running on it is adopted at the first start.
-        place: Where the server answers.
-        command: The user's command to run beside the server; empty for none.
-        environ: Variables of the command, beside this program's own.
-        every: Seconds from one probe to the next, and the longest wait for its reply.
-        arguments: More arguments of the server.
-        before_start: Called with the number of each start, before it; returns what was repaired in
-            the data. None: the guard.
+        folder: The data directory. A server already using it is adopted on first start.
+        place: The server's address.
+        command: An optional user command to run alongside the server.
+        environ: Additional environment variables for the command.
+        every: Probe interval and timeout, in seconds.
+        arguments: Additional server arguments.
+        before_start: Called with the start count before each start, and returns any
+            data repairs. Defaults to the startup AOF check.
     """
 
     def __init__(
@@ -103,23 +103,23 @@ class ServerRunner:
         self._exited_at = 0.0
         """Monotonic time of the server's last unexpected exit."""
         self.note = ""
-        """A note about the data, shown when the server is ready; empty for none."""
+        """Optional note about the data, shown when the server is ready."""
         self._stop_probing = threading.Event()
 
     @property
     def data(self) -> str:
-        """The data folder."""
+        """The data directory path."""
         return str(self._folder.path)
 
     def start_server(self, life: int) -> GuardResult | None:
         """Start the server and return any repairs made by the startup AOF check.
 
-        Its replies to PING and its exit are put into `events`.
+        PING replies and the server's exit are reported through `events`.
 
         Raises:
             ServerError: `server.missing`.
-            DataError: The guard refuses the data, another server has taken the folder since an
-                adopted one ended, or `data.newer_snapshot`.
+            DataError: The startup AOF check failed, another server locked the directory
+                after an adopted server exited, or `data.newer_snapshot`.
         """
         self._stop_probing.set()  # Stops the probes of the previous start.
         self._stop_probing = threading.Event()
@@ -164,7 +164,7 @@ class ServerRunner:
             ) from error
 
     def perform_action(self, action: Action) -> None:
-        """Carry out a supervisor action that reports nothing to the user.
+        """Execute a supervisor action that has no user-visible output.
 
         Raises:
             CommandError: `command.not_found`.
@@ -186,7 +186,7 @@ class ServerRunner:
                 timer.start()
 
     def send_signal(self, number: signal.Signals) -> None:
-        """Send a signal to a server that this program started, unless it has ended already."""
+        """Send a signal to the server if it is our child process and is still running."""
         if isinstance(self._process, subprocess.Popen):
             self._process.send_signal(number)
 
@@ -219,7 +219,7 @@ class ServerRunner:
         return ""
 
     def close(self) -> None:
-        """Stop all processes with SIGTERM, and with SIGKILL if they do not exit in time."""
+        """Send SIGTERM to all processes, then SIGKILL if they do not exit in time."""
         self.command.close()
         if self._process is not None:
             local_process.stop_process(self._process)
@@ -231,11 +231,11 @@ def _start_thread(target: Callable[..., None], *args: object) -> None:
 
 
 MIN_PROBE_SECONDS = 0.01
-"""Seconds between the first probes of a starting server, which takes about 30 ms."""
+"""Initial probe interval during startup, which takes about 30 ms."""
 
 
 MAX_PROBE_SECONDS = 0.1
-"""Maximum seconds between probes while a server loads a large data set."""
+"""Maximum probe interval while a server loads a large dataset."""
 
 
 ProbeCallback = Callable[[ProbeReply | ProbeTimedOut | LoadProgressEvent], None]
@@ -281,10 +281,10 @@ def _probe_start(address: ProbeAddress, start_count: int, emit: ProbeCallback) -
 
 
 SIGNAL_DEBOUNCE_SECONDS = 0.1
-"""Repeated signals within this time count as one. Nobody presses Ctrl-C again so soon."""
+"""Window for ignoring duplicate signals. Shorter than a deliberate double Ctrl-C."""
 
 SIGHUP_DEBOUNCE_SECONDS = 5.0
-"""Repeated SIGHUPs within this time count as one, since closing a terminal sends two."""
+"""Window for ignoring duplicate SIGHUPs, since closing a terminal sends two."""
 
 
 @contextlib.contextmanager
@@ -296,7 +296,7 @@ def handle_stop_signals(
     timeout(1) sends each signal both to its child and to the child's process group, so the same
     signal within `SIGNAL_DEBOUNCE_SECONDS` counts once.
 
-    Outside the main thread, where Python handles no signals, this does nothing.
+    This is a no-op outside the main thread, since Python only handles signals in the main thread.
     """
     if threading.current_thread() is not threading.main_thread():
         yield

@@ -29,7 +29,7 @@ class UpRequest:
     command: tuple[str, ...] = ()
     """A command to run alongside the server. The server stops when it exits."""
     drills: bool = False
-    """Whether `sturdis drill` may inject faults into the server, which can lose data."""
+    """Whether `sturdis drill` is allowed to inject faults, which can cause data loss."""
     archive: str | None = None
     """The backup location, or None to disable backups."""
     promote: str | None = None

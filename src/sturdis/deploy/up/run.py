@@ -21,19 +21,18 @@ FREE_PORT_ATTEMPTS = 3
 
 
 def up(request: UpRequest, notify: Callable[[Notice | ArchiveNotice], None]) -> int:
-    """Run the deployment on this machine until a signal stops it or its command ends.
+    """Run a local deployment until it is stopped by a signal or the user's command exits.
 
     Args:
-        request: What to run.
-        notify: Called with everything that users should know, as it happens: `ServerReady` once,
-            when
-            the server is ready. The archiver's notices come from another thread.
+        request: The deployment options.
+        notify: Called with each user-facing notice. `ServerReady` is sent once, when
+            the server is ready. Backup notices come from another thread.
 
     Returns:
         The command's exit status, or 0 without a command.
 
     Raises:
-        UsageError: It would listen beyond this machine without a password.
+        UsageError: A non-loopback address was requested without a password.
         SturdisError: `server.…`, `data.…`, `port.…`, `access.…` or `command.…`.
     """
     if request.spec.topology == "sentinel":

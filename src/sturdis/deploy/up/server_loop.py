@@ -1,4 +1,4 @@
-"""Runs one server, and executes the actions that the supervisor chooses."""
+"""Run a server and execute the supervisor's actions."""
 
 import re
 from collections.abc import Callable, Iterable
@@ -22,7 +22,7 @@ from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.liveness import ServerTimeouts
 
 PORT_IN_USE_MESSAGE = "Address already in use"
-"""What servers log when their port is taken: strerror(EADDRINUSE)."""
+"""Server log message for a port conflict, from strerror(EADDRINUSE)."""
 
 
 def run_server(
@@ -31,20 +31,20 @@ def run_server(
     ready: Callable[[], Notice],
     notify: Callable[[Notice], None],
 ) -> int:
-    """Run the server of `host` until a signal stops it or its command ends.
+    """Run a server until it is stopped by a signal or the user's command exits.
 
     Args:
-        host: The server, and perhaps a command beside it.
-        limits: The time limits of the server.
-        ready: Called once, when the server is ready; returns the notice of that.
-        notify: Called with everything that users should know, as it happens.
+        host: Manages the server process and optional user command.
+        limits: The server timeouts.
+        ready: Called once when the server is ready. Returns the notice to report.
+        notify: Called with each user-facing notice.
 
     Returns:
         The command's exit status (128 + n for signal n), or 0 without a command.
 
     Raises:
         ServerError: `server.not_ready` or `server.exited`.
-        DataError: No server may start on the data, at the first start or a later one.
+        DataError: The data is unsafe to load, on the first start or a restart.
     """
     state, actions = supervisor.start_run(limits, command_wanted=bool(host.command.words))
     try:

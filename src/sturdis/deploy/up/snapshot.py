@@ -1,4 +1,4 @@
-"""Checks whether an RDB snapshot that is newer than the AOF beside it holds different data.
+"""Detect an RDB snapshot that is newer than the AOF and contains different data.
 
 A server with both enabled writes a snapshot at shutdown, and the two agree. But a later run with
 `appendonly no` leaves the AOF stale, and starting from that would rerun finished jobs.
@@ -30,12 +30,12 @@ SERVER_ARGS = (
 
 
 def check_for_newer_data(folder: DataFolder, server: ServerBinary) -> str:
-    """Return a note about data newer than the (already checked) AOF; empty if there is none.
+    """Return a note about any data newer than the validated AOF, or an empty string.
 
     The AOF and the snapshot are loaded in turn by temporary servers, which do not modify them.
 
     Raises:
-        DataError: `data.newer_snapshot`: a snapshot is newer, and holds something else.
+        DataError: `data.newer_snapshot` if a newer snapshot contains different data.
     """
     if folder.ephemeral or folder.is_fresh:
         return ""
@@ -69,7 +69,7 @@ def check_for_newer_data(folder: DataFolder, server: ServerBinary) -> str:
 
 
 def _link_aof(folder: Path, copy: Path) -> Path:
-    """Make a folder with symlinks to the AOF, plus a new incremental file that takes all writes."""
+    """Symlink the AOF into a new directory, and add an incremental file for new writes."""
     parts = copy / guard.AOF_DIRNAME
     parts.mkdir(parents=True)
     loaded = manifests.parse(
@@ -92,7 +92,7 @@ def _link_snapshot(snapshot: Path, copy: Path) -> Path:
 
 
 def _compute_digest(server: ServerBinary, folder: Path, appendonly: str) -> Reply:
-    """Load a folder and return the digest of its non-expiring keys; None if loading fails."""
+    """Load a data directory and return a digest of its keys without TTLs, or None on error."""
     from sturdis.access import temp_server
 
     settings = ("--appendonly", appendonly, *SERVER_ARGS)

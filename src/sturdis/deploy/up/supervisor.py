@@ -1,4 +1,7 @@
-"""Supervises the server as a kubelet would: a pure step from (state, event) to (state, actions)."""
+"""Kubelet-style server supervisor, implemented as a pure state machine.
+
+Each step maps (state, event) to (state, actions).
+"""
 
 from enum import Enum, auto
 
@@ -37,7 +40,7 @@ class Unresponsive(Struct, frozen=True):
 
 
 class RestartTimedOut(Struct, frozen=True):
-    """A restarted server was not ready within `seconds`, and is restarted again."""
+    """A restarted server did not become ready within `seconds` and will be restarted again."""
 
     seconds: float
 
@@ -46,7 +49,7 @@ class ExitedUnexpectedly(Struct, frozen=True):
     """The server exited unexpectedly and will be restarted."""
 
     status: int
-    """The exit status; negative for a signal."""
+    """The exit code, negative if killed by a signal."""
     wait: float
     """Seconds until the restart."""
     last_words: str = ""
@@ -59,7 +62,7 @@ class Recovered(Struct, frozen=True):
 
 
 class MasterPromoted(Struct, frozen=True):
-    """Sentinels have made another server the master."""
+    """Sentinel promoted another server to master."""
 
     url: str
     seconds: float
@@ -72,11 +75,11 @@ class MasterElected(Struct, frozen=True):
     master: str
     why: str
     holdings: tuple[str, ...]
-    """A line for each server that describes its data."""
+    """A one-line data summary for each server."""
 
 
 class DataBackedUp(Struct, frozen=True):
-    """A server's data was backed up, since the master is not known to have all of it."""
+    """A server's data was backed up because the master might be missing some of it."""
 
     path: str
     holds: str
@@ -115,7 +118,7 @@ ServerNotice = (
 
 
 class MemberNotice(Struct, frozen=True):
-    """A notice about one server or sentinel of a Sentinel deployment."""
+    """A notice about a single member of a Sentinel deployment."""
 
     member: str
     notice: ServerNotice
@@ -132,13 +135,13 @@ class ProbeReply(Struct, frozen=True):
 
 
 class ProbeTimedOut(Struct, frozen=True):
-    """A probe got no reply in time."""
+    """A health probe timed out."""
 
     life: int
 
 
 class LoadProgressEvent(Struct, frozen=True):
-    """How many bytes of its data the server has loaded."""
+    """Reports how many bytes the server has loaded."""
 
     life: int
     loaded: int
@@ -146,7 +149,7 @@ class LoadProgressEvent(Struct, frozen=True):
 
 
 class ServerExited(Struct, frozen=True):
-    """The server process ended, with this exit status; negative for a signal."""
+    """The server process exited. The status is negative if it was killed by a signal."""
 
     life: int
     status: int
@@ -177,13 +180,13 @@ class RestartDue(Struct, frozen=True):
 
 
 class CommandExited(Struct, frozen=True):
-    """The command ended, with this exit status; negative for a signal."""
+    """The user's command exited. The status is negative if it was killed by a signal."""
 
     status: int
 
 
 class StopRequested(Struct, frozen=True):
-    """A signal asked this program to stop."""
+    """A shutdown signal was received."""
 
     signal: int
 
@@ -198,7 +201,7 @@ ServerEvent = (
     | ServerStable
     | RestartDue
 )
-"""Events of one server process. Their `life` counts starts, so stale events can be ignored."""
+"""Server process events. `life` is the start count, used to ignore stale events."""
 
 Event = ServerEvent | CommandExited | StopRequested
 
@@ -218,7 +221,7 @@ class KillServer(Struct, frozen=True):
 
 
 class AnnounceReady(Struct, frozen=True):
-    """Report that the server is ready, and how to reach it."""
+    """Announce that the server is ready, along with its connection details."""
 
 
 class SendNotice(Struct, frozen=True):
@@ -232,7 +235,7 @@ class StartUserCommand(Struct, frozen=True):
 
 
 class SignalCommand(Struct, frozen=True):
-    """Pass a signal on to the command."""
+    """Forward a signal to the user's command."""
 
     signal: int
 
@@ -257,12 +260,12 @@ Action = (
 
 
 class RunPhase(Enum):
-    """The phase of a run."""
+    """The lifecycle phase of a supervised server."""
 
     STARTING = auto()
     SERVING = auto()
     REPLACING = auto()
-    """The server is being stopped, to be restarted."""
+    """The server is stopping for a restart."""
     WAITING = auto()
     """The server is down, waiting for the restart delay to elapse."""
     STOPPING = auto()
@@ -270,7 +273,7 @@ class RunPhase(Enum):
 
 
 class EndReason(Enum):
-    """Why a run ended."""
+    """The reason the supervisor stopped."""
 
     ASKED = "asked to stop"
     COMMAND_ENDED = "the command ended"
@@ -279,7 +282,7 @@ class EndReason(Enum):
 
 
 class RunState(Struct, frozen=True):
-    """The state of a run."""
+    """The supervisor's current state."""
 
     limits: ServerTimeouts
     phase: RunPhase = RunPhase.STARTING
@@ -288,18 +291,18 @@ class RunState(Struct, frozen=True):
     served: bool = False
     """Whether the server has been ready at least once."""
     reply: str = "+PONG"
-    """The last reply to PING that was reported."""
+    """The most recently reported PING reply."""
     silent: int = 0
     """The number of consecutive failed probes."""
     wait: float | None = None
-    """Restart delay before the last start, in seconds; None once the server is stable."""
+    """The last restart delay in seconds, or None once the server is stable."""
     command_wanted: bool = False
     command_running: bool = False
     reason: EndReason | None = None
     status: int = 0
-    """The command's exit status if it exited, else the server's; negative for a signal."""
+    """The command's exit code if it exited, otherwise the server's. Negative if signaled."""
     server_status: int = 0
-    """The server's exit status at the end of the run; negative for a signal."""
+    """The server's final exit code, negative if killed by a signal."""
 
     @property
     def is_finished(self) -> bool:
@@ -311,12 +314,12 @@ Transition = tuple[RunState, tuple[Action, ...]]
 
 
 def start_run(allowed: ServerTimeouts, *, command_wanted: bool = False) -> Transition:
-    """Return the state of a new run, and its first actions."""
+    """Return the supervisor's initial state and actions."""
     return _start(RunState(allowed, command_wanted=command_wanted), start_count=1)
 
 
 def handle_event(state: RunState, event: Event) -> Transition:
-    """Return the state and the actions that follow from `event`."""
+    """Handle an event, returning the new state and the actions to execute."""
     match event:
         case _ if state.is_finished:
             return state, ()
@@ -416,9 +419,10 @@ def _stop(state: RunState, reason: EndReason, status: int = 0) -> Transition:
 
 
 def _on_stop_requested(state: RunState, signal: int) -> Transition:
-    """Forward the signal to the command, or else stop the server. A second signal kills it.
+    """Forward the signal to the user's command if it is running, or stop the server.
 
-    A command that never ran counts as ended by the signal.
+    A second signal kills the server. A command that never started is treated as killed by the
+    signal.
     """
     if state.command_running:
         return state, (SignalCommand(signal),)

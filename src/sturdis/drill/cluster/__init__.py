@@ -1,1 +1,1 @@
-"""Drills on a deployment in a cluster."""
+"""Drills for Kubernetes deployments."""

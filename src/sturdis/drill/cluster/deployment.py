@@ -24,7 +24,7 @@ from sturdis.model.replies import Reply, as_text
 from sturdis.model.spec import Spec
 
 HOOK_TIMEOUT_SECONDS = 180.0
-"""Timeout of a hook. It is long because a machine takes a while to turn off or on."""
+"""Hook timeout, long enough for a machine to power off or on."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class DeploymentUnderTest:
     spec: Spec
     place: ClusterDeployment
     address: Address
-    """The server's address through a port forward, logged in as the ACL user `sturdis`."""
+    """The server's port-forwarded address, with credentials for the `sturdis` ACL user."""
     hooks: cluster_hooks.Hooks
     journal: Journal
     now: Callable[[], int]
@@ -45,23 +45,23 @@ class DeploymentUnderTest:
     prefix: str
     """The BullMQ key prefix of the drill's queues."""
     declare_off: Callable[[str], None]
-    """Runs `doctor`'s recovery for a dead node; returns once the pod serves on another node."""
+    """Runs the `doctor` dead node recovery, and blocks until the pod is ready on another node."""
 
     def get_pod(self) -> Manifest:
         """Return the current manifest of the server's pod.
 
         Raises:
-            ClusterError: `cluster.no_pod`, or it may not be read.
+            ClusterError: `cluster.no_pod`, or the user lacks permission to read the pod.
         """
         return kubernetes_pod.find_pod(self.cluster, self.place)
 
     def get_container_status(self, pod: Manifest) -> Manifest:
-        """Return the kubelet's status of the server's container; empty if there is none yet."""
+        """Return the server container's status, or an empty dict if it is not available yet."""
         statuses = container_statuses(pod)
         return next((status for status in statuses if status["name"] == self.place.container), {})
 
     def server(self, pod: Manifest) -> HookContext:
-        """Return the node, pod and container ids that fill the placeholders of hooks."""
+        """Return the node, pod and container IDs used in hook placeholders."""
         meta = pod["metadata"]
         container = self.get_container_status(pod).get("containerID", "")
         return HookContext(
@@ -76,17 +76,17 @@ class DeploymentUnderTest:
         """Send one command to the server and return its reply.
 
         Raises:
-            TargetError: The server does not answer.
+            TargetError: The server is not responding.
             AccessError: Authentication failed.
         """
         with RedisConnection(self.address) as conn:
             return conn.call(*words)
 
     def info(self) -> dict[str, str]:
-        """Return the fields of INFO.
+        """Return the server's parsed INFO output.
 
         Raises:
-            TargetError: The server does not answer.
+            TargetError: The server is not responding.
             AccessError: Authentication failed.
         """
         return replies.parse(as_text(self.call("INFO")))
@@ -109,10 +109,11 @@ class DeploymentUnderTest:
             raise _hook_error(argv, why)
 
     def run_undoable(self, command: Command, counterpart: Command, server: HookContext) -> int:
-        """Journal the hook that undoes `command`, then run `command`. Return the step's number.
+        """Record an undo hook in the journal, run `command`, and return the step number.
 
         Raises:
-            DrillError: `drill.hook_failed`; or `drill.log_lost`, and it was not run.
+            DrillError: `drill.hook_failed`, or `drill.log_lost` if the journal write
+                failed and the command was not run.
         """
         step = self.journal.note(
             RunHookCommand(cluster_hooks.expand_placeholders(counterpart, server))
@@ -124,8 +125,8 @@ class DeploymentUnderTest:
         """Wait until the pod is ready and satisfies `is_another`, and return it.
 
         Raises:
-            DrillError: `drill.not_served`: it was not within `seconds`.
-            ClusterError: It may not be watched.
+            DrillError: `drill.not_served` on timeout.
+            ClusterError: The user lacks permission to watch the pod.
         """
         ref = self.place.pod
         deadline = time.monotonic() + seconds
@@ -160,8 +161,8 @@ def require_drill_label(cluster: Cluster, ref: Ref) -> None:
     """Check that a namespace or node is labeled to allow drills.
 
     Raises:
-        DrillError: `drill.not_marked`, also if the label may not be read.
-        ClusterError: The API server does not answer.
+        DrillError: `drill.not_marked` if the label is missing or access is denied.
+        ClusterError: The API server is unreachable.
     """
     try:
         manifest = cluster.get(ref)

@@ -1,4 +1,4 @@
-"""Faults that are injected into a deployment in Kubernetes.
+"""Fault injectors for Kubernetes deployments.
 
 A hook is a command from the user's `--hooks` file, such as one that powers a node off. The ledger
 is the drill's log of job and server events.
@@ -26,7 +26,7 @@ from sturdis.model.manifests import NODE, POD, Manifest, Ref
 from sturdis.model.servers import REDIS_PORT
 
 KILL_TIMEOUT_SECONDS = 10.0
-"""How long to wait, after the `kill` hook, for the server's connections to break."""
+"""How long to wait for server connections to drop after the `kill` hook."""
 
 SIGKILL_EXIT_CODE = 128 + 9
 """Exit code of a container that was killed with SIGKILL."""
@@ -42,7 +42,7 @@ class ClusterFault:
 
     options: Any
     hook: ClassVar[str] = ""
-    """Name of the hook that injects the fault; empty if it needs no hook."""
+    """Name of the hook that injects this fault, or an empty string if none is needed."""
 
     def __init__(self, options: Any, on: DeploymentUnderTest) -> None:
         self.options = options
@@ -51,23 +51,23 @@ class ClusterFault:
 
     @staticmethod
     def rights(namespace: str) -> Iterator[Permission]:
-        """Return the RBAC permissions that this fault needs beyond those of every drill."""
+        """Return the additional RBAC permissions required by this fault."""
         del namespace
         return iter(())
 
     def prepare(self) -> None:
-        """Set the fault up, before the load starts."""
+        """Set up the fault before the load starts."""
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Inject the fault in round `number`, and return the events for the ledger."""
+        """Inject the fault for round `number` and return the events to log."""
         raise NotImplementedError
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Undo the fault, and wait up to `seconds` until the deployment serves again."""
+        """Undo the fault and wait up to `seconds` for the deployment to recover."""
         raise NotImplementedError
 
     def figures(self) -> Measurements:
-        """Return the counters and measurements of all rounds."""
+        """Return counters and measurements across all rounds."""
         return dict(self.counts)
 
 
@@ -116,10 +116,10 @@ class ContainerKillFault(ClusterFault):
     _container = ""
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Kill the server, and return a `ServerKilled` event filled from its last INFO.
+        """Kill the server and return a `ServerKilled` event based on its last INFO reply.
 
         Raises:
-            DrillError: `drill.hook_failed`, also if the server lives on.
+            DrillError: `drill.hook_failed` if the hook fails or the server keeps running.
         """
         pod = self.on.get_pod()
         container = self.on.get_container_status(pod).get("containerID", "")
@@ -156,7 +156,7 @@ class ContainerKillFault(ClusterFault):
         )
 
     def figures(self) -> Measurements:
-        """Return the number of containers that died of SIGKILL. Clean shutdowns do not count."""
+        """Return the number of containers killed by SIGKILL, excluding clean shutdowns."""
         return {"kills": self.counts["kills"]}
 
 
@@ -179,7 +179,7 @@ class NodeCrashFault(ClusterFault):
         """Power the node off, and wait until the API server notices.
 
         Raises:
-            DrillError: `drill.hook_failed`, also if the node still reports.
+            DrillError: `drill.hook_failed` if the hook fails or the node stays online.
         """
         del number
         server = self.on.server(self.on.get_pod())
@@ -277,10 +277,10 @@ class PodMemoryFullFault(ClusterFault):
         return ()
 
     def figures(self) -> Measurements:
-        """Return `MemoryLimiter.figures()`, plus `unmet` and `restarts`.
+        """Return `MemoryLimiter.get_stats()`, plus `unmet` and `restarts`.
 
-        `unmet` counts the rounds in which lowering `maxmemory` caused no OOM error in time, and
-        `restarts` the restarts of the server's container since `prepare`.
+        `unmet` counts rounds where lowering `maxmemory` did not cause an OOM error in time.
+        `restarts` counts server container restarts since `prepare`.
         """
         restarts = self._restart_count() - self._restarts
         return {**self._memory.get_stats(), "unmet": self.counts["unmet"], "restarts": restarts}
@@ -300,8 +300,9 @@ class PodPartitionFault(ClusterFault):
         """Drop packets for the configured duration.
 
         Raises:
-            DrillError: `drill.hook_failed`; or `drill.load_failed`: no pod could try to connect.
-            ClusterError: A pod of load cannot be reached.
+            DrillError: `drill.hook_failed`, or `drill.load_failed` if the connection test
+                could not run.
+            ClusterError: A load pod is unreachable.
         """
         del number
         pod = self.on.get_pod()
@@ -327,7 +328,7 @@ class PodPartitionFault(ClusterFault):
         return ()
 
     def figures(self) -> Measurements:
-        """Return how often a pod connected despite the partition; None without load pods."""
+        """Return the number of connections that bypassed the partition (None without load pods)."""
         return {"unmet": self.counts["unmet"] if self.on.pods.languages else None}
 
 

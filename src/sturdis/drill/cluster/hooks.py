@@ -1,4 +1,4 @@
-"""Hooks: the user's commands that control the nodes of a cluster, from the `--hooks` file.
+"""User-defined commands from the `--hooks` file for controlling cluster nodes.
 
 A command is a list of arguments and runs without a shell. The placeholders `{node}`, `{namespace}`,
 `{pod}`, `{pod-uid}` and `{container-id}` are replaced by the server's values.
@@ -21,7 +21,7 @@ from sturdis.model.spec.yaml_lines import ParsedYaml, YamlProblem
 Command = tuple[str, ...]
 
 PLACEHOLDERS = ("node", "namespace", "pod", "pod-uid", "container-id")
-"""The placeholders that a command may contain, in braces."""
+"""Placeholder names that can appear in braces in a hook command."""
 
 SERVER_PLACEHOLDERS = frozenset({"pod", "pod-uid", "container-id"})
 """Placeholders that identify the server itself, as opposed to its node."""
@@ -39,18 +39,18 @@ class LoadImages(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Hooks(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="kebab"):
-    """The user's commands from the `--hooks` file. A fault whose command is empty cannot run."""
+    """Commands from the `--hooks` file. A fault is unavailable if its command is empty."""
 
     kill: Command = ()
-    """Kill process 1 of the server's container, which ignores signals from inside."""
+    """Kill PID 1 in the server container, which ignores signals sent from inside it."""
     node_crash: Command = ()
     """Power the node off, and return once it is off."""
     node_return: Command = ()
-    """Power the node on; must be harmless if it is already on."""
+    """Power the node on. Must be safe to run if it is already on."""
     partition: Command = ()
-    """Drop all packets to and from the server's pod; in effect once the command returns."""
+    """Drop all packets to and from the server's pod. Must take effect before the command exits."""
     partition_end: Command = ()
-    """End the partition; must be harmless if there is none."""
+    """End the network partition. Must be safe to run if there is none."""
     images: LoadImages = LoadImages()
 
 
@@ -65,7 +65,7 @@ COMMAND_FIELDS = ("kill", "node_crash", "node_return", "partition", "partition_e
 
 @dataclass(frozen=True)
 class HookContext:
-    """Identifies the server's node, pod and container, for the placeholders of hooks."""
+    """The server's node, pod and container, used to expand hook placeholders."""
 
     node: str
     namespace: str
@@ -118,7 +118,7 @@ def parse_hooks(text: str, path: str) -> Hooks:
     """Parse and validate `text`, the contents of the hooks file at `path`.
 
     Raises:
-        DrillError: `drill.invalid`, with what is wrong.
+        DrillError: `drill.invalid`, with the validation errors.
         FormatError: `format.newer`.
     """
     parsed, parse_errors = document.read(text, "hooks file", source=path)
@@ -186,7 +186,7 @@ def _invalid_hooks_error(path: str, why: str) -> DrillError:
 
 
 def load_hooks(path: Path | None) -> Hooks:
-    """Read the hooks from a file; without a path, return no hooks.
+    """Load hooks from a file, or return `NO_HOOKS` if `path` is None.
 
     Relative executable paths are resolved against the file's directory.
 

@@ -1,4 +1,4 @@
-"""Load pods: BullMQ producers and workers that run in the cluster, beside the deployment."""
+"""Pods that run BullMQ producers and workers in the cluster to generate load."""
 
 import io
 import socket
@@ -78,19 +78,19 @@ LOAD_COMMANDS: Mapping[str, Sequence[str]] = {
     ),
     "node": ("node", f"{PROGRAMS_MOUNT_PATH}/{NODE_SCRIPT_NAME}", "/app"),
 }  # fmt: skip
-"""The command that runs the load in a pod, by language."""
+"""Load generator command for each language."""
 
 IDLE_COMMANDS: Mapping[str, Sequence[str]] = {
     "python": ("python3", "-c", "import signal; signal.pause()"),
     "node": ("node", "-e", "setInterval(() => {}, 1 << 30)"),
 }
-"""The main process of a load pod, by language. It only keeps the pod alive for `exec`."""
+"""Per-language command that keeps a load pod alive for `exec`."""
 
 CLOCK_COMMANDS: Mapping[str, Sequence[str]] = {
     "python": ("python3", "-c", "import time; print(time.time_ns() // 10**6)"),
     "node": ("node", "-e", "console.log(Date.now())"),
 }
-"""A command that prints the pod's time in milliseconds since 1970, by language."""
+"""Per-language command that prints the pod's Unix time in milliseconds."""
 
 CONNECTED_OUTPUT = b"connected"
 
@@ -114,7 +114,7 @@ TCP_PROBE_COMMANDS: Mapping[str, Sequence[str]] = {
     "python": ("python3", "-c", _PYTHON_PROBE_SCRIPT),
     "node": ("node", "-e", _NODE_PROBE_SCRIPT),
 }
-"""A TCP probe by language. Takes host, port and timeout, and prints `CONNECTED_OUTPUT` on
+"""Per-language TCP probe command. Takes a host, port and timeout, and prints `CONNECTED_OUTPUT` on
 success."""
 
 
@@ -147,7 +147,7 @@ EXEC_TIMEOUT_SECONDS = 30.0
 """Timeout for short commands run in a pod."""
 
 LOG_MOUNT_PATH = "/ledger"
-"""Mount path of the emptyDir to which a load pod writes its ledger logs."""
+"""Mount path of the emptyDir volume for a load pod's event logs."""
 
 CONTAINER_NAME = "load"
 COMPONENT = "drill"
@@ -188,8 +188,8 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         """Start the pods, and return when all are ready.
 
         Raises:
-            ClusterError: One is refused.
-            DrillError: `drill.load_failed`: one does not become ready.
+            ClusterError: The API server rejected a pod.
+            DrillError: `drill.load_failed` if a pod does not become ready.
         """
         if not self._images:
             return self
@@ -209,7 +209,7 @@ class LoadPods(AbstractContextManager["LoadPods"]):
 
     @property
     def languages(self) -> Sequence[str]:
-        """The languages whose BullMQ client generates load, each in a pod of its own."""
+        """The BullMQ client languages used to generate load, with one pod each."""
         return tuple(self._images)
 
     def get_pod_ref(self, writer: str) -> Ref:
@@ -227,8 +227,8 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         """Run a command in the given language's pod and return its output.
 
         Raises:
-            ClusterError: It cannot be run.
-            DrillError: `drill.load_failed`: it failed.
+            ClusterError: The command could not be executed.
+            DrillError: `drill.load_failed` if the command failed.
         """
         pod = self.get_pod_ref(writer)
         result = streams.exec_in_pod(
@@ -266,11 +266,11 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         pod_time = int(self.run(writer, CLOCK_COMMANDS[writer]))
         round_trip = CLOCK.now() - started_at
         offset = pod_time - started_at - round_trip // 2
-        # Below the round-trip time, an offset may be measurement error.
+        # An offset smaller than the round-trip time could be measurement error.
         return round_trip, 0 if abs(offset) <= round_trip else offset
 
     def _build_labels(self) -> Mapping[str, str]:
-        """Return labels that no Service of the deployment selects."""
+        """Return pod labels that do not match any of the deployment's Service selectors."""
         name = {"app.kubernetes.io/name": self._name, metadata.COMPONENT_LABEL: COMPONENT}
         return name | metadata.client_label(self._spec)
 
@@ -378,7 +378,7 @@ class PodLogFollower(AbstractContextManager["PodLogFollower"]):
         """Stop tailing and fetch the rest of the log. Call this after the writer has finished.
 
         Raises:
-            ClusterError: It cannot be fetched.
+            ClusterError: The log could not be fetched.
         """
         self._stop()
         command = ["tail", "-c", f"+{self._size + 1}", self._remote_path]
@@ -422,7 +422,7 @@ class PodLoadGenerator(AbstractContextManager["PodLoadGenerator"]):
     """A load generator running in a pod, with its log streamed to a local directory.
 
     Raises:
-        DrillError: `drill.load_failed`: it did not become ready.
+        DrillError: `drill.load_failed` if the generator does not become ready.
     """
 
     def __init__(self, cluster: Cluster, pods: LoadPods, plan: LoadPlan) -> None:
@@ -450,10 +450,10 @@ class PodLoadGenerator(AbstractContextManager["PodLoadGenerator"]):
         self._process.stop_adding()
 
     def wait_until_added(self, seconds: float) -> None:
-        """Wait until every add has received a reply or been logged with an unknown outcome.
+        """Wait until every job submission has a reply or is logged with an unknown outcome.
 
         Raises:
-            DrillError: `drill.load_failed`: it ended, or did not answer within `seconds`.
+            DrillError: `drill.load_failed` if the generator exited or timed out.
         """
         self._process.wait_until_added(seconds)
 
@@ -461,8 +461,8 @@ class PodLoadGenerator(AbstractContextManager["PodLoadGenerator"]):
         """Let the workers finish their jobs, then fetch the remainder of the log.
 
         Raises:
-            DrillError: `drill.load_failed`: it ended with another status than 0, or not at all.
-            ClusterError: The end of its log cannot be fetched.
+            DrillError: `drill.load_failed` if the generator hangs or exits nonzero.
+            ClusterError: The rest of the log could not be fetched.
         """
         self._process.end()
         self._log.finish()

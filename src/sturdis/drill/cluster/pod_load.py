@@ -1,8 +1,8 @@
-"""A local process that proxies a load running in a pod. Run it with `python -m`.
+"""Local proxy process for a load generator running in a pod. Run with `python -m`.
 
-Arguments: context (empty for the current one), namespace, pod, container, then the load's command.
-Standard input and output are passed through. At the end of the input the load receives the line
-`end`. If this process is killed, the load's input closes, which stops it.
+The arguments are the context (empty for the current one), namespace, pod, container and command.
+Standard input and output are passed through. On EOF, the generator is sent the line `end`. If this
+process is killed, the generator's input closes and it stops.
 """
 
 import os
@@ -24,13 +24,13 @@ CHANNEL_FDS = {STDOUT: 1}
 def exec_command(
     context: str | None, pod: Ref, container: str, words: Sequence[str]
 ) -> tuple[str, ...]:
-    """Return the command of a local process that runs `words` in a container."""
+    """Build the local command line that runs `words` in a container."""
     target_args = (context or "", pod.namespace, pod.name, container)
     return (*RUN_MODULE, __name__, *target_args, *words)
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the load; return its exit status."""
+    """Run the load generator and return its exit code."""
     context, namespace, pod, container, *command = arguments
     try:
         with Cluster(context or None) as cluster:

@@ -1,4 +1,4 @@
-"""A deployment in Kubernetes as the target of drills."""
+"""Drill target for a Kubernetes deployment."""
 
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -45,13 +45,13 @@ POD_PORT_FORWARD = ResourceKind("", "v1", "Pod", "pods/portforward")
 
 
 class LoadPodClock(SystemClock):
-    """The clock of the load pods, so that all events in a ledger are timed by one clock."""
+    """A clock synchronized with the load pods, so that all event timestamps are comparable."""
 
     ahead = 0
     """Offset from this machine's clock, in milliseconds."""
 
     def now(self) -> int:
-        """Return the time in milliseconds since 1970."""
+        """Return the current Unix time in milliseconds."""
         return super().now() + self.ahead
 
 
@@ -60,9 +60,10 @@ def open_cluster_target(choices: DrillOptions) -> "Iterator[ClusterDrillTarget]"
     """Yield the configured Kubernetes deployment, provided that it is labeled for drills.
 
     Raises:
-        UsageError: The namespace is not a valid name.
-        ClusterError: There is no such context, or no pod of the deployment.
-        DrillError: `drill.unreadable` or `drill.invalid`: the file of hooks; `drill.not_marked`.
+        UsageError: The namespace name is invalid.
+        ClusterError: The context or the deployment's pod does not exist.
+        DrillError: `drill.not_marked`, or `drill.unreadable` or `drill.invalid` for a
+            bad hooks file.
     """
     hooks = cluster_hooks.load_hooks(Path(choices.hooks) if choices.hooks else None)
     spec = load_spec(Path(choices.spec) if choices.spec else None, choices.environment)
@@ -85,9 +86,10 @@ class ClusterDrillTarget:
 
     Args:
         cluster: The Kubernetes cluster.
-        spec: The deployment, with the namespace that it is in.
-        hooks: The user's commands that control its nodes.
-        declare_off: Declares a node off, and returns when the pod serves on another.
+        spec: The deployment config, including its namespace.
+        hooks: User-defined commands for controlling nodes.
+        declare_off: Marks a node as out of service, and blocks until the pod is ready
+            on another node.
     """
 
     cluster: Cluster
@@ -118,7 +120,7 @@ class ClusterDrillTarget:
         If the fault affects the server's entire node, the node must be labeled too.
 
         Raises:
-            ClusterError: `cluster.no_pod`, or the cluster does not answer.
+            ClusterError: `cluster.no_pod`, or the cluster is unreachable.
             DrillError: `drill.not_marked`.
         """
         pod = kubernetes_pod.find_pod(self.cluster, self.place)
@@ -154,13 +156,13 @@ class ClusterDrillTarget:
 
         Args:
             run: The drill run.
-            fault: Builds the fault injector; None uses the one that the drill names.
+            fault: Fault injector factory. Defaults to the drill's configured fault.
 
         Raises:
-            DrillError: `drill.not_marked`, and nothing was touched; or no load can be made.
-            ClusterError: A right is missing, and nothing was touched; or the cluster does not
-                answer, or refuses something.
-            TargetError: The server does not answer.
+            DrillError: `drill.not_marked` (before any changes), or the load cannot start.
+            ClusterError: A permission is missing (before any changes), or the cluster is
+                unreachable or rejected a request.
+            TargetError: The server is not responding.
             AccessError: Authentication failed.
         """
         options = run.scenario.fault
@@ -177,7 +179,7 @@ class ClusterDrillTarget:
             with (
                 server.translate_errors(),
                 RedisConnection(server.address),
-            ):  # before any pod is made
+            ):  # before creating any pods
                 address = server.address
             node = self._get_server_node() if isinstance(options, NodeCrash) else None
             images = self._get_load_images() if run.scenario.load else {}
@@ -221,7 +223,7 @@ class ClusterDrillTarget:
         return node
 
     def _get_load_images(self) -> Mapping[str, str]:
-        """Return the container image of each load pod, by the language of its BullMQ client."""
+        """Return the load pod image for each BullMQ client language."""
         images = self.hooks.images
         by_language = {"python": images.python or self.spec.tools.image or "", "node": images.node}
         return {language: image for language, image in by_language.items() if image}
@@ -233,7 +235,7 @@ class ClusterDrillTarget:
 
         Raises:
             DrillError: `drill.load_failed`.
-            ClusterError: The application's password may not be read.
+            ClusterError: The user lacks permission to read the application's password.
         """
         password = None
         secret = self.spec.access.password_secret
@@ -249,7 +251,7 @@ class ClusterDrillTarget:
 
 
 def _get_unsupported_reason(scenario: Scenario) -> str:
-    """Return why the fault cannot be injected in any cluster; empty if it can."""
+    """Explain why a fault is unsupported in Kubernetes, or return an empty string."""
     fault = scenario.fault
     if isinstance(fault, KillOptions) and fault.moment is not KillTiming.ANY:
         return f"kill during {fault.moment.value}: {scenarios.UNSUPPORTED_REASON}"
@@ -270,7 +272,7 @@ def affects_node(scenario: Scenario, hooks: Hooks) -> bool:
 
 
 def required_permissions(scenario: Scenario, spec: Spec) -> list[Permission]:
-    """Return the RBAC permissions needed to run a drill on the deployment of `spec`."""
+    """Return the RBAC permissions needed to run a drill against a deployment."""
     return list(dict.fromkeys(_iter_permissions(scenario, spec)))
 
 

@@ -30,11 +30,11 @@ NODE_READY_TIMEOUT_SECONDS = 120.0
 
 
 def undo(step: steps.ClusterUndoStep) -> None:
-    """Undo one step; harmless if there is nothing to undo.
+    """Undo a step. Safe to call if there is nothing to undo.
 
     Raises:
-        ClusterError: The cluster is not reached, or refuses it.
-        TargetError: The server does not answer, or refuses it.
+        ClusterError: The cluster is unreachable or rejected the request.
+        TargetError: The server is unreachable or rejected the command.
         AccessError: Authentication failed.
     """
     with Cluster(step.context or None) as cluster:
@@ -49,10 +49,11 @@ def undo(step: steps.ClusterUndoStep) -> None:
 
 
 def wait_for_node_ready(cluster: Cluster, node: str, seconds: float) -> None:
-    """Wait until a node is Ready. Return at once if the node does not exist.
+    """Wait until a node is Ready. Return immediately if the node does not exist.
 
     Raises:
-        ClusterError: `cluster.node`: it does not within `seconds`; or nodes may not be watched.
+        ClusterError: `cluster.node` on timeout, or the user lacks permission to watch
+            nodes.
     """
     manifest = cluster.get(Ref(NODE, node))
     if manifest is None or is_ready(manifest):
@@ -89,7 +90,7 @@ def _config_set(cluster: Cluster, step: steps.SetPodConfiguration) -> None:
 
 
 class InfoPoller(AbstractContextManager["InfoPoller"]):
-    """Polls INFO in a thread until the server dies, to keep the last reply."""
+    """Polls INFO in a thread to capture the last reply before the server dies."""
 
     def __init__(self, address: Address, now: Callable[[], int]) -> None:
         self._address = address
@@ -104,7 +105,7 @@ class InfoPoller(AbstractContextManager["InfoPoller"]):
         """Start polling and wait for the first reply.
 
         Raises:
-            DrillError: `drill.not_served`: it does not answer.
+            DrillError: `drill.not_served` if the server does not respond.
         """
         self._poller.start()
         self._polled.wait()
@@ -125,7 +126,7 @@ class InfoPoller(AbstractContextManager["InfoPoller"]):
         """Wait until the server is dead, and return the time and fields of its last INFO.
 
         Raises:
-            DrillError: `drill.hook_failed`: it still answers after `seconds`.
+            DrillError: `drill.hook_failed` if the server still responds after `seconds`.
         """
         if not self._dead.wait(seconds) or self._last is None:
             raise DrillError(

@@ -1,4 +1,4 @@
-"""Faults that are injected into a local server which the drill starts itself."""
+"""Fault injectors for a local server started by the drill."""
 
 from collections.abc import Mapping
 

@@ -14,21 +14,21 @@ from sturdis.drill.local.shim import ControlField
 from sturdis.model.replies import as_int
 
 FSYNC_TIMEOUT_SECONDS = 2.5
-"""Seconds to wait for fsyncs. Under writes, `everysec` begins one each second."""
+"""Seconds to wait for fsyncs. With `everysec`, a busy server starts one every second."""
 
 CLOCK_TOLERANCE_SECONDS = 60.0
-"""Allowed difference in seconds between the clock that was set and the server's TIME."""
+"""Maximum difference in seconds between the requested clock and the server's TIME reply."""
 
 MAX_STALLED_CHECK_TTL_MS = 60_000
-"""A `stalled-check` key with a longer TTL, in milliseconds, was set while the clock was ahead."""
+"""Maximum normal `stalled-check` TTL. A longer one was set while the clock was ahead."""
 
 
 class ClockStepFault(ShimFault):
-    """The server's clock jumps ahead in odd rounds and back in even ones, and is then reset.
+    """Temporarily shifts the server's clock forward in odd rounds and backward in even ones.
 
-    The reset is a jump too, so every round has one backward jump. After it, a server that schedules
-    fsyncs by the wall clock makes none until the clock has caught up, and short TTLs become long.
-    Both effects are counted, and repaired as an operator would.
+    Resetting the clock is also a jump, so every round has one backward jump. After that, a server
+    that schedules fsyncs by wall-clock time stops syncing until the clock catches up, and short
+    TTLs become long. Both effects are counted and then fixed the way an operator would fix them.
     """
 
     options: fault_options.ClockStep
@@ -79,7 +79,7 @@ class ClockStepFault(ShimFault):
         )
 
     def _force_fsync(self) -> None:
-        """Force one immediate fsync, after which the server schedules fsyncs by its new clock."""
+        """Force an fsync so that the server schedules future fsyncs using the new time."""
         with RedisConnection(self.rig.address) as conn:
             conn.call("CONFIG", "SET", "appendfsync", "always")
             conn.call("SET", "sturdis:drill:clock", 1, "PX", 1)

@@ -40,7 +40,7 @@ FSYNC_TIMEOUT_SECONDS = 2.5
 """How long to wait for the next fsync. Under load, `everysec` starts one every second."""
 
 POWER_CUT_DELAY_RANGE = (0.05, 0.85)
-"""Range of seconds from an fsync to the power cut: after new adds, before the next fsync."""
+"""Delay range in seconds after an fsync, so power is cut after new writes but before the next."""
 
 REWRITE_FSYNC_DELAY_RANGE = (0.2, 0.5)
 """Range of fsync durations, in seconds, at the start of an AOF rewrite."""
@@ -49,10 +49,10 @@ SLOW_FSYNC_TIMEOUT_SECONDS = 30.0
 """How long to wait for an fsync to delay a write or rewrite. Allows for several fsyncs."""
 
 KILL_DELAY_RANGE = (0.1, 1.0)
-"""Range of seconds from a delayed write to the kill, while the server buffers new writes."""
+"""Delay range in seconds between a postponed write and the kill, while writes are buffered."""
 
 WRITE_ERROR_TIMEOUT_SECONDS = 15.0
-"""Seconds to wait for writes to be refused, which the next fsync or write triggers."""
+"""Seconds to wait for the next fsync or write to make the server reject writes."""
 
 RECOVERY_TIMEOUT_SECONDS = 2.5
 """Time allowed for automatic recovery, enough for two `everysec` fsyncs."""
@@ -77,13 +77,13 @@ class ShimFault(LocalServerFault):
 
     @staticmethod
     def plan(options: Any, plan: RigConfig) -> RigConfig:
-        """Return the test server's setup, changed so that the server preloads the shim library."""
+        """Return the test server config with the shim library preloaded."""
         del options
         return replace(plan, preload=True)
 
     @property
     def shim(self) -> Shim:
-        """The controller of the shim that is loaded into the server.
+        """The controller for the server's preloaded shim.
 
         Raises:
             DrillError: `drill.lacking`.
@@ -100,22 +100,23 @@ class ShimFault(LocalServerFault):
         return self._max_fsync_seconds
 
     def figures(self) -> Measurements:
-        """Return the counts and the longest fsync."""
+        """Return the counters and the maximum fsync duration."""
         return {**super().figures(), "longest_fsync": self.longest_fsync()}
 
 
 class PowerCutFault(ShimFault):
-    """The server and its children are killed, and a random part of unsynced data is discarded.
+    """Kills the server and its children, and discards a random amount of unsynced data.
 
-    As a rewrite begins, the previous incremental AOF is fsynced while the next one is written, so a
-    cut may leave both torn. No server loads that; the AOF guard refuses it, and it is repaired.
+    At the start of a rewrite, the previous incremental AOF is fsynced while the next one is
+    written, so a power failure can truncate both. No server can load the result, so the startup AOF
+    check rejects it and the drill repairs it.
     """
 
     options: fault_options.PowerCutOptions
     figures_from_zero = ("repaired",)
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Cut the power."""
+        """Simulate a power failure."""
         in_rewrite = self.options.moment is KillTiming.REWRITE
         has_started = self._start_slow_rewrite() if in_rewrite else self._wait_between_fsyncs()
         killed = self.kill(number)
@@ -138,7 +139,7 @@ class PowerCutFault(ShimFault):
         return (killed, cut)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Start the server, repairing the data first if the AOF guard refuses it."""
+        """Start the server, repairing the data first if the startup AOF check fails."""
         self.shim.set_fsync_delay(0, 0, 0)
         return self.start_with_repair(number, seconds)
 
@@ -150,7 +151,7 @@ class PowerCutFault(ShimFault):
         return True
 
     def _start_slow_rewrite(self) -> bool:
-        """Begin a rewrite on a slow disk; return whether it began.
+        """Start an AOF rewrite on a slow disk. Return True if it started.
 
         Returns while the previous incremental AOF is still being fsynced.
         """
@@ -176,7 +177,7 @@ class SlowFsyncFault(ShimFault):
     options: fault_options.SlowFsync
 
     def prepare(self) -> None:
-        """Make the disk slow."""
+        """Enable the fsync delay."""
         self._slow_down()
 
     def inject(self, number: int) -> Sequence[Event]:
@@ -212,9 +213,9 @@ class SlowFsyncFault(ShimFault):
 class FailedFsyncFault(ShimFault):
     """Makes fsync fail with EIO so that writes are rejected, then kills the server.
 
-    After one error, a server that took writes meanwhile fsyncs again, and so recovers. If that
-    fsync fails too, the server has nothing left to sync. It accepts no write, so it never fsyncs
-    again, and writes stay refused although the disk is healthy.
+    After a single error, a server that accepted writes in the meantime fsyncs again and recovers.
+    If that fsync also fails, the server has nothing left to sync. It rejects all writes and never
+    fsyncs again, so it stays stuck even though the disk is healthy.
     """
 
     options: fault_options.FailedFsync
@@ -242,14 +243,14 @@ class FailedFsyncFault(ShimFault):
         return (self.kill(number), *super().undo(number, seconds))
 
     def figures(self) -> Measurements:
-        """Return the counters, and the longest time in seconds until writes succeeded again."""
+        """Return the counters and the maximum write recovery time in seconds."""
         return {**super().figures(), "longest_heal": self._max_recovery_seconds}
 
     def _recover_writes(self) -> str:
-        """Wait for writes to recover or repair them like `doctor --heal`, and return the method.
+        """Wait for writes to recover, or fix them like `doctor --heal`. Return what worked.
 
         Raises:
-            DrillError: `drill.not_served`: nothing did.
+            DrillError: `drill.not_served` if writes could not be recovered.
         """
         if wait_for(lambda: not self.is_rejecting_writes(), RECOVERY_TIMEOUT_SECONDS):
             return "itself"
@@ -264,22 +265,22 @@ class FailedFsyncFault(ShimFault):
 
 
 class SmallDiskFault(LocalServerFault):
-    """Base of the faults that fill a small disk.
+    """Base class for faults that fill a small disk.
 
-    After a rewrite, a server writes its incremental AOF without O_APPEND. A short write is then
-    truncated away, but the file offset stays, so the next write leaves a hole of zeros that no
-    server loads. The AOF guard refuses such data, and it is repaired.
+    After a rewrite, the server writes its incremental AOF without O_APPEND. A short write is
+    truncated without resetting the file offset, so the next write leaves a zero-filled hole that no
+    server can load. The startup AOF check rejects such data, and the drill repairs it.
     """
 
     options: fault_options.DiskFull | fault_options.DiskFullRewrite
 
     @staticmethod
     def plan(options: Any, plan: RigConfig) -> RigConfig:
-        """Return the test server's setup, changed to keep the data on a tmpfs of `options.size`."""
+        """Return the test server config with its data on a tmpfs of `options.size` MiB."""
         return replace(plan, small_disk=options.size)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Free the disk and start the server, repairing the data if the AOF guard refuses it."""
+        """Free disk space and start the server, repairing the data if the AOF check fails."""
         self.free()
         return self.start_with_repair(number, seconds)
 
@@ -370,7 +371,7 @@ class DiskFullRewriteFault(SmallDiskFault):
             self.rig.call("SET", f"sturdis:drill:ballast:{number}", self.dice.randbytes(MIB))
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Fill the disk until only half an AOF base fits, start a rewrite, and kill the server."""
+        """Leave disk space for only half a base file, start a rewrite, and kill the server."""
         self.fill(self.options.ballast * MIB // 2)
         self.rig.call("BGREWRITEAOF")
         self.counts["unmet"] += not wait_for(self._has_rewrite_failed, REWRITE_TIMEOUT_SECONDS)
@@ -381,7 +382,7 @@ class DiskFullRewriteFault(SmallDiskFault):
         return (self.kill(number),)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Free the disk, start the server, and let it rewrite."""
+        """Free disk space, start the server, and rewrite the AOF."""
         was_down = self.down
         events = super().undo(number, seconds)
         if was_down:
@@ -399,7 +400,7 @@ def read_jobs_in_memory(rig: ServerRig) -> set[str]:
     """Return the UUIDs of all jobs in the server's memory.
 
     Raises:
-        TargetError: The server does not answer.
+        TargetError: The server is not responding.
     """
     job_uuids: set[str] = set()
     with RedisConnection(rig.address) as conn:

@@ -1,4 +1,4 @@
-"""The fault in which a master fails and a replica is promoted."""
+"""Fault injector for master failure and replica promotion."""
 
 import os
 import shutil
@@ -38,7 +38,7 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
 end
 return table.concat(found, ' ')
 """
-"""Lua script that returns the data of all jobs. A drill has only a few thousand."""
+"""Lua script that returns all job data. Drills only create a few thousand jobs."""
 
 MAX_REPLICA_LAG_MS = 5000
 """How long a master can keep acknowledging writes after its replicas stop responding."""
@@ -47,7 +47,8 @@ MAX_REPLICA_LAG_MS = 5000
 class FailoverFault(LocalServerFault):
     """Starts a local Sentinel deployment, then kills or freezes its master.
 
-    `failovers`: rounds in which a replica took over, and the former master became its replica.
+    `failovers` counts the rounds where a replica was promoted and the old master rejoined as a
+    replica.
     """
 
     options: fault_options.FailoverOptions
@@ -58,7 +59,7 @@ class FailoverFault(LocalServerFault):
     _pending_kill: ServerKilled | None = None
     """The kill event with all recently added jobs, or None if no failover is pending."""
     _step: int | None = None
-    """The undo journal's step that resumes a frozen master."""
+    """Number of the undo step that resumes a frozen master."""
 
     def __init__(self, options: Any, rig: ServerRig, dice: Random, ledger: Path) -> None:
         super().__init__(options, rig, dice, ledger)
@@ -122,7 +123,7 @@ class FailoverFault(LocalServerFault):
                 os.kill(pid, signal.SIGKILL)
 
     def _is_replica_promoted(self) -> bool:
-        """Return whether a replica has been promoted, even if no sentinel says so yet."""
+        """Return whether a replica has been promoted, even if no Sentinel reports it yet."""
         with suppress(SturdisError):
             others = (server for server in self.deployed.servers if server != self._old_master)
             return any(
@@ -146,7 +147,7 @@ class FailoverFault(LocalServerFault):
         was frozen.
 
         Raises:
-            DrillError: `drill.not_served`: that takes longer than `seconds`.
+            DrillError: `drill.not_served` on timeout.
         """
         if self._pending_kill is None:
             return ()

@@ -43,15 +43,15 @@ class AofCorruptionFault(LocalServerFault):
         return (killed, *self.damage(number, increment, increment.read_bytes()))
 
     def damage(self, number: int, increment: Path, content: bytes) -> Sequence[Event]:
-        """Damage the file `increment`, which holds `content`; return events for the lost data."""
+        """Corrupt an incremental AOF, given its contents, and return data loss events."""
         raise NotImplementedError
 
 
 class TornWriteFault(AofCorruptionFault):
     """Base class for faults that damage the end of the AOF, which must be removed on startup.
 
-    `left_torn` counts the starts after which the torn part is still in the file, with later writes
-    behind it.
+    `left_torn` counts the restarts that left the partial write in the file, followed by newer
+    writes.
     """
 
     figures_from_zero: ClassVar[Sequence[str]] = ("left_torn", "bytes_behind_the_last_unit")
@@ -116,13 +116,13 @@ class TornTailFault(TornWriteFault):
 
 
 class NulTailFault(TornWriteFault):
-    """Zero bytes are appended to the incremental AOF; half of the time they overwrite its end."""
+    """Appends zero bytes to the incremental AOF, overwriting its tail half of the time."""
 
     options: fault_options.NulTail
     figures_from_zero = (*TornWriteFault.figures_from_zero, "overwritten")
 
     def damage(self, number: int, increment: Path, content: bytes) -> Sequence[Event]:
-        """Put zero bytes at the end of the file; return events for any data that they overwrite."""
+        """Write zeros at the end of the file and return events for any overwritten data."""
         overwrite_bytes = self.dice.choice((0, self.dice.randint(1, self.options.over)))
         zeros = self.dice.randint(1, self.options.most)
         intact = content[: max(0, len(content) - overwrite_bytes)]
@@ -133,7 +133,7 @@ class NulTailFault(TornWriteFault):
 
 
 RDB_FILENAME = "dump.rdb"
-"""Where a server without an append-only file keeps its data."""
+"""The data file used when the AOF is disabled."""
 
 
 class VolumeLostFault(LocalServerFault):
@@ -161,7 +161,7 @@ CORRUPTION_ERROR_CODES = frozenset({"data.corrupt", "data.torn_earlier", "data.l
 """Error codes raised by the startup AOF check for a corrupt file."""
 
 CORRUPT_AOF_MESSAGE = "reading the append only file"
-"""Log message of every supported server that exits because its AOF is damaged."""
+"""Message that all supported servers log before exiting due to a corrupt AOF."""
 
 
 def is_corruption_error(error: SturdisError) -> bool:
@@ -172,8 +172,9 @@ def is_corruption_error(error: SturdisError) -> bool:
 class BitFlipFault(AofCorruptionFault):
     """Flips one bit of the RESP framing so that startup fails, then runs `sturdis repair`.
 
-    `untold` counts the flips that neither the AOF guard nor the server reported. `cut_whole_units`
-    counts the intact commands and transactions that the guard cut off with the damaged one.
+    `untold` counts bit flips that neither the startup AOF check nor the server reported.
+    `cut_whole_units` counts intact commands and transactions that the check truncated along with
+    the damaged one.
     """
 
     options: fault_options.BitFlip
@@ -245,10 +246,10 @@ SILENT_CORRUPTION = "wrong"
 
 
 class BitFlipsFault(AofCopyFault):
-    """Flips random bits, each in its own copy of an AOF that BullMQ wrote.
+    """Flips random bits in a BullMQ-generated AOF, using a fresh copy for each flip.
 
-    `wrong` counts the flips after which a server silently has different data. `untold_in_frame`
-    counts how many of these hit the RESP framing.
+    `wrong` counts flips that silently corrupted the loaded data. `untold_in_frame` counts how many
+    of those were in the RESP framing.
     """
 
     options: fault_options.BitFlips
@@ -327,7 +328,8 @@ def _read_key_digests(server: TrialServer) -> Mapping[bytes, bytes]:
 
 
 LAST_WRITE_SCRIPT = "redis.call('set', 'a', '1'); redis.call('set', 'half', 'done')"
-"""The last write. Its 89 bytes (MULTI 15, two commands 60, EXEC 14) allow 88 cuts."""
+"""Script for the final write. Its 89 bytes (MULTI 15, two commands 60, EXEC 14) give 88 truncation
+points."""
 
 FOLLOW_UP_SCRIPT = "redis.call('set', 'lua', 'v'); redis.call('incr', 'n')"
 """A script run after the restart, which the server logs as a transaction."""
@@ -339,9 +341,10 @@ def last_transaction_offsets(written: GeneratedAof) -> range:
 
 
 def check_writes_survive(trial: AofTrial) -> bool:
-    """Return whether writes made after the first and second start survive until the third.
+    """Check that writes made after the first two starts are still present after the third.
 
-    Also False if the first start loads half of the torn transaction, or if a start is refused.
+    Also return False if the first start loads a partial transaction, or if the server refuses to
+    start.
     """
     with trial:
         try:
@@ -359,13 +362,13 @@ def check_writes_survive(trial: AofTrial) -> bool:
 
 
 class TornMultiFault(AofCopyFault):
-    """Truncates at every offset inside the last transaction; counts the cuts that lose data."""
+    """Truncates at every offset in the last transaction, and counts how often data is lost."""
 
     options: fault_options.TornMulti
     last_script = LAST_WRITE_SCRIPT
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Truncate a copy at each offset of the last transaction; also pad some with zero bytes."""
+        """Test truncation at each offset in the last transaction, sometimes with zero padding."""
         del number
         cuts = last_transaction_offsets(self.written)
         padded_cuts = cuts[:: self.options.every]
@@ -378,7 +381,7 @@ class TornMultiFault(AofCopyFault):
         return ()
 
     def _count_lossy_truncations(self, cuts: Sequence[int], nuls: int) -> int:
-        """Count the cuts that lose data when followed by `nuls` zero bytes."""
+        """Count the truncations that lose data when padded with `nuls` zero bytes."""
 
         def preserves_writes(cut: int) -> bool:
             torn = self.written.increment[:cut] + bytes(nuls)

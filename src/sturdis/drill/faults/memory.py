@@ -24,7 +24,7 @@ OOM_TIMEOUT_SECONDS = 10.0
 """How long to wait for the first rejected write."""
 
 CLEANUP_TIMEOUT_SECONDS = 60.0
-"""Seconds to keep cleaning jobs until a write is accepted again."""
+"""Maximum time to spend cleaning jobs while waiting for writes to succeed."""
 
 REWRITE_TIMEOUT_SECONDS = 30.0
 """Maximum time to wait for an AOF rewrite."""
@@ -42,7 +42,7 @@ SAVE_DELAY_MICROSECONDS = "100"
 
 
 class ServerClient(Protocol):
-    """A server that accepts commands, whether local or in a cluster."""
+    """Interface for sending commands to a local or Kubernetes server."""
 
     @property
     def address(self) -> Address:
@@ -52,7 +52,7 @@ class ServerClient(Protocol):
         """Send one command and return its reply."""
 
     def info(self) -> Mapping[str, str]:
-        """Return the fields of INFO."""
+        """Return the server's parsed INFO output."""
 
 
 class MemoryLimiter:
@@ -84,7 +84,7 @@ class MemoryLimiter:
     def free(self, queues: Iterable[tuple[str, str]]) -> None:
         """Clean the (prefix, name) queues until writes succeed, then restore the limit.
 
-        Nothing is done if memory was not filled.
+        This is a no-op unless `fill` was called.
         """
         if not self._original_limit:
             return
@@ -101,9 +101,9 @@ class MemoryLimiter:
     def get_stats(self) -> Measurements:
         """Return the counters.
 
-        `refusals_per_second` is the peak rate of OOM errors. It far exceeds the add rate if workers
-        that get no job retry at once. `unfreed` counts the rounds in which cleaning freed no
-        memory.
+        `refusals_per_second` is the peak OOM error rate. It can far exceed the job submission rate
+        if workers retry failed fetches immediately. `unfreed` counts the rounds where cleaning
+        freed no memory.
         """
         return {
             "cleaned_jobs": self._cleaned_jobs,
@@ -112,7 +112,7 @@ class MemoryLimiter:
         }
 
     def _clean_and_test_write(self, queues: Iterable[tuple[str, str]]) -> bool:
-        """Clean once, and return whether a test write succeeded.
+        """Run one cleanup pass and return whether a test write succeeded.
 
         A write is tried after each batch, because retried adds soon use up the freed memory.
         """
@@ -208,8 +208,8 @@ MAX_RESTARTS = 5
 class KernelOomFault(LocalServerFault):
     """Memory is filled to `maxmemory`, and part of the data is overwritten during a rewrite.
 
-    `kernel_kills` counts OOM-killed processes. `peak_of_limit` is the peak memory of the server and
-    its rewrite child together, without page cache, as a share of the limit.
+    `kernel_kills` counts OOM-killed processes. `peak_of_limit` is the combined peak memory of the
+    server and its rewrite child, excluding page cache, as a fraction of the limit.
     """
 
     options: fault_options.KernelOomOptions
@@ -220,7 +220,7 @@ class KernelOomFault(LocalServerFault):
 
     @staticmethod
     def plan(options: Any, plan: RigConfig) -> RigConfig:
-        """Return the test server's setup with a cgroup memory limit and a matching `maxmemory`."""
+        """Return the test server config with a cgroup memory limit and matching `maxmemory`."""
         limit = options.limit
         maxmemory = str(limit * spec.MAXMEMORY_PERCENT // 100)
         return replace(plan, memory_limit=limit, settings={"maxmemory": maxmemory})
@@ -293,7 +293,7 @@ class KernelOomFault(LocalServerFault):
         return (keys[start : start + BATCH_SIZE] for start in range(0, len(keys), BATCH_SIZE))
 
     def _measure(self) -> None:
-        """Update OOM kills and peak memory from the cgroup's files, v1 or v2."""
+        """Update the OOM kill count and peak memory from cgroup v1 or v2 stats."""
         if (cgroup := self.rig.cgroup) is None:
             return
         events = _read_cgroup_stats(cgroup / "memory.events") or _read_cgroup_stats(

@@ -39,7 +39,7 @@ table inet {name} {{
 """
 
 RESPONSE_TIMEOUT_SECONDS = 10.0
-"""Seconds to wait until the server accepts new clients, or serves old ones during a storm."""
+"""Timeout for the server to accept new clients, or respond to existing ones during a storm."""
 
 MAX_CLIENTS_ERROR = b"-ERR max number of clients"
 
@@ -73,7 +73,7 @@ class ProxyFault(LocalServerFault):
 
 
 class CutConnectionsFault(ProxyFault):
-    """The proxy drops the server's replies for a moment, and then resets all connections."""
+    """Briefly drops the server's replies, then resets all connections."""
 
     options: fault_options.CutConnections
 
@@ -145,7 +145,7 @@ class PartitionFault(LocalServerFault):
 
 
 class Firewall:
-    """Drops packets to and from `port` on loopback, and touches nothing else.
+    """Drops loopback packets to and from `port` without affecting other traffic.
 
     Args:
         port: The server's port.
@@ -162,7 +162,7 @@ class Firewall:
         """Start dropping packets.
 
         Raises:
-            DrillError: `drill.lacking`: the kernel does not accept the rules.
+            DrillError: `drill.lacking` if the kernel rejects the rules.
         """
         self._step = self._journal.note(RemoveTable(NFT_FAMILY, self.name))
         rules = NFT_RULES_TEMPLATE.format(name=self.name, port=self._port)
@@ -207,7 +207,7 @@ class ConnectionOutcome(Enum):
     RESET = "reset"
     """The connection was closed without a reply."""
     SILENT = "silent"
-    """No reply within the timeout: the server hangs."""
+    """The server did not reply within the timeout."""
 
 
 class ClientStormFault(LocalServerFault):
@@ -229,7 +229,7 @@ class ClientStormFault(LocalServerFault):
 
     @staticmethod
     def plan(options: Any, plan: RigConfig) -> RigConfig:
-        """Return the test server's setup, with its open files limited to `options.files`."""
+        """Return the test server config with an open file limit of `options.files`."""
         return replace(plan, file_limit=options.files)
 
     def inject(self, number: int) -> Sequence[Event]:
@@ -259,7 +259,7 @@ class ClientStormFault(LocalServerFault):
         """Disconnect, and check that new clients are accepted.
 
         Raises:
-            DrillError: `drill.not_served`: they are not.
+            DrillError: `drill.not_served` if new connections still fail.
         """
         if self._clients is not None:
             self._clients.close()

@@ -117,7 +117,7 @@ def replay_sentinel_reset(workshop: ProcessLauncher) -> int:
 
 
 def _start_sentinel(workshop: ProcessLauncher, name: str, master: int, port: int = 0) -> BareServer:
-    """Start a sentinel with a configuration made from scratch, as the operator's image does."""
+    """Start a Sentinel with a fresh config file, like the operator's image does."""
     conf = workshop.folder / name / "sentinel.conf"
     conf.parent.mkdir(parents=True, exist_ok=True)
     conf.write_text(
@@ -171,7 +171,7 @@ def replay_cluster_flush(workshop: ProcessLauncher) -> int:
 
 
 def _start_cluster_node(workshop: ProcessLauncher, name: str) -> BareServer:
-    """Start a Redis Cluster node. Its bus port is a free one, as the default may be taken."""
+    """Start a Redis Cluster node on a free bus port, since the default might be in use."""
     settings = {
         "--cluster-enabled": "yes",
         "--cluster-require-full-coverage": "no",
@@ -314,8 +314,8 @@ BUGS: Mapping[fault_options.OperatorIssue, tuple[BugReproducer, FailureInjector]
 class OperatorBugFault(LocalServerFault):
     """Replays an operator's bug on plain servers, then injects the same failure into Sturdis.
 
-    `keys` is the number of keys before. `left_by_operator` and `left_by_sturdis` count the keys on
-    the master afterwards; 0 if there is no master.
+    `keys` is the initial key count. `left_by_operator` and `left_by_sturdis` are the master's final
+    key counts, or 0 if there is no master.
     """
 
     options: fault_options.OperatorBug

@@ -1,4 +1,4 @@
-"""Simulates a power cut on a data directory: a random part of the unsynced data is lost."""
+"""Simulate a power failure by discarding a random amount of unsynced data."""
 
 import os
 from collections.abc import Mapping
@@ -11,7 +11,7 @@ from sturdis.drill.local.shim import DirectoryChange, DirectoryChangeKind, Fsync
 from sturdis.model.aof import guard, manifest
 
 ZERO_FILL_PROBABILITY = 1 / 3
-"""Share of cuts that leave trailing zeros, as on file systems that sync size before data."""
+"""Probability of leaving trailing zeros, as on file systems that sync the size before the data."""
 
 INCREMENTAL_AOF_SUFFIX = ".incr.aof"
 """File name suffix of incremental AOFs."""
@@ -22,7 +22,7 @@ class SurvivingData:
     """The content of a file after a power cut."""
 
     kept: int
-    """Length of the intact start of the file, in bytes."""
+    """Length of the file's intact prefix, in bytes."""
     zeros: int
     """Number of zero bytes after the intact part."""
 
@@ -33,10 +33,10 @@ def compute_surviving_data(
     """Return how much of a file survives a power cut.
 
     Args:
-        synced: Its size when its last completed fsync began; 0 without one.
-        size: Its size now.
-        rolls: Three numbers from 0 up to 1: how much of the rest is kept, whether zeros follow,
-            and how many.
+        synced: File size at the start of the last completed fsync, or 0 if none.
+        size: The current file size.
+        rolls: Three random numbers in [0, 1) that determine how much unsynced data is
+            kept, whether zeros follow it, and how many.
     """
     if size <= synced:
         return SurvivingData(size, 0)
@@ -52,7 +52,7 @@ class PowerCutLoss:
     lost: int
     """The number of bytes lost."""
     unsynced: int
-    """Bytes not covered by an fsync of their file, or of its directory entry."""
+    """Number of bytes not made durable by a file or directory fsync."""
     jobs: tuple[str, ...]
     """UUIDs of jobs whose data is in the lost bytes, or in the torn transaction before them."""
     at_stake: int
@@ -131,7 +131,7 @@ def _get_synced_size(path: Path, records: Mapping[tuple[int, int], FsyncRecord])
 
 
 def _undo_name_change(change: DirectoryChange, data: Path) -> None:
-    """Undo a creation, rename or deletion. One that was logged but never happened is skipped."""
+    """Undo a file creation, rename or deletion, unless it was logged but never happened."""
     before = data / change.before
     after = data / change.after
     match change.kind:
@@ -150,5 +150,5 @@ def _restore(change: DirectoryChange, path: Path) -> None:
 
 
 def _list_aof_files(data: Path) -> list[Path]:
-    """Return the files in the AOF directory; empty if the AOF is off."""
+    """Return the files in the AOF directory, or an empty list if the AOF is disabled."""
     return sorted(path for path in (data / guard.AOF_DIRNAME).glob("*") if path.is_file())

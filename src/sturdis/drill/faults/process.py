@@ -21,24 +21,24 @@ LOAD_START_WAIT_SECONDS = 10.0
 """Seconds to wait for a starting server to begin loading its data."""
 
 SIGSTOP_TIMEOUT_SECONDS = 2.0
-"""Seconds to wait for SIGSTOP to take effect: the process finishes its time slice first."""
+"""Seconds to wait for SIGSTOP to take effect, since the process finishes its time slice first."""
 
 SAVE_DELAY_MICROSECONDS = "50000"
-"""`rdb-key-save-delay` in microseconds, so that a rewrite lasts long enough to be hit."""
+"""`rdb-key-save-delay` in microseconds. Slows the rewrite enough to interrupt it."""
 
 LOAD_DELAY_MICROSECONDS = "20000"
-"""`key-load-delay` in microseconds, so that loading lasts long enough to be hit."""
+"""`key-load-delay` in microseconds. Slows loading enough to interrupt it."""
 
 LOADING_MESSAGE = b"Reading RDB base file"
 READY_MESSAGE = b"Ready to accept connections"
-"""The server's log messages at the start and the end of loading."""
+"""Message that the server logs when it has finished loading."""
 
 MAX_REWRITE_KILL_DELAY = 0.15
 MAX_LOADING_KILL_DELAY = 0.25
-"""Maximum seconds from the start of the rewrite or the loading to the kill."""
+"""Maximum delay in seconds before killing a server that is rewriting or loading."""
 
 LOCK_EXPIRY_TIMEOUT_SECONDS = 60.0
-"""Seconds to wait for job locks to expire. Until then the data's digest depends on the time."""
+"""Seconds to wait for job locks to expire, so that the data digest is stable."""
 
 
 class KillFault(LocalServerFault):
@@ -61,7 +61,7 @@ class KillFault(LocalServerFault):
         return (self.kill(number),)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Start the server. After a kill in a rewrite, verify the AOF first."""
+        """Start the server, verifying the AOF first if it was killed during a rewrite."""
         in_rewrite = self.down and self.options.moment is KillTiming.REWRITE
         if in_rewrite:
             self.counts["broken_chains"] += not is_unchanged_by_rewrite(self.rig, number)
@@ -113,8 +113,8 @@ def is_unchanged_by_rewrite(rig: ServerRig, number: int) -> bool:
     """Return whether an AOF rewrite preserves the data's digest. Runs on a copy of the data.
 
     Raises:
-        DataError: The guard refuses the data.
-        DrillError: `drill.not_served`: no server loads the data, or rewrites it.
+        DataError: The startup AOF check failed.
+        DrillError: `drill.not_served` if the data cannot be loaded or rewritten.
     """
     folder = rig.data.parent / f"proof-{number}"
     shutil.copytree(rig.data / guard.AOF_DIRNAME, folder / "data" / guard.AOF_DIRNAME)

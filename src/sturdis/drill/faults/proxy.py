@@ -1,4 +1,4 @@
-"""A TCP proxy for network faults: it delays traffic, drops replies and resets connections."""
+"""A TCP proxy that can delay traffic, drop replies and reset connections."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ MAX_QUEUED_CHUNKS = 64
 """Maximum chunks queued per direction. Beyond that, the sender gets backpressure."""
 
 LINGER_RESET = struct.pack("ii", 1, 0)
-"""SO_LINGER: closing the socket resets the connection."""
+"""SO_LINGER value that makes closing a socket reset the connection."""
 
 Result = TypeVar("Result")
 
@@ -28,7 +28,7 @@ class FaultInjectingProxy(AbstractContextManager["FaultInjectingProxy"]):
     While the server is down, client connections are closed.
 
     Args:
-        port: Where the server listens.
+        port: The server's port.
     """
 
     def __init__(self, port: int) -> None:
@@ -109,7 +109,7 @@ class FaultInjectingProxy(AbstractContextManager["FaultInjectingProxy"]):
     async def _forward(
         self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, *, are_replies: bool = False
     ) -> None:
-        """Forward each chunk after the delay, and then the end of the stream."""
+        """Forward each chunk after the configured delay, then propagate EOF."""
         pending: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(MAX_QUEUED_CHUNKS)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(_send(pending, sink))

@@ -1,4 +1,4 @@
-"""Base class and helpers for faults of a local server: kill, repair, restart and count.
+"""Base class and helpers for injecting faults into a local server.
 
 The rig is the server that the drill starts for itself. The guard is Sturdis' check of the AOF
 before each start. The ledger is the drill's log of job and server events.
@@ -31,14 +31,14 @@ from sturdis.model.aof.scan import scan
 from sturdis.model.commands import DEFAULT_COMMANDS
 
 RECENT_JOBS_WINDOW_MS = 30_000
-"""Look-back for recently added jobs, in milliseconds. Exceeds every tolerated loss window."""
+"""Lookback window for recent jobs in milliseconds. Longer than any tolerated loss window."""
 
 REPAIR_TIMEOUT_SECONDS = 300.0
 """Timeout for a repair, which takes about two seconds on an idle machine."""
 
 UUID_PATTERN = re.compile(rb"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 JOB_UUID_PATTERN = re.compile(rb'"uuid" ?: ?"(' + UUID_PATTERN.pattern + rb')"')
-"""Matches a job's UUID in its data, in the JSON of both Python and Node."""
+"""Matches the UUID in job data serialized by either Python or Node.js."""
 
 
 class LocalServerFault:
@@ -60,7 +60,7 @@ class LocalServerFault:
 
     @staticmethod
     def plan(options: Any, plan: RigConfig) -> RigConfig:
-        """Return the test server's setup, adapted to this fault. By default it is unchanged."""
+        """Adjust the test server config for this fault. By default, return it unchanged."""
         del options
         return plan
 
@@ -73,7 +73,7 @@ class LocalServerFault:
         self.down = False
         """Whether the server is down and needs to be restarted."""
         self.sentinels: Sentinels | None = None
-        """The sentinels that clients ask for the master; None if they connect to `entry`."""
+        """Sentinels that clients use to find the master, or None to connect directly to `entry`."""
 
     @property
     def address(self) -> Address:
@@ -86,13 +86,13 @@ class LocalServerFault:
         return self.address
 
     def prepare(self) -> None:
-        """Set the fault up, before the load starts."""
+        """Set up the fault before the load starts."""
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Inject the fault in round `number`, and return the events for the ledger.
+        """Inject the fault for round `number` and return the events to log.
 
         Raises:
-            DrillError: It could not be injected.
+            DrillError: The fault could not be injected.
         """
         raise NotImplementedError
 
@@ -101,7 +101,7 @@ class LocalServerFault:
 
         Raises:
             DrillError: `drill.not_served`.
-            DataError: The guard refuses the data.
+            DataError: The startup AOF check failed.
         """
         del number
         return self._start(seconds)
@@ -114,7 +114,7 @@ class LocalServerFault:
         return (self.rig.wait_until_ready(seconds),)
 
     def figures(self) -> Measurements:
-        """Return the counters and measurements of all rounds."""
+        """Return counters and measurements across all rounds."""
         return dict(self.counts)
 
     def close(self) -> None:
@@ -140,8 +140,8 @@ class LocalServerFault:
         """Start the server, repairing the data first if the startup AOF check rejects it.
 
         Raises:
-            DrillError: As for `undo` and `repair`.
-            DataError: The guard refuses the repaired data.
+            DrillError: See `undo` and `repair`.
+            DataError: The repaired data failed the startup AOF check.
         """
         try:
             return self._start(seconds)
@@ -153,8 +153,8 @@ class LocalServerFault:
         """Repair a copy of the data and swap it in, as the drill has the directory locked.
 
         Raises:
-            DrillError: `drill.not_served`: it cannot be repaired. `drill.lacking`: this machine is
-                too slow for it, or has no room for the copy.
+            DrillError: `drill.not_served` if the repair failed, or `drill.lacking` if this
+                machine is too slow or lacks disk space for the copy.
         """
         copy = self.rig.data.parent / f"repair-{number}"
         files = self.rig.data / guard.AOF_DIRNAME
@@ -162,7 +162,8 @@ class LocalServerFault:
             shutil.copytree(files, copy / guard.AOF_DIRNAME)
             _run_repair_command(copy, self.rig.server.path, seconds)
             shutil.rmtree(files)
-            shutil.move(copy / guard.AOF_DIRNAME, files)  # the data may be on a disk of its own
+            # The data may be on a separate file system.
+            shutil.move(copy / guard.AOF_DIRNAME, files)
         except subprocess.TimeoutExpired as error:
             raise _repair_failed_error(
                 copy, f"the repair did not finish within {seconds:g}s"
@@ -185,7 +186,7 @@ class LocalServerFault:
             return True
 
     def _jobs_added_since(self, since: int) -> set[str]:
-        """Return the UUIDs of jobs that producers began to add after `since` (ms since 1970).
+        """Return the UUIDs of jobs submitted after `since` (Unix time in milliseconds).
 
         Raises:
             DrillError: `drill.log_damaged` or `drill.log_lost`.
@@ -222,10 +223,10 @@ def _repair_failed_error(copy: Path, why: str) -> DrillError:
 def wait_or_raise(
     condition: Callable[[], bool], seconds: float, what: str, *, every: float = POLL_SECONDS
 ) -> None:
-    """Wait until `condition` holds.
+    """Wait until `condition` returns True.
 
     Raises:
-        DrillError: `drill.not_served`: it did not within `seconds`.
+        DrillError: `drill.not_served` on timeout.
     """
     if not wait_for(condition, seconds, every=every):
         raise server_unavailable_error(
@@ -236,8 +237,8 @@ def wait_or_raise(
 def read_jobs_in_aof(rig: ServerRig) -> set[str]:
     """Return the UUIDs of the jobs in complete transactions of the incremental AOFs.
 
-    Every add is a transaction. The base file is not read: it is empty unless the AOF was rewritten
-    since the load began.
+    Each job is added in a transaction. The base file is skipped because it is empty unless the AOF
+    was rewritten after the load started.
     """
     increments = (rig.data / guard.AOF_DIRNAME).glob("*.incr.aof")
     contents = (path.read_bytes().rpartition(EXEC)[0] for path in increments)
@@ -245,7 +246,7 @@ def read_jobs_in_aof(rig: ServerRig) -> set[str]:
 
 
 def extract_job_uuids(content: bytes) -> tuple[str, ...]:
-    """Return the UUIDs of the jobs whose data is in these bytes."""
+    """Return the job UUIDs found in `content`."""
     return tuple(sorted({uuid.decode() for uuid in JOB_UUID_PATTERN.findall(content)}))
 
 
@@ -257,8 +258,8 @@ def make_data_loss_event(number: int, content: bytes) -> DataDestroyed:
 def find_last_complete_offset(content: bytes) -> int:
     """Return the offset after the last complete command or transaction, ignoring earlier damage.
 
-    Scanning starts after the last EXEC. For a file that is intact up to there, the result equals
-    its safe end.
+    Scanning starts after the last EXEC. If the file is intact up to that point, the result matches
+    `safe_end` from a full scan.
     """
     start = content.rfind(EXEC) + len(EXEC) if EXEC in content else 0
     return start + scan([content[start:]]).safe_end

@@ -18,14 +18,14 @@ from sturdis.model import replies
 from sturdis.model.address import Address, Sentinels
 
 TIMEOUT_SECONDS = 90.0
-"""Timeout in seconds for a start, a sync or a failover."""
+"""Timeout in seconds for startup, sync and failover."""
 
 
 class DrillSentinelDeployment:
     """A running Sentinel deployment. It is stopped when its `ProcessLauncher` closes.
 
     Raises:
-        DrillError: `drill.not_served`: it did not get ready.
+        DrillError: `drill.not_served` if the deployment does not become ready.
     """
 
     def __init__(self, workshop: ProcessLauncher) -> None:
@@ -66,7 +66,7 @@ class DrillSentinelDeployment:
             return replies.as_text(conn.call(*words))
 
     def info(self, address: Address, section: str) -> dict[str, str]:
-        """Return the fields of a section of INFO."""
+        """Return a parsed INFO section."""
         return replies.parse(self.call(address, "INFO", section))
 
     def master(self) -> Address:

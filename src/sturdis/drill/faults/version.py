@@ -34,12 +34,12 @@ class VersionFault(LocalServerFault):
 
     options: fault_options.ServerUpgrade | fault_options.ServerDowngrade
     wanted: ClassVar[str]
-    """Describes the server that the drill needs, for the error "no server that ... CURRENT"."""
+    """Description of the required server, inserted into the "no server that ..." error."""
     old: ServerBinary
     other: ServerBinary
 
     def prepare(self) -> None:
-        """Find the other server.
+        """Find a server binary to switch to.
 
         Raises:
             DrillError: `drill.lacking` if no suitable server is installed.
@@ -63,11 +63,11 @@ class VersionFault(LocalServerFault):
         )
 
     def suits(self, other: ServerBinary) -> bool:
-        """Return whether `other` is the kind of server that the drill needs."""
+        """Return whether `other` is a suitable server version for this drill."""
         raise NotImplementedError
 
     def stop(self) -> None:
-        """Shut the server down cleanly, as for an upgrade."""
+        """Shut down the server cleanly, as in a normal upgrade."""
         self.rig.stop()
         self.down = True
 
@@ -75,9 +75,8 @@ class VersionFault(LocalServerFault):
 class ServerUpgradeFault(VersionFault):
     """Upgrades the server, then rolls back if the old version can still read the data.
 
-    `not_loaded` counts the rounds in which the newer server failed to load data that
-    `up` would allow. `unmet` counts those in which a server of another version
-    answered.
+    `not_loaded` counts rounds where the newer server failed to load data that `sturdis up`
+    considers compatible. `unmet` counts rounds where an unexpected server version responded.
     """
 
     options: fault_options.ServerUpgrade
@@ -108,7 +107,7 @@ class ServerUpgradeFault(VersionFault):
         return (served,)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Return to the old server if it can read the data; otherwise stay with the newer one."""
+        """Switch back to the old server if it can still read the data."""
         events = super().undo(number, seconds)
         if self.rig.server == self.other and servers.can_read(self.old, self.other):
             self.stop()
@@ -123,9 +122,9 @@ class ServerDowngradeFault(VersionFault):
     The drill first runs `sturdis up` on a copy. It then starts the server on the original data with
     the version record deleted, so that only the startup AOF check protects it.
 
-    `turned_away` counts starts refused because of the release, `untold` starts that were not
-    refused, and `unmet` starts that failed for another reason. `changed_files` counts modified
-    files.
+    `turned_away` counts starts rejected by the version check, `untold` counts starts that were not
+    rejected, and `unmet` counts starts that failed for another reason. `changed_files` counts
+    modified files.
     """
 
     options: fault_options.ServerDowngrade

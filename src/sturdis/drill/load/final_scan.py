@@ -1,4 +1,4 @@
-"""Reads the final state of a drill's jobs from Redis: every job hash, with its state."""
+"""Read every job hash and its state from Redis at the end of a drill."""
 
 from collections.abc import Iterator, Sequence
 from itertools import chain
@@ -28,7 +28,7 @@ def count_pending_jobs(link: RedisConnection, prefix: str, names: Sequence[str])
     One transaction counts all states, so a job that is changing state cannot be missed.
 
     Raises:
-        TargetError: The server does not answer, or refuses the commands.
+        TargetError: The server is not responding or rejected the commands.
     """
     count_commands = [Queue(prefix, name).build_count_commands() for name in names]
     *_queued, results = link.call_all([("MULTI",), *chain(*count_commands), ("EXEC",)])
@@ -83,7 +83,7 @@ def _read_queue_jobs(link: RedisConnection, queue: Queue, ids: JobIds) -> Iterat
 
 
 def _parse_uuid(data: str) -> str:
-    """Return the UUID in a job's data; empty if the job does not belong to a drill."""
+    """Return the UUID from a job's data, or an empty string if it is not a drill job."""
     try:
         return msgspec.json.decode(data or "{}", type=_JobData).uuid
     except (msgspec.DecodeError, msgspec.ValidationError):

@@ -1,4 +1,4 @@
-"""The ledger's event log: one file per process, one event per line, fsynced before use.
+"""Durable drill event log, with one file per process and one event per line.
 
 An append is durable when its future is done. Appends that arrive during an fsync share the next one
 (group commit), so latency depends on the disk and not on the number of lines.
@@ -19,13 +19,13 @@ from sturdis.errors import DrillError
 from sturdis.model import formats
 
 EVENT_LOG_SUFFIX = ".events.jsonl"
-"""File name suffix, after the writer's name."""
+"""Suffix appended to the writer's name to form the log filename."""
 
 OPEN_FLAGS = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_EXCL
-"""Flags for opening a log. Exclusive, because two writers could tear each other's lines."""
+"""Log file open flags. O_EXCL prevents two writers from interleaving partial lines."""
 
 CHUNK_BYTES = 1 << 20
-"""Bytes read at a time."""
+"""Read buffer size in bytes."""
 
 
 class LedgerLog(AbstractContextManager["LedgerLog"]):
@@ -36,7 +36,7 @@ class LedgerLog(AbstractContextManager["LedgerLog"]):
         writer: The base name of the file, which must be unique to this process.
 
     Raises:
-        DrillError: `drill.log_lost`: the file exists already, or cannot be made.
+        DrillError: `drill.log_lost` if the file already exists or cannot be created.
     """
 
     def __init__(self, folder: Path, writer: str) -> None:
@@ -96,7 +96,7 @@ class LedgerLog(AbstractContextManager["LedgerLog"]):
                 durable.set_result(None)
 
     def _next_batch(self) -> "tuple[list[bytes], Future[None]] | None":
-        """Wait for events; return them with the future that they share, or None once closed."""
+        """Wait for a batch of events. Return (lines, shared future), or None once closed."""
         with self._wakeup:
             self._wakeup.wait_for(lambda: self._lines or self._closing)
             if not self._lines:
@@ -121,7 +121,7 @@ class LogFollower:
         self._counts: Counter[type[Event]] = Counter()
 
     def count(self, kind: type[Event]) -> int:
-        """Return how many events of a kind were logged so far."""
+        """Return the number of events of the given type logged so far."""
         for path in self._folder.glob(f"*{EVENT_LOG_SUFFIX}"):
             with path.open("rb") as file:
                 file.seek(self._offsets.get(path, 0))
@@ -139,8 +139,8 @@ def read_events(folder: Path) -> tuple[Event, ...]:
     An incomplete last line is skipped. It was never fsynced, so nothing depends on it.
 
     Raises:
-        DrillError: `drill.log_damaged`: a complete line is not an event. `drill.log_lost`: a file
-            cannot be read.
+        DrillError: `drill.log_damaged` if a complete line cannot be parsed, or
+            `drill.log_lost` if a file cannot be read.
         FormatError: `format.newer`.
     """
     events: list[Event] = []

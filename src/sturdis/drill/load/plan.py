@@ -13,7 +13,7 @@ from sturdis.model.address import Address, Sentinels
 
 
 class JobKind(Enum):
-    """The kinds of BullMQ jobs that a load adds."""
+    """The types of BullMQ jobs that the load generator adds."""
 
     PLAIN = "plain"
     DELAYED = "delayed"
@@ -27,7 +27,7 @@ class JobKind(Enum):
 REJECTION_PREFIXES = (
     "LOADING", "MASTERDOWN", "MISCONF", "NOAUTH", "NOPERM", "NOREPLICAS", "OOM", "READONLY",
 )  # fmt: skip
-"""Error prefixes which guarantee that an add wrote nothing.
+"""Error prefixes that guarantee a job was not written.
 
 BullMQ's add scripts are refused at or before their first write; see `processCommand` and
 `scriptCall` in Redis.
@@ -47,7 +47,7 @@ END_COMMAND = b"end\n"
 
 
 class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The configuration of one load process. Times are in milliseconds."""
+    """Configuration for a load generator process. Times are in milliseconds."""
 
     writer: str
     """The process name, used in the log file name and as the worker name in events."""
@@ -56,35 +56,36 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     address: Address
     queues: tuple[str, ...]
     sentinels: Sentinels | None = None
-    """Sentinels to ask for the master, with the password of `address`; None connects directly."""
+    """Sentinels for master discovery (using `address`'s password), or None to connect directly."""
     seed: int = 0
     prefix: str = "bull"
     rate: float = 50.0
     """Jobs added per second, or 0 to add none. A flow counts as one job."""
     adds_at_once: int = 50
-    """Maximum number of adds in flight."""
+    """Maximum number of concurrent job submissions."""
     mix: tuple[JobKind, ...] = tuple(JobKind)
     """Job kinds to choose from with equal probability. Repeat a kind to increase its share."""
     longest_delay: int = 1000
     """Maximum delay of a delayed job. The minimum is 1 ms."""
     most_failures: int = 2
-    """Maximum number of deliberate failures of a retried job; the minimum is one."""
+    """Maximum number of deliberate failures per retried job. Each fails at least once."""
     workers: int = 1
     """Number of workers per queue, or 0 to process no jobs."""
     jobs_at_once: int = 10
-    """BullMQ's `concurrency`: jobs that one worker processes at once."""
+    """Number of jobs each worker processes concurrently (BullMQ's `concurrency`)."""
     work: int = 5
     """Duration of each job."""
     filling: int = 0
     """Extra bytes in each job, to fill the server's memory."""
     lock_duration: int = 30_000
-    """BullMQ's `lockDuration`, with its default."""
+    """BullMQ's `lockDuration`. The default matches BullMQ's."""
     stalled_interval: int = 30_000
-    """BullMQ's `stalledInterval`, with its default."""
+    """BullMQ's `stalledInterval`. The default matches BullMQ's."""
     most_stalls: int = 1
-    """BullMQ's `maxStalledCount`, with its default. A job that stalls more often fails."""
+    """Stalls allowed before a job fails (`maxStalledCount`). The default matches BullMQ's."""
     settle: int = 10_000
-    """How long to wait for outstanding adds at the end, before logging them as in doubt."""
+    """How long to wait for pending submissions at shutdown before logging their outcome as unknown.
+    """
     definite: tuple[str, ...] = REJECTION_PREFIXES
     """Error prefixes which guarantee that nothing was written."""
 
@@ -96,12 +97,12 @@ class PlannedJob(msgspec.Struct, frozen=True):
     queue: str
     delay: int = 0
     priority: int = 0
-    """BullMQ's priority; 0 for none."""
+    """The BullMQ job priority, or 0 for no priority."""
     failures: int = 0
 
 
 def generate_job(plan: LoadPlan, number: int) -> PlannedJob:
-    """Return the plan's `number`-th job to add; deterministic for a given seed and writer."""
+    """Generate the job at index `number`. Deterministic for a given seed and writer."""
     digest = hashlib.sha256(f"{plan.seed}:{plan.writer}:{number}".encode()).digest()
     kind = plan.mix[int.from_bytes(digest[:4]) % len(plan.mix)]
     queue = plan.queues[int.from_bytes(digest[4:8]) % len(plan.queues)]

@@ -1,4 +1,4 @@
-"""A load generator as a child process, controlled through its standard input."""
+"""Run a load generator in a child process, controlled through standard input."""
 
 import json
 import os
@@ -32,7 +32,7 @@ def build_node_command(modules: Path) -> Sequence[str]:
     """Return the command for the Node.js load generator, using `modules`/node_modules.
 
     Raises:
-        DrillError: `drill.load_failed`: there is no node, or no bullmq there.
+        DrillError: `drill.load_failed` if Node.js or BullMQ is not installed.
     """
     binary = shutil.which("node")
     if binary is None or not (modules / "node_modules/bullmq").is_dir():
@@ -52,7 +52,7 @@ def build_node_command(modules: Path) -> Sequence[str]:
 
 
 def read_bullmq_version(modules: Path) -> str:
-    """Return the version of BullMQ in `modules`/node_modules; empty if unknown."""
+    """Return the BullMQ version in `modules`/node_modules, or an empty string if unknown."""
     try:
         package = json.loads((modules / "node_modules/bullmq/package.json").read_text())
     except (OSError, ValueError):
@@ -64,7 +64,7 @@ def build_load_commands(modules: Path | None) -> Mapping[str, Sequence[str]]:
     """Return the load generator commands by name, including Node.js if `modules` is set.
 
     Raises:
-        DrillError: `drill.load_failed`: there is no Node BullMQ in `modules`.
+        DrillError: `drill.load_failed` if BullMQ is not installed in `modules`.
     """
     return {"python": PYTHON_LOAD_COMMAND} | (
         {"node": build_node_command(modules)} if modules else {}
@@ -76,8 +76,8 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
 
     Args:
         command: `PYTHON_LOAD_COMMAND`, or the result of `build_node_command`.
-        plan: Its configuration. Sent on standard input, since it may contain a password.
-        errors_in: The local folder for its standard error; None for the plan's folder.
+        plan: The load config. Sent on standard input, since it can contain a password.
+        errors_in: Local directory for the stderr log. Defaults to the plan's directory.
 
     Raises:
         DrillError: `drill.load_failed` if the process does not become ready.
@@ -103,12 +103,11 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
 
     @property
     def pid(self) -> int:
-        """The process id."""
         return self._process.pid
 
     @property
     def status(self) -> int | None:
-        """The exit status of the process; None while it runs."""
+        """The process's exit code, or None if it is still running."""
         return self._process.poll()
 
     def stop_adding(self) -> None:
@@ -116,10 +115,10 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         self._send(b"stop adding")
 
     def wait_until_added(self, seconds: float) -> None:
-        """Wait until every add has a reply, or is logged as in doubt.
+        """Wait until every job submission has a reply or is logged with an unknown outcome.
 
         Raises:
-            DrillError: `drill.load_failed`: it ended, or did not answer within `seconds`.
+            DrillError: `drill.load_failed` if the process exited or timed out.
         """
         self._expect_line(b"added", seconds)
 
@@ -138,7 +137,7 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
             raise self._failure(f"it exited with code {status}")
 
     def kill(self) -> None:
-        """Kill the process. A second call does nothing."""
+        """Kill the process if it is still running."""
         if self._process.poll() is None:
             self._process.kill()
             self._process.wait()

@@ -1,8 +1,8 @@
-"""A load generator that uses Python's BullMQ. It runs as its own process, with `python -m`.
+"""Load generator using BullMQ for Python. Run as a separate process with `python -m`.
 
-Standard input: the plan as a line of JSON, later the line `stop adding`. The load stops at the end
-of the input, or at the line `end`.
-Standard output: the line `ready`, and `added` once every add has a reply.
+It reads the plan as one line of JSON from standard input, followed later by `stop adding`, and
+exits on EOF or `end`. It prints `ready` after startup, and `added` once every job submission has a
+reply.
 """
 
 import asyncio
@@ -53,20 +53,20 @@ RETRYABLE_ERRORS = [
 
 
 class SentinelMasterConnection(SentinelManagedConnection):
-    """Asks the sentinels for the master on every reconnect: docs/workers.md#sentinel."""
+    """Queries Sentinel for the master on every reconnect. See docs/workers.md#sentinel."""
 
     async def send_packed_command(self, *command: Any, **options: Any) -> None:
-        """Connect if necessary, and send."""
+        """Send a command, connecting first if necessary."""
         await self.connect()  # type: ignore[no-untyped-call]  # redis-py has no types there
         await super().send_packed_command(*command, **options)
 
 
 def connect_bullmq(address: Address, sentinels: Sentinels | None = None) -> Redis:
-    """Return a client configured as `model/bullmq/connection` recommends, which retries forever.
+    """Return a client that retries forever, as recommended by `model/bullmq/connection`.
 
     Args:
         address: The server's address and password.
-        sentinels: Sentinels to ask for the master's address; None to connect directly.
+        sentinels: Sentinels for master discovery, or None to connect directly.
     """
     settings: dict[str, Any] = {
         "decode_responses": True,
@@ -104,7 +104,7 @@ NO_REPLY_REASON = "never settled"
 
 
 def now_ms() -> int:
-    """Return the time in milliseconds since 1970."""
+    """Return the current Unix time in milliseconds."""
     return time.time_ns() // 1_000_000
 
 
@@ -112,9 +112,9 @@ class Producer:
     """Adds jobs at the rate set in the load plan.
 
     Args:
-        plan: The load's configuration.
-        log: Where events are written.
-        failed: Receives the error if the log cannot be written, which makes the drill useless.
+        plan: The load configuration.
+        log: The event log.
+        failed: Receives any log write error, which invalidates the drill.
     """
 
     def __init__(self, plan: LoadPlan, log: LedgerLog, failed: "asyncio.Future[None]") -> None:
@@ -189,7 +189,7 @@ class Producer:
             )
 
     async def _send(self, order: PlannedJob, intents: Sequence[AddAttempted]) -> list[str]:
-        """Add the job, or the flow; return the job ids in the order of the intents."""
+        """Add a job or flow, and return the job IDs in the order the attempts were logged."""
         first, *rest = intents
         if order.kind is JobKind.FLOW:
             tree = await self._flows.add(
@@ -237,18 +237,18 @@ def _build_intents(order: PlannedJob) -> tuple[AddAttempted, ...]:
 
 
 CLOSE_TIMEOUT_SECONDS = 10.0
-"""Longest wait for running jobs when the workers are closed."""
+"""How long to wait for active jobs when closing the workers."""
 
 
 class DeliberateFailure(Exception):  # noqa: N818  not an error of the drill
-    """Raised by the processor of a retried job, so that BullMQ tries it again."""
+    """Raised by a job processor to trigger a BullMQ retry."""
 
 
 class UniqueTokenWorker(Worker):  # type: ignore[misc]  # BullMQ has no types
-    """A worker that locks every run of a job with its own token, as BullMQ for Node does.
+    """A worker that uses a unique lock token for each attempt, like BullMQ for Node.js.
 
-    In BullMQ 3.4.4, concurrent fetches share a token. A run that has lost its lock can then fail
-    the next run of the same job, which says nothing about the server that a drill tests:
+    In BullMQ 3.4.4, concurrent fetches share a token. An attempt that lost its lock can then fail
+    the next attempt of the same job, for reasons unrelated to the server under test. See
     docs/workers.md#python-workers.
     """
 
@@ -264,9 +264,9 @@ class Workers:
     """Runs workers on every queue in the load plan, starting on construction.
 
     Args:
-        plan: The load's configuration.
-        log: Where events are written.
-        failed: Receives the error if the log cannot be written, which makes the drill useless.
+        plan: The load configuration.
+        log: The event log.
+        failed: Receives any log write error, which invalidates the drill.
     """
 
     def __init__(self, plan: LoadPlan, log: LedgerLog, failed: "asyncio.Future[None]") -> None:
@@ -317,7 +317,7 @@ class Workers:
         return "done"
 
     async def _write(self, event: JobProcessed | PlannedJobFailure) -> None:
-        """Write an event, and return when it is on disk."""
+        """Write an event and wait until it is synced to disk."""
         written = asyncio.wrap_future(self._log.append(event))
         await asyncio.wait([written])
         if (error := written.exception()) and not self._failed.done():
@@ -358,7 +358,7 @@ async def _run() -> None:
 
 
 async def _handle_commands(lines: asyncio.StreamReader, plan: LoadPlan, producer: Producer) -> None:
-    """Add jobs until `stop adding`, and return at the end of the input."""
+    """Add jobs until `stop adding` is received, and return on EOF."""
     producer_task = asyncio.create_task(producer.run() if plan.rate else asyncio.sleep(0))
     _print("ready")
     line = await lines.readline()
@@ -372,7 +372,7 @@ async def _handle_commands(lines: asyncio.StreamReader, plan: LoadPlan, producer
 
 
 async def _open_stdin() -> asyncio.StreamReader:
-    """Return a reader of standard input, without a thread that would outlast the load."""
+    """Return a stdin reader that does not leave a background thread running."""
     reader = asyncio.StreamReader()
     protocol = asyncio.StreamReaderProtocol(reader)
     await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, sys.stdin)

@@ -19,7 +19,7 @@ from sturdis.model.replies import ErrorReply, Reply
 
 @dataclass(frozen=True)
 class ProcessLauncher:
-    """Starts a drill's helper processes below one folder, and kills them when its stack closes."""
+    """Starts helper processes under one directory, and kills them when its stack closes."""
 
     program: str
     """Path of the server binary."""
@@ -28,10 +28,10 @@ class ProcessLauncher:
     stack: ExitStack = field(default_factory=ExitStack)
 
     def start(self, command: Sequence[str], name: str) -> ServerProcess:
-        """Start a process in the folder `name`; it is killed when the stack closes.
+        """Start a process in the `name` subdirectory. It is killed when the stack closes.
 
         Raises:
-            OSError: It cannot be started.
+            OSError: The process could not be started.
         """
         folder = self.folder / name
         folder.mkdir(parents=True, exist_ok=True)
@@ -49,9 +49,9 @@ class BareServer:
 
     Args:
         workshop: Starts and stops the process.
-        name: The name of its folder.
-        settings: Command-line arguments other than address and password.
-        port: The port; 0 picks a free one.
+        name: The name of the server's directory.
+        settings: Command-line arguments other than the address and password.
+        port: The port to listen on, or 0 to pick a free one.
         password: Used for both `requirepass` and `masterauth`.
     """
 
@@ -80,7 +80,7 @@ class BareServer:
         """Send one command to the server and return its reply.
 
         Raises:
-            SturdisError: It does not answer.
+            SturdisError: The server is not responding.
         """
         with RedisConnection(self.address) as conn:
             return conn.call(*words)
@@ -90,11 +90,11 @@ class BareServer:
         return isinstance(self.call(*words), ErrorReply)
 
     def info(self, section: str) -> dict[str, str]:
-        """Return the fields of a section of INFO."""
+        """Return a parsed INFO section."""
         return replies.parse(replies.as_text(self.call("INFO", section)))
 
     def keys(self) -> int:
-        """Return how many keys the server has."""
+        """Return the server's key count."""
         return replies.as_int(self.call("DBSIZE"))
 
     def stop(self) -> None:

@@ -64,11 +64,11 @@ class RigConfig:
     preload: bool = False
     """Whether the server runs with the LD_PRELOAD shim that intercepts its system calls."""
     small_disk: int | None = None
-    """Size in MiB of a tmpfs for the data; None keeps the data in the run's folder."""
+    """Size in MiB of a tmpfs for the data, or None to use the run directory."""
     file_limit: int | None = None
     """Maximum number of open files for the server, including connections."""
     memory_limit: int | None = None
-    """The server's cgroup memory limit in bytes; None for no limit."""
+    """The server's cgroup memory limit in bytes, or None for no limit."""
 
 
 class ServerRig(AbstractContextManager["ServerRig"]):
@@ -78,13 +78,13 @@ class ServerRig(AbstractContextManager["ServerRig"]):
     thread that started it exits.
 
     Args:
-        plan: How it is set up.
-        folder: The rig's own folder. It is created, and keeps the data and log afterwards.
+        plan: The server configuration.
+        folder: The directory to create for the data and log, which is kept afterward.
         journal: Records an undo step before each change to the machine.
 
     Raises:
-        ServerError: There is no such server.
-        DrillError: `drill.lacking`: this machine cannot provide what the plan needs.
+        ServerError: The server binary was not found.
+        DrillError: `drill.lacking` if this machine does not support the configuration.
     """
 
     def __init__(self, plan: RigConfig, folder: Path, journal: Journal) -> None:
@@ -93,7 +93,7 @@ class ServerRig(AbstractContextManager["ServerRig"]):
         self.guarded: list[GuardResult] = []
         """The result of each startup AOF check that modified the data."""
         self.cgroup: Path | None = None
-        """The cgroup that limits the server's memory; None if the plan sets no limit."""
+        """The cgroup limiting the server's memory, or None if there is no limit."""
         self._process: ServerProcess | None = None
         self._process_step = 0
         self._round = 0
@@ -112,7 +112,7 @@ class ServerRig(AbstractContextManager["ServerRig"]):
 
     @property
     def pid(self) -> int:
-        """The process id of the most recently started server."""
+        """The PID of the most recently started server."""
         if self._process is None:
             raise server_unavailable_error("it was never started")
         return self._process.pid
@@ -121,7 +121,7 @@ class ServerRig(AbstractContextManager["ServerRig"]):
         """Return the path of the server's last incremental AOF.
 
         Raises:
-            DrillError: `drill.not_served`: there is none.
+            DrillError: `drill.not_served` if there is no incremental AOF.
         """
         folder = self.data / guard.AOF_DIRNAME
         try:
@@ -136,7 +136,7 @@ class ServerRig(AbstractContextManager["ServerRig"]):
         """Switch binaries for the next start, after the same version check as `sturdis up`.
 
         Raises:
-            ServerError: There is no such server.
+            ServerError: The server binary was not found.
             DataError: `data.newer_server`.
         """
         candidate = servers.choose_server(binaries.iter_candidates(server, None)).server
@@ -146,7 +146,7 @@ class ServerRig(AbstractContextManager["ServerRig"]):
     def configure(self, **settings: str) -> None:
         """Write redis.conf for the next start, with overrides from the plan and `settings`.
 
-        Underscores in a name stand for hyphens.
+        Underscores in setting names are converted to hyphens.
         """
         setup = redis_conf.ServerSetup(str(self.data), ports.LOOPBACK, self.address.port)
         overrides = {name.replace("_", "-"): value for name, value in settings.items()}
@@ -186,7 +186,7 @@ class ServerRig(AbstractContextManager["ServerRig"]):
         """Wait until the most recently started server has loaded its data.
 
         Raises:
-            DrillError: `drill.not_served`, with the end of its log.
+            DrillError: `drill.not_served`, including the tail of the server log.
         """
         deadline = time.monotonic() + seconds
         while not self._is_ready():
@@ -229,7 +229,7 @@ class ServerRig(AbstractContextManager["ServerRig"]):
         self.journal.mark_undone(self._process_step)
 
     def stop(self) -> int:
-        """Shut the server down with SIGTERM, so that it flushes; return its exit status."""
+        """Send SIGTERM so the server flushes its data and exits, and return the exit code."""
         if self._process is None:
             return 0
         self._process.terminate()
@@ -247,7 +247,7 @@ class ServerRig(AbstractContextManager["ServerRig"]):
         """Send one command and return its reply.
 
         Raises:
-            TargetError: The server does not answer.
+            TargetError: The server is not responding.
         """
         with RedisConnection(self.address) as link:
             return link.call(*command)
@@ -257,11 +257,11 @@ class ServerRig(AbstractContextManager["ServerRig"]):
         return dict(self._client.info()) if self._client else {}
 
     def to_heal_target(self) -> HealTarget:
-        """Return the server as a target of `doctor --heal`, to check or repair refused writes."""
+        """Return a `HealTarget` for checking or fixing rejected writes on this server."""
         return HealTarget(self.address, "the drill's server")
 
     def read_log_tail(self) -> str:
-        """Return the end of the server's log, as one line."""
+        """Return the tail of the server log as a single line."""
         try:
             words = self._folder.log.read_bytes().decode(errors="replace").split()
         except OSError as error:
@@ -313,7 +313,7 @@ def read_intact_aof_data(folder: Path) -> Mapping[Path, bytes]:
 
 
 def require_aof_preserved(before: Mapping[Path, bytes]) -> None:
-    """Check that the AOF guard preserved everything that was intact in `before`.
+    """Verify that the startup AOF check preserved all intact data in `before`.
 
     Raises:
         DrillError: `drill.cut_too_far`.
@@ -336,7 +336,7 @@ def _mount_small_disk(path: Path, mebibytes: int, journal: Journal) -> int:
     """Mount a tmpfs at `path`, and return the number of the undo step that unmounts it.
 
     Raises:
-        DrillError: `drill.lacking`: this user may not mount anything.
+        DrillError: `drill.lacking` if the user lacks permission to mount file systems.
     """
     path.mkdir(parents=True)
     step = journal.note(Unmount(str(path)))
@@ -367,7 +367,7 @@ def _unmount_small_disk(path: Path, step: int, journal: Journal) -> None:
 
 
 def _make_cgroup(name: str, limit: int, journal: Journal) -> tuple[Path, int]:
-    """Make a control group with a memory limit; return it, and the step that removes it.
+    """Create a memory-limited cgroup and return its path and undo step number.
 
     Raises:
         DrillError: `drill.lacking` if cgroups are not available to this user.

@@ -1,4 +1,4 @@
-"""A local server that a drill kills and that a supervisor, such as `up`, restarts."""
+"""Kill a local server and wait for its supervisor (such as `sturdis up`) to restart it."""
 
 import os
 import signal
@@ -27,7 +27,7 @@ class SystemClock:
     """The local machine's wall clock."""
 
     def now(self) -> int:
-        """Return the time in milliseconds since 1970."""
+        """Return the current Unix time in milliseconds."""
         return clock.now_ms()
 
     def wait(self, seconds: float) -> None:
@@ -38,7 +38,7 @@ class SystemClock:
 CLOCK = SystemClock()
 
 SAMPLE_COUNT = 500
-"""Number of pipelined samples: half a second's worth, far longer than a kill takes."""
+"""Number of pipelined samples. Covers half a second, which is far longer than a kill takes."""
 
 REPLY_TIMEOUT_SECONDS = 2.0
 """Timeout for the first sample. A server with a slow disk may reply late."""
@@ -65,7 +65,7 @@ class FsyncSample:
     late: int | None = None
     """The increase in `aof_delayed_fsync` since the first sample."""
     at: int | None = None
-    """Server time of the sample (ms since 1970); None if unknown, or if the AOF is off."""
+    """The server's Unix time in milliseconds, or None if unknown or the AOF is disabled."""
 
 
 class FsyncMonitor(AbstractContextManager["FsyncMonitor"]):
@@ -145,8 +145,8 @@ class LocalServer(AbstractContextManager["LocalServer"]):
             to an unrelated local process, which would then be killed.
 
     Raises:
-        DrillError: `drill.not_served`: the server is not serving. `drill.not_ours`: a different
-            server answers.
+        DrillError: `drill.not_served` if the server is unavailable, or
+            `drill.not_ours` if a different server responds.
     """
 
     def __init__(self, address: Address, owned: Callable[[], int | None]) -> None:
@@ -156,7 +156,7 @@ class LocalServer(AbstractContextManager["LocalServer"]):
         self._start_time = ""
         self._answered_at = 0
         self.pid = 0
-        """The server's process id, as last seen."""
+        """The server's last known PID."""
         try:
             self.wait_until_ready(0, POLL_SECONDS)
         except DrillError:
@@ -197,7 +197,6 @@ class LocalServer(AbstractContextManager["LocalServer"]):
         )
 
     def close(self) -> None:
-        """Close the connection."""
         self._link.close()
 
     def __exit__(self, *_error: object) -> None:

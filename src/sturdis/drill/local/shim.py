@@ -35,14 +35,14 @@ CONTROL_FILE_BYTES = (
     + SLOT_COUNT * SLOT_STRUCT.size
     + MAX_CHANGES * CHANGE_STRUCT.size
 )
-"""The layout of `struct control` in shim.c."""
+"""Size of the control file. Must match `struct control` in shim.c."""
 
 NS_PER_SECOND = 10**9
 COMPILE_TIMEOUT_SECONDS = 60.0
 
 
 class ControlField(IntEnum):
-    """The 64-bit header fields of the control file, by position."""
+    """Indexes of the 64-bit header fields in the control file."""
 
     DICE = 0
     LEAST_DELAY = 1
@@ -59,7 +59,7 @@ class ControlField(IntEnum):
 
 
 class DirectoryChangeKind(IntEnum):
-    """The kinds of change to a directory entry."""
+    """Types of directory entry changes."""
 
     MADE = 1
     RENAMED = 2
@@ -71,7 +71,7 @@ class FsyncRecord:
     """The fsync state of one file."""
 
     synced: int
-    """The file's size when its last completed fsync began; 0 if none completed."""
+    """File size at the start of the last completed fsync, or 0 if there was none."""
     began: float | None
     """Start time of the last completed fsync in epoch seconds, or None if none completed."""
     under_way: float | None
@@ -92,14 +92,14 @@ class DirectoryChange:
 
 
 class Shim:
-    """Controls the shim of one server, across restarts.
+    """Controls a server's LD_PRELOAD shim across restarts.
 
     Args:
-        folder: Where the control file is kept; on the same file system as the data.
+        folder: The control file's directory. Must be on the same file system as `data`.
         data: The server's data directory.
 
     Raises:
-        DrillError: `drill.lacking`: the shim cannot be compiled.
+        DrillError: `drill.lacking` if the shim cannot be compiled.
     """
 
     def __init__(self, folder: Path, data: Path) -> None:
@@ -120,7 +120,7 @@ class Shim:
         }
 
     def set_fsync_delay(self, least: float, most: float, seed: int) -> None:
-        """Delay each fsync by a random `least` to `most` seconds; two zeros turn this off."""
+        """Randomly delay each fsync by `least` to `most` seconds. Pass 0 for both to disable."""
         self._write_field(ControlField.DICE, seed & (1 << 62) - 1)
         self._write_field(ControlField.LEAST_DELAY, round(least * NS_PER_SECOND))
         self._write_field(ControlField.MOST_DELAY, round(most * NS_PER_SECOND))
@@ -130,7 +130,7 @@ class Shim:
         self._write_field(ControlField.FAILURES, count)
 
     def set_clock(self, ahead: float) -> None:
-        """Set the server's clock `ahead` seconds ahead of the machine's."""
+        """Offset the server's clock from the system clock by `ahead` seconds."""
         self._write_field(ControlField.OFFSET, round(ahead * NS_PER_SECOND))
 
     def count(self, word: ControlField) -> int:
@@ -209,7 +209,7 @@ class Shim:
         The server must not be running.
 
         Args:
-            durable: Whether everything that exists now is on disk, as after a power cut.
+            durable: Treat all existing data as synced, as it is after a power failure.
         """
         sizes = {}
         for path in self._data.rglob("*"):

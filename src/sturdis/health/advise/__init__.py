@@ -1,1 +1,1 @@
-"""`advise`: a server's headroom for its workload, and how to scale when that runs out."""
+"""The `advise` command: estimate a server's headroom and suggest how to scale."""

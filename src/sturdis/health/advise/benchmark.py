@@ -29,13 +29,13 @@ _SAFE_VALUE_PATTERN = re.compile(r"[a-z0-9 ]*")
 
 MAX_JOBS = 3_000
 TIMEOUT_SECONDS = 20.0
-"""The benchmark ends after `MAX_JOBS` jobs or this many seconds, whichever comes first."""
+"""Benchmark time limit in seconds. The benchmark also stops after `MAX_JOBS` jobs."""
 
 POLL_SECONDS = 0.1
 
 LOAD_MODULE = "sturdis.health.advise.load"
 COMPLETED_KEY = "bull:advise:completed"
-"""The load generator's module, and the key in which its completed jobs are counted."""
+"""The key used to count the load generator's completed jobs."""
 
 
 def run(link: RedisConnection, data_bytes: int, asked: str | None = None) -> Benchmark:

@@ -27,23 +27,23 @@ MAX_SAMPLED_QUEUES = 100
 """Maximum number of queues to sample a job from when estimating payload size."""
 
 DEFAULT_PAYLOAD_BYTES = 150
-"""Assumed size of a job's data if there is no job to measure."""
+"""Payload size to assume when there are no jobs to measure."""
 
 
 class WorkloadSamples(NamedTuple):
-    """Two samples of a server."""
+    """A pair of samples taken from a server."""
 
     first: WorkloadSample
     last: WorkloadSample
     data_bytes: int
-    """Size of a job's data: the median of one job from each queue."""
+    """Median job payload size, based on one job per queue."""
     complete: bool
     """Whether all queues were found."""
     coverage: SearchCoverage = SearchCoverage()
 
 
 def observe(address: Address, pause: Callable[[], object]) -> WorkloadSamples:
-    """Sample a server, or one node of a cluster, twice: before and after `pause`.
+    """Sample a server or cluster node before and after calling `pause`.
 
     Raises:
         TargetError: The server restarted in between (`target.lost`), or does not respond.

@@ -22,30 +22,29 @@ MIN_SAFE_HEADROOM = 3.0
 A busy day can double the load, and a migration takes time to prepare."""
 
 DEFAULT_DOWNTIME_SECONDS = 60.0
-"""Default for the longest acceptable restart."""
+"""Default maximum acceptable restart time."""
 
 MAX_FORK_SECONDS = 1.0
 """How long a fork may block all clients, given that workers renew locks every 15s."""
 
 PEAK_DISK_FACTOR = 3
-"""Peak disk use as a multiple of the data: the file doubles before it is rewritten."""
+"""Peak disk usage relative to the data size, since the AOF doubles before each rewrite."""
 
 MAX_FORECAST_SECONDS = 30 * 86_400
-"""Longest forecast that is reported, in seconds."""
+"""Maximum forecast horizon to report, in seconds."""
 
 MIN_TREND_SECONDS = 60
-"""Minimum measurement in seconds for a memory forecast, unless a backlog is growing.
+"""Minimum sample duration in seconds for a memory forecast, unless a backlog is growing.
 
-In a shorter one, growth may only be events and retained jobs filling up to their limits.
-"""
+Over shorter periods, growth might just be events and retained jobs filling up to their limits."""
 
 
 class Headroom(Struct, frozen=True):
-    """The headroom of one resource."""
+    """The remaining capacity of a single resource."""
 
     name: str
     times: float | None
-    """Headroom as a multiple of the current load; None if it cannot be measured from here."""
+    """Headroom as a multiple of the current load, or None if it cannot be measured."""
     seen: str
 
 
@@ -56,7 +55,7 @@ class Benchmark(Struct, frozen=True):
     """The temporary server's product and version."""
     jobs: int
     data_bytes: int
-    """Bytes of data in each job."""
+    """Job payload size in bytes."""
     processor: float
     """CPU seconds used by the thread that runs commands."""
 
@@ -72,10 +71,10 @@ def estimate_headroom(
     """Return the headroom of each resource, lowest first and unknown values last.
 
     Args:
-        facts: The server.
-        load: Its measured workload.
-        downtime: How long a restart may take, in seconds.
-        benchmark: The throughput of a scratch server with the same settings, if measured.
+        facts: Information about the server.
+        load: The measured workload.
+        downtime: Maximum acceptable restart time, in seconds.
+        benchmark: Throughput of a temporary server with the same settings, if measured.
     """
     info = facts.info_or_empty
     resources = (
@@ -184,7 +183,7 @@ def _estimate_restart_headroom(info: Mapping[str, str], downtime: float) -> Head
 
 
 def _estimate_fork_headroom(info: Mapping[str, str]) -> Iterator[Headroom]:
-    """Yield the headroom of the fork pause, if the server has ever forked."""
+    """Yield the fork latency headroom, if the server has ever forked."""
     if fork_seconds := _make_info_reader(info)("latest_fork_usec") / 1e6:
         evidence = f"the last fork blocked all clients for {1000 * fork_seconds:.1f}ms"
         yield Headroom("fork", _compute_ratio(MAX_FORK_SECONDS, fork_seconds), evidence)
@@ -217,10 +216,10 @@ def _estimate_client_headroom(info: Mapping[str, str]) -> Headroom:
 
 
 def _make_info_reader(info: Mapping[str, str]) -> Callable[..., int]:
-    """Return a function that takes names of INFO fields and returns their largest value, or 0."""
+    """Return a function that gives the largest of the named INFO fields, or 0."""
     return lambda *names: max(replies.get_int_field(info, name) for name in names)
 
 
 def find_bottleneck(found: Sequence[Headroom]) -> Headroom | None:
-    """Return the first bottleneck; None if no headroom is known."""
+    """Return the first bottleneck, or None if no headroom could be measured."""
     return next((headroom for headroom in found if headroom.times is not None), None)

@@ -26,7 +26,7 @@ from sturdis.model.target import ClusterRequest, TargetRequest
 from sturdis.text.invocation import sturdis
 
 DEFAULT_SAMPLE_SECONDS = 10.0
-"""Default duration of the measurement."""
+"""Default sampling duration in seconds."""
 
 
 class CapacityReport(Struct, frozen=True):
@@ -53,21 +53,23 @@ def advise(
     measure: bool = False,
     server: str | None = None,
 ) -> CapacityReport:
-    """Return a server's headroom, and what to do when it runs out.
+    """Estimate a server's headroom and recommend how to scale.
 
     The server is not modified. In a Redis Cluster, all masters are measured concurrently.
 
     Args:
-        target: As for `verify`.
-        spec: The spec of a deployment in a cluster; None: `load_spec()`.
-        seconds: How long to measure.
-        downtime: How long a restart may take, in seconds.
-        measure: Also add and process jobs on a server of its own on this machine.
-        server: The binary for `measure`, as for `up --server`; None picks an installed one.
+        target: Same as in `verify`.
+        spec: The Kubernetes deployment's config. Defaults to `load_spec()`.
+        seconds: Sampling duration.
+        downtime: Maximum acceptable restart time, in seconds.
+        measure: Also run a job benchmark on a temporary local server.
+        server: The benchmark's server binary (see `up --server`). Defaults to an
+            installed one.
 
     Raises:
-        SturdisError: As for `verify.run.call`; `target.not_allowed`: this user may not read the
-            load; `server.…`, with `measure`.
+        SturdisError: `target.not_allowed` if the user lacks permission to read the
+            workload, `server.…` if `measure` is set, or any error from
+            `api.call`.
     """
     with open_server(target, spec, reads_only=True) as connected_server:
         observations, failures = _observe_masters(connected_server, seconds)
@@ -139,7 +141,7 @@ def _observe_masters(
     """Measure all masters concurrently, and return the samples and any failure messages.
 
     Raises:
-        TargetError: None answered, or `target.not_allowed`.
+        TargetError: No master responded, or `target.not_allowed`.
     """
     stop_event = threading.Event()
     observations = {}

@@ -1,4 +1,4 @@
-"""Scaling options, their trade-offs, and the decision whether to scale."""
+"""Decide whether to scale, and describe the options and their trade-offs."""
 
 from collections.abc import Sequence
 
@@ -16,12 +16,12 @@ class ScalingOption(Struct, frozen=True):
 
     to: str
     helps: frozenset[str]
-    """The resources whose headroom it raises."""
+    """The resources that gain headroom with this option."""
     gain: str
     jobs: str
     """The risk of losing jobs with this option."""
     work: str
-    """The effort that this option takes."""
+    """The effort required to adopt this option."""
 
 
 SCALING_OPTIONS: Sequence[ScalingOption] = (
@@ -102,7 +102,7 @@ SCALING_OPTIONS: Sequence[ScalingOption] = (
 
 
 class ScalingVerdict(Struct, frozen=True):
-    """Whether the current server is enough, with the explanation."""
+    """Whether the current server has enough capacity, with an explanation."""
 
     stay: bool | None
     """True if the server is sufficient, False if it needs scaling, or None if unknown."""
@@ -141,7 +141,7 @@ def evaluate_capacity(
     is_replica: bool,
     coverage: SearchCoverage = FULL_COVERAGE,
 ) -> ScalingVerdict:
-    """Return whether the server has enough headroom, and otherwise what to do first."""
+    """Decide whether the server has enough headroom, and suggest a first step if not."""
     bottleneck = resource_headroom.find_bottleneck(found)
     if is_replica:
         return ScalingVerdict(
@@ -189,7 +189,7 @@ def evaluate_capacity(
 
 
 def format_headroom(times: float) -> str:
-    """Format headroom as a multiple of the current load: `2.5x`, `over 100x`."""
+    """Format headroom as a multiple of the current load, e.g. `2.5x` or `over 100x`."""
     max_shown = 100
     decimal_limit = 10
     if times > max_shown:

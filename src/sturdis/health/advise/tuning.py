@@ -24,7 +24,7 @@ BOTTLENECK_CPU_SHARE = 0.5
 """CPU usage below which the server is not the bottleneck."""
 
 MIN_BUSY_CPU_SHARE = 0.1
-"""Share of a core below which nothing is worth tuning."""
+"""Minimum CPU usage, as a fraction of one core, for tuning to be worthwhile."""
 
 CPU_STARVATION_RATIO = 2
 """Ratio of script wall time to CPU time above which the server is waiting for a core."""
@@ -43,7 +43,7 @@ class TuningTip(Struct, frozen=True):
 
 
 def collect_tips(spec: Spec, facts: ServerFacts, load: Workload) -> tuple[TuningTip, ...]:
-    """Return the tips, the most useful last."""
+    """Return tuning tips, ordered from least to most useful."""
     findings = checks.check(spec, facts).findings
     memory_tips = (
         TuningTip(finding.check, finding.seen, finding.do)

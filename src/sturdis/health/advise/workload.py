@@ -1,4 +1,4 @@
-"""A server's workload: the difference between two samples of its statistics and queues."""
+"""Compute a server's workload from two samples of its statistics and queues."""
 
 from collections.abc import Mapping, Sequence
 
@@ -15,18 +15,18 @@ SCRIPT_COMMANDS = frozenset({"eval", "evalsha", "fcall"})
 """Commands that run Lua scripts, which BullMQ uses for almost everything."""
 
 MIN_BACKLOG_GROWTH = 0.1
-"""Share of added jobs that must remain unfinished to count as a growing backlog."""
+"""Fraction of added jobs that must remain unfinished to count as a growing backlog."""
 
 
 class QueueSize(Struct, frozen=True):
     """A snapshot of a queue's job counts."""
 
     counter: int
-    """BullMQ's id counter: the number of jobs ever added, including those with custom ids."""
+    """BullMQ's ID counter, which counts all jobs ever added, including those with custom IDs."""
     counts: Mapping[str, int]
-    """Jobs by state."""
+    """Job counts by state."""
     is_held: bool = False
-    """Whether it is paused, or its rate limit is in effect."""
+    """Whether the queue is paused or currently rate-limited."""
 
 
 class WorkloadSample(Struct, frozen=True):
@@ -44,11 +44,11 @@ class CommandUsage(Struct, frozen=True):
     name: str
     calls: int
     microseconds: int
-    """Total time of all calls. For a script it includes the commands that the script ran."""
+    """Total time across all calls. For scripts, this includes the commands they ran."""
 
     @property
     def average_ms(self) -> float:
-        """How long a call took, on average."""
+        """The average call duration in milliseconds."""
         return self.microseconds / self.calls / 1000 if self.calls else 0.0
 
 
@@ -58,9 +58,9 @@ class Workload(Struct, frozen=True):
     seconds: float
     queues: int
     added: float
-    """Jobs that were added."""
+    """Jobs added per second."""
     finished: float
-    """Jobs that were completed, failed or removed."""
+    """Jobs completed, failed or removed per second."""
     waiting: int
     """Jobs that were ready for a worker at the last sample."""
     kept: float
@@ -71,13 +71,13 @@ class Workload(Struct, frozen=True):
     system: float
     """The part of `processor` spent in the kernel, mostly on network I/O with clients."""
     lasting: float | None
-    """The average of `processor` since the server started; None within its first hour."""
+    """Average `processor` value since startup, or None if uptime is under an hour."""
     growth: float
     """Bytes by which the data grew."""
     mix: Sequence[CommandUsage]
     """The commands used, sorted by total time with the largest first."""
     threads: int = 1
-    """How many threads run commands. With several, `processor` is their sum."""
+    """Number of threads that execute commands. `processor` is summed across them."""
     counts_waiting: bool = False
     """Whether the times in `mix` include waiting for a lock or for data, as on Dragonfly."""
 
@@ -148,7 +148,7 @@ def _parse_info_float(info: Mapping[str, str], name: str) -> float:
 
 
 def _get_cpu_field_names(info: Mapping[str, str]) -> tuple[str, str]:
-    """Return the INFO fields for user and system CPU time: the main thread's, if available."""
+    """Return the user and system CPU field names in INFO, preferring the main thread's."""
     main_thread = ("used_cpu_user_main_thread", "used_cpu_sys_main_thread")
     # Dragonfly reports whichever thread handles the request as its main thread.
     has_main_thread = main_thread[0] in info and not servers.is_dragonfly(info)

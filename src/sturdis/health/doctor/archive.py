@@ -159,7 +159,7 @@ def _is_expected_loss(loss: OpenLoss, expected: Expectations) -> bool:
 
 
 def add_status_findings(found: Diagnoses, result: BackupStatus) -> Diagnoses:
-    """Add the findings and the notes of a backup's status."""
+    """Add the findings and notes from a backup status check."""
     if confirmed_losses := [loss for loss in result.losses if loss.is_certain]:
         others = [replace(other, do=prepend_restore_advice(other.do)) for other in found.found]
         found = replace(found, found=others).with_findings(

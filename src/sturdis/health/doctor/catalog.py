@@ -1,4 +1,4 @@
-"""The catalog of findings: each id that `doctor` or `watch` can report, with its traits.
+"""Catalog of the finding IDs that `doctor` and `watch` can report, and their traits.
 
 Rules decide whether a finding applies and write its message. All other behavior that depends on the
 ID, such as ranking and when the finding counts as resolved, derives from the traits declared here.
@@ -9,7 +9,7 @@ from enum import Enum, auto
 
 
 class FindingTrait(Enum):
-    """A property of a finding that ranking, suppression or `watch` depends on."""
+    """A finding attribute that affects ranking, suppression or `watch` behavior."""
 
     RISK = auto()
     """The finding warns of a future problem. It counts as current only if critical."""
@@ -24,7 +24,7 @@ class FindingTrait(Enum):
     ONLY_DELAYS = auto()
     """The queue has workers, and the only impact is that jobs are delayed."""
     EXPLAINS_FAILURES = auto()
-    """The finding says why jobs fail, so the generic `jobs.failed` is not added."""
+    """The finding explains job failures, so the generic `jobs.failed` is suppressed."""
     FAILS_JOBS = auto()
     """`watch` groups the finding under the symptom of failing jobs."""
     HOLDS_JOBS = auto()
@@ -34,13 +34,13 @@ class FindingTrait(Enum):
     NEEDS_ALL_QUEUES = auto()
     """A server-wide finding that can only be ruled out by reading all queues."""
     NEEDS_ALL_KEYS = auto()
-    """Only a scan of all keys can rule the finding out, not a sample."""
+    """Ruling out the finding requires a full key scan rather than a sample."""
     NEEDS_WHOLE_LISTS = auto()
     """The finding can only be ruled out by reading the queue's lists in full."""
 
 
 class CatalogEntry:
-    """The traits of a finding, and the id that earlier releases reported it under."""
+    """A finding's traits and the ID it had in older versions."""
 
     def __init__(self, *traits: FindingTrait, formerly: str = "") -> None:
         self.traits = frozenset(traits)
@@ -148,7 +148,7 @@ _DOCTOR_FINDINGS = {
     "workers.timeout": CatalogEntry(),
     "writes.paused": CatalogEntry(FindingTrait.STOPS_WRITES),
 }
-"""The findings of the rules in `health/doctor/`."""
+"""Findings produced by the rules in `health/doctor/`."""
 
 _QUEUE_CHECK_FINDINGS = {
     "deduplication.stale": CatalogEntry(FindingTrait.NEEDS_ALL_KEYS),
@@ -225,7 +225,7 @@ _VERIFY_FINDINGS = {
     "slots.reached": CatalogEntry(),
     "slots.served": CatalogEntry(),
 }
-"""The checks of `verify` that can fail. Doctor reports them under the same ids."""
+"""`verify` checks that can fail. `doctor` reports them under the same IDs."""
 
 _WATCH_FINDINGS = {
     "archiver.lost": CatalogEntry(),
@@ -259,5 +259,5 @@ CATALOG: Mapping[str, CatalogEntry] = {**REPORTED_BY_DOCTOR, **_WATCH_FINDINGS}
 
 
 def get_ids_with_trait(trait: FindingTrait) -> frozenset[str]:
-    """Return the ids of the findings that have a trait."""
+    """Return the IDs of all findings with the given trait."""
     return frozenset(name for name, entry in CATALOG.items() if trait in entry.traits)

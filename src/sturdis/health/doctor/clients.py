@@ -29,7 +29,7 @@ CLIENT_FALLBACKS: Mapping[str, tuple[str, ...]] = {
     OTHER_CLIENT: (),
     UNKNOWN_CLIENT: ("ioredis", "node"),
 }
-"""The clients to fall back to when `load_client_options.toml` has no advice for a given client."""
+"""The clients to fall back to when `options.toml` has no advice for a given client."""
 
 _CLIENT_MARKERS = {
     "n8n": (
@@ -50,7 +50,7 @@ _CLIENT_MARKERS = {
 
 
 class ClientOptionAdvice(Struct, frozen=True, forbid_unknown_fields=True):
-    """Advice on one setting, by client. An empty text means that the client has no such setting."""
+    """Per-client advice for a setting. Empty if the client does not support the setting."""
 
     environment: Mapping[str, str] = {}
     code: Mapping[str, str] = {}
@@ -58,7 +58,7 @@ class ClientOptionAdvice(Struct, frozen=True, forbid_unknown_fields=True):
 
 @cache
 def load_client_options() -> Mapping[str, ClientOptionAdvice]:
-    """Return the options of `load_client_options.toml` by name."""
+    """Load the client options from `options.toml`, keyed by name."""
     source = (resources.files(__package__) / "options.toml").read_text("utf-8")
     return msgspec.convert(tomllib.loads(source), dict[str, ClientOptionAdvice])
 
@@ -74,7 +74,7 @@ def detect_clients_in_text(text: bytes) -> set[str]:
 
 
 def choose_client(*sources: set[str]) -> str:
-    """Pick the client from the first non-empty set of candidates; `UNKNOWN_CLIENT` if ambiguous."""
+    """Pick a client from the first non-empty set, or `UNKNOWN_CLIENT` if it is ambiguous."""
     candidates = next(filter(None, sources), set())
     # Each library wraps the next, and users configure the outermost one.
     layers = ("n8n", "bull", "ioredis")
@@ -84,7 +84,7 @@ def choose_client(*sources: set[str]) -> str:
 
 
 def detect_common_client(connections: Sequence[ClientConnection]) -> str:
-    """Return the client that all these connections use; `UNKNOWN_CLIENT` if they differ."""
+    """Return the client used by all connections, or `UNKNOWN_CLIENT` if they differ."""
     clients = set(map(_detect_client, connections))
     return clients.pop() if len(clients) == 1 else UNKNOWN_CLIENT
 
@@ -97,7 +97,7 @@ def _detect_client(connection: ClientConnection) -> str:
 
 
 class ClientLibrary(NamedTuple):
-    """The client of a queue's workers, as a key of `CLIENT_FALLBACKS`."""
+    """The client library used by a queue's workers, as a `CLIENT_FALLBACKS` key."""
 
     client: str = UNKNOWN_CLIENT
     may_be_n8n: bool = False
@@ -105,7 +105,7 @@ class ClientLibrary(NamedTuple):
 
     @property
     def is_node_bullmq(self) -> bool:
-        """Whether to assume BullMQ for Node: nothing points to Bull or to the Python port."""
+        """Whether to assume BullMQ for Node.js, because neither Bull nor Python was detected."""
         return self.client not in ("bull", "python")
 
     @property
@@ -124,7 +124,7 @@ class ClientLibrary(NamedTuple):
         return list(dict.fromkeys(filter(None, steps)))
 
     def format_option_advice(self, *names: str) -> str:
-        """Return the advice for the named options in `load_client_options.toml`."""
+        """Return the advice for the named options in `options.toml`."""
         return advice.join_steps(*self.steps(Remedy(options=names)))
 
     def format_advice(self, causes: Sequence[Remedy], *then: str) -> str:
@@ -151,7 +151,7 @@ class ClientLibrary(NamedTuple):
 
 
 def detect_library(queue: QueueSamples, activity: ServerActivity | None) -> ClientLibrary:
-    """Return the client of a queue's workers, or of the producers if no worker is connected."""
+    """Detect the workers' client library, or the producers' if no worker is connected."""
     if queue.after.is_bull:
         return ClientLibrary("bull", may_be_n8n=queue.queue.name == "jobs")
     if activity is None:

@@ -19,7 +19,7 @@ from sturdis.model.report import Finding, Severity
 from sturdis.text.units import make_printable
 
 SEVERITY_ORDER = tuple(Severity)
-"""The severities, the worst first."""
+"""Severities from most to least severe."""
 
 FORMER_IDS: Mapping[str, tuple[str, ...]] = {
     name: entry.former_ids for name, entry in CATALOG.items() if entry.former_ids
@@ -32,11 +32,11 @@ FALLBACK_CHECK_ID = "other"
 """The ID that `--ignore` uses for an unavailable check that has no ID of its own."""
 
 OUTCOMES_UNKNOWN_MESSAGE = "could not check whether jobs failed in"
-"""Text that identifies the note on queues that may not keep their failed jobs. Healthy queues
-get that note too, so it does not affect the exit status."""
+"""Identifies the note about queues that might not retain failed jobs. Healthy queues can also get
+this note, so it does not affect the exit code."""
 
 OTHER_ERRORS_ID = "logs.other"
-"""The id of the entry in `Diagnoses.unseen` for logged errors that are not about Redis."""
+"""ID of the `Diagnoses.unseen` entry for logged errors unrelated to Redis."""
 
 UNKNOWN_ERRORS_ID = "logs.unknown"
 """The ID for logged Redis or client errors that do not match any rule."""
@@ -64,7 +64,7 @@ class BackedUpLoss(Struct, frozen=True):
     places: tuple[str, ...]
     """The affected queues, named as in `Diagnosis.place`. An empty name means the server."""
     kind: str = ""
-    """What deleted the jobs, such as `flush`; empty if unknown."""
+    """The deletion type, such as `flush`, or an empty string if unknown."""
     jobs: int | None = None
     """The number of lost jobs, or None if unknown."""
 
@@ -73,35 +73,35 @@ class Diagnosis(Struct, frozen=True):
     """A diagnosed problem, with its evidence, cause and fix."""
 
     id: str
-    """Listed in docs/findings.md. A check of `verify` for the same problem has the same id."""
+    """Finding ID from docs/findings.md. The equivalent `verify` check uses the same ID."""
     severity: Severity
     what: str
     seen: str
-    """The evidence."""
+    """The evidence for this finding."""
     why: str
-    """The consequences, and the likely cause or the possible ones."""
+    """The impact, and the likely or possible causes."""
     do: str
-    """The steps of the fix, one per line. A command is indented below its step."""
+    """Steps to fix the problem, one per line, with commands indented below each step."""
     node: str = ""
-    """HOST:PORT of the affected Redis Cluster master; empty if not specific to one."""
+    """HOST:PORT of the affected Redis Cluster master, or an empty string if not node-specific."""
     queue: str = ""
-    """The affected queue's name, without its prefix; empty if not specific to one."""
+    """The affected queue's name without its prefix, or an empty string if not queue-specific."""
     since: float | None = None
-    """When the problem began, in seconds since the epoch; None if unknown."""
+    """When the problem started (Unix time in seconds), or None if unknown."""
     prefix: str | None = None
-    """The queue's key prefix; None if there is no queue, or its prefix is unknown."""
+    """The queue's key prefix, or None if unknown or not queue-specific."""
     db: int | None = None
-    """The queue's database number; None for the target's own database."""
+    """The queue's database number, or None for the target's selected database."""
     now: bool | None = None
     """Overrides `is_active_problem`. If None, it is derived from the severity and ID."""
     kind: str = ""
-    """The problem's name in `queues check`; empty if that command does not find it."""
+    """The problem's name in `queues check`, or an empty string if that does not detect it."""
     subjects: tuple[str, ...] = ()
     """The affected parts of the queue, such as `job digest`. `watch` reports each new one."""
     job_names: tuple[str, ...] = ()
     """The exact names of the failing jobs, or empty if any job may be affected."""
     is_over: bool = False
-    """Whether evidence shows that the problem has ended. It then ranks below all others."""
+    """Whether the problem is known to be resolved. Resolved problems are ranked last."""
     faults: tuple[str, ...] = ()
     """Codes for the problems found in the backup."""
     losses: tuple[BackedUpLoss, ...] = ()
@@ -122,7 +122,7 @@ class Diagnosis(Struct, frozen=True):
 
     @property
     def has_uncertain_cause(self) -> bool:
-        """Whether the evidence favors none of the possible causes."""
+        """Whether the evidence is insufficient to identify a likely cause."""
         return POSSIBLE_CAUSE_LABEL in self.why
 
     def summarize(self) -> "Diagnosis":
@@ -136,14 +136,14 @@ class Diagnosis(Struct, frozen=True):
 
     @property
     def place(self) -> str:
-        """The queue's display name, with prefix and database; empty if there is no queue."""
+        """The queue's display name with prefix and database, or an empty string for no queue."""
         if self.prefix is None:
             return make_printable(self.queue)
         return str(Queue(self.prefix, self.queue, self.db))
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """All ids by which `--ignore` matches this problem."""
+        """All IDs that can be passed to `--ignore` to match this problem."""
         return self.id, *self.former_ids, *([self.kind] if self.kind else [])
 
     def with_queue(self, queue: Queue) -> "Diagnosis":
@@ -152,12 +152,12 @@ class Diagnosis(Struct, frozen=True):
 
     @property
     def former_ids(self) -> tuple[str, ...]:
-        """The ids of this problem in earlier releases."""
+        """The IDs used for this problem in older versions."""
         return FORMER_IDS.get(self.id, ())
 
 
 class LoggedError(Struct, frozen=True):
-    """The errors in a log that share a signature and are not about Redis."""
+    """A group of non-Redis log errors with the same signature."""
 
     signature: str
     count: int
@@ -167,7 +167,7 @@ class LoggedError(Struct, frozen=True):
 
 
 class QueueTableRow(Struct, frozen=True):
-    """A queue's row in doctor's table."""
+    """A row in the `doctor` queue table."""
 
     queue: Queue
     waiting: int = 0
@@ -175,17 +175,17 @@ class QueueTableRow(Struct, frozen=True):
     delayed: int = 0
     failed: int = 0
     workers: int | None = None
-    """None if the connections could not be listed, or do not show their queue."""
+    """Worker count, or None if connections cannot be listed or matched to a queue."""
     is_paused: bool = False
     last_completion: float | None = None
-    """Seconds since one of its jobs completed; None if none was seen."""
+    """Seconds since the last job completed, or None if no completion was seen."""
 
 
 class Concern(Struct, frozen=True):
     """A possible problem with too little evidence for a finding. See the notes and facts."""
 
     place: str
-    """As in `Diagnosis.place`; empty for the server."""
+    """The queue's display name (see `Diagnosis.place`), or an empty string for the server."""
     status: str
     """A short table label for a queue, or a clause in the summary line for the server."""
 
@@ -197,50 +197,50 @@ class TimelineEntry(Struct, frozen=True):
     """Seconds since the epoch."""
     event: str
     place: str = ""
-    """As in `Diagnosis.place`; empty for the server or a log."""
+    """The queue's display name (see `Diagnosis.place`). Empty for server and log events."""
 
 
 class Diagnoses(Struct, frozen=True):
-    """The problems of one deployment, and what could not be checked."""
+    """A deployment's problems, along with any checks that could not run."""
 
     target: str
     found: Sequence[Diagnosis]
     unseen: Sequence[Unavailable]
-    """Why some facts are missing."""
+    """Reasons why some information could not be collected."""
     notes: Sequence[str] = ()
-    """Remarks on the examination's scope, and on unusual states that may be intended."""
+    """Notes about what was checked, and about unusual states that might be intentional."""
 
     passed: Sequence[Finding] = ()
-    """The checks of `verify` that passed."""
+    """The `verify` checks that passed."""
     coverage: SearchCoverage | None = None
-    """How complete the search for queues was; None if no server was examined."""
+    """Queue search coverage, or None if no server was examined."""
     accepted: Sequence[Diagnosis] = ()
     """Problems that match an ignore rule. They are excluded from `found` and the exit code."""
     accepted_unseen: Sequence[Unavailable] = ()
-    """The checks that could not be made and match an ignore rule. They are not in `unseen`."""
+    """Unavailable checks that match an ignore rule. These are excluded from `unseen`."""
     next_steps: Sequence[str] = ()
     """Steps to try if jobs are stuck even though no active problem was found."""
     queues: Sequence[Queue] = ()
     """The queues that were read."""
     other_errors: Sequence[LoggedError] = ()
-    """The most frequent errors in the logs that are not about Redis."""
+    """The most frequent non-Redis errors in the logs."""
     facts: Sequence[tuple[str, str]] = ()
     """Unusual observations as (queue, text) pairs. Queues are named as in `Diagnosis.place`."""
     commands: Commands = DEFAULT_COMMANDS
     doubtful: Sequence[str] = ()
     """Queues with jobs waiting behind active jobs that may be hung or have no worker."""
     last_completion: float | None = None
-    """Seconds since a job of any queue completed; None if none was seen."""
+    """Seconds since the last job completed in any queue, or None if no completion was seen."""
     states: Sequence[QueueTableRow] = ()
     concerns: Sequence[Concern] = ()
     timeline: Sequence[TimelineEntry] = ()
-    """The events of the server, its queues and the logs, in no particular order."""
+    """Server, queue and log events, in no particular order."""
     examined_at: float | None = None
     """The server's time when it was examined, in seconds since the epoch."""
     has_logs: bool = False
-    """Whether a log was read too."""
+    """Whether logs were also examined."""
     auto_restores: Sequence[AutoRestore] = ()
-    """What the backup process did after the last restarts of the server."""
+    """Automatic restore records for recent server restarts."""
 
     def with_findings(self, *diagnoses: Diagnosis, notes: Iterable[str] = ()) -> "Diagnoses":
         """Return a copy with additional diagnoses, sorted by rank, and additional notes."""
@@ -263,7 +263,7 @@ class Diagnoses(Struct, frozen=True):
 
     @property
     def exit_status(self) -> int:
-        """1 if there are problems, else 3 if some facts are missing, else 0."""
+        """The exit code: 1 if there are problems, 3 if any check could not run, otherwise 0."""
         if self.found:
             return errors.CHECK_FAILED
         return errors.UNDETERMINED if self.unseen else errors.OK
@@ -277,7 +277,7 @@ class Diagnoses(Struct, frozen=True):
 
     @property
     def counts(self) -> str:
-        """A summary: `2 problems (1 critical, 1 minor), 1 ignored`."""
+        """A summary line, e.g. `2 problems (1 critical, 1 minor), 1 ignored`."""
         ignored = len(self.accepted) + len(self.accepted_unseen)
         return self._problem_summary + (f", {ignored} ignored" if ignored else "")
 
@@ -294,7 +294,10 @@ class Diagnoses(Struct, frozen=True):
 
 
 def rank_diagnoses(found: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
-    """Return distinct diagnoses: current problems, risks, then past errors, each by severity."""
+    """Deduplicate and sort diagnoses.
+
+    Current problems come first, then risks, then past errors, each ordered by severity.
+    """
 
     def rank(diagnosis: Diagnosis) -> tuple[bool, bool, int]:
         return (
@@ -307,12 +310,12 @@ def rank_diagnoses(found: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
 
 
 def get_ignore_ids(unseen: Unavailable) -> tuple[str, ...]:
-    """Return the ids by which `--ignore` matches a check that could not be made."""
+    """Return the IDs that can be passed to `--ignore` to match an unavailable check."""
     return unseen.ids or (FALLBACK_CHECK_ID,)
 
 
 def apply_ignore_rules(result: Diagnoses, rules: IgnoreRules) -> Diagnoses:
-    """Move the findings and gaps that match ignore rules to `accepted` and `accepted_unseen`.
+    """Move ignored findings and unavailable checks to `accepted` and `accepted_unseen`.
 
     An unavailable check with several IDs stays in `unseen` with only its unmatched IDs.
     """

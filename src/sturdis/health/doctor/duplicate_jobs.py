@@ -16,7 +16,7 @@ MAX_GAP_SECONDS = 10
 """Jobs added further apart than this are not considered duplicates."""
 
 MAX_COPIES = 5
-"""A longer series of identical jobs is assumed to be an intentional batch."""
+"""Maximum duplicate group size. Larger groups are assumed to be intentional batches."""
 
 MIN_GAP_RATIO = 10
 """Instances of a recurring job only count as duplicates if the gap between them is this many times
@@ -29,7 +29,7 @@ class JobFingerprint(NamedTuple):
     """The job attributes used to detect duplicates."""
 
     seconds: float
-    """Unix time, by the producer's clock."""
+    """When the job was added, as Unix time from the producer's clock."""
     job: str
     name: str
     content: bytes
@@ -38,11 +38,11 @@ class JobFingerprint(NamedTuple):
 
 
 class DuplicateJobs(Struct, frozen=True):
-    """The duplicates among a queue's newest jobs, and how many jobs were compared."""
+    """Duplicates found among a queue's newest jobs, and the number of jobs compared."""
 
     compared: int = 0
     sets: Sequence[Sequence[JobFingerprint]] = ()
-    """Each group of identical jobs, the newest group first."""
+    """Groups of identical jobs, newest first."""
 
 
 class _JobOptions(Struct):
@@ -70,7 +70,7 @@ def fingerprint_job(job: bytes, fields: Mapping[bytes, bytes]) -> JobFingerprint
 
 
 def find_duplicates(adds: Iterable[JobFingerprint]) -> DuplicateJobs:
-    """Group the jobs that have equal name and data and were added close together."""
+    """Group jobs with the same name and data that were added at about the same time."""
     jobs_by_content: dict[tuple[str, bytes], list[JobFingerprint]] = {}
     for job in sorted(adds):
         jobs_by_content.setdefault((job.name, job.content), []).append(job)

@@ -1,6 +1,6 @@
 """Debug logging of the inputs and results of `doctor`.
 
-The text of a finding can quote a job's error, so only ids and numbers are logged.
+Only IDs and numbers are logged, because finding messages can quote job errors.
 """
 
 from sturdis.health.doctor.diagnosis import Diagnoses, get_ignore_ids
@@ -12,7 +12,7 @@ logger = Logger(__name__)
 
 
 def log_queues(activity: ServerActivity | Unavailable) -> None:
-    """Log the values that the rules compare, for each queue."""
+    """Log the rule inputs for each queue."""
     if not logger.is_enabled or isinstance(activity, Unavailable):
         return
     for queue in activity.visible_queues:
@@ -38,7 +38,7 @@ def log_queues(activity: ServerActivity | Unavailable) -> None:
 
 
 def log_result(result: Diagnoses) -> None:
-    """Log each finding that is reported or ignored, and what could not be checked."""
+    """Log reported findings, ignored findings and unavailable checks."""
     if not logger.is_enabled:
         return
     for finding in result.found:

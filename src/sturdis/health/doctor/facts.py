@@ -31,24 +31,24 @@ from sturdis.model.manifests import Manifest, ResourceKind
 
 
 class ClientConnection(Struct, frozen=True):
-    """A connection, from a line of CLIENT LIST."""
+    """A connection parsed from CLIENT LIST output."""
 
     address: str
     """HOST:PORT, or PATH:0 for a Unix socket."""
     name: str
     idle: int
-    """Seconds since its last command."""
+    """Seconds since the connection's last command."""
     command: str
     """The connection's last or currently blocking command, in lower case."""
     flags: str
     library: str
-    """Name of its client library, if it reported one."""
+    """The client library name, if reported."""
     pending: int
     """Bytes of unread replies."""
     db: int | None = None
-    """The selected database; None if it is the one that `doctor` is connected to."""
+    """The selected database, or None if it is the same one that `doctor` uses."""
     age: int | None = None
-    """Seconds since it was opened; None if unknown."""
+    """Connection age in seconds, or None if unknown."""
     queued: int = 0
     """Bytes of commands received from the client but not yet executed."""
     is_anonymous_resp3: bool = False
@@ -66,7 +66,7 @@ class ClientConnection(Struct, frozen=True):
 
     @property
     def is_nameless_worker(self) -> bool:
-        """Whether the connection blocks like a worker's, but has no name to identify its queue."""
+        """Whether this looks like a blocked worker but has no name identifying its queue."""
         return self.is_blocked and self.has_fetched and not self.name
 
     @property
@@ -96,23 +96,23 @@ class QueueSample(QueueSnapshot, frozen=True):
     """A queue snapshot with the results of spot checks on its jobs. The ID sets are partial."""
 
     highest: int = 0
-    """The highest auto-generated id among the sampled jobs."""
+    """The highest auto-generated ID among the sampled jobs."""
     active: frozenset[str] | None = None
-    """Ids of active jobs; None if not sampled."""
+    """Active job IDs, or None if not sampled."""
     unlocked: frozenset[str] = frozenset()
     """Active jobs without a lock."""
     missing: frozenset[str] = frozenset()
-    """Ids in `wait` or `active` whose job hash does not exist."""
+    """IDs in `wait` or `active` whose job hash does not exist."""
     twice: frozenset[str] = frozenset()
-    """Ids that the lists contain more than once."""
+    """Job IDs that appear more than once in the queue's lists."""
     legacy: tuple[str, ...] = ()
-    """Repeatable jobs in the format of BullMQ 5."""
+    """Repeatable jobs stored in the BullMQ 5 format."""
     is_checked: bool = False
     """Whether the `stalled-check` key exists, which running workers set periodically."""
 
     @property
     def held(self) -> int:
-        """How many jobs wait for a paused queue to be resumed; 0 if it is not paused."""
+        """The number of jobs waiting in a paused queue, or 0 if it is not paused."""
         return self.waiting + self.counts.get("paused", 0) if self.is_paused else 0
 
     @property
@@ -133,7 +133,7 @@ SETTLE_SECONDS = 10
 """A stall or backlog shorter than this may just be a worker restart or a burst of jobs."""
 
 RECENT_WORK_SECONDS = 600
-"""If a job ran within this time, missing workers may just be restarting."""
+"""Grace period after the last job ran, during which missing workers might just be restarting."""
 
 MIN_BACKLOG_JOBS = 20
 """Minimum number of waiting jobs that can count as a backlog."""
@@ -145,25 +145,25 @@ class StuckQueueTimes(Struct, frozen=True):
     waited: float = 0.0
     """Age of the job that is next in line."""
     busy: float | None = None
-    """Running time of the most recently fetched active job; None if unknown or none is active."""
+    """Runtime of the most recently started active job, or None if unknown or no job is active."""
     finished: float | None = None
-    """Time since the newest kept job finished; None if no finished job is kept."""
+    """Time since the newest retained job finished, or None if no finished jobs are retained."""
     checked: float | None = None
-    """TTL of the `stalled-check` key, which only workers set; None if the key is missing."""
+    """TTL of the `stalled-check` key (set only by workers), or None if it is missing."""
     limited: float | None = None
-    """TTL of the `limiter` key; infinite without an expiry, None if the key is missing."""
+    """TTL of the `limiter` key, infinity if it never expires, or None if it is missing."""
 
 
 class FailureStats(Struct, frozen=True):
-    """How many of a queue's jobs failed with no attempts left."""
+    """Statistics for jobs that failed after exhausting their attempts."""
 
     failed: int
     finished: int
-    """The total that `failed` is a share of: recently finished jobs, or all jobs ever added."""
+    """Denominator for the failure rate: recently finished jobs, or all jobs ever added."""
     last: float
-    """Seconds since the newest failure."""
+    """Seconds since the most recent failure."""
     reason: str = ""
-    """The newest failure's error; empty if not read."""
+    """The most recent failure's error, or an empty string if it was not read."""
 
 
 class PubSubOutcomes(Struct, frozen=True):
@@ -175,7 +175,7 @@ class PubSubOutcomes(Struct, frozen=True):
 
 
 class QueueSamples(Struct, frozen=True):
-    """Two samples of a queue, taken seconds apart, and all other evidence about that queue."""
+    """Two queue samples taken seconds apart, plus all other data collected for the queue."""
 
     before: QueueSample
     after: QueueSample
@@ -183,19 +183,19 @@ class QueueSamples(Struct, frozen=True):
     """Always empty, and kept for compatibility. `ServerActivity.check` reports orphaned jobs."""
     judged: int = 0
     failures: FailureStats | None = None
-    """The failure rate; None if too few failed jobs are kept to compute one."""
+    """The failure rate, or None if too few failed jobs are retained to compute it."""
     standstill: StuckQueueTimes = StuckQueueTimes()
-    """Only observed if jobs wait and none was fetched, or active jobs have no lock."""
+    """Stuck queue timings. Only collected if no waiting job was fetched or active jobs lack locks.
+    """
     history: RecentQueueHistory | None = None
-    """Recent events and sampled jobs; None if they were not read."""
+    """Recent events and sampled jobs, or None if they were not read."""
     seconds: float = 0.0
-    """Time between the two samples; 0 if unknown."""
+    """Seconds between the two samples, or 0 if unknown."""
     expected: QueueExpectation = QueueExpectation()
     is_examined: bool = True
     """False if `watch` skipped the queue this round. `before` and `after` are then identical."""
     failed_groups: Sequence[FailureGroup] | None = None
-    """The newest jobs in `failed`, grouped by error; None if there are none or they were not
-    read."""
+    """Recent failed jobs grouped by error, or None if there are none or they were not read."""
     failed_in_events: Sequence[FailedJob] = ()
     """Failures from the whole events stream, read only if failed jobs may have been removed."""
     published: PubSubOutcomes | None = None
@@ -205,8 +205,8 @@ class QueueSamples(Struct, frozen=True):
     schedulers: Sequence[tuple[Scheduler, str]] = ()
     """The schedulers that are due next, each with its job ID prefix."""
     is_watched: bool = False
-    """Whether `watch` took the samples. It knows which jobs an incident affects, so it suggests
-    the commands that retry or promote them."""
+    """Whether the samples came from `watch`, which tracks the jobs affected by an incident and
+    suggests its own retry or promote commands."""
 
     @property
     def queue(self) -> Queue:
@@ -220,7 +220,7 @@ class QueueSamples(Struct, frozen=True):
 
     @property
     def failed_jobs(self) -> int:
-        """How many failed jobs are kept."""
+        """The number of retained failed jobs."""
         return self.after.counts.get("failed", 0)
 
     @property
@@ -242,7 +242,7 @@ class QueueSamples(Struct, frozen=True):
             [sample.counts.get(state, 0) for state in FINISHED_STATES] for sample in samples
         ]
         added = self.after.counter - self.before.counter
-        # A new job with lifo or a higher priority becomes the next one although none was fetched.
+        # A new LIFO or higher-priority job can change the head of the queue without any fetch.
         only_grew = 0 < added == self.after.waiting - self.before.waiting
         return (
             self.is_examined
@@ -254,13 +254,13 @@ class QueueSamples(Struct, frozen=True):
 
     @property
     def may_be_hung(self) -> bool:
-        """Whether jobs wait behind active ones that have run twice as long as any recent job."""
+        """Whether the queue is blocked by jobs running over twice as long as any recent job."""
         longest = max(self.history.durations if self.history else (), default=0)
         return self.is_stuck and (self.standstill.busy or 0) > 2 * longest
 
     @property
     def is_stalled_check_missing(self) -> bool:
-        """Whether the `stalled-check` key, which workers renew, was missing at every read."""
+        """Whether the `stalled-check` key, which workers renew, was missing in every sample."""
         # The key may be briefly missing between renewals.
         key_existed = (
             self.before.is_checked,
@@ -271,7 +271,7 @@ class QueueSamples(Struct, frozen=True):
 
     @property
     def needs_another_sample(self) -> bool:
-        """Whether the queue stopped or began to grow so recently that it needs another sample."""
+        """Whether another sample is needed because the queue just stalled or started growing."""
         history = self.history
         after = self.after
         if history is None or after.is_paused:
@@ -297,27 +297,27 @@ class KeyCheck(Struct, frozen=True):
     gaps: Sequence[str] = ()
     """Descriptions of the keys and lists that were not checked."""
     examined: Sequence[Queue] = ()
-    """The queues whose parents and schedulers were examined, or a sample of them."""
+    """Queues whose parent jobs and schedulers were checked, fully or by sampling."""
 
 
 class Latency(Struct, frozen=True):
-    """One event of LATENCY LATEST."""
+    """A LATENCY LATEST entry."""
 
     age: int
-    """Seconds since it last exceeded the threshold."""
+    """Seconds since the event last exceeded the latency threshold."""
     last: int
     longest: int
-    """The event's highest latency. This and `last` are in milliseconds."""
+    """The event's maximum latency. Like `last`, this is in milliseconds."""
 
 
 class DiskSample(Struct, frozen=True):
-    """The state of the append-only file at one moment."""
+    """A point-in-time sample of the AOF state."""
 
     at: float
     """Monotonic time in seconds."""
     turns: int | None
-    """How often the fsync thread has gone to sleep, which rises with each fsync. Read just before
-    the other fields; None if the process is not visible."""
+    """Number of times the fsync thread has slept, which increases with each fsync. Read just before
+    the other fields, or None if the process is not visible."""
     size: int
     """File size in bytes."""
     is_syncing: bool
@@ -325,45 +325,45 @@ class DiskSample(Struct, frozen=True):
 
 
 class AclDenial(Struct, frozen=True):
-    """One entry of ACL LOG."""
+    """An ACL LOG entry."""
 
     reason: str
     """`auth`, `command`, `key` or `channel`."""
     name: str
     """The command, key or channel that was denied."""
     user: str
-    """The user's name; empty unless ACL USERS lists it, since it may be a mistyped password."""
+    """The username. Left empty unless it is in ACL USERS, since it could be a mistyped password."""
     command: str
-    """The client's command; `evalsha` if a script was denied."""
+    """The client's command, which is `evalsha` if a script was denied."""
     host: str
     count: int
     age: float
-    """Seconds since the most recent of these denials."""
+    """Seconds since the most recent matching denial."""
     is_user_missing: bool = False
-    """Whether ACL USERS was read and lacks the user."""
+    """Whether ACL USERS confirms that the user does not exist."""
 
 
 class SlowCommand(Struct, frozen=True):
-    """An entry of SLOWLOG, without the arguments that may hold a job's data."""
+    """A SLOWLOG entry, excluding arguments that could contain job data."""
 
     age: float
     seconds: float
     command: str
     """The command name in lowercase."""
     key: str
-    """Its first key; empty if it has none."""
+    """The command's first key, or an empty string if it has none."""
     host: str
 
 
 class ServerLoadSample(Struct, frozen=True):
-    """INFO before and after a pause in which `doctor` adds almost no load of its own."""
+    """INFO samples from before and after an interval during which `doctor` is mostly idle."""
 
     seconds: float
     before: Mapping[str, str]
-    """The fields of INFO, with the statistics of commands."""
+    """INFO fields, including command statistics."""
     after: Mapping[str, str]
     slow: Sequence[SlowCommand] = ()
-    """Entries of SLOWLOG, newest first; empty if that command is refused."""
+    """SLOWLOG entries, newest first. Empty if SLOWLOG is denied."""
 
 
 class ServerActivity(Struct, frozen=True, dict=True):
@@ -372,30 +372,30 @@ class ServerActivity(Struct, frozen=True, dict=True):
     seconds: float
     """Time between the samples."""
     before: Mapping[str, str]
-    """The fields of INFO in the first sample."""
+    """INFO fields from the first sample."""
     after: Mapping[str, str]
-    """The fields of INFO in the second sample."""
+    """INFO fields from the second sample."""
     disk_samples: Sequence[DiskSample] = ()
     latencies: Mapping[str, Latency] = msgspec.field(default_factory=dict)
     clients: Sequence[ClientConnection] | Unavailable = ()
     queues: Sequence[QueueSamples] | Unavailable = ()
     memory: Sequence[MemoryShare] | Unavailable = ()
     skipped: str = ""
-    """Describes the queues and jobs skipped for lack of time; empty if none were."""
+    """Description of any queues and jobs skipped due to the time limit."""
     coverage: SearchCoverage = SearchCoverage()
-    """How complete the search for queues was."""
+    """Queue search coverage."""
     denials: Sequence[AclDenial] = ()
-    """The newest entries of ACL LOG, if it may be read."""
+    """Recent ACL LOG entries, if the user has permission to read them."""
     flushes: Mapping[str, int] = msgspec.field(default_factory=dict)
-    """Calls of FLUSHALL and FLUSHDB since the server's statistics were reset."""
+    """FLUSHALL and FLUSHDB call counts since the server's statistics were reset."""
     check: KeyCheck | Unavailable = KeyCheck()
     skipped_at_start: Sequence[AclDenial] | Unavailable = ()
-    """Entries of ACL LOG for commands that were denied while the server loaded its AOF."""
+    """ACL LOG entries for commands denied while loading the AOF."""
     denied_to_default: Sequence[str] = ()
-    """BullMQ's writes that the user `default` may not run, so the next AOF load would skip them."""
+    """BullMQ write commands denied to the `default` user, which the next AOF load would skip."""
     reconnects: Sequence[Reconnect] = ()
     load: ServerLoadSample | None = None
-    """CPU and command statistics; None if not measured."""
+    """CPU and command statistics, or None if not measured."""
     departures: Sequence[ClosedConnection] = ()
     repeats: bool = False
     """Whether this is a periodic `watch` check, which records history instead of inferring it."""
@@ -434,7 +434,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
 
     @cached_property
     def script_clients(self) -> Sequence[ClientConnection]:
-        """The connections whose last command was a script, as with producers and workers."""
+        """Connections that last ran a script, as producers and workers typically do."""
         return [client for client in self.visible_clients if client.command in ("eval", "evalsha")]
 
     def _get_named_clients_in_db(self, queue: Queue) -> list[ClientConnection]:
@@ -480,19 +480,19 @@ class ServerActivity(Struct, frozen=True, dict=True):
 
     @cached_property
     def never_used_queues(self) -> Sequence[Queue]:
-        """The queues that workers listen to, and to which no job was ever added."""
+        """Queues that have workers but have never had a job added."""
         samples = (queue.after for queue in self.visible_queues)
         used = {sample.queue for sample in samples if sample.counter or any(sample.counts.values())}
         return [queue for queue in self.queues_with_workers if queue not in used]
 
     @cached_property
     def has_unnamed_clients(self) -> bool:
-        """Whether unidentified workers may exist: a connection is unnamed, or none is visible."""
+        """Whether unnamed connections or an unavailable client list could be hiding workers."""
         return isinstance(self.clients, Unavailable) or "" in self.workers
 
     @cached_property
     def has_sentinels(self) -> bool:
-        """Whether Sentinels watch the server: they name their connections `sentinel-ID-cmd`."""
+        """Whether Sentinel monitors the server, based on `sentinel-ID-cmd` connection names."""
         return any(name.startswith("sentinel-") and name.endswith("-cmd") for name in self.workers)
 
     @cached_property
@@ -507,7 +507,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
 
     @cached_property
     def script_errors(self) -> tuple[int, int]:
-        """Failed script calls at each sample, excluding refusals such as OOM or NOSCRIPT."""
+        """Failed script call count in each sample, excluding rejections like OOM or NOSCRIPT."""
         return _count_script_errors(self.before), _count_script_errors(self.after)
 
     def get_counter_delta(self, name: str) -> int:
@@ -539,11 +539,11 @@ def _count_script_errors(info: Mapping[str, str]) -> int:
 VOLUME_ATTACHMENT = ResourceKind(
     "storage.k8s.io", "v1", "VolumeAttachment", "volumeattachments", namespaced=False
 )
-"""Records which volume is attached to which node."""
+"""The Kubernetes resource kind that records which node a volume is attached to."""
 
 
 NO_POD = Unavailable("there is no running pod")
-"""Placeholder for the server's and the container's facts when no pod is running."""
+"""Placeholder for server and container information when no pod is running."""
 
 NOT_SAMPLED = Unavailable("the server's activity was not sampled")
 """Placeholder for the `ServerActivity` of a server that was not sampled."""
@@ -561,38 +561,37 @@ class ContainerFacts(Struct, frozen=True):
 
     disk: Filesystem | Unavailable
     stale: frozenset[str] | Unavailable
-    """Keys of the Secret whose password is not the one that the server was started with. They are
-    compared by salted digests, and never shown."""
+    """Secret keys whose password has changed since the server started. Passwords are compared by
+    salted digest and never displayed."""
 
 
 class DeploymentFacts(Struct, frozen=True):
-    """Everything observed about a deployment in a cluster."""
+    """All information collected about a Kubernetes deployment."""
 
     target: str
     commands: Commands
-    """Builds the command lines that messages suggest for the deployment."""
+    """Builds suggested commands for the deployment."""
     now: datetime
     state: DeploymentState
     node: Manifest | Unavailable | None
-    """The pod's node; None if it has none, or that node does not exist."""
+    """The pod's node, or None if the pod is unscheduled or the node does not exist."""
     is_set_seen: bool = True
-    """Whether the StatefulSet could be looked up; False if it may exist although `state` has
-    none."""
+    """Whether the StatefulSet lookup succeeded. If False, it might exist even if not in `state`."""
     declared: Sequence[Manifest] = ()
     """Nodes that have the out-of-service taint."""
     attached: Sequence[Manifest] | Unavailable = ()
-    """VolumeAttachments of the claim's volume."""
+    """VolumeAttachments for the PVC's volume."""
     answers: bool | Unavailable = False
     """Whether the pod still responds. Only checked if its node has stopped reporting."""
     server: ServerFacts | Unavailable = NO_POD
     inside: ContainerFacts | Unavailable = NO_POD
     activity: ServerActivity | Unavailable = NOT_SAMPLED
     log: str = ""
-    """The end of the running server's log."""
+    """The tail of the running server's log."""
     unseen: Sequence[Unavailable] = ()
-    """Why other objects could not be read."""
+    """Reasons why other objects could not be read."""
     stranded: Sequence["DeploymentFacts"] = ()
-    """The facts of the deployment's other pods that are on nodes which have stopped reporting."""
+    """Information about the deployment's other pods that are on unresponsive nodes."""
     kubelet_error: str = ""
     """The error from the kubelet of a node still marked ready, or empty if it responds."""
     silent_nodes: Sequence[Manifest] = ()

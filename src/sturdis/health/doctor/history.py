@@ -22,20 +22,21 @@ MIN_PATTERN_JOBS = 3
 
 
 class HistoryEvent(Struct, frozen=True):
-    """An entry of a queue's events stream."""
+    """An entry in a queue's event stream."""
 
     age: float
     kind: str
-    """`added`, `waiting`, `active`, `completed`, `failed`, `stalled`, `duplicated` and others."""
+    """Event type, such as `added`, `waiting`, `active`, `completed`, `failed`, `stalled` or
+    `duplicated`."""
     job: str = ""
     detail: str = ""
-    """The error of a failure, the id of a deduplication, or else the job's previous state."""
+    """The failure reason, deduplication ID or previous job state, depending on the event type."""
     returns_error: bool = False
-    """Whether a completed job's result looks like an error: `{"success": false}`."""
+    """Whether a completed job's result looks like an error, e.g. `{"success": false}`."""
     name: str = ""
-    """The job's name; set only for `added` events."""
+    """The job name. Only set for `added` events."""
     signature: str = ""
-    """A hash of the failure's error with ids and numbers masked, for grouping similar errors."""
+    """Hash of the error with IDs and numbers masked, used to group similar errors."""
 
 
 class SampledJob(Struct, frozen=True):
@@ -45,7 +46,7 @@ class SampledJob(Struct, frozen=True):
     name: str = ""
     added: float | None = None
     started: float | None = None
-    """Seconds since a worker last fetched the job; None if it never ran."""
+    """Seconds since a worker last fetched the job, or None if it never ran."""
     finished: float | None = None
     due: float | None = None
     """Seconds until a delayed job is due."""
@@ -54,39 +55,39 @@ class SampledJob(Struct, frozen=True):
     attempts: int = 0
     stalls: int = 0
     error: str = ""
-    """The headline of the last failed attempt's error; empty if no attempt failed."""
+    """Error summary from the last failed attempt, or an empty string if none failed."""
     lock: float | None = None
-    """Seconds until the lock of an active job expires; None if it has none."""
+    """Seconds until an active job's lock expires, or None if it has no lock."""
     expiry: float | None = None
-    """TTL of the job's hash in seconds; None if it has no expiry."""
+    """TTL of the job's hash in seconds, or None if it does not expire."""
     has_custom_id: bool = False
     is_kept: bool = True
     """False if `removeOnComplete: true` deletes the job on completion."""
     options: frozenset[str] = frozenset()
-    """The names of its options that have a value. Both libraries also store unknown ones."""
+    """Names of the job options that are set. Both libraries also store unrecognized options."""
     may_retry: bool = True
-    """Whether its options allow more than one attempt."""
+    """Whether the job's options allow more than one attempt."""
     worker: str = ""
-    """The `name` option of the worker that fetched it last; empty if it has none."""
+    """The `name` option of the last worker to fetch the job, if set."""
     signature: str = ""
-    """A hash of the job's error with ids and numbers masked, for grouping similar errors."""
+    """Hash of the job's error with IDs and numbers masked, used to group similar errors."""
     drops_failure: bool = False
-    """Whether its options remove it as soon as it has failed."""
+    """Whether the job is configured to be removed immediately on failure."""
     starts: int = 0
     """Number of times the job was fetched. Always 0 in Bull and before BullMQ 5."""
     holder: str = ""
-    """Identifies the worker that holds an active job's lock; empty if unknown."""
+    """ID of the worker holding an active job's lock, or an empty string if unknown."""
     custom_backoff: str = ""
-    """The job's backoff type, unless that is built in."""
+    """The job's backoff type, if it is a custom one."""
 
     @property
     def has_lock_error(self) -> bool:
-        """Whether the job's error says that its worker did not hold the job's lock."""
+        """Whether the job's error indicates that its worker did not hold the lock."""
         return self.error.startswith(LOCK_ERROR_PREFIXES)
 
     @property
     def wait_seconds(self) -> float:
-        """Upper bound on the seconds for which a waiting job has been ready to run."""
+        """Upper bound on how long a waiting job has been ready to run, in seconds."""
         ready = (self.added or 0) - self.delay
         return max(0, ready if self.started is None else min(ready, self.started))
 
@@ -110,15 +111,15 @@ class CompletedAttempt(Struct, frozen=True):
 
 
 class QueueLimits(Struct, frozen=True):
-    """A queue's concurrency and rate limits, as far as Redis stores them."""
+    """The concurrency and rate limits stored in Redis for a queue."""
 
     concurrency: int = 0
-    """The global concurrency; 0 if unlimited."""
+    """The global concurrency limit, or 0 if unlimited."""
     rate: tuple[int, float] | None = None
-    """The global rate limit as (jobs, seconds); None if unset. A worker's `limiter` option is not
-    stored in Redis."""
+    """The global rate limit as (jobs, seconds), or None if unset. A worker's `limiter` option is
+    not stored in Redis."""
     used: int = 0
-    """Jobs that the limiter has counted in its current window."""
+    """Number of jobs counted in the current rate limit window."""
     deferred: int = 0
     """Number of jobs that Bull's rate limiter has moved to `delayed`."""
     maxed_groups: int = 0
@@ -141,13 +142,13 @@ class RecentQueueHistory(Struct, frozen=True):
     events: Sequence[HistoryEvent] = ()
     """The newest events, in chronological order. Empty for Bull, which has no stream."""
     active: Sequence[SampledJob] = ()
-    """Sampled active jobs, the longest running first."""
+    """Sampled active jobs, longest-running first."""
     waiting: Sequence[SampledJob] = ()
-    """Sampled waiting jobs, in the order in which they will be fetched."""
+    """Sampled waiting jobs, in processing order."""
     prioritized: Sequence[SampledJob] = ()
     """The jobs with the highest and the lowest priority."""
     delayed: Sequence[SampledJob] = ()
-    """The delayed jobs that are due first, and those that are due last."""
+    """The delayed jobs with the earliest and latest due times."""
     completed: Sequence[SampledJob] = ()
     """Sampled completed jobs, newest first."""
     failed: Sequence[SampledJob] = ()
@@ -156,12 +157,12 @@ class RecentQueueHistory(Struct, frozen=True):
     """Existing jobs that caused a new job with the same ID to be ignored."""
     limits: QueueLimits = QueueLimits()
     checked: float | None = None
-    """Seconds since a worker checked for stalled jobs, by the timestamp that it wrote to
-    `stalled-check`; None if that key has expired."""
+    """Seconds since a worker last checked for stalled jobs, based on the `stalled-check` timestamp,
+    or None if the key has expired."""
     has_marker: bool = False
     """Whether the marker key exists. It wakes workers in BullMQ 5 and later."""
     needs_scheduler: bool = False
-    """Whether the queue has the `delay` stream of BullMQ 1, which only a QueueScheduler reads."""
+    """Whether the queue has a BullMQ 1 `delay` stream, which requires a QueueScheduler."""
     events_added: int | None = None
     """Total entries ever added to the stream, or None if not read or not supported."""
     read_ms: int = 0
@@ -170,7 +171,7 @@ class RecentQueueHistory(Struct, frozen=True):
     """The full event stream. Only read if jobs have stalled and `events` is incomplete."""
 
     def time_ms(self, event: HistoryEvent) -> int:
-        """Return an event's Unix time in ms, which unlike its age is the same on every read."""
+        """Return an event's Unix time in milliseconds, which is stable across reads."""
         return self.read_ms - round(1000 * event.age)
 
     def filter_events(self, *kinds: str) -> list[HistoryEvent]:
@@ -184,7 +185,7 @@ class RecentQueueHistory(Struct, frozen=True):
 
     @property
     def overdue_seconds(self) -> float:
-        """Seconds since the earliest delayed job became due; 0 if none is."""
+        """Seconds since the earliest delayed job became due, or 0 if no job is overdue."""
         return max((0, *(-job.due for job in self.delayed if job.due is not None)))
 
     @property
@@ -194,7 +195,7 @@ class RecentQueueHistory(Struct, frozen=True):
 
     @property
     def failures(self) -> list[FailedJob]:
-        """The recent failures, the newest first, without jobs that were retried since."""
+        """Recent failures, newest first, excluding jobs that have since been retried."""
         names = {event.job: event.name for event in self.filter_events("added")}
         names |= {job.id: job.name for job in self.failed}
         failures = {
@@ -242,7 +243,7 @@ class RecentQueueHistory(Struct, frozen=True):
 
     @property
     def durations(self) -> list[float]:
-        """How long recent jobs ran until they completed."""
+        """Processing times of recently completed jobs."""
         return [run.seconds for run in self.runs]
 
     @property
@@ -261,7 +262,7 @@ class RecentQueueHistory(Struct, frozen=True):
 
     @property
     def last_activity_age(self) -> float | None:
-        """Seconds since a worker last fetched or finished a job; None if nothing records that."""
+        """Seconds since a worker last fetched or finished a job, or None if unknown."""
         events = (event.age for event in self.filter_events("active", "completed", "failed"))
         jobs = (*self.active, *self.completed, *self.failed)
         times = (age for job in jobs for age in (job.started, job.finished) if age is not None)

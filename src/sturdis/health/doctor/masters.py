@@ -1,4 +1,4 @@
-"""Applies `doctor` to every master of a Redis Cluster."""
+"""Run `doctor` on every master in a Redis Cluster."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import copy_context
@@ -75,7 +75,7 @@ def _make_node_target(cluster: ConnectedServer, master: Address) -> ConnectedSer
 def _add_remote_workers(
     activity: ServerActivity | Unavailable, nodes: Sequence[InspectedServer]
 ) -> ServerActivity | Unavailable:
-    """Add workers listed only by other nodes: a cluster client sends CLIENT SETNAME to any node."""
+    """Add workers seen on other nodes, since CLIENT SETNAME can go to any cluster node."""
     if isinstance(activity, Unavailable) or isinstance(activity.clients, Unavailable):
         return activity
     activities = [node.activity for node in nodes if isinstance(node.activity, ServerActivity)]
@@ -147,7 +147,7 @@ def repair_each_master(
     *,
     named_too: bool = False,
 ) -> list[Result]:
-    """Call `mend` for every master of a Redis Cluster, or else for the server itself.
+    """Call `mend` on each Redis Cluster master, or once for a non-cluster server.
 
     A failure on one master does not stop the others from being repaired.
 
@@ -158,8 +158,8 @@ def repair_each_master(
         named_too: Also repair the specified node if it is a replica.
 
     Raises:
-        TargetError: `target.cluster`, before any change: not every master can be reached.
-        SturdisError: The first error of `mend`, after all masters were tried.
+        TargetError: `target.cluster` if any master is unreachable. Nothing is changed.
+        SturdisError: The first error from `mend`, raised after trying all masters.
     """
     if server.kind != "cluster":
         return [mend(server)]

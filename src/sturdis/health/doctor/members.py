@@ -33,7 +33,7 @@ def diagnose_group(group: Path) -> Diagnoses:
 def add_runtime_findings(
     found: Diagnoses, group: Path, commands: Commands = DEFAULT_COMMANDS
 ) -> Diagnoses:
-    """Add findings on stopped members and deleted AOFs, and notes on AOFs kept before a resync."""
+    """Add findings for stopped members and deleted AOFs, and notes about pre-sync backups."""
     stopped = [
         Diagnosis(
             id="member.stopped",
@@ -52,7 +52,7 @@ def add_runtime_findings(
 
 
 def _diagnose_deleted_aofs(group: Path) -> Iterator[Diagnosis]:
-    """Yield the running servers whose append-only file was deleted."""
+    """Yield a diagnosis for each running server whose AOF was deleted."""
     for name in members.SERVERS:
         if data_folder.has_running_server(group / name) and (
             deleted_path := replication_position.find_missing_aof_file(group / name)
@@ -115,7 +115,7 @@ def _diagnose_stopped_group(
 def _diagnose_missing_data(
     group: Path, contents: Sequence[MemberDataState], evidence: str
 ) -> Iterator[Diagnosis]:
-    """Yield the members of a stopped deployment that have none of its data."""
+    """Yield a diagnosis for each member that has none of a stopped deployment's data."""
     start = data_folder.sentinel_start_advice(group)
     for number in election.find_foreign_members(contents):
         yield Diagnosis(
@@ -160,7 +160,7 @@ def _describe_saved_copies(
 
 
 def describe_copy(path: str) -> str:
-    """Return the note on an old AOF that was set aside before its server resynced."""
+    """Describe an old AOF that was saved before its server resynced."""
     return (
         f"{path} is a copy saved during a failover. It may contain jobs that the master does not "
         f"have (see {RECOVER_JOBS_DOC})"

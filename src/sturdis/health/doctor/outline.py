@@ -15,7 +15,7 @@ class PlanSummary:
     """The data to delete, as (description, portion, size) tuples."""
     evidence: str = ""
     notes: Sequence[str] = ()
-    """Warnings and remarks, in the form that `pasteable.format_advice_lines` describes."""
+    """Warnings and notes, in the format expected by `pasteable.format_advice_lines`."""
 
     def __str__(self) -> str:
         """Return the plan as plain text, as used in JSON output."""

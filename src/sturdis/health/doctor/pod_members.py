@@ -16,7 +16,7 @@ from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
 
 EXEC_TIMEOUT_SECONDS = 15.0
-"""Timeout of the script that inspects a pod."""
+"""Timeout for the pod inspection script."""
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class PodMember:
 
 
 def inspect_members(cluster: Cluster, spec: Spec) -> dict[str, PodMember]:
-    """Return each pod's server by pod name.
+    """Return the state of each pod's server, keyed by pod name.
 
     A pod that cannot be queried gets the state `unseen`.
     """
@@ -62,7 +62,7 @@ def _run_member_script(cluster: Cluster, spec: Spec, number: int, *args: str) ->
 def add_member_findings(
     found: Diagnoses, pods: Mapping[str, PodMember], commands: Commands
 ) -> Diagnoses:
-    """Add notes on AOFs set aside before a resync, and a finding if no pod is master."""
+    """Add notes about pre-resync AOF backups, and a finding if there is no master."""
     copies = []
     for name, pod in pods.items():
         for path in pod.copies:
@@ -102,8 +102,8 @@ def promote(cluster: Cluster, spec: Spec, pod: str, *, dry_run: bool = False) ->
     """Promote the server in `pod` when the deployment has no master.
 
     Raises:
-        UsageError: There is a master, or the pod has no data that a server can start with.
-        ClusterError: No program can be run in the pod.
+        UsageError: A master already exists, or the pod has no usable data.
+        ClusterError: Commands cannot be executed in the pod.
     """
     pods = inspect_members(cluster, spec) if metadata.is_replicated(spec) else {}
     masters = [name for name, member in pods.items() if member.role == "master"]

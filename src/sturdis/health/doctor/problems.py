@@ -97,7 +97,7 @@ def _grouping_key(finding: Diagnosis) -> object:
 
 
 class _CauseResolver:
-    """Finds the cause of a finding among the findings of its queue and of the server."""
+    """Finds a finding's root cause among the other queue and server findings."""
 
     def __init__(self, findings: Sequence[Diagnosis]) -> None:
         self._by_queue: dict[str, list[Diagnosis]] = {}

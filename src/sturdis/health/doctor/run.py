@@ -60,7 +60,7 @@ if TYPE_CHECKING:
 logger = Logger(__name__)
 
 SYMPTOM_BY_CAUSE = {"probe.startup": "pod.crash", "disk.slow": "persistence.fsync"}
-"""Maps the id of a cause to the id of its symptom, which is dropped if both are found."""
+"""Maps cause IDs to symptom IDs. The symptom is dropped if both are found."""
 
 FILES_IN_POD = NotVisible("the files are in the pod")
 
@@ -69,7 +69,7 @@ _Result = TypeVar("_Result")
 
 
 class DryRunExit(Exception):  # noqa: N818  no error
-    """Raised by `agree` for a dry run. It propagates once every master has shown its plan."""
+    """Raised by the `agree` callback in a dry run. Propagates after all plans are shown."""
 
 
 def diagnose_deployment(spec: Spec, deployment: DeploymentFacts) -> Diagnoses:
@@ -238,10 +238,12 @@ def doctor(
         routine: The state that `watch` keeps between checks, or None for a single run.
 
     Raises:
-        UsageError: An address, a namespace or a rule is invalid, or `store` lacks one server.
-        TargetError: There is no target, or several, or it does not answer as Redis.
-        AccessError: The server refuses the credentials.
-        ClusterError: There is no such cluster, or the user may not read the pod.
+        UsageError: An address, namespace or rule is invalid, or `store` was passed
+            for a target other than a single server.
+        TargetError: The target is missing, ambiguous or not a reachable Redis server.
+        AccessError: Authentication failed.
+        ClusterError: The cluster does not exist, or the user lacks permission to read
+            the pod.
     """
     if store is not None and (data is not None or isinstance(target, ClusterRequest)):
         raise UsageError(
@@ -381,8 +383,8 @@ def promote(
     """Make a pod the master when the pods cannot determine which has the newest data.
 
     Raises:
-        UsageError: There is a master, or the pod has no data that a server can start with.
-        ClusterError: There is no such cluster, or no program can be run in the pod.
+        UsageError: A master already exists, or the pod has no usable data.
+        ClusterError: The cluster does not exist, or commands cannot be run in the pod.
     """
     from sturdis.health.doctor import pod_members
     from sturdis.health.verify.environment import connect_as_deployed
@@ -451,17 +453,20 @@ def heal(
     """Make a server accept writes again after a failed fsync.
 
     Args:
-        target: As for `doctor`.
-        spec: The spec of a deployment in a cluster; None: `load_spec()`.
-        agree: Called with the plan first; if it raises, nothing is changed.
+        target: An address or a Kubernetes deployment. Defaults to the local server.
+        spec: The Kubernetes deployment's configuration. Defaults to `load_spec()`.
+        agree: Called with the plan before any changes. Raise an exception to abort.
         done: Called after each step.
-        reached: Called with the server before any plan; each master of a Redis Cluster gets a plan.
+        reached: Called with the connected server before planning. Each Redis Cluster
+            master gets a separate plan.
 
     Raises:
         UsageError: An address is invalid.
-        TargetError: `target.not_healed`: the disk still fails; or the server does not answer.
-        AccessError: The server refuses the credentials.
-        ClusterError: There is no such cluster or pod, or the user may not reach its port.
+        TargetError: The disk is still failing (`target.not_healed`), or the server is
+            unreachable.
+        AccessError: Authentication failed.
+        ClusterError: The cluster or pod does not exist, or the user lacks permission
+            to access the pod's port.
     """
 
     def repair(node: ConnectedServer) -> HealResult:
@@ -487,15 +492,16 @@ def enable_append_only(
     """Enable a server's append-only file, backing up any existing AOF first.
 
     Args:
-        target: As for `doctor`.
-        spec: The spec of a deployment in a cluster; None: `load_spec()`.
-        agree: Called with the plan first; if it raises, nothing is changed.
+        target: An address or a Kubernetes deployment. Defaults to the local server.
+        spec: The Kubernetes deployment's configuration. Defaults to `load_spec()`.
+        agree: Called with the plan before any changes. Raise an exception to abort.
         done: Called after each step.
-        reached: As for `heal`.
+        reached: Called with the connected server before planning.
 
     Raises:
-        DataError: Another server runs in its folder, or the disk has no room.
-        SturdisError: As for `heal`.
+        DataError: Another server is using the data directory, or there is not enough
+            disk space.
+        SturdisError: Same as `heal`.
     """
     from sturdis.health.doctor.fixes.aof_activation import EnableAofResult, enable_aof
 
@@ -531,15 +537,16 @@ def free_memory(
     """Delete completed jobs and old events until memory is no longer full.
 
     Args:
-        target: As for `doctor`.
-        spec: The spec of a deployment in a cluster; None: `load_spec()`.
-        agree: Called with the plan first; if it raises, nothing is deleted.
-        reached: As for `heal`.
-        searching: Called with the progress of the search for queues.
-        deleted: Called after each step with the jobs and events deleted so far on that server.
+        target: An address or a Kubernetes deployment. Defaults to the local server.
+        spec: The Kubernetes deployment's configuration. Defaults to `load_spec()`.
+        agree: Called with the plan before any deletion. Raise an exception to abort.
+        reached: Called with the connected server before planning.
+        searching: Progress callback for the queue search.
+        deleted: Called after each step with the jobs and events deleted so far on the
+            current server.
 
     Raises:
-        SturdisError: As for `heal`.
+        SturdisError: Same as `heal`.
     """
     from sturdis.health.doctor.fixes import cleanup
 
@@ -584,12 +591,12 @@ def mark_node_offline(
     """Mark a node as powered off and wait until the pod is ready on another node.
 
     Args:
-        request: The cluster.
-        spec: The deployment's spec; None: `load_spec()`.
-        node: The node. The caller must know that it is off.
-        agree: Called with the plan first; if it raises, nothing is changed.
+        request: The cluster to connect to.
+        spec: The deployment configuration. Defaults to `load_spec()`.
+        node: The node name. The caller must ensure that the node is powered off.
+        agree: Called with the plan before any changes. Raise an exception to abort.
         done: Called after each step.
-        waiting: Called at least once a second until the pod serves.
+        waiting: Called at least once per second until the pod is ready.
 
     Raises:
         UsageError: The namespace is invalid.

@@ -18,7 +18,7 @@ def filter_by_queues(result: Diagnoses, names: Sequence[str]) -> Diagnoses:
     queues = {*result.queues, *(state.queue for state in result.states)}
     existing = {name for queue in queues for name in (queue.name, queue.base)}
     missing = [name for name in names if name not in existing]
-    # After a loss the queue may be gone, and the findings of the server must still be shown.
+    # After data loss the queue may no longer exist, but server findings must still be shown.
     is_complete = result.coverage is not None and result.coverage.is_complete
     if missing and queues and is_complete and not _has_server_problem(result):
         raise _unknown_queue_error(missing[0], existing, result)

@@ -12,7 +12,7 @@ from sturdis.model.target import ResolvedTarget
 
 
 def diagnose_refusal(target: ResolvedTarget, error: TargetError) -> Diagnoses | None:
-    """Return the result for an exhausted command quota or connection limit, and otherwise None."""
+    """Diagnose an exhausted command quota or connection limit. Return None for other errors."""
     if error.code == "target.quota":
         problem = diagnose_quota(error.why)
         resource = "commands"
@@ -26,7 +26,7 @@ def diagnose_refusal(target: ResolvedTarget, error: TargetError) -> Diagnoses | 
 
 
 def diagnose_info(target: ResolvedTarget, error: NearlyFullError) -> Diagnoses:
-    """Return the problems that INFO shows, and report everything else as not checked."""
+    """Diagnose a server from INFO alone, marking everything else as not checked."""
     report = check_info(target, error)
     checks_by_id = {check.id: check for check in CHECKS}
     problems: list[Diagnosis] = []

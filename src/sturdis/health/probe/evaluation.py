@@ -1,6 +1,7 @@
 """Decides from samples of a queue whether workers are processing its jobs.
 
-A healthy worker must never be restarted, so any possible explanation for waiting jobs passes.
+A healthy worker must never be restarted, so the probe passes if there is any plausible reason for
+jobs to be waiting.
 """
 
 from collections.abc import Mapping
@@ -41,7 +42,7 @@ class ProbeSample(Struct, frozen=True):
 
     snapshot: QueueSnapshot
     locked: int = 0
-    """Active jobs whose worker renews their lock."""
+    """Number of active jobs whose locks are being renewed."""
     is_busy: bool = False
     """Whether a worker is connected although no active job has a lock.
 
@@ -99,10 +100,10 @@ def evaluate_stuck_queue(
     """Return the result for a queue that made no progress during the probe.
 
     Args:
-        name: The queue's name.
-        last: The last sample.
-        refused: How often the server refused writes meanwhile, by error.
-        seconds: For how long the queue was watched.
+        name: The queue name.
+        last: The most recent sample.
+        refused: Number of writes rejected during the probe, by error code.
+        seconds: How long the queue was observed.
         is_stale: Whether the samples are from a replica that has lost its master.
     """
     if is_stale:

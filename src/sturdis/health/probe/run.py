@@ -31,7 +31,7 @@ After an outage, healthy BullMQ workers back off for up to 20 s before they reco
 """
 
 POLL_SECONDS = 0.5
-"""Pause between two samples."""
+"""Polling interval in seconds."""
 
 OVERDUE_MS = 5_000
 """How long a delayed job must be overdue to count as waiting."""
@@ -40,7 +40,7 @@ MAX_ACTIVE_JOBS_CHECKED = 200
 """Maximum number of active jobs whose locks are checked."""
 
 NO_TARGET_ERROR_CODES = ("cluster.none", "cluster.unknown_context", "cluster.kubeconfig")
-"""Errors that mean that no target was selected. They are raised, not reported as unknown."""
+"""Error codes for a missing target. These are raised instead of being reported as unknown."""
 
 
 class ProbeReport(Struct, frozen=True):
@@ -71,10 +71,10 @@ def probe(
     """Check whether workers are processing the given queues. This is read-only.
 
     Args:
-        names: Queues, as `mails` or with their prefix as `bull:mails`.
-        target: As for `verify`.
-        seconds: How long jobs must wait untaken.
-        spec: The spec of a deployment in Kubernetes; None: `load_spec()`.
+        names: Queue names, with or without a prefix (`bull:mails` or `mails`).
+        target: An address or a Kubernetes deployment. Defaults to the local server.
+        seconds: How long jobs must wait before the queue is considered stuck.
+        spec: The Kubernetes deployment's configuration. Defaults to `load_spec()`.
 
     Raises:
         UsageError: A name or the address is invalid, or a TLS file cannot be used.
@@ -111,7 +111,7 @@ def _probe(
         verdicts = _poll_queues(masters, requested_queues, seconds)
         coverage = search.update_coverage(SearchCoverage(), masters)
         if missing := [queue for queue, verdict in verdicts.items() if verdict.exists is False]:
-            with suppress(RefusedError):  # a user who may not list keys gets no suggestion
+            with suppress(RefusedError):  # skip the suggestion if the user cannot list keys
                 result = search.quick_search(conn)
                 coverage, existing = result.coverage, [snapshot.queue for snapshot in result.queues]
                 for queue in missing:
@@ -224,7 +224,7 @@ def _has_lost_master(conn: RedisConnection) -> bool:
 
 
 def _count_rejected_writes(conn: RedisConnection) -> Mapping[str, int]:
-    """Return how often the server has refused writes, by error."""
+    """Return the number of rejected writes by error code."""
     fields = info(conn, "errorstats")
     if isinstance(fields, Unavailable):
         return {}

@@ -1,1 +1,1 @@
-"""`verify`: check the running server against what BullMQ needs."""
+"""`verify`: check a running server against BullMQ's requirements."""

@@ -1,4 +1,4 @@
-"""A Kubernetes deployment as a target of `verify`."""
+"""The `verify` target for Kubernetes deployments."""
 
 import datetime as dt
 from collections.abc import Sequence
@@ -41,10 +41,10 @@ from sturdis.model.render.workload import SERVER_UID
 from sturdis.model.spec import Spec
 
 POD_DEADLINE_SECONDS = 60
-"""The test pod's activeDeadlineSeconds, which ends it even if Sturdis is killed."""
+"""The test pod's activeDeadlineSeconds. Ensures that the pod exits even if Sturdis is killed."""
 
 STALE_POD_SECONDS = 5 * POD_DEADLINE_SECONDS
-"""Age in seconds after which a test pod is a leftover of an interrupted run."""
+"""Age at which a test pod is considered left over from an interrupted run."""
 
 COMPONENT = "verify"
 
@@ -71,12 +71,12 @@ def ping_from_new_pod(
     """PING `host` from a temporary pod, and clean up test pods left by earlier runs.
 
     Args:
-        cluster: The cluster.
+        cluster: The Kubernetes cluster.
         spec: The deployment that `host` belongs to.
-        image: The server's image, which has redis-cli and is known to be pullable.
-        host: The address for clients.
-        left_seconds: Age after which the test pod of an earlier run is deleted.
-        port: The port at that address; None: `objects.client_port`.
+        image: The server image, which includes redis-cli and is known to be pullable.
+        host: The address that clients connect to.
+        left_seconds: Age at which test pods from earlier runs are deleted.
+        port: The port to connect to. Defaults to `objects.client_port`.
     """
     try:
         if not cluster.is_allowed("delete", POD, spec.namespace):  # we could not clean up the pod
@@ -123,7 +123,7 @@ def _get_termination_message(container: Manifest) -> str:
 
 
 def is_stuck(status: Manifest) -> bool:
-    """Return whether a container waits for something that needs intervention."""
+    """Return whether a container is in a waiting state that needs manual intervention."""
     waiting = (
         container.get("state", {}).get("waiting", {})
         for container in _get_container_statuses(status)
@@ -162,7 +162,7 @@ def _delete_stale_pods(cluster: Cluster, spec: Spec, max_age_seconds: float) -> 
 
 
 def _build_labels(spec: Spec) -> dict[str, str]:
-    """Return labels that no Service of the deployment selects."""
+    """Build test pod labels that do not match any of the deployment's Service selectors."""
     return {"app.kubernetes.io/name": f"{spec.name}-verify", metadata.COMPONENT_LABEL: COMPONENT}
 
 
@@ -192,12 +192,12 @@ def _build_test_pod(spec: Spec, image: str, host: str, port: int) -> Manifest:
 def build_restricted_pod_spec(
     containers: Sequence[Manifest], *, seconds: int = POD_DEADLINE_SECONDS, memory: str = "64Mi"
 ) -> Manifest:
-    """Return the spec of a short-lived pod that Pod Security `restricted` admits.
+    """Build a short-lived pod spec that meets the `restricted` Pod Security Standard.
 
     Args:
-        containers: Its containers, without security context and resources.
-        seconds: Its activeDeadlineSeconds.
-        memory: The memory limit of each container.
+        containers: Container specs without a security context or resources.
+        seconds: The pod's activeDeadlineSeconds.
+        memory: The memory limit for each container.
     """
     limits = {"requests": {"cpu": "10m", "memory": "16Mi"}, "limits": {"memory": memory}}
     return {
@@ -219,7 +219,7 @@ def build_restricted_pod_spec(
 
 
 def _build_password_env(spec: Spec) -> list[Manifest]:
-    """Return the environment through which the kubelet passes the password to the pod."""
+    """Build the environment variables that pass the password to the pod."""
     secret = spec.access.password_secret
     if secret is None:
         return []
@@ -231,16 +231,18 @@ class ClusterTarget(PodConnection):
     """A Kubernetes deployment, accessed through the API server.
 
     Args:
-        cluster: The cluster.
-        spec: The deployment's spec.
-        password: The password of the ACL user `sturdis`; None reads it from the spec's Secret.
-        metrics_url: Its metrics endpoint; None: read through the API server.
-        read_only: Whether to write nothing, and to start no pod.
-        serving: The pod that clients write to; None looks it up.
-        known: As for `RedisTarget`.
+        cluster: The Kubernetes cluster.
+        spec: The deployment configuration.
+        password: Password for the `sturdis` ACL user, or None to read it from the
+            configured Secret.
+        metrics_url: The metrics endpoint, or None to go through the API server.
+        read_only: If True, do not write any data or start any pods.
+        serving: The pod that clients write to, or None to look it up.
+        known: Same as in `RedisTarget`.
 
     Raises:
-        ClusterError: `cluster.no_pod`, or the user may not read the pod.
+        ClusterError: The pod does not exist (`cluster.no_pod`), or the user lacks
+            permission to read it.
     """
 
     def __init__(
@@ -260,10 +262,10 @@ class ClusterTarget(PodConnection):
         self._queue_cache = known
 
     def observe(self) -> ServerFacts:
-        """Collect the facts about the server and its objects.
+        """Collect facts about the server and its Kubernetes objects.
 
         Raises:
-            ClusterError: The API server no longer answers.
+            ClusterError: The API server stopped responding.
         """
         pod_view = kubernetes_pod.inspect_from_pod(
             self._cluster,
@@ -291,7 +293,7 @@ class ClusterTarget(PodConnection):
         )
 
     def plan_restart(self) -> RestartPlan | NotVisible:
-        """Return the restart plan, or why there is none: with replicas, a restart is a failover."""
+        """Return the restart plan, or `NotVisible` if a restart would cause a failover."""
         if metadata.is_replicated(self._spec):
             return NotVisible(
                 "with several servers, a restart only causes a failover, and the restarted "
@@ -302,12 +304,12 @@ class ClusterTarget(PodConnection):
         return RestartPlan(str(self), how, compute_restart_timeout(self._spec), confirm_command)
 
     def restart(self) -> RestartTestResult | RefusedAttempt | Unavailable:
-        """Restart the server, and return whether a marker survived.
+        """Restart the server and check whether a marker key survived.
 
         Raises:
-            TargetError: The server does not answer before the restart.
-            AccessError: The server refuses the credentials.
-            ClusterError: The port cannot be reached.
+            TargetError: The server is unreachable before the restart.
+            AccessError: Authentication failed.
+            ClusterError: The pod's port is unreachable.
         """
         with self.translate_errors():
             return restart_server(
@@ -501,15 +503,16 @@ def _to_unavailable(error: ClusterError) -> Unavailable:
 
 
 def compute_restart_timeout(spec: Spec) -> float:
-    """Return how long it may take to replace a pod: to stop the old one and start the new one."""
+    """Return the timeout for stopping a pod and starting its replacement."""
     return liveness.STOP_GRACE_SECONDS + liveness.compute_start_timeout(specs.maxmemory(spec))
 
 
 def _read_node_down_policy(cluster: Cluster) -> Manifest | NotVisible | Unavailable:
-    """Return Longhorn's Setting for pods on a lost node, from whichever namespace has it.
+    """Read Longhorn's node-down policy Setting, regardless of its namespace.
 
     Raises:
-        ClusterError: The user may not read it, or the cluster does not answer.
+        ClusterError: The user lacks permission to read the Setting, or the cluster is
+            unreachable.
     """
     if not cluster.supports_kind(longhorn.SETTING_KIND):
         return NotVisible("Longhorn is not installed in the cluster")

@@ -26,7 +26,7 @@ def connect_as_deployed(
     """Connect to the cluster. If no environment was chosen, use the one deployed from Git.
 
     Raises:
-        SturdisError: As for `connect` and `load_spec`.
+        SturdisError: Same as `connect` and `load_spec`.
     """
     base = spec or load_spec()
     with connect(request, base) as (cluster, resolved_spec):
@@ -46,9 +46,10 @@ def connect_as_deployed(
 
 
 def find_closest_environment(file: SpecFile, live: Manifest) -> str | None:
-    """Return the environment whose StatefulSet is closest to the live one; None for the base.
+    """Return the environment that best matches the live StatefulSet, or None for the base.
 
-    On a tie `gitops.environment` wins, since the rendered Application deploys it, then the base.
+    Ties are resolved in favor of `gitops.environment`, which the rendered Application deploys, and
+    then the base configuration.
     """
     ref = get_ref(live)
     preferred = [name for name in file.environments if name == file.base.spec.gitops.environment]
@@ -70,7 +71,7 @@ def find_closest_environment(file: SpecFile, live: Manifest) -> str | None:
 def _get_gitops_stateful_set(cluster: Cluster, spec: Spec) -> Manifest | None:
     """Return the live StatefulSet if Argo CD or Flux manages it, else None.
 
-    A Helm release gives None too, because it records its own environment.
+    Also returns None for a Helm release, which records its own environment.
     """
     try:
         live = cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
@@ -86,7 +87,7 @@ def _get_gitops_stateful_set(cluster: Cluster, spec: Spec) -> Manifest | None:
 
 
 def _find_spec_file(base: Spec, spec_path: str | None) -> SpecFile | None:
-    """Return the spec file that `base` was loaded from; None if it came from code or a pipe."""
+    """Return the config file for `base`, or None if it came from code or a pipe."""
     path = None if spec_path is None else Path(spec_path)
     if path is not None and not path.is_file():
         return None

@@ -25,7 +25,8 @@ SEARCH_SECONDS = 5.0
 30ms RTT."""
 
 KEYS_PER_SCAN = 5_000
-"""SCAN's COUNT, if the server has room for the reply. Such a call blocks for about 2 ms."""
+"""SCAN COUNT to use if the server has enough memory for the reply. Each call blocks for about 2 ms.
+"""
 
 READ_TIMEOUT_SECONDS = 15.0
 """Time limit for reading the queues that were found."""
@@ -33,7 +34,7 @@ READ_TIMEOUT_SECONDS = 15.0
 MAX_EXAMPLES = 3
 
 PTTL_NO_EXPIRY = -1
-"""The reply of PTTL for a key that never expires."""
+"""PTTL reply for a key without a TTL."""
 
 
 class KeySearchResult(NamedTuple):
@@ -49,7 +50,7 @@ def read_keys(
 ) -> KeySearchResult:
     """Find queues and sample keys, searching for at most `seconds` and building on `known`.
 
-    In a Redis Cluster, only the node of `link` is searched.
+    In a Redis Cluster, only the connected node is searched.
     """
     sample = providers.sample_size(link.address, SAMPLE_SIZE)
     search = client.call_or_unavailable(
@@ -108,7 +109,7 @@ def _measure_queues(link: RedisConnection, database: FoundQueues) -> Sequence[Qu
 
 
 def _measure_sample(link: RedisConnection, database: FoundQueues) -> KeySample:
-    """Measure the sampled keys of a database; stray ones belong to no queue and never expire."""
+    """Measure a database's sampled keys. Non-queue keys without a TTL count as stray."""
     non_queue_keys = database.get_non_queue_keys()
     with keyspace.using_database(link, database.db):
         expiries = execute_pipeline(link, [("PTTL", key) for key in non_queue_keys])

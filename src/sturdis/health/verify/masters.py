@@ -14,7 +14,7 @@ from sturdis.model.facts import ServerFacts
 from sturdis.model.report import Finding, Verdict
 
 MAX_MASTERS_SHOWN = 5
-"""Maximum number of masters whose evidence a finding shows; the rest are only named."""
+"""Maximum number of masters to show evidence for. The rest are listed by name only."""
 
 VERDICTS_BY_SEVERITY = (
     Verdict.FAIL,
@@ -33,12 +33,12 @@ CLUSTER_WIDE_CHECK_IDS = frozenset({"slots.served", "slots.reached"})
 
 
 def get_master_commands(commands: Commands, master: Address) -> Commands:
-    """Return the builder of suggested commands for one master."""
+    """Return a command builder that targets the given master."""
     return replace(commands, address=str(master))
 
 
 def extract_host_port(address: str) -> str:
-    """Return HOST:PORT of an address that may have a scheme and a user."""
+    """Extract HOST:PORT from an address, dropping any scheme and credentials."""
     return address.rpartition("://")[2].rpartition("@")[2]
 
 

@@ -1,7 +1,7 @@
-"""The report for a server that is so full that any further command could make it evict jobs.
+"""Builds the report for a nearly full server, where further commands could evict jobs.
 
-The login has already read INFO, so the problems that INFO shows are reported at no cost. Every
-other check is unknown.
+INFO is already read when connecting, so checks based on it need no extra commands. All other checks
+are reported as unknown.
 """
 
 from msgspec.structs import replace
@@ -20,7 +20,7 @@ SKIPPED_LOW_MEMORY = Unavailable(
 )
 
 MEMORY_USED_CHECK_ID = "memory.used"
-"""The check that explains why the others are unknown."""
+"""ID of the check that explains why the other results are unknown."""
 
 FREE_MEMORY_ADVICE = (
     f"resolve {MEMORY_USED_CHECK_ID} first, then run this command again to see the steps"
@@ -30,7 +30,7 @@ FREE_MEMORY_ADVICE = (
 def check_info(
     target: ResolvedTarget, error: NearlyFullError, *, restart_requested: bool = False
 ) -> ServerReport:
-    """Return the problems that INFO shows, and an unknown result for every other check."""
+    """Report the problems visible in INFO and mark all other checks as unknown."""
     facts = _build_facts(target, error, restart_requested=restart_requested)
     report = checks.check(Spec(), facts)
     findings = tuple(_limit_to_info(finding, error) for finding in report.findings)
@@ -63,7 +63,7 @@ def _build_facts(
 
 
 def _limit_to_info(finding: Finding, error: NearlyFullError) -> Finding:
-    # Less than 1 MB is free, which is too little whatever its share of maxmemory.
+    # Less than 1 MB is free, which is too little regardless of maxmemory.
     if finding.check == MEMORY_USED_CHECK_ID:
         return replace(
             finding,

@@ -24,9 +24,11 @@ def find_neighbours(
 
     Args:
         server: The server's PID.
-        config: Its settings.
-        file: Its configuration file; if empty, only servers in its data folder are looked for.
-        login: Its address and password. The password is also tried on servers of the same OS user.
+        config: The server's settings.
+        file: The server's config file. If empty, only look for servers that share the
+            data directory.
+        login: The server's address and password. The password is also tried on other
+            servers run by the same OS user.
     """
     try:
         in_folder, hidden = folder_scan.find_server_pids(Path(config["dir"]))
@@ -86,7 +88,7 @@ def _inspect_other_server(
 
 
 def _read_file_settings(address: Address) -> Mapping[str, str] | None:
-    """Return the settings that name a server's files; None if they cannot be read."""
+    """Return a server's file location settings, or None if they cannot be read."""
     names = ("dir", "appendonly", *FILENAME_SETTINGS)
     try:
         with RedisConnection(

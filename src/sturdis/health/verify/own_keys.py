@@ -16,7 +16,7 @@ VERIFY_KEY_PREFIX = "sturdis:verify"
 """Each run only writes and deletes keys under this prefix followed by a run UUID."""
 
 REGISTRY_KEY = f"{VERIFY_KEY_PREFIX}:runs"
-"""The key of a hash that maps each writing run's UUID to its client ID and start time."""
+"""Key of the hash that maps the UUID of each write test run to its client ID and start time."""
 
 MAX_RUN_SECONDS = 300
 """Upper bound on a run's duration in seconds. All of its timeouts are shorter."""
@@ -31,11 +31,11 @@ class VerifyRun(Struct, frozen=True):
     client: int
     """The CLIENT ID of the run's connection."""
     began: int
-    """The start in Unix seconds, by the server's clock."""
+    """Start time in Unix seconds, according to the server's clock."""
 
     @property
     def key_prefix(self) -> str:
-        """The prefix of all keys of this run. Its hash tag keeps them in one slot."""
+        """The key prefix for this run. Includes a hash tag to keep all keys in one slot."""
         return build_key_prefix(self.uuid)
 
     @property
@@ -45,12 +45,12 @@ class VerifyRun(Struct, frozen=True):
 
 
 def build_key_prefix(uuid: str) -> str:
-    """Return the prefix of all keys of a run."""
+    """Return the key prefix for a run."""
     return f"{VERIFY_KEY_PREFIX}:{{{uuid}}}"
 
 
 def new_uuid(slots: SlotMap | None) -> str:
-    """Return a UUID for a new run. In a cluster, its keys hash to a slot of the connected node."""
+    """Generate a run UUID. In a Redis Cluster, pick one that hashes to the connected node."""
     uuid = str(uuid4())
     while (
         slots is not None and slots.local_slots and not slots.is_local_key(build_key_prefix(uuid))
@@ -80,7 +80,7 @@ def parse_runs(entries: Iterable[tuple[str, str]]) -> tuple[VerifyRun, ...]:
 def find_finished_runs(
     runs: Iterable[VerifyRun], *, now: int, connected: Collection[int] | None
 ) -> tuple[VerifyRun, ...]:
-    """Return the runs that have ended: their connection is closed, or they began too long ago.
+    """Return the runs that have disconnected or exceeded the maximum duration.
 
     Args:
         runs: The registered runs.

@@ -9,16 +9,16 @@ from sturdis.model.facts import NotVisible, Unavailable
 from sturdis.model.replies import ErrorReply, as_text, decode_strings
 
 TRANSIENT_ERROR_PREFIXES = ("BUSY", "LOADING", "MASTERDOWN")
-"""Prefixes of errors that come from the server's state, not from a policy of its provider."""
+"""Prefixes of errors caused by temporary server state rather than provider restrictions."""
 
 
 def read_config(
     connection: RedisConnection, cache: NodeQueueCache | None = None
 ) -> Mapping[str, str] | NotVisible | Unavailable:
-    """Return the settings that the checks need; `NotVisible` if the server shows none.
+    """Return the settings required by the checks, or `NotVisible` if none are exposed.
 
-    Each is requested separately: managed servers answer for some, and decline others with an error
-    or an empty reply.
+    Each setting is requested separately because managed servers expose only some of them, and
+    return an error or an empty reply for the rest.
     """
     if cache and (config := _reread_settings(connection, cache)):
         return config
@@ -42,10 +42,10 @@ def read_config(
 
 
 def _reread_settings(connection: RedisConnection, cache: NodeQueueCache) -> Mapping[str, str]:
-    """Re-read the previously visible settings in one CONFIG GET; empty if that does not work."""
+    """Reread the cached settings with one CONFIG GET. Return an empty mapping on failure."""
     if not (cache.settings and cache.takes_many_settings):
         return {}
     items = decode_strings(connection.call("CONFIG", "GET", *cache.settings))
     config = dict(zip(items[::2], items[1::2], strict=False))
-    cache.takes_many_settings = config.keys() == set(cache.settings)  # from Redis 7 on
+    cache.takes_many_settings = config.keys() == set(cache.settings)  # requires Redis 7+
     return config if cache.takes_many_settings else {}

@@ -62,7 +62,7 @@ TEST_KEY_TTL_SECONDS = 60
 """Test keys expire so that an interrupted run leaves nothing behind."""
 
 BZPOPMIN_TIMEOUT_SECONDS = "1.5"
-"""Timeout of the BZPOPMIN test. It is fractional, as BullMQ's timeouts are."""
+"""Timeout for the BZPOPMIN test. Uses a fractional value, like BullMQ."""
 
 UNTAGGED_KEY = f"{own_keys.VERIFY_KEY_PREFIX}:untagged"
 """A key without a hash tag, for testing cross-slot access from scripts. It is never written."""
@@ -73,7 +73,7 @@ WRITE_REJECTION_PREFIXES = (
     "OOM", "READONLY", "MISCONF", "LOADING", "NOREPLICAS", "BUSY", "MOVED", "CLUSTERDOWN",
     "MASTERDOWN",
 )  # fmt: skip
-"""Error prefixes that mean that writes are refused for now, not that a feature is missing."""
+"""Error prefixes that indicate temporarily rejected writes rather than a missing feature."""
 
 
 def list_test_keys(mark: str) -> tuple[str, ...]:
@@ -114,8 +114,8 @@ def probe_features(
 ) -> FeatureSupport | Unavailable:
     """Test each server feature that BullMQ needs, then delete the test keys.
 
-    All keys share the hash tag in the prefix `mark`, as the keys of a queue may. CLIENT and HELLO
-    are not tested: BullMQ works without CLIENT, and ioredis without HELLO.
+    All keys share the hash tag in the `mark` prefix, like a hash-tagged queue. CLIENT and HELLO are
+    not tested because BullMQ works without CLIENT and ioredis works without HELLO.
 
     `other` is a second connection, for blocking commands.
     """
@@ -233,7 +233,7 @@ def _build_collection_tests(key_prefix: str) -> tuple[_FeatureTest, ...]:
 
 
 def _probe_blocking_pop(connection: RedisConnection, other: RedisConnection, key: str) -> Reply:
-    """Return the reply to a read that blocks on a sorted set until a script writes to it."""
+    """Block on a sorted set until a script writes to it, and return the reply."""
     # Once PING is answered, the server has read the whole packet and the client is blocked.
     other.send(("PING",), ("BZPOPMIN", key, BZPOPMIN_TIMEOUT_SECONDS))
     other.receive()
@@ -249,12 +249,12 @@ CLEANUP_BATCH_SIZE = 100
 
 @contextmanager
 def register_run(connection: RedisConnection, slots: SlotMap | None = None) -> Iterator[str]:
-    """Register a run, and yield the key prefix under which it may write until the block ends.
+    """Register a run and yield the key prefix to use for writes within the block.
 
-    The keys of interrupted runs are deleted first, and this run's at the end. `connection` must
-    stay open, since it shows other runs that this one is alive. If the server refuses the
-    registration, the run continues unregistered, and its checks report the refusal. In a Redis
-    Cluster, `slots` is used to keep all keys on the connected node.
+    Keys left by interrupted runs are deleted on entry, and this run's keys on exit. `connection`
+    must stay open so that other runs can see that this run is alive. If registration is rejected,
+    the run continues and its checks report the error. In a Redis Cluster, `slots` is used to keep
+    all keys on the connected node.
     """
     uuid = own_keys.new_uuid(slots)
     registry_key = own_keys.get_registry_key(slots)
@@ -295,7 +295,7 @@ def _clean_up_stale_runs(
 def _get_connected_ids(
     connection: RedisConnection, runs: Sequence[VerifyRun]
 ) -> frozenset[int] | None:
-    """Return the client IDs of the runs that are still connected; None if CLIENT LIST fails."""
+    """Return the client IDs of runs that are still connected, or None if CLIENT LIST fails."""
     client_list = connection.call("CLIENT", "LIST", "ID", *(run.client for run in runs))
     if not isinstance(client_list, bytes):
         return None
@@ -369,8 +369,8 @@ class RedisTarget:
         """Collect the facts about the server.
 
         Raises:
-            TargetError: No Redis answers at the address.
-            AccessError: The server refuses the credentials.
+            TargetError: No Redis server is reachable at the address.
+            AccessError: Authentication failed.
         """
         address = redis_client.resolve_credentials(self._address)
         with RedisConnection(address, life_seconds=MAX_CONNECTION_SECONDS) as connection:
@@ -427,11 +427,11 @@ class RedisTarget:
         return RestartPlan(str(self._address), how, self._start_seconds, confirm_command)
 
     def restart(self) -> RestartTestResult | RefusedAttempt | Unavailable:
-        """Restart the server, and return whether a marker survived.
+        """Restart the server and check whether a marker key survived.
 
         Raises:
-            TargetError: The server does not answer before the restart.
-            AccessError: The server refuses the credentials.
+            TargetError: The server is unreachable before the restart.
+            AccessError: Authentication failed.
         """
         stop_server = functools.partial(shut_down, self._address)
         return restart_server(self._address, stop_server, self._start_seconds)
@@ -527,14 +527,14 @@ def _add_maxclients(
 
 
 def _uses_replication(info: Mapping[str, str]) -> bool:
-    """Return whether the server has a master, or needs replicas for writes."""
+    """Return whether the server is a replica or requires replicas to accept writes."""
     return "master_host" in info or "min_slaves_good_slaves" in info
 
 
 def _read_slot_map(
     connection: RedisConnection, info: Mapping[str, str]
 ) -> SlotMap | Unavailable | None:
-    """Return the slot map of the server's Redis Cluster; None if it is not a cluster node."""
+    """Return the Redis Cluster slot map, or None if the server is not a cluster node."""
     if info.get("cluster_enabled") != "1" or dragonfly.emulates_cluster(connection):
         return None
     reply = connection.call("CLUSTER", "NODES")

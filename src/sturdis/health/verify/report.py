@@ -10,14 +10,14 @@ from sturdis.model.report import Finding, Report, apply_ignore_rules
 
 
 class ServerReport(Report, frozen=True):
-    """All findings on a server, or on all masters of a Redis Cluster."""
+    """All findings for a server, or for every master in a Redis Cluster."""
 
     coverage: SearchCoverage = SearchCoverage()
     """How much of the keyspace the queue search covered."""
     origin: str = ""
-    """Where the name of the target came from, such as `REDIS_URL`."""
+    """The source of the target address, such as `REDIS_URL`."""
     nodes: Sequence[Report] = ()
-    """For a Redis Cluster, the report on each master that was reached."""
+    """Individual reports for each reachable Redis Cluster master."""
 
     def apply_ignore_rules(self, rules: IgnoreRules) -> "ServerReport":
         """Return a copy in which the findings that match an ignore rule are marked as accepted."""

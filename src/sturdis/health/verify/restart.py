@@ -20,10 +20,10 @@ from sturdis.model.report import Report, Verdict
 from sturdis.text.units import capitalize
 
 REQUIRED_CHECK_IDS = ("ping", "roundtrip", "persistence.appendonly", "persistence.write")
-"""Checks that must pass first: otherwise a restart may lose data that is only in memory."""
+"""Checks that must pass before a restart, to avoid losing data that is only in memory."""
 
 TTL_MARGIN_SECONDS = 60
-"""Seconds by which the marker key's TTL exceeds the timeout of the restart."""
+"""Margin added to the restart timeout to get the marker key's TTL."""
 
 
 class RestartPlan(Struct, frozen=True):
@@ -31,7 +31,7 @@ class RestartPlan(Struct, frozen=True):
 
     target: str
     how: str
-    """How the server is stopped, and what starts it again."""
+    """Description of how the server will be stopped and restarted."""
     seconds: float
     """How long to wait for the server to come back."""
     agreed: str
@@ -50,7 +50,7 @@ class RestartPlan(Struct, frozen=True):
 
 
 def find_restart_blocker(report: Report) -> str:
-    """Return why the server must not be restarted, or an empty string if it may be."""
+    """Return the reason a restart is unsafe, or an empty string if it is safe."""
     not_passed = [
         finding.check
         for finding in report.findings
@@ -62,11 +62,11 @@ def find_restart_blocker(report: Report) -> str:
 
 
 RETRY_SECONDS = 0.02
-"""Time between attempts to reach the new server; the downtime is measured to this precision."""
+"""Reconnect interval after a restart. Also determines the precision of the measured downtime."""
 
 
 def shut_down(address: Address) -> RefusedAttempt | Unavailable | None:
-    """Send SHUTDOWN, so that the supervisor restarts the server. Return None, or why it failed."""
+    """Send SHUTDOWN to trigger a supervised restart. Return the failure, or None on success."""
     with suppress(TargetError), RedisConnection(client.resolve_credentials(address)) as connection:
         reply = connection.call("SHUTDOWN")  # no reply means success
         is_denied = isinstance(reply, ErrorReply) and reply.is_command_unavailable
@@ -82,13 +82,13 @@ def restart_server(
     """Write a marker key, restart the server, and check that the key survived.
 
     Args:
-        address: The address of both servers.
-        end: Stops the old server, or returns why it keeps running.
-        seconds: Longest wait for the new server.
+        address: The server address, which must not change across the restart.
+        end: Callback that stops the server, or returns the reason it could not.
+        seconds: Timeout for the server to come back up.
 
     Raises:
-        TargetError: The server does not answer before the restart.
-        AccessError: The server refuses the credentials.
+        TargetError: The server is unreachable before the restart.
+        AccessError: Authentication failed.
     """
     address = client.resolve_credentials(address)
     marker = f"{VERIFY_KEY_PREFIX}:{uuid4()}:restart"
@@ -116,9 +116,9 @@ def restart_server(
 
 
 def _rewrite(address: Address) -> str:
-    """Rewrite the AOF. Return why that failed, or an empty string.
+    """Rewrite the AOF. Return an error message, or an empty string on success.
 
-    The existing AOF may be damaged without anyone knowing, and the server would not start from it.
+    The existing AOF could have undetected corruption that would prevent startup.
     """
     with RedisConnection(address) as conn:
 
@@ -129,7 +129,7 @@ def _rewrite(address: Address) -> str:
 
 
 def _read_run_id(connection: RedisConnection) -> str | RefusedAttempt | Unavailable:
-    """Return the random id that a server chooses at each start."""
+    """Return the server's run ID, which is randomly generated at each startup."""
     reply = connection.call("INFO", "server")
     if isinstance(reply, ErrorReply):
         return _report_skipped_restart(reply)

@@ -39,7 +39,7 @@ __all__ = ["VerifyTarget", "call", "reach", "verify"]
 
 
 class VerifyTarget(Protocol):
-    """A server to verify: at an address, or in a cluster."""
+    """A server to verify, accessed either directly or through Kubernetes."""
 
     def observe(self) -> ServerFacts:
         """Collect the facts about the server. A fact that could not be read is `Unavailable`."""
@@ -48,7 +48,7 @@ class VerifyTarget(Protocol):
         """Return the restart plan, or the reason the server cannot be restarted."""
 
     def restart(self) -> RestartTestResult | RefusedAttempt | Unavailable:
-        """Restart the server, and return whether a marker survived."""
+        """Restart the server and check whether a marker key survived."""
 
 
 def verify(
@@ -62,7 +62,7 @@ def verify(
     announce: Callable[[str], None] = lambda _server: None,
     ignore: Sequence[str] = (),
 ) -> ServerReport:
-    """Check a running server, or every master of a Redis Cluster, against what BullMQ needs.
+    """Check a server, or every Redis Cluster master, against BullMQ's requirements.
 
     Args:
         target: An address or a Kubernetes deployment. Defaults to the local server.
@@ -77,10 +77,11 @@ def verify(
         ignore: Findings to ignore, as `ID[:QUEUE]`, in addition to the config file's rules.
 
     Raises:
-        UsageError: An address or a rule is invalid, or a TLS file cannot be used.
-        TargetError: There is no target, or several, or it does not answer as Redis.
-        AccessError: The server refuses the credentials.
-        ClusterError: There is no such cluster or pod, or the user may not read it.
+        UsageError: An address, rule or TLS file is invalid.
+        TargetError: The target is missing, ambiguous or not a reachable Redis server.
+        AccessError: Authentication failed.
+        ClusterError: The cluster or pod does not exist, or the user lacks permission
+            to read it.
     """
     url = None if metrics_url is None else addresses.parse_metrics_url(metrics_url)
     makes_changes = write or agree is not None
@@ -196,8 +197,8 @@ def _check_masters(
     """Check every master of a Redis Cluster.
 
     Raises:
-        TargetError: No master answers.
-        AccessError: None accepts the login.
+        TargetError: No master is reachable.
+        AccessError: No master accepts the credentials.
     """
     nodes: list[ServerFacts] = []
     failed: dict[str, AccessError | TargetError] = {}

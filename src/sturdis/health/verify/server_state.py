@@ -7,7 +7,7 @@ from sturdis.health.verify.own_keys import VERIFY_KEY_PREFIX
 from sturdis.model import replies
 
 MIN_PAUSE_SECONDS = 1.0
-"""Minimum length of a reported write pause. A shorter one is part of an orderly failover."""
+"""Minimum write pause to report. Shorter pauses are normal during a graceful failover."""
 
 HELLO_CHANNEL = "__sentinel__:hello"
 """The channel that sentinels subscribe to on every server they monitor."""
@@ -40,7 +40,7 @@ def _is_blocked(connection: RedisConnection, client: int) -> bool:
 
 
 def has_sentinels(connection: RedisConnection) -> bool | None:
-    """Return whether a sentinel is connected to the server; None if PUBSUB is refused."""
+    """Return whether a sentinel is connected, or None if PUBSUB is rejected."""
     match connection.call("PUBSUB", "NUMSUB", HELLO_CHANNEL):
         case (_channel, int() as subscribers):
             return subscribers > 0

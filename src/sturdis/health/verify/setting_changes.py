@@ -8,10 +8,11 @@ from sturdis.model import replies
 from sturdis.model.facts import SettingChanges, Unavailable
 
 CONFIG_SET_STAT, CONFIG_RESETSTAT_STAT = (f"cmdstat_config|{name}" for name in ("set", "resetstat"))
-"""Fields of `INFO commandstats` from Redis 7.0 on."""
+"""`INFO commandstats` fields in Redis 7.0 and later."""
 
 ROLE_CHANGE_STATS = ("cmdstat_replicaof", "cmdstat_slaveof")
-"""Counters of role changes. A server promoted by REPLICAOF may be a replica after a restart."""
+"""Command counters that indicate a role change. A server promoted with REPLICAOF may restart as a
+replica."""
 
 LEGACY_CONFIG_STAT = "cmdstat_config"
 """The single CONFIG counter before Redis 7.0, which also counts CONFIG GET."""

@@ -1,8 +1,8 @@
 """`sturdis watch`: runs doctor periodically, and sends a notification when something changes.
 
-One run of doctor is a round. A finding is tracked from round to round, and its start, its reminders
-and its end become notices, which are delivered as messages.
+Each `doctor` run is called a round. Findings are tracked across rounds. New, ongoing and resolved
+findings produce notices, which are delivered as messages.
 
-run.py has the loop. In each round, `observe` reads, `stats` counts, `judge` decides, and `notify`
-sends. `page` serves the dashboard.
+The main loop is in run.py. In each round, `observe` collects data, `stats` updates the statistics,
+`alerting` evaluates the rules, and `notify` sends notifications. `page` serves the dashboard.
 """

@@ -1,6 +1,6 @@
-"""Job statistics of a queue: in total, by job name and by scheduler.
+"""Per-queue job statistics: totals and breakdowns by job name and scheduler.
 
-Times are Unix seconds by the server's clock, and durations are seconds.
+Timestamps are Unix times according to the server's clock. All values are in seconds.
 """
 
 from collections.abc import Mapping, Sequence
@@ -21,16 +21,16 @@ class JobStats(Struct, frozen=True):
     failed: int = 0
     """Jobs whose last attempt failed. A failed attempt that BullMQ retries does not count."""
     removed: int = 0
-    """Jobs that a client removed before they had finished. Only `recent` counts them."""
+    """Number of jobs removed by a client before finishing. Only tracked in `recent`."""
     wait: float | None = None
-    """The average wait for a worker; None if no wait was measured."""
+    """Average time spent waiting for a worker, or None if not measured."""
     duration: float | None = None
-    """The average run time; None if no run was measured."""
+    """Average run time, or None if not measured."""
     last_completed: float | None = None
     is_failing: bool = False
     """Whether these jobs currently fail far more often than usual."""
     retried: int = 0
-    """Failed jobs that were given another run. Only `QueueActivity.recent` counts them."""
+    """Number of failed jobs that were retried. Only tracked in `QueueActivity.recent`."""
 
 
 class SchedulerStats(Struct, frozen=True):
@@ -40,7 +40,7 @@ class SchedulerStats(Struct, frozen=True):
     """The ID and schedule formatted for display, such as `digest (every 5 min)`."""
     jobs: JobStats = JobStats()
     last_run: float | None = None
-    """When its last job started; None if no run was observed."""
+    """Start time of the most recent job, or None if no run was observed."""
     next_run: float | None = None
     """When the next job is due, or None if the scheduler was deleted."""
 
@@ -49,7 +49,7 @@ class QueueActivity(Struct, frozen=True):
     """A queue's job statistics at the end of a check."""
 
     since: float = 0.0
-    """When the counting began."""
+    """When statistics collection started."""
     total: JobStats = JobStats()
     """Cumulative counts. They never decrease, even across restarts of `watch`."""
     recent: JobStats = JobStats()
@@ -64,7 +64,8 @@ class QueueActivity(Struct, frozen=True):
     is_complete: bool = False
     """Whether all events since the previous check were read. If not, `recent` undercounts."""
     settled: int = 0
-    """An upper bound on how many of the previous round's unfinished jobs have ended since."""
+    """Upper bound on the number of jobs that were unfinished in the previous check and have since
+    ended."""
     failed_names: Mapping[str, int] = {}
     """Number of jobs that failed since the previous check, by job name."""
     failed_lately: int = 0
@@ -87,4 +88,4 @@ class AffectedJobs(Struct, frozen=True):
     """The error signatures, or `ANY_ERROR`. Empty if the errors are indistinguishable from normal
     failures."""
     has_usual_error: bool = False
-    """Whether jobs also fail with one of these errors outside incidents, perhaps on purpose."""
+    """Whether any of these errors also occurs during normal operation, possibly by design."""

@@ -1,4 +1,4 @@
-"""The daily digest: the jobs that failed, and whatever else is unusual but raised no alert."""
+"""The daily digest of failed jobs and anomalies that did not trigger an alert."""
 
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
@@ -28,7 +28,7 @@ MAX_UNUSUAL_FINDINGS = 200
 
 
 class QueueOutcomes(Struct):
-    """The jobs of one queue that have finished since the last digest."""
+    """A queue's job outcomes since the last digest."""
 
     queue: Queue
     finished: int = 0

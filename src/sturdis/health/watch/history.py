@@ -23,7 +23,7 @@ RESOLUTION_BY_SPAN = {HOUR: 60, DAY: 300, WEEK: 3600}
 """The resolution of each retained time span, in seconds per data point."""
 
 MAX_QUEUES = 2_000
-"""Maximum number of queues recorded per round. Those with the most waiting jobs are kept."""
+"""Maximum number of queues recorded per check. Queues with the most waiting jobs take priority."""
 
 MAX_NOTICES = 5_000
 
@@ -62,24 +62,24 @@ class RoundMetrics(NamedTuple):
     """
 
     waiting: int
-    """The number of waiting jobs, including those of a paused queue."""
+    """The number of waiting jobs, including paused jobs."""
     oldest: int
-    """Seconds for which the next job has waited."""
+    """How long the next job has been waiting, in seconds."""
     completed: int
     failed: int
     seconds: float
-    """The interval that `completed` and `failed` cover; 0 if they were not counted."""
+    """The interval covered by `completed` and `failed`, or 0 if they were not counted."""
     workers: int | None
-    """The number of connected workers; None if they are not visible."""
+    """The number of connected workers, or None if unknown."""
 
     @property
     def throughput(self) -> float | None:
-        """Completed jobs per minute; None if unknown."""
+        """Completed jobs per minute, or None if unknown."""
         return 60 * self.completed / self.seconds if self.seconds else None
 
     @property
     def failures_per_minute(self) -> float | None:
-        """Failed jobs per minute; None if unknown."""
+        """Failed jobs per minute, or None if unknown."""
         return 60 * self.failed / self.seconds if self.seconds else None
 
 
@@ -88,7 +88,7 @@ class MemoryReading(NamedTuple):
 
     used: int
     limit: int
-    """The value of maxmemory; 0 if there is no limit."""
+    """The maxmemory setting, or 0 if unlimited."""
 
 
 def compute_queue_metrics(round_: CheckRound, before: CounterBaseline) -> dict[str, RoundMetrics]:
@@ -154,12 +154,13 @@ class HistoryDatabase:
     """The `history.db` database. Each call opens its own connection, so any thread can read.
 
     Args:
-        path: The file.
-        every: Seconds between rounds, used to recognise gaps in the data.
+        path: Path to the database file.
+        every: The check interval in seconds, used to detect gaps in the data.
 
     Raises:
-        FormatError: `format.newer`.
-        OutputError: `output.file`, here and in every method.
+        FormatError: The database uses a newer format (`format.newer`).
+        OutputError: The file cannot be accessed (`output.file`). Any method can
+            raise this.
     """
 
     def __init__(self, path: Path, every: float) -> None:
@@ -241,7 +242,7 @@ class HistoryDatabase:
         )
 
     def count_finished(self, since: float) -> dict[str, tuple[int, int]]:
-        """Return each queue's completed and failed counts since a time within the last hour."""
+        """Return per-queue completed and failed counts after `since` (at most an hour ago)."""
         query = (
             "SELECT name, sum(completed), sum(failed) FROM queues WHERE span = ? AND at > ? "
             "GROUP BY name HAVING sum(seconds) > 0"
@@ -250,7 +251,7 @@ class HistoryDatabase:
             return {row[0]: row[1:] for row in database.execute(query, (HOUR, since))}
 
     def get_recent_queue_names(self) -> set[str]:
-        """Return the queue names of the most recent hour that has data."""
+        """Return the queue names recorded in the most recent hour with data."""
         query = (
             "SELECT name FROM queues WHERE span = :span "
             "AND at = (SELECT max(at) FROM queues WHERE span = :span)"
@@ -259,11 +260,11 @@ class HistoryDatabase:
             return {row[0] for row in database.execute(query, {"span": WEEK})}
 
     def notices(self, since: float = 0) -> list[Notice]:
-        """Return the notices after a time, oldest first, including events that were not sent."""
+        """Return the notices after `since`, oldest first, including unsent events."""
         return list(self.iter_notices(since))
 
     def iter_notices(self, since: float) -> Iterator[Notice]:
-        """Yield the notices after a time, one by one. Writes block until the iteration ends."""
+        """Yield the notices after `since`. Writes are blocked until iteration finishes."""
         query = "SELECT notice FROM notices WHERE at > ? ORDER BY rowid"
         with self._connect() as database:
             yield from (formats.decode(row[0], Notice) for row in database.execute(query, (since,)))

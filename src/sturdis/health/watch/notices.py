@@ -24,7 +24,7 @@ NOTICE_KINDS: Sequence[NoticeKind] = (
     "test",
     "digest",
 )
-"""The kinds of notices, in the order in which a message lists them."""
+"""Notice kinds in display order."""
 
 SETTING_FINDING_IDS = get_ids_with_trait(FindingTrait.SETTING)
 
@@ -91,7 +91,7 @@ _OUTCOME_LABELS = {
 
 
 class Notice(Struct, frozen=True):
-    """An item to send: an event, an entry of the digest, or the start or end of a finding."""
+    """A notification item: an event, a digest entry, or a new or resolved finding."""
 
     kind: NoticeKind
     at: float
@@ -102,11 +102,11 @@ class Notice(Struct, frozen=True):
     lost_jobs: int = 0
     """The number of jobs lost in the event."""
     outcome: str = ""
-    """How a finding has ended, in a few words; see `effective_outcome`."""
+    """A short description of how the finding was resolved. See `effective_outcome`."""
     retry: str = ""
     """Advice for jobs that still need attention after the finding is resolved, if any."""
     is_escalation: bool = False
-    """Whether the finding was sent before, and is now more urgent or affects more."""
+    """Whether a previously reported finding has increased in urgency or scope."""
     incident: str = ""
     """The key of the finding that opened the incident. The diagnosed cause may change later."""
     recovery: str = ""
@@ -116,7 +116,7 @@ class Notice(Struct, frozen=True):
 
     @property
     def resolution_headline(self) -> str:
-        """The headline of a resolution, without its queue."""
+        """The resolution headline, without the queue name."""
         recovery = self.recovery or f"{self.finding.id} is no longer reported"
         return f"{_OUTCOME_LABELS.get(self.effective_outcome, 'Alert closed')}: {recovery}"
 
@@ -127,7 +127,7 @@ class Notice(Struct, frozen=True):
 
     @property
     def effective_outcome(self) -> str:
-        """The outcome of a resolution, such as "Resolved"; empty for other kinds.
+        """The resolution outcome, such as "Resolved". Empty for other notice kinds.
 
         For a notice that was stored without `outcome`, it is derived from the note.
         """
@@ -204,7 +204,7 @@ def get_finding_key(finding: Diagnosis) -> str:
 
     For a queue the key omits the node, since a queue may move to another master.
     """
-    # Archive findings share one id, and an unrestored loss must not mask a stopped backup.
+    # Backup findings share one ID, and an unrestored loss must not mask a stopped backup.
     variant = finding.what if finding.id == "archive" else finding.kind
     return "\n".join((finding.id, finding.place or finding.node, variant))
 
@@ -217,10 +217,10 @@ def format_short_location(finding: Diagnosis) -> str:
 
 
 def fingerprint(text: str) -> str:
-    """Return a hash of a text, as 32 hexadecimal digits."""
+    """Return a 32-character hex digest of a string."""
     return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:32]
 
 
 def format_time_seconds(seconds: float) -> str:
-    """Return a Unix time in UTC, as ISO 8601."""
+    """Format a Unix timestamp as ISO 8601 in UTC."""
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%SZ}"

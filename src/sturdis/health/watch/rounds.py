@@ -1,7 +1,7 @@
-"""The observations of one round of `watch`, and its blind spots.
+"""The results and blind spots of a single `watch` check.
 
-A blind spot is something that the round could not read, or only sampled, so that a problem there
-may have been missed.
+A blind spot is data that the check could not read or only sampled, so problems in it may have been
+missed.
 """
 
 import re
@@ -37,20 +37,20 @@ ESTIMATED_CHECK_IDS = frozenset({"keys.expiry"})
 
 
 class CheckRound(Struct, frozen=True, dict=True):
-    """The result of one run of doctor."""
+    """The result of a single `doctor` run."""
 
     began: float
     at: float
-    """When the round ended. This and `began` are Unix seconds."""
+    """End time of the check. Like `began`, this is a Unix timestamp in seconds."""
     diagnoses: Diagnoses
     masters: Sequence[ServerActivity] = ()
-    """The samples of the masters that answered."""
+    """Samples from the masters that responded."""
     activity: Mapping[str, QueueActivity] = {}
     """The job statistics of each queue, with the same keys as `queues`."""
     lapsed: frozenset[tuple[str, str]] = frozenset()
-    """The symptom and queue of each finding that expired with age, without being fixed."""
+    """(symptom, queue) pairs for findings that expired without being fixed."""
     certain: frozenset[tuple[str, str]] = frozenset()
-    """The symptom and queue of each finding that needs no second round to confirm it."""
+    """(symptom, queue) pairs for findings that do not need confirmation by a second check."""
     unusual: Sequence[Diagnosis] = ()
     """The findings to include in the digest."""
     affected: Mapping[str, Sequence[AffectedJobs]] = {}
@@ -64,13 +64,13 @@ class CheckRound(Struct, frozen=True, dict=True):
         return {queue.name: queue for master in self.masters for queue in master.visible_queues}
 
     def get_workers(self, queue: QueueSamples) -> Sequence[ClientConnection]:
-        """Return the connections of a queue's workers, on the master that has the most."""
+        """Return a queue's worker connections from the master with the most workers."""
         return max(
             (master.get_workers(queue.queue) for master in self.masters), key=len, default=()
         )
 
     def can_list_all_workers(self, queue: QueueSamples) -> bool:
-        """Return whether `get_workers` has all workers of a queue."""
+        """Return whether `get_workers` returns the complete list for a queue."""
         for master in self.masters:
             if isinstance(master.clients, Unavailable) or master.after.get("role") == "slave":
                 return False
@@ -92,7 +92,7 @@ class CheckRound(Struct, frozen=True, dict=True):
             for fact in unavailable
             if not (fact.ids and ESTIMATED_CHECK_IDS.issuperset(fact.ids))
         )
-        # Numbers are masked, so that the same reason compares equal across rounds.
+        # Mask numbers so that the same reason compares equal across checks.
         spots = {re.sub(r"\d[\d,.]*", "N", fact.reason) for fact in unavailable}
         if any(master.after.get("role") == "slave" for master in self.masters):
             spots.add("a replica has no workers")
@@ -111,7 +111,7 @@ class CheckRound(Struct, frozen=True, dict=True):
         )
 
     def get_blind_spots(self, finding: Diagnosis) -> frozenset[str]:
-        """Return the reasons why this round could have missed a finding."""
+        """Return the reasons why this check could have missed a finding."""
         spots = set(self._blind_spots)
         if not finding.id.startswith("archive"):
             spots = {spot for spot in spots if not spot.startswith("the archive")}
@@ -128,7 +128,7 @@ class CheckRound(Struct, frozen=True, dict=True):
 
     def _get_queue_blind_spots(self, finding: Diagnosis) -> set[str]:
         spots = set()
-        # While writes are refused, doctor reports only that, and not its symptoms in queues.
+        # While writes are being rejected, `doctor` omits the resulting queue symptoms.
         if self.is_stopped:
             spots.add("writes are refused")
         if (finding.kind or finding.id in FULL_KEY_SCAN_IDS) and not self.has_all_keys:
@@ -152,11 +152,11 @@ class CheckRound(Struct, frozen=True, dict=True):
         return spots
 
     def can_rule_out(self, finding: Diagnosis, known_spots: frozenset[str]) -> bool:
-        """Return whether a finding's absence from this round means that it has ended.
+        """Return whether a finding's absence from this check means it is resolved.
 
         Args:
             finding: The finding as it was last detected.
-            known_spots: The blind spots despite which it was detected then.
+            known_spots: The blind spots that existed when it was last detected.
         """
         if finding.id == UNREACHABLE_FINDING_ID:
             return True

@@ -62,7 +62,7 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-# Default seconds between rounds, and the default for providers that bill each command.
+# Default check intervals in seconds, for regular servers and for providers that bill per command.
 DEFAULT_INTERVAL_SECONDS = 60.0
 METERED_INTERVAL_SECONDS = 900.0
 
@@ -76,12 +76,12 @@ FULL_SCAN_COOLDOWN_ROUNDS = 30
 TIMEOUT_COOLDOWN_ROUNDS = 360
 
 ARCHIVE_CACHE_SECONDS = 600
-"""How long the archive's summary is cached. Any notice refreshes it."""
+"""How long to cache the backup summary. Any new notice invalidates the cache."""
 
 
 @dataclass(frozen=True)
 class WatchSettings:
-    """The options of `watch`."""
+    """Options for the `watch` command."""
 
     every: float | None = None
     """The check interval in seconds. Defaults to `DEFAULT_INTERVAL_SECONDS` or
@@ -89,15 +89,15 @@ class WatchSettings:
     notify: Sequence[str] = field(default=(), repr=False)
     heartbeat: str | None = field(default=None, repr=False)
     state: Path | None = None
-    """The state folder; None uses one for this target in the user's state directory."""
+    """The state directory. Defaults to a per-target subdirectory of the user's state directory."""
     archive: str | None = None
     """The backup location. Defaults to the local server's backup location, if it has one."""
     ignore: Sequence[str] = ()
     repeat: float = 4 * 3600.0
-    """Seconds between reminders of a critical finding."""
+    """Reminder interval for critical findings, in seconds."""
     error_texts: bool = False
     name: str = ""
-    """The target's name in the state and in JSON; if empty, its address."""
+    """The target name used in saved state and JSON output. Defaults to the address."""
     deployment: DeploymentLabels = field(default_factory=DeploymentLabels)
     expect: Sequence[str] = ()
     """Per-queue rules as `QUEUE:KEY=VALUE`, in addition to the rules in the config file."""
@@ -112,49 +112,49 @@ class WatchSettings:
         """Create a destination for each distinct notification URL.
 
         Raises:
-            UsageError: `usage`: a URL is invalid.
+            UsageError: A URL is invalid (`usage`).
         """
         urls = enumerate(dict.fromkeys(self.notify), 1)
         return [AlertDestination(url, f"notification URL {number}") for number, url in urls]
 
 
 class WatchView(Struct, frozen=True):
-    """The watcher's results after a round. It is immutable, so any thread may read it."""
+    """An immutable, thread-safe snapshot of the latest check results."""
 
     target: str
     every: float
     at: float | None = None
-    """When the round ended; None until the first one has."""
+    """End time of the check, or None if no check has finished yet."""
     findings: Sequence[Diagnosis] = ()
     """The open findings, worst first, including unresolved alerts from earlier checks."""
     unconfirmed: frozenset[Diagnosis] = frozenset()
-    """The open findings that this round did not detect."""
+    """Open findings that this check did not detect."""
     unseen: Sequence[str] = ()
     queues: Mapping[str, RoundMetrics] = {}
-    """The metrics of each queue; empty while the server is unreachable."""
+    """Per-queue metrics. Empty while the server is unreachable."""
     counts: Mapping[str, Mapping[str, int]] = {}
-    """The jobs of each queue by state."""
+    """Job counts by queue and state."""
     snapshots: Sequence[QueueSnapshot] = ()
     memory: MemoryReading | None = None
     archive: ArchiveView | None = None
     commands: int = 0
-    """The number of Redis commands that the round sent."""
+    """Number of Redis commands sent during the check."""
     told: Sequence[Notice] = ()
-    """The notices that this round queued for delivery."""
+    """Notices queued for delivery by this check."""
     is_delivered: bool = True
     coverage: SearchCoverage | None = None
-    """How complete the search for queues was; None if none ran."""
+    """Coverage of the queue search, or None if no search was run."""
     gauges: Gauges = Gauges()
     activity: Mapping[str, QueueActivity] = {}
-    """The job statistics of each queue."""
+    """Per-queue job statistics."""
     deployment: DeploymentLabels = DeploymentLabels()
     silenced_until: float | None = None
     is_heartbeat_lost: bool = False
-    """Whether the heartbeat was called, and failed."""
+    """Whether a heartbeat was attempted and failed."""
     unusual: Sequence[Diagnosis] = ()
-    """The entries of the next digest."""
+    """Entries for the next digest."""
     unalerted: Sequence[Diagnosis] = ()
-    """Doctor's critical findings of the last check that have not raised an alert."""
+    """Critical `doctor` findings from the last check that did not raise an alert."""
     expected_commands: int = 0
     """The estimated average number of commands per check, or 0 until the server responds."""
 
@@ -163,16 +163,18 @@ class Watcher(AbstractContextManager["Watcher"]):
     """Monitors one server. Other threads may safely read `view` and `history`.
 
     Args:
-        target: As for `doctor`.
-        spec: As for `doctor`.
-        settings: The options.
-        warn: Called with a warning when delivering or saving fails. Watching continues.
+        target: An address or a Kubernetes deployment. Defaults to the local server.
+        spec: The expected configuration, as passed to `doctor`.
+        settings: The `watch` options.
+        warn: Called with a warning when delivery or saving fails. Monitoring continues.
 
     Raises:
-        UsageError: An address or a URL is invalid.
-        TargetError: `target.none`, `target.ambiguous`.
-        DataError: The state folder is in use, of another target, or not writable.
-        FormatError: `format.newer`.
+        UsageError: An address or URL is invalid.
+        TargetError: The target is missing (`target.none`) or ambiguous
+            (`target.ambiguous`).
+        DataError: The state directory is in use, belongs to another target, or is not
+            writable.
+        FormatError: The saved state uses a newer format (`format.newer`).
     """
 
     def __init__(
@@ -218,7 +220,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             destinations, heartbeat, deployment, folder=self.folder, state=self._state, warn=warn
         )
         self._critical_findings: list[Diagnosis] = []
-        """Doctor's critical findings, before the rules have decided which raise an alert."""
+        """Critical `doctor` findings, before the alert rules are applied."""
         self.view = WatchView(name, self._interval, deployment=deployment)
 
     @property
@@ -247,10 +249,10 @@ class Watcher(AbstractContextManager["Watcher"]):
             self._observer.wait(stop, end)
 
     def run_check(self) -> WatchView:
-        """Examine the target once, and deliver the new notices and any that are still queued.
+        """Run a single check and deliver all new and pending notices.
 
         Raises:
-            SturdisError: In the first round, if the options or the spec are invalid.
+            SturdisError: The options or configuration are invalid (first check only).
         """
         replies_before = BoundedSocket.replies
         state = self._state
@@ -337,7 +339,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         return round_
 
     def _evaluate_round(self, round_: CheckRound) -> tuple[list[Notice], list[Notice]]:
-        """Update the state with a round. Return all of its events, and the notices to send."""
+        """Update the state from a check result and return (all events, notices to send)."""
         state = self._state
         commands = self._target.commands
         state.baseline, changes, emptied = events.detect_events(state.baseline, round_, commands)
@@ -397,7 +399,7 @@ class Watcher(AbstractContextManager["Watcher"]):
     def _update_digest(
         self, round_: CheckRound, queue_stats: Mapping[str, RoundMetrics]
     ) -> list[Notice]:
-        """Add a round to the digest, and return its notices if it is due."""
+        """Add a check result to the digest, and return the digest's notices if it is due."""
         state = self._state
         minor = (finding for finding in round_.diagnoses.found if not should_alert(finding))
         state.digest.add(round_, (*round_.unusual, *minor), queue_stats)
@@ -413,7 +415,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         return safety_net.exclude_alerted(unignored, alerts)
 
     def _estimate_command_count(self, round_: CheckRound, commands: int) -> int:
-        """Estimate the load once, from the first round that reaches the server."""
+        """Estimate the commands per check, based on the first check that reaches the server."""
         if self.view.expected_commands or not round_.masters:
             return self.view.expected_commands
         return sampling.estimate_mean_commands(round_, commands)
@@ -423,7 +425,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         return [entry for entry in entries if not self._is_ignored(entry)]
 
     def _is_intended(self, change: events.DetectedEvent) -> bool:
-        """Return whether an event is ignored, or emptied a queue that is drained on purpose."""
+        """Return whether an event is ignored or is an expected queue drain."""
         if self._is_ignored(change.finding):
             _log_not_sent(change.finding, "an ignore rule matches")
             return True
@@ -486,7 +488,7 @@ class WatchTarget:
         return self
 
     def build_advice(self, store: str) -> BackupCommandBuilder:
-        """Return the builder of suggested commands for its backup."""
+        """Return a command builder for the target's backup."""
         return BackupCommandBuilder.from_commands(store, self.commands, self.name)
 
 
@@ -525,12 +527,12 @@ def resolve_watch_target(request: TargetRequest | ClusterRequest, spec: Spec | N
 
 
 def send_test(settings: WatchSettings, target: str) -> dict[str, str]:
-    """Send a test message to each destination, and a heartbeat.
+    """Send a test message to each destination and ping the heartbeat URL.
 
-    Return each one's error by its name; an empty string means success.
+    Return a mapping of destination names to errors, with an empty string for success.
 
     Raises:
-        UsageError: `usage`: a URL is invalid.
+        UsageError: A URL is invalid (`usage`).
     """
     finding = Diagnosis(
         id="test",

@@ -29,28 +29,28 @@ class WatchState(Struct):
     findings: dict[str, TrackedFinding] = {}
     baseline: CounterBaseline = CounterBaseline()
     events: list[Notice] = []
-    """The most recently notified events, used to limit repeats."""
+    """Recently reported events, used to throttle repeat notifications."""
     outbox: dict[str, list[Notice]] = {}
-    """The undelivered notices of each destination, by the hash of its URL."""
+    """Undelivered notices, keyed by destination URL hash."""
     sight: VisibilityState = VisibilityState()
     withheld: list[Notice] | None = None
-    """The notices held back by the current silence; None outside a silence."""
+    """Notices held back by the current silence, or None if not silenced."""
     incidents: dict[str, dict[str, str]] = {}
     """The keys of possibly open incidents, by the hash of each pager's URL."""
     settled_rounds: int = 0
-    """The number of rounds that read all queues, capped at `dispatch.WARMUP_CHECKS`."""
+    """Number of checks that have read all queues, capped at `dispatch.WARMUP_CHECKS`."""
     heartbeat_failure: str = ""
-    """Why the last call of the heartbeat failed."""
+    """The reason the last heartbeat failed."""
     checks_all_keys: bool = False
-    """Whether the next round checks all keys. It is stored so that it works with `--once`."""
+    """Whether the next check inspects all keys. Persisted so that it works with `--once`."""
     full_check_in: int = 0
-    """Rounds until another check of all keys is allowed."""
+    """Number of checks remaining until another full key check is allowed."""
     digest: Digest = field(default_factory=Digest)
     rises: CounterStates = {}
 
 
 def default_state_dir(target: str) -> Path:
-    """Return a target's folder in the user's state directory.
+    """Return the default state directory for a target.
 
     Raises:
         DataError: `data.not_writable`.
@@ -64,19 +64,19 @@ def default_state_dir(target: str) -> Path:
 
 
 def get_local_server_name(server: LocalServerInfo) -> str:
-    """Return the name under which `up --watch` identifies its server, based on the data folder."""
+    """Return the server name used by `up --watch`, derived from the data directory."""
     # Use the data directory, since the port may change. With Sentinel, use its parent, since the
     # master may change too.
     return f"the server in {Path(server.data).parent if server.sentinels else server.data}"
 
 
 def has_saved_state(folder: Path) -> bool:
-    """Return whether a watcher has ever kept its state in a folder."""
+    """Return whether a directory contains saved watcher state."""
     return os.access(folder / STATE_FILENAME, os.F_OK)
 
 
 class StateFolder(AbstractContextManager["StateFolder"]):
-    """A folder with the state and the history of one target, locked for one watcher.
+    """An exclusively locked directory that stores a target's state and history.
 
     Raises:
         DataError: `data.locked`, `data.not_writable`.
@@ -87,7 +87,7 @@ class StateFolder(AbstractContextManager["StateFolder"]):
         self._file = path / STATE_FILENAME
         try:
             path.mkdir(0o700, parents=True, exist_ok=True)
-            # SQLite's lock works on every system, and ends with the process.
+            # SQLite locking is portable, and the lock is released when the process exits.
             self._lock = sqlite3.connect(path / "lock", timeout=0, check_same_thread=False)
         except (OSError, sqlite3.Error) as error:
             raise _not_writable_error(str(path), error) from error
@@ -108,11 +108,12 @@ class StateFolder(AbstractContextManager["StateFolder"]):
         self._lock.close()
 
     def load(self, target: str) -> WatchState | None:
-        """Return the state; None if it was damaged, and has been moved to `state.damaged`.
+        """Load the state. If the file is corrupt, move it to `state.damaged` and return None.
 
         Raises:
-            FormatError: `format.newer`.
-            DataError: `data.foreign`: it is that of another target; `data.not_writable`.
+            FormatError: The state uses a newer format (`format.newer`).
+            DataError: The state belongs to another target (`data.foreign`), or the
+                directory is not writable (`data.not_writable`).
         """
         try:
             content = self._file.read_bytes()

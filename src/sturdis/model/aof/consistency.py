@@ -1,8 +1,8 @@
-"""Checks that a manifest matches the files in its folder, so that loading it loses no data.
+"""Checks that a manifest matches the files on disk and can be loaded without data loss.
 
-A server ignores files that its manifest does not name, removes those marked as history, and gives
-its next files the numbers after the manifest's, overwriting what has that name. One wrong byte in a
-manifest, a missing line, or an older manifest beside newer files can therefore cost a whole file.
+Redis ignores files that are not in the manifest and deletes files marked as history. It numbers new
+files based on the manifest, overwriting any existing file with the same name. A corrupt byte, a
+missing line or an outdated manifest can therefore cause an entire file to be lost.
 """
 
 import re
@@ -23,7 +23,7 @@ class FileMetadata(Struct, frozen=True):
     """Size and modification time of a file."""
 
     size: int
-    """The size in bytes; 0 also for a base file without keys."""
+    """The size in bytes. A base file with no keys counts as 0."""
     modified: int
     """Modification time in nanoseconds."""
 
@@ -37,11 +37,11 @@ class _NumberedFile(Struct, frozen=True):
 
 
 def find_problem(manifest: Manifest, files: Mapping[bytes, FileMetadata]) -> str:
-    """Return why a server that follows the manifest would lose data; empty if it would not.
+    """Explain why loading the manifest would lose data, or return an empty string if safe.
 
     Args:
         manifest: The manifest to check.
-        files: Every file in its folder by name, including those that are loaded.
+        files: All files in the AOF directory by name, including the active files.
     """
     return next(_iter_problems(manifest, files), "")
 
@@ -108,7 +108,7 @@ class _ServerView:
         return file.number < first and file_mtime <= base_mtime
 
     def _is_from_unfinished_rewrite(self, file: _NumberedFile) -> bool:
-        """Return whether a rewrite was killed after renaming this file, before the new manifest.
+        """Return whether a rewrite renamed this file but died before updating the manifest.
 
         In that case the manifest already lists the increment that the rewrite opened.
         """
@@ -119,7 +119,7 @@ class _ServerView:
 
 
 def _parse_name(name: bytes, manifest: Manifest) -> _NumberedFile | None:
-    """Return a file's number and kind; None if no server would read or remove it."""
+    """Parse a file's sequence number and kind, or return None if Redis would ignore it."""
     if match := _AOF_FILENAME_PATTERN.fullmatch(name):
         return _NumberedFile(name, match["kind"] == b"base", int(match["number"]))
     if name == _REDIS_6_BASE:

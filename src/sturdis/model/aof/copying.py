@@ -14,7 +14,7 @@ class AofLocation(Struct, frozen=True):
     address: str
     """The server's address, without the password."""
     folder: str
-    """The folder with the manifest and the files that it lists."""
+    """The directory containing the manifest and AOF files."""
     manifest: str
     """The manifest's file name."""
     server: ServerBinary
@@ -27,9 +27,9 @@ class CopyProgress(Struct, frozen=True):
     doing: str
     done: int
     total: int
-    """0 if unknown."""
+    """The total amount of work, or 0 if unknown."""
     unit: str = ""
-    """What the numbers count: "bytes", or a plural such as "keys"."""
+    """The unit of progress, as a plural noun such as "bytes" or "keys"."""
 
 
 class AofCopyResult(Struct, frozen=True):
@@ -41,13 +41,13 @@ class AofCopyResult(Struct, frozen=True):
     size: int
     """Total bytes."""
     left_out: int
-    """Bytes of a partial write at the end of the last file, which were not copied."""
+    """Number of bytes skipped because of a partial write at the end of the last file."""
     server: str | None
-    """The server that `up` picks for the copy; None if it is not installed."""
+    """The server that `sturdis up` would use for the copy, or None if it is not installed."""
 
 
 def require_rewritten(origin: AofLocation, before: Manifest, after: Manifest) -> None:
-    """Check that the rewrite changed the local manifest, so these are the server's files.
+    """Verify that these are the server's files by checking that the manifest changed.
 
     Raises:
         TargetError: `target.files_elsewhere`.
@@ -63,7 +63,7 @@ def require_rewritten(origin: AofLocation, before: Manifest, after: Manifest) ->
 
 
 def inaccessible_files_error(origin: AofLocation, why: str) -> TargetError:
-    """Return the error that the server's files are not accessible here."""
+    """Build the error for server files that are not accessible locally."""
     return TargetError(
         "target.files_elsewhere",
         f"cannot access the files of {origin.address} in {origin.folder}",

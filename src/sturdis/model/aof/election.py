@@ -1,10 +1,10 @@
 """Decides which server becomes master, and whose data may be replaced without a backup.
 
-model/render/scripts/election.awk does the same in pods; one table tests both.
-docs/decisions/sentinel.md#who-is-master.
+model/render/scripts/election.awk implements the same logic for pods, and both share one test table.
+See docs/decisions/sentinel.md#who-is-master.
 
-A member is a server of the Sentinel group. Its stamp is a counter stored with its data, which shows
-how far replication had come; stamp.py explains term, sequence and lineage.
+A member is a server in the Sentinel group. Its stamp is a counter, stored with the data, that
+records replication progress. See stamp.py for the definitions of term, sequence and lineage.
 """
 
 from collections import Counter
@@ -22,7 +22,7 @@ DataCondition = Literal["whole", "empty", "repaired", "damaged", "unseen"]
 AddressT = TypeVar("AddressT")
 
 MAJORITY = 2
-"""How many members with intact data can elect a master without the third."""
+"""Number of members (out of three) with intact data required to elect a master."""
 
 
 class MemberDataState(Struct, frozen=True):
@@ -30,26 +30,27 @@ class MemberDataState(Struct, frozen=True):
 
     state: DataCondition
     stamp: PositionStamp | None = None
-    """The last position stamp in its files; None if there is none."""
+    """The last position stamp in the member's files, if any."""
     after: int = 0
-    """Bytes of writes in its increments after the stamp, or all of them if there is none."""
+    """Bytes written to the incremental files since the stamp, or in total if there is no stamp."""
     is_exact: bool = True
-    """False if its base may contain further writes, so that `after` is a lower bound."""
+    """False if the base file may contain additional writes, making `after` a lower bound."""
     written: int = 0
-    """Unix time at which its files were last modified."""
+    """Last modification time of the data files, as a Unix timestamp."""
     was_master: bool = False
-    """Whether it was master. Its writes after the stamp may then exist on no other member."""
+    """Whether the member was the master. If so, writes after the stamp might not have been
+    replicated."""
     problem: str = ""
     """Why the data is damaged or could not be checked."""
 
     @property
     def stamp_position(self) -> tuple[int, int]:
-        """The term and sequence of its stamp; zeros without one."""
+        """The stamp's (term, sequence), or (0, 0) if there is no stamp."""
         return (self.stamp.term, self.stamp.sequence) if self.stamp else (0, 0)
 
     @property
     def position(self) -> tuple[int, int, int]:
-        """Term, sequence, and bytes after the stamp."""
+        """The replication position as (term, sequence, bytes after the stamp)."""
         return (*self.stamp_position, self.after)
 
     def __str__(self) -> str:
@@ -62,7 +63,7 @@ class MemberDataState(Struct, frozen=True):
 
 
 def parse_member_state(line: str) -> MemberDataState:
-    """Read a line of the pod scripts: STATE TERM SEQUENCE AFTER EXACT WRITTEN HISTORY."""
+    """Parse a pod script output line: STATE TERM SEQUENCE AFTER EXACT WRITTEN HISTORY."""
     word, *fields = line.split() or [""]
     state = next((candidate for candidate in get_args(DataCondition) if candidate == word), None)
     match fields:
@@ -77,16 +78,16 @@ def parse_member_state(line: str) -> MemberDataState:
 
 
 def mark_damaged(holding: MemberDataState, problem: str) -> MemberDataState:
-    """Return a copy marked as damaged: no server loads it, and earlier writes may be missing."""
+    """Return a copy marked as damaged (unloadable and possibly missing earlier writes)."""
     return structs.replace(holding, state="damaged", problem=problem)
 
 
 def elect(holdings: Sequence[MemberDataState], named: int | None) -> int | None:
-    """Return the index of the member that is furthest along; None if that is uncertain.
+    """Return the index of the most up-to-date member, or None if it cannot be determined.
 
     Args:
-        holdings: The data of each member.
-        named: The last master according to the sentinels, which wins a tie.
+        holdings: Each member's data state.
+        named: The last master reported by the sentinels, used to break ties.
     """
     non_empty = [index for index, holding in enumerate(holdings) if holding.state != "empty"]
     if not non_empty:
@@ -113,11 +114,12 @@ def elect(holdings: Sequence[MemberDataState], named: int | None) -> int | None:
 def pick_reported_master(views: Sequence[tuple[int, AddressT]]) -> AddressT | None:
     """Return the master reported by the sentinels, or None if none of them reports one.
 
-    The latest failover counts, even if only one sentinel knows of it yet. Within an epoch most
-    sentinels decide, and then the first. model/render/scripts/master.sh does the same in pods.
+    The latest failover wins, even if only one sentinel has seen it. Within an epoch, the most
+    common answer wins, with ties going to the first. model/render/scripts/master.sh implements the
+    same logic for pods.
 
     Args:
-        views: Each sentinel's `config-epoch`, and the master that it gives to clients.
+        views: A (`config-epoch`, reported master) pair for each sentinel.
     """
     if not views:
         return None
@@ -127,7 +129,7 @@ def pick_reported_master(views: Sequence[tuple[int, AddressT]]) -> AddressT | No
 def find_foreign_members(holdings: Sequence[MemberDataState]) -> set[int]:
     """Return the members whose data may come from another deployment.
 
-    If lineages differ, that is every member outside the lineage that two intact members share.
+    If lineages differ, a member is foreign unless its lineage is shared by two intact members.
     """
     stamped = {
         member: holding.stamp.lineage for member, holding in enumerate(holdings) if holding.stamp
@@ -142,7 +144,7 @@ def find_foreign_members(holdings: Sequence[MemberDataState]) -> set[int]:
 
 
 def describe(holdings: Sequence[MemberDataState]) -> list[str]:
-    """Return a line for each member."""
+    """Return a one-line description of each member."""
     foreign_members = find_foreign_members(holdings)
     return [
         f"{holding}. Its data comes from a different deployment than another server's data"
@@ -177,7 +179,7 @@ def _may_be_ahead(member: MemberDataState, best: MemberDataState) -> bool:
 
 
 def contains_all_writes(source: PositionStamp | None, member: MemberDataState) -> bool:
-    """Return whether intact data stamped `source` is known to have all writes of `member`."""
+    """Return whether intact data at stamp `source` is known to include `member`'s writes."""
     if member.state == "empty":
         return True
     if member.state != "whole" or member.stamp is None or source is None:

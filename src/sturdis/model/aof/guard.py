@@ -1,8 +1,9 @@
-"""The check before a server starts: truncate the AOF's incomplete tail, or refuse to start.
+"""The startup AOF check, which truncates an incomplete tail or aborts startup.
 
-Only the remains of an interrupted write are truncated, after the last complete unit of the last
-file: at most `MAX_TRUNCATE_BYTES` bytes, plus one incomplete command. Any other damage is refused
-with advice, and the data is left untouched: docs/decisions/persistence.md#guard.
+Only data from an interrupted write is truncated, starting after the last complete unit in the last
+file. This is limited to `MAX_TRUNCATE_BYTES` plus one incomplete command. Any other damage raises
+an error with recovery advice and leaves the data untouched. See
+docs/decisions/persistence.md#guard.
 """
 
 import re
@@ -24,18 +25,18 @@ MAX_TRUNCATE_BYTES = 1 << 20
 
 AOF_DIRNAME = "appendonlydir"
 TRUNCATED_TAILS_DIRNAME = "cut"
-"""Subfolders of the data folder: the AOF, and the tails that the guard truncated."""
+"""Subdirectories of the data directory for the AOF and for tails truncated at startup."""
 
 PRESYNC_BACKUPS_DIRNAME = "kept"
-"""Subfolder of a Sentinel member's data folder: copies of data that a full resync replaced."""
+"""Subdirectory where a Sentinel member backs up its data before a full resync."""
 
 MAX_PRESYNC_BACKUPS = 3
 PRESYNC_DISK_DIVISOR = 4
-"""Older copies are deleted beyond `MAX_PRESYNC_BACKUPS`, or beyond 1/`PRESYNC_DISK_DIVISOR` of the
-disk."""
+"""Retention limits. Old backups are deleted once they exceed `MAX_PRESYNC_BACKUPS` or use more than
+1/`PRESYNC_DISK_DIVISOR` of the disk."""
 
 REPAIR_RECORD_FILENAME = "repaired.json"
-"""The record of a finished repair, next to the files that it wrote."""
+"""Name of the file that records a completed repair, stored next to the repaired files."""
 
 MANIFEST_FILENAME = "appendonly.aof.manifest"
 LEGACY_AOF_FILENAME = "appendonly.aof"
@@ -43,7 +44,7 @@ SNAPSHOT_FILENAME = "dump.rdb"
 """Redis' default names for the manifest, the single-file AOF before 7.0, and the RDB."""
 
 _TEMP_FILE_PATTERN = re.compile(r"temp-(rewriteaof-.*\.aof|.*\.rdb|.*\.manifest)")
-"""Temporary files of a rewrite or snapshot, before they are renamed."""
+"""Matches the temporary files created by a rewrite or snapshot."""
 
 
 class TruncatedTail(Struct, frozen=True):
@@ -62,9 +63,9 @@ class GuardResult(Struct, frozen=True):
 
     cut: TruncatedTail | None
     kept: str
-    """Path of the saved tail; empty if nothing was truncated."""
+    """Path of the saved tail, or an empty string if nothing was truncated."""
     removed: tuple[str, ...]
-    """Temporary files that a killed server left."""
+    """Temporary files left behind by a killed server."""
 
 
 def find_temp_files(names: Iterable[str]) -> tuple[str, ...]:
@@ -92,12 +93,13 @@ def read_manifest(path: str, text: bytes) -> Manifest:
 
 
 def reject_custom_filename(folder: str, names: Iterable[str], do: str) -> None:
-    """Refuse a custom `appendfilename`: that server would not read a new manifest.
+    """Reject a custom `appendfilename`, since the server would ignore a new manifest.
 
     Args:
-        folder: The folder of the AOF.
-        names: The files in it.
-        do: The advice, with {} for the command that gives the manifest its default name.
+        folder: The AOF directory.
+        names: The file names in the directory.
+        do: Advice template. {} is replaced with the command that renames the manifest
+            to its default name.
 
     Raises:
         DataError: `data.manifest`.
@@ -117,7 +119,7 @@ def reject_custom_filename(folder: str, names: Iterable[str], do: str) -> None:
 
 
 def missing_manifest_error(folder: str, names: Collection[str]) -> DataError:
-    """Return the error that AOF files exist without a manifest."""
+    """Build the error for AOF files that have no manifest."""
     return DataError(
         "data.manifest",
         f"the append-only file in {folder} has no manifest",
@@ -130,7 +132,7 @@ def missing_manifest_error(folder: str, names: Collection[str]) -> DataError:
 
 
 def require_files(folder: str, manifest: Manifest, present: Collection[bytes]) -> None:
-    """Refuse a manifest that lists a missing file.
+    """Ensure that every active file in the manifest exists.
 
     Raises:
         DataError: `data.missing_file`.
@@ -148,7 +150,7 @@ def require_files(folder: str, manifest: Manifest, present: Collection[bytes]) -
 
 
 def require_consistency(path: str, manifest: Manifest, files: Mapping[bytes, FileMetadata]) -> None:
-    """Refuse the manifest at `path` if loading it would lose data.
+    """Ensure that the manifest at `path` can be loaded without data loss.
 
     Raises:
         DataError: `data.manifest`.
@@ -164,7 +166,8 @@ def require_consistency(path: str, manifest: Manifest, files: Mapping[bytes, Fil
 
 
 RESTART_ADVICE = "Then start the server again, with the same options as before"
-"""A bare `up` would start an empty server on the default directory, as if the jobs were gone."""
+"""Advice on restarting with the original options. Without them, `sturdis up` would start an empty
+server in the default directory and the jobs would appear lost."""
 
 NO_RDB_HEADER_MESSAGE = (
     "the file has no RDB header. If it was emptied, a server would load it as if it had no data"
@@ -197,15 +200,15 @@ def newer_base_error(folder: str, why: str) -> DataError:
 def plan_truncation(
     path: str, scan: AofScanResult, *, last: bool, torn: int = 0
 ) -> TruncatedTail | None:
-    """Return the tail to truncate from the file at `path`; None if the file is intact.
+    """Return the tail to truncate from the file, or None if the file is intact.
 
     Args:
-        path: The file's path, for messages.
-        scan: The result of scanning it.
-        last: Whether it is the last file that is loaded.
-        torn: Bytes of one incomplete command at its end. They do not count against
-            `MAX_TRUNCATE_BYTES`: a
-            value can be large, and that write was never acknowledged.
+        path: The file path, used in messages.
+        scan: The scan result for the file.
+        last: Whether this is the last file to be loaded.
+        torn: Size in bytes of the incomplete final command. This does not count
+            toward `MAX_TRUNCATE_BYTES`, since values can be large and the write was
+            never acknowledged.
 
     Raises:
         DataError: `data.corrupt`, `data.torn_earlier` or `data.long_tail`.
@@ -236,7 +239,8 @@ _TAIL_DESCRIPTIONS = {
     TailKind.OPEN_TRANSACTION: "a transaction without EXEC",
     TailKind.NULS: "zero bytes (typical after a power failure)",
 }
-"""Descriptions for errors. The values of `TailKind` are fixed: rendered scripts contain them."""
+"""Tail descriptions for error messages. The `TailKind` values cannot change because rendered
+scripts use them."""
 
 
 def _unsafe_truncation_error(code: str, path: str, scan: AofScanResult, why: str) -> DataError:
@@ -250,7 +254,7 @@ def _unsafe_truncation_error(code: str, path: str, scan: AofScanResult, why: str
         shell_command(*argv)
         for argv in (
             ("mkdir", "-p", cut_directory),
-            ("mkdir", backup),  # fails the second time, before the copy would be overwritten
+            ("mkdir", backup),  # fails on a rerun, which protects the existing copy
             ("cp", path, backup),
             ("truncate", "-c", "-s", str(scan.safe_end), path),
         )

@@ -1,6 +1,6 @@
-"""Detects data that Redis 7 would not load from a folder, and says how to convert it.
+"""Detects data files that Redis 7 would not load and explains how to convert them.
 
-A server still running on the folder is handled first: its memory may hold data that no file has.
+Any server still using the directory is handled first, since it may have unsaved data in memory.
 """
 
 import itertools
@@ -23,17 +23,17 @@ DEFAULT_MANIFEST_PATH = f"{AOF_DIRNAME}/{MANIFEST_FILENAME}"
 
 
 class FolderServer(Struct, frozen=True):
-    """A server that runs in a data folder."""
+    """A running server that is using a data directory."""
 
     pid: int
     address: str = ""
-    """Its address; empty if unknown."""
+    """The server address, or an empty string if unknown."""
     is_contained: bool = False
-    """Whether it has its own network namespace, as in a container."""
+    """Whether the server runs in a separate network namespace, such as a container."""
     has_file: bool = False
-    """Whether it writes an append-only file."""
+    """Whether the server has AOF enabled."""
     keys: int | None = None
-    """Keys in its first database; None if it does not report them."""
+    """Number of keys in the first database, or None if not reported."""
 
 
 class StoredData(Struct, frozen=True):
@@ -42,11 +42,12 @@ class StoredData(Struct, frozen=True):
     name: str
     """The path relative to the directory. For a multi-part AOF, this is the manifest path."""
     written: int
-    """Unix time of the last write, or of the start of a snapshot; 0 if unknown."""
+    """Unix time of the last write (the start time for a snapshot), or 0 if unknown."""
     keys: int | None = None
-    """Keys in the first database of a snapshot; None if unknown."""
+    """Number of keys in the snapshot's first database, or None if unknown."""
     began_empty: int = 0
-    """Unix time at which a server created this AOF empty; 0 if it did not, or rewrote it since."""
+    """Unix time when this AOF was created empty, or 0 if it started with data or has since been
+    rewritten."""
 
     @property
     def is_snapshot(self) -> bool:
@@ -60,22 +61,22 @@ class StoredData(Struct, frozen=True):
 
 
 class FolderScan(Struct, frozen=True):
-    """The contents of a data folder, and the server that runs on it."""
+    """The contents of a data directory and the server using it, if any."""
 
     folder: str
-    """The folder's path, for messages."""
+    """The directory path, used in messages."""
     names: frozenset[str]
     data: tuple[StoredData, ...]
     """The snapshots and AOFs in the folder, newest first."""
     server: FolderServer | None
     hidden: tuple[int, ...]
-    """PIDs of other users' servers, whose folders this user cannot see."""
+    """PIDs of servers owned by other users, whose data directories cannot be determined."""
     copy: str
-    """An unused path next to the folder, for a backup."""
+    """An unused sibling path for backing up the directory."""
 
     @property
     def newest(self) -> StoredData | None:
-        """The data that was written last; None if there is none."""
+        """The most recently written data, or None if there is no data."""
         return self.data[0] if self.data else None
 
     def find_unused_copy_path(self, name: str) -> str:
@@ -84,7 +85,7 @@ class FolderScan(Struct, frozen=True):
         return f"{self.folder.rstrip('/')}/{free}"
 
     def find(self, name: str) -> StoredData | None:
-        """Return the snapshot or AOF of that name; None if there is none."""
+        """Return the snapshot or AOF with the given name, or None if not found."""
         return next((item for item in self.data if item.name == name), None)
 
 
@@ -112,7 +113,7 @@ def ensure_no_running_server(found: FolderScan, again: str) -> None:
 
 
 def describe_server(found: FolderScan) -> str:
-    """Describe the server on the folder, and whether the snapshot there has more keys."""
+    """Describe the server using the directory, noting if the snapshot has more keys."""
     server = found.server
     snapshot = found.find(SNAPSHOT_FILENAME)
     if server is None:
@@ -168,12 +169,13 @@ def build_persist_advice(found: FolderScan) -> str:
 def reject_legacy_formats(found: FolderScan, then: str = "") -> None:
     """Reject data in a format that a server would ignore or convert on startup.
 
-    Only for a folder without a manifest at `DEFAULT_MANIFEST_PATH`: data in other forms is not used
-    beside one. `then` is what to type after the conversion; by default, `up`.
+    Only call this if there is no manifest at `DEFAULT_MANIFEST_PATH`, since other formats are
+    ignored when one exists. `then` is the command to suggest after the conversion, and defaults to
+    `up`.
 
     Raises:
-        DataError: `data.single_file`, `data.rdb_only`, or `data.manifest` where a server has given
-            its append-only file other names.
+        DataError: `data.single_file` or `data.rdb_only` for a legacy format, or
+            `data.manifest` if the AOF uses custom file names.
     """
     newest = found.newest
     if newest is None or not found.names & {LEGACY_AOF_FILENAME, SNAPSHOT_FILENAME}:
@@ -230,7 +232,7 @@ def _custom_name_error(scan: FolderScan, newest: StoredData) -> DataError:
 
 
 def build_server_check_advice(found: FolderScan, action: str = "convert the data") -> str:
-    """Return advice to rule out a hidden server. The command for `action` must follow it."""
+    """Suggest checking for an undetected server. The caller appends the `action` command."""
     processes = ", ".join(map(str, found.hidden))
     other_user = f", or as another user (process {processes})" if found.hidden else ""
     return (
@@ -255,7 +257,7 @@ def build_conversion_command(folder: str, data: StoredData) -> str:
 def describe_conflicting_data(found: FolderScan) -> str:
     """Return a warning if other data is newer than the AOF or has its own manifest, else "".
 
-    A server with both enabled writes a snapshot at shutdown, which then equals the AOF.
+    With both AOF and RDB enabled, the server writes a snapshot at shutdown that matches the AOF.
     """
     newest = found.newest
     if newest is None or found.find(DEFAULT_MANIFEST_PATH) is None:
@@ -280,7 +282,7 @@ def describe_conflicting_data(found: FolderScan) -> str:
 
 
 def find_ignored_snapshot(found: FolderScan) -> StoredData | None:
-    """Return the snapshot that a server with `appendonly yes` ignored at its start, if any."""
+    """Return the snapshot that was ignored at startup because of `appendonly yes`, if any."""
     file = found.find(DEFAULT_MANIFEST_PATH)
     snapshot = found.find(SNAPSHOT_FILENAME)
     if file is None or snapshot is None or not snapshot.keys:
@@ -291,14 +293,14 @@ def find_ignored_snapshot(found: FolderScan) -> StoredData | None:
 def build_use_snapshot_command(found: FolderScan, snapshot: StoredData) -> str:
     """Return the command that replaces the AOF with a snapshot, and keeps the old AOF.
 
-    No server may run on the folder.
+    The directory must not be in use by a server.
     """
     move_command = shell_command("mv", f"{found.folder.rstrip('/')}/{AOF_DIRNAME}", found.copy)
     return f"{move_command} && {build_conversion_command(found.folder, snapshot)}"
 
 
 def newer_snapshot_error(found: FolderScan, snapshot: StoredData) -> DataError:
-    """Return the error that `snapshot` is newer than the AOF, with a command to choose either."""
+    """Build the error for a snapshot newer than the AOF, with commands to keep either one."""
     move_command = shell_command("mv", f"{found.folder.rstrip('/')}/{snapshot.name}", found.copy)
     return DataError(
         "data.newer_snapshot",

@@ -3,7 +3,7 @@
     file appendonly.aof.2.base.rdb seq 2 type b
     file appendonly.aof.3.incr.aof seq 3 type i
 
-It is parsed exactly as strictly as servers parse it. Unknown keys are preserved.
+The parser is exactly as strict as Redis. Unknown keys are preserved.
 """
 
 import re
@@ -44,7 +44,7 @@ def split_words(line: bytes) -> list[bytes]:
 
 
 def quote_word(word: bytes) -> bytes:
-    """Return a word, quoted if necessary, that `split_words` reads back unchanged."""
+    """Quote a word if necessary so that it round-trips through `split_words`."""
     if word and all(0x21 <= byte <= 0x7E and byte not in b"\"'\\" for byte in word):  # noqa: PLR2004  printable
         return word
     return b'"' + b"".join(map(_escape_byte, word)) + b'"'
@@ -69,7 +69,7 @@ def _escape_byte(byte: int) -> bytes:
 
 
 MAX_LINE_BYTES = 1024
-"""Size of a server's line buffer, newline included; the excess is read as another line."""
+"""Size of the Redis line buffer, including the newline. Any excess is read as a separate line."""
 
 REQUIRED_KEYS = (b"file", b"seq", b"type")
 
@@ -83,7 +83,7 @@ class FileKind(Enum):
     BASE = "b"
     INCREMENT = "i"
     HISTORY = "h"
-    """Replaced by a rewrite, and to be removed by the server."""
+    """Superseded by a rewrite and pending deletion by the server."""
 
 
 class ManifestEntry(Struct, frozen=True):
@@ -93,17 +93,17 @@ class ManifestEntry(Struct, frozen=True):
     sequence: int
     kind: FileKind
     others: tuple[tuple[bytes, bytes], ...] = ()
-    """Keys other than file, seq and type, with their values: Redis 8 writes startoffset."""
+    """Key-value pairs other than file, seq and type, such as startoffset in Redis 8."""
 
 
 class Manifest(Struct, frozen=True):
-    """The files of an append-only file, in the manifest's order."""
+    """The files that make up a multi-part AOF, in manifest order."""
 
     entries: tuple[ManifestEntry, ...]
 
     @property
     def base(self) -> ManifestEntry | None:
-        """The base file, which is loaded first; None if there is none."""
+        """The base file, which is loaded first, or None if there is no base."""
         return next((entry for entry in self.entries if entry.kind is FileKind.BASE), None)
 
     @property
@@ -122,7 +122,7 @@ class Manifest(Struct, frozen=True):
 
 
 class ManifestError(ValueError):
-    """A manifest that servers reject, with the 1-based line number and the problem."""
+    """Raised for an invalid manifest. Includes the 1-based line number and the reason."""
 
     def __init__(self, line: int, problem: str) -> None:
         super().__init__(f"line {line}: {problem}")
@@ -131,10 +131,10 @@ class ManifestError(ValueError):
 
 
 def parse(text: bytes) -> Manifest:
-    """Read a manifest.
+    """Parse the contents of a manifest file.
 
     Raises:
-        ManifestError: Servers would refuse it.
+        ManifestError: Redis would reject the manifest.
     """
     if not text:
         raise ManifestError(1, "the manifest is empty")

@@ -19,19 +19,19 @@ CRLF = b"\r\n"
 COUNT_PATTERN = re.compile(rb"\*([1-9][0-9]{0,9})\r\n")
 LENGTH_PATTERN = re.compile(rb"\$(0|[1-9][0-9]{0,18})\r\n")
 ANNOTATION_PATTERN = re.compile(rb"#[^\n\0]{0,1021}\n")
-"""A line that servers ignore, such as `#TS:` with the time of the writes after it. They read
-1023 bytes at a time, and take the excess for another line."""
+"""Matches an annotation line that Redis ignores, such as a `#TS:` timestamp for the following
+writes. Redis reads 1023 bytes at a time and treats any excess as a separate line."""
 
 PARTIAL_LINE_PATTERNS = {
     COUNT_PATTERN: re.compile(rb"(?:\*(?:[1-9][0-9]{0,9}\r?)?)?"),
     LENGTH_PATTERN: re.compile(rb"(?:\$(?:(?:0|[1-9][0-9]{0,18})\r?)?)?"),
     ANNOTATION_PATTERN: re.compile(rb"(?:#[^\n\0]{0,1021})?"),
 }
-"""For each line pattern, the pattern of its incomplete prefixes."""
+"""Maps each line pattern to a pattern that matches its truncated prefixes."""
 
 READ_COUNT_PATTERN = re.compile(rb"\*([1-9][0-9]{0,9})[^\n\x000-9]?\n")
 READ_LENGTH_PATTERN = re.compile(rb"\$(0|[1-9][0-9]{0,18})[^\n\x000-9]?\n")
-"""The same lines as servers parse them: any byte may replace the CR."""
+"""Lenient line patterns that match the Redis parser, which accepts any byte in place of the CR."""
 
 PARTIAL_LINE_PATTERNS |= {
     READ_COUNT_PATTERN: re.compile(rb"(?:\*(?:[1-9][0-9]{0,9}[^\n\x000-9]?)?)?"),
@@ -39,13 +39,12 @@ PARTIAL_LINE_PATTERNS |= {
 }
 
 READ_SEPARATOR_PATTERN = re.compile(rb"\r[^\0]|[^\0\n]\n", re.DOTALL)
-"""The terminator of an argument, which servers skip unchecked.
+"""Matches an argument terminator, which Redis skips without validating.
 
-One wrong byte is harmless. Two show that the argument's length is wrong, or that zeros follow.
-"""
+One corrupt byte is harmless. Two indicate a wrong argument length or trailing null bytes."""
 
 EMBEDDED_COMMAND_PATTERN = re.compile(rb"\r\n\*[1-9][0-9]{0,9}\r\n\$[0-9]{1,19}\r\n")
-"""The start of a command that follows another."""
+"""Matches the boundary between two commands."""
 
 FORBIDDEN_COMMANDS = (b"ACL", b"CONFIG", b"DEBUG", b"MIGRATE", b"MODULE", b"REPLICAOF", b"SLAVEOF")
 """Commands that servers never write to an AOF, but would execute when loading one.
@@ -65,8 +64,8 @@ def is_forbidden_command(name: bytes) -> bool:
 _NOT_FORBIDDEN_LOOKAHEAD = rb"(?!\$[0-9]+\r\n(?i:%b)[\r\0])" % b"|".join(FORBIDDEN_COMMANDS)
 
 MAX_SHORT_ARG_BYTES = 99
-"""Longest argument that `compile_short_commands` matches, in bytes; keys with two UUIDs are
-shorter."""
+"""Maximum argument size matched by `compile_short_commands`. Large enough for a key containing two
+UUIDs."""
 
 MAX_SHORT_COMMAND_ARGS = 14
 """The maximum argument count of a short command, chosen to fit BullMQ's HMSET of a job."""
@@ -81,8 +80,8 @@ def compile_short_commands(names: tuple[tuple[bytes, int], ...] | None = None) -
     it takes about 20 ms.
 
     Args:
-        names: Upper-case command names with their arities; None allows all but
-            `FORBIDDEN_COMMANDS`.
+        names: Uppercase command names and their arities, or None to allow everything
+            except `FORBIDDEN_COMMANDS`.
     """
     argument = _build_short_arg_pattern()
     counts = (
@@ -159,7 +158,7 @@ class AofLayout(Struct, frozen=True):
         return next((unit for unit in self.units if unit.start <= offset < unit.end), None)
 
     def get_framing_offsets(self, start: int) -> list[int]:
-        """Return the offsets of all framing bytes from `start` on."""
+        """Return the offsets of all framing bytes at or after `start`."""
         return [
             offset
             for item in self.frame
@@ -188,7 +187,7 @@ def parse_layout(content: bytes) -> AofLayout:
 
 
 def _find_entry_end(content: bytes, offset: int, frame: list[Span]) -> int | None:
-    """Return the end of the command or annotation at `offset`; None if it is incomplete.
+    """Return the end offset of the command or annotation at `offset`, or None if incomplete.
 
     The framing of a complete command is appended to `frame`.
     """

@@ -1,8 +1,8 @@
 """Finds the valid prefix of an AOF, and classifies the bytes after it, in one streaming pass.
 
-The safe end is the end of the last complete unit: an annotation, a command, or a transaction from
-MULTI to EXEC. A file truncated there loads, and so do later appends. If it is truncated elsewhere,
-a server may take later writes for part of the open transaction:
+The safe end is the end of the last complete unit: an annotation, a command, or a MULTI/EXEC
+transaction. A file truncated at that point can be loaded and appended to. If it is truncated
+anywhere else, Redis may treat later writes as part of the open transaction. See
 docs/decisions/persistence.md#guard.
 """
 
@@ -15,15 +15,15 @@ from msgspec import Struct
 from sturdis.model.aof import resp
 
 MIN_FAST_PATH_BYTES = 1 << 20
-"""File size in bytes from which compiling the fast pattern pays off."""
+"""Minimum file size at which compiling the fast-path regex is worthwhile."""
 
 
 MAX_NAME_BYTES = 20
-"""Bytes of a command's name that suffice to identify it."""
+"""Number of bytes needed to identify a command name."""
 
 
 class TailKind(Enum):
-    """The kind of bytes after the safe end."""
+    """Classification of the data after the last safe truncation point."""
 
     NONE = "nothing"
     TORN_COMMAND = "the beginning of a command"
@@ -39,7 +39,7 @@ class AofScanResult(Struct, frozen=True):
     safe_end: int
     tail: TailKind
     fault: int
-    """Offset of the first invalid byte; the size, if the file is merely truncated."""
+    """Offset of the first invalid byte, or the file size if the file is only truncated."""
 
     @property
     def tail_size(self) -> int:
@@ -64,7 +64,7 @@ class CommandScanResult(Struct, frozen=True):
     command: int
     """Offset of the command in which the scan stopped."""
     in_transaction: bool
-    """Whether that command is inside a transaction."""
+    """Whether the scan stopped inside a transaction."""
 
 
 def scan_valid_commands(
@@ -75,11 +75,12 @@ def scan_valid_commands(
     """Scan like `scan`, but also check names and arities, and stop at the first invalid byte.
 
     Args:
-        chunks: The content, in chunks of any size.
-        arities: The arity of each upper-case command name, as COMMAND reports it: the number of
-            words, or its minimum if negative. An argument longer than `MAX_BULK_BYTES` is invalid.
-        is_other: Returns whether a name that `arities` lacks is a command nevertheless. It gets the
-            first `MAX_NAME_BYTES` of the name, in upper case.
+        chunks: The file contents, in chunks of any size.
+        arities: Arity by uppercase command name, as reported by COMMAND. This is the
+            word count, or a minimum if negative. Arguments longer than
+            `MAX_BULK_BYTES` are invalid.
+        is_other: Returns whether a name missing from `arities` is a valid command.
+            Receives the first `MAX_NAME_BYTES` of the name in uppercase.
     """
     scanner = _Scanner(arities, is_other)
     for chunk in chunks:
@@ -95,8 +96,8 @@ def scan(chunks: Iterable[bytes], *, strict: bool = False) -> AofScanResult:
     Memory use is two chunks, or the longest argument if that is larger.
 
     Args:
-        chunks: The bytes.
-        strict: Also reject wrong bytes that servers ignore: a CR or LF between values.
+        chunks: The file contents.
+        strict: Also reject a corrupt CR or LF between values, which Redis ignores.
     """
     scanner = _Scanner(strict=strict)
     for chunk in chunks:
@@ -121,7 +122,7 @@ class _InvalidByteError(Exception):
 
 
 class _IncompleteError(Exception):
-    """The buffer ends inside a line or an argument, which needs `wanted` bytes in all."""
+    """The buffer ends partway through a line or argument that needs `wanted` bytes in total."""
 
     def __init__(self, wanted: int) -> None:
         super().__init__(wanted)
@@ -158,7 +159,7 @@ class _Scanner:
         self._safe_end = 0
         self._error_offset: int | None = None
         self._only_nuls = True
-        """Whether all bytes from the fault on are NUL."""
+        """Whether every byte from the error offset onward is NUL."""
 
     @property
     def stopped(self) -> bool:
@@ -171,7 +172,7 @@ class _Scanner:
         return self._size - self.command if self._remaining_args else 0
 
     def feed(self, chunk: bytes) -> None:
-        """Scan the next bytes of the file."""
+        """Scan the next chunk of the file."""
         self._size += len(chunk)
         if self._error_offset is not None:
             self._only_nuls = self._only_nuls and not chunk.strip(b"\0")
@@ -291,7 +292,7 @@ class _Scanner:
         raise _InvalidByteError(self._start + valid_end)
 
     def finish(self) -> AofScanResult:
-        """Return the result, after the whole file was fed."""
+        """Return the scan result. Call this after feeding the entire file."""
         corrupt_at = self._find_corruption()
         if corrupt_at is not None:
             return AofScanResult(self._size, self._safe_end, TailKind.CORRUPT, corrupt_at)
@@ -304,7 +305,7 @@ class _Scanner:
 
     def _find_corruption(self) -> int | None:
         """Return the offset of damage that an interrupted last write cannot explain, if any."""
-        if self._annotation_at is not None:  # a transaction is written at once, within one second
+        if self._annotation_at is not None:  # a transaction is a single write with one timestamp
             return self._annotation_at
         if self._error_offset is not None:
             return None if self._only_nuls else self._error_offset

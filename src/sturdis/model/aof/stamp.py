@@ -1,8 +1,8 @@
-"""The position stamp: how far along the replication history a server's data is.
+"""Position stamps, which record a server's replication progress in its data.
 
-An append-only file stores no replication offset. So the master is given a small function library
-whose last line is a counter. The library is replicated, appended and rewritten like any data, and
-is cut off where the file is. It is no key, and FLUSHALL leaves it.
+An AOF does not store a replication offset, so a small function library ending in a counter is
+loaded on the master. The library is replicated, appended, rewritten and truncated along with the
+rest of the data. It is not a key, so it survives FLUSHALL. See
 docs/decisions/sentinel.md#positions.
 """
 
@@ -17,7 +17,8 @@ LIBRARY_NAME = "sturdis_position"
 LIBRARY_CODE = (
     f"#!lua name={LIBRARY_NAME}\nredis.register_function('{LIBRARY_NAME}', function() return 1 end)"
 )
-"""The library without its stamp; a server refuses one that has no function."""
+"""The library source without the stamp. Redis requires a library to define at least one function.
+"""
 
 STAMP_PREFIX = f"-- sturdis-position {formats.FIRST_VERSION}"
 """The prefix of the line that holds the stamp."""
@@ -26,7 +27,8 @@ SHORT_REPLID_LENGTH = 12
 """Length of the shortened replication ID."""
 
 MAX_STAMP_SEARCH_BYTES = 256 << 10
-"""How much of a base is searched for the stamp: function libraries precede all keys."""
+"""Number of bytes to search for the stamp in a base file. Function libraries are stored before any
+keys."""
 
 NO_PARENT = "0"
 
@@ -38,14 +40,15 @@ _STAMP_PATTERN = re.compile(
 
 
 class PositionStamp(Struct, frozen=True, order=True):
-    """A point in the replication history; the greater of two is further along."""
+    """A position in the replication history. Later positions compare greater."""
 
     term: int
-    """Grows with each new master: the Unix time of its first stamp, or the last term plus 1."""
+    """Increases with each new master. Set to the Unix time of its first stamp, or the previous term
+    plus 1."""
     sequence: int
-    """Counts the stamps, across terms."""
+    """Stamp counter that keeps increasing across terms."""
     history: str
-    """LINEAGE.ID: the shortened replication IDs of the first master ever, and of this one."""
+    """The short replication IDs of the original and current masters, as LINEAGE.ID."""
     parent: str = NO_PARENT
     """The `history` that this one branched off."""
     branch: int = 0
@@ -53,17 +56,17 @@ class PositionStamp(Struct, frozen=True, order=True):
 
     @property
     def lineage(self) -> str:
-        """Identifies the deployment; stamps of two lineages cannot be compared."""
+        """The deployment identifier. Stamps from different lineages are not comparable."""
         return self.history.rpartition(".")[0]
 
     @property
     def code(self) -> str:
-        """The library with this stamp, for FUNCTION LOAD REPLACE."""
+        """The library source including this stamp, for FUNCTION LOAD REPLACE."""
         return f"{LIBRARY_CODE}\n{STAMP_PREFIX} {' '.join(map(str, structs.astuple(self)))}"
 
 
 def parse(text: bytes) -> PositionStamp | None:
-    """Return the first stamp in `text`; None if there is none."""
+    """Return the first stamp in `text`, or None if not found."""
     match = _STAMP_PATTERN.search(text)
     if match is None:
         return None

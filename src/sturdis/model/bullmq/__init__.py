@@ -1,1 +1,1 @@
-"""BullMQ's data in Redis, and the connection that it needs."""
+"""BullMQ's Redis data model and connection settings."""

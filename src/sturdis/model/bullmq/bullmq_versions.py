@@ -39,7 +39,7 @@ class BullmqBug(Struct, frozen=True):
     """The recommended version, which has no known bug with this symptom."""
     what: str
     reference: str
-    """Project and number of the issue or pull request, or else the release that fixed it."""
+    """The project and issue or pull request number, or the version containing the fix."""
     by_sentinels: bool = False
     """Whether the bug affects only clients that connect through Sentinel."""
     symptom: Symptom = Symptom.STOPPED
@@ -64,7 +64,7 @@ WORKER_HANG_BUGS: Sequence[BullmqBug] = (
         (5, 7, 14), (5, 81, 3), "5.81.5", _SENTINEL_OUTAGE_MESSAGE, "bullmq#4378", by_sentinels=True
     ),
 )
-"""Defects that stop workers. Any outage can trigger them, so `verify` warns of them:
+"""Bugs that make workers hang. `verify` warns about them because any outage can trigger them. See
 docs/decisions/checks.md#bullmq-releases."""
 
 _Row = tuple[Symptom, Version, Version, str, str]
@@ -86,7 +86,7 @@ def _build_bug_table(*rows: _Row) -> tuple[BullmqBug, ...]:
 
 
 MIN_SCHEDULERS_VERSION = (5, 16, 0)
-"""The release that introduced job schedulers."""
+"""The BullMQ version that introduced job schedulers."""
 
 # The versions that introduced these options.
 MIN_DEDUPLICATION_VERSION = (5, 17, 0)
@@ -216,7 +216,10 @@ def parse_version(release: str) -> Version | None:
 
 
 def is_at_least(release: str, first: Version) -> bool:
-    """Return whether a version is known to be `first` or later. Old versions record none."""
+    """Return whether a version is known to be `first` or later.
+
+    Older BullMQ versions do not record a version number.
+    """
     return (parse_version(release) or (0, 0, 0)) >= first
 
 
@@ -224,8 +227,8 @@ def find_worker_hang_bugs(release: str, *, by_sentinels: bool = True) -> tuple[B
     """Return the known bugs in a version that stop its workers permanently.
 
     Args:
-        release: The version; one that cannot be parsed has no known defects.
-        by_sentinels: Whether clients may find the server through Sentinels.
+        release: The BullMQ version. An unparsable version matches no bugs.
+        by_sentinels: Whether clients might connect through Sentinel.
     """
     return tuple(
         bug

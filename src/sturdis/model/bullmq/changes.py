@@ -1,4 +1,4 @@
-"""Works out from a queue's events which jobs have changed, and what became of each."""
+"""Derives job state changes from a queue's events."""
 
 from collections.abc import Iterable
 
@@ -9,21 +9,21 @@ from sturdis.model.bullmq.text import to_bytes, to_text
 
 
 class JobChange(Struct, omit_defaults=True, gc=False):
-    """The net effect of consecutive events on one job, and the job as it was read after them."""
+    """The net effect of a sequence of events on a job, and the job data read afterward."""
 
     id: str
     event: str
-    """The id of the last event."""
+    """The ID of the last event."""
     state: str
-    """The kind of the last event, one of `events.STATE_CHANGE_EVENTS`; or `prioritized`, if it was
-    seen there."""
+    """The last event's kind (one of `events.STATE_CHANGE_EVENTS`), or `prioritized` if the job was
+    found in that state."""
     added: str = ""
-    """The id of the event that added the job, if included. In Bull it may be a retry."""
+    """ID of the event that added the job, if included. In Bull, this can also be a retry."""
     detail: str = ""
     fields: dict[str, str] | None = None
-    """The job's hash; None if it was not read or was already deleted."""
+    """The job hash, or None if it was not read or had been deleted."""
     parts: dict[str, list[str]] | None = None
-    """The job's extra keys, such as its logs, by their field names in an export."""
+    """The job's auxiliary keys, such as logs, keyed by export field name."""
     place: str | None = None
     """The job's score: empty for a list, or None if the job was not found in its state."""
 
@@ -33,7 +33,8 @@ def merge_events(
 ) -> list[JobChange]:
     """Merge events into one change per job, in the order of their last events.
 
-    A new job that reuses an id gets its own change. `details` can be as large as the stream.
+    A new job that reuses an ID gets a separate change. With `details`, the result can be as large
+    as the stream.
     """
     changes: list[JobChange] = []
     by_id: dict[bytes, JobChange] = {}
@@ -46,7 +47,7 @@ def merge_events(
         is_added = event.kind == "added"
         if is_bull and event.kind in ("waiting", "delayed"):
             is_added = change is None or change.state in TERMINAL_EVENTS
-        # A restore writes no `added`, and may use the id of a job that has just completed.
+        # A restore emits no `added` event and can reuse the ID of a job that just completed.
         has_completed = change is not None and change.state == "completed"
         if change is None or is_added or (has_completed and event.kind != "removed"):
             change = JobChange(
@@ -65,7 +66,7 @@ def merge_events(
 def get_existing_job_changes(
     changes: Iterable[JobChange], until: str = ""
 ) -> tuple[dict[str, JobChange], set[str]]:
-    """Return the last change of each job that existed at the event `until`, and the reused ids."""
+    """Return the last change to each job that existed at event `until`, and any reused IDs."""
     last: dict[str, JobChange] = {}
     reused: set[str] = set()
     for change in changes:

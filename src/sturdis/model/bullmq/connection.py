@@ -1,6 +1,7 @@
 """Generates ready-to-paste connection code for BullMQ producers and workers.
 
-Its settings keep jobs going while the server restarts or moves: docs/workers.md#the-connection.
+The settings let job processing survive a server restart or move. See
+docs/workers.md#the-connection.
 """
 
 import json
@@ -22,16 +23,17 @@ from sturdis.model.address import (
 from sturdis.model.commands import shell_command
 
 MAX_RETRY_DELAY_SECONDS = 0.5
-"""Longest pause between two attempts to reconnect. BullMQ's own grows to 20 s."""
+"""Maximum reconnect delay. BullMQ's default backoff is capped at 20s."""
 
 CONNECT_TIMEOUT_SECONDS = 2
-"""Connect timeout. The old address of a pod that has moved drops packets instead of refusing."""
+"""Connect timeout. After a pod moves, its old address drops packets instead of refusing
+connections."""
 
 SOCKET_TIMEOUT_SECONDS = 15
-"""Socket timeout for a reply: docs/decisions/clients.md#silent-connections."""
+"""Socket read timeout. See docs/decisions/clients.md#silent-connections."""
 
 SCRIPT_MARGIN_SECONDS = 5
-"""Seconds that the socket timeout adds to the longest script that the sentinels tolerate."""
+"""Margin added to the maximum script duration allowed by Sentinel to get the socket timeout."""
 
 MAX_COMPLETED_JOBS = 1_000
 """The `removeOnComplete` count in the generated code."""
@@ -40,19 +42,20 @@ FAILED_RETENTION_DAYS = 30
 """The `removeOnFail` age in the generated code. Someone may still want to retry a failed job."""
 
 USERNAME_ENV_VAR = "REDIS_USERNAME"
-"""The generated code reads the user name from this variable if it might really be a password."""
+"""Environment variable that the generated code uses for a username that might actually be a
+password."""
 
 
 class AppConnectionInfo(Struct, frozen=True):
-    """The server that an application connects to. It never contains the password."""
+    """Connection details for an application. Never includes the password."""
 
     address: Address
     needs_password: bool = False
     secret: str = ""
-    """The Kubernetes Secret with the password; empty outside Kubernetes."""
+    """Name of the Kubernetes Secret containing the password. Empty outside Kubernetes."""
     secret_key: str = ""
     sentinels: Sentinels | None = None
-    """The sentinels, if any. `address` is then their current master."""
+    """The sentinels, if any. When set, `address` is the current master."""
     open_sentinels: bool = False
     """Whether the sentinels are known to accept connections without authentication."""
     cluster: tuple[Address, ...] = ()
@@ -60,13 +63,13 @@ class AppConnectionInfo(Struct, frozen=True):
     notes: tuple[str, ...] = ()
     """Warnings for the user, such as server details that could not be checked."""
     is_assumed: bool = False
-    """Whether the topology could not be determined, so that a single server is assumed."""
+    """Whether a single server is assumed because the topology could not be determined."""
     longest_script: int = 0
     """How many seconds the sentinels allow a master to be busy, or 0 if unknown or unset."""
 
     @property
     def socket_timeout_seconds(self) -> int:
-        """The socket timeout. It must outlast a script, or the client would send it again."""
+        """The socket timeout. Must exceed the longest script run, or the client would resend it."""
         return max(SOCKET_TIMEOUT_SECONDS, self.longest_script + SCRIPT_MARGIN_SECONDS)
 
     @property
@@ -98,7 +101,7 @@ const worker = new Worker('myqueue', async (job) => job.data, {{
 }});
 worker.on('error', console.error);
 """
-"""Template of the Node code. Types come from default values, so it is valid JavaScript too."""
+"""Node.js code template. Types are inferred from default values, so it is also valid JavaScript."""
 
 CLUSTER_TYPESCRIPT_TEMPLATE = """\
 import {{ Queue, Worker }} from 'bullmq'; // {releases}
@@ -136,14 +139,14 @@ STANDALONE_TEMPLATE_VALUES = {
     "left": "reconnect and resend the command if the server has become read-only",
     "is_left": "error.message.includes('READONLY')",
 }
-"""Parts of `TYPESCRIPT_TEMPLATE` for one server."""
+"""`TYPESCRIPT_TEMPLATE` substitutions for a standalone server."""
 
 SENTINEL_TEMPLATE_VALUES = {
     "releases": "use 5.81.3+, but not 6.0.7 to 6.3.2 (workers hang)",
     "left": "reconnect and resend if the server is no longer the master or has no replica yet",
     "is_left": "/READONLY|NOREPLICAS/.test(error.message)",
 }
-"""Parts of `TYPESCRIPT_TEMPLATE` for a master behind Sentinel: docs/workers.md#sentinel."""
+"""`TYPESCRIPT_TEMPLATE` substitutions for Sentinel. See docs/workers.md#sentinel."""
 
 PYTHON_TEMPLATE = """\
 from bullmq import Queue, Worker
@@ -223,11 +226,11 @@ class MasterConnection({base}):
         await super().send_packed_command(*command, **options)
 
 """
-"""The connection class that `PYTHON_TEMPLATE` needs with Sentinel: docs/workers.md#sentinel."""
+"""Sentinel connection class for `PYTHON_TEMPLATE`. See docs/workers.md#sentinel."""
 
 
 def render_typescript(login: AppConnectionInfo) -> str:
-    """Return the connection for BullMQ 5 and 6 with ioredis: strict TypeScript and an ES module."""
+    """Render ioredis connection code for BullMQ 5 and 6 as a strict TypeScript ES module."""
     limits = {
         "retry": round(1000 * MAX_RETRY_DELAY_SECONDS),
         "connect": 1000 * CONNECT_TIMEOUT_SECONDS,
@@ -318,15 +321,15 @@ def _build_js_sentinel_options(
 
 
 RETRYABLE_ERRORS = ("BusyLoadingError", "ConnectionError", "TimeoutError")
-"""Errors that redis-py retries. It would retry ReadOnlyError at the same address, which
-is wrong after a failover by sentinels: docs/workers.md#sentinel."""
+"""Errors for redis-py to retry. ReadOnlyError is excluded because it would be retried against the
+old master after a Sentinel failover. See docs/workers.md#sentinel."""
 
 PYTHON_OPTION_NAMES = {"path": "unix_socket_path"}
 """Maps ioredis option names to their redis-py equivalents, where they differ."""
 
 
 def render_python(login: AppConnectionInfo) -> str:
-    """Return the connection for the Python BullMQ 3."""
+    """Render connection code for version 3 of BullMQ for Python."""
     limits = {
         "retry": MAX_RETRY_DELAY_SECONDS,
         "connect": CONNECT_TIMEOUT_SECONDS,
@@ -340,7 +343,7 @@ def render_python(login: AppConnectionInfo) -> str:
         | _build_python_tls_options(login.address.tls)
     )
     if login.sentinels:
-        options.pop("ssl", None)  # the class of the connection decides that
+        options.pop("ssl", None)  # determined by the connection class
     lines = [
         f"        {PYTHON_OPTION_NAMES.get(name, name)}={value}," for name, value in options.items()
     ]
@@ -359,7 +362,7 @@ def render_python(login: AppConnectionInfo) -> str:
 
 
 def _build_python_client_parts(login: AppConnectionInfo) -> dict[str, str]:
-    """Return the parts of `PYTHON_TEMPLATE` that differ with sentinels."""
+    """Build the `PYTHON_TEMPLATE` substitutions that depend on whether Sentinel is used."""
     if login.sentinels is None:
         return {
             "imports": "",
@@ -395,7 +398,7 @@ def _build_python_tls_options(tls: Tls | None) -> dict[str, str]:
     options = {"ssl": "True"} | {name: _py_string(file) for name, file in files.items() if file}
     if tls.insecure:
         options["ssl_cert_reqs"] = '"none"'
-    if tls.insecure or tls.server_name:  # redis-py can only compare the host's name
+    if tls.insecure or tls.server_name:  # redis-py only verifies against the hostname
         options["ssl_check_hostname"] = "False"
     return options
 

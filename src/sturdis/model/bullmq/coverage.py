@@ -8,33 +8,35 @@ UNREADABLE_SERVER_MESSAGE = "the server could not be read"
 
 
 class SearchCoverage(Struct, frozen=True):
-    """The keys, databases and nodes that a search covered, and how many there are.
+    """Searched and total counts of keys, databases and nodes for a queue search.
 
-    Only a complete search shows that a queue does not exist. The default is that of a result that
-    needs no search: one server, and nothing left out.
+    Only a complete search can prove that a queue does not exist. The defaults represent full
+    coverage of a single server, for results that need no search.
     """
 
     keys: int = 0
-    """Keys on the nodes that answered."""
+    """Total number of keys on the nodes that responded."""
     keys_searched: int = 0
-    """An estimate while the search is incomplete, and then always less than `keys`."""
+    """Number of keys searched. For an incomplete search, this is an estimate and is always less
+    than `keys`."""
     databases: int = 1
     databases_searched: int = 1
-    """Databases that were searched to the end on every node that answered."""
+    """Number of databases fully searched on every node that responded."""
     nodes: int = 1
-    """The masters of a Redis Cluster; 1 for any other server."""
+    """Number of Redis Cluster masters, or 1 for a non-cluster server."""
     nodes_searched: int = 1
     """The number of nodes that responded for the whole search."""
     unread: int = 0
-    """Number of candidate queues that were not read, for lack of time or permission."""
+    """Number of candidate queues skipped because of timeouts or permissions."""
     failures: tuple[str, ...] = ()
     """A message for each node or database that could not be searched."""
     has_unlisted_nodes: bool = False
-    """Whether a part of a cluster is missing that `nodes` cannot count; `failures` says which."""
+    """Whether part of the cluster is missing and not counted in `nodes`. See `failures` for
+    details."""
 
     @property
     def is_complete(self) -> bool:
-        """Whether every queue of the target was seen."""
+        """Whether the search covered every queue on the target."""
         return not self.gaps
 
     @property
@@ -61,7 +63,7 @@ class SearchCoverage(Struct, frozen=True):
         return (*(gap for applies, gap in gaps if applies), *self.failures)
 
     def __str__(self) -> str:
-        """Return the gaps in one line, or else what was searched."""
+        """Return a one-line summary of the gaps, or of what was searched if there are none."""
         if gaps := self.gaps:
             return "; ".join(gaps)
         databases = f" in {self.databases} databases" if self.databases > 1 else ""
@@ -69,7 +71,7 @@ class SearchCoverage(Struct, frozen=True):
         return f"all {self.keys:,} keys{databases}{nodes} were searched"
 
     def to_dict(self) -> dict[str, object]:
-        """Return the field `coverage` of JSON output."""
+        """Return the `coverage` field for JSON output."""
         return {
             "complete": self.is_complete,
             "keys": self.keys,
@@ -84,7 +86,7 @@ class SearchCoverage(Struct, frozen=True):
 
 
 FULL_COVERAGE = SearchCoverage()
-"""The coverage of a result that leaves nothing out."""
+"""Coverage value for a complete result."""
 
 
 def merge_node_coverage(

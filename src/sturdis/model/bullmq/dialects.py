@@ -1,7 +1,7 @@
 """Infers which BullMQ version's scripts a queue uses, from its recorded version and keys.
 
-Ports of BullMQ run the scripts of a release for Node, but write their own version or none: the .NET
-port writes `bullmq:1.1.0` and runs those of BullMQ 6.
+BullMQ ports use the Node.js scripts but record their own version, if any. For example, the .NET
+port records `bullmq:1.1.0` but uses the BullMQ 6 scripts.
 """
 
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 KNOWN_MAJOR_VERSIONS = (3, 4, 5, 6)
-"""Major releases whose scripts were compared with ours."""
+"""Major versions whose Lua scripts have been compared with ours."""
 
 FIRST_VERSIONED_MINOR = {3: 16, 4: 18, 5: 21}
 """For each major version, the first Node minor version that records itself in the queue.
@@ -18,7 +18,7 @@ A lower recorded version must therefore come from a port."""
 
 
 class VersionHints(Struct, frozen=True):
-    """Keys and fields that reveal which major release of BullMQ has worked on a queue."""
+    """Keys and fields that indicate which major BullMQ version has used a queue."""
 
     has_marker: bool = False
     """Whether the `marker` sorted set exists (BullMQ 5 and later)."""
@@ -37,7 +37,7 @@ class VersionHints(Struct, frozen=True):
 
 
 def parse_major_version(version: str) -> int:
-    """Return the major release of a version; 0 if BullMQ for Node cannot have written it."""
+    """Return the major version, or 0 if it cannot have come from BullMQ for Node.js."""
     major, minor, *_patch = (*version.split("."), "")
     if not major.isdecimal() or int(major) < KNOWN_MAJOR_VERSIONS[0]:
         return 0
@@ -49,11 +49,11 @@ def parse_major_version(version: str) -> int:
 
 
 def infer_major_versions(version: str, traces: VersionHints) -> tuple[int, ...]:
-    """Return the major releases that may be working on a queue, the oldest first.
+    """Return the major versions that may be using a queue, oldest first.
 
     Args:
-        version: What follows `bullmq:` in the queue's `meta`.
-        traces: What its keys show.
+        version: The version in the queue's `meta` hash, without the `bullmq:` prefix.
+        traces: Version hints from the queue's keys.
     """
     recorded = parse_major_version(version)
     is_overruled = recorded in {3, 4} and traces.has_short_fields and not traces.has_long_fields
@@ -70,7 +70,7 @@ def infer_major_versions(version: str, traces: VersionHints) -> tuple[int, ...]:
     possible = set(KNOWN_MAJOR_VERSIONS).intersection(
         *(releases for is_seen, releases in signs if is_seen)
     )
-    return tuple(sorted(possible)) or KNOWN_MAJOR_VERSIONS  # several releases have worked on it
+    return tuple(sorted(possible)) or KNOWN_MAJOR_VERSIONS  # used by multiple versions
 
 
 def select_job_layout_version(possible: Sequence[int], *, is_paused: bool) -> int:

@@ -12,14 +12,14 @@ TERMINAL_EVENTS = frozenset({"completed", "failed", "removed"})
 """Events after which a job is not expected to run. Only a job's last attempt writes `failed`."""
 
 STATE_CHANGE_EVENTS = TERMINAL_EVENTS | {"active", "delayed", "waiting", "waiting-children"}
-"""Events that say which state a job is in afterwards."""
+"""Events that indicate a job's new state."""
 
 
 class Event(Struct, frozen=True, gc=False):
-    """An event of BullMQ or Bull."""
+    """A BullMQ or Bull queue event."""
 
     id: str
-    """`MS-NUMBER`, by the server's clock. For Bull, it is the time at which it was received."""
+    """The stream ID (`MS-NUMBER`), based on server time. Bull events use the time of receipt."""
     kind: str
     job: bytes | None
     fields: Mapping[bytes, bytes]
@@ -36,22 +36,22 @@ class Event(Struct, frozen=True, gc=False):
 
     @property
     def detail(self) -> bytes:
-        """The return value, the reason of the failure, or when a delayed job is due."""
+        """The return value, failure reason or due time, depending on the event kind."""
         fields = self.fields
         if self.is_truncated and b"returnvalue" in fields:
-            return b"null"  # a worker could not parse the start of a JSON text
+            return b"null"  # a worker cannot parse truncated JSON
         return (
             fields.get(b"returnvalue") or fields.get(b"failedReason") or fields.get(b"delay", b"")
         )
 
 
 def event_sort_key(event: str) -> tuple[int, ...]:
-    """Return the sort key of an event's id; an empty one comes first."""
+    """Return the sort key for an event ID. An empty ID sorts first."""
     return tuple(map(int, filter(None, event.split("-"))))
 
 
 def previous_stream_id(event_id: str) -> str:
-    """Return the stream id just before `event_id`, for XREAD; `0-0` if `event_id` is empty."""
+    """Return the stream ID before `event_id` for XREAD, or `0-0` if `event_id` is empty."""
     if not event_id:
         return "0-0"
     time_ms, number = event_sort_key(event_id)
@@ -59,7 +59,7 @@ def previous_stream_id(event_id: str) -> str:
 
 
 def next_stream_id(event_id: str) -> str:
-    """Return the stream id just after `event_id`; `-` if `event_id` is empty."""
+    """Return the stream ID after `event_id`, or `-` if `event_id` is empty."""
     if not event_id:
         return "-"
     time_ms, number = event_sort_key(event_id)
@@ -67,7 +67,7 @@ def next_stream_id(event_id: str) -> str:
 
 
 def parse(entries: Reply) -> list[Event]:
-    """Return the events in a reply to XRANGE; none if the key is not a stream."""
+    """Parse an XRANGE reply into events. Return an empty list if the key is not a stream."""
     events = []
     for entry in entries if isinstance(entries, tuple) else ():
         match entry:
@@ -79,10 +79,10 @@ def parse(entries: Reply) -> list[Event]:
 
 
 def parse_published(event_id: str, channel: bytes, message: bytes) -> Event | None:
-    """Parse a Pub/Sub message of Bull. `channel` is the part after `PREFIX:QUEUE:`.
+    """Parse a Bull Pub/Sub message. `channel` is the part after `PREFIX:QUEUE:`.
 
-    Bull publishes `waiting` for new, promoted and retried jobs alike, a delayed job without its
-    id, and nothing for a removed one.
+    Bull publishes `waiting` for new, promoted and retried jobs alike. It omits the ID for delayed
+    jobs and publishes nothing for removed jobs.
     """
     name, has_token, _token = channel.partition(b"@")
     if has_token and name in (b"waiting", b"active", b"stalled"):

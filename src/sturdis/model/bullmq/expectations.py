@@ -18,7 +18,7 @@ RULE_CHOICES = {"workers": ("none", "on-demand"), "failures": ("none",), "draine
 """The allowed values for rules that do not take a duration."""
 
 ON_DEMAND_STARTUP_SECONDS = 900
-"""How long a worker that starts on demand may take, unless `maxWait` says otherwise."""
+"""Startup time allowed for on-demand workers, unless overridden by `maxWait`."""
 
 DRAIN_OPERATIONS = ("drain", "obliterate")
 """The bulk deletions that `drained=on-purpose` allows."""
@@ -30,18 +30,18 @@ _RULE_PATTERN = re.compile(r"(?P<queue>.+):(?P<key>[^:=]+)(?P<name>)=(?P<value>[
 
 
 class QueueExpectation(Struct, frozen=True):
-    """The combined expectations for one queue. Durations are in seconds."""
+    """The combined rules for a queue. Durations are in seconds."""
 
     max_wait: float | None = None
     workers: Literal["always", "on-demand", "none"] = "always"
     tells_any_failure: bool = False
     runs_every: Mapping[str, float] = {}
-    """The longest time between two completed jobs, by job name or `ANY_NAME`."""
+    """Maximum interval between job completions, keyed by job name or `ANY_NAME`."""
     is_drained_on_purpose: bool = False
 
     @property
     def allowed_wait(self) -> float | None:
-        """Seconds that a job may wait without a finding; None if the user set no limit."""
+        """Maximum acceptable wait in seconds, or None if no limit is configured."""
         if self.max_wait is not None or self.workers == "always":
             return self.max_wait
         return ON_DEMAND_STARTUP_SECONDS if self.workers == "on-demand" else float("inf")
@@ -51,7 +51,8 @@ class QueueRule(Struct, frozen=True):
     """A single `QUEUE:KEY=VALUE` rule."""
 
     queue: str
-    """As in `--ignore`: a name under any prefix, or PREFIX:NAME; `*` stands for any text."""
+    """Queue pattern in `--ignore` syntax: NAME (any prefix) or PREFIX:NAME, with `*` as a wildcard.
+    """
     key: str
     value: str
     job_name: str = ANY_NAME
@@ -121,7 +122,7 @@ def _did_you_mean(word: str, words: Collection[str]) -> str:
 
 
 def _parse_rule(text: str) -> QueueRule:
-    """Parse one `QUEUE:KEY=VALUE`; raise `ValueError` with the reason if it is invalid."""
+    """Parse a `QUEUE:KEY=VALUE` rule, raising `ValueError` if it is invalid."""
     parts = _JOB_RULE_PATTERN.fullmatch(text) or _RULE_PATTERN.fullmatch(text)
     if parts is None or "://" in text:
         raise ValueError("expected QUEUE:KEY=VALUE, such as mails:maxWait=10m")
@@ -141,7 +142,7 @@ def filter_drain_rules(texts: Iterable[str]) -> tuple[str, ...]:
 
 
 def get_validation_error(text: str) -> str:
-    """Return why a `QUEUE:KEY=VALUE` is invalid; empty if it is valid."""
+    """Return the error for an invalid `QUEUE:KEY=VALUE` rule, or an empty string if valid."""
     try:
         _parse_rule(text)
     except ValueError as error:
@@ -153,8 +154,8 @@ def parse(texts: Iterable[str]) -> Expectations:
     """Parse `QUEUE:KEY=VALUE` strings. A single string is accepted in place of a list.
 
     Raises:
-        UsageError: `usage`: one is invalid. It is not echoed, since it may be a URL with a
-            password.
+        UsageError: A rule is invalid (`usage`). The message omits the value, which
+            could be a URL containing a password.
     """
     try:
         return Expectations(tuple(map(_parse_rule, [texts] if isinstance(texts, str) else texts)))

@@ -28,15 +28,15 @@ class FailedJob(NamedTuple):
 
     job: str
     age: float
-    """Seconds since it failed."""
+    """Seconds since the job failed."""
     error: str
     name: str = ""
     signature: str = ""
-    """The `signature_id` of the full error, if `error` may be shortened; otherwise empty."""
+    """The `signature_id` of the full error. Only set if `error` may be truncated."""
 
 
 def build_failed_job(job: str, age: float, error: str, name: str = "") -> FailedJob:
-    """Return a failed job that keeps only the headline and the signature of its error."""
+    """Build a `FailedJob`, keeping only the error's headline and signature."""
     return FailedJob(
         job=job,
         age=age,
@@ -50,18 +50,18 @@ class FailureGroup(Struct, frozen=True):
     """Jobs whose errors have the same signature."""
 
     reason: str
-    """The error of the job that failed last."""
+    """Error message of the most recently failed job."""
     jobs: int
     newest: str
-    """The id of the job that failed last."""
+    """ID of the most recently failed job."""
     seconds: float
     """Seconds since the last failure."""
     first_seconds: float = 0.0
     """Seconds since the first failure."""
     names: tuple[str, ...] = ()
-    """The names of the jobs, the most frequent first."""
+    """Job names, most frequent first."""
     signature: str = ""
-    """The value of `--signature` that selects them."""
+    """The `--signature` value that selects this group."""
 
     def __str__(self) -> str:
         names = format_list([*map(make_printable, self.names)], MAX_NAMES_SHOWN)
@@ -76,7 +76,7 @@ class FailureGroup(Struct, frozen=True):
 
 
 def group_failures(failures: Iterable[FailedJob]) -> tuple[FailureGroup, ...]:
-    """Return the groups of failed jobs, the largest first."""
+    """Group failed jobs by error signature, largest group first."""
     by_signature: dict[str, list[FailedJob]] = {}
     for failure in sorted(failures, key=lambda failure: failure.age):
         signature = failure.signature or signature_id(failure.error)
@@ -85,7 +85,7 @@ def group_failures(failures: Iterable[FailedJob]) -> tuple[FailureGroup, ...]:
     for signature, jobs in by_signature.items():
         newest = jobs[0]
         oldest = jobs[-1]
-        # Bull gives this name to a job that was added without one.
+        # `__default__` is Bull's name for unnamed jobs.
         names = Counter(job.name for job in jobs if job.name not in ("", "__default__"))
         groups.append(
             FailureGroup(
@@ -102,7 +102,7 @@ def group_failures(failures: Iterable[FailedJob]) -> tuple[FailureGroup, ...]:
 
 
 def describe_omitted_groups(groups: Iterable[FailureGroup]) -> str:
-    """Return how many jobs and errors there are in the groups that are not shown."""
+    """Summarize the number of jobs and errors in the omitted groups."""
     sizes = [group.jobs for group in groups]
     return f"not shown: {pluralize(sum(sizes), 'job')} with {pluralize(len(sizes), 'other error')}"
 

@@ -1,6 +1,6 @@
-"""The invariants that BullMQ's and Bull's Lua scripts keep, as checks without I/O.
+"""Pure checks for the invariants maintained by the BullMQ and Bull Lua scripts.
 
-Each script is atomic, so these hold between any two of them:
+Scripts are atomic, so the following always hold between script runs:
 
 - A job's hash is written and deleted together with its entry in exactly one state, and its logs
   and flow keys are deleted with it (`storeJob`, `removeJobKeys`).
@@ -27,7 +27,7 @@ REMNANT_FIELDS = frozenset({
     b"nrjid", b"pb", b"priority", b"processedOn", b"progress", b"retriedOn", b"returnvalue",
     b"stacktrace", b"stalledCounter", b"stc",
 })  # fmt: skip
-"""Fields that some release writes without checking that the job still exists."""
+"""Fields that some versions write without checking that the job still exists."""
 
 _FLOW_JOB_ID_PATTERN = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
@@ -36,7 +36,7 @@ LEAK_KINDS = (ProblemKind.FINISHED_ORPHAN, ProblemKind.REMNANT, ProblemKind.JOB_
 
 
 class JobFields(NamedTuple):
-    """The short fields of a job's hash. Every run of the job changes at least one."""
+    """The small fields in a job hash. At least one changes every time the job runs."""
 
     timestamp: bytes | None = None
     processedOn: bytes | None = None  # noqa: N815  as in the hash
@@ -46,13 +46,13 @@ class JobFields(NamedTuple):
     attemptsMade: bytes | None = None  # noqa: N815
     parentKey: bytes | None = None  # noqa: N815
     gid: bytes | None = None
-    """Its group in BullMQ Pro."""
+    """The job's BullMQ Pro group ID."""
     repairedOn: bytes | None = None  # noqa: N815
     """Written by `queues repair`, so that a second repair sees the job as changed."""
 
     @property
     def fingerprint(self) -> bytes:
-        """A fingerprint of the job: all values joined, in the same way as in fix.lua."""
+        """A job fingerprint made by joining all field values, matching fix.lua."""
         return b"|".join(value or b"" for value in self)
 
 
@@ -61,15 +61,15 @@ class JobFacts(NamedTuple):
 
     fields: JobFields = JobFields()
     states: tuple[str, ...] = ()
-    """The states that list the id; a state is repeated for a duplicate entry."""
+    """The states that contain the job ID. A state is repeated for each duplicate entry."""
     is_job: bool = False
     """Whether the hash has a timestamp and options."""
     names: frozenset[bytes] = frozenset()
     """The field names, if the hash is not a complete job."""
     is_foreign: bool = False
-    """Whether the key is not BullMQ's: it has the wrong type, or fields that fit no job."""
+    """Whether the key's type or fields show that it does not belong to BullMQ."""
     parts: tuple[str, ...] = ()
-    """The names in `layout.PART_TYPES` that exist; read only where there is no job."""
+    """The `layout.PART_TYPES` keys that exist. Only read if the job itself is missing."""
     is_locked: bool = False
     has_lost_parent: bool = False
     are_lists_known: bool = True
@@ -79,23 +79,24 @@ class JobFacts(NamedTuple):
     is_claimed: bool = False
     """Whether the keys may belong to a job in another queue."""
     has_groups: bool = False
-    """Whether the queue has keys of BullMQ Pro."""
+    """Whether the queue has BullMQ Pro keys."""
     displaced_timestamp: bytes = b""
     """The `timestamp` field of the hash under `displaced_to`."""
     rival: Queue | None = None
-    """Another queue that lists the same id and would use the same hash."""
+    """Another queue that contains the same job ID and would use the same hash."""
     are_rivals_known: bool = True
     """Whether the lists of all potentially conflicting queues were read completely."""
     has_failed: bool = False
-    """Whether it finished with an error; read only for a job in no state."""
+    """Whether the job finished with an error. Only read for jobs that are not in any state."""
     is_unproven: bool = False
     """Whether there is no evidence that a job had this ID. Only set for apparent leaks."""
     has_foreign_keys: bool = False
-    """Whether one of its keys has a TTL or foreign content; read only for an apparent leak."""
+    """Whether any of the job's keys has a TTL or unrelated content. Only read for suspected leaks.
+    """
 
 
 def diagnose_job(job: JobFacts) -> ProblemKind | None:
-    """Return the invariant that the keys of a job id break, if any."""
+    """Return the invariant violated by a job's keys, if any."""
     if job.states:
         return _diagnose_listed_job(job)
     if job.is_claimed or job.is_locked:
@@ -115,7 +116,7 @@ def is_counter_assigned_id(job_id: bytes, counter: int) -> bool:
 
 
 def id_matches_options(job_id: bytes, options: bytes) -> bool:
-    """Return whether an id fits a job's options: it is their `jobId`, or else auto-generated."""
+    """Return whether an ID matches the `jobId` option, or is auto-generated if that is unset."""
     try:
         custom_id = json.decode(options, type=dict[str, object]).get("jobId")
     except (DecodeError, UnicodeDecodeError):
@@ -128,7 +129,7 @@ def id_matches_options(job_id: bytes, options: bytes) -> bool:
 
 
 def is_missing_job_error(job_id: bytes, reason: bytes) -> bool:
-    """Return whether this is the library's own error for a job of this id that was removed."""
+    """Return whether `reason` is the library's missing key or lock error for this job."""
     return bool(re.match(rb"Missing (key|lock) for job %s\.? " % re.escape(job_id), reason))
 
 
@@ -162,13 +163,13 @@ def _diagnose_unlisted_job(job: JobFacts) -> ProblemKind | None:
 
 
 class ChildFacts(NamedTuple):
-    """A child that is in its parent's `dependencies`."""
+    """Facts about a child job listed in its parent's `dependencies`."""
 
     exists: bool
     is_finished: bool = False
     has_result: bool = False
     has_other_parent: bool = False
-    """Whether its id has been reused by a job that will not report to this parent."""
+    """Whether the child's ID has been reused by a job that does not belong to this parent."""
 
 
 def diagnose_child(child: ChildFacts) -> ProblemKind | None:
@@ -181,7 +182,7 @@ def diagnose_child(child: ChildFacts) -> ProblemKind | None:
 
 
 def may_outlive_parent(policy: bytes) -> bool:
-    """Return whether a child's field `parent` lets a sibling's failure finish the parent early."""
+    """Return whether a child's `parent` field lets a failed sibling end the parent early."""
     with suppress(DecodeError, UnicodeDecodeError):
         options = json.decode(policy, type=dict[str, object])
         return bool(options.get("fpof") or options.get("cpof"))
@@ -198,9 +199,9 @@ def is_deduplication_stale(name: bytes, owner: JobFields, owner_name: bytes | No
 
 
 def iter_unprefixed_queues(queue: Queue) -> Iterator[Queue]:
-    """Yield the names that a queue would have without a `keyPrefix` of ioredis.
+    """Yield the possible queue names after removing an ioredis `keyPrefix`.
 
-    ioredis prefixes the keys of a script but not its arguments, from which job keys are built.
+    ioredis prefixes a script's keys but not its arguments, which are used to build job keys.
     """
     for start in range(1, len(queue.prefix)):
         if other := queue_from_base(to_bytes(queue.base[start:]), queue.db):

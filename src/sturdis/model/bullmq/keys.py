@@ -7,11 +7,11 @@ from typing import Literal, NamedTuple
 from msgspec import Struct
 
 JOB_FIELDS = ("opts", "timestamp")
-"""Fields of a job's hash in every version of BullMQ and Bull."""
+"""Job hash fields present in every version of BullMQ and Bull."""
 
 
 def is_marker(job_id: str | bytes) -> bool:
-    """Return whether a list entry looks like a `0:…` marker, which wakes BullMQ 3 to 5's workers.
+    """Return whether a list entry looks like a `0:…` wake-up marker from BullMQ 3 to 5.
 
     In a marker, `0:` is followed by 0 or a time in ms. Bull has no markers and allows such job ids,
     so the entry is still a job if the queue is Bull's or if the entry has a hash.
@@ -23,15 +23,15 @@ def is_marker(job_id: str | bytes) -> bool:
 
 
 MAX_COUNTER_DIGITS = 13
-"""Longer ids do not come from a counter. BullMQ's Lua formats numbers with `%.14g`, so that from
-10^14 on ids are no longer unique."""
+"""Maximum length of a counter-generated job ID. BullMQ's Lua scripts format numbers with `%.14g`,
+so IDs of 10^14 and above are not unique."""
 
 MAX_NUMERIC_ID_DIGITS = 20
 """The maximum length of a numeric ID, which is the number of digits in 2^64."""
 
 
 class HighestJobIds(NamedTuple):
-    """The highest numeric job ids in a set of ids; 0 where there is none."""
+    """The highest numeric IDs in a set of job IDs, or 0 if there are none."""
 
     given: int
     """The highest ID that a counter may have assigned."""
@@ -40,7 +40,7 @@ class HighestJobIds(NamedTuple):
 
     @classmethod
     def from_ids(cls, ids: Iterable[bytes]) -> "HighestJobIds":
-        """Find the highest numeric ids among `ids`."""
+        """Find the highest numeric IDs in `ids`."""
         numbers = [int(job) for job in ids if job.isdigit() and len(job) <= MAX_NUMERIC_ID_DIGITS]
         bound = 10**MAX_COUNTER_DIGITS
         return cls(
@@ -53,11 +53,11 @@ class JobStateInfo(Struct, frozen=True):
     """A job state and its representation in Redis."""
 
     name: str
-    """Its name in `getJobCounts`."""
+    """The state name used by `getJobCounts`."""
     part: str
-    """Its key, after `<prefix>:<queue>:`."""
+    """The key suffix after `<prefix>:<queue>:`."""
     count: Literal["LLEN", "ZCARD"]
-    """The command that counts its jobs."""
+    """The Redis command that counts the jobs in this state."""
     precedence: int = 0
     """If a job is in several sorted sets, `queues repair` keeps the one with the lowest value."""
 
@@ -83,18 +83,18 @@ RedisType = Literal["hash", "list", "set", "stream", "string", "zset"]
 
 
 class KeyRole(Enum):
-    """What a key is for."""
+    """The purpose of a Redis key within a queue."""
 
     JOB = "job"
     JOB_PART = "job part"
-    """Logs, or the links of a parent to its children."""
+    """Job logs or parent-child links."""
     LOCK = "lock"
     STATE = "state"
-    """The ids of the jobs in one state."""
+    """The job IDs in a given state."""
     SETTINGS = "settings"
     COUNTER = "counter"
     SCHEDULERS = "schedulers"
-    """The index of schedulers and repeatables, with the time of each one's next job."""
+    """The index of schedulers and repeatable jobs, with their next run times."""
     SCHEDULER = "scheduler"
     DEDUPLICATION = "deduplication"
     METRICS = "metrics"
@@ -105,7 +105,7 @@ class KeyRole(Enum):
 
 
 class KeyKind(NamedTuple):
-    """A key's role, its Redis type, and its owner: a job, scheduler or deduplication id."""
+    """A key's role, Redis type and owner (a job, scheduler or deduplication ID)."""
 
     role: KeyRole
     type: RedisType | None
@@ -143,13 +143,14 @@ PART_TYPES: Mapping[str, RedisType] = {
     "failed": "hash",
     "unsuccessful": "zset",
 }
-"""The keys `<job id>:<name>`. A child moves from `dependencies` to one of the three after it."""
+"""Redis types of the `<job id>:<name>` keys. A child job moves from `dependencies` to one of the
+next three keys."""
 
 RESERVED_SUFFIXES = frozenset(QUEUE_KEYS) - {b"delay", b"limiter", b"meta-paused", b"priority"}
-"""Key suffixes that are never job ids.
+"""Key suffixes that are never job IDs.
 
-`delay`, `limiter`, `meta-paused` and `priority` can be job ids, if the queue lacks that key.
-"""
+`delay`, `limiter`, `meta-paused` and `priority` can be job IDs if the queue does not use those
+keys."""
 
 BULLMQ_ONLY_SUFFIXES = frozenset(
     {b"events", b"marker", b"meta", b"pc", b"prioritized", b"waiting-children"}
@@ -157,10 +158,10 @@ BULLMQ_ONLY_SUFFIXES = frozenset(
 """Reserved suffixes that Bull does not use, and therefore accepts as job IDs."""
 
 QUEUE_KEY_SUFFIXES = tuple(sorted(suffix.decode() for suffix in QUEUE_KEYS))
-"""The suffixes of `QUEUE_KEYS` as text."""
+"""The `QUEUE_KEYS` suffixes as strings."""
 
 JOB_KEY_SUFFIXES = ("", *sorted(f":{name}" for name in (*PART_TYPES, "lock")))
-"""Keys of a job, after `<prefix>:<queue>:<job id>`."""
+"""Job key suffixes, appended to `<prefix>:<queue>:<job id>`."""
 
 
 def get_queue_keys(prefix: str, queue: str) -> tuple[str, ...]:
@@ -169,7 +170,6 @@ def get_queue_keys(prefix: str, queue: str) -> tuple[str, ...]:
 
 
 def get_job_keys(prefix: str, queue: str, job_id: str) -> tuple[str, ...]:
-    """Return the keys of one job."""
     return tuple(f"{prefix}:{queue}:{job_id}{part}" for part in JOB_KEY_SUFFIXES)
 
 

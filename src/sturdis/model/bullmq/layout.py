@@ -1,7 +1,7 @@
 """Maps key names to their queue, job or scheduler, using the tables in `keys`.
 
-A key's suffix is what follows `<prefix>:<queue>:`. Custom job ids may contain colons, so a suffix
-with a colon, such as `order:7:logs`, can always be a job too: only its fields tell.
+A key's suffix is the part after `<prefix>:<queue>:`. Custom job IDs can contain colons, so a suffix
+such as `order:7:logs` could also be a job ID. The only way to tell is to inspect the key's fields.
 """
 
 import hashlib
@@ -30,17 +30,17 @@ __all__ = [
 
 
 FINISHED_CHILD_SUFFIXES = ("processed", "failed", "unsuccessful")
-"""Suffixes of the keys in which a parent lists its finished children."""
+"""Suffixes of the keys that track a parent job's finished children."""
 
 SCHEDULED_JOB_PREFIX = b"repeat:"
-"""Prefix of the ids of jobs that a scheduler or repeatable has added."""
+"""ID prefix for jobs created by a scheduler or repeatable job."""
 
 _KEY_KINDS_BY_PREFIX: Mapping[bytes, KeyKind] = {
     b"de": KeyKind(KeyRole.DEDUPLICATION, "string"),
     b"dn": KeyKind(KeyRole.DEDUPLICATION, "hash"),
     b"groups": KeyKind(KeyRole.UNKNOWN, None),  # BullMQ Pro; a group may be named `logs`
     b"repeat": KeyKind(KeyRole.SCHEDULER, "hash"),
-    b"limiter": KeyKind(KeyRole.TRANSIENT, None),  # rate limits of groups in Bull and BullMQ 1
+    b"limiter": KeyKind(KeyRole.TRANSIENT, None),  # group rate limits in Bull and BullMQ 1
     b"sturdis": KeyKind(KeyRole.TRANSIENT, None),
 }
 _JOB_KEYS: Mapping[bytes, KeyKind] = {
@@ -52,7 +52,8 @@ _JOB_KEYS: Mapping[bytes, KeyKind] = {
 def classify(suffix: bytes) -> KeyKind:
     """Classify a key by its suffix alone. The result can be wrong if it contains a colon.
 
-    It may be the hash of a job, or of a scheduler named `x:failed`; see also `classify_job_key`.
+    Such a key could be a job hash, or the hash of a scheduler named `x:failed`. See also
+    `classify_job_key`.
     """
     if kind := QUEUE_KEYS.get(suffix):
         return kind
@@ -67,7 +68,7 @@ def classify(suffix: bytes) -> KeyKind:
 
 
 def classify_job_key(suffix: bytes) -> KeyKind | None:
-    """Classify `<job id>:<part>` as a job's lock, log or flow key; None if it is none of them."""
+    """Classify `<job id>:<part>` as a lock, log or flow key, or return None otherwise."""
     job, _colon, last = suffix.rpartition(b":")
     part = _JOB_KEYS.get(last)
     return part._replace(owner=job) if part and job and suffix not in QUEUE_KEYS else None
@@ -109,8 +110,8 @@ class KeyOwnerIndex:
 def next_job_ids(scheduler: bytes, due_ms: int) -> Iterator[bytes]:
     """Yield the possible IDs of a scheduler's next job across library versions.
 
-    Schedulers put their own id into it. Repeatables of Bull and of BullMQ before 5.10 are named
-    `name:jobId:endDate:tz:pattern`, and put a digest there.
+    Job schedulers embed their own ID in the job ID. Repeatable jobs in Bull and in BullMQ before
+    5.10 are named `name:jobId:endDate:tz:pattern` and embed a digest instead.
     """
     yield b"repeat:%s:%d" % (scheduler, due_ms)
     fields = scheduler.split(b":")

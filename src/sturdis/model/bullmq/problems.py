@@ -11,18 +11,18 @@ from sturdis.model.commands import escape_positionals, is_ambiguous_argument
 
 
 class ProblemSeverity(Enum):
-    """How much a problem matters, the worst first."""
+    """Problem severity levels, from most to least severe."""
 
     JOBS = "jobs"
     """Jobs are stuck, lost, dropped or run twice."""
     LEAK = "leak"
     """Memory is never freed."""
     NOTE = "note"
-    """May be intended; does not make a check fail."""
+    """Possibly intentional. Does not fail the check."""
 
 
 class ProblemKind(Enum):
-    """A broken invariant of a queue's keys; docs/queue-repair.md."""
+    """A type of inconsistency in a queue's keys. See docs/queue-repair.md."""
 
     KEY_TYPE = "key.type"
     JOB_CONFLICT = "job.conflict"
@@ -87,14 +87,15 @@ FINDING_IDS: Mapping[ProblemKind, str] = {
     ProblemKind.DANGLING: "keys.leaked",
     ProblemKind.QUEUE_REMAINS: "keys.leaked",
 }
-"""The id under which `doctor` reports a kind; the other kinds are notes there."""
+"""The `doctor` finding ID for each problem kind. Unlisted kinds are reported as notes."""
 
 
 class SuggestedFix(NamedTuple):
     """A suggested fix for a problem."""
 
     words: tuple[str, ...]
-    """The arguments of `sturdis`, without the target; empty if the fix is in the application."""
+    """Arguments to `sturdis`, excluding the target. Empty if the fix requires an application
+    change."""
     note: str
 
 
@@ -108,7 +109,7 @@ class ProblemDescription(NamedTuple):
     summary: str
     effect: str
     cures: tuple[tuple[str, str], ...]
-    """The command after `sturdis queues`, and what it does."""
+    """(`sturdis queues` subcommand, description) pairs for the available fixes."""
 
 
 _REPAIR_COMMAND = "repair {queue}"
@@ -135,7 +136,7 @@ _DROP_UNPROVEN_KEYS_FIX = (
     ),
 )
 BULLMQ_ONLY_HINT = " or, in BullMQ, removeJobScheduler(id)"
-"""The part of a fix that does not apply to a Bull queue."""
+"""Advice fragment that is omitted for Bull queues."""
 JOB_GONE_SUFFIX = "is gone"
 """The evidence suffix for a stale deduplication key whose job no longer exists."""
 _REMOVE_SCHEDULER_FIX = (
@@ -427,23 +428,23 @@ class QueueProblem(Struct, frozen=True):
     kind: ProblemKind
     queue: Queue
     count: int
-    """Confirmed cases; a lower bound if the check was not complete."""
+    """Number of confirmed cases. This is a lower bound if the check was incomplete."""
     examples: tuple[str, ...] = ()
-    """Job ids, deduplication ids, key suffixes or schedulers, safe to print."""
+    """Example job IDs, deduplication IDs, key suffixes or schedulers, escaped for display."""
     evidence: str = ""
     """The observed details of the first example."""
     size: int = 0
     """The size in bytes of data that is in no state, or 0 if none or not measured."""
     related: Queue | None = None
-    """The queue of the first failed child, or the other name in a problem with `keyPrefix`."""
+    """The first failed child's queue, or the alternate queue name for a `keyPrefix` problem."""
     children: tuple[str, ...] = ()
-    """Ids of the failed children in `related` that the examples wait for."""
+    """IDs of the failed children in `related` that the example jobs are waiting for."""
     first: str = ""
     """The unescaped name of the first example, which may not be safe to print."""
 
     @property
     def ids(self) -> tuple[str, str]:
-        """The names that `--ignore` matches: its kind, and its id in `doctor`."""
+        """The IDs matched by `--ignore`: the problem kind and its `doctor` finding ID."""
         return self.kind.value, FINDING_IDS.get(self.kind, self.kind.value)
 
     @property
@@ -460,7 +461,10 @@ class QueueProblem(Struct, frozen=True):
 
     @property
     def summary(self) -> str:
-        """One line: `50 parents in bull:reports wait for a child that has failed`."""
+        """A one-line summary, e.g.
+
+        `50 parents in bull:reports wait for a child that has failed`.
+        """
         words = DESCRIPTIONS[self.kind].summary.split(" ")
         template = " ".join(word.split("|")[0 if self.count == 1 else -1] for word in words)
         return template.format(count=f"{self.count:,}", queue=self.queue, related=self.related)
@@ -472,7 +476,7 @@ class QueueProblem(Struct, frozen=True):
 
     @property
     def fixes(self) -> tuple[SuggestedFix, ...]:
-        """The suggested fixes, with queue names and job ids filled in."""
+        """The suggested fixes, with queue names and job IDs filled in."""
         values = {
             "{queue}": [format_queue_argument(self.queue)],
             "{related}": [format_queue_argument(self.related or self.queue)],
@@ -489,6 +493,6 @@ class QueueProblem(Struct, frozen=True):
 
 
 def format_queue_argument(queue: Queue) -> str:
-    """Return the shortest name of a queue that cannot be taken for an option."""
+    """Return the shortest form of a queue name that cannot be mistaken for an option."""
     short = queue.base.removeprefix("bull:")
     return queue.base if ":" in short or is_ambiguous_argument(short) else short

@@ -1,9 +1,10 @@
-"""Queues of BullMQ and Bull: how to recognise them by their keys, and what a snapshot contains.
+"""Detection and snapshots of BullMQ and Bull queues.
 
-No key lists the queues. Each has a `meta` or an `id`, but `cart:42:id` may belong to another
-program. So a name is that of a queue only if its `meta` has BullMQ's settings, or a state of it has
-a job. Bull writes no settings. Without jobs, its queues are known by `meta-paused`, by the
-`stalled-check` of a worker, or by a counter under the prefix `bull`.
+There is no index of queues. Every queue has a `meta` or `id` key, but a key such as `cart:42:id`
+could belong to another application. A candidate is therefore only a queue if its `meta` contains
+BullMQ settings or one of its states contains a job. Bull stores no settings, so its empty queues
+are identified by `meta-paused`, a worker's `stalled-check` key, or an ID counter with the `bull`
+prefix.
 """
 
 from base64 import b64decode, b64encode
@@ -25,20 +26,21 @@ from sturdis.model.replies import Command, Reply, as_int, as_text, decode_string
 from sturdis.text.invocation import sturdis
 
 QUEUE_SCAN_PATTERN = "*:[im][de]*"
-"""Pattern for SCAN that finds `:id` and `:meta` in one pass."""
+"""SCAN pattern that matches both `:id` and `:meta` keys in one pass."""
 
 VERIFY_KEY_PREFIX = "sturdis:verify:"
-"""Key prefix of the test queue that `verify` creates, which is not listed as a queue:
+"""Key prefix for the `verify` test queue, which is hidden from queue listings. See
 docs/decisions/checks.md#own-keys."""
 
 DELAY_SCORE_MULTIPLIER = 0x1000
-"""Scores in `delayed` are the due time in ms times this, plus a counter."""
+"""Multiplier for `delayed` scores, which are computed as due_ms * multiplier + counter."""
 
 DEFAULT_MAX_EVENTS = 10_000
-"""Entries that BullMQ trims an events stream to by default."""
+"""BullMQ's default maximum event stream length."""
 
 WAITING_LISTS = ("wait", "paused")
-"""Lists of waiting jobs, the next one at the end; `paused` is used by BullMQ 5 and older."""
+"""Lists that hold waiting jobs, with the next job at the tail. `paused` is used by BullMQ 5 and
+older."""
 
 
 WORKER_BLOCKING_COMMANDS = ("bzpopmin", "brpoplpush", "blmove")
@@ -46,7 +48,7 @@ WORKER_BLOCKING_COMMANDS = ("bzpopmin", "brpoplpush", "blmove")
 
 
 class Queue(Struct, frozen=True):
-    """The name of a queue. Bytes that are not UTF-8 are lone surrogates, as in file names."""
+    """A queue name. Non-UTF-8 bytes are stored as surrogate escapes, as in file names."""
 
     prefix: str
     name: str
@@ -60,7 +62,7 @@ class Queue(Struct, frozen=True):
 
     @property
     def base_bytes(self) -> bytes:
-        """`base` as the bytes that the server stores."""
+        """`base` encoded as bytes, as stored in Redis."""
         return to_bytes(self.base)
 
     def __str__(self) -> str:
@@ -69,9 +71,10 @@ class Queue(Struct, frozen=True):
 
     @property
     def worker_names(self) -> tuple[str, ...]:
-        """The connection names of its workers in Node, where the name is in base64, and in Python.
+        """Connection names used by Node.js workers (base64-encoded) and Python workers.
 
-        A worker may add `:w:` and a name of its own. Up to BullMQ 4 a queue's name may have colons.
+        A worker can append `:w:` and a custom name. In BullMQ 4 and older, queue names can contain
+        colons.
         """
         parts = self.base.split(":")
         splits = ((":".join(parts[:cut]), ":".join(parts[cut:])) for cut in range(1, len(parts)))
@@ -103,49 +106,50 @@ class Queue(Struct, frozen=True):
 
 
 class _KeywordFields(Struct, frozen=True, kw_only=True):
-    """Fields of `QueueSnapshot` that must not shift the positional fields of its subclasses."""
+    """Keyword-only `QueueSnapshot` fields that keep subclass field positions unchanged."""
 
     is_idle_bull: bool = False
-    """Whether it looks like an empty Bull queue: `meta-paused`, or an id counter under `bull`."""
+    """Whether this looks like an empty Bull queue, based on `meta-paused` or an ID counter with the
+    `bull` prefix."""
     pause_note: bytes = b""
-    """The raw value of `PAUSE_FIELD`; empty if the queue is not paused, or has none."""
+    """The raw `PAUSE_FIELD` value. Empty if the field is unset or the queue is not paused."""
 
 
 class QueueSnapshot(_KeywordFields, frozen=True):
-    """A queue at one moment."""
+    """The state of a queue at a point in time."""
 
     queue: Queue
     counts: Mapping[str, int] = {}
     """Job counts by state name. A state whose key has the wrong type is omitted."""
     has_settings: bool = True
-    """Whether it has BullMQ's settings: Bull 3 and flows of BullMQ 3 write none."""
+    """Whether the queue has BullMQ settings. Bull 3 and BullMQ 3 flows do not write any."""
     release: str = ""
     """The BullMQ version that last opened the queue, such as `6.3.0`, or empty if unknown."""
     is_paused: bool = False
     paused_by: str = ""
-    """Who paused it and why, if that was done with Sturdis."""
+    """Who paused the queue and why, if it was paused with Sturdis."""
     is_limited: bool = False
     """Whether a rate limit is in effect."""
     due: int = 0
-    """Delayed jobs that are due."""
+    """Number of delayed jobs that are due."""
     next_jobs: tuple[str, ...] = ()
-    """Ids of the next jobs: one without and one with a priority."""
+    """IDs of the next non-prioritized job and the next prioritized job."""
     added_ms: int | None = None
     """When the first of `next_jobs` was added, in Unix milliseconds."""
     counter: int = 0
-    """The last id that was assigned."""
+    """The most recently assigned job ID."""
     events: int = 0
-    """Entries of its events stream."""
+    """Number of entries in the event stream."""
     events_bytes: int = 0
-    """Size of the stream, if it was measured."""
+    """Size of the event stream in bytes, if measured."""
     events_limit: int = DEFAULT_MAX_EVENTS
-    """Entries that BullMQ trims the stream to, approximately."""
+    """Approximate maximum length of the event stream."""
     older: tuple[str, ...] = ()
-    """Descriptions of data that older releases of BullMQ or Bull left in the queue."""
+    """Descriptions of legacy data left by older versions of BullMQ or Bull."""
 
     @property
     def major(self) -> int:
-        """The major release of BullMQ; 0 if unknown, as with BullMQ's ports to other languages."""
+        """The BullMQ major version, or 0 if unknown (e.g. for ports to other languages)."""
         return dialects.parse_major_version(self.release)
 
     @property
@@ -155,12 +159,12 @@ class QueueSnapshot(_KeywordFields, frozen=True):
 
     @property
     def waiting(self) -> int:
-        """How many jobs a worker could fetch now."""
+        """The number of jobs that are ready to be fetched."""
         return self.counts.get("waiting", 0) + self.counts.get("prioritized", 0) + self.due
 
 
 RECENT_SECONDS = 600
-"""Age up to which a finished job is recent."""
+"""Maximum age for a finished job to be considered recent."""
 
 
 class QueueStats(NamedTuple):
@@ -169,21 +173,21 @@ class QueueStats(NamedTuple):
     queue: Queue
     is_paused: bool
     events: int
-    """Entries of its events stream."""
+    """Number of entries in the event stream."""
     due: int
-    """Delayed jobs that are due."""
+    """Number of delayed jobs that are due."""
     added_ms: int
     """When the next job was added, in Unix milliseconds, or 0 if no job is waiting."""
     failed: int
-    """Jobs that failed within `RECENT_SECONDS`, and are kept."""
+    """Number of retained jobs that failed in the last `RECENT_SECONDS`."""
     completed: int
     """The number of retained jobs that completed within `RECENT_SECONDS`."""
     counter: int
-    """Jobs that were ever added."""
+    """Total number of jobs ever added."""
     counts: dict[str, int]
     """Job counts by state name. A state whose key has the wrong type is omitted."""
     late_schedulers: int = 0
-    """Schedulers whose time has passed, which may be dead."""
+    """Number of overdue schedulers, which may have stopped."""
     stuck_parents: int | None = None
     """The number of stuck parents among the oldest parents, or None if not checked."""
     dead_schedulers: int | None = None
@@ -191,7 +195,7 @@ class QueueStats(NamedTuple):
 
 
 FINISHED_STATES = ("completed", "failed")
-"""States of jobs that have ended."""
+"""Terminal job states."""
 
 
 def queue_to_dict(queue: Queue) -> dict[str, object]:
@@ -200,16 +204,15 @@ def queue_to_dict(queue: Queue) -> dict[str, object]:
 
 
 def count_unfinished(counts: Mapping[str, int]) -> int:
-    """Return how many jobs have not ended."""
     return sum(count for state, count in counts.items() if state not in FINISHED_STATES)
 
 
 PAUSE_FIELD = "sturdis:paused"
-"""Field of a queue's `meta` that says who paused it. BullMQ leaves unknown fields alone."""
+"""The `meta` field that records who paused the queue. BullMQ preserves unknown fields."""
 
 
 class PauseRecord(Struct, frozen=True):
-    """Who paused a queue with Sturdis."""
+    """A record of who paused a queue using Sturdis."""
 
     by: str
     why: str
@@ -224,7 +227,7 @@ class PauseRecord(Struct, frozen=True):
         try:
             if self.after:
                 return next_stream_id(self.after)  # Redis 6.0 has no exclusive ranges
-            # Earlier releases noted only the minute.
+            # Earlier versions only recorded the time to the minute.
             minute = datetime.fromisoformat(self.at).replace(tzinfo=UTC)
         except ValueError:
             return ""
@@ -246,7 +249,7 @@ def parse_pause(field: Reply) -> PauseRecord | None:
 
 
 def describe_pause(field: Reply) -> str:
-    """Describe the pause recorded in `PAUSE_FIELD` in one line; empty if there is none."""
+    """Return a one-line description of a `PAUSE_FIELD` value, or an empty string if unset."""
     if isinstance(field, bytes) and formats.version_of(field) > formats.FIRST_VERSION:
         return "by a newer version of Sturdis (upgrade to see the reason)"
     return str(parse_pause(field) or "")
@@ -255,10 +258,10 @@ def describe_pause(field: Reply) -> str:
 def parse_queue_name(name: str) -> Queue:
     """Parse a queue name such as `mails`, `{b}:mails` or `:mails`.
 
-    BullMQ allows no colon in the name itself.
+    BullMQ does not allow colons in the name itself.
 
     Raises:
-        UsageError: `usage`: the name is empty, or is the address of a server.
+        UsageError: The name is empty or is a server address (`usage`).
     """
     if has_scheme(name):
         raise UsageError(
@@ -279,9 +282,10 @@ def parse_queue_name(name: str) -> Queue:
 
 
 def queue_from_base(base: bytes, db: int | None = None, *, any_bytes: bool = False) -> Queue | None:
-    """Return the queue whose keys would begin with `base`, such as `bull:mails`.
+    """Return the queue for a key prefix such as `bull:mails`.
 
-    A name that is not UTF-8 counts only with `any_bytes`, since metrics and reports cannot hold it.
+    Non-UTF-8 names are only accepted with `any_bytes`, since metrics and reports cannot represent
+    them.
     """
     try:
         prefix, colon, name = (to_text(base) if any_bytes else base.decode()).rpartition(":")
@@ -298,9 +302,10 @@ def queue_from_key(key: bytes, db: int | None = None, *, any_bytes: bool = False
 
 
 def queues_from_client_name(name: str, db: int | None = None) -> set[Queue]:
-    """Return the queues that a connection's name may stand for; the inverse of `worker_names`.
+    """Return the queues that a client name could refer to. Inverse of `worker_names`.
 
-    `name` must not include a worker's `:w:` suffix. The `:qe` of QueueEvents is removed here.
+    `name` must not include a worker's `:w:` suffix. The QueueEvents `:qe` suffix is stripped
+    automatically.
     """
     base = name.removesuffix(":qe")
     prefix, _colon, encoded = base.rpartition(":")
@@ -376,7 +381,7 @@ def parse_job_counts(
 ) -> tuple[dict[str, int], tuple[str, ...]]:
     """Parse the replies to the count commands into job counts and the next job IDs.
 
-    Markers, by which BullMQ 3 to 5 wake workers, do not count. Bull has none.
+    The markers that BullMQ 3 to 5 use to wake workers are not counted. Bull does not use markers.
     """
     sizes = zip(STATES, replies, strict=False)
     counts = {state.name: size for state, size in sizes if isinstance(size, int)}
@@ -390,7 +395,7 @@ def parse_job_counts(
 
 
 class MemoryShare(Struct, frozen=True):
-    """How much memory a part of the data uses. In bytes; estimated if `error` is not 0."""
+    """Memory usage in bytes for one category of data. An estimate if `error` is nonzero."""
 
     what: str
     """A label, such as `completed jobs of bull:mails`."""
@@ -401,7 +406,7 @@ class MemoryShare(Struct, frozen=True):
     count: int
     size: int
     error: int = 0
-    """Margin of error of `size` at 95 % confidence."""
+    """Margin of error for `size` at 95% confidence."""
     children: int = 0
     """How many of the sampled jobs are children in a flow."""
 
@@ -412,7 +417,7 @@ ID_COUNTER_MARGIN = 1_000_000
 This avoids reusing IDs that were lost or that another server is still assigning."""
 
 REMOVE_BATCH_SIZE = 1_000
-"""Jobs that one call removes, since a long script blocks all clients."""
+"""Number of jobs removed per call. Limited because a long-running script blocks all clients."""
 
 TRIMMED_STREAM_LENGTH = 1_000
-"""Newest events that remain when a stream is trimmed to free memory."""
+"""Number of recent events to keep when trimming a stream to free memory."""

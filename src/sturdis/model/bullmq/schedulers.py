@@ -18,10 +18,10 @@ from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.text.units import format_duration, make_printable
 
 OVERDUE_MS = 60_000
-"""A scheduler is overdue if its next job is still not started this long after it was due."""
+"""Grace period for a scheduler's next job to start before it is considered overdue."""
 
 MIN_TEMPLATE_VERSION = (5, 34)
-"""The oldest release that is known to keep the data of a scheduler's jobs in its hash."""
+"""The oldest version known to store job data in the scheduler hash."""
 
 MIN_STORED_LIMIT_VERSION = (5, 56)
 """The oldest version known to store `limit` in the scheduler, not just in its last job."""
@@ -41,7 +41,7 @@ _UUID_PATTERN = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class Scheduler(NamedTuple):
-    """A job scheduler or legacy repeatable: a member of the queue's sorted set `repeat`."""
+    """A job scheduler or legacy repeatable job from the queue's `repeat` sorted set."""
 
     id: bytes
     due_ms: int
@@ -57,7 +57,7 @@ class Scheduler(NamedTuple):
     has_template: bool = False
     """Whether the hash has a full job template, as written by `upsertJobScheduler`."""
     stores_limit: bool = True
-    """Whether its release would have written a limit into its hash."""
+    """Whether this BullMQ version stores the run limit in the scheduler hash."""
     has_run: bool | None = None
     """Whether the events show that a worker fetched the current job, or None if unknown."""
 
@@ -83,7 +83,7 @@ class Scheduler(NamedTuple):
         name, pattern, tz, data = (
             stored.get(name, b"") for name in (b"name", b"pattern", b"tz", b"data")
         )
-        # Later releases give a legacy repeatable a count too, but never raise it.
+        # Newer versions also set a count on legacy repeatable jobs, but never increment it.
         is_scheduler = bool(count > 1 or data or b"opts" in stored)
         has_template = is_scheduler or (
             bool(stored) and b":" not in member and not re.fullmatch(rb"[0-9a-f]{32,}", member)
@@ -94,7 +94,7 @@ class Scheduler(NamedTuple):
         return cls(member, due_ms, name, *schedule, count, data, has_template, stores_limit)
 
     def __str__(self) -> str:
-        """Return `tick (every 3 s)`."""
+        """Return the scheduler's name and schedule."""
         names = dict.fromkeys((self.id, self.name) if self.has_template else (self.name,))
         name = make_printable((b": ".join(filter(None, names)) or self.id).decode(errors="replace"))
         if self.every:
@@ -107,7 +107,7 @@ class Scheduler(NamedTuple):
 
 
 class ScheduledJob(NamedTuple):
-    """The job for the run time that a scheduler currently has in `repeat`."""
+    """The job corresponding to a scheduler's current run time in `repeat`."""
 
     id: bytes
     is_finished: bool = False
@@ -119,7 +119,8 @@ class ScheduledJob(NamedTuple):
     def as_unfinished(self) -> "ScheduledJob":
         """Return the job marked as unfinished, for when it is listed in an unfinished state.
 
-        An upsert reuses the hash of a finished job that was promoted, with its `finishedOn`.
+        An upsert reuses the hash of a promoted job that has finished, including its `finishedOn`
+        field.
         """
         return self._replace(is_finished=False, has_started=False)
 
@@ -127,7 +128,7 @@ class ScheduledJob(NamedTuple):
 def diagnose_scheduler(
     scheduler: Scheduler, job: ScheduledJob | None, now_ms: int
 ) -> ProblemKind | None:
-    """Return a scheduler's problem, or None. `job` is its current job; None if that is missing."""
+    """Return a scheduler's problem, if any. `job` is its current job, or None if missing."""
     if job and not job.is_finished:
         is_late = now_ms - max(scheduler.due_ms, job.runs_at_ms) > OVERDUE_MS
         return ProblemKind.SCHEDULER_OVERDUE if is_late and not job.has_started else None
@@ -150,9 +151,9 @@ def diagnose_scheduler(
 def find_duplicates(
     running: Iterable[tuple[Scheduler, ScheduledJob]],
 ) -> Iterator[tuple[Scheduler, ProblemKind]]:
-    """Yield the schedulers that do the same work as another one.
+    """Yield the schedulers that duplicate another scheduler's work.
 
-    Schedulers with different custom ids are not duplicates: the id may name a tenant.
+    Schedulers with different custom IDs are not duplicates, since the ID could identify a tenant.
     """
     by_work: dict[tuple[bytes, int], list[tuple[bytes, Scheduler]]] = defaultdict(list)
     for scheduler, job in running:
@@ -165,7 +166,7 @@ def find_duplicates(
             by_schedule.setdefault(schedule, defaultdict(list))[name].append(scheduler)
         schedule_counts = Counter(name for by_id in by_schedule.values() for name in by_id)
         for by_id in by_schedule.values():
-            # A repeatable without an id beside a single scheduler is left from an upgrade.
+            # A repeatable job with no ID alongside a single scheduler is left over from an upgrade.
             is_leftover = b"" in by_id and len(by_id.keys() - {b""}) == 1
             random_ids = {name for name in by_id if _UUID_PATTERN.search(name)}
             for name, group in by_id.items():
@@ -215,7 +216,7 @@ def _int_or_zero(value: object) -> int:
 
 
 def iter_restart_times(scheduler: Scheduler) -> Iterator[int]:
-    """Yield candidate times for the id of the job that restarts a dead scheduler.
+    """Yield candidate timestamps for the job ID used to restart a stopped scheduler.
 
     The first candidates may already be taken by finished jobs.
     """
@@ -225,7 +226,7 @@ def iter_restart_times(scheduler: Scheduler) -> Iterator[int]:
 def build_job_from_template(
     scheduler: Scheduler, stored: Mapping[bytes, bytes], release: str
 ) -> dict[bytes, bytes]:
-    """Build a job's name, data and options from a scheduler's hash; empty if that is incomplete."""
+    """Build a job's name, data and options from a scheduler hash, or {} if incomplete."""
     is_complete = (
         scheduler.runs or b"data" in stored or _parse_major_minor(release) >= MIN_TEMPLATE_VERSION
     )
@@ -250,7 +251,7 @@ def build_job_from_template(
 
 
 def build_next_job(like: Mapping[bytes, bytes], job_id: bytes, now_ms: int) -> dict[bytes, bytes]:
-    """Build a scheduler's next job hash from the hash `like`; empty if that is unreadable."""
+    """Build a scheduler's next job hash based on `like`, or {} if it cannot be parsed."""
     due_ms = extract_due_time(job_id)
     delay = max(0, due_ms - now_ms)
     try:

@@ -1,6 +1,6 @@
-"""The signature of an error: what its occurrences have in common.
+"""Computes error signatures for grouping occurrences of the same error.
 
-`User 17 not found` and `User 18 not found` are one error. HTTP 401 and HTTP 429 are two.
+`User 17 not found` and `User 18 not found` share a signature, but HTTP 401 and HTTP 429 do not.
 """
 
 import re
@@ -9,7 +9,7 @@ from hashlib import sha256
 
 MASK = "*"
 
-# Limits in characters. The first is larger, so that long ids do not change a signature.
+# Length limits in characters. The first is larger so that long IDs do not affect the signature.
 MAX_HEADLINE_LENGTH = 1_000
 MAX_SIGNATURE_LENGTH = 200
 
@@ -41,7 +41,8 @@ _ERROR_CODE_PATTERN = re.compile(
     r"P[1-6]\d{3}|E\d{5}|TS\d{4}|(?:ORA|NJS)-\d+|AADSTS\d+|(?:ERR|ER)_[A-Z0-9_]+"
     r"|(?i:s3|ec2|utf-?8|base64|sha-?256|md5|ipv[46]|oauth2|http2|x509)"
 )
-"""Codes of Prisma, MongoDB, TypeScript, Oracle, Entra, Node and MySQL, and terms with digits."""
+"""Matches Prisma, MongoDB, TypeScript, Oracle, Entra, Node.js and MySQL error codes, and technical
+terms containing digits."""
 
 _CODE_PREFIX_PATTERN = re.compile(
     r"(?:(?<!zip )(?<!postal )(?<!promo )(?<!coupon )(?<!product )(?<!verification )code"
@@ -64,10 +65,10 @@ _STATUS_PHRASE_PATTERN = re.compile(
     r"|Service Unavailable|Gateway Time)"
 )
 _STATUS_CODE_PATTERN = re.compile(r"[45][0-5]\d")
-"""Matches the 4xx and 5xx status codes of HTTP and SMTP."""
+"""Matches HTTP and SMTP 4xx and 5xx status codes."""
 
 _LOOKBEHIND_CHARS = 80
-"""How many characters before a number are searched for a word that marks it as an error code."""
+"""Number of characters to search before a number for a keyword that marks it as an error code."""
 
 _ALPHABETIC_ID_PATTERN = re.compile(r"[a-f]{7,}|[a-z]{21,}")
 _CAMEL_CASE_PART_PATTERN = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
@@ -79,11 +80,11 @@ _MIN_RANDOM_SYLLABLES = 4
 
 
 def extract_headline(message: str) -> str:
-    """Return the line of an error that says what happened.
+    """Extract the summary line from an error message.
 
-    That is the first line with text. If it only introduces the cause, as Prisma's does, the last
-    line is added. JSON that is spread over lines, as Zod's is, is joined. Passwords in URLs are
-    masked.
+    This is the first non-blank line. If that line only introduces the cause, as in Prisma errors,
+    the last line is appended. Multi-line JSON, as in Zod errors, is joined into one line. Passwords
+    in URLs are masked.
     """
     lines = [line for line in map(str.strip, message.splitlines()) if line] or [""]
     first = lines[0]
@@ -98,15 +99,15 @@ def extract_headline(message: str) -> str:
 
 
 def compute_signature(message: str) -> str:
-    """Return an error's headline with `*` for its ids, numbers, times, files and addresses.
+    """Return an error's headline with IDs, numbers, times, paths and addresses masked as `*`.
 
-    HTTP statuses and error codes stay, and so does the host of a URL.
+    HTTP status codes, error codes and URL hosts are preserved.
     """
     return _mask_variable_parts(extract_headline(message))
 
 
 def signature_id(message: str) -> str:
-    """Return a short name for an error's signature, which needs no quotes in a shell."""
+    """Return a short, shell-safe ID for an error's signature."""
     return sha256(compute_signature(message).encode(errors="replace")).hexdigest()[:ID_LENGTH]
 
 
@@ -145,7 +146,7 @@ def _is_code(match: re.Match[str]) -> bool:
 
 
 def _is_random(word: str) -> bool:
-    """Return whether letters of both cases are random, as in a nanoid, rather than camel case."""
+    """Return whether a mixed-case word looks random (like a nanoid) rather than camel case."""
     if len(word) < _MIN_RANDOM_LENGTH or word.islower() or word.isupper():
         return False
     syllables = _CAMEL_CASE_PART_PATTERN.findall(word)

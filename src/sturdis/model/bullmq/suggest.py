@@ -24,13 +24,13 @@ def find_closest_queue(wanted: Queue, existing: Iterable[Queue]) -> Queue | None
 
 
 def _compute_similarity(requested: str, candidate: str) -> float:
-    """Return a similarity up to 1; case and the braces of a hash tag count for almost nothing."""
+    """Return a similarity score from 0 to 1, mostly ignoring case and hash tag braces."""
     first, second = (name.casefold().strip("{}") for name in (requested, candidate))
     return 1.0 if requested == candidate else 0.99 * SequenceMatcher(None, first, second).ratio()
 
 
 def format_suggestion(queue: Queue) -> str:
-    """Return `did you mean mails?`, plus a hint on the address if it is in another database."""
+    """Format a "did you mean" hint, with address advice if the queue is in another database."""
     name = make_printable(queue.name if queue.prefix == "bull" else queue.base)
     if queue.db is None:
         return f"did you mean {name}?"

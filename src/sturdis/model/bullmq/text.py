@@ -1,4 +1,4 @@
-"""Turns the bytes of a queue's keys into text, and makes that safe to print."""
+"""Helpers for decoding queue data and escaping it for display."""
 
 
 def to_text(value: bytes) -> str:

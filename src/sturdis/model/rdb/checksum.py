@@ -1,8 +1,8 @@
-"""The checksum at the end of an RDB, and whether the file is intact.
+"""Verifies the integrity of an RDB file using its trailing checksum.
 
-It is a CRC-64 of everything before it, or zero if the server had `rdbchecksum no`; formats below 5
-have none. Redis before 7.0 appended its commands to the RDB, in the same file; newer servers still
-load such a base.
+The checksum is a CRC-64 of all preceding bytes, or zero with `rdbchecksum no`. Formats before
+version 5 have no checksum. Before 7.0, Redis appended AOF commands to the RDB in the same file, and
+newer servers can still load such a base file.
 """
 
 import re
@@ -17,14 +17,14 @@ from sturdis.model.rdb import layouts, newer_formats, records
 from sturdis.model.rdb.records import CHECKSUM_BYTES, Data, RdbRecord, RecordError, UnknownTypeError
 
 _AOF_START_PATTERN = re.compile(rb"\*2\r\n\$6\r\nSELECT\r\n")
-"""The start of AOF commands after an RDB: Redis writes SELECT before the first."""
+"""Matches the SELECT command that starts the AOF section after an RDB."""
 
 _MISMATCH_MESSAGE = "the checksum does not match"
 _NO_CHECKSUM = bytes((records.EOF, *bytes(CHECKSUM_BYTES)))
 
 
 class ChecksumStatus(Enum):
-    """What the checksum says about the file."""
+    """The result of checksum verification."""
 
     RIGHT = "right"
     ABSENT = "absent"
@@ -33,15 +33,15 @@ class ChecksumStatus(Enum):
 
 @dataclass(frozen=True)
 class RdbCheckResult:
-    """Whether an RDB is intact."""
+    """The result of an RDB integrity check."""
 
     format: servers.RdbFormat | None
     """The RDB format, corrected if the checksum shows a damaged header, or None if not an RDB."""
     checksum: ChecksumStatus
     end: int
-    """The offset after the checksum, where commands may follow; else the file's size."""
+    """The offset after the checksum, where AOF commands may follow. Falls back to the file size."""
     problem: str = ""
-    """What is wrong, in one line."""
+    """A one-line description of the problem."""
     unchecked: str = ""
     """A one-line reason why neither the checksum nor the records could be verified."""
 
@@ -84,7 +84,7 @@ def is_end(data: Data, end: int) -> bool:
 
 
 def iter_possible_ends(data: Data) -> Iterator[int]:
-    """Yield the offsets where the RDB may end: with the file, or before commands."""
+    """Yield candidate RDB end offsets: the end of the file or the start of AOF commands."""
     yield len(data)
     first = None
     for commands in _AOF_START_PATTERN.finditer(data, records.HEADER_BYTES + CHECKSUM_BYTES):
@@ -104,7 +104,7 @@ def has_stored_checksum(data: Data) -> bool:
 
 
 def _find_end_without_checksum(data: Data) -> int | None:
-    """Return the end of an RDB written with `rdbchecksum no`; None for any other."""
+    """Return the end offset of an RDB written with `rdbchecksum no`, otherwise None."""
     ends = iter_possible_ends(data)
     return next((end for end in ends if data[end - len(_NO_CHECKSUM) : end] == _NO_CHECKSUM), None)
 
@@ -112,13 +112,14 @@ def _find_end_without_checksum(data: Data) -> int | None:
 def verify(data: Data, *, by_records: bool = False) -> RdbCheckResult:
     """Verify an RDB. This takes 0.5s per GB, or 10s if the checksum is absent or wrong.
 
-    A format that is newer than all known ones may have another checksum and other encodings. It is
-    called damaged only if the checksum fits the header of a known format.
+    An unknown newer format could use a different checksum and encodings. It is only reported as
+    damaged if the checksum matches with a known format's header.
 
     Args:
-        data: The RDB, perhaps with commands behind it.
-        by_records: Whether its records must lead to its end too, 10 s for 1 GB: whoever writes a
-            file can hide commands behind the RDB, and make the checksum fit them.
+        data: The RDB, optionally followed by AOF commands.
+        by_records: Also check that the records extend to the checksum (10s per GB).
+            A crafted file can hide commands after the RDB and still have a valid
+            checksum.
     """
     format_ = servers.parse_rdb_format(data[: records.HEADER_BYTES])
     if format_ is None:
@@ -131,7 +132,7 @@ def verify(data: Data, *, by_records: bool = False) -> RdbCheckResult:
 
 
 def _detect_damaged_header(data: Data, format_: servers.RdbFormat) -> RdbCheckResult | None:
-    """Return a verdict if the checksum shows that the header's version is damaged; else None."""
+    """Use the checksum to detect a corrupt header version. Return None if not detected."""
     for end in iter_possible_ends(data):
         is_long_enough = end > records.HEADER_BYTES + CHECKSUM_BYTES
         if not is_long_enough or data[end - CHECKSUM_BYTES - 1] != records.EOF:
@@ -147,7 +148,7 @@ def _detect_damaged_header(data: Data, format_: servers.RdbFormat) -> RdbCheckRe
 
 
 def _check_hidden_commands(data: Data, end: int, format_: servers.RdbFormat) -> str:
-    """Return the problem if an RDB's records end before `end`; empty if they do not."""
+    """Return an error message if the records stop before `end`, or an empty string."""
     try:
         records_end = _read_to_end(data).end
     except RecordError as error:
@@ -161,7 +162,7 @@ def _check_hidden_commands(data: Data, end: int, format_: servers.RdbFormat) -> 
 
 
 def has_hidden_commands(data: Data, verdict: RdbCheckResult) -> bool:
-    """Return whether extra bytes lie between an RDB's end and a valid checksum. 10 s for 1 GB."""
+    """Check for extra bytes between the RDB's end and a valid checksum (10s per GB)."""
     try:
         return verdict.checksum is ChecksumStatus.RIGHT and _read_to_end(data).end < verdict.end
     except RecordError:
@@ -196,7 +197,7 @@ def _verify_records(data: Data, format_: servers.RdbFormat) -> RdbCheckResult:
 
 
 def detect_newer_format(data: Data, verdict: RdbCheckResult) -> str:
-    """Describe what a newer server wrote in an intact RDB, or return "". 10 s for 1 GB."""
+    """Describe any newer-format data in an intact RDB, or return "". Takes 10s per GB."""
     if not verdict.intact:
         return ""
     if reason := newer_formats.detect_by_format(verdict.format):
@@ -216,7 +217,7 @@ def find_end(data: Data) -> int:
     """Read all records, and return the offset after the RDB's checksum.
 
     Raises:
-        RecordError: One of them cannot be read.
+        RecordError: A record cannot be read.
     """
     last = _read_to_end(data)
     if not is_end(data, last.end):

@@ -23,25 +23,24 @@ from sturdis.model.rdb.records import Data, RecordError, UnknownTypeError
 MAX_CORRECTED_BYTES = 3
 """The maximum number of damaged bytes that can be corrected.
 
-In a file of 1 GB, other damage looks like three bytes in 1 of 1,000 cases, like one byte in 1 of 60
-million. The records must be readable afterwards as well.
-"""
+In a 1 GB file, other damage is mistaken for a three-byte error in 1 in 1,000 cases, and for a
+one-byte error in 1 in 60 million. The corrected records must therefore also parse."""
 
 _DEGREE = 64
 _CRC_POLYNOMIAL = 1 << _DEGREE | 0xAD93D23594C935A9
-"""P(x) of CRC-64/Jones, bit i for x^i."""
+"""The CRC-64/Jones polynomial P(x), where bit i is the coefficient of x^i."""
 _TAPS = tuple(power for power in range(1, _DEGREE + 1) if _CRC_POLYNOMIAL >> power & 1)
 
 _BLOCK_BITS = 1 << 18
 _ZEROS = bytes(4)
 """The search pattern for 40 zero bits in a row, which always include four whole zero bytes."""
 _OVERLAP_BYTES = 16
-"""Overlap between two searched blocks, in bytes: enough for a zero run and the next 64 bits."""
+"""Overlap between consecutive search blocks. Large enough for a zero run and the next 64 bits."""
 
 
 @dataclass(frozen=True)
 class ByteCorrection:
-    """Bytes that were restored."""
+    """A correction applied to damaged bytes."""
 
     offset: int
     damaged: bytes
@@ -52,11 +51,11 @@ def correct(data: mmap.mmap) -> ByteCorrection | None:
     """Correct up to three consecutive damaged bytes in place.
 
     Args:
-        data: A writable map; with `mmap.ACCESS_COPY` the file does not change.
+        data: A writable memory map. Use `mmap.ACCESS_COPY` to leave the file unchanged.
 
     Returns:
-        None if nothing was changed: no such damage, or more than one, explains the checksum, or the
-        records would still not be readable.
+        The correction, or None if there is no unique correction that matches the
+        checksum and makes the records readable.
     """
     candidates = [
         (end, *damage)
@@ -88,11 +87,11 @@ def iter_error_candidates(data: Data, end: int) -> Iterator[tuple[int, bytes]]:
     """Yield each error of up to three consecutive bytes that explains a checksum mismatch.
 
     Args:
-        data: The file.
-        end: The offset behind the checksum.
+        data: The file contents.
+        end: The offset just after the checksum.
 
     Yields:
-        The offset of the damage, and what to XOR the bytes there with.
+        The offset of the damage and the XOR mask that corrects it.
     """
     remainder = checksum.compute_residue(data, end)
     if remainder == 0 or not any(data[end - records.CHECKSUM_BYTES : end]):
@@ -135,7 +134,7 @@ def _iter_burst_errors(remainder: int, size: int) -> Iterator[tuple[int, int]]:
 
 
 def _iter_constant_terms(remainder: int) -> Iterator[bytes]:
-    """Yield the constant terms of D·x^64, D·x^63, D·x^62 … without end, one bit each."""
+    """Yield the constant terms of D·x^64, D·x^63, D·x^62 … as an infinite bit stream."""
     power = int(f"{remainder:0{_DEGREE}b}"[::-1], 2)
     blocks = []
     for _ in range(_DEGREE):

@@ -1,7 +1,7 @@
 """Heuristics that detect damage in records that still parse.
 
-The only checksum of an RDB covers the whole file. Where it is wrong, a record may be readable and
-still hold bytes that are not its own, or end in some.
+An RDB has a single checksum for the whole file. If it does not match, a record can parse
+successfully and still contain or end with unrelated bytes.
 """
 
 import re
@@ -11,29 +11,30 @@ from sturdis.model.rdb import values
 from sturdis.model.rdb.records import Data, RdbRecord, RecordError
 
 SECTOR_BYTES = 512
-"""Disks lose or overwrite whole sectors of this many bytes, aligned within the file."""
+"""Disk sector size. Disks lose or overwrite whole sectors, aligned to the start of the file."""
 
 _MAX_RANDOM_TEXT_BYTES = 16
-"""How many bytes of random data may pass for text by chance."""
+"""Maximum length of random data that could plausibly be mistaken for text."""
 
 _MIN_ZERO_RUN_BYTES = 8
 """Neither an intact record nor random data starts with this many zero bytes."""
 
 _MIN_TEXT_PREFIX_BYTES = 2
-"""The leading text bytes that mark a string as text. Compressed data may begin with one."""
+"""Minimum number of leading text bytes to classify a string as text. Compressed data can start with
+a single text byte."""
 
 _JSON_START_BYTES = (b"{", b"[", b'"')
-"""First bytes that mark a string as text on their own, because job data is JSON."""
+"""Leading bytes that are enough to classify a string as text, since job data is JSON."""
 
 _JOB_FIELDS = frozenset({b"data", b"opts", b"timestamp"})
-"""The fields that identify a job's hash, all of whose values are text."""
+"""Fields that identify a job hash, which only contains text values."""
 
 
 def has_zeroed_sector(data: Data, record: RdbRecord) -> bool:
-    """Return whether a record contains zeroed sectors, aligned with the file's sectors.
+    """Return whether a record contains a sector-aligned block of zeros.
 
-    Servers compress strings: no value has 512 zeros in a row, unless `rdbcompression` is off. Then
-    bitmaps have many, but anywhere.
+    Redis compresses strings, so values never contain 512 consecutive zeros unless `rdbcompression`
+    is off. In that case bitmaps can, but at arbitrary offsets.
     """
     offset = record.start
     while (
@@ -52,9 +53,10 @@ _NONZERO_PATTERN = re.compile(rb"[^\0]")
 
 
 def is_suspect(key: bytes, elements: Collection[bytes]) -> bool:
-    """Return whether a key is binary, or an element begins as text and goes on as binary data.
+    """Return whether a key is binary or an element switches from text to binary data.
 
-    Some applications store such data, but where it is rare it is more likely damaged.
+    Some applications store such data, but if it is rare in the file it is more likely to be
+    corruption.
     """
     if find_first_binary_byte(key) is not None:
         return True
@@ -70,7 +72,7 @@ def is_suspect(key: bytes, elements: Collection[bytes]) -> bool:
 
 
 def _contains_job_fields(element: bytes) -> bool:
-    """Return whether a damaged length has made an element swallow the fields of a job."""
+    """Return whether an element contains job fields because of a corrupt length prefix."""
     return all(bytes([len(field)]) + field in element for field in _JOB_FIELDS)
 
 
@@ -86,12 +88,12 @@ def may_end_in_stale_sector(record: RdbRecord, error: RecordError) -> bool:
 
 
 def may_overlap_damage(data: Data, record: RdbRecord, error: RecordError) -> bool:
-    """Return whether damage that was found may begin in an earlier record.
+    """Return whether the detected damage could start in an earlier record.
 
     Args:
-        data: The file.
+        data: The file contents.
         record: A readable record shortly before the damage.
-        error: What is wrong with the first record that cannot be read.
+        error: The error for the first unreadable record.
     """
     fault = error.start
     if data[fault : fault + _MIN_ZERO_RUN_BYTES] == bytes(_MIN_ZERO_RUN_BYTES):
@@ -107,17 +109,17 @@ def may_overlap_damage(data: Data, record: RdbRecord, error: RecordError) -> boo
 
 
 _TRUNCATED_KEY_PATTERN = re.compile(rb"[\x00-\x20](?:([\x01-\x3f])([ -~]{0,62}))?\Z")
-"""A type, the length of a short key, and the text that is left of it at the end of the file."""
+"""Matches a type byte, a short key length and a partial key at the end of the file."""
 
 
 def _ends_in_key(data: Data, start: int) -> bool:
-    """Return whether the file was cut off in a record's key, which harms no earlier record."""
+    """Return whether the file is truncated within a key, leaving earlier records intact."""
     cut = _TRUNCATED_KEY_PATTERN.match(data, start)
     return cut is not None and (cut[1] is None or len(cut[2]) < cut[1][0])
 
 
 _CONTROL_CHAR_PATTERN = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f]")
-"""Control characters, except ESC: job logs are often coloured."""
+"""Matches control characters except ESC, since job logs often contain color codes."""
 
 
 def find_first_binary_byte(text: bytes) -> int | None:

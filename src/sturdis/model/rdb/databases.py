@@ -1,7 +1,7 @@
 """Groups the records of a damaged RDB by the SELECTDB opcode that precedes them.
 
-Damage may hide such an opcode, so the keys after a gap may belong to a later database. This module
-says where that is impossible. `placement` decides the rest.
+Damage can destroy a SELECTDB opcode, so keys after a gap may belong to a later database. This
+module identifies the unambiguous cases, and `placement` handles the rest.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -13,11 +13,11 @@ from sturdis.model.rdb.records import Data, RdbRecord
 
 @dataclass(frozen=True)
 class RecordRun:
-    """Consecutive records of one database. Offsets are in bytes."""
+    """A run of consecutive records from one database. Offsets are in bytes."""
 
     database: int
     certain: bool
-    """Whether the structure of the file alone proves that the keys belong to that database."""
+    """Whether the file structure alone proves which database the keys belong to."""
     start: int
     end: int
     keys: int
@@ -39,7 +39,7 @@ def iter_key_records(data: Data, run: RecordRun) -> Iterator[RdbRecord]:
 def split_out_records(
     data: Data, runs: Iterable[RecordRun], starts: Collection[int]
 ) -> tuple[list[RecordRun], list[RecordRun]]:
-    """Split the records at these offsets out of some runs. Return (the rest, those records)."""
+    """Extract the records at the given offsets. Return (remaining runs, extracted runs)."""
     if not starts:
         return list(runs), []
     remaining: list[RecordRun] = []
@@ -80,20 +80,20 @@ class DatabaseSection:
     """Collects the records after a SELECTDB opcode.
 
     Args:
-        number: The database it names.
-        start: The offset after it.
-        certain: False for the records before the first readable SELECTDB.
+        number: The selected database number.
+        start: The offset after the opcode.
+        certain: False for records before the first readable SELECTDB.
     """
 
     def __init__(self, number: int, start: int, *, certain: bool) -> None:
         self.number = number
         self.announced = 0
-        """Number of keys by RESIZEDB; 0 if that was not read."""
+        """The key count from RESIZEDB, or 0 if it was not read."""
         self.keys = 0
         self.most_hidden_keys = 0
-        """How many keys would fit into the gaps so far."""
+        """Maximum number of keys that could fit in the gaps seen so far."""
         self.is_out_of_order = False
-        """Whether its SELECTDB breaks the ascending order, and so may come from a stale page."""
+        """Whether the SELECTDB is out of order, which suggests that it came from a stale page."""
         self._start = start
         self._is_selected = certain
         self._runs: list[_OpenRun] = []
@@ -102,7 +102,7 @@ class DatabaseSection:
         """Index of the first run that may belong to a later database."""
 
     def add(self, record: RdbRecord) -> None:
-        """Add the record of a key, or an opcode about the keys."""
+        """Add a key record or a related opcode."""
         if record.kind == records.RESIZEDB:
             if record.start == self._start:
                 self.announced = record.numbers[0]
@@ -129,10 +129,10 @@ class DatabaseSection:
             self._first_uncertain = len(self._runs)
 
     def iter_runs(self, following: int | None) -> Iterator[RecordRun]:
-        """Yield the runs between the gaps. Those that may belong elsewhere are not `certain`.
+        """Yield the runs between gaps, marking those with an ambiguous database as uncertain.
 
         Args:
-            following: The database that the next SELECTDB names, if there is one.
+            following: The database number in the next SELECTDB, if any.
         """
         first_doubtful = self._find_first_uncertain_run(following)
         for index, run in enumerate(self._runs):

@@ -1,6 +1,6 @@
-"""Rewrites the records of Redis 7.4 and later in the format of Redis 7.2, which Valkey reads too.
+"""Converts Redis 7.4+ records to the Redis 7.2 format, which Valkey can also read.
 
-That is called the shared format here. See docs/decisions/servers.md#newer-archives.
+This module calls it the shared format. See docs/decisions/servers.md#newer-archives.
 """
 
 from collections.abc import Iterator, Sequence
@@ -25,7 +25,7 @@ _TIME_BYTES = 8
 _ENTRY_ID_BYTES = 16
 _FIRST_VALKEY_VERSION = 80
 _FOOTER_BYTES = 2 + CHECKSUM_BYTES
-"""A DUMP ends with the version of its format, and a checksum."""
+"""Size of a DUMP footer, which contains the format version and a checksum."""
 
 _MODULE_LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 
@@ -36,13 +36,13 @@ class DowngradedValue(NamedTuple):
     kind: int
     content: bytes
     field_expiries: Sequence[tuple[bytes, int]] = ()
-    """Fields of a hash, each with its expiry in ms since 1970."""
+    """(hash field, expiry) pairs, with the expiry as Unix time in milliseconds."""
     had_producers: bool = False
-    """Whether it is a stream that remembered the messages of idempotent producers."""
+    """Whether the value is a stream that had idempotent producer state."""
 
 
 class NewerType(NamedTuple):
-    """A type that the shared format lacks."""
+    """A value type that the Redis 7.2 format does not support."""
 
     name: str
 
@@ -61,10 +61,10 @@ def get_compatible_format(format_: RdbFormat) -> RdbFormat:
 
 
 def downgrade_value(reader: Reader, record: RdbRecord) -> DowngradedValue | NewerType | None:
-    """Convert a key's value to the Redis 7.2 format; None if it needs no conversion.
+    """Convert a value to the Redis 7.2 format, or return None if no conversion is needed.
 
     Raises:
-        ValueError: It is damaged; also `IndexError`.
+        ValueError, IndexError: The value is corrupt.
     """
     data = reader.data
     kind = record.kind
@@ -86,7 +86,7 @@ def has_metadata(data: Data, record: RdbRecord) -> bool:
 
 
 def rebuild_record(data: Data, record: RdbRecord, value: DowngradedValue | None) -> bytes:
-    """Return a key's record without module metadata. A `value` of None keeps the old one."""
+    """Rebuild a key record without module metadata, replacing its value if one is given."""
     key = record.key or b""
     kind, content = value[:2] if value else (record.kind, data[record.value : record.end])
     usage = data[record.start : _skip_expiry_and_usage(data, record.start)]
@@ -103,7 +103,7 @@ def _skip_expiry_and_usage(data: Data, offset: int) -> int:
 
 
 def decode_module_name(data: Data, at: int) -> str:
-    """Return the name in the id of a module's type: nine letters of six bits, then a version."""
+    """Decode the name from a module type ID (nine 6-bit characters and a version)."""
     number = read_length(data, at)[0]
     return "".join(_MODULE_LETTERS[number >> shift & 0x3F] for shift in range(58, 9, -6))
 
@@ -111,8 +111,8 @@ def decode_module_name(data: Data, at: int) -> str:
 def module_holds_data(data: Data, record: RdbRecord) -> bool:
     """Return whether a module's auxiliary record holds more than counters.
 
-    The image redis:8 loads modules that may write such a record although nobody uses them. Whatever
-    a user creates, such as a search index, has a name.
+    The redis:8 image loads modules that can write such a record even when unused. User-created
+    data, such as a search index, always includes a name.
     """
     strings: list[int] = []
     layouts.skip_module_fields(data, read_length(data, record.start + 1)[1], strings)
@@ -128,7 +128,7 @@ def read_dump(payload: bytes) -> tuple[Reader, RdbRecord]:
     """Parse a RESTORE payload as a key record.
 
     Raises:
-        RecordError: It is damaged, or of an unknown type.
+        RecordError: The payload is corrupt or has an unknown type.
     """
     header = str(_read_dump_format(payload)).encode()
     reader = Reader(header + payload[:1] + b"\x01k" + payload[1:-_FOOTER_BYTES])
@@ -138,7 +138,7 @@ def read_dump(payload: bytes) -> tuple[Reader, RdbRecord]:
 def downgrade_dump(payload: bytes, value: DowngradedValue | None = None) -> bytes:
     """Convert a DUMP or FUNCTION DUMP payload to a format that the embedded server reads.
 
-    `value`, if given, replaces its content. A payload that it already reads is returned unchanged.
+    If given, `value` replaces the payload's content. A compatible payload is returned unchanged.
     """
     source_format = _read_dump_format(payload)
     if (target_format := get_compatible_format(source_format)) == source_format:
@@ -172,7 +172,7 @@ def _iter_field_expiries(data: Data, record: RdbRecord) -> Iterator[tuple[bytes,
 
 
 def _downgrade_stream(data: Data, record: RdbRecord) -> DowngradedValue:
-    """Return a stream without its idempotent producers, which follow the groups."""
+    """Strip the idempotent producer state that follows a stream's consumer groups."""
     offset = layouts.skip_counted(data, record.value, [], each=2)
     groups, offset = read_length(data, layouts.skip_numbers(data, offset, 8))
     parts = [data[record.value : offset]]
@@ -184,7 +184,7 @@ def _downgrade_stream(data: Data, record: RdbRecord) -> DowngradedValue:
 
 
 def _downgrade_group(data: Data, start: int, version: int) -> tuple[bytes, int]:
-    """Return a consumer group in which every pending entry has an owner, and the offset after."""
+    """Give every pending entry an owner. Return the consumer group and its end offset."""
     consumers_at = layouts.skip_to_consumers(data, start, [], version)
     count, offset = read_length(data, consumers_at)
     consumers: dict[bytes, tuple[bytes, bytes]] = {}

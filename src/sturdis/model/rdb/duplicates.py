@@ -1,8 +1,7 @@
 """Removes duplicate keys from a damaged RDB, since servers refuse to load them.
 
-A disk that lost a write returns what it held before, for example a page of an older RDB whose
-records are readable. Or a part of the file was written twice, or a damaged byte turned one key into
-another.
+After a lost write, a disk can return stale data, such as a readable page from an older RDB.
+Duplicates also occur if part of the file was written twice or a corrupt byte changed a key name.
 """
 
 from array import array
@@ -14,10 +13,10 @@ from sturdis.model.rdb.databases import RecordRun, iter_key_records
 from sturdis.model.rdb.records import Data, RdbRecord
 
 _PARTITION_COUNT = 64
-"""Keys are compared by hash, one partition at a time, to bound the memory."""
+"""Number of hash partitions. Keys are compared one partition at a time to limit memory use."""
 
 _STALE_DUPLICATE_RATIO = 0.5
-"""A run is stale if this share of its keys occurs elsewhere, too."""
+"""Fraction of duplicate keys at which a run is considered stale."""
 
 
 def drop_duplicates(
@@ -25,9 +24,9 @@ def drop_duplicates(
 ) -> tuple[list[RecordRun], list[RecordRun]]:
     """Return runs without duplicate keys, and the parts that were dropped.
 
-    Stale runs are dropped whole: first those that may belong to another database, then the
-    shortest. Of single records with the same key, one is kept if they are identical; otherwise
-    none, since any of them may be the damaged one.
+    Stale runs are dropped entirely, starting with those whose database is uncertain and then the
+    shortest. For individual duplicates, one record is kept if they are identical. Otherwise all are
+    dropped, since any of them could be corrupt.
     """
     counts = _count_duplicates(data, runs)
     if not counts:

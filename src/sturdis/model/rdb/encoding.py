@@ -8,23 +8,23 @@ Data = bytes | mmap.mmap
 """The contents of an RDB, as bytes or a memory map."""
 
 LENGTH_6BIT_LIMIT = 0x40
-# First bytes of a length: below 0x40 it has 6 bits, below 0x80 it has 14.
+# A first byte below 0x40 indicates a 6-bit length, and below 0x80 a 14-bit length.
 _LENGTH_14BIT_LIMIT = 0x80
 _LENGTH_32BIT_MARKER = 0x80
 _LENGTH_64BIT_MARKER = 0x81
 _LZF_MARKER = 0xC3
 _INTEGER_WIDTHS = {0xC0: 1, 0xC1: 2, 0xC2: 4}
-"""First bytes of a string that is stored as an integer, with its size in bytes."""
+"""Maps the marker byte of an integer-encoded string to its width in bytes."""
 
 ENCODED_STRING_MARKERS = frozenset((*_INTEGER_WIDTHS, _LZF_MARKER))
 """The first bytes of integer-encoded and compressed strings."""
 
 
 def read_length(data: Data, at: int) -> tuple[int, int]:
-    """Return the length at an offset, and the offset after it.
+    """Decode the length at `at` and return (length, next offset).
 
     Raises:
-        ValueError: There is none, or a server would have written it shorter.
+        ValueError: The length is invalid or not minimally encoded.
     """
     first = data[at]
     if first < LENGTH_6BIT_LIMIT:
@@ -44,10 +44,10 @@ def read_length(data: Data, at: int) -> tuple[int, int]:
 
 
 def skip_string(data: Data, at: int) -> int:
-    """Return the offset after the string at an offset.
+    """Skip the string at `at` and return the next offset.
 
     Raises:
-        ValueError: There is none.
+        ValueError: There is no valid string at the offset.
     """
     first = data[at]
     if first < LENGTH_6BIT_LIMIT:
@@ -62,10 +62,10 @@ def skip_string(data: Data, at: int) -> int:
 
 
 def read_string(data: Data, at: int) -> tuple[bytes, int]:
-    """Return the string at an offset, and the offset after it.
+    """Decode the string at `at` and return (string, next offset).
 
     Raises:
-        ValueError: There is none, or it cannot be decompressed.
+        ValueError: The string is invalid or cannot be decompressed.
     """
     first = data[at]
     if first < LENGTH_6BIT_LIMIT:

@@ -1,7 +1,7 @@
-"""How each type of value is laid out in an RDB, and which formats have it.
+"""Binary layouts of the RDB value types and the format versions that support them.
 
-Redis and Valkey share the types up to 21. After that each numbers its own, so the header of the
-file decides what 22 and the opcode 243 mean: docs/decisions/repair.md#formats.
+Redis and Valkey share type numbers up to 21 and diverge after that, so the file header determines
+the meaning of type 22 and opcode 243. See docs/decisions/repair.md#formats.
 """
 
 from collections.abc import Callable, Mapping
@@ -20,22 +20,22 @@ REDIS_HASH_WITH_TTLS = 24
 ARRAY = 28
 GCRA = 33
 STREAM_VERSIONS = {15: 1, 19: 2, 21: 3, 26: 4, 27: 5}
-"""Types of streams, with the version of their layout."""
+"""Maps RDB stream types to their layout versions."""
 HASHES_WITH_TTLS = frozenset((22, 23, 24, 25))
-"""The RDB types of hashes whose fields may expire."""
-# Hashes of Redis 8.10 that share their field names; a reference names its template by an id.
+"""RDB hash types that support per-field expiry."""
+# Redis 8.10 hashes with shared field names. Reference types identify their template by ID.
 PACKED_TEMPLATE_HASH = 29
 PACKED_TEMPLATE_REFERENCE = 30
 TEMPLATE_HASH = 31
 TEMPLATE_REFERENCE = 32
 
-# Opcodes: the first two are Redis', the third is Valkey's.
+# The first two opcodes are specific to Redis and the third to Valkey.
 HASH_TEMPLATE = 242
 KEY_METADATA = 243
 SLOT_IMPORT = 243
 
 NEWEST_VERSIONS = {"REDIS": 15, "VALKEY": 80}
-"""Newest formats whose types are all known here: those of Redis 8.10 and Valkey 9.1."""
+"""The newest fully supported RDB versions (Redis 8.10 and Valkey 9.1)."""
 
 _MIN_CHECKSUM_VERSION = 5
 
@@ -44,10 +44,11 @@ MIN_VERSION_BY_TYPE = {
     26: 13, KEY_METADATA: 13, 27: 14, ARRAY: 14,
     29: 15, 30: 15, 31: 15, 32: 15, GCRA: 15, HASH_TEMPLATE: 15,
 }  # fmt: skip
-"""Types and opcodes that are newer than Redis 5, with the format that introduced them."""
+"""Minimum RDB version for each type and opcode added after Redis 5."""
 
 ValueSkipper = Callable[[Data, int, list[int]], int]
-"""Returns the offset after the value at an offset, and appends the offsets of its strings."""
+"""A function that skips a value, appends its string offsets to a list, and returns the next offset.
+"""
 
 
 def is_newer(format_: RdbFormat | None) -> bool:
@@ -65,19 +66,19 @@ def list_checksummed_formats() -> list[RdbFormat]:
 
 
 def has_checksum(format_: RdbFormat | None) -> bool:
-    """Return whether eight bytes follow the EOF opcode; before Redis 2.6 none did."""
+    """Return whether an 8-byte checksum follows the EOF opcode (Redis 2.6 and later)."""
     return format_ is None or format_.version >= _MIN_CHECKSUM_VERSION
 
 
 def supports_redis_type(format_: RdbFormat | None, kind: int) -> bool:
-    """Return whether a format has a Redis type or opcode. A lost header (None) allows all."""
+    """Return whether a format supports a Redis type or opcode. True if the format is None."""
     return format_ is None or (
         format_.magic == "REDIS" and format_.version >= MIN_VERSION_BY_TYPE[kind]
     )
 
 
 def get_value_skippers(format_: RdbFormat | None) -> dict[int, ValueSkipper]:
-    """Map each value type of a format to the function that skips such a value.
+    """Return the skip function for each value type in a format.
 
     Template hashes are left to `templates`. Types of later formats are left out, so that damage is
     less likely to be mistaken for a record.
@@ -91,7 +92,7 @@ def get_value_skippers(format_: RdbFormat | None) -> dict[int, ValueSkipper]:
 
 
 def _skip_single_string(data: Data, offset: int, strings: list[int], *, before: int = 0) -> int:
-    """Skip one string that follows `before` other bytes."""
+    """Skip `before` bytes followed by a single string."""
     strings.append(offset + before)
     return skip_string(data, offset + before)
 
@@ -102,12 +103,12 @@ def skip_counted(
     """Skip a length-prefixed sequence of elements.
 
     Args:
-        data: The file.
-        at: The offset of the count.
-        strings: Takes the offset of each string.
-        each: Strings in an element.
-        after: Other bytes after them.
-        numbered: Whether a number precedes them.
+        data: The file contents.
+        at: The offset of the element count.
+        strings: Output list that receives the offset of each string.
+        each: Number of strings per element.
+        after: Number of extra bytes after each element's strings.
+        numbered: Whether each element starts with a number.
     """
     count, at = read_count(data, at)
     for _ in range(count):
@@ -122,7 +123,7 @@ def skip_counted(
 
 
 def read_count(data: Data, at: int) -> tuple[int, int]:
-    """Return the number of elements at an offset, and the offset after it."""
+    """Decode the element count at `at` and return (count, next offset)."""
     count, at = read_length(data, at)
     if count > len(data) - at:
         raise ValueError("the element count exceeds the remaining bytes")
@@ -139,16 +140,16 @@ def _skip_text_scores(data: Data, offset: int, strings: list[int]) -> int:
 
 
 _MIN_NONFINITE_MARKER = 253
-"""Score lengths from this value on mean NaN or infinity, and no bytes follow."""
+"""Lowest score length byte that encodes NaN or infinity. No data follows these markers."""
 
 
 def skip_module(data: Data, at: int, _strings: list[int]) -> int:
-    """Skip the id of a module and its data."""
+    """Skip a module ID and the module's data."""
     return skip_module_fields(data, read_length(data, at)[1], [])
 
 
 def skip_key_metadata(data: Data, at: int) -> int:
-    """Skip what modules attached to a key: for each class its id and its data."""
+    """Skip a key's module metadata, which consists of an ID and data for each class."""
     classes, at = read_count(data, at)
     for _ in range(classes):
         at = skip_module_fields(data, at + _CLASS_ID_BYTES, [])
@@ -159,7 +160,7 @@ _CLASS_ID_BYTES = 4
 
 
 def skip_module_fields(data: Data, at: int, strings: list[int]) -> int:
-    """Skip the data of a module, which states the type of each of its fields."""
+    """Skip module data, which is a sequence of type-tagged fields."""
     while True:
         field, at = read_length(data, at)
         if field == 0:
@@ -178,7 +179,8 @@ _MODULE_FIELDS: Mapping[int, Callable[[Data, int], int]] = {
     4: lambda _data, offset: offset + 8,
     5: skip_string,
 }
-"""Signed and unsigned integers, floats, doubles, strings."""
+"""Skip functions for module field types: signed and unsigned integers, floats, doubles and strings.
+"""
 
 
 def _skip_stream(data: Data, offset: int, strings: list[int], *, version: int) -> int:
@@ -224,9 +226,9 @@ def _skip_entry_ids(data: Data, offset: int) -> int:
 
 
 def _skip_producers(data: Data, offset: int) -> int:
-    """Skip the state of XADD IDMP: two limits, each producer's message ids, and two counters.
+    """Skip XADD IDMP state: two limits, each producer's message IDs and two counters.
 
-    The ids are not among the strings of the value: those of IDMPAUTO are binary digests.
+    The IDs are not collected as value strings because IDMPAUTO IDs are binary digests.
     """
     producers, offset = read_count(data, skip_numbers(data, offset, 2))
     for _ in range(producers):
@@ -237,7 +239,7 @@ def _skip_producers(data: Data, offset: int) -> int:
 
 
 def skip_numbers(data: Data, at: int, count: int) -> int:
-    """Return the offset after `count` lengths."""
+    """Skip `count` length-encoded numbers and return the next offset."""
     for _ in range(count):
         at = read_length(data, at)[1]
     return at

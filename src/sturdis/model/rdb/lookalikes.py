@@ -1,4 +1,4 @@
-"""Finds the records of a damaged RDB that may be fields of a hash instead of keys.
+"""Detects hash fields that may have been misread as keys in a damaged RDB.
 
 Redis 7.4 and later store each field of a hash with field expiry as a TTL, a name and a value. The
 TTL of a field that does not expire is a zero byte, which is also the type of a string. So where the
@@ -13,7 +13,7 @@ from sturdis.model.rdb.databases import DatabaseSection
 from sturdis.model.rdb.records import Data, RdbRecord
 
 _OBSOLETE_TYPES = (1, 3)
-"""A list and a sorted set as servers before Redis 4 wrote them. Here these bytes are TTLs."""
+"""List and sorted set types from before Redis 4. In newer files, these bytes are field TTLs."""
 
 
 def supports_field_expiry(format_: servers.RdbFormat | None) -> bool:
@@ -22,12 +22,12 @@ def supports_field_expiry(format_: servers.RdbFormat | None) -> bool:
 
 
 class HashFieldDetector:
-    """Collects the records of one database that may be fields."""
+    """Collects the records in a database that may be misread hash fields."""
 
     def __init__(self, data: Data) -> None:
         self._data = data
         self._series_near_gaps: list[array[int]] = []
-        """The offsets of each series of records between a gap and a certain key."""
+        """Record offsets for each series between a gap and a confirmed key."""
         self._after_hashes: list[array[int]] = []
         """The series that follow hashes with field expiry, whose field count may be damaged."""
         self._open_series: array[int] | None = None
@@ -41,7 +41,7 @@ class HashFieldDetector:
         self._series_near_gaps.append(self._open_series)
 
     def add(self, record: RdbRecord) -> None:
-        """Add the record of a key."""
+        """Add a key record."""
         if self._open_series is not None and may_be_field(self._data, record):
             self._open_series.append(record.start)
         elif record.kind == layouts.REDIS_HASH_WITH_TTLS:
@@ -54,11 +54,11 @@ class HashFieldDetector:
         """Return the offsets of the records that must be dropped.
 
         Args:
-            database: The same records, with the key count that the file announced for them.
-            is_complete: Whether the end of the database was read.
+            database: The section containing these records and its declared key count.
+            is_complete: Whether the end of the database was reached.
         """
-        # Each false key makes the database one larger than announced, unless a gap hides a real
-        # key instead. Fields come first in a series, so this limits how much of it is in doubt.
+        # Each false key puts the database one over its declared count, unless a gap hides a real
+        # key. Fields come first in a series, so the surplus limits how many records are suspect.
         surplus = database.keys - database.announced
         max_fields: int | None = surplus + database.most_hidden_keys
         if not (is_complete and database.announced) or surplus < -database.most_hidden_keys:

@@ -5,16 +5,16 @@ The input is a sequence of literals, `000LLLLL` followed by L + 1 bytes, and bac
 """
 
 _LITERAL_CONTROL_LIMIT = 0x20
-"""Control bytes below it start literals."""
+"""Control bytes below this value start a literal run."""
 _EXTENDED_LENGTH_MARKER = 7
-"""Length of a back reference that continues in the next byte."""
+"""Marker indicating that a back reference's length continues in the next byte."""
 
 
 def decompress(data: bytes, size: int) -> bytes:
-    """Return the `size` bytes that were compressed to `data`.
+    """Decompress `data` to exactly `size` bytes.
 
     Raises:
-        ValueError: The data is damaged, or decompresses to another size.
+        ValueError: The data is corrupt or the decompressed size does not match.
     """
     output = bytearray()
     offset = 0

@@ -1,6 +1,6 @@
-"""Distinguishes a newer server's data from damage: docs/decisions/repair.md#formats.
+"""Distinguishes newer RDB formats from corruption. See docs/decisions/repair.md#formats.
 
-The lines returned here are the reason after "written by a newer server".
+The returned strings are shown as the reason in the "written by a newer server" error.
 """
 
 from collections import Counter
@@ -12,16 +12,16 @@ from sturdis.model.rdb.records import UnknownTypeError
 from sturdis.model.servers import RdbFormat
 
 _FIRST_OPCODE = 0xE0
-"""Opcodes are numbered down from 255, and have reached 242."""
+"""Lowest byte value treated as an opcode. Opcodes count down from 255 and currently reach 242."""
 
 _PLAUSIBLE_KEY_LENGTHS = range(1, 200)
 
 _TEXT_RUN_BYTES = 256
-"""If this many bytes from a supposed type byte are text, they belong to a value."""
+"""Length of a text run that identifies a candidate type byte as part of a value."""
 
 
 def detect_by_format(format_: RdbFormat | None) -> str:
-    """Return a message if a format is newer than all known ones; otherwise ""."""
+    """Return a message if the format is newer than any known format, or an empty string."""
     if format_ is None or not layouts.is_newer(format_):
         return ""
     newest = RdbFormat(format_.magic, layouts.NEWEST_VERSIONS[format_.magic])
@@ -31,15 +31,16 @@ def detect_by_format(format_: RdbFormat | None) -> str:
 def detect_by_records(
     data: Data, unknown: Sequence[UnknownTypeError], *, has_checksum: bool
 ) -> str:
-    """Describe the first unknown type that looks like a record; "" if all look like damage.
+    """Describe the first plausible record of unknown type, or return "" if there is none.
 
-    Random bytes begin with an unknown type, too, but hardly ever go on with a key. An opcode or an
-    encoded key is weaker evidence: it counts if it recurs, or if no checksum shows any damage.
+    Random bytes can also start with an unknown type, but are rarely followed by a valid key. An
+    opcode or encoded key is weaker evidence, and only counts if it recurs or no checksum indicates
+    damage.
 
     Args:
-        data: The file.
-        unknown: Where records of unknown types may begin.
-        has_checksum: Whether the file has a checksum, which is wrong then.
+        data: The file contents.
+        unknown: Candidate locations of records with unknown types.
+        has_checksum: Whether the file has a checksum, which is known not to match.
     """
     weak_candidates = [error for error in unknown if _is_opcode_or_encoded_key(data, error.type_at)]
     type_counts = Counter(data[error.type_at] for error in weak_candidates)
@@ -55,7 +56,7 @@ def detect_by_records(
 
 
 def describe(error: UnknownTypeError) -> str:
-    """Return one line that names an unknown record."""
+    """Return a one-line description of an unknown record."""
     return f"it contains a record of {error.why} at byte {error.type_at}"
 
 

@@ -1,6 +1,6 @@
 """Listpacks, ziplists, zipmaps and intsets: small collections that an RDB stores as one string.
 
-They are validated entry by entry. A server that loads a damaged one exits, or crashes later.
+Each entry is validated, because a corrupt collection makes Redis exit on load or crash later.
 """
 
 from itertools import pairwise
@@ -13,14 +13,14 @@ _ZIPLIST_HEADER_BYTES = 10
 _INTSET_WIDTHS = (2, 4, 8)
 
 _UNKNOWN_COUNT = 0xFFFF
-"""Stands for a number of entries that does not fit into two bytes."""
+"""Sentinel for an entry count that does not fit in two bytes."""
 
 
 def parse_intset(data: bytes) -> list[bytes]:
     """Return the members of an intset, as text.
 
     Raises:
-        ValueError: It is damaged.
+        ValueError: The intset is corrupt.
     """
     width = int.from_bytes(data[:4], "little")
     size = len(data) - _INTSET_HEADER_BYTES
@@ -36,10 +36,10 @@ def parse_intset(data: bytes) -> list[bytes]:
 
 
 def parse_listpack(data: bytes) -> list[bytes]:
-    """Return the entries of a listpack, numbers as text.
+    """Return a listpack's entries, with integers converted to text.
 
     Raises:
-        ValueError: It is damaged.
+        ValueError: The listpack is corrupt.
     """
     _require_frame(data, _LISTPACK_HEADER_BYTES, "listpack")
     entries = []
@@ -101,10 +101,10 @@ def _read_backlen(data: bytes, offset: int, size: int) -> tuple[int, int]:
 
 
 def parse_ziplist(data: bytes) -> list[bytes]:
-    """Return the entries of a ziplist, the listpack of servers before Redis 7.0.
+    """Return the entries in a ziplist, which listpacks replaced in Redis 7.0.
 
     Raises:
-        ValueError: It is damaged.
+        ValueError: The ziplist is corrupt.
     """
     _require_frame(data, _ZIPLIST_HEADER_BYTES, "ziplist")
     entries = []
@@ -152,10 +152,10 @@ def _read_ziplist_entry(data: bytes, offset: int) -> tuple[bytes, int]:
 
 
 def parse_zipmap(data: bytes) -> list[bytes]:
-    """Return the fields and values of a zipmap, the small hash of servers before Redis 2.6.
+    """Return the fields and values in a zipmap, the small hash encoding before Redis 2.6.
 
     Raises:
-        ValueError: It is damaged.
+        ValueError: The zipmap is corrupt.
     """
     entries: list[bytes] = []
     offset = 1
@@ -177,7 +177,7 @@ def parse_zipmap(data: bytes) -> list[bytes]:
 
 
 _ZIPMAP_LONG = 254
-"""A zipmap's escape byte: a four-byte length follows, or in the header, the count is unknown."""
+"""Zipmap escape byte. Indicates a four-byte length, or an unknown count when used in the header."""
 
 
 def _require_frame(data: bytes, header: int, name: str) -> None:

@@ -1,8 +1,8 @@
-"""Decides the database of keys whose SELECTDB opcode may have been lost.
+"""Infers the database for keys whose SELECTDB opcode may have been lost.
 
-A key goes into a database only on evidence that it was there: the database is known to have keys
-with the same prefix, it has room for more keys, and it has none of these already. Two databases
-may have queues of the same name, whose jobs must never be mixed.
+Keys are only assigned to a database if it has other keys with the same prefix, is below its
+declared key count, and does not already contain them. Two databases can have queues with the same
+name, and their jobs must never be mixed.
 """
 
 from collections import defaultdict
@@ -20,9 +20,9 @@ class KeySegment:
 
     runs: tuple[RecordRun, ...]
     lowest: int
-    """The lowest database that the order of the file allows."""
+    """The lowest database number consistent with the file order."""
     below: int | None
-    """The database that follows it in the file, if that is known."""
+    """The number of the next database in the file, if known."""
 
     @property
     def keys(self) -> int:
@@ -36,19 +36,19 @@ class KeySegment:
 
 @dataclass(frozen=True)
 class DatabaseEvidence:
-    """What is known about the databases from outside the RDB."""
+    """Information about the databases from sources other than the RDB."""
 
     written: Mapping[int, Iterable[bytes]]
-    """Keys that each database is known to have had, such as those that later commands wrote."""
+    """Keys known to belong to each database, for example from later AOF commands."""
     stated: int | None = None
-    """The database that the user specified for the first keys without other evidence."""
+    """User-specified database for the first keys that cannot otherwise be assigned."""
 
 
 NO_EVIDENCE = DatabaseEvidence({})
 
 
 def key_prefix(key: bytes) -> bytes:
-    """Return a key's prefix of up to two segments: for BullMQ, the queue."""
+    """Return up to two leading segments of a key, which identify a BullMQ queue."""
     head = key.split(b":")[:-1][:2]
     return b":".join(head) if head else key
 
@@ -63,11 +63,11 @@ def assign_databases(
     """Infer each segment's database. Return the assigned runs and the remaining segments.
 
     Args:
-        data: The file.
-        certain: The runs whose database is known.
-        stretches: The others.
+        data: The file contents.
+        certain: Runs whose database is known.
+        stretches: Segments whose database is unknown.
         announced: The key counts from RESIZEDB, by database.
-        evidence: What else is known.
+        evidence: Additional information from outside the RDB.
     """
     if not stretches:
         return [], []
@@ -149,10 +149,10 @@ class _KnownKeys:
     def get_runs_to_add(
         self, stretch: KeySegment, database: int, *, may_repeat: bool = False
     ) -> list[RecordRun] | None:
-        """Return the runs that a stretch adds to a database; None if it cannot belong there.
+        """Return the runs a segment would add to a database, or None if it cannot belong there.
 
-        A key that the database already has with the same value may have been written twice. Or it
-        is of a similar database, so it counts against this one unless `may_repeat` is set.
+        An existing key with the same value could be a duplicate write or could come from a similar
+        database. It counts as evidence against this database unless `may_repeat` is set.
         """
         contents = self._contents[database]
         repeated: set[int] = set()

@@ -1,8 +1,9 @@
-"""The records of an RDB: where each begins and ends, its type and its key.
+"""Parses the boundaries, types and keys of RDB records.
 
-A record is a type, a key and a value, with an expiry, an idle time, a frequency or metadata before
-the type. Opcodes stand between them: SELECTDB names the database of the keys that follow, RESIZEDB
-says how many there are, AUX holds facts about the file. Values are skipped; `values` reads them.
+A record consists of a type, a key and a value, optionally preceded by an expiry, idle time,
+frequency or metadata. Opcodes appear between records: SELECTDB sets the database for the following
+keys, RESIZEDB gives their count, and AUX stores file metadata. Values are skipped here and decoded
+by `values`.
 """
 
 from functools import cached_property
@@ -55,18 +56,19 @@ EXPIRY_MS = 252
 _EXPIRY_SECONDS = 253
 
 _PREFIX_OPCODE_SIZES = {IDLE: 0, FREQUENCY: 1, EXPIRY_MS: 8, _EXPIRY_SECONDS: 4}
-"""Opcodes that precede a key, with their argument's size in bytes; 0 means a length."""
+"""Argument size in bytes for each opcode that precedes a key, or 0 if the argument is
+length-encoded."""
 
 _STRING_ARG_COUNTS = {FUNCTION: 1, AUX: 2}
 _NUMBER_ARG_COUNTS = {SELECTDB: 1, RESIZEDB: 2, SLOT_INFO: 3}
-"""Opcodes with the number of their arguments."""
+"""The number of arguments for each opcode."""
 
 _ZEROED_RECORD = bytes(3)
 """A zeroed page parses as this record, with an empty key and an empty value."""
 
 
 class RecordError(ValueError):
-    """The bytes at an offset are not a record that can be read."""
+    """Raised when no valid record can be read at an offset."""
 
     def __init__(
         self, start: int, why: str, key: bytes | None = None, end: int | None = None
@@ -75,9 +77,9 @@ class RecordError(ValueError):
         self.start = start
         self.why = why
         self.key = key
-        """The record's key; None if the damage is in or before it."""
+        """The record's key, or None if it could not be read."""
         self.end = end
-        """The offset of the next record if only the value is damaged; None if unknown."""
+        """The offset of the next record if only the value is damaged, or None if unknown."""
 
 
 class UnknownTypeError(RecordError):
@@ -94,7 +96,7 @@ class UnknownTypeError(RecordError):
     ) -> None:
         super().__init__(start, why, key, end)
         self.type_at = start if type_at is None else type_at
-        """The offset of its type or opcode, after any expiry."""
+        """The offset of the type or opcode byte, after any expiry."""
 
 
 class RdbRecord(NamedTuple):
@@ -105,22 +107,22 @@ class RdbRecord(NamedTuple):
     start: int
     end: int
     key: bytes | None = None
-    """None for opcodes."""
+    """The key name, or None for opcodes."""
     expires: bool = False
     value: int = 0
-    """Where the value begins."""
+    """The start offset of the value."""
     strings: list[int] = []  # noqa: RUF012  a default that nothing appends to
-    """Where each string in the value begins."""
+    """The start offset of each string in the value."""
     numbers: tuple[int, ...] = ()
     """The arguments of an opcode."""
     suspect: bool = False
-    """Whether its text may be damaged. Set by `scan`, never by `read`."""
+    """Whether the record's contents may be corrupt. Only set by `scan`, not by `read`."""
     fields: Fields = ()
     """The field names of a hash template, or of a hash that uses one."""
 
 
 class Reader:
-    """Reads the records of one RDB at any offset, by the types of its format."""
+    """Random-access record reader for an RDB file, aware of its format version."""
 
     def __init__(self, data: Data) -> None:
         self.data = data
@@ -136,8 +138,8 @@ class Reader:
         """Return the record that begins at `start`.
 
         Raises:
-            RecordError: There is none.
-            UnknownTypeError: Its length is not known.
+            RecordError: There is no valid record at the offset.
+            UnknownTypeError: The type is unknown, so the record length is too.
         """
         data = self.data
         key = None
@@ -238,7 +240,7 @@ class Reader:
 
     @cached_property
     def _templates(self) -> dict[int, Fields]:
-        """The hash templates by id, as far as they are readable; they precede the first key."""
+        """The readable hash templates by ID. Templates are stored before the first key."""
         by_id: dict[int, Fields] = {}
         offset = HEADER_BYTES
         try:
@@ -253,5 +255,5 @@ class Reader:
 
 
 def read(data: Data, start: int) -> RdbRecord:
-    """Return one record, as `Reader.read` does; for many, a `Reader` is faster."""
+    """Read a single record. Use a `Reader` to read many records more efficiently."""
     return Reader(data).read(start)

@@ -1,4 +1,4 @@
-"""Finds the intact records of a damaged RDB, by database, and the parts that are lost."""
+"""Finds the intact records and lost ranges in a damaged RDB, grouped by database."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,14 +28,14 @@ Span = tuple[int, int]
 
 @dataclass(frozen=True)
 class LostRange:
-    """A part of the file that cannot be kept."""
+    """A range of the file that cannot be salvaged."""
 
     start: int
     end: int
     database: int
-    """The database in which it begins."""
+    """The database in which the range starts."""
     keys: tuple[bytes, ...]
-    """Keys in it whose names are readable; there may be more."""
+    """Readable key names in the range. The list may be incomplete."""
     why: str
 
 
@@ -44,32 +44,34 @@ class SalvageResult:
     """The recoverable contents of a damaged RDB."""
 
     format: servers.RdbFormat
-    """The file's format, or the oldest that fits if its header is lost or has no checksum."""
+    """The file's format, or the oldest compatible format if the header is lost or the original
+    format has no checksum."""
     runs: tuple[RecordRun, ...]
-    """The keys that are kept."""
+    """The salvaged key records."""
     losses: tuple[LostRange, ...]
     announced: Counter[int]
     """The key counts from RESIZEDB, by database. Damaged counts are left out."""
     head: tuple[Span, ...]
-    """Records before the first database: facts about the file, functions, hash templates."""
+    """Records before the first database: file metadata, functions and hash templates."""
     tail: tuple[Span, ...]
     """Module data after the last database."""
     end: int
     """The offset after the RDB, where commands may follow."""
     newer: str = ""
-    """Describes what a newer server wrote, if anything. The losses may then be healthy data."""
+    """Description of any newer-format data found. If set, the lost ranges may actually be valid
+    data."""
     doubtful: tuple[KeySegment, ...] = ()
-    """The keys whose SELECTDB may be lost. Those that evidence has placed are also in `runs`."""
+    """Segments whose SELECTDB may be lost. Those assigned to a database also appear in `runs`."""
     unplaced: tuple[KeySegment, ...] = ()
     """The keys that are dropped because their database could not be determined."""
     possible_fields: int = 0
-    """The number of records that are left out because they may be fields of a damaged hash."""
+    """Number of records dropped because they may be fields from a damaged hash."""
     lost_first_keys: Mapping[int, Sequence[bytes]] = field(default_factory=dict)
-    """For each database whose first records are lost, the names that were readable."""
+    """Readable key names from lost records at the start of each database."""
 
     @property
     def kept_key_counts(self) -> Counter[int]:
-        """Return the number of keys that are kept, by database."""
+        """Return the number of salvaged keys in each database."""
         counts: Counter[int] = Counter()
         for run in self.runs:
             counts[run.database] += run.keys
@@ -129,7 +131,7 @@ def apply_evidence(data: Data, found: SalvageResult, evidence: DatabaseEvidence)
 
 
 class _RecordFilter:
-    """Takes the records that cannot be trusted out of runs, and notes them as losses."""
+    """Removes untrusted records from runs and records them as losses."""
 
     def __init__(self, data: Data, possible_fields: set[int], suspects: set[int]) -> None:
         self._data = data
@@ -173,11 +175,12 @@ def _build_loss(data: Data, run: RecordRun, why: str) -> LostRange:
 
 
 _MAX_SUSPECTS = 10_000
-"""Beyond this many suspect records, binary data is taken as normal for the application."""
+"""Maximum number of suspect records. Above this, binary data is assumed to be normal for the
+application."""
 
 
 _MIN_SUSPECT_LIMIT = 3
-"""Up to this many suspect records count as damage, however few keys there are."""
+"""Number of suspect records that are always treated as damage, regardless of the key count."""
 
 
 _GLOBAL_OPCODES = frozenset(
@@ -186,7 +189,7 @@ _GLOBAL_OPCODES = frozenset(
 
 
 class _RecordCollector:
-    """Sorts the records and gaps of an RDB."""
+    """Groups an RDB's records and gaps by database."""
 
     def __init__(self, data: Data) -> None:
         self._data = data
@@ -199,9 +202,9 @@ class _RecordCollector:
         self._suspects: list[int] = []
         self.end = records.HEADER_BYTES
         self._databases = [DatabaseSection(0, self.end, certain=False)]
-        """The first one holds the records before any SELECTDB."""
+        """Database sections. The first holds any records that precede the first SELECTDB."""
         self._lookalikes = [HashFieldDetector(data)]
-        """One for each of the databases."""
+        """A hash field detector for each database section."""
 
     def add(self, item: RdbRecord | UnreadableRange) -> None:
         self.end = item.end
@@ -239,7 +242,7 @@ class _RecordCollector:
         previous = self._databases[-1]
         database = DatabaseSection(opcode.numbers[0], opcode.end, certain=True)
         if len(self._databases) > 1 and database.number <= previous.number:
-            # One of the two opcodes is misplaced, so neither says where the keys after a gap are.
+            # One of the two opcodes is misplaced, so neither can be trusted for keys after a gap.
             previous.is_out_of_order = True
             database.is_out_of_order = True
         self._databases.append(database)
@@ -282,7 +285,7 @@ class _RecordCollector:
         return offsets
 
     def get_suspect_offsets(self) -> set[int]:
-        """Return the offsets of suspect records; none if there are too many to be damage."""
+        """Return suspect record offsets, or an empty set if they are too common to be damage."""
         keys = sum(database.keys for database in self._databases)
         rare = len(self._suspects) <= min(_MAX_SUSPECTS, _MIN_SUSPECT_LIMIT + keys // 1000)
         return set(self._suspects) if rare else set()

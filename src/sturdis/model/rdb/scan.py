@@ -1,7 +1,7 @@
-"""Reading a damaged RDB: its readable records, and the gaps between them.
+"""Scans a damaged RDB for readable records and the gaps between them.
 
-A record counts if a server would load it and nothing suggests that damage reaches into it. Behind
-damage, reading resumes where several records follow one another.
+A record is accepted if Redis would load it and there is no sign that it overlaps damaged data.
+After a damaged range, scanning resumes at the next run of several valid records.
 """
 
 import re
@@ -16,19 +16,20 @@ from sturdis.model.rdb.records import Data, RdbRecord, Reader, RecordError, Unkn
 
 @dataclass(frozen=True)
 class UnreadableRange:
-    """Bytes without a readable record."""
+    """A byte range that contains no readable records."""
 
     start: int
     end: int
     keys: tuple[bytes, ...]
-    """Keys in it whose names are readable; there may be more."""
+    """Readable key names in the range. The list may be incomplete."""
     why: str
     unknown: tuple[UnknownTypeError, ...] = ()
-    """Places in it where an unknown type follows intact records."""
+    """Locations in the range where an unknown type follows intact records."""
 
 
 _LOOKBACK_RECORDS = 3
-"""Records before damage that are checked again. Random data rarely passes for more than one."""
+"""Number of records to recheck before a damaged range. Random data rarely parses as more than one.
+"""
 
 
 def scan(data: Data) -> Iterator[RdbRecord | UnreadableRange]:
@@ -75,7 +76,7 @@ def _reject_embedded_records(reader: Reader, suspect: RdbRecord) -> None:
 
 
 def _has_embedded_records(reader: Reader, record: RdbRecord) -> bool:
-    """Return whether a damaged length has made a key or value swallow other records."""
+    """Return whether a key or value contains other records because of a corrupt length."""
     has_field_expiry = record.kind == records.REDIS_HASH_WITH_TTLS
     for match in _RECORD_START_PATTERN.finditer(reader.data, record.start + 1, record.end):
         start = match.start()
@@ -97,7 +98,7 @@ def _read_valid(reader: Reader, offset: int) -> RdbRecord:
     """Return the record at an offset after validating its value.
 
     Raises:
-        RecordError: There is none, or it is damaged.
+        RecordError: There is no valid record at the offset.
     """
     if _is_truncated_eof(reader.data, offset):
         return RdbRecord(records.EOF, offset, len(reader.data))
@@ -115,12 +116,12 @@ def _read_valid(reader: Reader, offset: int) -> RdbRecord:
 
 
 def _is_truncated_eof(data: Data, offset: int) -> bool:
-    """Return whether the EOF opcode is at an offset, and the file ends inside its checksum."""
+    """Return whether `offset` points to an EOF opcode with a truncated checksum."""
     return 0 < len(data) - offset <= records.CHECKSUM_BYTES and data[offset] == records.EOF
 
 
 def _is_verified_eof(data: Data, offset: int) -> bool:
-    """Return whether the EOF opcode is at an offset, with the checksum of all that precedes it."""
+    """Return whether `offset` points to an EOF opcode followed by a valid checksum."""
     end = offset + 1 + records.CHECKSUM_BYTES
     return (
         end <= len(data)
@@ -130,7 +131,7 @@ def _is_verified_eof(data: Data, offset: int) -> bool:
 
 
 def _find_gap(reader: Reader, recent: list[RdbRecord], error: RecordError) -> UnreadableRange:
-    """Return the gap around damage, which may begin in one of the recent records."""
+    """Return the unreadable range around an error, which can include recent records."""
     if error.end is not None and _has_valid_records_at(reader, error.end):
         # Only the value is damaged. It is not searched, as it may hold an RDB itself.
         return UnreadableRange(error.start, error.end, _filter_text_keys([error.key]), error.why)
@@ -162,7 +163,8 @@ def _filter_text_keys(keys: list[bytes | None]) -> tuple[bytes, ...]:
 def _iter_unknown_records(reader: Reader, start: int, end: int) -> Iterator[UnknownTypeError]:
     """Yield the records of unknown types inside a gap, which a newer server may have written.
 
-    Only those after a valid packed collection count, since damage does not produce one by chance.
+    Only records that follow a valid packed collection are included, since corruption would not
+    produce one by chance.
     """
     for match in _RECORD_START_PATTERN.finditer(reader.data, start, end):
         if reader.data[match.start()] not in values.PACKED_TYPES:
@@ -188,29 +190,29 @@ _RECORD_START_PATTERN = re.compile(
     rb"|\xfe.{1,5}\xfb)",
     re.DOTALL,
 )
-"""Where reading may resume: a type and a key, an expiry from 2004 to 2039, or SELECTDB.
+"""Matches a possible resume point: a type and key, an expiry (2004 to 2039) or SELECTDB.
 
-Keys that are numbers are stored as such, and long ones that repeat themselves are compressed. Types
-that Redis 4 and later do not write do not count.
-"""
+Numeric keys are stored as integers, and long repetitive keys are compressed. Types that are
+obsolete as of Redis 4 are not matched."""
 
 _EXPIRY_SUFFIX = b"\x01\x00\x00"
-"""The last bytes of an expiry in ms. A record found right after them has lost its TTL."""
+"""The trailing bytes of a millisecond expiry. A record found directly after them has lost its TTL.
+"""
 
 _EXPIRY_BYTES = 9
 
 _EXPIRY_PATTERN = re.compile(rb"\xfc.{5}\x01\x00\x00", re.DOTALL)
-"""The nine bytes of an expiry. A record that ends with them has swallowed the next key's TTL."""
+"""Matches a nine-byte expiry. A record that ends with one has consumed the next key's TTL."""
 
 MAX_MISREAD_FIELDS = 2
 """How many trailing fields of a damaged hash can be mistaken for string records."""
 
 _MIN_CONSECUTIVE_KEYS = 5
-"""Keys that must be readable in a row before reading resumes."""
+"""Number of consecutive readable keys required to resume scanning."""
 
 
 def _find_resume_offset(reader: Reader, offset: int) -> int:
-    """Return the next offset where records follow; the end of the RDB if there is none."""
+    """Return the next offset with valid records, or the end of the RDB if there is none."""
     for match in _RECORD_START_PATTERN.finditer(reader.data, offset):
         start = match.start()
         if _has_valid_records_at(reader, start):
@@ -229,7 +231,7 @@ def _find_resume_offset(reader: Reader, offset: int) -> int:
 
 
 def _find_unreliable_records(reader: Reader, start: int) -> list[RdbRecord]:
-    """Return the first records after damage that may be artefacts of its bytes."""
+    """Return the first records after a damaged range that may be parsing artifacts."""
     unreliable_records = []
     if _may_be_torn(reader, start) or _is_inside_expiry(reader, start):
         unreliable_records.append(reader.read(start))
@@ -263,7 +265,7 @@ def _lacks_expiry(data: Data, offset: int) -> bool:
 
 
 def _has_valid_records_at(reader: Reader, offset: int) -> bool:
-    """Return whether several keys are readable from an offset on, or all up to the end."""
+    """Return whether several keys, or all remaining keys, can be read starting at `offset`."""
     if _lacks_expiry(reader.data, offset):
         return False
     readable_keys = 0

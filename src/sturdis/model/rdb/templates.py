@@ -1,7 +1,7 @@
-"""Hash templates of Redis 8.10: field names that are stored once for all hashes that have them.
+"""Parses Redis 8.10 hash templates, which store shared field names only once.
 
-An RDB lists its templates before its first key, and hashes refer to them by id. The types that
-carry their own field names are written by DUMP, and servers load them from an RDB too.
+Templates are stored before the first key in an RDB, and hashes refer to them by ID. DUMP writes
+types with inline field names, which are also valid in an RDB.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,7 +12,7 @@ from sturdis.model.rdb.encoding import Data, read_length, read_string, skip_stri
 Fields = tuple[bytes, ...]
 
 _PACKED_TYPES = (layouts.PACKED_TEMPLATE_HASH, layouts.PACKED_TEMPLATE_REFERENCE)
-"""Types whose values are one listpack, which begins with the id of the template."""
+"""Types stored as a single listpack that starts with the template ID."""
 
 TYPES = frozenset((*_PACKED_TYPES, layouts.TEMPLATE_HASH, layouts.TEMPLATE_REFERENCE))
 
@@ -24,7 +24,7 @@ def read_fields(data: Data, at: int) -> tuple[Fields, int]:
     """Read a length-prefixed list of field names, and return it with its end offset.
 
     Raises:
-        ValueError: They are damaged.
+        ValueError: The field names are corrupt.
     """
     strings: list[int] = []
     end = layouts.skip_counted(data, at, strings, each=1)
@@ -40,17 +40,17 @@ def _validate_fields(fields: Sequence[bytes]) -> Fields:
 def skip_hash(
     data: Data, kind: int, at: int, strings: list[int], templates: Mapping[int, Fields]
 ) -> tuple[Fields, int]:
-    """Return the field names of the hash at an offset, and the offset after it.
+    """Skip the hash at `at` and return (field names, next offset).
 
     Args:
-        data: The file.
+        data: The file contents.
         kind: One of `TYPES`.
         at: The offset of the value.
-        strings: Takes the offset of each string that holds values.
-        templates: Those of the file, by id.
+        strings: Output list that receives the offset of each value string.
+        templates: The file's templates, keyed by ID.
 
     Raises:
-        ValueError: It is damaged, or its template is lost.
+        ValueError: The hash is corrupt or its template is missing.
     """
     if kind == layouts.PACKED_TEMPLATE_REFERENCE:
         fields = _get_template(templates, int(packed.parse_listpack(read_string(data, at)[0])[0]))
@@ -82,10 +82,10 @@ def _read_inline_fields(data: Data, at: int) -> tuple[Fields, int]:
 
 
 def iter_elements(data: Data, kind: int, fields: Fields, strings: Sequence[int]) -> Iterator[bytes]:
-    """Yield the fields and values of a hash in turn.
+    """Yield a hash's alternating fields and values.
 
     Raises:
-        ValueError: It has another number of values than of fields.
+        ValueError: The field and value counts do not match.
     """
     values = [read_string(data, at)[0] for at in strings]
     if kind in _PACKED_TYPES:

@@ -1,4 +1,4 @@
-"""The values of an RDB's records: their elements, and whether a server would load them."""
+"""Decodes RDB values and checks that Redis would load them."""
 
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
@@ -12,7 +12,7 @@ _UNPACKERS: Mapping[int, Callable[[bytes], list[bytes]]] = {
     **dict.fromkeys((10, 12, 13, 14), packed.parse_ziplist),
     **dict.fromkeys((16, 17, 18, 20, 23, 25), packed.parse_listpack),
 }
-"""Types whose strings are packed collections."""
+"""Parser for each type that is stored as packed collections."""
 
 PACKED_TYPES = frozenset(_UNPACKERS)
 
@@ -29,18 +29,18 @@ _UNIQUE_ELEMENT_STRIDES = {
     **dict.fromkeys((records.SET, 3, records.SORTED_SET, 11, 12, 17, 20), 1),
     **dict.fromkeys((records.HASH, layouts.ZIPMAP, 13, 16, *layouts.HASHES_WITH_TTLS), 2),
 }
-"""Types in which every element, or every second one, must be unique."""
+"""Stride of the elements that must be unique, by type (1 for every element, 2 for every other)."""
 
 _MAX_ELEMENTS_COMPARED = 1 << 20
 """The maximum number of elements per value checked for duplicates, which uses 100 MB."""
 
 
 def iter_elements(data: Data, record: RdbRecord) -> Iterator[bytes]:
-    """Yield the elements of a value, numbers as text.
+    """Yield a value's elements, with integers converted to text.
 
-    For a hash these are its fields and values in turn, for a sorted set the members without their
-    scores, for a stream the entries of its listpacks and the names in its groups, for an array its
-    strings. The data of a module has none.
+    Hashes yield alternating fields and values. Sorted sets yield members without scores. Streams
+    yield listpack entries and the names in their consumer groups. Arrays yield their strings, and
+    module values yield nothing.
 
     Raises:
         ValueError: The value is damaged.
@@ -78,7 +78,7 @@ def _iter_stream_elements(data: Data, record: RdbRecord) -> Iterator[bytes]:
         text, _end = records.read_string(data, offset)
         if number >= 2 * nodes:
             yield text
-        elif number % 2:  # the others are ids, in binary
+        elif number % 2:  # the rest are binary IDs
             yield from packed.parse_listpack(text)
 
 
@@ -86,10 +86,10 @@ def validate(data: Data, record: RdbRecord) -> list[bytes]:
     """Check that a server would load the value of a record.
 
     Returns:
-        Its elements, or the first million of them.
+        The value's elements, up to a limit of one million.
 
     Raises:
-        RecordError: It would not.
+        RecordError: Redis would reject the value.
     """
     try:
         all_elements = iter_elements(data, record)

@@ -10,35 +10,36 @@ _CHUNK_BYTES = 1 << 20
 
 
 _TYPES = {"string": 0, "list": 1, "set": 2, "zset": 3, "hash": 4}
-"""The plain encodings, which every release reads."""
+"""Type codes for the plain encodings, which every version supports."""
 
 ExtraRecords = Mapping[int, Sequence[bytes]]
-"""Records of further keys, by database."""
+"""Additional key records to write, by database."""
 
 
 def encode_record(kind: str, key: bytes, items: Sequence[bytes]) -> bytes:
-    """Return the record of a key without expiry.
+    """Encode a key record with no expiry.
 
     Args:
-        kind: Its type, as TYPE names it; not a stream.
-        key: Its name.
-        items: The value, or the elements; each followed by its score or value, if it has one.
+        kind: The Redis type, as returned by TYPE. Streams are not supported.
+        key: The key name.
+        items: The string value or collection elements. For sorted sets and hashes,
+            each element is followed by its score or value.
     """
     return bytes((_TYPES[kind],)) + encode_length(len(key)) + key + encode_value(kind, items)
 
 
 def encode_value(kind: str, items: Sequence[bytes]) -> bytes:
-    """Return the value part of a `encode_record`, which follows the key."""
+    """Encode the value part of a record for `encode_record`."""
     count = len(items) // 2 if kind in ("zset", "hash") else len(items)
-    # A score is text after one byte of length, like any string below 64 bytes.
+    # A score is stored as text with a one-byte length, like any string under 64 bytes.
     strings = b"".join(encode_length(len(item)) + item for item in items)
     return (b"" if kind == "string" else encode_length(count)) + strings
 
 
 def write(data: Data, salvage: SalvageResult, added: ExtraRecords | None = None) -> Iterator[bytes]:
-    """Yield an RDB with everything that was kept of `data`, and its checksum.
+    """Yield the chunks of a new RDB containing the salvaged records and a checksum.
 
-    Commands behind the damaged RDB are not included: they are `data[salvage.end:]`.
+    Any AOF commands after the damaged RDB (`data[salvage.end:]`) are not included.
     """
     crc = 0
     for chunk in _iter_chunks(data, salvage, added or {}):

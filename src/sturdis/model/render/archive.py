@@ -1,6 +1,6 @@
 """Renders the backup pod, which also restores lost volumes, and the nightly restore test.
 
-The archiver has a pod of its own, so that its failures do not affect the server.
+The backup process runs in a separate pod so that its failures do not affect the server.
 """
 
 import copy
@@ -18,7 +18,7 @@ from sturdis.model.spec import Spec
 COMPONENT = "archive"
 
 USER_ID = 65532
-"""User id in the Sturdis image."""
+"""The UID used in the Sturdis image."""
 
 # Requests and memory limit: docs/decisions/archive.md#in-a-cluster.
 CPU_REQUEST = "20m"
@@ -26,7 +26,8 @@ MEMORY_REQUEST = "96Mi"
 MEMORY_LIMIT = "256Mi"
 
 CPU_LIMIT = "500m"
-"""The archiver's CPU limit. Set only with `pod.cpuLimit`: a quota needs one on every container."""
+"""CPU limit for the backup process. Only applied if `pod.cpuLimit` is set, since quotas require a
+limit on every container."""
 
 RESTORE_TEST_SCHEDULE = "30 3 * * *"
 """The cron schedule of the daily restore test."""
@@ -35,24 +36,25 @@ FIRST_TEST_DELAY_SECONDS = 30
 """The delay before the first restore test, to let a new backup store its first snapshot."""
 
 CLUSTER_CA_DIR = "/etc/cluster"
-"""Mount path of the cluster's CA certificate. The archiver identifies the cluster by it, since it
-is unique and present in every namespace."""
+"""Mount path for the cluster CA certificate. The backup process uses the certificate to identify
+the cluster, since it is unique and available in every namespace."""
 
 STORE_CA_DIR = "/etc/store-ca"
-"""Folder in the container with the certificate authority of the bucket's server."""
+"""Mount path for the object store's CA certificate."""
 
 KEY_FOLDER = "/etc/archive-key"
 KEY_FILE = f"{KEY_FOLDER}/key"
-"""The key of an encrypted archive. Servers lack it; they get their data from the archiver."""
+"""Path to the backup encryption key. Server pods do not have the key and restore through the backup
+process."""
 
 
 def selector(spec: Spec) -> dict[str, str]:
-    """Return the labels of the archiver's pod, which the server's Services do not match."""
+    """Return the backup pod's labels, which do not match the server's Service selectors."""
     return metadata.workload_selector(pod_scripts.archive_name(spec))
 
 
 def render_objects(spec: Spec, store: str) -> dict[str, Manifest]:
-    """Return the objects of the archive by file name, in the order in which they are applied."""
+    """Return the backup manifests by file name, in apply order."""
     by_file = {
         "archive.yaml": _build_deployment(spec, store),
         "archive-service.yaml": _build_service(spec),
@@ -64,7 +66,7 @@ def render_objects(spec: Spec, store: str) -> dict[str, Manifest]:
 
 
 def _build_deployment(spec: Spec, store: str) -> Manifest:
-    """Return the Deployment. Two archivers would conflict, so the old one stops first."""
+    """Build the backup Deployment. The old pod stops first, since two would conflict."""
     meta = _build_metadata(spec, workload.build_scanner_annotations(_scanner_exceptions(spec)))
     return companions.build_singleton_deployment(
         spec, meta, selector(spec), _build_pod_spec(spec, store)
@@ -72,7 +74,7 @@ def _build_deployment(spec: Spec, store: str) -> Manifest:
 
 
 def _build_service(spec: Spec) -> Manifest:
-    """Return the Service by which the server's pod finds the archive."""
+    """Build the Service that the server pod uses to reach the backup process."""
     return manifests.SERVICE.build_manifest(
         metadata=_build_metadata(spec),
         spec={
@@ -84,7 +86,7 @@ def _build_service(spec: Spec) -> Manifest:
 
 
 def _build_network_policy(spec: Spec) -> Manifest:
-    """Return the NetworkPolicy that admits only servers and the test restore to the archiver."""
+    """Build a NetworkPolicy that limits backup pod access to servers and restore tests."""
     allowed_peers = [
         {"podSelector": {"matchLabels": labels}}
         for labels in (
@@ -97,7 +99,7 @@ def _build_network_policy(spec: Spec) -> Manifest:
 
 
 def _build_restore_test_cron_job(spec: Spec) -> Manifest:
-    """Return the CronJob that restores the archive daily, and compares it with the server."""
+    """Build the CronJob that restores the backup daily and compares it with the server."""
     config = workload.config_map_name(spec)
     volumes = workload.build_config_volumes(spec, config)
     pod = {
@@ -138,14 +140,14 @@ def _build_restore_test_cron_job(spec: Spec) -> Manifest:
 
 
 def build_first_restore_test(cron_job: Manifest) -> Manifest:
-    """Return a Job that runs the CronJob's test restore once, without waiting for the night."""
+    """Build a one-off Job that runs the restore test ahead of the nightly schedule."""
     job = copy.deepcopy(cron_job["spec"]["jobTemplate"]["spec"])
     (container,) = job["template"]["spec"]["containers"]
     delay_script = f'sleep {FIRST_TEST_DELAY_SECONDS} && exec "$@"'
     container["command"] = ["sh", "-c", delay_script, "sh", *container["command"]]
     name = cron_job["metadata"]["name"]
     namespace = cron_job["metadata"]["namespace"]
-    # As its controller, the CronJob records the success, and removes the Job in due time.
+    # Make the CronJob the controller so that it records the success and cleans up the Job.
     owner = {key: cron_job[key] for key in ("apiVersion", "kind")}
     owner |= {"name": name, "uid": cron_job["metadata"]["uid"], "controller": True}
     return manifests.JOB.build_manifest(
@@ -178,7 +180,7 @@ def _build_metadata(spec: Spec, annotations: dict[str, str] | None = None) -> Ma
 
 
 def _scanner_exceptions(spec: Spec) -> Iterator[tuple[str, str]]:
-    """Yield the checkov rules that the archiver's pod breaks on purpose, with the reasons."""
+    """Yield (rule, reason) for each checkov rule that the backup pod intentionally skips."""
     yield "CKV_K8S_8", "It ends by itself when it cannot go on, and is started again."
     yield workload.PULL_POLICY_EXEMPTION
     if spec.pod.cpu_limit is None:
@@ -192,7 +194,7 @@ def _scanner_exceptions(spec: Spec) -> Iterator[tuple[str, str]]:
 def server_url(spec: Spec) -> str:
     """Return the first server's address, whether its pod is ready or not.
 
-    The archive identifies its server by this address, so it is the same with and without Sentinel.
+    The backup uses this address to identify the server, so it is the same with or without Sentinel.
     """
     return _build_url(spec, f"{metadata.pod_name(spec)}.{metadata.headless_name(spec)}", REDIS_PORT)
 
@@ -208,10 +210,10 @@ def _build_url(spec: Spec, host: str, port: int) -> str:
 
 
 def secret_volumes(spec: Spec) -> list[Manifest]:
-    """Return the volumes with the bucket's certificate authority and the archive's key."""
+    """Return the volumes for the bucket's CA certificate and the backup encryption key."""
     volumes: list[Manifest] = []
     if secret := spec.archive.ca_secret:
-        # only this key: a Secret of cert-manager has the private key too
+        # Only mount this key, since cert-manager Secrets also contain the private key.
         items = [{"key": "ca.crt", "path": "ca.crt"}]
         volumes.append({"name": "store-ca", "secret": {"secretName": secret, "items": items}})
     if secret := spec.archive.key_secret:
@@ -248,7 +250,7 @@ def _build_pod_spec(spec: Spec, store: str) -> Manifest:
 
 
 def build_env_fields(spec: Spec) -> Manifest:
-    """Return the fields of a container that give it the server's login and access to the bucket."""
+    """Build the container environment with the Redis and bucket credentials."""
     literals = {
         "AWS_REGION": spec.archive.region,
         "AWS_ENDPOINT_URL": spec.archive.endpoint,
@@ -276,7 +278,8 @@ def _build_container(spec: Spec, store: str) -> Manifest:
     ]
     key_options: list[str] = []
     if spec.archive.key_secret:
-        # An older image refuses the option. It would ignore the variable, and archive in the clear.
+        # Pass an option so that older images fail. They would ignore the variable and write an
+        # unencrypted backup.
         key_options += ["--key-file", KEY_FILE]
         key_options += [
             arg for recipient in spec.archive.recipients for arg in ("--recipient", recipient)

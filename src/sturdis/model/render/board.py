@@ -1,4 +1,4 @@
-"""bull-board as a Deployment beside the server: docs/board.md#in-a-cluster."""
+"""Renders the bull-board Deployment. See docs/board.md#in-a-cluster."""
 
 import hashlib
 import pkgutil
@@ -18,14 +18,14 @@ SCRIPT_FILENAME = "board.mjs"
 
 SCRIPT_DIR = "/etc/board"
 PASSWORDS_DIR = "/etc/board-passwords"
-"""Mount paths of the script, and of the files with bull-board's and Redis' passwords."""
+"""Mount paths for the script and for the bull-board and Redis password files."""
 
-# The Service's port, and the container's.
+# The Service port and the container port.
 SERVICE_PORT = 80
 CONTAINER_PORT = 3000
 
 USER_ID = 65532
-"""A user id that no account on a node is likely to have. bull-board owns no files."""
+"""A UID that is unlikely to match any account on the node. bull-board does not own any files."""
 
 # Requests and limits. bull-board uses 85 MB, and at most 500 MB with 5,000 queues.
 CPU_REQUEST = "10m"
@@ -38,7 +38,8 @@ IGNORED_KUBE_SCORE_RULES = (
     "container-image-pull-policy",
     "pod-networkpolicy",
 )
-"""Ignored kube-score rules. bull-board writes no files; the other reasons are as for Redis."""
+"""Ignored kube-score rules. bull-board does not write files, and the other exemptions match the
+Redis pod."""
 
 
 def resource_name(spec: Spec) -> str:
@@ -47,7 +48,7 @@ def resource_name(spec: Spec) -> str:
 
 
 def render_objects(spec: Spec, image: str) -> dict[str, Manifest]:
-    """Return bull-board's objects by file name, in the order in which they are applied."""
+    """Return the bull-board manifests by file name, in apply order."""
     config = _build_config_map(spec)
     by_file = {"board-configmap.yaml": config, "board-service.yaml": _build_service(spec)}
     if spec.access.network_policy:
@@ -56,7 +57,7 @@ def render_objects(spec: Spec, image: str) -> dict[str, Manifest]:
 
 
 def _build_selector(spec: Spec) -> dict[str, str]:
-    """Return the labels of bull-board's pods, which the server's Services do not match."""
+    """Return the bull-board pod labels, which do not match the server's Service selectors."""
     return metadata.workload_selector(resource_name(spec))
 
 
@@ -77,7 +78,7 @@ def _build_service(spec: Spec) -> Manifest:
 
 
 def _build_network_policy(spec: Spec) -> Manifest:
-    """Return the NetworkPolicy that admits the same clients to bull-board as to the server."""
+    """Build a NetworkPolicy that allows the server's clients to reach bull-board."""
     ports = [{"protocol": "TCP", "port": "http"}]
     rule = {"from": network.build_client_peers(spec), "ports": ports}
     return network.build_ingress_policy(
@@ -139,7 +140,7 @@ def _build_container(spec: Spec, image: str) -> Manifest:
     return {
         "name": "board",
         "image": image,
-        # The image's working folder has the packages.
+        # The packages are in the image's working directory.
         "command": ["node", f"{SCRIPT_DIR}/{SCRIPT_FILENAME}", "."],
         "env": [{"name": "STURDIS_BOARD", "value": msgspec.json.encode(settings).decode()}],
         "ports": [{"name": "http", "containerPort": CONTAINER_PORT}],
@@ -164,7 +165,7 @@ def _build_container(spec: Spec, image: str) -> Manifest:
 
 
 def _iter_password_sources(spec: Spec) -> Iterator[Manifest]:
-    """Yield the projected-volume sources for bull-board's password, and for the server's if any."""
+    """Yield projected volume sources for the bull-board and (optional) Redis passwords."""
     secrets = {"page": spec.monitoring.board.password_secret, "redis": spec.access.password_secret}
     for file, secret in secrets.items():
         if secret:

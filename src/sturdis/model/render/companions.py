@@ -5,16 +5,16 @@ from sturdis.model.render import metadata, workload
 from sturdis.model.spec import Spec
 
 EVICTION_SECONDS = 10
-"""Seconds until these pods are evicted from a lost node, instead of 300. They have no volume, so
-moving them early is safe."""
+"""Eviction delay after a node failure, reduced from the default of 300s. These pods have no volume,
+so moving them early is safe."""
 
 
 def build_placement(spec: Spec, *avoided: tuple[int, dict[str, str]]) -> Manifest:
     """Return scheduling fields that avoid the server's node and evict quickly on node loss.
 
     Args:
-        spec: The deployment's spec. Its `pod.affinity` is for the server alone.
-        avoided: The weight and labels of pods whose nodes it avoids; by default the server's.
+        spec: The deployment configuration. `pod.affinity` only applies to the server.
+        avoided: (weight, labels) pairs for pods to avoid. Defaults to the server pods.
     """
     anti_affinity = metadata.anti_affinity(*(avoided or [(100, metadata.selector(spec))]))
     fields = workload.build_placement(spec.pod, lost_node_seconds=EVICTION_SECONDS)

@@ -1,4 +1,4 @@
-"""The Grafana dashboard of a deployment, as a ConfigMap for Grafana's sidecar."""
+"""Renders a deployment's Grafana dashboard as a ConfigMap for the Grafana sidecar."""
 
 import hashlib
 from collections.abc import Iterator, Mapping
@@ -14,7 +14,7 @@ from sturdis.model.render.monitoring import SCRAPE_INTERVAL
 from sturdis.model.spec import Spec
 
 SIDECAR_LABEL = {"grafana_dashboard": "1"}
-"""Label by which the sidecar of Grafana's and Prometheus' charts finds dashboards."""
+"""The label that the sidecar in the Grafana and Prometheus charts uses to discover dashboards."""
 
 SCHEMA_VERSION = 39
 """The dashboard schema version of Grafana 11, which newer versions also support."""
@@ -27,25 +27,25 @@ PANELS_PER_ROW = 24 // PANEL_WIDTH
 
 DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
 QUEUE_VARIABLE = "${__field.labels.queue:percentencode}"
-"""Grafana's variable for the queue of a series."""
+"""Grafana variable that expands to the queue name of a series."""
 
 RATE_INTERVAL = "[$__rate_interval]"
 
 
 class Panel(Struct, frozen=True):
-    """One graph."""
+    """A Grafana graph panel."""
 
     title: str
     unit: str
-    """One of Grafana's units."""
+    """A Grafana unit identifier."""
     queries: tuple[tuple[str, str], ...]
     """The legend and the PromQL query of each series."""
     alert: str = ""
-    """Name of the related alert, whose runbook the panel links to; empty for no link."""
+    """Name of the alert whose runbook the panel links to, if any."""
     cause: str = ""
-    """Title of another panel to link to as a possible cause; empty for no link."""
+    """Title of a panel to link to as a possible cause, if any."""
     queue: str = ""
-    """The queue's part of a bull-board URL, to which each series links; empty for no link."""
+    """The queue segment of the bull-board URL that each series links to, if any."""
 
 
 def config_map_name(spec: Spec) -> str:
@@ -54,7 +54,7 @@ def config_map_name(spec: Spec) -> str:
 
 
 def build_config_map(spec: Spec) -> Manifest:
-    """Return the ConfigMap with the dashboard."""
+    """Build the ConfigMap that contains the dashboard."""
     encoded = msgspec.json.encode(build_dashboard_json(spec), order="sorted")
     text = msgspec.json.format(encoded, indent=2).decode()
     return manifests.CONFIG_MAP.build_manifest(
@@ -65,7 +65,7 @@ def build_config_map(spec: Spec) -> Manifest:
 
 
 def build_dashboard_json(spec: Spec) -> Manifest:
-    """Return the dashboard as Grafana's JSON."""
+    """Build the Grafana dashboard JSON model."""
     qualified_name = f"{spec.namespace}/{spec.name}"
     return {
         "uid": _compute_uid(spec),

@@ -1,4 +1,4 @@
-"""Estimates how long writes wait while pods are replaced: docs/move-or-scale.md#downtime."""
+"""Estimates write downtime during pod replacement. See docs/move-or-scale.md#downtime."""
 
 import math
 
@@ -9,7 +9,8 @@ from sturdis.model.spec import Spec
 from sturdis.text import units
 
 RESTART_SECONDS = 10
-"""Time from a pod's end until its replacement serves, without loading data or pulling the image."""
+"""Time from pod termination until its replacement is ready, excluding data loading and image pulls.
+"""
 
 FAILOVER_SECONDS = 10
 """Time from the master's exit until clients write to the new master."""
@@ -24,8 +25,8 @@ def restart_notice(spec: Spec, *, hands_over: bool = False) -> str:
     """Describe how long writes pause during a rolling restart.
 
     Args:
-        spec: The deployment.
-        hands_over: Whether the running pods are known to hand over before they stop.
+        spec: The deployment configuration.
+        hands_over: Whether the running pods are known to fail over before stopping.
     """
     if metadata.is_replicated(spec) and hands_over:
         return (

@@ -1,4 +1,4 @@
-"""Helpers for changes of master, topology or owner, for `apply`, `render` and topology.sh."""
+"""Master, topology and ownership change helpers for `apply`, `render` and topology.sh."""
 
 from collections.abc import Iterable
 
@@ -11,18 +11,19 @@ from sturdis.model.spec import Spec
 from sturdis.text.units import capitalize
 
 SUSPENDED_DOWN_AFTER_MS = 2_000_000_000
-"""down-after-milliseconds of a sentinel that starts no failover: 23 days, which fits a C int."""
+"""A down-after-milliseconds value that effectively disables failover (23 days, which fits in a C
+int)."""
 
 HANDOVER_MARKER_PATH = f"{metadata.DATA_FOLDER}/handed-over"
-"""Marker file, written to each volume once pod 0 is master and is to become the only server."""
+"""Marker file written to each volume once pod 0 is the master and ready to run standalone."""
 
 MEMBER_VOLUME_MESSAGE = "that of one of several servers"
-"""Part of the error with which a single server refuses the volume of a Sentinel pod that was not
+"""Substring of the error raised when a standalone server finds a Sentinel pod's volume that was not
 prepared for scaling in."""
 
 
 PREFERRED_REPLICA_PRIORITY = 1
-"""replica-priority of the replica that sentinels promote before all others."""
+"""The replica-priority value for the preferred failover target."""
 
 CATCH_UP_MS = 5000
 """The maximum time that a master pauses writes while its successor catches up."""
@@ -50,7 +51,7 @@ def step_down_script() -> str:
 
 
 def stop_script(spec: Spec) -> str:
-    """Return the preStop script, in which a master hands over, if possible to the next pod.
+    """Return the preStop script that hands over the master role, preferably to the next pod.
 
     A rollout begins with the last pod, so the next one has been replaced already.
     """
@@ -103,7 +104,7 @@ def takeover_steps(spec: Spec, commands: Commands) -> tuple[str, ...]:
 
 
 def format_numbered_steps(steps: Iterable[str]) -> str:
-    """Return steps as a numbered list, in the form of advice."""
+    """Format advice steps as a numbered list."""
     return "\n".join(f"{number}. {capitalize(step)}" for number, step in enumerate(steps, 1))
 
 

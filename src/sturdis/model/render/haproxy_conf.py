@@ -14,25 +14,26 @@ READY_PATH = "/ready"
 ALIVE_PATH = "/alive"
 
 CHECK_INTERVAL_MS = 1000
-"""Milliseconds between two checks, and the longest wait for a check's connection."""
+"""Health check interval and connect timeout, in milliseconds."""
 
 REPLY_TIMEOUT_MS = 1500
-"""Milliseconds of silence after which a check fails."""
+"""Health check reply timeout in milliseconds."""
 
 HANDOVER_DELAY_MS = 2 * CHECK_INTERVAL_MS + 500
-"""Milliseconds for which a new master must pass its check before it gets clients, unless all other
-servers replicate from it. By then every proxy has dropped the old master: one check interval to see
-the sentinels' votes, and one to act."""
+"""How long a new master must pass health checks before receiving clients, unless all other servers
+already replicate from it. This gives every proxy time to drop the old master: one check interval to
+see the Sentinel votes and one to act on them."""
 
 SHORT_CONNECT_TIMEOUT_MS = 250
-"""Connect timeout, in milliseconds, of the checks that keep running while a pod is down."""
+"""Connect timeout for health checks that keep running while a pod is down."""
 
 WARMUP_SECONDS = 4
-"""Seconds after its start in which HAProxy admits no clients, because it considers servers to be up
-until they are first checked."""
+"""Startup delay before HAProxy accepts clients, since it assumes servers are up until they are
+first checked."""
 
 TCP_USER_TIMEOUT_SECONDS = 20
-"""TCP user timeout towards a single server: without ACKs for this long, its connections close."""
+"""TCP user timeout for a standalone server. Connections are closed after this long without an ACK.
+"""
 
 CONNECTIONS_PER_ROLE = 2.5
 """Upper bound on health-check connections per ROLE command. `doctor` uses it to tell the proxies'
@@ -43,21 +44,21 @@ POD_IP_ENV_VAR = "POD_IP"
 
 
 def address_variable(number: int) -> str:
-    """Return the name of the environment variable with the address of a pod's Service."""
+    """Return the environment variable name for a pod's Service address."""
     return f"ADDRESS_{number}"
 
 
 def master_timeout(longest_script: int) -> int:
-    """Return the milliseconds of silence after which the master's connections are closed.
+    """Return the timeout in milliseconds for closing connections to an unresponsive master.
 
-    That is less than the sentinels wait, so that a frozen master acknowledges nothing when it wakes
-    after a failover.
+    This is shorter than the Sentinel timeout, so a frozen master cannot acknowledge writes if it
+    resumes after a failover.
     """
     return REPLY_TIMEOUT_MS + 1000 * longest_script
 
 
 def haproxy_conf(spec: Spec) -> str:
-    """Return the text of haproxy.cfg, which takes addresses and password from the environment."""
+    """Render haproxy.cfg, which reads addresses and the password from the environment."""
     if not metadata.is_replicated(spec):
         return "\n".join((_PREAMBLE, *_render_standalone_sections(spec)))
     sections = (
@@ -102,7 +103,10 @@ _WARMUP_ACL = f"acl warming_up date,sub(proc.started) 0:{WARMUP_SECONDS - 1}"
 
 
 def _render_standalone_sections(spec: Spec) -> Iterator[str]:
-    """Yield the sections for one server, which needs no checks: the kernel notices a lost node."""
+    """Yield the sections for a standalone server.
+
+    No health checks are needed because the kernel detects a lost node.
+    """
     listeners = {"clients": REDIS_PORT}
     if spec.access.tls_secret:
         listeners["clients-tls"] = TLS_PORT
@@ -202,7 +206,7 @@ def _render_server_lines(spec: Spec, port: int, options: str = "", suffix: str =
 
 _PASSWORD_EXPRESSION = f"env({STURDIS_USER.variable})"
 
-# As a RESP array, which takes any password.
+# Sent as a RESP array so that the password can contain any character.
 _AUTH_CHECK = (
     rf"tcp-check send-lf *3\r\n$4\r\nAUTH\r\n${len(STURDIS_USER.name)}\r\n{STURDIS_USER.name}\r\n"
     rf"$%[{_PASSWORD_EXPRESSION},length]\r\n%[{_PASSWORD_EXPRESSION}]\r\n"
@@ -228,7 +232,7 @@ def _render_role_check(spec: Spec) -> str:
 
 
 def _build_vote_check(spec: Spec) -> tuple[str, str]:
-    """Return the vote counts that a check sends with ECHO, and the regex that a master matches."""
+    """Return the vote count payload for the ECHO check and the regex a master must match."""
     first, *others = (metadata.pod_name(spec, number) for number in metadata.pod_numbers(spec))
     rivals = "".join(f",%[nbsrv({other})]" for other in others)
     no_rival = f",[0-{QUORUM - 1}]" * len(others)

@@ -6,7 +6,7 @@ from sturdis.model.manifests import Manifest
 from sturdis.model.spec import Spec
 
 FIELD_MANAGER = "sturdis"
-"""Field manager of server-side apply, and the value of `MANAGED_BY_LABEL`."""
+"""The server-side apply field manager name, also used as the `MANAGED_BY_LABEL` value."""
 
 MANAGED_BY_LABEL = "app.kubernetes.io/managed-by"
 
@@ -20,21 +20,22 @@ MEMBER_COMPONENT = "member"
 PASSWORD_KEY = "password"  # noqa: S105  a key's name
 EXPORTER_KEY = "exporter-password"
 STURDIS_KEY = "sturdis-password"
-"""Keys of the Secret `access.passwordSecret`: for the application, the exporter, and Sturdis."""
+"""Keys in the `access.passwordSecret` Secret for the application, exporter and Sturdis passwords.
+"""
 
 PREVIOUS_PASSWORD_KEY = "previous-password"  # noqa: S105  the name of a key in the Secret
-"""Optional key of that Secret: the application's old password, still accepted during a rotation."""
+"""Optional Secret key for the previous application password, which remains valid during a rotation.
+"""
 
 CONFIG_FOLDER = "/etc/redis"
 DATA_FOLDER = "/data"
 RUN_FOLDER = "/run/redis"
 TLS_FOLDER = "/etc/redis-tls"
-"""Folders in the container: its configuration, its volume, files created at each start, and the
-certificate."""
+"""Container paths for the configuration, data volume, runtime files and TLS certificate."""
 
 
 def selector(spec: Spec) -> dict[str, str]:
-    """Return the labels that select the deployment's pods; they can never change.
+    """Return the deployment's pod selector labels. These must never change.
 
     app.kubernetes.io/instance is not used, since Argo CD may overwrite it.
     """
@@ -42,7 +43,7 @@ def selector(spec: Spec) -> dict[str, str]:
 
 
 def workload_selector(name: str) -> dict[str, str]:
-    """Return the labels that select the pods of the workload with this name."""
+    """Return the pod selector labels for the named workload."""
     return {"app.kubernetes.io/name": name, MANAGED_BY_LABEL: FIELD_MANAGER}
 
 
@@ -53,7 +54,7 @@ def is_rendered(stateful_set: Manifest) -> bool:
 
 
 def build_labels(spec: Spec, component: str = "") -> dict[str, str]:
-    """Return the labels of an object of the deployment."""
+    """Return the standard labels for a deployment's objects."""
     return selector(spec) | ({COMPONENT_LABEL: component} if component else {})
 
 
@@ -76,7 +77,7 @@ def build_metadata(
 
 
 def anti_affinity(*avoided: tuple[int, dict[str, str]]) -> Manifest:
-    """Return the affinity that prefers nodes without certain pods, given by weight and labels."""
+    """Build a preferred pod anti-affinity from (weight, labels) pairs."""
     preferred = [
         {
             "weight": weight,
@@ -115,26 +116,25 @@ def has_proxy(spec: Spec) -> bool:
 
 
 def proxy_name(spec: Spec) -> str:
-    """Return the name of the proxy's objects."""
     return f"{spec.name}-proxy"
 
 
 def proxy_selector(spec: Spec) -> dict[str, str]:
-    """Return the labels of the proxy's pods, which no selector of the servers matches."""
+    """Return the proxy pod labels, which do not match any server selector."""
     return workload_selector(proxy_name(spec))
 
 
 RESTORE_CONTAINER_NAME = "restore"
-"""Name of the init container that restores an empty volume from the archive."""
+"""Name of the init container that restores an empty volume from the backup."""
 
 
 def pod_numbers(spec: Spec) -> range:
-    """Return the numbers of the deployment's pods."""
+    """Return the deployment's pod ordinals."""
     return range(SENTINEL_POD_COUNT if is_replicated(spec) else 1)
 
 
 def pod_name(spec: Spec, number: int = 0) -> str:
-    """Return the name of a pod, and of its own Service if it has one."""
+    """Return a pod's name, which is also the name of its per-pod Service, if any."""
     return f"{spec.name}-{number}"
 
 
@@ -164,10 +164,10 @@ def secret_name(spec: Spec) -> str:
 
 
 def restore_test_name(spec: Spec) -> str:
-    """Return the name of the CronJob that runs the archive's daily test restore."""
+    """Return the name of the daily restore test CronJob."""
     return f"{spec.name}-proof"
 
 
 def client_label(spec: Spec) -> dict[str, str]:
-    """Return the label of pods that the NetworkPolicy admits."""
+    """Return the label that grants pods access through the NetworkPolicy."""
     return {f"{spec.name}-client": "true"}

@@ -1,4 +1,4 @@
-"""The ServiceMonitor and the alerts for Prometheus."""
+"""Renders the Prometheus ServiceMonitor and alerting rules."""
 
 from collections.abc import Iterator
 from typing import Literal
@@ -39,9 +39,9 @@ def archiver_offset_selector(spec: Spec) -> str:
 
 
 def build_waiting_jobs_query(spec: Spec) -> str:
-    """Return the query for the waiting jobs by queue, as `render_queue_script` counts them.
+    """Build the PromQL query for the waiting job counts from `render_queue_script`.
 
-    The queue's name comes from a label, so that no name is ever part of a query.
+    Queue names come from a label, so they are never interpolated into the query.
     """
     selector = metric_selector(
         spec, "redis_script_values", f'filename!~".*{pod_scripts.ALL_QUEUES_SCRIPT_FILENAME}"'
@@ -51,7 +51,7 @@ def build_waiting_jobs_query(spec: Spec) -> str:
 
 
 def build_job_count_query(spec: Spec, kind: str) -> str:
-    """Return the query for jobs of one kind by queue, as `load_all_queues_script` counts them."""
+    """Build the PromQL query for one kind of job count from `load_all_queues_script`."""
     selector = metric_selector(
         spec,
         "redis_script_values",
@@ -62,7 +62,7 @@ def build_job_count_query(spec: Spec, kind: str) -> str:
 
 
 RUNBOOK_PATH = "docs/operations.md"
-"""Document with a section for each alert."""
+"""Path to the runbook, which has a section for each alert."""
 
 
 def build_runbook_link(alert: str, document: str) -> str:
@@ -83,11 +83,11 @@ ARCHIVER_LOOKBACK_WINDOW = "1d"
 defined in the config file."""
 
 MAX_RESTORE_TEST_AGE_DAYS = 2
-"""Days without a successful test restore before the alert fires; one failed night is tolerated."""
+"""Days without a successful restore test before alerting. Allows for one failed nightly run."""
 
 MIN_FREE_PERCENT = 20
-"""Free space below which RedisVolumeFilling fires, in per cent. The smallest allowed volume, 3
-times maxmemory, reaches it during a rewrite at full memory."""
+"""Free space percentage below which RedisVolumeFilling fires. The minimum volume size (3 times
+maxmemory) reaches this during a rewrite when memory is full."""
 
 
 class Alert(Struct, frozen=True):
@@ -96,7 +96,7 @@ class Alert(Struct, frozen=True):
     name: str
     expr: str
     minutes: int
-    """Minutes for which `expr` must hold; 0 fires at once."""
+    """Minutes that `expr` must be true before the alert fires, or 0 to fire immediately."""
     severity: Literal["critical", "warning"]
     summary: str
     description: str
@@ -105,7 +105,7 @@ class Alert(Struct, frozen=True):
         """Return the alert as a rule for Prometheus.
 
         Args:
-            runbooks: URL of the runbook document; None names its path in the repository.
+            runbooks: The runbook URL, or None to use its path in the repository.
         """
         link = {
             "runbook_url" if runbooks else "runbook": build_runbook_link(
@@ -126,7 +126,7 @@ class Alert(Struct, frozen=True):
 
 
 def build_prometheus_rule(spec: Spec) -> Manifest:
-    """Return the PrometheusRule with all alerts of the deployment."""
+    """Build the PrometheusRule containing all of the deployment's alerts."""
     rules = [alert.to_rule(spec.monitoring.runbook_url) for alert in build_alerts(spec)]
     group = {"name": f"{spec.namespace}.{spec.name}", "rules": rules}
     return manifests.PROMETHEUS_RULE.build_manifest(
@@ -400,7 +400,10 @@ def _build_backup_lag_alert(spec: Spec, deployment_name: str) -> Alert:
 
 
 def build_restore_test_age_query(spec: Spec) -> str:
-    """Return PromQL for the age of the last successful test restore; needs kube-state-metrics."""
+    """Build the PromQL query for the age of the last successful restore test.
+
+    Requires kube-state-metrics.
+    """
     matchers = f'{{namespace="{spec.namespace}",cronjob="{metadata.restore_test_name(spec)}"}}'
     last_success = f"kube_cronjob_status_last_successful_time{matchers}"
     return (

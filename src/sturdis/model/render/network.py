@@ -1,4 +1,4 @@
-"""The namespace, the Services, and the NetworkPolicy."""
+"""Renders the Namespace, Services and NetworkPolicy."""
 
 from collections.abc import Iterator, Mapping
 
@@ -13,7 +13,7 @@ from sturdis.text.invocation import sturdis
 def build_namespace(spec: Spec) -> Manifest:
     """Return the namespace, which enforces Pod Security `restricted`.
 
-    Argo CD never deletes it, since it contains the claim with the data.
+    Argo CD never deletes the namespace, since it contains the data PVC.
     """
     level = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
     return manifests.NAMESPACE.build_manifest(
@@ -29,7 +29,7 @@ def build_namespace(spec: Spec) -> Manifest:
 
 
 def build_client_service(spec: Spec) -> Manifest:
-    """Return the Service for clients; its address does not change when the pod is replaced.
+    """Build the client Service, which provides a stable address across pod replacements.
 
     It routes to the proxy if there is one. A replicated deployment without a proxy only exposes its
     Sentinels.
@@ -52,7 +52,7 @@ def build_client_service(spec: Spec) -> Manifest:
 
 
 def build_pod_service(spec: Spec, number: int) -> Manifest:
-    """Return the Service of one pod, for the proxy and for the other servers.
+    """Build the per-pod Service used by the proxy and the other servers.
 
     Its address is stable across pod replacements. Connections are refused while no pod exists.
     """
@@ -103,10 +103,10 @@ def build_headless_service(spec: Spec) -> Manifest:
 
 
 NAMESPACE_LABEL = "kubernetes.io/metadata.name"
-"""The label in which Kubernetes stores every namespace's name."""
+"""Label containing the namespace name, set automatically by Kubernetes."""
 
 PROMETHEUS_POD_LABELS = {"app.kubernetes.io/name": "prometheus"}
-"""The label that the Prometheus operator gives to its pods."""
+"""Labels that the Prometheus operator sets on its pods."""
 
 
 def build_client_peers(spec: Spec) -> list[Manifest]:

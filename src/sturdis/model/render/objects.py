@@ -41,7 +41,7 @@ SHARED_NAMESPACE = "default"
 
 
 def require_single_server(spec: Spec) -> None:
-    """Refuse a Sentinel deployment, for commands that support only a single server.
+    """Reject Sentinel deployments for commands that only support a single server.
 
     Raises:
         SpecError: `spec.topology`.
@@ -60,7 +60,7 @@ def ensure_sentinel_password(spec: Spec) -> Spec:
     """Return the spec, adding the default password Secret if Sentinel is used without one.
 
     Raises:
-        SpecError: `spec.topology`: a setting is incompatible with Sentinel.
+        SpecError: A setting is incompatible with Sentinel (`spec.topology`).
     """
     replication.validate_sentinel_settings(spec)
     if not metadata.is_replicated(spec) or spec.access.password_secret:
@@ -70,7 +70,7 @@ def ensure_sentinel_password(spec: Spec) -> Spec:
 
 
 def deployment(spec: Spec) -> dict[str, Manifest]:
-    """Return the objects by file name, in the order in which they are applied.
+    """Return the deployment's manifests by file name, in apply order.
 
     Raises:
         SpecError: `spec.topology`.
@@ -156,7 +156,7 @@ def build_storage_class() -> Manifest:
 
 
 ARGOCD_NAMESPACE = "argocd"
-"""The usual namespace of Argo CD and its Applications."""
+"""The default namespace for Argo CD and its Applications."""
 
 
 class GitSource(Struct, frozen=True):
@@ -171,9 +171,9 @@ def build_argocd_application(spec: Spec, source: GitSource, path: str) -> Manife
     """Return Argo CD's Application. It has no finalizer, so deleting it keeps the deployment.
 
     Args:
-        spec: The deployment's spec.
-        source: The repository.
-        path: The path to deploy, below the source's folder.
+        spec: The deployment configuration.
+        source: The Git repository.
+        path: The path to deploy, relative to the source directory.
     """
     return {
         "apiVersion": "argoproj.io/v1alpha1",
@@ -203,11 +203,11 @@ def build_argocd_application(spec: Spec, source: GitSource, path: str) -> Manife
 
 
 SERVER_CONTAINER_NAME = "redis"
-"""The server's container in the pod."""
+"""Name of the server container in the pod."""
 
 
 class ClusterDeployment(Struct, frozen=True):
-    """The names of a deployment's objects in a cluster, and the rendered objects."""
+    """A Kubernetes deployment's object names and rendered manifests."""
 
     pod: Ref
     container: str
@@ -217,11 +217,11 @@ class ClusterDeployment(Struct, frozen=True):
     wanted: tuple[Manifest, ...]
     """All rendered objects."""
     host: str
-    """The address for clients."""
+    """The hostname that clients connect to."""
 
 
 def client_host(spec: Spec) -> str:
-    """Return the address for clients: the DNS name of the Service."""
+    """Return the DNS name of the client Service."""
     return f"{spec.name}.{spec.namespace}.svc.cluster.local"
 
 
@@ -242,8 +242,8 @@ def get_service_port(spec: Spec, service: "LiveObject" = None) -> int:
     """Return the Service's Redis port if it exposes one, otherwise its Sentinel port.
 
     Args:
-        spec: The deployment's spec.
-        service: The Service in the cluster, if known: earlier releases rendered no proxy.
+        spec: The deployment configuration.
+        service: The live Service, if known. Earlier versions did not render a proxy.
     """
     selector = service["spec"].get("selector") if isinstance(service, dict) else None
     direct = (metadata.selector, metadata.pod_selector, metadata.pod_name_selector)
@@ -268,8 +268,8 @@ def has_startup_aof_check(place: ClusterDeployment, pod: Manifest, config: "Live
 
     Args:
         place: The deployment.
-        pod: Its pod.
-        config: The ConfigMap that is mounted into the pod.
+        pod: The server pod.
+        config: The ConfigMap mounted in the pod.
     """
     desired_data = next(
         (item["data"] for item in place.wanted if get_ref(item) == place.config), None

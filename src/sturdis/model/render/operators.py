@@ -18,7 +18,7 @@ from sturdis.model.spec import Spec
 from sturdis.text import units
 
 MAX_NAME_LENGTH = 40
-"""Maximum length of the spec's name. Operators append up to 23 characters, and the limit is 63."""
+"""Maximum deployment name length. Operators append up to 23 characters, and the limit is 63."""
 
 
 class OperatorResources(Struct, frozen=True):
@@ -29,7 +29,7 @@ class OperatorResources(Struct, frozen=True):
 
 
 def _reject_unsupported_settings(spec: Spec, form: str) -> None:
-    """Refuse a spec with settings that the operator's resources cannot express.
+    """Reject settings that the operator's custom resources do not support.
 
     Raises:
         UsageError: `usage`.
@@ -89,10 +89,10 @@ def _iter_omission_warnings(spec: Spec) -> Iterator[str]:
 def _build_metadata(
     spec: Spec, name: str, annotations: Mapping[str, str] | None = None
 ) -> Manifest:
-    """Return the metadata of an object.
+    """Build object metadata without the deployment's selector labels.
 
-    redis-operator copies its labels to the pods. With `metadata.selector` among them, the Service
-    of a deployment in the same namespace would send its clients there.
+    redis-operator copies labels to its pods. If they included `metadata.selector`, the Service of a
+    deployment in the same namespace would route clients to those pods.
     """
     labels = {
         "app.kubernetes.io/part-of": spec.name,
@@ -104,7 +104,7 @@ def _build_metadata(
 
 
 def _get_secret_name(spec: Spec) -> str:
-    """Return the name of the Secret with the password, which these deployments always have."""
+    """Return the password Secret name. Operator deployments always use a password."""
     return spec.access.password_secret or f"{spec.name}-auth"
 
 
@@ -139,7 +139,7 @@ SENTINEL_IMAGE = "quay.io/opstree/redis-sentinel:v7.0.15"
 password or an append-only file."""
 
 CLUSTER_SIZE = 3
-"""Number of servers, and also of Sentinels."""
+"""Number of servers and Sentinels to deploy."""
 
 MAX_REPLICA_LAG_SECONDS = 10
 """How long a master keeps accepting writes after losing its replicas."""
@@ -165,8 +165,8 @@ _AUTH_PREFIX = 'export REDISCLI_AUTH="$REDIS_PASSWORD"; '
 """Uses REDIS_PASSWORD, the only password variable set by redis-operator 0.25 and 0.26."""
 
 LIVENESS_SCRIPT = '[ -n "$(redis-cli -h 127.0.0.1 ping)" ]'
-"""Liveness probe that accepts any reply, also LOADING and NOAUTH. The operator's own probe keeps
-killing a server that needs more than 30 s to load."""
+"""Liveness probe that accepts any reply, including LOADING and NOAUTH. The operator's default probe
+repeatedly kills a server that takes more than 30s to load."""
 
 READINESS_SCRIPT = _AUTH_PREFIX + (
     '[ "$(redis-cli -h 127.0.0.1 ping)" = PONG ] || exit 1; '
@@ -174,7 +174,7 @@ READINESS_SCRIPT = _AUTH_PREFIX + (
     'case "$1 $4" in master*|"slave connected") exit 0;; slave*) ;; *) exit 1;; esac; '
     '[ "$(timeout 2 redis-cli -h "$2" -p "$3" role | head -n 1)" != master ]'
 )
-"""Readiness probe of a server. A replica is unready until it has synced, which pauses a rollout.
+"""Server readiness probe. A replica is not ready until it has synced, which pauses a rollout.
 
 A replica whose master is gone counts as ready. An unready pod would keep redis-operator 0.26 from
 repairing replication, and the StatefulSet from recreating pods with higher ordinals.
@@ -185,7 +185,7 @@ SENTINEL_READINESS_SCRIPT = _AUTH_PREFIX + (
     'sentinel get-master-addr-by-name "$MASTER_GROUP_NAME"); '
     '[ "$2" = "$PORT" ] && [ "$1" != 0.0.0.0 ]'
 )
-"""Readiness probe of a Sentinel, which holds back clients and rollouts until it knows the master.
+"""Sentinel readiness probe. Blocks clients and rollouts until the master is known.
 
 A new Sentinel reports 0.0.0.0 until the operator configures it. The operator does that only while
 all servers are ready.
@@ -227,10 +227,10 @@ def render_additional_config(spec: Spec) -> str:
 
 
 def render_redis_operator(spec: Spec) -> OperatorResources:
-    """Return a RedisReplication and a RedisSentinel for the operator of OT-CONTAINER-KIT.
+    """Render RedisReplication and RedisSentinel resources for the OT-CONTAINER-KIT operator.
 
     Raises:
-        UsageError: `usage`: the spec has something that the operator does not support.
+        UsageError: A setting is not supported by the operator (`usage`).
     """
     _reject_unsupported_settings(spec, "operator")
     name = f"{spec.name}-replication"
@@ -282,7 +282,7 @@ def _list_operator_drawbacks(spec: Spec) -> tuple[str, ...]:
 
 
 def _build_redis_replication(spec: Spec, name: str, config: Manifest) -> Manifest:
-    # The operator copies annotations to the pods, so changed settings replace them.
+    # The operator copies annotations to the pods, so a config change triggers a rollout.
     digest = {workload.CONFIG_DIGEST_ANNOTATION: workload.config_digest(config)}
     return {
         "apiVersion": REDIS_OPERATOR_API_VERSION,
@@ -327,7 +327,7 @@ def _build_exporter(spec: Spec) -> Manifest:
     return {
         "enabled": True,
         "image": spec.monitoring.exporter.image,
-        # /scrape?target= would send the password to whoever asks
+        # /scrape?target= would send the password to any requested target
         "env": [
             {"name": "REDIS_EXPORTER_DISABLE_SCRAPE_ENDPOINT", "value": "true"},
             {"name": "REDIS_EXPORTER_DISABLE_EXPORTING_KEY_VALUES", "value": "true"},
@@ -456,7 +456,7 @@ def render_dragonfly(spec: Spec) -> OperatorResources:
     """Return the resources for the official Dragonfly operator.
 
     Raises:
-        UsageError: `usage`: the spec has something that Dragonfly does not support.
+        UsageError: A setting is not supported by Dragonfly (`usage`).
     """
     _reject_unsupported_settings(spec, "dragonfly")
     name = f"{spec.name}-dragonfly"
@@ -495,7 +495,7 @@ def render_dragonfly(spec: Spec) -> OperatorResources:
 
 
 def _build_client_policy(spec: Spec, name: str) -> Manifest:
-    """Return the NetworkPolicy that admits clients of all namespaces.
+    """Build a NetworkPolicy that allows clients from all namespaces.
 
     The operator's policy only allows its own namespace, but is still needed to protect the admin
     port.

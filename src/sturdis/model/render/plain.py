@@ -1,4 +1,7 @@
-"""The command and probes of `profile: plain`: docs/decisions/kubernetes.md#plain-profile."""
+"""Renders the server command and probes for `profile: plain`.
+
+See docs/decisions/kubernetes.md#plain-profile.
+"""
 
 import re
 
@@ -31,14 +34,14 @@ SETTING_COMMENTS = {
     "tls-key-file": "its private key",
     "tls-auth-clients": "clients log in by password, not by certificate",
 }
-"""The settings of redis.conf that become arguments, each with its comment in the manifest."""
+"""The redis.conf settings passed as arguments, mapped to their manifest comments."""
 
 FIELD_COMMENTS = {
     "publishNotReadyAddresses: true": "an exporter that is not ready must not cut clients off",
     "podManagementPolicy: Parallel": "so that a pod that cannot start does not block its repair",
     "- redis-server": "the script's $0",
 }
-"""Other lines that need a comment."""
+"""Comments for manifest lines other than server settings."""
 
 ALERT_NAMES = ("RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh")
 
@@ -67,7 +70,7 @@ USERS = (
         ),
     ),
 )  # fmt: skip
-"""The same users as in the full profile, so that both work with the same Secret."""
+"""ACL users. These match the full profile so that both profiles can use the same Secret."""
 
 
 SOCKET_PATH = "/dev/shm/first-load.sock"  # noqa: S108  the container's own, and writable on a full volume
@@ -92,7 +95,7 @@ serve "$@"
 
 
 def build_command(spec: Spec, setup: ServerSetup) -> list[str]:
-    """Return the command of the server's container, with its settings."""
+    """Build the server container's command, including settings as arguments."""
     kind = spec.engine.kind
     server = f"{kind}-server"
     lines = {
@@ -196,7 +199,7 @@ def _format_user_line(user: AclUser) -> str:
 
 
 def build_probe_command(spec: Spec, what: str) -> list[str]:
-    """Return the command that asks whether the server is `alive` or `ready`.
+    """Build the probe command for the `alive` or `ready` check.
 
     The client exits with 0 on any reply, so a server that is loading its data is alive.
     """

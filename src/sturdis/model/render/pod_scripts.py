@@ -38,11 +38,12 @@ START_ERROR_CODES = (
 """Error codes that the start script can report. Each code's family determines the exit code."""
 
 MAX_ANNOTATION_BYTES = 1024
-"""Longest AOF annotation line, such as `#TS:`, that servers and redis-check-aof read."""
+"""Maximum length of an AOF annotation line (such as `#TS:`) accepted by Redis and redis-check-aof.
+"""
 
 
 class ScriptPaths(Struct, frozen=True):
-    """The file paths that the scripts use; the defaults are those in a pod."""
+    """File paths used by the scripts. Defaults to the paths inside a pod."""
 
     data: str = metadata.DATA_FOLDER
     conf: str = f"{metadata.CONFIG_FOLDER}/redis.conf"
@@ -65,7 +66,7 @@ set -- --min-replicas-to-write 0
 
 
 def render_start_script(spec: Spec, paths: ScriptPaths = DEFAULT_POD_PATHS) -> str:
-    """Return the text of `start.sh`, in POSIX sh.
+    """Render `start.sh` as a POSIX shell script.
 
     The script either execs the server, or prints an error from `START_ERROR_CODES` and exits with
     the matching exit code.
@@ -131,7 +132,7 @@ longer than the storage timeouts, or a slow connection would restart the downloa
 
 
 def archive_name(spec: Spec) -> str:
-    """Return the name of the archiver's Deployment and Service."""
+    """Return the name of the backup Deployment and Service."""
     return f"{spec.name}-archive"
 
 
@@ -141,14 +142,14 @@ class ArchiverEndpoint(Struct, frozen=True):
     host: str
     port: int
     restore_port: int
-    """The server's port during the restore, so that clients cannot reach incomplete data."""
+    """Temporary server port used during a restore, so that clients cannot see incomplete data."""
 
 
 RESTORE_SCRIPT_VARIABLES = (
     "data", "parts", "conf", "acl_file", "secret", "single_file", "snapshot", "oldest_release",
     "exit_statuses",
 )  # fmt: skip
-"""The shell variables of `start.sh` that `restore.sh` also needs."""
+"""Shell variables shared by `start.sh` and `restore.sh`."""
 
 
 def render_restore_script(
@@ -237,7 +238,7 @@ def _iter_start_variables(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str,
 
 
 def _iter_sentinel_variables(spec: Spec, paths: ScriptPaths) -> Iterator[tuple[str, str]]:
-    """Yield the additional shell variables of the start script in a Sentinel deployment."""
+    """Yield the extra start script variables for a Sentinel deployment."""
     yield "master_name", metadata.master_name(spec)
     yield "sentinel_port", str(SENTINEL_PORT)
     yield "patience", str(round(sentinel_conf.PROMOTION_TIMEOUT_SECONDS))
@@ -296,9 +297,10 @@ STAMP_IDLE_SECONDS = 10
 def render_member_script(
     data: str = metadata.DATA_FOLDER, run_folder: str = metadata.RUN_FOLDER
 ) -> str:
-    """Return a script that prints a pod's role, replication position and old AOFs, a line each.
+    """Render a script that prints a pod's role, replication position and old AOFs.
 
-    With the argument `promote`, it first makes the pod's server the user's choice for master.
+    Each item is printed on its own line. If run with `promote`, the script first marks the pod's
+    server for manual promotion.
     """
     parts = map(load_script_part, ("position.sh", "members.sh", "inspect.sh"))
     return f"{_format_assignments(_iter_member_variables(data, run_folder))}{''.join(parts)}"
@@ -359,10 +361,10 @@ STARTING_MARKER_PATH = f"{metadata.RUN_FOLDER}/starting"
 for the other pods."""
 
 PING_SECTION_MARKER = "\n# A server that hangs"
-"""Text in probe.sh that starts the PING section. The certificate reload is inserted before it."""
+"""Marks the start of the PING section in probe.sh. The certificate reload is inserted before it."""
 
 REPLY_CHECK_MARKER = "\nfor reply in $ready_replies"
-"""Text in probe.sh that starts the check of the reply. Sentinel's tasks are inserted before it."""
+"""Marks the start of the reply check in probe.sh. Sentinel tasks are inserted before it."""
 
 
 def render_probe_script(
@@ -373,19 +375,19 @@ def render_probe_script(
     master_name: str = "",
     longest_script: int = 0,
 ) -> str:
-    """Return the text of `probe.sh alive|ready`, in POSIX sh.
+    """Render `probe.sh alive|ready` as a POSIX shell script.
 
     The script prints the server's reply. It exits with 0 if the server is alive or ready, 2 on a
     usage error, and another code otherwise.
 
     Args:
-        port: The server's port without TLS.
-        certificate: Folder of the TLS certificate, which the probe reloads when it changes;
-            empty: none.
-        run_folder: Folder for the probe's state, such as the loaded certificate's digest.
-        master_name: The name by which sentinels know the server's master; empty: there are none.
-            With sentinels, the script takes a port as an optional second argument.
-        longest_script: Seconds for which the sentinels let a master be busy.
+        port: The server's non-TLS port.
+        certificate: The TLS certificate directory, or an empty string without TLS.
+            The probe reloads the certificate when it changes.
+        run_folder: Directory for probe state, such as the loaded certificate's digest.
+        master_name: The Sentinel master name, or an empty string without Sentinel.
+            If set, the script takes a port as an optional second argument.
+        longest_script: How long Sentinel allows the master to be busy, in seconds.
     """
     script = load_script_part("probe.sh")
     assignments = ""
@@ -432,7 +434,7 @@ def _iter_sentinel_task_variables(
 
 
 QUEUE_SCRIPT_FILENAME = "queues.lua"
-"""Name of the script that counts jobs; the exporter finds it by REDIS_EXPORTER_SCRIPT."""
+"""File name of the job counting script, passed to the exporter via REDIS_EXPORTER_SCRIPT."""
 
 ALL_QUEUES_SCRIPT_FILENAME = "every-queue.lua"
 """Name of the script that automatically discovers queues for the alerts."""
@@ -441,8 +443,8 @@ DEFAULT_QUEUE_PREFIX = "bull"
 """BullMQ's default prefix."""
 
 WAITING_COUNT_COMMANDS = {"wait": "LLEN", "prioritized": "ZCARD", "paused": "LLEN"}
-"""Keys of a queue with waiting jobs, and the commands that count them. BullMQ 5 and older use
-`paused` while the queue is paused."""
+"""Maps the keys that hold waiting jobs to their count commands. BullMQ 5 and older use `paused`
+while a queue is paused."""
 
 MAX_SCRIPT_BYTES = 512 << 10
 """Half of the ConfigMap size limit, which is enough for 1000 queue names of 256 characters."""
@@ -495,7 +497,7 @@ def load_all_queues_script() -> str:
 
 
 def _lua_quote(text: str) -> str:
-    """Return a string literal of Lua 5.1, with all but printable ASCII escaped."""
+    """Quote text as a Lua 5.1 string literal, escaping everything but printable ASCII."""
     plain = {byte for byte in range(0x20, 0x7F) if chr(byte) not in '"\\'}
     escaped_chars = (chr(byte) if byte in plain else f"\\{byte:03d}" for byte in text.encode())
     return f'"{"".join(escaped_chars)}"'

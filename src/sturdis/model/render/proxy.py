@@ -1,4 +1,4 @@
-"""HAProxy as a Deployment or DaemonSet in front of the servers: docs/decisions/proxy.md."""
+"""Renders the HAProxy Deployment or DaemonSet. See docs/decisions/proxy.md."""
 
 from collections.abc import Iterator
 
@@ -15,7 +15,7 @@ CONFIG_DIR = "/etc/haproxy"
 CONFIG_FILENAME = "haproxy.cfg"
 
 PROXY_UID = 65532
-"""A user id that no account on a node is likely to have. The proxy owns no files."""
+"""A UID that is unlikely to match any account on the node. The proxy does not own any files."""
 
 CPU_REQUEST = "50m"
 CPU_LIMIT = "1"
@@ -33,7 +33,8 @@ IGNORED_KUBE_SCORE_RULES = (
 """These kube-score rules are ignored for the same reasons as on the server pod."""
 
 PRUNE_LAST_ANNOTATION = {"argocd.argoproj.io/sync-options": "PruneLast=true"}
-"""When `proxy.everyNode` changes, Argo CD removes the old proxies once the new ones are ready."""
+"""Annotation that makes Argo CD keep the old proxies until the new ones are ready when
+`proxy.everyNode` changes."""
 
 name = metadata.proxy_name
 selector = metadata.proxy_selector
@@ -41,18 +42,18 @@ is_enabled = metadata.has_proxy
 
 
 def workload_ref(spec: Spec) -> Ref:
-    """Return the object that runs the proxy's pods."""
+    """Return a reference to the proxy's Deployment or DaemonSet."""
     kind = manifests.DAEMON_SET if spec.proxy.every_node else manifests.DEPLOYMENT
     return Ref(kind, name(spec), spec.namespace)
 
 
 def build_objects(spec: Spec) -> dict[str, Manifest]:
-    """Return the proxy's objects by file name, in the order in which they are applied."""
+    """Return the proxy manifests by file name, in apply order."""
     config = _build_object(
         spec, manifests.CONFIG_MAP, data={CONFIG_FILENAME: haproxy_conf.haproxy_conf(spec)}
     )
     by_file = {"proxy-configmap.yaml": config}
-    if not spec.proxy.every_node:  # a drain leaves the pods of a DaemonSet alone
+    if not spec.proxy.every_node:  # draining a node does not evict DaemonSet pods
         # Not maxUnavailable: Kubernetes cannot compute that while a former DaemonSet has pods,
         # and Argo CD would then never remove the DaemonSet.
         min_available = spec.proxy.replicas - 1
@@ -72,7 +73,7 @@ def _build_object(spec: Spec, kind: manifests.ResourceKind, /, **fields: Manifes
 
 
 def _build_network_policy(spec: Spec) -> Manifest:
-    """Return the NetworkPolicy that admits the same clients to the proxy as to the servers."""
+    """Build a NetworkPolicy that allows the servers' clients to reach the proxy."""
     servers = {"podSelector": {"matchLabels": metadata.selector(spec)}}
     ports = [{"protocol": "TCP", "port": port["name"]} for port in network.client_ports(spec)]
     rule = {"from": [*network.build_client_peers(spec), servers], "ports": ports}

@@ -17,28 +17,29 @@ from sturdis.model.servers import TLS_PORT
 from sturdis.text.units import format_quantity
 
 SHUTDOWN_TIMEOUT = 10
-"""Seconds that a SIGTERM waits for lagging replicas; the server's default."""
+"""Seconds to wait for lagging replicas on SIGTERM. Matches the Redis default."""
 
 TCP_KEEPALIVE = 60
 """Seconds without traffic before the kernel probes a connection."""
 
 
 COMMENT_WIDTH = 96
-"""Longest line of a comment, in characters."""
+"""Maximum comment line length."""
 
 
 MAX_REPLICA_LAG_SECONDS = 2
-"""`min-replicas-max-lag`: seconds without an ACK from any replica until writes are refused."""
+"""The `min-replicas-max-lag` value. Writes are rejected after this long without an ACK from any
+replica."""
 
 DEFAULT_REPLICA_PRIORITY = 100
-"""The server's default for `replica-priority`; with 0, sentinels never promote a replica."""
+"""The default `replica-priority` in Redis. A replica with priority 0 is never promoted."""
 
 
 class ReplicationRole(Struct, frozen=True):
     """A server's role in a Sentinel group."""
 
     master: tuple[str, int] | None = None
-    """Host and port of its master; None if this server is the master."""
+    """The master's host and port, or None if this server is the master."""
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,7 @@ class ServerSetup:
     archived: bool = False
     """Whether a backup process replicates from the server."""
     replication: ReplicationRole | None = None
-    """The server's role in a Sentinel group; None for a single server."""
+    """The server's role in a Sentinel group, or None for a standalone server."""
 
 
 @functools.cache
@@ -87,7 +88,6 @@ FILE_HEADER = "# Written by sturdis from the spec; edit the spec, not this file.
 
 
 def render_redis_conf(spec: specs.Spec, place: ServerSetup) -> str:
-    """Return the text of redis.conf."""
     return "\n".join((FILE_HEADER, *map(str, iter_directives(spec, place))))
 
 
@@ -358,14 +358,15 @@ def quote_argument(argument: str) -> str:
 
 
 class AclUser(Struct, frozen=True):
-    """An ACL user of the server."""
+    """A Redis ACL user."""
 
     name: str
     variable: str
     """The environment variable that holds the password in the `redis` container."""
     rules: tuple[str, ...]
     previous: str = ""
-    """Environment variable with a second password during a rotation; empty if not supported."""
+    """Environment variable for the previous password during a rotation. Empty if rotation is not
+    supported."""
 
 
 APPLICATION_ACL_RESTRICTIONS: tuple[tuple[str, str], ...] = (
@@ -439,7 +440,7 @@ SECRET_KEY_OWNERS = {
     metadata.EXPORTER_KEY: EXPORTER_USER,
     metadata.STURDIS_KEY: STURDIS_USER,
 }
-"""Maps each key of the Secret `access.passwordSecret` to the user whose password it holds."""
+"""Maps each key in the `access.passwordSecret` Secret to the corresponding user."""
 
 USERS = tuple(SECRET_KEY_OWNERS.values())
 
@@ -455,4 +456,4 @@ SENTINEL_USERS = (
     structs.replace(APPLICATION_USER, rules=("~*", "&*", "+@all", *SENTINEL_ACL_RESTRICTIONS)),
     STURDIS_USER,
 )
-"""The ACL users of a sentinel. Servers and sentinels log in to each other as `sturdis`."""
+"""Sentinel ACL users. Servers and sentinels authenticate to each other as `sturdis`."""

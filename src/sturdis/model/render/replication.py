@@ -1,4 +1,4 @@
-"""The additional objects and configuration of a Sentinel deployment."""
+"""Renders the extra objects and configuration needed for Sentinel deployments."""
 
 import hashlib
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from sturdis.model.spec import Spec
 
 
 def validate_sentinel_settings(spec: Spec) -> None:
-    """Refuse settings that are incompatible with Sentinel.
+    """Reject settings that are incompatible with Sentinel.
 
     Raises:
         SpecError: `spec.topology`.

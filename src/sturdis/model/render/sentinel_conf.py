@@ -19,7 +19,8 @@ DOWN_AFTER_MS = 2000
 """Base value of down-after-milliseconds, without the allowance for long scripts."""
 
 SUSPENDED_DOWN_AFTER_MS = 1_000_000_000
-"""A down-after-milliseconds of at least this means that `apply` or `migrate` suspended failover."""
+"""Minimum down-after-milliseconds value indicating that `apply` or `migrate` has suspended
+failover."""
 
 REPL_TIMEOUT = 60
 """The server's default for `repl-timeout`, in seconds."""
@@ -28,10 +29,10 @@ FAILOVER_TIMEOUT_MS = 10_000
 """Milliseconds before a stalled failover is aborted and retried."""
 
 PROMOTION_TIMEOUT_SECONDS = 15.0
-"""Seconds to wait for the sentinels to promote a replica. They usually take 4."""
+"""Timeout for Sentinel to promote a replica, which usually takes about 4s."""
 
 QUORUM = 2
-"""Sentinels that must agree that the master is down: a majority of three."""
+"""Number of sentinels (out of three) that must agree that the master is down."""
 
 
 class SentinelPeer(Struct, frozen=True):
@@ -44,32 +45,33 @@ class SentinelPeer(Struct, frozen=True):
 
 @dataclass(frozen=True)
 class SentinelSetup:
-    """The inputs of a sentinel's initial configuration."""
+    """Parameters for a sentinel's initial configuration."""
 
     folder: str
     bind: str
     """Addresses to listen on, separated by spaces."""
     me: SentinelPeer
     peers: Sequence[tuple[str, SentinelPeer]]
-    """The other sentinels, each with its host."""
+    """(host, peer) pairs for the other sentinels."""
     master_name: str
     master: tuple[str, int]
-    """Host and port."""
+    """The master's host and port."""
     replicas: Sequence[tuple[str, int]]
     password: str | None = field(default=None, repr=False)
-    """Password of the servers and sentinels; None if the pod's start script adds the logins."""
+    """The server and sentinel password, or None if the pod's start script adds the credentials."""
     users: str = ""
-    """Path of the ACL file; empty if only `password` is used."""
+    """Path to the ACL file, or an empty string if only `password` is used."""
     announced: str = ""
-    """The value of `announce-ip`; empty to announce the sentinel's own address."""
+    """The `announce-ip` value, or an empty string to use the sentinel's own address."""
     longest_script: int = 0
-    """Seconds for which the master may be busy."""
+    """Maximum time in seconds that a script can block the master."""
 
 
 def compute_down_after_ms(longest_script: int) -> int:
-    """Return the sentinels' down-after-milliseconds while the master may be running a script.
+    """Return a down-after-milliseconds value that allows for long-running scripts.
 
-    Once the master has exited, it is `DOWN_AFTER_MS`: docs/decisions/sentinel.md#long-scripts.
+    `DOWN_AFTER_MS` is used instead once the master has exited. See
+    docs/decisions/sentinel.md#long-scripts.
     """
     return DOWN_AFTER_MS + 1000 * longest_script
 
@@ -100,7 +102,7 @@ def render_server_conf(spec: Spec, setup: ServerSetup) -> str:
 
 
 def render_sentinel_conf(setup: SentinelSetup) -> str:
-    """Return the text of a new sentinel.conf."""
+    """Render the initial sentinel.conf."""
     head = "# Written by sturdis once, and by the sentinel from then on. Do not edit it.\n"
     return "\n".join((head, *map(str, iter_directives(setup))))
 
@@ -164,7 +166,7 @@ def _iter_failover_directives(setup: SentinelSetup) -> Iterator[Directive]:
 
 
 def _iter_topology_directives(setup: SentinelSetup) -> Iterator[Directive]:
-    """Yield the sentinel's id, replicas and peers, which it cannot discover without a master."""
+    """Yield the sentinel's ID, replicas and peers, which it cannot discover without a master."""
     name = setup.master_name
     source = "docs/decisions/sentinel.md#who-is-master"
     yield make_directive(
@@ -183,7 +185,7 @@ def make_directive(name: str, value: str, reason: str, source: str) -> Directive
 
 
 class KnownMaster(Struct, frozen=True, order=True):
-    """The master that a sentinel.conf records. The record with the highest epoch is current."""
+    """A master recorded in sentinel.conf. The record with the highest epoch is current."""
 
     epoch: int
     """Sentinel's config-epoch, which grows with each failover."""
@@ -206,7 +208,7 @@ credentials, so a match means they are present too."""
 
 
 def is_intact(text: str) -> bool:
-    """Return whether a sentinel.conf is neither empty nor cut off."""
+    """Return whether a sentinel.conf is neither empty nor truncated."""
     return "\0" not in text and all(
         re.search(line, text, re.MULTILINE) for line in REQUIRED_LINE_PATTERNS
     )

@@ -21,7 +21,7 @@ SERVER_BINARY_PATH = f"{ENGINE_DIR}/server"
 TEMP_DIR = "/tmp"  # noqa: S108  the pod's own volume
 STATE_HOME = f"{TEMP_DIR}/state"
 NEW_IDS_PATH_PREFIX = f"{STATE_HOME}/sturdis/new-ids-"
-"""Path prefix of the files that list the jobs which were restored under new ids."""
+"""Path prefix for the files that list jobs restored under new IDs."""
 
 PID_FILE = f"{TEMP_DIR}/task.pid"
 
@@ -36,7 +36,7 @@ stop() {{
 trap stop TERM
 sleep {pod_scripts.RESTORE_TEST_TIMEOUT_SECONDS} & wait
 """
-"""Script of the pod's PID 1. It forwards SIGTERM to the command, since the kubelet does not signal
+"""Script that runs as PID 1. It forwards SIGTERM to the command, since the kubelet does not signal
 processes started by `exec`."""
 
 
@@ -68,9 +68,10 @@ def build_pod(
     """Return the manifest of the task pod.
 
     Args:
-        name: The pod's name.
-        archiver: The archiver's Deployment, as the cluster has it.
-        servers: The server's StatefulSet; None: the command loads no data, and needs no server.
+        name: The pod name.
+        archiver: The live backup Deployment.
+        servers: The server StatefulSet, or None if the command does not need a server
+            to load data.
         environ: Additional environment variables.
     """
     template = archiver["spec"]["template"]
@@ -94,7 +95,7 @@ def build_pod(
         }
         task["resources"] = _add_server_memory_limit(engine, base["resources"])
     volumes = [{"name": volume, "emptyDir": {}} for volume in folders]
-    # The archiver's Service and ReplicaSet must not select it.
+    # The backup Service and ReplicaSet must not select this pod.
     name_label = {"app.kubernetes.io/name": f"{archiver['metadata']['name']}-{CONTAINER_NAME}"}
     return POD.build_manifest(
         metadata={

@@ -1,4 +1,4 @@
-"""`sturdis watch` as a Deployment: docs/decisions/monitoring.md#watch-in-a-pod."""
+"""Renders the `sturdis watch` Deployment. See docs/decisions/monitoring.md#watch-in-a-pod."""
 
 from collections.abc import Iterator
 
@@ -12,7 +12,7 @@ from sturdis.text.invocation import COMMAND_ENV_VAR, POD_NAMESPACE_ENV_VAR
 COMPONENT = "watch"
 
 PORT = 9180
-"""Port of the status page."""
+"""The dashboard port."""
 
 STATE_DIR = "/var/lib/sturdis"
 """Folder for state and history. It exists in the image, so a new volume inherits its owner."""
@@ -24,12 +24,12 @@ MEMORY_LIMIT = "256Mi"
 
 
 def deployment_name(spec: Spec) -> str:
-    """Return the name of the Deployment, and of the Compose service."""
+    """Return the name used for both the Deployment and the Compose service."""
     return f"{spec.name}-{COMPONENT}"
 
 
 def build_args(spec: Spec, target: str, host: str) -> list[str]:
-    """Return the arguments of `sturdis watch`, with the status page listening on `host`."""
+    """Build the `sturdis watch` arguments, with the dashboard listening on `host`."""
     interval = f"{units.parse_duration(spec.monitoring.watch.every):g}s"
     store = ("--archive", spec.archive.store) if spec.archive.store else ()
     ignore_args = (f"--ignore={rule}" for rule in spec.ignore)
@@ -43,7 +43,7 @@ def build_args(spec: Spec, target: str, host: str) -> list[str]:
 
 
 def build_objects(spec: Spec) -> dict[str, Manifest]:
-    """Return the objects by file name, in the order in which they are applied."""
+    """Return the `watch` manifests by file name, in apply order."""
     return {
         "watch-networkpolicy.yaml": _build_network_policy(spec),
         "watch.yaml": _build_deployment(spec),
@@ -111,7 +111,7 @@ def _build_pod_spec(spec: Spec) -> Manifest:
 
 
 def _iter_skipped_scanner_rules(spec: Spec) -> Iterator[tuple[str, str]]:
-    """Yield the checkov rules that the watcher's pod breaks on purpose, with the reasons."""
+    """Yield (rule, reason) for each checkov rule that the `watch` pod intentionally skips."""
     yield "CKV_K8S_8", "Its heartbeat shows from outside that it has stopped."
     yield "CKV_K8S_9", "No Service leads to it, so readiness means nothing."
     yield workload.PULL_POLICY_EXEMPTION

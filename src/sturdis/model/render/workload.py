@@ -1,4 +1,4 @@
-"""The StatefulSet with the server and its exporter, and their ConfigMap."""
+"""Renders the StatefulSet and ConfigMap for the server and its exporter."""
 
 import hashlib
 import math
@@ -52,16 +52,15 @@ CONFIG_FILENAME = "redis.conf"
 START_SCRIPT_FILENAME = "start.sh"
 PROBE_SCRIPT_FILENAME = "probe.sh"
 SENTINEL_CONTAINER_NAME = "sentinel"
-"""Name of the sentinel's container, and of its start script without `.sh`."""
+"""Name of the Sentinel container. Also the base name of its start script."""
 RESTORE_SCRIPT_FILENAME = "restore.sh"
 
-# The archiver's port for restores, and the server's port while it is being restored.
+# The backup process's restore port, and the server's temporary port during a restore.
 ARCHIVE_PORT = 6390
 RESTORE_PORT = 6391
 
 
 def config_map_name(spec: Spec) -> str:
-    """Return the name of the ConfigMap."""
     return f"{spec.name}-config"
 
 
@@ -102,17 +101,17 @@ COMMENT_PATTERNS = {
     ".lua": r'(?m)^ *(--.*)?\n| +-- [^"\n]*$',
     ".conf": r"(?m)^ *(#.*)?\n",
 }
-"""Patterns of comments and blank lines, by file extension. The Helm chart uses them too."""
+"""Regexes that match comments and blank lines, by file extension. Also used by the Helm chart."""
 
 
 def strip_comments(file_name: str, text: str) -> str:
-    """Return a file's text without comments and blank lines; unchanged for an unknown extension."""
+    """Strip comments and blank lines. Files with an unknown extension are left unchanged."""
     pattern = COMMENT_PATTERNS.get(posixpath.splitext(file_name)[1])
     return re.sub(pattern, "", text) if pattern else text
 
 
 def config_digest(config: Manifest) -> str:
-    """Return a digest of a ConfigMap without its comments; the pod is replaced when it changes."""
+    """Hash a ConfigMap, ignoring comments. The pod is replaced when the digest changes."""
     text = ""
     for file_name, content in sorted(config["data"].items()):
         text += f"{file_name}\0{strip_comments(file_name, content)}\0"
@@ -126,12 +125,12 @@ IGNORED_KUBE_SCORE_RULES = (
     "container-security-context-user-group-id",
     "pod-networkpolicy",
 )
-"""Ignored kube-score rules. Its annotation takes no reasons; see `iter_skipped_scanner_rules` for
-them."""
+"""Ignored kube-score rules. The annotation cannot include reasons, so see
+`iter_skipped_scanner_rules`."""
 
 
 def build_scanner_annotations(broken: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """Return annotations that make scanners skip rules that are broken on purpose, with reasons."""
+    """Build scanner skip annotations from (rule, reason) pairs."""
     checkov = {
         f"checkov.io/skip{number}": f"{rule}={reason}"
         for number, (rule, reason) in enumerate(broken, 1)
@@ -146,7 +145,7 @@ PULL_POLICY_EXEMPTION = (
     "CKV_K8S_15",
     "Tags are fixed, and the pod must start even if the registry is down.",
 )
-"""The exception to checkov's rule that images are pulled at each start, with its reason."""
+"""The (rule, reason) exemption from checkov's requirement to always pull images."""
 
 
 def iter_skipped_scanner_rules(spec: Spec) -> Iterator[tuple[str, str]]:
@@ -168,7 +167,7 @@ def iter_skipped_scanner_rules(spec: Spec) -> Iterator[tuple[str, str]]:
 
 
 SERVER_UID = 999
-"""User and group of the server's files: `redis` in the Debian images of Redis and Valkey."""
+"""UID and GID that own the server's files (`redis` in the Debian-based Redis and Valkey images)."""
 
 # Requests and memory limit of the exporter: docs/decisions/kubernetes.md#pod.
 EXPORTER_CPU = "10m"
@@ -176,10 +175,11 @@ EXPORTER_MEMORY = "32Mi"
 EXPORTER_MEMORY_LIMIT = "128Mi"
 
 EXPORTER_CPU_LIMIT = "200m"
-"""The exporter's CPU limit. Set only with `pod.cpuLimit`: a quota needs one on every container."""
+"""CPU limit for the exporter. Only applied if `pod.cpuLimit` is set, since quotas require a limit
+on every container."""
 
 STARTUP_PROBE_PERIOD_SECONDS = 1
-"""Seconds between two startup probes."""
+"""Startup probe interval in seconds."""
 
 READINESS_FAILURE_THRESHOLD = 3
 """Consecutive probe failures before the pod is marked unready. This is more than 1 because `apply`
@@ -195,15 +195,16 @@ promoted before the rollout takes down the next one."""
 
 CONFIG_DIGEST_ANNOTATION = "sturdis/config-digest"
 STARTUP_BUDGET_ANNOTATION = "sturdis/startup-budget"
-"""Annotations: the digest of the pod's configuration, and how its startup timeout was computed."""
+"""Annotation keys for the pod's config digest and its startup timeout calculation."""
 
 
 def build_stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
     """Return the StatefulSet.
 
     Args:
-        spec: The deployment's spec.
-        config: Its ConfigMap; the pod is replaced when that changes. None: the profile is plain.
+        spec: The deployment configuration.
+        config: The ConfigMap, or None for the plain profile. Changing it replaces
+            the pod.
     """
     annotations: dict[str, str] = {}
     pod_annotations = spec.annotations
@@ -239,7 +240,7 @@ def build_stateful_set(spec: Spec, config: Manifest | None) -> Manifest:
 
 
 def has_start_script(manifest: Manifest) -> bool:
-    """Return whether the server of a pod or StatefulSet is started by the full profile's script."""
+    """Return whether a pod or StatefulSet uses the full profile's start script."""
     script = f"{metadata.CONFIG_FOLDER}/{START_SCRIPT_FILENAME}"
     return any(script in arg for arg in _iter_command_args(manifest))
 
@@ -260,7 +261,7 @@ def _iter_command_args(manifest: Manifest) -> Iterator[str]:
 
 
 def exporter_port(spec: Spec) -> int:
-    """Return the port of /metrics in the pod."""
+    """Return the pod's metrics port."""
     return spec.monitoring.exporter.port or EXPORTER_DEFAULT_PORT
 
 
@@ -295,7 +296,7 @@ def build_config_volumes(spec: Spec, config: str) -> list[Manifest]:
     """Return the volumes for the server's ConfigMap and, if needed, for its runtime files."""
     volumes: list[Manifest] = [{"name": "config", "configMap": {"name": config}}]
     if spec.access.password_secret or spec.access.tls_secret:
-        # in memory, since it contains digests of passwords
+        # kept in memory because it contains password hashes
         volumes.append({"name": "run", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}})
     return volumes
 
@@ -329,7 +330,7 @@ def build_placement(pod: Pod, *, lost_node_seconds: int | None = None) -> Manife
 
 
 UNREACHABLE_TAINT = "node.kubernetes.io/unreachable"
-"""The taint of a node that has stopped reporting."""
+"""The taint that Kubernetes applies to an unreachable node."""
 
 
 def _iter_lost_node_tolerations(seconds: int | None) -> Iterator[Toleration]:
@@ -407,7 +408,7 @@ def _build_password_env_vars(spec: Spec) -> list[Manifest]:
 
 
 def _build_sentinel_container(spec: Spec) -> Manifest:
-    """Return the container of a sentinel, whose configuration is on the server's volume."""
+    """Build the Sentinel container, which stores its config on the server's volume."""
     period = round(liveness.PROBE_SECONDS)
     probes = {
         what: {
@@ -440,7 +441,7 @@ def _build_sentinel_container(spec: Spec) -> Manifest:
 
 
 def build_restore_container(spec: Spec) -> Manifest:
-    """Return the init container that restores an empty volume from the archive."""
+    """Build the init container that restores an empty volume from the backup."""
     inherited = ("image", "env", "resources", "securityContext", "volumeMounts")
     server = {key: value for key, value in _build_redis_container(spec).items() if key in inherited}
     return {
@@ -564,7 +565,7 @@ def env_var_from_secret(
 
 
 def _build_claim_templates(spec: Spec) -> Manifest:
-    """Return the claim's template, with the defaults that Argo CD would otherwise see as drift."""
+    """Build the PVC template, including defaults that Argo CD would otherwise see as drift."""
     class_name = specs.storage_class(spec)
     template = manifests.CLAIM.build_manifest(
         metadata={"name": "data", "labels": metadata.selector(spec)},

@@ -13,12 +13,12 @@ import yaml
 from sturdis.model.render import plain
 
 _PLAIN_SCALAR_PATTERN = re.compile(r"[A-Za-z/][A-Za-z0-9_./@+-]*(:[A-Za-z0-9_./@+-]+)*")
-"""Words that are strings in every version of YAML, except for `_RESERVED_WORDS`."""
+"""Matches plain scalars that are strings in every YAML version, except for `_RESERVED_WORDS`."""
 
 _RESERVED_WORDS = frozenset(
     {"y", "n", "yes", "no", "on", "off", "true", "false", "null", "nan", "inf"}
 )
-"""Words, in lower case, that some version reads as a boolean, a number or null."""
+"""Lowercase words that some YAML versions parse as a boolean, number or null."""
 
 _UNLIMITED_WIDTH = 1 << 30
 """A line width large enough to disable folding, so that values stay searchable."""
@@ -28,7 +28,7 @@ Dumper = type[yaml.SafeDumper] | type[yaml.CSafeDumper]
 
 
 def make_dumper_class(dumper: Dumper) -> Dumper:
-    """Return a subclass that quotes strings as described above, and writes no aliases."""
+    """Return a dumper subclass that quotes ambiguous strings and never emits aliases."""
 
     class Writer(dumper):  # type: ignore[misc, valid-type]
         def ignore_aliases(self, data: Any) -> bool:  # noqa: ARG002  the library's signature
@@ -48,16 +48,17 @@ def _represent_string(writer: Any, text: str) -> yaml.ScalarNode:
 
 
 _DUMPER = make_dumper_class(getattr(yaml, "CSafeDumper", yaml.SafeDumper))
-"""Uses libyaml if available: the same output in a tenth of the time."""
+"""The YAML dumper. Uses libyaml if available, which is ten times faster with identical output."""
 
 
 _QUANTITY_OR_OPTION_PATTERN = re.compile(
     r'[0-9]+([KMGT]i|[ms])|--?[a-z][a-z-]*( [A-Za-z0-9_./"-]+)?'
 )
-"""Further strings that need no quotes: `1Gi`, `30s`, `--appendonly yes`."""
+"""Matches quantities and options that need no quotes, such as `1Gi`, `30s` or `--appendonly yes`.
+"""
 
 _MAX_INLINE_WIDTH = 60
-"""Longest list or mapping of scalars that the compact style puts on one line, in characters."""
+"""Maximum width in characters for inlining a list or mapping of scalars in compact style."""
 
 
 def _represent_compact_string(writer: Any, text: str) -> yaml.ScalarNode:

@@ -240,18 +240,16 @@ class Pod(Section, frozen=True):
 MAXMEMORY_PERCENT = 60
 """Percentage of the memory limit to use for data.
 
-The rest is for a rewrite, which forks and copies every page that is written meanwhile:
-docs/decisions/persistence.md#memory-limit.
-"""
+The rest is reserved for AOF rewrites, which fork and copy every page modified while they run. See
+docs/decisions/persistence.md#memory-limit."""
 
 
 MIN_STORAGE_FACTOR = 3
-"""Smallest volume, as a multiple of maxmemory: the AOF's base, its increment, and the next base.
+"""Minimum volume size as a multiple of maxmemory. Fits the base, increment and next base.
 
-A rewrite starts when the file has doubled (auto-aof-rewrite-percentage 100), so this is enough for
-one if nothing is written meanwhile. Continuous writes took more:
-`python -m bench.volume`; docs/decisions/spec.md#rejected-values.
-"""
+A rewrite starts when the AOF has doubled in size (auto-aof-rewrite-percentage 100), so this is
+enough for a rewrite with no concurrent writes. Continuous writes need more space. See `python -m
+bench.volume` and docs/decisions/spec.md#rejected-values."""
 
 
 class Memory(Section, frozen=True):
@@ -519,7 +517,7 @@ def has_only_rules(spec: Spec) -> bool:
 
 
 def memory_limit(spec: Spec) -> int:
-    """Return the memory limit of the container, in bytes."""
+    """Return the container memory limit in bytes."""
     return units.parse_bytes(spec.memory.limit)
 
 
@@ -554,7 +552,7 @@ def format_backup_retention(spec: Spec) -> str | None:
 
 
 def storage_size(spec: Spec) -> int:
-    """Return the size of the volume, in bytes."""
+    """Return the volume size in bytes."""
     return units.parse_bytes(spec.storage.size)
 
 
@@ -575,5 +573,5 @@ def to_millicores(cores: str | float) -> int:
 
 
 def engine_image(spec: Spec) -> str:
-    """Return the container image of the server."""
+    """Return the server's container image."""
     return spec.engine.image or DEFAULT_IMAGES[spec.engine.kind]

@@ -21,10 +21,10 @@ _VERSION_LINE_PATTERN = re.compile(
 
 
 def decode(content: bytes) -> str:
-    """Return the text of a file in UTF-8, or in UTF-16 with a byte order mark, as YAML allows.
+    """Decode a YAML file as UTF-8, or as UTF-16 if it has a UTF-16 byte order mark.
 
     Raises:
-        ValueError: It is neither; the message names the line.
+        ValueError: Decoding failed. The message includes the line number.
     """
     encoding = "UTF-16" if content.startswith(_UTF_16_BOMS) else "UTF-8"
     try:
@@ -39,12 +39,13 @@ def read(text: str, kind: str, *, source: str) -> tuple[ParsedYaml, list[YamlPro
     """Parse a YAML document, strip its `format` key, and return it with any problems found.
 
     Args:
-        text: The content of the file.
-        kind: The type of file, for messages: `spec`.
-        source: The name of the file, for messages.
+        text: The file contents.
+        kind: The file type shown in messages, such as `spec`.
+        source: The file name shown in messages.
 
     Raises:
-        FormatError: `format.newer`, whatever else is wrong with the file for this release.
+        FormatError: The file uses a newer format (`format.newer`). This takes
+            precedence over any other problems.
     """
     parsed, problems = yaml_lines.read(text, kind)
     version = _read_format_version(parsed, text)
@@ -65,7 +66,7 @@ def read(text: str, kind: str, *, source: str) -> tuple[ParsedYaml, list[YamlPro
 
 def _read_format_version(parsed: ParsedYaml, text: str) -> int | None:
     """Return the file's declared format version, or None if it is missing or invalid."""
-    if not isinstance(parsed.node, yaml.MappingNode):  # a newer format may allow more of YAML
+    if not isinstance(parsed.node, yaml.MappingNode):  # a newer format may allow more YAML features
         line = _VERSION_LINE_PATTERN.search(text)
         return int(line[1]) if line else None
     raw_version = next(

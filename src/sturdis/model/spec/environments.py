@@ -38,7 +38,7 @@ NON_OVERRIDABLE_KEYS: Mapping[KeyPath, str] = {
 """The keys that an environment cannot override, each with the reason."""
 
 EXPLICIT_NULL_KEYS: frozenset[KeyPath] = frozenset({("storage", "class"), ("archive", "keep")})
-"""Keys for which null in an environment is a value, instead of removing the base's value."""
+"""Keys where null in an environment is a literal value rather than removing the base value."""
 
 DESCRIPTION = (
     "Overrides for each environment, selected with `--env`. Default: stage and prod, with 5Gi "
@@ -56,7 +56,7 @@ class ValueOrigin(Struct, frozen=True):
     """The key path in the file. For an environment override, it starts with
     `resolve_environments`."""
     line: int
-    """Line number, from 1; 0 for an environment's default, which is not in the file."""
+    """The 1-based line number, or 0 for an environment default that is not in the file."""
     environment: str = ""
     """The environment name, or empty for the base configuration."""
 
@@ -110,7 +110,6 @@ def resolve_environments(text: ParsedYaml) -> Mapping[str, ResolvedSpec]:
 
 
 def list_environment_names(text: ParsedYaml) -> Sequence[str]:
-    """Return the names of the environments."""
     return tuple(text.plain.get(ENVIRONMENTS_KEY, DEFAULT_ENVIRONMENTS))
 
 
@@ -132,7 +131,7 @@ def _get_environment_defaults(text: ParsedYaml, name: str) -> ConfigTree:
 
 
 def _resolve_values(text: ParsedYaml, name: str, default: ConfigTree) -> ConfigTree:
-    """Return all values of an environment with these defaults."""
+    """Merge the defaults, base values and an environment's overrides."""
     explicit_values: ConfigTree = text.plain.get(ENVIRONMENTS_KEY, {}).get(name, {})
     return _deep_merge(
         _deep_merge(default, _get_inherited_values(text, explicit_values)),
@@ -141,7 +140,7 @@ def _resolve_values(text: ParsedYaml, name: str, default: ConfigTree) -> ConfigT
 
 
 def _get_inherited_values(text: ParsedYaml, explicit_values: ConfigTree) -> ConfigTree:
-    """Return the values of the base that an environment does not remove."""
+    """Return the base values that an environment does not remove."""
     removed = {path for path, value in iter_leaves(explicit_values) if value is None}
     return _prune(_omit_key(text.plain, ENVIRONMENTS_KEY), removed)
 
@@ -218,7 +217,7 @@ def _omit_key(tree: ConfigTree, key: str) -> dict[str, Any]:
 
 @cache
 def build_config_file_type() -> type[msgspec.Struct]:
-    """Return the type of a sturdis.yaml: a spec with environments and a format version."""
+    """Build the sturdis.yaml struct type: a spec plus environments and a format version."""
     name = Annotated[str, Meta(pattern=value_types.DNS_LABEL_PATTERN)]
     by_name = GenericAlias(dict, (name, _build_overlay_type(Spec)))
     description = Meta(description=DESCRIPTION, extra_json_schema={"default": DEFAULT_ENVIRONMENTS})

@@ -1,4 +1,4 @@
-"""Reads a sturdis.yaml, or reports every problem in it with its line.
+"""Parses sturdis.yaml and reports all problems with their line numbers.
 
 Validation has three stages, and each reports every problem it finds: YAML pitfalls (`yaml_lines`),
 key and value formats (`schema`), and consistency between settings (`rules`).
@@ -26,17 +26,17 @@ class SpecFile(Struct, frozen=True):
     """The content of a sturdis.yaml."""
 
     source: str
-    """The name of the file in messages."""
+    """The file name shown in messages."""
     base: ResolvedSpec
     environments: Mapping[str, ResolvedSpec]
     overlays: Mapping[str, ConfigTree]
-    """The differences of each environment from the base."""
+    """Each environment's overrides of the base configuration."""
 
     def get_deployment(self, environment: str | None) -> ResolvedSpec:
         """Return the deployment for an environment, or the base if `environment` is None.
 
         Raises:
-            UsageError: `usage`: there is no such environment.
+            UsageError: The environment does not exist (`usage`).
         """
         if environment is None:
             return self.base
@@ -57,14 +57,14 @@ def parse(text: str, *, source: str, environment: str | None = None) -> Spec:
     """Parse `text` and return the spec for `environment`, or the base spec if it is None.
 
     Raises:
-        SpecError: `spec.invalid`, with all problems and their lines.
-        UsageError: `usage`: there is no such environment.
+        SpecError: The config is invalid (`spec.invalid`). Lists all problems by line.
+        UsageError: The environment does not exist (`usage`).
     """
     return read(text, source=source).get_deployment(environment).spec
 
 
 def read(text: str, *, source: str) -> SpecFile:
-    """Parse the content of the file `source`.
+    """Parse config file contents. `source` is the file name shown in messages.
 
     Raises:
         SpecError: `spec.invalid`, with all problems and their lines.
@@ -129,7 +129,7 @@ def _iter_violations(
 def _format_environment_violation(
     name: str, deployment: ResolvedSpec, violation: RuleViolation
 ) -> str:
-    """Return the message for a rule that an environment breaks, naming environment and key."""
+    """Format a rule violation, including the environment name and key."""
     location = deployment.find_origin(violation.path)
     if location and location[0].environment:
         return f"{yaml_lines.format_key_path(location[1])}: {violation.what}"

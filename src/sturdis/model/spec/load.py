@@ -21,7 +21,7 @@ SPEC_FILE = "sturdis.yaml"
 """The config file that is read from the current directory by default."""
 
 ALTERNATE_SPEC_FILE = "sturdis.yml"
-"""Alternative name of the default spec file."""
+"""Alternative name for the default config file."""
 
 SPEC_ENV_VAR = "STURDIS_SPEC"
 """Environment variable that holds the path of the config file."""
@@ -33,13 +33,14 @@ def load_spec(path: Path | None = None, environment: str | None = None) -> Spec:
     Return the defaults if no file is found.
 
     Args:
-        path: The file.
-        environment: One of its environments; None: the base.
+        path: Path to the config file.
+        environment: The environment to load, or None for the base configuration.
 
     Raises:
-        SpecError: `spec.unreadable`, or `spec.invalid` with all problems and their lines.
-        UsageError: `usage`: there is no such environment.
-        FormatError: `format.newer`.
+        SpecError: The file is unreadable (`spec.unreadable`) or invalid
+            (`spec.invalid`). Lists all problems by line.
+        UsageError: The environment does not exist (`usage`).
+        FormatError: The file uses a newer format (`format.newer`).
     """
     return load_with_retention(path, environment)[0]
 
@@ -50,7 +51,7 @@ def load_with_retention(
     """Like `load_spec`, but also return `archive.keep` in seconds if it is set explicitly.
 
     Raises:
-        SturdisError: As for `load_spec`.
+        SturdisError: Same as `load_spec`.
     """
     path = path or _get_path_from_env() or _find_in_cwd()
     if path is None and environment is None:
@@ -62,7 +63,7 @@ def load_with_retention(
 
 
 STDIN_PATH = "-"
-"""The path that stands for standard input."""
+"""Special path for reading from standard input."""
 
 
 def load_spec_file(path: Path | None = None) -> "SpecFile":
@@ -104,14 +105,14 @@ def load_rules() -> tuple[Spec, SpecError | FormatError | None]:
 
 
 def has_default_file() -> bool:
-    """Return whether STURDIS_SPEC or the current directory provides a spec file."""
+    """Return whether STURDIS_SPEC or the current directory provides a config file."""
     return bool(_get_path_from_env()) or any(map(os.path.lexists, (SPEC_FILE, ALTERNATE_SPEC_FILE)))
 
 
 def get_duplicate_file_warning() -> str:
     """Return a warning if both sturdis.yaml and sturdis.yml exist, or an empty string.
 
-    Files that differ get no warning here: loading them is an error.
+    No warning is returned if the files differ, since loading them raises an error.
     """
     if _get_path_from_env() or not os.path.lexists(ALTERNATE_SPEC_FILE):
         return ""

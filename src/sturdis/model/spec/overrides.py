@@ -12,7 +12,7 @@ Settings = Mapping[str, Any]
 
 
 def flatten_settings(spec: Spec) -> Settings:
-    """Return every setting of a spec."""
+    """Flatten a spec into a mapping of dotted keys to values."""
     return dict(_iter_settings(spec, ""))
 
 
@@ -26,7 +26,7 @@ def _iter_settings(section: Section, prefix: str) -> Iterator[tuple[str, Any]]:
 
 
 def diff_settings(base: Spec, other: Spec) -> Settings:
-    """Return the settings of `other` that differ from those of `base`."""
+    """Return the settings in `other` that differ from `base`."""
     before = flatten_settings(base)
     return {key: value for key, value in flatten_settings(other).items() if value != before[key]}
 
@@ -44,9 +44,9 @@ def unflatten_settings(flat: Settings) -> dict[str, Any]:
 
 
 def apply_overrides(spec: Spec, changes: Settings) -> Spec:
-    """Return the spec with some settings replaced.
+    """Return a copy of the spec with the given settings replaced.
 
     Raises:
-        msgspec.ValidationError: A key is unknown, or a value has the wrong form.
+        msgspec.ValidationError: A key is unknown or a value is invalid.
     """
     return msgspec.convert(unflatten_settings({**flatten_settings(spec), **changes}), Spec)

@@ -29,32 +29,29 @@ from sturdis.text import units
 from sturdis.text.units import format_quantity
 
 MIN_MEMORY_LIMIT_BYTES = 32 << 20
-"""Lowest memory limit, in bytes: twice what an empty server needed for a `verify` and a rewrite.
+"""Minimum memory limit: twice what an empty server needs for `verify` and a rewrite.
 
-At most 14.8 MiB on the test matrix: `python -m bench.smallest`;
-docs/decisions/spec.md#rejected-values.
-"""
+The peak across the test matrix was 14.8 MiB. See `python -m bench.smallest` and
+docs/decisions/spec.md#rejected-values."""
 
 MIN_MAXMEMORY_BYTES = 4 << 20
-"""Lowest maxmemory, in bytes: nearly twice what an empty server reports after a `verify`.
+"""Minimum maxmemory: nearly twice the usage of an empty server after `verify`.
 
-At most 2.2 MiB on the test matrix: `python -m bench.smallest`;
-docs/decisions/spec.md#rejected-values.
-"""
+The peak across the test matrix was 2.2 MiB. See `python -m bench.smallest` and
+docs/decisions/spec.md#rejected-values."""
 
 MAX_MAXMEMORY_PERCENT = 90
 """Upper limit for maxmemory, as a percentage of the memory limit.
 
-The server itself needs memory beside its data, and a rewrite copies what changes:
-docs/decisions/persistence.md#memory-limit.
-"""
+Leaves headroom for server overhead and copy-on-write during rewrites. See
+docs/decisions/persistence.md#memory-limit."""
 
 MAX_NAME_LENGTH_WITH_BACKUP = 46
 """Maximum deployment name length when backups are enabled. The CronJob name appends `-proof` and is
 limited to 52 characters."""
 
 SYSTEM_NAMESPACES = ("kube-system", "kube-public", "kube-node-lease")
-"""Namespaces of Kubernetes' own components."""
+"""Namespaces reserved for Kubernetes system components."""
 
 
 class RuleViolation(Struct, frozen=True):
@@ -343,7 +340,7 @@ def _check_board(board: Board) -> Iterator[RuleViolation]:
 
 
 AFFINITY_KEYS = ("nodeAffinity", "podAffinity", "podAntiAffinity")
-"""The valid keys of an affinity (Kubernetes API, Affinity)."""
+"""Valid keys in a Kubernetes Affinity object."""
 
 
 def _check_pod(spec: Spec) -> Iterator[RuleViolation]:
@@ -378,7 +375,7 @@ RESERVED_LABELS = (
     "app.kubernetes.io/managed-by",
     "app.kubernetes.io/component",
 )
-"""Labels by which Kubernetes, Prometheus and Sturdis find the deployment."""
+"""Labels that Kubernetes, Prometheus and Sturdis use to identify the deployment."""
 
 RESERVED_PREFIXES = ("sturdis/", "pod-security.kubernetes.io/")
 

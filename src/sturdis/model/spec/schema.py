@@ -1,4 +1,4 @@
-"""The JSON Schema of a sturdis.yaml, and the messages for values that do not match it.
+"""The JSON Schema for sturdis.yaml and its validation error messages.
 
 msgspec validates the config, but stops at the first problem. If it fails, a schema derived from the
 same types is used to find the remaining problems. See docs/decisions/spec.md#strict-parsing.
@@ -17,7 +17,7 @@ from sturdis.model.spec.yaml_lines import KeyPath, ParsedYaml, YamlProblem
 from sturdis.text import units
 
 EVICTION_POLICY_HINT = ": with any other policy, the server can delete BullMQ's jobs and locks"
-"""Hint for a policy other than noeviction; see BullMQ, Going to production."""
+"""Hint shown for policies other than noeviction. See BullMQ's "Going to production" guide."""
 
 DIALECT = "https://json-schema.org/draft/2020-12/schema"
 SCHEMA_ID = "urn:sturdis:spec"
@@ -61,7 +61,7 @@ PATTERN_DESCRIPTIONS: Mapping[str, str] = {
 
 
 def build_schema() -> dict[str, Any]:
-    """Return the JSON Schema of a sturdis.yaml, Draft 2020-12."""
+    """Build the JSON Schema (Draft 2020-12) for sturdis.yaml."""
     head = {"$schema": DIALECT, "$id": SCHEMA_ID, "title": "sturdis.yaml"}
     return head | msgspec.json.schema(environments.build_config_file_type())
 
@@ -69,7 +69,8 @@ def build_schema() -> dict[str, Any]:
 def find_problems(text: ParsedYaml) -> list[YamlProblem]:
     """Return a problem for each key or value that does not match the schema."""
     has_environments = isinstance(text.plain, dict) and environments.ENVIRONMENTS_KEY in text.plain
-    kind = environments.build_config_file_type() if has_environments else Spec  # `whole` takes 4 ms
+    # Full type takes 4 ms.
+    kind = environments.build_config_file_type() if has_environments else Spec
     try:
         msgspec.convert(text.plain, kind)
     except msgspec.ValidationError as error:
@@ -225,4 +226,4 @@ def _path_prefix(path: KeyPath) -> str:
 
 
 _VALUE_PLACEHOLDER = "\0"
-"""Placeholder for the value in messages of jsonschema-rs; no value contains it."""
+"""Placeholder for the value in jsonschema-rs messages. Never occurs in a real value."""

@@ -1,4 +1,4 @@
-"""Writes a spec as a sturdis.yaml with the meaning and origin of every key."""
+"""Renders a spec as YAML, annotated with each key's description and origin."""
 
 import json
 import textwrap
@@ -15,7 +15,7 @@ from sturdis.model.spec.yaml_lines import KeyPath
 from sturdis.text import units
 
 COMMENT_WIDTH = 90
-"""Longest line of a comment, in characters."""
+"""Maximum comment line length."""
 
 
 def render_annotated_yaml(file: SpecFile, environment: str | None = None) -> str:
@@ -81,7 +81,7 @@ def _render_tree(tree: ConfigTree, indent: str) -> Iterator[str]:
 
 
 def _needs_quotes(key: str) -> bool:
-    """Return whether a key needs quotes, since YAML would not read it as text: on, 1e3."""
+    """Return whether a key such as `on` or `1e3` must be quoted to parse as a string."""
     return not key.isalpha() or key in ("y", "n", "yes", "no", "on", "off", "true", "false", "null")
 
 
@@ -99,4 +99,4 @@ _DERIVED_VALUE_FORMATTERS: Mapping[KeyPath, Callable[[Spec], str]] = {
     ),
     ("engine", "image"): lambda spec: f"which is {specs.engine_image(spec)}",
 }
-"""The effective values of keys that are derived from others by default."""
+"""Formatters for the effective values of settings with derived defaults."""

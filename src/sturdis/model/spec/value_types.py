@@ -1,4 +1,4 @@
-"""The regular expressions and annotated types that constrain the values of a spec."""
+"""Regular expressions and annotated types for validating config values."""
 
 from typing import Annotated
 
@@ -20,8 +20,8 @@ DNS_SUBDOMAIN_PATTERN = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a
 OPTIONAL_SUBDOMAIN_PATTERN = f"^$|{DNS_SUBDOMAIN_PATTERN}"
 
 SHORT_NAME_PATTERN = "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$"
-"""An RFC 1035 label, as for a Service's name, but of at most 52 characters. That leaves room for
-the revision hash that a StatefulSet appends."""
+"""An RFC 1035 label, as used for Service names. Limited to 52 characters to leave room for the
+StatefulSet revision hash."""
 
 IMAGE_REFERENCE_PATTERN = (
     r"^([a-z0-9]([-.a-z0-9]*[a-z0-9])?(:[0-9]{1,5})?/)?"
@@ -61,13 +61,13 @@ MAX_LOSS_PATTERN = "^([5-9]|[1-9][0-9]{1,2})s$"
 """The `archive.maxLoss` values that all Sturdis versions accept: 5s to 999s."""
 
 QUEUE_NAME_PATTERN = "^[^:]+$"
-"""BullMQ joins the parts of a key with colons and refuses them in a queue's name."""
+"""Valid queue names. BullMQ uses colons as key separators and does not allow them in names."""
 
 ByteQuantity = (
     Annotated[str, Meta(pattern=units.QUANTITY_PATTERN, max_length=units.MAX_QUANTITY_LENGTH)]
     | Annotated[int, Meta(ge=0, le=units.MAX_BYTES)]
 )
-"""A quantity for `units.parse_bytes`."""
+"""A size in the format accepted by `units.parse_bytes`."""
 
 MAX_CORES = 4096
 
@@ -77,12 +77,12 @@ CPU_PATTERN = r"^([1-9][0-9]{0,6}m|[0-9]{1,4}(\.[0-9]{1,3})?)$"
 CpuQuantity = (
     Annotated[str, Meta(pattern=CPU_PATTERN)] | Annotated[float, Meta(ge=0.001, le=MAX_CORES)]
 )
-"""A CPU quantity for `millicores`."""
+"""A CPU quantity in the format accepted by `to_millicores`."""
 
 _LABEL_PATTERN = "[A-Za-z0-9]([-_.A-Za-z0-9]{0,61}[A-Za-z0-9])?"
 
 QUALIFIED_NAME_PATTERN = f"^([a-z0-9]([-.a-z0-9]{{0,251}}[a-z0-9])?/)?{_LABEL_PATTERN}$"
-"""The key of a label or an annotation: [DOMAIN/]NAME."""
+"""A label or annotation key in the form [DOMAIN/]NAME."""
 
 LABEL_VALUE_PATTERN = f"^({_LABEL_PATTERN})?$"
 

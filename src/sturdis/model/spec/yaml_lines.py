@@ -20,10 +20,10 @@ MAX_NESTING_DEPTH = 16
 """Maximum nesting depth. A config file uses five levels."""
 
 MAX_INT_DIGITS = 19
-"""Digits of the largest 64-bit number."""
+"""Maximum number of digits in a signed 64-bit integer."""
 
 KeyPath = tuple[str | int, ...]
-"""The keys, and positions in lists, that lead to a value."""
+"""The path to a value, as a sequence of mapping keys and list indexes."""
 
 
 def format_key_path(path: KeyPath) -> str:
@@ -71,13 +71,13 @@ def _iter_line_numbers(node: yaml.Node, path: KeyPath) -> Iterator[tuple[KeyPath
             yield from _iter_line_numbers(item, (*path, position))
     elif isinstance(node, yaml.MappingNode):
         for key, value in node.value:
-            is_empty = value.start_mark == value.end_mark  # its line is that of the next key
+            is_empty = value.start_mark == value.end_mark  # empty values get the next key's line
             yield (*path, key.value), (_first_line(key), _first_line(key if is_empty else value))
             yield from _iter_line_numbers(value, (*path, key.value))
 
 
 def read(text: str, kind: str = "spec") -> tuple[ParsedYaml, list[YamlProblem]]:
-    """Return the parsed text and its problems; `kind` names the type of file in messages."""
+    """Parse YAML and return it with any problems. `kind` is the file type used in messages."""
     if len(text) > MAX_BYTES:
         return ParsedYaml(None), [
             YamlProblem(
@@ -113,7 +113,7 @@ def _describe_yaml_error(error: yaml.MarkedYAMLError, kind: str) -> str:
 
 
 def _detect_paste_artifact(text: str, up_to_line: int) -> YamlProblem | None:
-    """Detect a code fence or no-break space from pasting, for which YAML's error is obscure."""
+    """Detect a pasted code fence or non-breaking space, which cause confusing YAML errors."""
     for number, line in enumerate(text.split("\n")[:up_to_line], start=1):
         if line.lstrip("\ufeff ").startswith("```"):
             return YamlProblem(number, "``` is a Markdown code fence, not YAML; remove this line")
@@ -148,7 +148,7 @@ class _Loader(yaml.SafeLoader):
 
 
 def _iter_node_problems(node: yaml.Node) -> Iterator[YamlProblem]:
-    """Yield the problems of all values, and of keys that are invalid or repeated."""
+    """Yield problems for invalid values and for invalid or duplicate keys."""
     if isinstance(node, yaml.SequenceNode):
         for item in node.value:
             yield from _iter_node_problems(item)
@@ -196,7 +196,7 @@ def _check_value(node: yaml.Node) -> str:
 
 
 def _resolve_implicit_tag(value: str) -> str:
-    """Return the tag of a value without an explicit one such as !!float."""
+    """Return the tag that YAML infers for an untagged scalar."""
     resolver = yaml.resolver.Resolver()
     return str(resolver.resolve(yaml.ScalarNode, value, (True, False)))  # type: ignore[no-untyped-call]  # types-PyYAML leaves it out
 

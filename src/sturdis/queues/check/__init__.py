@@ -1,1 +1,1 @@
-"""`queues check`: finds stuck jobs and leaked keys; see run.py."""
+"""Find stuck jobs and leaked keys for `queues check`. The entry point is in run.py."""

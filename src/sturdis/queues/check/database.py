@@ -37,19 +37,19 @@ from sturdis.queues.check.states import CheckedQueue
 LAST_ROUND = 1
 
 MIN_QUEUES_READ = 10
-"""This many of the busiest queues are read even if the budget is spent."""
+"""Minimum number of queues to read, busiest first, even if the budget is exhausted."""
 
 SCAN_PAGE_SIZE = 500
 """Keys per SCAN page. The commands for one page delay other clients by about 1 ms."""
 
 SUSPECT_COST = 4
-"""Inspecting a suspect twice takes about as long as scanning this many keys."""
+"""Approximate cost of inspecting a suspect twice, relative to scanning one key."""
 
 ProgressCallback = Callable[[str], None]
 
 
 class CheckBudget(Struct, frozen=True):
-    """Limits on a check's time and keys.
+    """Time and key count limits for a check.
 
     The first page of keys and of each state is always read.
     """
@@ -57,7 +57,7 @@ class CheckBudget(Struct, frozen=True):
     seconds: float = math.inf
     keys: float = math.inf
     settle_seconds: float = 1.0
-    """Pause between the two inspections of a suspect: some clients need two calls per change."""
+    """Delay before rechecking a suspect, since some clients make a change in two calls."""
     first_pages: bool = False
     """Whether to read only the first page of each state, regardless of the time left."""
 
@@ -67,16 +67,16 @@ class CheckBudget(Struct, frozen=True):
 
 
 class DatabaseCheck:
-    """Finds and confirms the problems of the queues in the selected database.
+    """Finds and confirms queue problems in the selected database.
 
     Args:
         link: The connection to the master.
-        db: The database; None: that of the connection.
-        index: Receives suspects and findings.
-        snapshots: All its queues.
-        possible: Names that have an `id` or `meta` key but were not recognized as queues.
-        names: The queues to check; none: all.
-        measure: Whether to measure the memory of keys.
+        db: The database number, or None to use the connection's database.
+        index: Storage for suspects and findings.
+        snapshots: Snapshots of all queues in the database.
+        possible: Names with an `id` or `meta` key that were not recognized as queues.
+        names: The queues to check. If empty, all queues are checked.
+        measure: Whether to measure memory usage.
     """
 
     def __init__(
@@ -136,7 +136,7 @@ class DatabaseCheck:
         """Walk the states, scan the keys, and inspect each suspect twice.
 
         Raises:
-            RefusedError: The user may not read a queue.
+            RefusedError: The user lacks permission to read a queue.
         """
         deadline = time.monotonic() + budget.seconds / 4
         paging_deadline = 0 if budget.first_pages else deadline
@@ -150,7 +150,7 @@ class DatabaseCheck:
                 break
 
     def iter_nonempty_queues(self) -> Iterator[Queue]:
-        """Yield the checked queues that have any key."""
+        """Yield the checked queues that have at least one key."""
         shared = {queue for queue, _kind in self.census.shares}
         for queue, checked_queue in self.chosen.items():
             if (
@@ -179,7 +179,7 @@ class DatabaseCheck:
                 )
                 checked_queue.is_covered = not checked_queue.is_skipped
                 continue
-            # The next job of a scheduler may lie deep in a list, and must not seem to be missing.
+            # Sampling could miss a scheduler's next job if it is deep in a list.
             checked_queue.samples_long_lists = not (paging_deadline or has_schedulers)
             checked_queue.walk(paging_deadline, step)
             if has_schedulers == 1 or next(self.index.iter_scheduled_jobs(queue, 0), None):
@@ -216,7 +216,10 @@ class DatabaseCheck:
         self.total = self.scanned
 
     def _inspect(self, round_: int, budget: CheckBudget, progress: ProgressCallback) -> int:
-        """Inspect all suspects (round 0) or the previous round's findings; count the findings."""
+        """Run one inspection round and return the number of findings.
+
+        Round 0 inspects all suspects. Later rounds recheck the previous round's findings.
+        """
         previous_round = round_ - 1 if round_ else None
         deadline = 0 if budget.first_pages else time.monotonic() + budget.seconds / 8
         is_sample = budget.seconds < math.inf

@@ -1,4 +1,7 @@
-"""Looks for proof that orphaned keys belonged to a job; docs/decisions/queues.md#evidence."""
+"""Find evidence that orphaned keys belonged to a job.
+
+See docs/decisions/queues.md#evidence.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -13,7 +16,7 @@ from sturdis.model.replies import Command, as_byte_strings, as_int
 from sturdis.queues.check.states import CheckedQueue
 
 MAX_EVENTS = 20_000
-"""Events to read: twice the 10,000 that BullMQ keeps by default."""
+"""Maximum number of events to read. This is twice BullMQ's default limit of 10,000."""
 
 _SAMPLE_MEMBER_COMMANDS: dict[str, Command] = {
     "set": ("SRANDMEMBER", 1),
@@ -59,10 +62,10 @@ def find_confirmed_job_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> set[b
 
 
 def _read_events(checked: CheckedQueue) -> int:
-    """Index the ids in the events stream, once; return the id counter before its oldest event.
+    """Index the event stream once and return the ID counter from before its oldest event.
 
-    Adding a job with a custom id also raises the counter. So a number above the returned one was a
-    job's id only if an event names it.
+    Jobs with custom IDs also increment the counter, so a higher number only counts as a job ID if
+    it appears in an event.
     """
     if checked.counter_before_events is None:
         adds = checked.counter_before_events = 0
@@ -82,7 +85,7 @@ def _read_events(checked: CheckedQueue) -> int:
 
 
 def _confirm_ids_by_options(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
-    """Yield the jobs whose options confirm the id in their key. A copied hash fails this test."""
+    """Yield the job IDs that match the job's options. This excludes copied hashes."""
     replies = execute_pipeline(
         checked.link, [("HGET", checked.queue.key(job), "opts") for job in ids]
     )
@@ -92,7 +95,7 @@ def _confirm_ids_by_options(checked: CheckedQueue, ids: Sequence[bytes]) -> Iter
 
 
 def _confirm_ids_by_error(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
-    """Yield the ids of partial hashes whose `failedReason` is a worker's error about that id."""
+    """Yield the IDs of partial hashes whose `failedReason` is a worker error for that ID."""
     replies = execute_pipeline(
         checked.link, [("HGET", checked.queue.key(job), "failedReason") for job in ids]
     )
@@ -102,7 +105,7 @@ def _confirm_ids_by_error(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterat
 
 
 def _iter_ids_with_foreign_keys(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[bytes]:
-    """Yield the ids with a key that BullMQ did not write: it has a TTL, or unexpected members."""
+    """Yield the IDs that have a non-BullMQ key, identified by a TTL or unexpected members."""
     link = checked.link
     key = checked.queue.key
     parts = {b":" + name.encode(): kind for name, kind in layout.PART_TYPES.items()}

@@ -1,4 +1,4 @@
-"""The working data of a check, in a temporary database so that memory stays flat.
+"""Store intermediate check results in a temporary database to limit memory usage.
 
 A suspect is a job id or key that looked wrong in the first pass. Suspects are inspected in rounds,
 numbered from 0, and each round records its findings.
@@ -35,7 +35,7 @@ BATCH_SIZE = 100
 """Number of suspects to read per batch."""
 
 _MAX_SQL_VARIABLES = 900
-"""Older SQLite allows 999 in one statement."""
+"""Maximum number of parameters per statement. Older SQLite versions only allow 999."""
 
 
 class SuspectKind(IntEnum):
@@ -50,7 +50,7 @@ class SuspectKind(IntEnum):
     DEDUPLICATION = 3
     OWN_KEY = 4
     SCHEDULERS = 5
-    """All schedulers of a queue form one suspect, whose name is empty."""
+    """A queue's schedulers are treated as a single suspect with an empty name."""
 
 
 class QueueFinding(NamedTuple):
@@ -65,12 +65,12 @@ class QueueFinding(NamedTuple):
     stamp: bytes = b""
     evidence: str = ""
     label: str = ""
-    """Text to display instead of `name`; empty shows the name."""
+    """Optional text to display instead of `name`."""
     related: bytes = b""
-    """`prefix:name` of another queue that is involved; empty if there is none."""
+    """The `prefix:name` of a related queue, if any."""
     cases: int = 1
     child: bytes = b""
-    """The id of a failed child in that queue."""
+    """The ID of a failed child job in the related queue."""
 
 
 class CheckIndex:
@@ -84,11 +84,10 @@ class CheckIndex:
         return self._queue_ids.setdefault(queue, len(self._queue_ids))
 
     def clear_list_entries(self, queue: Queue) -> None:
-        """Forget the entries of a queue's lists, before they are walked again."""
+        """Clear a queue's indexed list entries before rescanning."""
         self._database.execute("DELETE FROM listed WHERE queue = ?", (self._get_queue_id(queue),))
 
     def add_list_entries(self, queue: Queue, state: str, ids: Iterable[bytes]) -> None:
-        """Record entries of a list."""
         number = self._get_queue_id(queue)
         self._database.executemany(
             "INSERT INTO listed (queue, id, state) VALUES (?, ?, ?)"
@@ -97,7 +96,7 @@ class CheckIndex:
         )
 
     def get_list_states(self, queue: Queue, ids: Sequence[bytes]) -> dict[bytes, list[str]]:
-        """Return the lists that contain each id; a list is repeated for a duplicate entry."""
+        """Map each ID to the lists that contain it, with one item per occurrence."""
         states: dict[bytes, list[str]] = defaultdict(list)
         for start in range(0, len(ids), _MAX_SQL_VARIABLES):
             batch = ids[start : start + _MAX_SQL_VARIABLES]
@@ -111,14 +110,14 @@ class CheckIndex:
         return states
 
     def add_scheduled(self, queue: Queue, jobs: Iterable[tuple[int, bytes]]) -> None:
-        """Record unfinished jobs of schedulers, each with the time in its id."""
+        """Record unfinished scheduler jobs with the due times from their IDs."""
         rows = [(self._get_queue_id(queue), *job) for job in jobs]
         self._database.executemany("INSERT OR IGNORE INTO scheduled VALUES (?, ?, ?)", rows)
 
     def iter_scheduled_jobs(
         self, queue: Queue, first_ms: int, last_ms: int = 1 << 62
     ) -> Iterator[bytes]:
-        """Yield the recorded jobs of schedulers whose times are in a range."""
+        """Yield the recorded scheduler jobs that are due within the given range."""
         query = "SELECT id FROM scheduled WHERE queue = ? AND due BETWEEN ? AND ?"
         rows = self._database.execute(query, (self._get_queue_id(queue), first_ms, last_ms))
         return (job for (job,) in rows)
@@ -139,7 +138,7 @@ class CheckIndex:
     ) -> int:
         """Record suspects, each with its unattributed memory usage in bytes.
 
-        Return how many were given.
+        Return the number of suspects passed in.
         """
         rows = [(self._get_queue_id(queue), topic, name, size) for name, size in sizes]
         self._database.executemany(
@@ -150,7 +149,10 @@ class CheckIndex:
         return len(rows)
 
     def get_suspect_kinds(self, queue: Queue, found_in: int | None) -> list[SuspectKind]:
-        """Return the topics with findings in round `found_in`; if None, those with suspects."""
+        """Return the suspect kinds with findings in round `found_in`.
+
+        If `found_in` is None, return every kind that has suspects.
+        """
         table, values = self._build_from_clause(queue, found_in)
         rows = self._database.execute(f"SELECT DISTINCT topic FROM {table}", values)  # noqa: S608
         return sorted(SuspectKind(topic) for (topic,) in rows)
@@ -158,7 +160,10 @@ class CheckIndex:
     def iter_suspect_batches(
         self, queue: Queue, topic: SuspectKind, found_in: int | None
     ) -> Iterator[list[bytes]]:
-        """Yield the suspects of a topic in batches: all, or those with findings in a round."""
+        """Yield batches of suspects of one kind.
+
+        If `found_in` is set, only include suspects with findings in that round.
+        """
         table, values = self._build_from_clause(queue, found_in)
         column = "name" if found_in is None else "subject"
         query = f"SELECT DISTINCT {column} FROM {table} AND topic = ? AND {column} >= ?"  # noqa: S608
@@ -178,9 +183,9 @@ class CheckIndex:
     def record(
         self, round_: int, queue: Queue, topic: SuspectKind, found: Iterable[QueueFinding]
     ) -> int:
-        """Record findings and return how many were given.
+        """Record findings and return the number passed in.
 
-        After round 0, only findings that the previous round also had are stored.
+        After round 0, a finding is only stored if it also appeared in the previous round.
         """
         number = self._get_queue_id(queue)
         rows = []
@@ -197,7 +202,7 @@ class CheckIndex:
         return len(rows)
 
     def iter_totals(self, round_: int, queue: Queue) -> Iterator[tuple[ProblemKind, int, int, int]]:
-        """Yield per kind of finding: the count, the total bytes, and the sum of squared sizes."""
+        """Yield (kind, count, total bytes, sum of squared sizes) for each problem kind."""
         rows = self._database.execute(
             "SELECT kind, SUM(count), TOTAL(size), TOTAL(1.0 * size * size) FROM findings AS f"
             " LEFT JOIN suspects AS s ON (s.queue, s.topic, s.name) = (f.queue, f.topic, f.subject)"
@@ -209,7 +214,7 @@ class CheckIndex:
         )
 
     def get_suspect_totals(self, queue: Queue) -> tuple[int, int]:
-        """Return the number of suspects with unattributed memory, and its total in bytes."""
+        """Return the count and total size in bytes of suspects with unattributed memory."""
         query = "SELECT COUNT(*), TOTAL(size) FROM suspects WHERE queue = ? AND size > 0"
         number, size = self._database.execute(query, (self._get_queue_id(queue),)).fetchone()
         return number, int(size)
@@ -226,7 +231,6 @@ class CheckIndex:
     def get_finding(
         self, round_: int, queue: Queue, kind: ProblemKind, name: bytes
     ) -> QueueFinding | None:
-        """Return one finding."""
         row = self._database.execute(
             "SELECT name, stamp, evidence, label, related, count, child FROM findings"
             " WHERE round = ? AND queue = ? AND kind = ? AND name = ?",

@@ -25,7 +25,7 @@ MAX_SAMPLED_SCHEDULERS = 1_000
 """Maximum number of schedulers read per queue when the check has a time limit."""
 
 MAX_EVENT_PAGES = 24
-"""Pages of the events stream to read: enough for the 10,000 that BullMQ keeps by default."""
+"""Maximum number of event pages to read. Covers BullMQ's default of 10,000 events."""
 
 
 def inspect_parents(
@@ -111,9 +111,9 @@ def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iter
 
 
 def _was_deduplicated(checked: CheckedQueue, name: bytes, job: bytes, fields: JobFields) -> bool:
-    """Return whether BullMQ provably wrote this deduplication key.
+    """Return whether this deduplication key is known to have been written by BullMQ.
 
-    Either an event names the key, or its value is the id of a known job whose hash is gone.
+    The key must either appear in an event or point to a known job whose hash was deleted.
     """
     known_ids = check_evidence.find_confirmed_job_ids(checked, [b"de:" + name, job])
     return b"de:" + name in known_ids or (job in known_ids and not fields.timestamp)
@@ -174,7 +174,7 @@ def inspect_schedulers(
             delay = format_duration((now_ms - scheduler.due_ms) / 1000)
             yield _build_scheduler_finding(kind, scheduler, f"its next job was due {delay} ago")
     for scheduler, kind in model.find_duplicates(running):
-        # In backticks a key with a cron pattern stays on one line, so that it can be copied.
+        # Backticks stop a key with a cron pattern from being wrapped, so it can be copied.
         name = make_printable(as_text(scheduler.id))
         key = "" if scheduler.has_template else f" with legacy key `{name}`"
         yield QueueFinding(kind, scheduler.id, label=f"{scheduler}{key}")
@@ -208,14 +208,14 @@ def _read_schedulers(
 
 
 def _iter_jobs_due_at(checked: CheckedQueue, due_ms: int) -> Iterator[bytes]:
-    """Yield the ids of schedulers' unfinished jobs that are due at exactly `due_ms`."""
+    """Yield the IDs of unfinished scheduler jobs that are due at exactly `due_ms`."""
     return checked.index.iter_scheduled_jobs(checked.queue, due_ms, due_ms)
 
 
 def _find_job_by_due_time(
     checked: CheckedQueue, scheduler: Scheduler, matched_ids: set[bytes]
 ) -> ScheduledJob | None:
-    """Find a legacy repeatable's next job by its due time, where its id cannot be derived."""
+    """Find a legacy repeatable's next job by due time when its ID cannot be derived."""
     if scheduler.has_template:
         return None
     same_time = _iter_jobs_due_at(checked, scheduler.due_ms)

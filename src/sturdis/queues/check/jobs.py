@@ -1,4 +1,4 @@
-"""Inspects suspect job ids, with plain read commands."""
+"""Inspect suspect job IDs using read-only commands."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -17,7 +17,7 @@ from sturdis.text.units import format_duration, make_printable
 JobFactsById = dict[bytes, JobFacts]
 
 MAX_UNGROUPED_STATES = 2
-"""If an id has more state entries than this, repeated ones are summarized with a count."""
+"""Maximum number of state entries to list before collapsing duplicates into a count."""
 
 
 def inspect_jobs(
@@ -54,7 +54,7 @@ def inspect_jobs(
 
 
 def build_fields_command(key: bytes) -> Command:
-    """Return the HMGET whose reply `parse_job_fields` parses."""
+    """Build the HMGET command for `parse_job_fields`."""
     return ("HMGET", key, *JobFields._fields)
 
 
@@ -64,7 +64,7 @@ def parse_job_fields(reply: Reply) -> JobFields:
 
 
 def _read_stable_jobs(checked: CheckedQueue, ids: Sequence[bytes]) -> JobFactsById:
-    """Return the jobs that were the same before and after their states were read."""
+    """Return the jobs that did not change while their states were being read."""
     if not ids:
         return {}
     hashes = [build_fields_command(checked.queue.key(job)) for job in ids]
@@ -89,7 +89,7 @@ def _read_stable_jobs(checked: CheckedQueue, ids: Sequence[bytes]) -> JobFactsBy
 
 
 def _read_hashes(checked: CheckedQueue, jobs: JobFactsById) -> None:
-    """Classify each hash as a job, a partial hash or foreign; find leftover logs and flow keys."""
+    """Classify hashes as complete, partial or foreign, and find leftover log and flow keys."""
     conn = checked.link
     key = checked.queue.key
     batches = []
@@ -118,7 +118,7 @@ def _read_hashes(checked: CheckedQueue, jobs: JobFactsById) -> None:
         execute_pipeline(conn, [("HKEYS", key(job)) for job in small_hash_ids]),
         strict=True,
     ):
-        if b"timestamp" in as_byte_strings(names) or not names:  # the id is in use again
+        if b"timestamp" in as_byte_strings(names) or not names:  # the ID has been reused
             del jobs[job]
         else:
             jobs[job] = jobs[job]._replace(names=frozenset(as_byte_strings(names)))
@@ -200,7 +200,7 @@ def _find_rivals(checked: CheckedQueue, jobs: JobFactsById) -> None:
 
 
 def _key_prefix_hint(checked: CheckedQueue) -> str:
-    """Return a hint that `keyPrefix` may explain a missing hash; empty if it cannot."""
+    """Return a hint if `keyPrefix` could explain a missing hash, or an empty string."""
     for name, rivals in checked.rivals.items():
         if name != checked.queue and any(rival.queue == name for rival in rivals):
             return (

@@ -1,4 +1,4 @@
-"""Attributes every key of a database to its queue, measures it, and marks the suspect ones."""
+"""Assign each key in a database to a queue, measure its size and flag suspects."""
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -23,7 +23,7 @@ of a long list."""
 MAX_EXAMPLES = 5
 
 MAX_PREFIXES = 1_000
-"""Maximum number of prefixes by which keys outside queues are grouped."""
+"""Maximum number of prefixes used to group non-queue keys."""
 
 OTHER_CATEGORY = "other"
 """The memory category for a queue's locks, schedulers, deduplication keys and settings."""
@@ -35,22 +35,22 @@ CRITICAL_ROLES = (
     KeyRole.SCHEDULERS,
     KeyRole.EVENTS,
 )
-"""Roles of keys whose type BullMQ's scripts rely on."""
+"""Key roles for which BullMQ's scripts require a specific Redis type."""
 
 
 @dataclass
 class KeySizeStats:
-    """Count and bytes of the scanned keys in one memory category."""
+    """Count and total size of the scanned keys in a memory category."""
 
     count: int = 0
     size: int = 0
     squares: int = 0
-    """Sum of the squared sizes, for the error of an estimate."""
+    """Sum of squared sizes, used to compute the margin of error."""
     children: int = 0
     examples: list[bytes] = field(default_factory=list)
 
     def add(self, size: int, example: bytes | None = None) -> None:
-        """Count a key. A key that clearly outweighs the earlier ones becomes the first example."""
+        """Add a key, making it the first example if it is much larger than the previous keys."""
         if example is not None:
             is_largest = size * size > self.squares
             self.examples.insert(0 if is_largest else len(self.examples), example)
@@ -66,7 +66,7 @@ class _ScannedKey(NamedTuple):
 
 
 class _JobKey(NamedTuple):
-    """A key that belongs to a job id: its hash, its logs, or a flow key."""
+    """A job's hash, log or flow key."""
 
     id: bytes
     size: int
@@ -77,15 +77,15 @@ class _JobKey(NamedTuple):
 
 
 class KeyClassifier:
-    """Sorts the keys from SCAN into memory categories (`shares`), and records the suspect ones.
+    """Groups scanned keys into memory categories (`shares`) and records suspects.
 
     Args:
         link: The connection, with the database selected.
-        db: The database; None: that of the connection.
-        queues: All queues of the database.
+        db: The database number, or None to use the connection's database.
+        queues: All queues in the database.
         chosen: The queues to check.
-        possible: Names that have an `id` or `meta` key but were not recognized as queues.
-        measure: Whether to measure the memory of keys.
+        possible: Names with an `id` or `meta` key that were not recognized as queues.
+        measure: Whether to measure memory usage.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class KeyClassifier:
         self._prefix_roots = {prefix.encode().partition(b":")[0] for prefix in bases}
         self.shares: dict[tuple[Queue, str], KeySizeStats] = defaultdict(KeySizeStats)
         self.remains: dict[Queue, KeySizeStats] = defaultdict(KeySizeStats)
-        """Job hashes and logs under a name that is not an existing queue."""
+        """Job hashes and logs whose queue does not exist."""
         self.former: set[Queue] = set()
         """The names in `remains` that are known to be deleted queues, because they contain a
         complete job."""
@@ -119,7 +119,7 @@ class KeyClassifier:
         self.suspects = 0
 
     def add(self, keys: Sequence[bytes], *, measure_outside: bool) -> None:
-        """Account for a page of keys."""
+        """Classify and count a page of keys."""
         relevant = []
         for key in keys:
             location = self._owners.locate(key)
@@ -196,7 +196,7 @@ class KeyClassifier:
                 self.former.add(queue)
 
     def _add_queue_keys(self, by_queue: Mapping[Queue, Sequence[_ScannedKey]]) -> None:
-        """Read the keys of all queues together, so that many small queues cost few round trips."""
+        """Batch key reads across queues to reduce round trips for small queues."""
         keys = [(queue, key) for queue, queue_keys in by_queue.items() for key in queue_keys]
         commands = [
             (b"HMGET", queue.key(key.suffix), b"timestamp", b"parentKey", b"finishedOn")
@@ -268,7 +268,7 @@ class KeyClassifier:
     def _add_auxiliary_key(
         self, queue: Queue, key: _ScannedKey, key_kind: KeyKind, kind: Reply, *, expires: bool
     ) -> _JobKey | None:
-        """Account for a key that is not a job's hash, or return it if it belongs to a job id."""
+        """Count an auxiliary key, or return it if it belongs to a job."""
         role, expected, owner = key_kind
         is_expected = expected is None or kind == expected.encode()
         if key.suffix in layout.QUEUE_KEYS and (is_expected or role in CRITICAL_ROLES):

@@ -90,7 +90,7 @@ def iter_problems(
 def to_problem(
     queue: Queue, first: Sequence[QueueFinding], cases: int, size: int = 0
 ) -> QueueProblem:
-    """Return a problem with some of its findings as examples."""
+    """Build a `QueueProblem` using the given findings as examples."""
     first_finding = first[0]
     examples = tuple(
         finding.label or escape_unprintable(as_text(finding.name)) for finding in first
@@ -123,7 +123,7 @@ def _format_suffixes(suffixes: Iterable[bytes]) -> tuple[str, ...]:
 def _find_leftover_keys(check: DatabaseCheck) -> list[tuple[Queue, KeySizeStats]]:
     """Return statistics for the keys left behind by deleted queues.
 
-    A name is skipped if a queue exists under it after all, or if ioredis's `keyPrefix` explains it.
+    Skip names that turn out to be existing queues or are caused by ioredis's `keyPrefix`.
     """
     if not check.census.remains:
         return []
@@ -228,7 +228,7 @@ def iter_memory_shares(check: DatabaseCheck) -> Iterator[MemoryShare]:
 
 
 def _measure_fixed_keys(check: DatabaseCheck) -> Iterator[MemoryShare]:
-    """Measure each queue's fixed keys (states, events, meta): a sample might miss a huge one."""
+    """Measure all state, event and meta keys, since sampling could miss a very large key."""
     keys = [queue.key(suffix) for queue in check.chosen for suffix in layout.QUEUE_KEYS]
     sizes = iter(key_sizes(check.link, keys, MEMORY_USAGE_SAMPLES))
     for checked in check.chosen.values():

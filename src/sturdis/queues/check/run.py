@@ -1,7 +1,7 @@
-"""`queues check`: accounts for every key of the queues, with read commands only.
+"""`queues check`: check every queue key using read-only commands.
 
-One pass over the states and keys only yields suspects, since jobs move meanwhile. A suspect becomes
-a problem if two inspections, with a pause between them, find it unchanged.
+Jobs can move during the scan, so the first pass only identifies suspects. A suspect is reported as
+a problem if it is unchanged across two inspections separated by a delay.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -40,7 +40,7 @@ __all__ = [
 UNLIMITED_BUDGET = CheckBudget()
 
 INCOMPLETE_CHECK_ID = "queues.keys"
-"""The id to give to `--ignore` to accept an incomplete check."""
+"""The ID to pass to `--ignore` to allow an incomplete check."""
 
 
 class QueueCheckReport(Struct, frozen=True):
@@ -49,12 +49,12 @@ class QueueCheckReport(Struct, frozen=True):
     problems: tuple[QueueProblem, ...]
     """Sorted by severity, worst first."""
     shares: tuple[MemoryShare, ...]
-    """The memory breakdown, largest first; empty if memory was not measured."""
+    """The memory breakdown, largest first. Empty if memory was not measured."""
     queues: tuple[Queue, ...]
     keys: int
     keys_checked: int
     coverage: SearchCoverage
-    """How complete the search for queues was."""
+    """Queue discovery coverage."""
     partial: tuple[Queue, ...] = ()
     """Queues whose job lists were only partly read."""
     accepted: tuple[QueueProblem, ...] = ()
@@ -108,7 +108,7 @@ class CheckSession(Struct, frozen=True):
         return self.index.findings(LAST_ROUND, problem.queue, problem.kind)
 
     def get_finding(self, problem: QueueProblem, name: bytes) -> QueueFinding | None:
-        """Return a problem's finding for this job id or name; None if there is none."""
+        """Return the problem's finding for a job ID or name, or None if not found."""
         return self.index.get_finding(LAST_ROUND, problem.queue, problem.kind, name)
 
 
@@ -131,20 +131,22 @@ def check(
     """Check the queues of all databases and masters.
 
     Args:
-        link: The connection. If its address names a database, only that one is checked.
-        budget: When to stop reading; the report says what was left out.
-        names: Only the queues of these names, in any database.
-        found: The queues, if they have just been searched for.
-        one_node: The target is this node of a cluster alone.
-        measure: Attribute memory too; without `names`, also that of keys outside queues.
+        link: The connection. If its URL specifies a database, others are skipped.
+        budget: Limits for the check. Anything skipped is noted in the report.
+        names: Only check queues with these names, in any database.
+        found: Recent queue discovery results to reuse.
+        one_node: Only check this cluster node.
+        measure: Also measure memory usage. Includes non-queue keys unless `names` is
+            given.
         progress: Called after each step with a progress message.
-        ignore: Problems to accept, as `ID[:QUEUE]`; an id is a kind, or its id in `doctor`.
+        ignore: Problems to ignore, as `ID[:QUEUE]`. The ID is a problem kind or the
+            corresponding `doctor` ID.
 
     Raises:
-        UsageError: `usage`: no key has one of the names, or a rule is invalid.
-        OutputError: `output.file`: the temporary folder is full.
-        RefusedError: The user may not list or read keys.
-        TargetError: A server stopped answering.
+        UsageError: `usage` if a queue name matches no keys or a rule is invalid.
+        OutputError: `output.file` if the temporary directory is full.
+        RefusedError: The user lacks permission to list or read keys.
+        TargetError: A server stopped responding.
     """
     rules = ignoring.parse(ignore)
     with open_check_session(
@@ -224,7 +226,7 @@ def open_check_session(
 
 
 _Databases = dict[int | None, tuple[list[QueueSnapshot], frozenset[Queue]]]
-"""Per database: its queues, and the other names that have an `id` or `meta` key."""
+"""Maps each database to its queues and any other names with an `id` or `meta` key."""
 
 
 def _unpack_search_result(result: QueueSearchResult) -> tuple[_Databases, SearchCoverage]:
@@ -265,7 +267,7 @@ def _search(
 def _read_permitted(
     link: RedisConnection, names: Sequence[Queue], unread: list[Queue]
 ) -> list[QueueSnapshot]:
-    """Return the queues that this user may read, and add the other names to `unread`."""
+    """Snapshot the queues that the user can access, and add the rest to `unread`."""
     try:
         return queues.snapshot_queues(link, names)
     except RefusedError as error:
@@ -278,7 +280,7 @@ def _read_permitted(
 
 
 def _add_requested_queues(databases: _Databases, names: Sequence[Queue]) -> None:
-    """Add requested queues that no longer exist as empty ones, to check their leftover keys."""
+    """Add empty placeholders for missing requested queues so leftover keys are checked."""
     for db, (snapshots, _possible) in databases.items():
         known_bases = {snapshot.queue.base for snapshot in snapshots}
         for name in dict.fromkeys(names):

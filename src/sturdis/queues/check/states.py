@@ -20,7 +20,7 @@ from sturdis.queues.check.index import CheckIndex, SuspectKind
 from sturdis.queues.export_jobs import LIST_KEY_SUFFIXES
 
 LIST_HEAD_SIZE = 1_000
-"""List entries that one LRANGE reads when a suspect is inspected. Longer lists are paged."""
+"""Number of entries read per LRANGE when inspecting a suspect. Longer lists are paged."""
 
 SAMPLE_PAGE_SIZE = 100
 """Page size for lists that are only sampled.
@@ -37,22 +37,23 @@ class CheckedQueue:
     index: CheckIndex
     snapshot: QueueSnapshot
     hosts: list[tuple["CheckedQueue", bytes]] = field(default_factory=list)
-    """Other queues whose job hashes may lie under this queue's name, each with its id prefix."""
+    """(queue, ID prefix) pairs for queues that may store jobs under this queue's name."""
     rivals: dict[Queue, list["CheckedQueue"]] = field(default_factory=dict)
-    """Maps this queue's name, with and without a possible `keyPrefix`, to the other queues whose
-    hashes may lie there."""
+    """Other queues that may store job hashes under the same name.
+
+    Keyed by this queue's name, with and without a possible `keyPrefix`."""
     is_walked: bool = False
-    """Whether its lists were indexed completely."""
+    """Whether the queue's lists were fully indexed."""
     is_covered: bool = True
     """Whether every state was fully read and every suspect could be evaluated."""
     has_groups: bool = False
     is_displaced: bool = False
     is_shared: bool = False
-    """Whether hashes under its name may belong to another queue that uses `keyPrefix`."""
+    """Whether this queue's job hashes might belong to another queue that uses `keyPrefix`."""
     counter_before_events: int | None = None
     """The ID counter as of the oldest event read, or None if events have not been read yet."""
     samples_long_lists: bool = False
-    """Whether a list that does not fit into one page is read in pages of `SAMPLE_PAGE_SIZE`."""
+    """Whether to use `SAMPLE_PAGE_SIZE` for lists longer than one page."""
     is_skipped: bool = False
     """Whether any of the queue's jobs, schedulers or suspects were skipped."""
 
@@ -69,7 +70,7 @@ class CheckedQueue:
         return () if self.is_walked or not counts.get(longest) else (longest,)
 
     def walk(self, deadline: float, step: Callable[[int], None]) -> None:
-        """Index the lists; record ids without a hash, and stuck parents, as suspects."""
+        """Index the lists and flag dangling IDs and stuck parents as suspects."""
         counts = self.snapshot.counts
         self.is_walked = True
         if any(counts.get(state) for state in LIST_KEY_SUFFIXES):
@@ -101,7 +102,7 @@ class CheckedQueue:
                     break
 
     def refresh(self, deadline: float) -> None:
-        """Index the lists again if one may be too long for a single LRANGE."""
+        """Reindex the lists if any might be too long for a single LRANGE."""
         lengths = execute_pipeline(
             self.link, [("LLEN", self.queue.key(part)) for part in LIST_KEY_SUFFIXES.values()]
         )
@@ -112,7 +113,7 @@ class CheckedQueue:
 
     def _iter_list_pages(self, deadline: float) -> Iterator[tuple[str, Sequence[bytes]]]:
         self.index.clear_list_entries(self.queue)
-        paused = [("EXISTS", self.queue.key("paused"))]  # pausing renames `wait`, until BullMQ 6
+        paused = [("EXISTS", self.queue.key("paused"))]  # before BullMQ 6, pausing renames `wait`
         before = execute_pipeline(self.link, paused)
         is_complete = True
         for state, part in LIST_KEY_SUFFIXES.items():
@@ -149,11 +150,11 @@ class CheckedQueue:
             )
 
     def build_score_commands(self, ids: Sequence[bytes]) -> list[Command]:
-        """Return the ZMSCORE commands whose replies `parse_zset_states` parses."""
+        """Build the ZMSCORE commands for `parse_zset_states`."""
         return [("ZMSCORE", self.queue.key(state), *ids) for state in SORTED_SET_STATES]
 
     def build_list_commands(self) -> list[Command]:
-        """Return the LRANGE commands whose replies `parse_list_states` parses."""
+        """Build the LRANGE commands for `parse_list_states`."""
         return [
             ("LRANGE", self.queue.key(part), 0, LIST_HEAD_SIZE - 1)
             for part in LIST_KEY_SUFFIXES.values()

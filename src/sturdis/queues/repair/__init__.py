@@ -1,1 +1,1 @@
-"""`queues repair`: fixes what the check finds; see run.py."""
+"""Fix the problems found by `queues check`. The entry point is in run.py."""

@@ -36,8 +36,8 @@ def delete_queue(checked: CheckSession, queue: Queue, export: Path | None) -> bo
     Stop and return False if the queue becomes active again.
 
     Raises:
-        OutputError: The export cannot be written; nothing was deleted.
-        TargetError: `target.not_allowed`: the server refused it.
+        OutputError: The export cannot be written. Nothing is deleted in this case.
+        TargetError: `target.not_allowed` if the server rejects the deletion.
     """
     others = [other for other in checked.known if other.db == queue.db]
     hosts = {other for other in others if queue in invariants.iter_unprefixed_queues(other)}

@@ -38,7 +38,7 @@ class RepairCase(Struct):
 def build_leftover_cases(
     link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
 ) -> list[RepairCase]:
-    """Return cases for ids without a complete job, with their partial hashes and other keys."""
+    """Build repair cases for incomplete jobs, including partial hashes and related keys."""
     cases = build_cases_with_keys(link, queue, found)
     return [case for case in cases if _REMNANT_FIELDS.issuperset(_get_field_names(case))]
 
@@ -46,7 +46,7 @@ def build_leftover_cases(
 def build_cases_with_keys(
     link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
 ) -> list[RepairCase]:
-    """Return a case per finding, with the job's hash, logs and flow keys saved in it."""
+    """Build a repair case for each finding, saving the job's hash, logs and flow keys."""
     cases = [RepairCase(finding.name, finding.stamp) for finding in found]
     _add_keys(link, queue, "hash", [(case, case.name) for case in cases])
     for part, kind in layout.PART_TYPES.items():
@@ -92,7 +92,7 @@ def find_expiring_ids(
 def build_full_job_cases(
     link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
 ) -> list[RepairCase]:
-    """Return cases that save jobs key by key. Unlike an ordinary job line, that keeps TTLs."""
+    """Build repair cases that save each job key. Unlike job lines, these preserve TTLs."""
     cases = build_cases_with_keys(link, queue, found)
     _add_deduplication(link, queue, cases)
     return cases
@@ -125,7 +125,7 @@ def _add_keys(
 def add_entries(
     link: RedisConnection, queue: Queue, cases: Sequence[RepairCase], parts: Sequence[str]
 ) -> None:
-    """Record in each case its job's scores in the sorted sets `parts`."""
+    """Add each job's scores from the sorted sets in `parts` to its repair case."""
     names = [case.name for case in cases]
     replies = execute_pipeline(
         link, [("ZMSCORE", queue.key(part), *names) for part in parts if names]
@@ -224,7 +224,7 @@ def build_dead_scheduler_cases(
 def build_restart_cases(
     link: RedisConnection, queue: Queue, found: Sequence[QueueFinding], now_ms: int
 ) -> Iterator[RepairCase]:
-    """Yield a new next job per dead scheduler, copied from its last job or else its template."""
+    """Yield a replacement job for each dead scheduler, based on its last job or template."""
     (version,) = execute_pipeline(link, [("HGET", queue.key("meta"), "version")])
     for finding in found:
         ids = [*layout.next_job_ids(finding.name, int(finding.stamp))]

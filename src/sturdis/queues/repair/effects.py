@@ -1,4 +1,4 @@
-"""Finds the parents that a repair has left stuck, by failing or deleting their children."""
+"""Find parent jobs left stuck after a repair failed or deleted their children."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -16,7 +16,7 @@ RepairAction = Literal[
 
 
 class RepairChoices(Struct, frozen=True):
-    """The user's choice for each kind of problem; an empty choice leaves that kind unfixed."""
+    """The chosen fix for each problem kind. An empty value leaves the problem unfixed."""
 
     lost_jobs: Literal["", "requeue", "drop"] = ""
     stuck_parents: Literal["", "release", "fail"] = ""
@@ -72,13 +72,13 @@ _UNEXPORTABLE_KINDS = (
     ProblemKind.JOB_CONFLICT,
     ProblemKind.JOB_SHARED,
 )
-"""Kinds of problem that keep a queue from being exported completely."""
+"""Problem kinds that prevent a complete queue export."""
 
 
 def plan_repair(
     problems: Iterable[QueueProblem], choices: RepairChoices, partial: Container[Queue] = ()
 ) -> QueueRepairPlan:
-    """Plan the fixes. Queues in `partial` get none, since their states were not fully read."""
+    """Plan the fixes, skipping queues in `partial` because they were not fully read."""
     parent_action = choices.stuck_parents or None
     # Order matters. The counter is raised first, so that new jobs cannot reuse a repaired id. A
     # parent collects a finished child's result before that child is deleted.

@@ -31,7 +31,7 @@ from sturdis.queues.repair.plan import QueueRepairPlan, RepairStep
 from sturdis.queues.undo_file import UndoFile
 
 EXPORT_BATCH_SIZE = 100
-"""Fixes that are exported per fsync."""
+"""Number of fixes to export per fsync."""
 
 SCRIPT_BATCH_SIZE = 12
 """Number of fixes (or child jobs) per script call. Each call blocks other clients for about 2 ms.
@@ -49,10 +49,10 @@ ORPHAN_KINDS = (
     ProblemKind.FINISHED_ORPHAN,
     ProblemKind.UNPROVEN,
 )
-"""Kinds of problems in which a complete job hash may be in no state."""
+"""Problem kinds that can involve a complete job hash with no state."""
 
 MULTI_FIX_ACTIONS = ("collect", "fail", "release", "unlist")
-"""Actions that may need several fixes for one id, as for a parent with many children."""
+"""Actions that may need multiple fixes per ID, such as for a parent with many children."""
 
 
 class RepairStepResult(Struct):
@@ -67,7 +67,7 @@ class RepairStepResult(Struct):
 
     @property
     def skipped(self) -> int:
-        """Number of findings not fixed: the data had changed, or the fix did not apply."""
+        """Number of findings skipped because the data changed or the fix did not apply."""
         return max(0, self.step.problem.count - self.fixed)
 
 
@@ -82,16 +82,16 @@ def repair(
     """Apply a repair plan.
 
     Args:
-        checked: The complete check on which the plan is based.
-        plan: What to fix.
-        export: Where each change is saved first.
-        release: The major release of BullMQ, if the user names it.
+        checked: The complete check that the plan is based on.
+        plan: The fixes to apply.
+        export: The undo file, written before each change.
+        release: The BullMQ major version, if specified by the user.
         done: Called after each step with the number of cases fixed so far.
 
     Raises:
-        OutputError: The export cannot be written; nothing unsaved was changed.
-        TargetError: `target.not_allowed`: the server refused a fix.
-        UsageError: `usage`: a queue is of a newer BullMQ.
+        OutputError: The export cannot be written. Unsaved data is never changed.
+        TargetError: `target.not_allowed` if the server rejects a fix.
+        UsageError: `usage` if a queue uses a newer BullMQ version than is supported.
     """
     outcomes: list[RepairStepResult] = []
     now_ms = clock.now_ms()
@@ -128,7 +128,7 @@ def repair(
 
 
 def compute_batch_size(link: RedisConnection, queue: Queue) -> int:
-    """Return how many fixes fit into one script call, if each has to search the queue's lists."""
+    """Return the script batch size for fixes that need to search the queue's lists."""
     lengths = execute_pipeline(
         link, [("LLEN", queue.key(part)) for part in LIST_KEY_SUFFIXES.values()]
     )
@@ -250,11 +250,11 @@ class _Fixer(Struct, frozen=True):
                 )
 
     def __contains__(self, job: object) -> bool:
-        """Return whether an id is one of the step's cases."""
+        """Return whether this repair step covers the given job ID."""
         return isinstance(job, bytes) and bool(self.checked.get_finding(self.step.problem, job))
 
     def _remove_from_list(self, part: str) -> Iterator[int]:
-        """Remove dangling ids from a list in one pass from its tail; yield each batch's count."""
+        """Remove dangling IDs in one pass from the list's tail, yielding a count per batch."""
         cursor = ListCursor(self.link, self.queue.key(part))
         while not cursor.is_at_end:
             offsets = cursor.read(self, SCRIPT_BATCH_SIZE)
@@ -334,7 +334,7 @@ class _Fixer(Struct, frozen=True):
         }
 
     def _apply(self, cases: Sequence[RepairCase]) -> set[bytes]:
-        """Run the script, and return the names of the cases that it has fixed."""
+        """Run the script and return the names of the fixed cases."""
         fixed: set[bytes] = set()
         for batch in _iter_batches(cases):
             arguments = chain(

@@ -25,12 +25,12 @@ def undo(
     """Undo fixes in order, skipping any that are not in effect, and return the count.
 
     Args:
-        fixes: The fixes.
-        targets: Where their queues are.
+        fixes: The fixes to undo.
+        targets: The restore destination for each queue.
         failed: Collects a message for each fix that could not be fully undone.
 
     Raises:
-        TargetError: `target.not_allowed`: the server refused it.
+        TargetError: `target.not_allowed` if the server rejects the change.
     """
     undone = 0
     for (queue, action), group in groupby(fixes, key=lambda fix: (get_line_queue(fix), fix.action)):

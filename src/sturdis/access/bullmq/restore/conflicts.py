@@ -1,4 +1,4 @@
-"""Handles saved jobs whose ids have been taken by other jobs, and the flows they are in."""
+"""Handles ID conflicts between saved and live jobs, including the affected flows."""
 
 import json
 from collections.abc import Iterable, Mapping
@@ -19,12 +19,12 @@ _get_children = attrgetter("dependencies", *layout.FINISHED_CHILD_SUFFIXES)
 
 
 class Conflict(Struct, frozen=True):
-    """A saved job whose id has been taken by another job."""
+    """A saved job whose ID is in use by another job."""
 
     queue: Queue
     id: str
     new_id: str
-    """Its replacement id, `ID-TIMESTAMP`. It is stable, so a repeated restore recognises it."""
+    """The replacement ID, `ID-TIMESTAMP`. It is stable, so a repeated restore recognizes it."""
     state: str
 
     @classmethod
@@ -39,7 +39,6 @@ class Conflict(Struct, frozen=True):
 
 
 def get_job_key(job: JobLine) -> JobKey:
-    """Return the key of a job."""
     queue = get_line_queue(job)
     return queue.db, queue.key(job.id)
 
@@ -57,9 +56,10 @@ def has_generated_id(job: JobLine) -> bool:
 def find_conflicting_flow_jobs(
     conflicts: Iterable[Conflict], jobs: Iterable[JobLine]
 ) -> set[JobKey]:
-    """Return all jobs of each flow that has a conflicting job which is not completed.
+    """Return all jobs in flows that contain an uncompleted job with an ID conflict.
 
-    If they were restored, a parent could get the result of the unrelated job with its child's id.
+    If these were restored, a parent could receive the result of an unrelated job that has its
+    child's ID.
     """
     needed = {conflict.key for conflict in conflicts if conflict.state != "completed"}
     if not needed:

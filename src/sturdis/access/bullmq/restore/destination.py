@@ -76,7 +76,7 @@ class SavedJob(Struct, frozen=True):
     keys: dict[bytes, list[bytes]]
     """The flattened content of each of its keys, by key suffix, or under `DEDUPLICATION`."""
     file: bytes
-    """The id of the export file that it comes from."""
+    """The ID of the export file containing the job."""
 
     @classmethod
     def from_line(cls, line: JobLine) -> "SavedJob":
@@ -110,7 +110,7 @@ class SavedJob(Struct, frozen=True):
 
     @property
     def mark(self) -> bytes:
-        """`ID@TIMESTAMP`, the field that records this job as restored; empty if it is finished."""
+        """The `ID@TIMESTAMP` field that marks the job as restored. Empty for finished jobs."""
         return b"" if self.state in FINISHED_STATES else self.id + b"@" + self.fields[b"timestamp"]
 
 
@@ -121,14 +121,13 @@ class RestoreEntry(Struct, frozen=True):
     """The job's line, with any new ids for itself, its parent and its children."""
     saved_id: str
     stamp: str = ""
-    """For an orphaned hash, its timestamps when it was inspected. Also one of
-    `stuck.STUCK_KINDS`."""
+    """The timestamps of an orphaned hash at inspection, or one of `stuck.STUCK_KINDS`."""
     has_not_run: bool = False
-    """Whether it is known not to have run, although the server did not record its removal."""
+    """Whether the job is known not to have run, even though its removal was not recorded."""
 
     @property
     def mark(self) -> bytes:
-        """Like `SavedJob.mark`. A full export adds its file id: a job can be lost twice."""
+        """`SavedJob.mark`, plus the file ID for full exports since a job can be lost twice."""
         line = self.line
         if line.state in FINISHED_STATES or line.state == ORPHANED:
             return b""
@@ -136,7 +135,7 @@ class RestoreEntry(Struct, frozen=True):
         return to_bytes(f"{mark}@{line.file}" if line.reason == FULL_EXPORT_REASON else mark)
 
     def build_identity_args(self) -> list[bytes | str]:
-        """Return the arguments by which jobs.lua recognises the job."""
+        """Build the arguments that identify the job to jobs.lua."""
         line = self.line
         file = "" if self.has_not_run else line.file
         return [line.id, line.fields["timestamp"], line.fields.get("name", ""), self.mark, file]
@@ -181,7 +180,7 @@ def batch_entries(
 
 
 class DestinationQueue(Struct, frozen=True):
-    """A queue on the server. Every method raises TargetError if the server refuses."""
+    """A queue being restored. Methods raise TargetError if the server rejects a command."""
 
     link: RedisConnection
     """The connection to the queue's master."""
@@ -192,7 +191,7 @@ class DestinationQueue(Struct, frozen=True):
     new_ids: bool = False
     """Whether to restore jobs whose deduplication IDs are already in use."""
     is_plan: bool = False
-    """Whether the methods for schedulers and keys, and `repair_references`, make a dry run."""
+    """Whether the scheduler and key methods and `repair_references` run in dry-run mode."""
 
     @property
     def batch_bytes(self) -> int:
@@ -229,7 +228,7 @@ class DestinationQueue(Struct, frozen=True):
         return reply
 
     def require_permissions(self) -> None:
-        """Fail unless the user may write the queue's keys. Changes nothing."""
+        """Check for write permission on the queue's keys, without changing anything."""
         self.run("restore_queue", "plan permissions")
 
     def get_wait_list_key(self) -> str:
@@ -255,13 +254,13 @@ class DestinationQueue(Struct, frozen=True):
         return [verdict for _batch, verdicts in results for verdict in verdicts]
 
     def write(self, action: Action, entries: Sequence[RestoreEntry]) -> Sequence[str]:
-        """Restore jobs, and return a `survey.Verdict` for each, such as "back" or "present"."""
+        """Restore jobs and return a `Verdict` for each, such as "back" or "present"."""
         return self._run_jobs(action, self._build_arguments(action, entries))[1:]
 
     def write_batches(
         self, action: Action, entries: Iterable[RestoreEntry], batch_size: int
     ) -> Iterator[tuple[Sequence[RestoreEntry], Sequence[str]]]:
-        """Restore jobs in order, and yield each batch with a `survey.Verdict` for each job."""
+        """Restore jobs in order, yielding each batch with a `Verdict` per job."""
         for group in batch_entries(entries, batch_size * self.pipeline_depth, self.batch_bytes):
             # These jobs may have marks from an earlier restore, which cannot order a pipeline.
             if self.again or any(entry.stamp for entry in group):
@@ -287,7 +286,7 @@ class DestinationQueue(Struct, frozen=True):
     ) -> Sequence[Reply]:
         """Pipeline the batches, preventing runnable jobs from overtaking a rejected batch."""
         queue = self.queue
-        # `scripts.run` explains these keys.
+        # See `scripts.run` for an explanation of these keys.
         keys = (
             (queue.key("meta"), queue.key("sturdis:spare")) if extract_hash_tag(queue.base) else ()
         )
@@ -349,7 +348,7 @@ class DestinationQueue(Struct, frozen=True):
         return self.run("restore_queue", action, *numbers, *settings)
 
     def write_schedulers(self, lines: Sequence[SchedulerLine]) -> int:
-        """Add the schedulers that the queue lacks, and return how many."""
+        """Add any missing schedulers and return the number added."""
         arguments: list[str | bytes | int] = []
         for line in lines:
             arguments += [to_bytes(line.id), line.next, 2 * len(line.fields)]
@@ -369,7 +368,7 @@ class DestinationQueue(Struct, frozen=True):
                         yield from layout.next_job_ids(name, saved)
 
     def write_keys(self, lines: Sequence[KeyLine]) -> int:
-        """Add the keys that the queue lacks, unless they have expired; return how many."""
+        """Add any missing keys that have not expired, and return the number added."""
         arguments: list[str | bytes | int] = []
         for line in lines:
             ttl_ms = -1 if line.expires is None else max(0, line.expires - clock.now_ms())

@@ -91,8 +91,8 @@ def compare_with_server(
     """Compare a file's jobs with the server. `schema` defines any extra database tables.
 
     Raises:
-        TargetError: `target.not_allowed`: the server refused it.
-        OutputError: `output.file`: there is no room for the table.
+        TargetError: `target.not_allowed` if the server rejects a command.
+        OutputError: `output.file` if there is not enough disk space for the table.
     """
     with temporary_database(_SCHEMA + schema) as database, restore_file.open_export(path) as file:
         comparison = JobComparison(
@@ -107,8 +107,8 @@ def iter_verdicts(
 ) -> Iterator[tuple[int, Verdict]]:
     """Yield the file offset and verdict of each exported job of the queues in `targets`.
 
-    They come in file order, after all were checked on the server. Errors as for
-    `compare_with_server`.
+    Results are yielded in file order, after all jobs have been checked on the server. Raises the
+    same errors as `compare_with_server`.
     """
     with compare_with_server(path, ExportSummary(), targets) as comparison:
         yield from comparison.select_rows("offset, verdict", "1 ORDER BY offset")
@@ -135,7 +135,7 @@ class JobComparison:
         self._non_job_offsets = array("q")
         """The offsets of the lines that are not jobs."""
         self.renames = JobIdMapper()
-        """The new ids by which `read_entry` refers to parents, children and the job ahead."""
+        """The ID mapping that `read_entry` applies to parents, children and predecessors."""
         self._results: dict[int, list[str]] = {}
         """Results of completed and removed children, keyed by the parent's file offset."""
 
@@ -144,7 +144,7 @@ class JobComparison:
         return self.database.execute(f"SELECT {columns} FROM jobs WHERE {condition}", values)  # noqa: S608
 
     def select_offsets(self, condition: str, *values: object) -> Iterator[int]:
-        """Yield the offsets in the file of the jobs that meet a condition."""
+        """Yield the file offsets of the jobs that match `condition`."""
         return (offset for (offset,) in self.select_rows("offset", condition, *values))
 
     def update(
@@ -158,7 +158,7 @@ class JobComparison:
         return restore_file.read_job_at(self._file, offset, self.path)
 
     def iter_non_job_lines(self) -> Iterator[QueueRecord]:
-        """Yield the lines about the chosen queues that are not jobs."""
+        """Yield the non-job records for the selected queues."""
         return (
             restore_file.read_line_at(self._file, offset, self.path, QueueRecord)
             for offset in self._non_job_offsets
@@ -208,7 +208,7 @@ class JobComparison:
         self._find_results()
 
     def _find_spent_jobs(self) -> None:
-        """Select the next jobs that ran while their schedulers were missing, to run them again."""
+        """Mark scheduled jobs to be rerun if they ran while their scheduler was missing."""
         condition = (
             f"queue = ? AND id = ? AND verdict = 'present' AND state NOT IN {FINISHED_STATES}"
         )
@@ -378,7 +378,7 @@ class JobComparison:
             self.update("verdict = ?", "offset = ?", [(new_verdict, offset)])
 
     def _resolve_duplicate_ids(self) -> None:
-        """In concatenated files, restore a job once. Another job with its id is a conflict."""
+        """Deduplicate jobs in concatenated files. Different jobs with one ID are conflicts."""
         if not any(self.select_rows("1", "1 GROUP BY queue, id HAVING count(*) > 1 LIMIT 1")):
             return
         earlier_query = (
@@ -420,7 +420,7 @@ def _infer_live_state(job: JobLine, details: str) -> JobLine | None:
     started, finished, _placed = stamp.split("/")
     has_run_since = started != job.fields.get("processedOn", "")
 
-    # The file does not know its state either.
+    # The file does not record the job's state either.
     if job.state == ORPHANED:
         return None
     # A worker is running it now.

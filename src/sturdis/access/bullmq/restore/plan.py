@@ -1,4 +1,4 @@
-"""Decides what restoring a file changes on the server; docs/export.md#restoring.
+"""Plans the changes needed to restore a file. See docs/export.md#restoring.
 
 The invariant: a restore never overwrites a job on the server. If a job has to be left out for that
 reason, the rest of its flow is left out too.
@@ -73,7 +73,7 @@ class FailedChild(Struct, frozen=True):
 
 
 class JobRestorePlan(Struct):
-    """What restoring a file would do to the server now."""
+    """The changes that restoring a file would make on the server."""
 
     saved: ExportSummary
     jobs: Counter[tuple[Queue, str]] = field(default_factory=Counter)
@@ -85,7 +85,7 @@ class JobRestorePlan(Struct):
     conflicts: list[Conflict] = field(default_factory=list)
     """Jobs whose IDs are already in use. Each is either renamed or skipped."""
     left_out: set[JobKey] = field(default_factory=set)
-    """The conflicts that are not renamed, the duplicates, and the other jobs of their flows."""
+    """Skipped jobs: unrenamed conflicts, duplicates, and the other jobs in their flows."""
     again: bool = False
     renamed: list[Conflict] = field(default_factory=list)
     """The restored jobs that get a new id."""
@@ -94,7 +94,7 @@ class JobRestorePlan(Struct):
     in_flows: int = 0
     """Number of jobs skipped only because another job in their flow is skipped."""
     uncertain: list[Conflict] = field(default_factory=list)
-    """Jobs that are gone for an unknown reason, although the file says they were not removed."""
+    """Jobs that are unexpectedly missing, although the file records them as not removed."""
     parents_gone_on: list[str] = field(default_factory=list)
     """The keys of parents that have run or are gone, and will not wait for restored children."""
     schedulers: int = 0
@@ -106,7 +106,7 @@ class JobRestorePlan(Struct):
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing is to be restored."""
+        """Whether there is nothing to restore."""
         return not (
             self.jobs or self.schedulers or self.settings or self.pauses or self.saved.fixes
         )
@@ -121,7 +121,7 @@ class JobRestorePlan(Struct):
 def plan_restore(
     link: RedisConnection, path: Path, saved: ExportSummary, options: JobRestoreOptions
 ) -> JobRestorePlan:
-    """Return what `run.restore` would do; it changes nothing, and raises the same errors."""
+    """Plan `run.restore` without making changes. Raises the same errors as a real run."""
     with Masters(link) as masters:
         destinations = resolve_destinations(masters, saved, options)
         dry_targets = {
@@ -186,7 +186,7 @@ def _select_conflicts(comparison: JobComparison, condition: str) -> list[Conflic
 def _resolve_conflicts(
     comparison: JobComparison, restore_plan: JobRestorePlan, *, new_ids: bool
 ) -> None:
-    """Give new ids to conflicts with generated ids. Leave out the rest, with their flows."""
+    """Reassign conflicting auto-generated IDs. Skip other conflicts and their flows."""
     conflicts = {}
     renamed = set()
     for offset in comparison.select_offsets("verdict = 'conflict'"):
@@ -224,7 +224,7 @@ def _resolve_conflicts(
 
 
 def link_children(survey: JobComparison) -> list[str]:
-    """Make live parents wait for their restored children. Return the parents that cannot."""
+    """Link restored children to live parents. Return the parents that cannot be linked."""
     is_rewritten = "verdict = 'back' OR (is_parent AND verdict = 'unplaced')"
     restored_offsets = survey.select_offsets(
         f"(is_parent OR state = 'failed') AND ({is_rewritten})"
@@ -273,7 +273,7 @@ def find_failed_children(
 
 
 def _build_link_args(child: RestoreEntry) -> list[bytes]:
-    """Return the arguments of remnants.lua for linking a child to its parent."""
+    """Build the remnants.lua arguments that link a child to its parent."""
     job = child.line
     values = job.id, child.saved_id, job.fields["timestamp"], job.fields["parentKey"]
     return [*map(to_bytes, (*values, _parent_base(job)))]
@@ -300,7 +300,7 @@ def iter_line_batches(
 def iter_restorable_keys(
     survey: JobComparison, planned: JobRestorePlan
 ) -> Iterator[tuple[DestinationQueue, list[KeyLine]]]:
-    """Yield the metrics, and the deduplication keys of the jobs that are not left out."""
+    """Yield the metrics keys, and the deduplication keys of jobs that are not skipped."""
     for destination, lines in iter_line_batches(survey, KeyLine):
         keys = []
         for line in lines:

@@ -37,9 +37,9 @@ class JobRestoreResult(Struct):
     back: int = 0
     """The number of jobs restored."""
     in_use: int = 0
-    """Jobs left out because they exist already, or conflict, or are in a conflict's flow."""
+    """Number of jobs skipped because they already exist or they or their flow conflict."""
     before: int = 0
-    """Jobs left out because they may have run: restored before, or never removed."""
+    """Number of jobs skipped because they may have run (already restored or never removed)."""
     conflicts: list[Conflict] = field(default_factory=list)
     """Jobs counted in `in_use` because another job has the same ID."""
     in_flows: int = 0
@@ -52,11 +52,11 @@ class JobRestoreResult(Struct):
     stuck_parents: int = 0
     """Restored parents that wait for a child which is neither in the file nor on the server."""
     undone: int = 0
-    """Fixes of `queues repair` that were undone."""
+    """The number of `queues repair` fixes that were undone."""
     duplicates: list[Conflict] = field(default_factory=list)
     """Jobs counted in `in_use` because another job has the same deduplication ID."""
     uncertain: list[Conflict] = field(default_factory=list)
-    """Jobs that are gone for an unknown reason, although the file says they were not removed."""
+    """Jobs that are unexpectedly missing, although the file records them as not removed."""
     parents_gone_on: list[str] = field(default_factory=list)
     """The keys of parents that have run or are gone, and do not wait for restored children."""
     not_undone: list[str] = field(default_factory=list)
@@ -90,25 +90,25 @@ def restore(
     *,
     batch: int = BATCH_SIZE,
 ) -> JobRestoreResult:
-    """Restore a file without overwriting anything that the server has.
+    """Restore a file without overwriting existing data on the server.
 
     Each waiting job is placed behind its original predecessor, or at the front if that job is gone.
     Unfinished jobs are marked as restored on the server, so they are restored only once.
 
     Args:
-        path: The file.
-        saved: What `read` returned for it; the caller decides about its damaged lines and gaps.
-        targets: Where its queues go.
-        options: The user's choices.
-        done: Called after each batch with the number of jobs that are back.
-        batch: Most jobs in one step.
+        path: The export file.
+        saved: The file's summary. The caller handles any corrupt lines and gaps.
+        targets: The destination for each saved queue.
+        options: The restore options.
+        done: Called after each batch with the number of jobs restored.
+        batch: The maximum number of jobs per batch.
 
     Raises:
-        TargetError: `target.not_allowed`: the server refused it.
+        TargetError: `target.not_allowed` if the server rejects a command.
     """
     paused = []
     not_paused = []
-    # first, so that producers cannot take a restored job's id
+    # Do this first, so that producers cannot reuse a restored job's ID.
     for queue, destination in targets.items():
         counters = saved.last_ids[queue], saved.last_priorities[queue]
         settings = saved.settings.get(queue)
@@ -129,7 +129,7 @@ def restore(
 
 
 class _JobRestorer:
-    """One restore. It writes dependencies first, so that workers can keep running throughout."""
+    """Runs a restore, writing dependencies first so that workers can keep running."""
 
     def __init__(
         self,
@@ -183,7 +183,7 @@ class _JobRestorer:
         )
 
     def _remove_dangling_ids(self) -> None:
-        """Remove the ids that a deletion left in lists, the nearest to the tail first."""
+        """Remove the IDs of deleted jobs from lists, starting at the tail."""
         for number, destination in enumerate(self._targets.values()):
             dangling = "queue = ? AND verdict = 'back' AND list IS NOT NULL ORDER BY position DESC"
             rows = self._comparison.select_rows("id, CAST(list AS BLOB)", dangling, number)

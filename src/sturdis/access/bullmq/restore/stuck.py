@@ -43,7 +43,7 @@ def has_saved_children(parent: JobLine) -> bool:
 def read_due_times(
     link: RedisConnection, queue: Queue, schedulers: Sequence[SchedulerLine]
 ) -> list[int | None]:
-    """Return when saved schedulers are due on the server; None if one or its template is gone.
+    """Return each scheduler's live due time, or None if it or its template is missing.
 
     The queue's database must be selected.
     """
@@ -75,7 +75,7 @@ def find_finished_next_jobs(
 
 
 class ChildResultFinder:
-    """Finds the results of removed children in their queues' events, which it reads once."""
+    """Looks up the results of removed children, reading each event stream only once."""
 
     def __init__(self) -> None:
         self._streams: dict[Queue, tuple[int, Mapping[str, JobChange]]] = {}
@@ -113,7 +113,7 @@ class ChildResultFinder:
 
 
 def _is_child_completion(change: JobChange, first_ms: int, parent: JobLine) -> bool:
-    # If the queue was deleted after the parent was added, a generated id is now another job's.
+    # If the queue was deleted after the parent was added, generated IDs refer to different jobs.
     added = parent.fields["timestamp"]
     is_queue_newer = not added.isdecimal() or first_ms > int(added)
     may_be_another = change.id.isdecimal() and change.added and is_queue_newer

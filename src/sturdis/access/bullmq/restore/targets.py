@@ -13,12 +13,12 @@ from sturdis.model.bullmq.queues import Queue
 
 
 class JobRestoreOptions(Struct, frozen=True):
-    """The user's choices for a plan or a restore."""
+    """Options for planning or running a job restore."""
 
     again: bool = False
     """Also restore jobs that may have run since they were saved."""
     release: int = 0
-    """The BullMQ major version; 0 takes it from the live queue or the file."""
+    """The BullMQ major version, or 0 to detect it from the live queue or the file."""
     new_ids: bool = False
     """Also restore jobs whose custom or deduplication IDs are already in use."""
     source_db: int | None = None
@@ -28,12 +28,13 @@ class JobRestoreOptions(Struct, frozen=True):
 def map_destinations(
     link: RedisConnection, saved: ExportSummary, source_db: int | None = None
 ) -> dict[Queue, Queue]:
-    """Map each saved queue to its destination: its own database, unless the target names one.
+    """Map saved queues to destinations, keeping their database unless the URL sets one.
 
     With `source_db`, the queues of all other databases are left out.
 
     Raises:
-        UsageError: `usage`: several databases would be mixed in one, or the file lacks `source_db`.
+        UsageError: `usage` if multiple databases would be merged, or `source_db`
+            is not in the file.
     """
     chosen = [queue for queue in saved.releases if source_db in (None, queue.db or 0)]
     numbers = ", ".join(map(str, sorted({queue.db or 0 for queue in saved.releases})))
@@ -63,9 +64,10 @@ def resolve_destinations(
     """Validate and return the destination for each saved queue.
 
     Raises:
-        UsageError: `usage`: a queue is of an unknown release; as for `map_destinations`.
-        TargetError: `target.not_allowed`: the server refused it.
-        FormatError: `format.newer`, of a queue's record of removed jobs.
+        UsageError: `usage` if a queue's BullMQ version is unknown, or
+            `map_destinations` fails.
+        TargetError: `target.not_allowed` if the server rejects a command.
+        FormatError: `format.newer` if a queue's removal history uses a newer format.
     """
     by_source = {}
     for source, queue in map_destinations(masters.entry, saved, options.source_db).items():
@@ -85,7 +87,7 @@ def resolve_destinations(
 def _resolve_version(
     link: RedisConnection, queue: Queue, source: Queue, saved: ExportSummary, requested_version: int
 ) -> int:
-    """Return the live queue's BullMQ version, or the saved one if the queue shows none."""
+    """Detect the live queue's BullMQ version, falling back to the saved version."""
     snapshots = queues.snapshot_queues(link, [queue])
     detected_version = (
         version_detection.detect_version(link, queue)

@@ -1,4 +1,4 @@
-"""Puts saved jobs back into their places in a wait list, in time linear in its length.
+"""Restores saved jobs to their original wait list positions in linear time.
 
 Each job names the job that was ahead of it. Consecutive saved jobs form a run, and the id ahead of
 its first job is the run's anchor. If the anchor has left the list, the run goes to the front.
@@ -89,11 +89,11 @@ class WaitListRestorer:
     """Restores the recorded jobs of one queue. After each step the list is valid and in order.
 
     Args:
-        database: An SQLite database with `SCHEMA`.
+        database: An SQLite database initialized with `SCHEMA`.
         to: The destination queue.
-        load: Returns the job at an offset of the file.
-        tell: Called with each batch once it is in the list.
-        batch: The most jobs in one step.
+        load: Loads the job at a given file offset.
+        tell: Called with each batch after it is added to the list.
+        batch: The maximum number of jobs per batch.
     """
 
     def __init__(
@@ -111,7 +111,7 @@ class WaitListRestorer:
         self._batch_size = batch
 
     def restore(self, queue: int, *, may_merge: bool) -> None:
-        """Restore the jobs that were recorded for a queue's number."""
+        """Restore the jobs recorded under the given queue number."""
         self._database.execute("DELETE FROM runs")
         self._database.execute(_RESOLVE_RUNS_SQL, (queue,))
         if not self._database.execute(_ADD_CYCLES_SQL, (queue,)).rowcount and not self._count("1"):
@@ -198,7 +198,7 @@ class _WaitListMerge:
         """How many entries of the copy come from the live list, and how many are tombstones."""
 
     def run(self) -> bool:
-        """Return whether the list was replaced."""
+        """Run the merge and return whether the list was replaced."""
         self._database.execute("DELETE FROM copied")
         return self._copy() and self._replace()
 
@@ -260,7 +260,7 @@ class _WaitListMerge:
     def _replace(self) -> bool:
         execute = self._database.execute
         last = "SELECT id, at FROM copied ORDER BY at DESC LIMIT ?"
-        # Bounded, since producers that are faster than these steps would keep it going for ever.
+        # Limit the iterations, or fast producers could keep this loop running forever.
         for _step in range(100 + self._live // TAIL_CHECK_SIZE):
             (first,) = execute("SELECT id FROM copied ORDER BY at LIMIT 1").fetchone() or (b"",)
             tail = execute(last, (TAIL_CHECK_SIZE,)).fetchall()

@@ -242,7 +242,7 @@ def _to_restore_point(export: inventory.StoredExport) -> RestorePointInfo:
 
 
 def describe_restore_test(proof: RestoreTestResult) -> str:
-    """Return the result of a test restore as a sentence."""
+    """Describe a restore test result in one sentence."""
     if proof.differences:
         return (
             f"the export from {proof.position} cannot be restored: {'; '.join(proof.differences)}"
@@ -284,7 +284,7 @@ def describe_coverage(
 
 
 def record_to_dict(record: ExportRecord) -> dict[str, object]:
-    """Return the JSON fields of an export."""
+    """Convert an export record to a dict for JSON output."""
     return {
         "time_ms": record.time_ms,
         "took_ms": record.took_ms,

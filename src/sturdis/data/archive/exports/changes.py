@@ -63,16 +63,16 @@ class QueueObservation(Struct, frozen=True):
 
 
 class ExportBaseline:
-    """The last export of this process, from which the next one copies unchanged jobs.
+    """This process's previous export, used as the source for copying unchanged jobs.
 
     Args:
-        full_every_ms: The interval between full exports; 0 makes every export a full one.
+        full_every_ms: The interval between full exports, or 0 to always export in full.
     """
 
     def __init__(self, full_every_ms: int) -> None:
         self.full_every_ms = full_every_ms
         self.file: BinaryIO | None = None
-        """The export file, open but unlinked; None if the next export must be a full one."""
+        """The open, unlinked export file, or None if a full export is required next."""
         self.queues: Mapping[Queue, QueueObservation] = {}
         self.published: Mapping[Queue, Collection[bytes]] = {}
         """IDs of jobs with Bull pub/sub events since the last export, per subscribed queue."""
@@ -117,7 +117,7 @@ class QueueChanges(Struct, frozen=True):
     now: Mapping[Queue, QueueObservation]
     before: Mapping[Queue, QueueObservation]
     idle: Collection[Queue]
-    """The queues that have not changed, and are copied without reading their jobs."""
+    """Unchanged queues, which are copied without reading their jobs."""
     published: Mapping[Queue, Collection[bytes]] = {}
     """IDs of jobs with Bull pub/sub events since the previous export, per queue."""
 
@@ -129,11 +129,11 @@ def write(
     file: ExportFile,
     checkpoint: Callable[[], None],
 ) -> tuple[QueueExportStats, set[Queue]]:
-    """Write all queues. Return the counts written, and the queues copied without a read.
+    """Export all queues. Return the counts and the queues that were copied unchanged.
 
     Raises:
         OutputError: `output.file`.
-        RefusedError: The user may not read a queue.
+        RefusedError: The user lacks permission to read a queue.
     """
     counts = QueueExportStats()
     copied = set[Queue]()
@@ -179,7 +179,7 @@ class _IncrementalExporter(JobExporter):
     _db: int
 
     def run(self, changes: QueueChanges, old: PreviousExportIndex, known: set[Queue]) -> set[Queue]:
-        """Write the queues, and return the idle ones, which were copied without a read."""
+        """Export the queues and return the idle queues that were copied unchanged."""
         self._previous_export = old
         self._reusable_queues = known
         self._idle_queues = {queue for queue in known if queue in changes.idle}
@@ -222,7 +222,7 @@ class _IncrementalExporter(JobExporter):
             self._previous_export.mark_keys_present(queue, ids)
 
     def record_ambiguous(self, queue: Queue, suffixes: Sequence[bytes]) -> None:
-        """Classify ambiguous keys from the previous export, and ask the server about the rest."""
+        """Classify ambiguous keys using the previous export, querying the server if needed."""
         if queue not in self._reusable_queues:
             super().record_ambiguous(queue, suffixes)
             return
@@ -243,7 +243,7 @@ class _IncrementalExporter(JobExporter):
         self._previous_export.mark_changed(self._db, [queue.key(job) for job in ids])
 
     def _detect_changed_jobs(self, queue: Queue, changes: QueueChanges) -> None:
-        """Mark the jobs of a queue that have a new event, or a new state or score."""
+        """Mark jobs as changed if they have a new event, state or score."""
 
         def record(state: str, ranked: RankedIds) -> None:
             pairs = [*ranked]
@@ -280,7 +280,7 @@ class _IncrementalExporter(JobExporter):
         )  # it may have been trimmed meanwhile
 
     def _compare_deduplication(self, queue: Queue) -> None:
-        """Mark the jobs that have lost their deduplication key, which leaves no event."""
+        """Mark jobs whose deduplication key was deleted, since that emits no event."""
         keys = [*self._get_deduplication_offsets(queue).items()]
         for start in range(0, len(keys), lists.PAGE_SIZE):
             page = keys[start : start + lists.PAGE_SIZE]
@@ -300,7 +300,7 @@ class _IncrementalExporter(JobExporter):
             super().rank_lists(queue)
 
     def read_jobs(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[DecodedJob]]:
-        """Yield the jobs in the order of `ids`, and read only those that may have changed."""
+        """Yield jobs in the order of `ids`, re-reading only the jobs that may have changed."""
         is_known = queue in self._reusable_queues
         offsets = [
             self._previous_export.get_unchanged_offset(queue, job) if is_known else None
@@ -348,7 +348,7 @@ class _IncrementalExporter(JobExporter):
     def _copy_unchanged(
         self, queue: Queue, role: KeyRole, names: Sequence[bytes]
     ) -> Sequence[bytes]:
-        """Copy the schedulers or deduplication keys of unchanged jobs, and return the others."""
+        """Copy unchanged jobs' schedulers or deduplication keys. Return the remaining names."""
         if queue not in self._reusable_queues:
             return names
         is_scheduler = role is KeyRole.SCHEDULER

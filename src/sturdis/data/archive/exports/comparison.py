@@ -36,7 +36,7 @@ class ServerComparison(Struct):
     missed: Sequence[MissedEvents] = ()
     coverage: BackupCoverage = BackupCoverage()
     lacking: RecordedLoss | None = None
-    """Backed-up jobs missing from a different server, which may be a replacement."""
+    """Backed-up jobs missing from a server that may have replaced the original."""
 
 
 def compare(
@@ -92,7 +92,7 @@ def compare(
 def _find_recent_losses(
     store: Store, newest: ExportRecord, server: live.PairedServer, faults: list[BackupFault]
 ) -> LossFindings:
-    """Return the losses since the newest export. Damage in the store is added to `faults`."""
+    """Return the losses since the newest export, adding any backup corruption to `faults`."""
     try:
         with temporary_folder("status") as folder:
             return bulk_deletions.record_since_export(

@@ -15,9 +15,9 @@ from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord
 DAY_MS = 86_400_000
 
 COMMANDS_PER_MASTER = 14
-"""Commands per master and export: connect, check the server, scan for new queues."""
+"""Commands sent to each master per export to connect, check it and scan for new queues."""
 
-# Commands per export for an unchanged queue, and for a changed one without its jobs.
+# Commands per export for an unchanged queue and for a changed queue (excluding its jobs).
 COMMANDS_PER_IDLE_QUEUE = 7
 COMMANDS_PER_BUSY_QUEUE = 75
 
@@ -40,7 +40,7 @@ REQUESTS_PER_EXPORT = StorageRequestCounts(uploads=2, listings=2, reads=5)
 
 
 def estimate(full: ExportRecord) -> BackupLoadEstimate:
-    """Estimate the commands and requests per day from the record of a full export."""
+    """Estimate daily commands and storage requests from a full export's metadata."""
     exports = DAY_MS / max(1, full.next_ms - full.time_ms)
     pace = _get_polling_pace(full)
     idle = DAY_MS / 1000 / max(HEARTBEAT_SECONDS, pace.look_seconds)
@@ -64,7 +64,7 @@ def estimate(full: ExportRecord) -> BackupLoadEstimate:
 
 
 def estimate_daily_commands(full: ExportRecord) -> DailyCount:
-    """Estimate the commands per day from the record of a full export."""
+    """Estimate the daily command count from a full export's metadata."""
     exports = DAY_MS / max(1, full.next_ms - full.time_ms)
     full_exports = min(exports, DAY_MS / full.full_every_ms) if full.full_every_ms else exports
     bull_queues = [] if full.is_journaled else _get_bull_queues(full)  # always read

@@ -46,7 +46,7 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 MAX_ATTEMPTS = 3
-"""An export starts again if a queue is deleted while it is read."""
+"""Maximum number of export attempts. An export restarts if a queue is deleted mid-read."""
 
 MAX_DELETIONS_PER_EXPORT = 10
 """The maximum number of bulk deletions per export. Each reserves 1 ms for its name."""
@@ -72,13 +72,14 @@ def create_export(
 ) -> ExportRecord:
     """Export all queues, store any jobs lost since the last export, and return the record.
 
-    With `previous`, the record that the last call returned, a large store need not be listed.
-    With the `baseline` of the last call, only changed jobs are read. A `journal` is started,
-    and `every_ms` may be a function that depends on what it finds.
+    Pass the record from the last call as `previous` to avoid listing a large backup, and the same
+    `baseline` to read only changed jobs. If `journal` is given, it is started, and `every_ms` can
+    be a function that depends on its findings.
 
     Raises:
-        ArchiveError: `archive.not_ours`, unless `adopt` is set; as for `storage.require_usable`.
-        TargetError: Not all queues could be read.
+        ArchiveError: The backup belongs to another server and `adopt` is not set
+            (`archive.not_ours`), or `storage.require_usable` fails.
+        TargetError: Some queues could not be read.
         OutputError: `output.file`.
     """
     listing, previous = _find_last_export(store, previous)
@@ -147,7 +148,7 @@ def _merge_history(
     findings: LossFindings,
     listing: ExportListing,
 ) -> ExportRecord:
-    """Add the previous record's losses and gaps to a record, and the new findings."""
+    """Merge the previous record's losses and gaps, plus any new findings, into a record."""
     if previous is None:
         return replace(record, compared_since_ms=record.time_ms)
     record = replace(record, losses=findings.reconcile_losses(previous.losses, record.losses))
@@ -166,7 +167,7 @@ def _start_export(
     base: ExportBaseline,
     journal: JournalRecorder | None,
 ) -> int:
-    """Choose a new export's time. Journal segments after that time belong to it."""
+    """Choose the timestamp for a new export, which owns all later change log segments."""
     # The newest export must still sort last if the clock is set back.
     after_ms = max(clock.now_ms(), max(listing.times, default=0) + MAX_DELETIONS_PER_EXPORT)
     if EXPORTS_MARKER not in listing.sizes:
@@ -237,7 +238,7 @@ def _refresh_losses(
     paired: PairedServer,
     checkpoint: Checkpoint,
 ) -> tuple[RecordedLoss, ...]:
-    """Return the previous record's losses, with `back` set to the queues restored by now.
+    """Return the previous record's losses, with `back` listing the queues restored so far.
 
     This runs before the export, so that a loss is closed only once an export has its jobs again.
     """
@@ -259,7 +260,7 @@ def _pair_server(
     *,
     adopt: bool,
 ) -> PairedServer:
-    """Pair the store with the server. Without `adopt`, refuse another server or database."""
+    """Pair the backup with the server, rejecting a different source unless `adopt` is set."""
     if previous is None:
         return PairedServer(masters, DatabasePairing(is_source=True, from_db=None, into_db=None))
     paired = live.pair_server(masters, server.sentinels, previous, known_run_ids=run_ids)
@@ -319,7 +320,7 @@ def _export(
 
 
 def _find_changes(masters: Masters, baseline: ExportBaseline) -> QueueChanges:
-    """Find all queues, and read the state of those that changed since the baseline."""
+    """Find all queues and read the state of any that changed since the baseline."""
     live.require_complete([*masters.failures.values()])
 
     def pulse(queue: Queue, earlier: QueueFingerprint | None = None) -> QueueFingerprint:
@@ -358,7 +359,7 @@ def _find_changes(masters: Masters, baseline: ExportBaseline) -> QueueChanges:
         )
     published = baseline.published
     if any(_was_deleted(observation, now.get(queue)) for queue, observation in before.items()):
-        # After a flush, new jobs of Bull soon have the ids, states and counter of the old ones.
+        # After a flush, new Bull jobs can quickly reproduce the old IDs, states and counter.
         stale = published.keys() - idle
         published = {queue: jobs for queue, jobs in published.items() if queue in idle}
         tracked_queues = {queue: tracked_queues[queue] for queue in tracked_queues.keys() - stale}
@@ -379,7 +380,7 @@ def _write(
     file: ExportFile,
     checkpoint: Checkpoint,
 ) -> tuple[QueueExportStats, Collection[Queue]]:
-    """Write the queues. Return the counts written, and the queues copied without a read."""
+    """Export the queues. Return the counts and the queues that were copied unchanged."""
     if baseline.file is not None:
         return changes.write(
             masters, changes=queue_changes, previous=baseline.file, file=file, checkpoint=checkpoint
@@ -405,7 +406,7 @@ def _collect_exported_queues(
     export_counts: QueueExportStats,
     copied: Collection[Queue],
 ) -> dict[Queue, QueueObservation]:
-    """Return the queues with their counts in the file, without those deleted during the export."""
+    """Return the exported queues and their job counts, excluding queues deleted mid-export."""
     counts: dict[Queue, dict[str, int]] = {}
     for (queue, state), number in export_counts.jobs.items():
         counts.setdefault(queue, {})[state] = number

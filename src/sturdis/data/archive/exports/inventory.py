@@ -43,14 +43,14 @@ GAP_REPORT_WINDOW_MS = 86_400_000
 """How long `status` keeps reporting a gap in the journal or an eviction."""
 
 GAP_MERGE_WINDOW_MS = 60_000
-"""Gaps that are at most this far apart are reported as one."""
+"""Maximum time between gaps for them to be reported as a single gap."""
 
 RESTART_GRACE_MS = 30_000
 
 _EMPTY_BACKUP_FAULT = BackupFault("empty", "no export is stored yet")
 
 OVERDUE_GRACE_MS = 15_000
-"""How long after its expected time an export counts as overdue."""
+"""Grace period before a late export is considered overdue."""
 
 
 class StoredExport(Struct, frozen=True):
@@ -66,20 +66,20 @@ class StoredExport(Struct, frozen=True):
 
 
 class ExportBackupStatus(Struct, frozen=True):
-    """Whether the exports of a server are restorable and current."""
+    """The status of an export-mode backup, including whether it is restorable and current."""
 
     newest: ExportRecord | None
     proof: RestoreTestResult | None
     problems: tuple[str, ...]
     held: tuple[RecordedLoss, ...] = ()
-    """Losses whose exports outlive the retention period. Major ones are also in `problems`."""
+    """Losses whose exports are kept past retention. Major losses also appear in `problems`."""
     advice: BackupCommandBuilder | None = None
     notes: tuple[str, ...] = ()
-    """Recent journal gaps and evictions, for which the backup may lack jobs."""
+    """Notes on recent change log gaps and evictions that may have left jobs unsaved."""
     lacking: RecordedLoss | None = None
-    """Backed-up jobs missing from a different server, which may be a replacement."""
+    """Backed-up jobs missing from a server that may have replaced the original."""
     faults: tuple[BackupFault, ...] = ()
-    """The `problems` of the backup itself, with their codes."""
+    """The `problems` that concern the backup itself, with their error codes."""
     quiet: tuple[RecordedLoss, ...] = ()
     coverage: BackupCoverage = BackupCoverage()
     reported_ms: int = 0
@@ -347,7 +347,7 @@ def accept(
     """Acknowledge recorded losses, optionally limited to `queues` or a restore `point`.
 
     Raises:
-        UsageError: `usage`: a queue has lost no jobs.
+        UsageError: `usage` if a given queue has no lost jobs.
     """
     listing = storage.list_objects(store)
     accepted = []
@@ -378,13 +378,14 @@ def prune(
     *,
     dry_run: bool = False,
 ) -> tuple[ExpiredObjects, tuple[RecordedLoss, ...]]:
-    """Delete the exports that no restore to `since_ms` or later needs.
+    """Delete exports that are not needed to restore to `since_ms` or later.
 
-    Return the deleted objects, and the losses that keep an older export. Nothing is deleted unless
-    the oldest remaining export is intact, nor anything whose encryption key was not given.
+    Return the deleted objects and the losses for which an older export was retained. Nothing is
+    deleted unless the oldest remaining export is intact. Objects whose encryption key was not
+    provided are always kept.
 
     Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.damaged` or `archive.store`.
     """
     listing = storage.list_objects(store)
     undecryptable = group_undecryptable(

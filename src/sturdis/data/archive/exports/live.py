@@ -1,4 +1,4 @@
-"""Reads the live server's queues with plain commands. Fails unless every master answers."""
+"""Reads live queue state with plain commands. Requires all masters to be reachable."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -35,7 +35,7 @@ _SIZE_COMMANDS = {
     "repeat": "ZCARD",
     _RESTORE_MARKERS_KEY: "HLEN",
 }
-"""Keys whose sizes reveal eventless changes such as a drain, with the command for each size."""
+"""Size commands for the keys that reveal changes with no event, such as a drain."""
 
 
 class QueueFingerprint(Struct, frozen=True):
@@ -49,11 +49,11 @@ class QueueFingerprint(Struct, frozen=True):
     """The sizes of the non-empty keys in `_SIZE_COMMANDS`."""
 
     def is_continued_by(self, later: "QueueFingerprint") -> bool:
-        """Return whether events cover all changes since. A restore writes jobs without events."""
+        """Return whether events cover all changes up to `later`. Restores emit no events."""
         return self.sizes.get(_RESTORE_MARKERS_KEY) == later.sizes.get(_RESTORE_MARKERS_KEY)
 
     def is_idle_until(self, later: "QueueFingerprint") -> bool:
-        """Return whether nothing has changed since. A running job changes without events."""
+        """Return whether the queue was idle until `later`. Active jobs can change silently."""
         return self == later and "active" not in self.sizes
 
 
@@ -115,11 +115,11 @@ def pair_server(
 
 
 def scan_queues(masters: Masters) -> dict[Queue, ExportQueueState]:
-    """Return the state of every queue, by its name on these connections.
+    """Return the state of every queue, keyed by its name on the live server.
 
     Raises:
-        TargetError: `target.unreachable`: a master or database could not be searched.
-        RefusedError: The user may not read a queue.
+        TargetError: `target.unreachable` if a master or database cannot be searched.
+        RefusedError: The user lacks permission to read a queue.
     """
     require_complete([*masters.failures.values()])
     snapshots, coverage = discovery.find_queues(masters)
@@ -130,7 +130,7 @@ def scan_queues(masters: Masters) -> dict[Queue, ExportQueueState]:
 def read_snapshot_states(
     masters: Masters, snapshots: Sequence[QueueSnapshot]
 ) -> dict[Queue, ExportQueueState]:
-    """Return the states of queues that were just found."""
+    """Read the export state for each queue snapshot."""
     by_queue: dict[Queue, ExportQueueState] = {}
     for snapshot in snapshots:
         with keyspace.using_database(
@@ -221,7 +221,7 @@ def read_counters(masters: Masters) -> ServerCounters:
 
 
 def may_evict_jobs(fields: Mapping[str, str]) -> bool:
-    """Return whether the keys that a server has evicted may be jobs, given its INFO.
+    """Check a server's INFO to see whether evicted keys could include jobs.
 
     BullMQ sets no expiry on job keys. A policy of `noeviction` means that it was changed after the
     eviction.
@@ -236,7 +236,7 @@ def read_master_info(masters: Masters, *sections: str) -> list[Mapping[str, str]
 
 
 def describe_migrating_queues(masters: Masters, names: Sequence[Queue]) -> Iterator[str]:
-    """Yield a message for each queue whose slot is migrating, so a scan may miss its keys."""
+    """Yield a warning for each queue in a migrating slot, whose keys a scan may miss."""
     if not masters.is_cluster:
         return
     for master, link, local_queues in masters.iter_queue_owners(names):

@@ -1,4 +1,4 @@
-"""Checks on the live server whether the jobs of a recorded loss have been restored."""
+"""Checks the live server to see whether lost jobs have been restored."""
 
 from collections.abc import Callable, Iterator, Sequence
 
@@ -42,7 +42,7 @@ def mark_restored_queues(
 
     Raises:
         ArchiveError: `archive.store`.
-        RefusedError: The user may not read a queue.
+        RefusedError: The user lacks permission to read a queue.
     """
     checked = []
     for loss in retention.list_recorded_losses(newest, listing):
@@ -114,7 +114,7 @@ def _check_queues(
 
 
 class _QueueRestoreCheck:
-    """Checks whether a live queue has the jobs of an export.
+    """Checks whether a live queue contains the jobs from an export.
 
     An unfinished job counts as restored if the queue has it, has run it, or has a restore's mark
     for it. Finished jobs leave no trace when they are trimmed, so they count only if the export has
@@ -139,7 +139,7 @@ class _QueueRestoreCheck:
             self._queue = queue
         self._batch: list[JobLine | SchedulerLine] = []
         self._scheduled: dict[bytes, JobLine] = {}
-        """The unfinished jobs of schedulers, which come before the schedulers in a file."""
+        """Unfinished scheduler jobs, which precede their schedulers in the export file."""
         self._marks = RestoreMarkers()
         self._restored: set[tuple[bytes, int]] | None = None
         self._ran: frozenset[bytes] = frozenset()
@@ -240,7 +240,7 @@ class _QueueRestoreCheck:
         return [*{*staged, *jobs}]
 
     def _read_history(self, file: str) -> set[tuple[bytes, int]]:
-        """Read once which jobs were restored from the export, and which have run since it."""
+        """Read and cache which jobs were restored from the export or have run since."""
         if self._restored is None:
             fields = history.read_restore_markers(self._link, self._queue, file)
             self._restored = set(self._marks.read(fields.items()))

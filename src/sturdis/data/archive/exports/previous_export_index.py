@@ -30,7 +30,9 @@ CREATE TABLE parts (db, key, PRIMARY KEY (db, key)) WITHOUT ROWID;
 CREATE TABLE others (queue, kind, name, at, PRIMARY KEY (queue, kind, name)) WITHOUT ROWID;
 CREATE INDEX jobs_of_queue ON jobs (queue, at);
 """
-"""`at` is a line's byte offset in the file. Jobs are indexed by key, because flows refer to keys.
+"""The index schema.
+
+`at` is a line's byte offset in the file. Jobs are indexed by key, because flows refer to keys.
 
 `parts` lists keys that are known not to be jobs: scheduler hashes, job logs and the like.
 """
@@ -48,7 +50,7 @@ _Line = TypeVar("_Line", bound=QueueRecord)
 
 
 class PreviousExportIndex:
-    """An index of an export file. A job counts as changed until it is seen in its old state.
+    """An export file index. Jobs are assumed changed until found in their previous state.
 
     Args:
         database: An SQLite database with `SCHEMA`.
@@ -128,7 +130,7 @@ class PreviousExportIndex:
         return self._execute(query, self._make_key(queue, suffix)).fetchone() is not None
 
     def iter_jobs(self, queue: Queue) -> Iterator[tuple[bytes, str]]:
-        """Yield the ids and states of a queue's jobs, in the order of its lists."""
+        """Yield the ID and state of each job in a queue, in list order."""
         query = "SELECT id, state FROM jobs WHERE queue = ? ORDER BY rank, at"
         return self._execute(query, (self._queue_ids[queue],))
 
@@ -145,7 +147,7 @@ class PreviousExportIndex:
     def record_current_state(
         self, queue: Queue, state: str, places: Iterable[tuple[bytes, float | None]]
     ) -> None:
-        """Record the jobs that are in a state now, each with its score if it has one."""
+        """Record the jobs currently in a state, with their scores where applicable."""
         states = ("waiting", "paused") if state in ("waiting", "paused") else (state, state)
         self._database.executemany(
             "UPDATE jobs SET is_in_place = state IN (?, ?) AND score IS ? WHERE db = ? AND key = ?",
@@ -153,12 +155,12 @@ class PreviousExportIndex:
         )
 
     def mark_changed(self, db: int, keys: Iterable[bytes]) -> None:
-        """Record that jobs must be read again."""
+        """Mark jobs as changed so that they are re-read."""
         rows = [(db, key) for key in keys]
         self._database.executemany("UPDATE jobs SET has_changed = 1 WHERE db = ? AND key = ?", rows)
 
     def mark_all_changed(self, queue: Queue) -> None:
-        """Record that all jobs of a queue must be read again."""
+        """Mark all jobs in a queue as changed so that they are re-read."""
         self._execute("UPDATE jobs SET has_changed = 1 WHERE queue = ?", (self._queue_ids[queue],))
 
     def get_unchanged_offset(self, queue: Queue, job: bytes) -> int | None:

@@ -1,4 +1,4 @@
-"""Object names and JSON records in a store of exports. See docs/archive-format.md.
+"""Object names and JSON records for export-mode backups. See docs/archive-format.md.
 
 A record describes an export file, or a file of the jobs removed by one bulk deletion. The change
 log holds job changes between two exports. The user can acknowledge ("accept") an intentional loss.
@@ -45,11 +45,11 @@ class QueueCounters(Struct, frozen=True):
 
     last_id: int = 0
     first_event: str = ""
-    """The id of the oldest event; empty if the stream is empty."""
+    """The oldest event ID, or an empty string if the stream is empty."""
     last_event: str = ""
-    """The id of the last event, even if that was trimmed."""
+    """The latest event ID, even if that event has been trimmed."""
     events_added: int | None = None
-    """The stream's `entries-added`; None if the server does not report it."""
+    """The stream's `entries-added` counter, or None if the server does not report it."""
     is_untrimmed: bool = False
     """Whether the stream is known never to have been trimmed."""
 
@@ -60,22 +60,22 @@ class QueueCounters(Struct, frozen=True):
 
 
 class ExportQueueState(Struct, frozen=True):
-    """A queue in an export, or on the live server."""
+    """A queue's state, either in an export or on the live server."""
 
     prefix: str
     queue: str
     db: int
     master: str
-    """HOST:PORT in a Redis Cluster, else empty."""
+    """The master's HOST:PORT in a Redis Cluster, otherwise an empty string."""
     counts: Mapping[str, int]
     progress: QueueCounters
     """The counters after the queue's jobs were read."""
     before: QueueCounters
-    """The counters before the jobs were read. The journal continues from this last event."""
+    """The counters before the jobs were read. The change log resumes from their last event."""
 
     @property
     def name(self) -> Queue:
-        """The queue's name as in an export file, where database 0 is None."""
+        """The queue as identified in export files, which use None for database 0."""
         return Queue(self.prefix, self.queue, self.db or None)
 
     @property
@@ -85,7 +85,7 @@ class ExportQueueState(Struct, frozen=True):
 
 
 class RecordedLoss(Struct, frozen=True):
-    """Jobs that the server no longer has."""
+    """A record of jobs that have gone missing from the server."""
 
     export_ms: int
     """The timestamp in the deletion's object names, which identifies this loss.
@@ -95,11 +95,11 @@ class RecordedLoss(Struct, frozen=True):
     queues: tuple[Queue, ...]
     jobs: int
     is_major: bool
-    """Whether the jobs were certainly lost. Otherwise they may have been removed on purpose."""
+    """Whether the jobs were definitely lost, as opposed to possibly removed on purpose."""
     is_made_up: bool = False
     """Whether nothing is left to restore. Earlier versions based this on job counts."""
     counts: tuple[int, ...] = ()
-    """The number of lost jobs in each of `queues`; empty in records of earlier releases."""
+    """The number of lost jobs for each entry in `queues`. Empty in older records."""
     back: tuple[Queue, ...] = ()
     """The queues whose jobs have been restored."""
     is_finished: bool = False
@@ -115,7 +115,7 @@ class RecordedLoss(Struct, frozen=True):
     quiet: tuple[Queue, ...] = ()
     """Queues that trigger no alert, because their jobs had failed or were removed normally."""
     file: str = ""
-    """The id of the file with its jobs, which a restore records on the server."""
+    """The ID of the file containing the lost jobs, which a restore records on the server."""
     came_back: RestartDataState = ""
 
     def __str__(self) -> str:
@@ -162,8 +162,7 @@ class MissedEvents(Struct, frozen=True):
     since_ms: int
     until_ms: int
     cause: str
-    """A `follow.EventGapReason` such as "trimmed", or "unsaved", "evicted", "set back" or
-    "damaged"."""
+    """A `follow.EventGapReason`, or one of "unsaved", "evicted", "set back" and "damaged"."""
     queue: Queue | None = None
     keys: int = 0
 
@@ -192,7 +191,7 @@ class MissedEvents(Struct, frozen=True):
 
 
 class ServerCounters(Struct, frozen=True):
-    """INFO counters of all masters. A count is None if the server does not report it."""
+    """INFO counters across all masters. Counters that the server does not report are None."""
 
     run_ids: tuple[str, ...] = ()
     flushes: int | None = None
@@ -229,7 +228,7 @@ class ExportRecord(Struct, frozen=True, kw_only=True):
     every_ms: int
     """The configured interval between exports."""
     sources: tuple[str, ...]
-    """The server's addresses without credentials; all masters for a Redis Cluster."""
+    """The server addresses without credentials, including every master in a Redis Cluster."""
     masters: int
     size: int
     """The file's uncompressed size in bytes."""
@@ -240,15 +239,15 @@ class ExportRecord(Struct, frozen=True, kw_only=True):
     run_ids: tuple[str, ...] = ()
     """The `run_id` of each master that reports one. It changes with each restart."""
     full_ms: int | None = None
-    """When the last full export began; None if this is a full export."""
+    """The start time of the last full export, or None if this is a full export."""
     full_every_ms: int = 0
-    """The interval between full exports; 0 if every export is a full one."""
+    """The interval between full exports, or 0 if all exports are full."""
     commands: int = 0
-    """About how many commands the export sent; 0 in records of earlier releases."""
+    """The approximate number of commands sent by the export, or 0 in older records."""
     flushes: int | None = None
     evictions: int | None = None
     removals: int | None = None
-    """The server's totals, as in `ServerCounters`; None if it does not report them."""
+    """Server-wide totals (see `ServerCounters`), or None if not reported."""
     journal_ms: int = 0
     """The maximum delay before a new job is in the change log, or 0 if there is no log."""
     compared_since_ms: int | None = None
@@ -259,7 +258,7 @@ class ExportRecord(Struct, frozen=True, kw_only=True):
 
     @property
     def server(self) -> ServerIdentity:
-        """The exported server. Each of `sources` ends with its database, if one was named."""
+        """The exported server's identity, including any database specified in `sources`."""
         names = set(self.run_ids)
         db = None
         for source in self.sources:
@@ -281,7 +280,7 @@ class ExportRecord(Struct, frozen=True, kw_only=True):
 
     @property
     def is_journaled(self) -> bool:
-        """Whether a journal follows this export."""
+        """Whether a change log is recorded after this export."""
         return self.journal_ms > 0
 
     @property
@@ -327,7 +326,7 @@ class ExportListing(Struct, frozen=True):
         return sorted(time_ms for time_ms in times if time_ms is not None)
 
     def has_loss_record(self, loss: RecordedLoss) -> bool:
-        """Return whether the store has the record for a loss's jobs."""
+        """Return whether the metadata record for a loss exists in the backup."""
         return self.has_object(
             loss.export_ms, DELETION_SUFFIX + RECORD_SUFFIX if loss.noticed_ms else RECORD_SUFFIX
         )
@@ -338,17 +337,17 @@ class ExportListing(Struct, frozen=True):
 
 
 def object_name(time_ms: int, ending: str) -> str:
-    """Return the name of an object of an export; names sort by time."""
+    """Build an export object name that sorts chronologically."""
     return f"{EXPORTS_PREFIX}{layout.format_compact_time(time_ms)}{ending}"
 
 
 def get_accepted_suffix(queue: Queue) -> str:
-    """Return the name suffix of the marker that accepts a loss for one queue."""
+    """Return the suffix of the marker object that acknowledges a loss for one queue."""
     return f"{ACCEPTED_SUFFIX}-{losses.digest(queue.base, queue.db)}"
 
 
 def parse_object_time(name: str) -> int | None:
-    """Return the time in the name of an export's object; None for any other name."""
+    """Parse the timestamp from an export object name, or return None for other names."""
     match = _OBJECT_NAME_PATTERN.fullmatch(name)
     return parse_time(match[1]) if match else None
 

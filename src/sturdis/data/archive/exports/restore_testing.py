@@ -26,7 +26,7 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 DEFAULT_BULLMQ_VERSION = 5
-"""The BullMQ version assumed for queues that record none. It affects only the order of jobs."""
+"""The BullMQ version to assume if a queue has none recorded. Only affects job order."""
 
 
 def run_restore_test(
@@ -42,7 +42,7 @@ def run_restore_test(
 
     Raises:
         ArchiveError: `archive.store`.
-        ServerError: There is no scratch server, or it ended.
+        ServerError: The temporary server is unavailable or exited.
     """
     with temporary_folder("prove") as folder:
         path = folder / "export.jsonl"

@@ -72,7 +72,7 @@ def classify_loss(loss: RecordedLoss, listing: ExportListing) -> RecordedLoss:
 
 
 def get_missing_queues(loss: RecordedLoss, listing: ExportListing) -> tuple[Queue, ...]:
-    """Return the queues of a loss that are neither restored nor accepted."""
+    """Return the affected queues that have not been restored or acknowledged."""
     restored = set(loss.back)
     return tuple(
         queue
@@ -85,7 +85,7 @@ def get_missing_queues(loss: RecordedLoss, listing: ExportListing) -> tuple[Queu
 def filter_unresolved(
     found: Sequence[RecordedLoss], listing: ExportListing
 ) -> tuple[RecordedLoss, ...]:
-    """Return the losses whose exports are never pruned, each with only its missing queues."""
+    """Return the losses that block pruning, each limited to its unrestored queues."""
     losses = []
     for loss in found:
         _log_decisions(loss, listing)
@@ -149,7 +149,7 @@ def restrict_to_queues(
 def list_unresolved_losses(
     record: ExportRecord, listing: ExportListing
 ) -> tuple[RecordedLoss, ...]:
-    """Return a record's losses that are neither restored nor accepted."""
+    """Return a record's losses that have not been restored or acknowledged."""
     return filter_unresolved(list_recorded_losses(record, listing), listing)
 
 

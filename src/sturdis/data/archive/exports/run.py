@@ -1,6 +1,6 @@
-"""`archive run --exports`: stores exports of all queues and the journal, and maintains them.
+"""`archive run --exports`: write and maintain queue exports and the change log.
 
-The journal is the log of job changes between two exports, built from BullMQ's events.
+The change log (journal) records job changes between exports, based on BullMQ events.
 """
 
 import math
@@ -48,24 +48,23 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 EXPORT_INTERVAL_SECONDS = 60.0
-"""Default seconds between two exports where the events cannot be followed."""
+"""Default export interval in seconds when events cannot be followed."""
 
 # Default seconds between exports with a journal, and on providers that bill per command.
 JOURNALED_INTERVAL_SECONDS = 600.0
 METERED_INTERVAL_SECONDS = 3600.0
 
 MAX_TRIGGERED_EXPORTS = 6
-"""The most exports that the journal can trigger within `EXPORT_INTERVAL_SECONDS` seconds.
+"""Maximum number of exports the change log can trigger per `EXPORT_INTERVAL_SECONDS`.
 
-Further ones are delayed. Exports after a restore do not count.
-"""
+Additional exports are delayed. Exports after a restore do not count toward the limit."""
 
 MAX_GAP_EXPORTS = 4
 """A lower limit for exports triggered by gaps, so that frequent gaps cannot delay an alert."""
 
 POLL_SECONDS = 0.1
 
-# Default seconds between full exports, and the same on providers that bill per command.
+# Default full export intervals in seconds, for regular and pay-per-command providers.
 FULL_EXPORT_SECONDS = 3600.0
 METERED_FULL_EXPORT_SECONDS = 6 * 3600.0
 
@@ -80,7 +79,7 @@ class ExportStoredNotice(Struct, frozen=True):
 
     record: ExportRecord
     is_first: bool
-    """Whether it is the first export of this process."""
+    """Whether this is the first export since the process started."""
 
 
 class JobsLostNotice(Struct, frozen=True):
@@ -99,27 +98,29 @@ Notice = ExportStoredNotice | JobsLostNotice | EventsMissedNotice | notices.Noti
 
 
 class _StoppedError(Exception):
-    """Cancels an export or a test restore."""
+    """Raised to cancel an export or restore test."""
 
 
 class _PostponedError(Exception):
-    """Cancels a test restore, which is repeated after the next export."""
+    """Raised to postpone a restore test until after the next export."""
 
 
 class ContinuousExporter:
-    """Exports a server, and follows its events, until it is stopped.
+    """Periodically exports a server and follows its events until stopped.
 
     Args:
-        server: A single server, the master of a Sentinel group, or any node of a Redis Cluster.
-        store: The destination.
-        notify: Called with each notice, from several threads.
-        every: Seconds from the start of one export to that of the next; None uses the default.
-        adopt: Whether the server has replaced the one that was exported there.
-        maintenance: When to prove and prune; None disables both.
-        full_every: Seconds between two exports that read every job; None uses the default.
-        thrifty: Whether to read and store less often; None: if the provider bills commands.
-        expect: The team's expectations, as `QUEUE:KEY=VALUE`.
-        is_restoring: Returns whether this process is restoring jobs, which postpones early exports.
+        server: A standalone server, a Sentinel master or any Redis Cluster node.
+        store: The backup location.
+        notify: Called with each notice, from multiple threads.
+        every: Seconds between export start times, or None for the default.
+        adopt: Whether this server replaces the backup's previous source.
+        maintenance: The restore test and pruning schedule, or None to disable both.
+        full_every: Seconds between full exports, or None for the default.
+        thrifty: Whether to read and upload less often. If None, this is enabled for
+            providers that bill per command.
+        expect: Per-queue rules, as `QUEUE:KEY=VALUE`.
+        is_restoring: Returns whether this process is restoring jobs, which
+            postpones early exports.
     """
 
     def __init__(
@@ -150,7 +151,7 @@ class ContinuousExporter:
             server, store, notify, METERED_INTERVALS if is_billed else DEFAULT_INTERVALS
         )
         self._start_times: deque[float] = deque(maxlen=MAX_TRIGGERED_EXPORTS)
-        """When the last exports began."""
+        """Start times of the most recent exports."""
         self._reported_refusal = ""
         self._server = server
         self._store = store
@@ -165,7 +166,7 @@ class ContinuousExporter:
         self._maintenance_due = -math.inf
         self._has_postponed = False
         self._lease = Lease(store, warn=notify, expect=expect)
-        """Used only to publish problems to `status`. Two exporters do not conflict."""
+        """The lease, used only to report problems to `status` since exporters do not conflict."""
 
     @property
     def _interval(self) -> float:
@@ -179,7 +180,7 @@ class ContinuousExporter:
         """Export until `stop` is set. After the first export, failures are reported and retried.
 
         Raises:
-            SturdisError: As for `export_creation.create_export`.
+            SturdisError: Same as `export_creation.create_export`.
         """
         self._stop = stop
         encryption.report_recipients(self._store, self._notify)
@@ -202,7 +203,7 @@ class ContinuousExporter:
             except _StoppedError:
                 return
             except SturdisError as error:
-                if stop.is_set():  # the S3 client wraps what cancels an upload
+                if stop.is_set():  # the S3 client wraps the cancellation exception
                     return
                 if error.code == "target.no_room" and self._journal.has_export:
                     self._lease.record_unread(error.what)  # the journal saves all other jobs
@@ -261,7 +262,7 @@ class ContinuousExporter:
         )
 
     def samples(self) -> list[MetricSample]:
-        """Return the archive's metrics; any thread may call this."""
+        """Return the backup metrics. Safe to call from any thread."""
         newest = self._newest
         test_result = self._last_restore_test.proof if self._last_restore_test else None
         samples = [ARCHIVE_HEALTHY(int(self.is_healthy()))]

@@ -44,7 +44,7 @@ def require_usable(store: Store) -> ExportListing:
     """List the backup location, which must be empty or contain exports.
 
     Raises:
-        ArchiveError: `archive.foreign`: it holds something else.
+        ArchiveError: `archive.foreign` if the location contains other data.
         FormatError: `format.newer`.
     """
     objects = ExportListing.from_objects(store.objects())
@@ -77,7 +77,7 @@ def require_usable(store: Store) -> ExportListing:
 
 
 def write_marker(store: Store) -> None:
-    """Write the marker that identifies a store of exports."""
+    """Write the marker that identifies an export-mode backup."""
     with suppress(ExistsError):
         store.create(EXPORTS_MARKER, msgspec.json.encode({"format": VERSION}))
 
@@ -92,10 +92,10 @@ def list_objects(store: Store) -> ExportListing:
 
 
 def filter_decryptable(store: Store, found: ExportListing) -> ExportListing:
-    """Return the listing without the objects that the given keys cannot decrypt.
+    """Filter the listing to objects that can be decrypted with the available keys.
 
     Raises:
-        ArchiveError: `archive.key`: the current key is not among them.
+        ArchiveError: `archive.key` if the current key was not provided.
     """
     encryption.require_current_key(store)
     objects = (
@@ -105,7 +105,7 @@ def filter_decryptable(store: Store, found: ExportListing) -> ExportListing:
 
 
 def list_required_objects(store: Store, record: ExportRecord) -> ExportListing | None:
-    """List only the objects that the next export needs; None if `record` or the marker is gone.
+    """List the objects the next export needs, or None if `record` or the marker is gone.
 
     This avoids listing a large store. Sizes are 0, and only unrestored major losses are looked up.
     """
@@ -209,7 +209,8 @@ def read_lines(
 ) -> Iterator[tuple[QueueRecord, bytes]]:
     """Yield the job, scheduler, key and queue lines of a stored file, decoded and raw.
 
-    A line that cannot be restored is left out. Errors as for `read`; `checkpoint` raises to cancel.
+    Lines that cannot be restored are skipped. Raises the same errors as `read`. `checkpoint` can
+    raise an exception to cancel.
     """
     pending: list[bytes] = []
     for chunk in read(store, record):

@@ -14,7 +14,7 @@ BATCH_BYTES = 1 << 20
 
 
 class NoMatchingKeyError(Exception):
-    """No key decrypts the header: the object is for other keys, or is damaged."""
+    """Raised if no key decrypts the header, due to either wrong keys or corruption."""
 
 
 class CorruptStreamError(Exception):
@@ -22,7 +22,7 @@ class CorruptStreamError(Exception):
 
 
 def is_public_key(text: str) -> bool:
-    """Return whether a text is a public key, with the right checksum."""
+    """Return whether a string is a valid age public key, including its checksum."""
     try:
         pyrage.x25519.Recipient.from_str(text)
     except pyrage.RecipientError:
@@ -49,11 +49,11 @@ class Decryptor:
         self._identities = [pyrage.x25519.Identity.from_str(secret) for secret in secrets]
 
     def decrypt(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield the content of a stream; each part is authenticated before it is yielded.
+        """Decrypt a stream, authenticating each chunk before yielding it.
 
         Raises:
             NoMatchingKeyError: None of the keys decrypts the header.
-            CorruptError: The stream is damaged.
+            CorruptStreamError: The stream is corrupt.
         """
         batches = _iter_batches(chunks)
         first = next(batches, b"")
@@ -85,10 +85,10 @@ def _iter_batches(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 class _Pipe:
-    """Turns a function that copies from file to file into an iterator.
+    """Adapts a file-to-file copy function into an iterator.
 
-    pyrage streams only in that way, so it runs in a thread, which takes turns with the caller. The
-    input is read in the caller's thread, and its errors reach the caller as they are.
+    This is the only streaming API that pyrage offers, so it runs in a thread that alternates with
+    the caller. The input is read in the caller's thread, and input errors propagate unchanged.
     """
 
     def __init__(self, copy: Callable[["_Pipe"], None]) -> None:
@@ -147,4 +147,4 @@ class _Pipe:
         return len(data)
 
     def flush(self) -> None:
-        """Do nothing; pyrage calls it."""
+        """No-op, required by pyrage."""

@@ -1,4 +1,4 @@
-"""Finds the endpoint, region, CA and credentials of a bucket, in the order of the AWS CLI.
+"""Resolves a bucket's endpoint, region, CA and credentials with AWS CLI precedence.
 
 obstore reads the AWS_… variables, web identity tokens and the container and instance roles itself.
 This module adds what it lacks: profiles, and a private certificate authority.
@@ -46,9 +46,9 @@ class AwsSettings:
     allow_http: bool
     ca: bytes | None
     credentials: "Callable[[], S3Credential] | None" = field(repr=False)
-    """Supplies the credentials; None lets obstore find them itself."""
+    """A credential provider, or None to use obstore's own credential lookup."""
     endpoint: str = ""
-    """The URL of the S3 service; empty for Amazon's."""
+    """The S3 endpoint URL, or an empty string for Amazon S3."""
     region: str = DEFAULT_REGION
     """The region that requests are signed for."""
 
@@ -197,7 +197,7 @@ class _Credentials(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 def _run_process(name: str, command: Sequence[str]) -> "S3Credential":
-    """Return the credentials that a program prints. Its output is never shown."""
+    """Run a credential process and parse its output, which is never displayed."""
     try:
         result = subprocess.run(
             command,

@@ -1,7 +1,7 @@
-"""A store in a container of Azure Blob Storage.
+"""Azure Blob Storage backend.
 
-obstore reads its own AZURE_… variables, a workload identity and a managed identity. This module
-adds the variables of the `az` command line, with the connection string that the portal shows.
+obstore supports its own AZURE_… variables, workload identity and managed identity. This module adds
+support for the `az` CLI's variables, including the connection string shown in the portal.
 """
 
 import base64
@@ -59,10 +59,10 @@ class AzureStore(BucketStore):
 
 
 def load_settings(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return obstore's settings; the connection string wins over other variables.
+    """Load obstore settings. The connection string takes precedence over other variables.
 
     Raises:
-        SettingsError: The account is not named, or a value cannot be used.
+        SettingsError: The account name is missing, or a value is invalid.
     """
     check_variables(environ, CONNECTION_STRING_ENV_VAR)
     pairs = (part.partition("=") for part in environ.get(CONNECTION_STRING_ENV_VAR, "").split(";"))
@@ -75,7 +75,7 @@ def load_settings(environ: Mapping[str, str]) -> dict[str, str]:
             config[setting] = value
     if "endpoint" in config:
         check_endpoint("AZURE_STORAGE_ENDPOINT or BlobEndpoint", config["endpoint"])
-        # The connection string of a SAS names the account only in its endpoint.
+        # A SAS connection string includes the account name only in its endpoint.
         if match := re.match(r"https://(\w+)\.blob\.", config["endpoint"]):
             config.setdefault("account_name", match[1])
     if not re.fullmatch("[a-z0-9]+", account := config.get("account_name", "")):

@@ -25,7 +25,7 @@ def check_variables(environ: Mapping[str, str], *names: str) -> None:
     account.
 
     Raises:
-        SettingsError: With the variable's name.
+        SettingsError: A variable is invalid. The message includes its name.
     """
     for name in names:
         if environ.get(name) == "":

@@ -46,13 +46,13 @@ TYPICAL_UPLOAD_RATE = 1 << 20
 SLOW_UPLOAD_RATE = 32 << 10
 
 PART_SIZE = 8 << 20
-"""Part size of a multipart upload. S3 allows 10,000 parts, which makes 80 GB."""
+"""Multipart upload part size. With S3's limit of 10,000 parts, objects can reach 80 GB."""
 
 MAX_CONCURRENT_PARTS = 2
-"""Parts that are uploaded concurrently, and so held in memory."""
+"""Maximum number of parts uploaded concurrently, and therefore held in memory."""
 
 MIN_CHUNK_SIZE = 32 << 10
-"""The smallest chunk that a download yields. A broken download resumes after the last one."""
+"""Minimum download chunk size. An interrupted download resumes after the last chunk."""
 
 _NO_TIMEOUT = timedelta(days=30)
 
@@ -60,7 +60,7 @@ Result = TypeVar("Result")
 
 
 class BucketStore(ABC):
-    """A `Store` below a prefix of a bucket; `silence` is the timeout in seconds."""
+    """A `Store` under a bucket prefix. `silence` is the timeout in seconds."""
 
     provider: ClassVar[StorageProvider]
 
@@ -85,7 +85,7 @@ class BucketStore(ABC):
         with self._request("create", name):
             if self._create(name, content):
                 return
-        # The object is our own if a reply was lost and the request repeated.
+        # We may have created the object ourselves if the request was retried after a lost response.
         if b"".join(self.read(name)) != content:
             raise ExistsError(name)
 
@@ -183,7 +183,7 @@ class BucketStore(ABC):
 
     def objects(self, below: str = "") -> list[tuple[str, int]]:
         """See `Store.objects`."""
-        # obstore lists whole folders only, so names are compared again.
+        # obstore only lists whole directories, so filter the names afterwards.
         folder = below.rpartition("/")[0]
 
         def attempt() -> list[tuple[str, int]]:
@@ -204,7 +204,7 @@ class BucketStore(ABC):
                 raise store.unavailable_error(self._address, why, advice) from error
 
     def _get_client(self, timeout: float, retry_seconds: float = RETRY_SECONDS) -> Bucket:
-        """Return a client that waits `timeout` for a reply, and for each further byte of it."""
+        """Return a client that uses `timeout` as its response and read timeout."""
         if (key := (timeout, retry_seconds)) not in self._clients:
             options: ClientConfig = {
                 "timeout": _NO_TIMEOUT,
@@ -225,7 +225,7 @@ class BucketStore(ABC):
         """Return a new client.
 
         Raises:
-            SettingsError: The variables or files of the provider cannot be used.
+            SettingsError: The provider's environment variables or config files are invalid.
         """
 
     def _get_credentials_error(self) -> str:
@@ -284,14 +284,14 @@ class BucketStore(ABC):
         return store.unavailable_error(self._address, self._get_credentials_error() or why, advice)
 
     def _not_found_error(self, name: str, error: Exception) -> ArchiveError:
-        """Return the error for a 404, which may be about an object, a bucket or a user."""
+        """Build the error for a 404, which can refer to an object, a bucket or a user."""
         if failures.parse_error_code(str(error)) in ("", "NoSuchKey", "BlobNotFound"):
             return store.missing_object_error(self._address, name)
         return self._failure(error)
 
 
 def _drain(buffer: bytearray) -> Iterator[bytes]:
-    """Yield the bytes of a buffer, and free them."""
+    """Yield a buffer's contents in chunks, releasing the memory along the way."""
     while buffer:
         chunk = bytes(buffer[: 1 << 20])
         del buffer[: 1 << 20]
@@ -304,7 +304,7 @@ def is_not_implemented(error: Exception) -> bool:
 
 
 def _get_http_status(error: Exception) -> str:
-    """Return the HTTP status of an error; empty if no reply came."""
+    """Return an error's HTTP status, or an empty string if there was no response."""
     return failures.parse_http_status(str(error))
 
 
@@ -313,7 +313,7 @@ def _is_timeout(error: Exception) -> bool:
 
 
 def _is_transient(error: Exception) -> bool:
-    """Return whether another attempt may succeed."""
+    """Return whether an error is worth retrying."""
     if status := _get_http_status(error):
         return status in ("408", "429", "500", "502", "503", "504")
     return "InvalidCertificate" not in str(error)

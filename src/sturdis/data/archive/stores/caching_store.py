@@ -10,7 +10,7 @@ from sturdis.data.archive.stores.store import Store
 MAX_BYTES = 4 << 20
 
 ENTRY_OVERHEAD_BYTES = 250
-"""The memory that a cached object takes beside its content."""
+"""Memory overhead per cached object, in bytes."""
 
 
 class CachingStore:

@@ -1,4 +1,4 @@
-"""Checks the `Store` contract at run time, for a provider that the tests cannot reach."""
+"""Checks the `Store` contract at runtime for providers that the tests cannot cover."""
 
 import contextlib
 import secrets

@@ -1,7 +1,7 @@
-"""A store whose objects are encrypted before they leave the machine: docs/archive-format.md.
+"""A store with client-side encryption. See docs/archive-format.md.
 
-The marker is the unencrypted object that identifies the store. It lists the key periods: from which
-time on objects are encrypted for which recipients (age public keys).
+The marker is the unencrypted object that identifies the store. It lists the key periods, each with
+a start time and a set of recipients (age public keys).
 """
 
 import itertools
@@ -19,7 +19,7 @@ from sturdis.data.archive.stores.store import ExistsError, Store
 from sturdis.errors import ArchiveError, suppress_codes
 
 MARKERS = (layout.EXPORTS_MARKER, layout.MARKER_FILENAME)
-"""The marker names, by precedence: a store of exports may have a leftover archive marker."""
+"""Marker names in order of precedence. An export backup may have a stale replication marker."""
 
 _SENSITIVE_NAME_PATTERN = re.compile(r"(.*\baccepted-)[0-9a-f]+")
 """Matches names ending in a hash of a queue name, which could be used to guess that name."""
@@ -28,9 +28,9 @@ _SENSITIVE_NAME_PATTERN = re.compile(r"(.*\baccepted-)[0-9a-f]+")
 class EncryptedStore:
     """A `Store` wrapper that encrypts and decrypts objects.
 
-    It reads plain and encrypted objects alike. A plain store stays plain until an archiver calls
-    `adopt_keys`. Anyone with the bucket can change the marker, so nothing is encrypted for a key
-    that this process was not given. Sizes are those of the stored objects.
+    It can read both encrypted and unencrypted objects. An unencrypted store stays that way until a
+    backup process calls `adopt_keys`. Anyone with bucket access can modify the marker, so objects
+    are only encrypted to keys provided to this process. Reported sizes are the stored sizes.
     """
 
     def __init__(self, plain: Store, keys: EncryptionKeys) -> None:
@@ -38,14 +38,14 @@ class EncryptedStore:
         self._keys = keys
         self._decryptor = age.Decryptor(keys.secrets.values())
         self._periods: tuple[KeyPeriod, ...] | None = None
-        """The key periods in the marker; None if it was not read yet, or is lost."""
+        """The key periods from the marker, or None if it is missing or has not been read."""
         self._is_archiver = False
         """Whether this process has set the recipients, so that later marker changes are ignored."""
         self._dropped: frozenset[str] = frozenset()
-        """Recipients in the marker that this process leaves out, since it rotates the key."""
+        """Recipients in the marker that are being dropped by a key rotation."""
         self._has_decrypted = False
         self._real_names: dict[str, str] = {}
-        """The real names of objects that are stored under random names, by random name."""
+        """Maps randomized object names to their real names."""
 
     def __str__(self) -> str:
         return str(self._plain)
@@ -54,7 +54,7 @@ class EncryptedStore:
         return getattr(self._plain, name)  # provider attributes, such as `is_atomic`
 
     def create(self, name: str, content: bytes) -> None:
-        """See `Store.create`. A new marker makes the store an encrypted one."""
+        """See `Store.create`. Creating a marker enables encryption for the store."""
         if name in MARKERS:
             periods = self._periods or (KeyPeriod(0, self._compute_recipients(())),)
             self._plain.create(name, key_periods.update_marker(content, periods))
@@ -85,7 +85,7 @@ class EncryptedStore:
         """See `Store.read`.
 
         Raises:
-            ArchiveError: `archive.key`; `archive.damaged`.
+            ArchiveError: `archive.key` or `archive.damaged`.
         """
         chunks = iter(self._plain.read(name))
         start = b""
@@ -101,7 +101,7 @@ class EncryptedStore:
         except age.CorruptStreamError as error:
             raise layout.corruption_error(name, f"it cannot be decrypted: {error}") from error
         except age.NoMatchingKeyError as error:
-            # A flipped bit in the header looks like another key; only the marker tells them apart.
+            # A corrupt header looks like a wrong key. Only the marker can distinguish the two.
             self._read_marker()
             period = key_periods.find_period(name, self._periods or ())
             if period is not None and period.has_any_recipient(self._keys.secrets):
@@ -148,7 +148,7 @@ class EncryptedStore:
         """Load the key periods from a marker, and raise unless our keys decrypt at least one.
 
         Raises:
-            ArchiveError: `archive.key`, `archive.damaged`.
+            ArchiveError: `archive.key` or `archive.damaged`.
         """
         periods = key_periods.parse_marker(name, marker)
         for period in periods:
@@ -167,7 +167,7 @@ class EncryptedStore:
         """Return the key periods, oldest first, or an empty tuple if the store is unencrypted.
 
         Raises:
-            ArchiveError: `archive.key`; `archive.store`.
+            ArchiveError: `archive.key` or `archive.store`.
         """
         if self._periods is None:
             self._read_marker()
@@ -175,14 +175,14 @@ class EncryptedStore:
 
     @property
     def public_keys(self) -> frozenset[str]:
-        """The public keys of the secret keys that were given."""
+        """The public keys corresponding to the provided secret keys."""
         return frozenset(self._keys.secrets)
 
     def get_unknown_recipients(self) -> frozenset[str]:
         """Return the current recipients in the marker that this process was not given.
 
         Raises:
-            ArchiveError: `archive.key`; `archive.store`.
+            ArchiveError: `archive.key` or `archive.store`.
         """
         current_recipients = frozenset(
             recipient for period in self.periods()[-1:] for recipient in period.recipients
@@ -193,8 +193,8 @@ class EncryptedStore:
         """Return the recipients to encrypt for. Old ones are dropped only in a key rotation.
 
         Raises:
-            ArchiveError: `archive.key` if a current key or recipient was not provided;
-                `archive.store`.
+            ArchiveError: `archive.key` if a current key or recipient was not provided,
+                or `archive.store`.
         """
         periods = self.periods()
         if self.public_keys - {recipient for period in periods for recipient in period.recipients}:
@@ -203,19 +203,19 @@ class EncryptedStore:
         return self._compute_recipients(periods)
 
     def has_changed_recipients(self) -> bool:
-        """Return whether our recipients differ from those of the last key period.
+        """Return whether the recipients have changed since the last key period.
 
         Raises:
-            ArchiveError: `archive.key`; `archive.store`.
+            ArchiveError: `archive.key` or `archive.store`.
         """
         recipients = self.select_recipients()
         return not self._periods or self._periods[-1].recipients != recipients
 
     def adopt_keys(self, marker: str, since_ms: int) -> None:
-        """Use this process's keys from `since_ms`, when the caller starts a new chain or export.
+        """Switch to this process's keys at `since_ms`, the start of a new chain or export.
 
         Raises:
-            ArchiveError: `archive.key`, `archive.damaged`; `archive.store`.
+            ArchiveError: `archive.key`, `archive.damaged` or `archive.store`.
         """
         if self.has_changed_recipients():
             periods = (*self.periods(), KeyPeriod(since_ms, self.select_recipients()))
@@ -241,10 +241,10 @@ class EncryptedStore:
         return key_periods.select_recipients(self._keys, periods)
 
     def _get_recipients(self) -> tuple[str, ...]:
-        """Return the recipients for new objects; empty only if the marker says it is plain.
+        """Return the recipients for new objects. Empty only for a store marked as unencrypted.
 
         Raises:
-            ArchiveError: `archive.key`: a current key or recipient was not given.
+            ArchiveError: `archive.key` if a current key or recipient was not provided.
         """
         if not (periods := self.periods()):
             # A marker can be forged: never write in the clear after reading encrypted objects.

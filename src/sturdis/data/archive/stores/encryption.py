@@ -1,7 +1,7 @@
 """Encryption checks that work on any store, encrypted or plain. Cheap to import.
 
-A store's marker object lists its key periods: from which time on objects are encrypted for which
-recipients (age public keys). A chain is a snapshot and the replication stream after it.
+A store's marker object lists its key periods, each with a start time and a set of recipients (age
+public keys). A chain is a snapshot and the replication stream that follows it.
 """
 
 from collections import Counter
@@ -32,7 +32,7 @@ def require_key(store: Store, name: str, marker: bytes) -> None:
     """Raise an error if the store is encrypted and none of the provided keys match.
 
     Raises:
-        ArchiveError: `archive.key`; `archive.damaged`.
+        ArchiveError: `archive.key` or `archive.damaged`.
     """
     if (encrypted := _as_encrypted_store(store)) is not None:
         encrypted.require_key(name, marker)
@@ -57,14 +57,14 @@ def require_current_key(store: Store) -> None:
     """Raise an error if the provided keys can only decrypt older restore points.
 
     Raises:
-        ArchiveError: `archive.key`; `archive.store`.
+        ArchiveError: `archive.key` or `archive.store`.
     """
     if (encrypted := _as_encrypted_store(store)) is not None:
         encrypted.require_current_key()
 
 
 def reject_encrypted(name: str, start: bytes) -> None:
-    """Reject encrypted content, which is seen if the marker is lost and no key was given.
+    """Reject still-encrypted content, which occurs if both marker and key are missing.
 
     Raises:
         ArchiveError: `archive.key`.
@@ -77,7 +77,7 @@ def needs_new_chain(store: Store, chains: Sequence[Chain]) -> bool:
     """Return whether the recipients have changed, which requires a new chain.
 
     Raises:
-        ArchiveError: `archive.key`; `archive.store`.
+        ArchiveError: `archive.key` or `archive.store`.
     """
     if (encrypted := _as_encrypted_store(store)) is None:
         return False
@@ -86,7 +86,7 @@ def needs_new_chain(store: Store, chains: Sequence[Chain]) -> bool:
     since_ms = encrypted.periods()[-1].since_ms
     if (
         chains and chains[-1].started_ms < since_ms
-    ):  # the last archiver ended right after the change
+    ):  # the previous backup process exited right after the change
         return True
     encrypted.adopt_keys(layout.MARKER_FILENAME, since_ms)
     return False
@@ -96,7 +96,7 @@ def adopt_keys(store: Store, marker: str, since_ms: int) -> None:
     """Call `EncryptedStore.adopt_keys` if the store was opened with keys.
 
     Raises:
-        ArchiveError: `archive.key`, `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.key`, `archive.damaged` or `archive.store`.
     """
     if (encrypted := _as_encrypted_store(store)) is not None:
         encrypted.adopt_keys(marker, since_ms)
@@ -108,10 +108,10 @@ def has_keys(store: Store) -> bool:
 
 
 def find_locked_period(store: Store, name: str) -> KeyPeriod | None:
-    """Return the key period of an object or chain if no given key decrypts it; else None.
+    """Return the key period of an object or chain that cannot be decrypted, otherwise None.
 
     Raises:
-        ArchiveError: `archive.key`; `archive.store`.
+        ArchiveError: `archive.key` or `archive.store`.
     """
     if (encrypted := _as_encrypted_store(store)) is None:
         return None
@@ -125,7 +125,7 @@ def filter_decryptable(store: Store, chains: Sequence[Chain]) -> list[Chain]:
 
 
 def find_undecryptable_range(store: Store, times_ms: Sequence[int]) -> UndecryptableRange | None:
-    """Return the early part that cannot be decrypted, given chains' or exports' start times.
+    """Find the undecryptable start of a backup, given its chain or export start times.
 
     The newest chain or export is never skipped, or jobs that have since run would be reported as
     lost.
@@ -139,7 +139,7 @@ def find_undecryptable_range(store: Store, times_ms: Sequence[int]) -> Undecrypt
 def find_searchable_chains(
     store: Store, chains: Sequence[Chain]
 ) -> tuple[list[Chain], UndecryptableRange | None]:
-    """Return the restorable chains after the last undecryptable one, and the part left out."""
+    """Return the restorable chains after the last undecryptable one, and the skipped range."""
     restorable = [chain for chain in chains if chain.snapshots]
     skipped = find_undecryptable_range(store, [chain.started_ms for chain in restorable])
     return [
@@ -160,10 +160,10 @@ def annotate_search_errors(rest: UndecryptableRange | None) -> Iterator[None]:
 
 
 def report_recipients(store: Store, tell: Callable[[EncryptionEnabled], None]) -> None:
-    """Report the recipients that a starting archiver will encrypt for, if it has keys.
+    """Report the encryption recipients at startup, if keys are configured.
 
     Raises:
-        ArchiveError: `archive.key`; `archive.store`.
+        ArchiveError: `archive.key` or `archive.store`.
     """
     if (encrypted := _as_encrypted_store(store)) is not None:
         recipients = encrypted.select_recipients()
@@ -177,7 +177,7 @@ def report_recipients(store: Store, tell: Callable[[EncryptionEnabled], None]) -
 
 
 class RotatedKeys(Struct, frozen=True):
-    """Keys that were replaced, and that some stored points still need."""
+    """Rotated keys that are still needed for some restore points."""
 
     until_ms: int
     recipients: tuple[str, ...]
@@ -185,25 +185,25 @@ class RotatedKeys(Struct, frozen=True):
 
 
 class EncryptionCoverage(Struct, frozen=True):
-    """Which keys the objects of an encrypted store need, and which need none."""
+    """Summarizes the keys that a backup requires and any unencrypted objects."""
 
     recipients: tuple[str, ...]
     """The public keys that new objects are encrypted for."""
     since_ms: int
-    """When encryption was turned on; 0 if the store was always encrypted."""
+    """The time encryption was enabled, or 0 if the store has always been encrypted."""
     earlier: tuple[RotatedKeys, ...]
     plain_objects: int
     plain_until_ms: int | None = None
-    """When the last plain object leaves the retention period; None if that is unknown."""
+    """The time the last unencrypted object expires, or None if unknown."""
     not_given: tuple[str, ...] = ()
     """Recipients in the marker that this process was not given. The marker can be forged."""
 
 
 def get_coverage(store: Store) -> EncryptionCoverage | None:
-    """Return which keys a store needs, judging by its object names; None if it is plain.
+    """Infer the required keys from a store's object names. Return None if unencrypted.
 
     Raises:
-        ArchiveError: `archive.key`; `archive.store`.
+        ArchiveError: `archive.key` or `archive.store`.
     """
     encrypted = _as_encrypted_store(store)
     if encrypted is None or not (periods := encrypted.periods()):

@@ -1,4 +1,4 @@
-"""Explains why a provider or a disk has refused a request, and what to do about it."""
+"""Explains storage provider and disk errors and suggests fixes."""
 
 import errno
 import re
@@ -56,24 +56,24 @@ class StorageProvider:
     right_to_delete: str
     private_ca: str = "SSL_CERT_FILE"
     endpoint: str = "the endpoint"
-    """Where the user sets the address of the service."""
+    """The name of the endpoint setting, for error messages."""
     bucket: str = "bucket"
 
 
 def parse_error_code(message: str) -> str:
-    """Return the provider's code in an error; empty if it has none."""
+    """Extract the provider's error code, or return an empty string if there is none."""
     match = _ERROR_CODE_PATTERN.search(message)
     return match[1] if match else ""
 
 
 def parse_http_status(message: str) -> str:
-    """Return the HTTP status of an error; empty if no reply came."""
+    """Return an error's HTTP status, or an empty string if there was no response."""
     match = _STATUS_PATTERN.search(message)
     return match[1] if match else ""
 
 
 def summarize_error(message: str) -> str:
-    """Return the server's own error, or the client's without its debug output."""
+    """Return the server's error message, or the client's message without debug output."""
     code = parse_error_code(message)
     text = _MESSAGE_PATTERN.search(message)
     if not code:
@@ -82,7 +82,7 @@ def summarize_error(message: str) -> str:
 
 
 def explain_access_error(message: str, provider: StorageProvider) -> tuple[str, str]:
-    """Return the reason and the fix for the HTTP status 401 or 403."""
+    """Return the reason and suggested fix for an HTTP 401 or 403 error."""
     code = parse_error_code(message)
     status = parse_http_status(message)
     detail = f" ({summarize_error(message)})" if code else f" (HTTP {status})" if status else ""
@@ -141,7 +141,7 @@ def _explain_connection_error(
 
 
 def explain_disk_error(error: OSError, root: str) -> tuple[str, str]:
-    """Return the reason and the fix for an error in a directory."""
+    """Return the reason and suggested fix for a file system error."""
     detail = f"{error.strerror}: {error.filename or root}"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         advice = "free some disk space, or delete old restore points with `archive prune`"

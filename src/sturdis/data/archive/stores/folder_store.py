@@ -16,11 +16,11 @@ logger = Logger(__name__)
 
 CHUNK_SIZE = 1 << 20
 TEMP_FILE_PREFIX = ".part-"
-"""Name prefix of temporary files; a killed writer leaves one behind."""
+"""Prefix for temporary files, which can be left behind if a writer is killed."""
 
 
 class FolderStore:
-    """A `Store` in a folder, which is created on the first write."""
+    """A `Store` backed by a directory, which is created on the first write."""
 
     def __init__(self, path: str) -> None:
         self._root = Path(path)

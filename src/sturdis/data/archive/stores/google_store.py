@@ -34,7 +34,7 @@ _UNSUPPORTED_CREDENTIALS = {
     "external_account_authorized_user": "Workforce Identity Federation",
     "impersonated_service_account": "service account impersonation",
 }
-"""Types of credentials files that obstore cannot use, with the feature that issues each."""
+"""Maps credential file types that obstore does not support to the features that issue them."""
 
 
 class _BaseGoogleStore(BucketStore):
@@ -60,7 +60,7 @@ class _BaseGoogleStore(BucketStore):
 
 
 def _credentials_error(environ: Mapping[str, str]) -> SettingsError:
-    """Return why obstore rejected the credentials, without quoting them."""
+    """Build an error explaining why the credentials were rejected, without exposing them."""
     for source, credentials_type in _iter_credential_types(environ):
         if feature := _UNSUPPORTED_CREDENTIALS.get(credentials_type):
             return SettingsError(
@@ -85,7 +85,7 @@ def _iter_credential_types(environ: Mapping[str, str]) -> Iterator[tuple[str, st
     if "GOOGLE_APPLICATION_CREDENTIALS" not in paths:
         paths[_GCLOUD_LOGIN_FILE] = _GCLOUD_LOGIN_FILE
     for source, path in paths.items():
-        with contextlib.suppress(OSError, RuntimeError):  # the latter: no home directory
+        with contextlib.suppress(OSError, RuntimeError):  # RuntimeError means no home directory
             yield source, _parse_credential_type(Path(path).expanduser().read_bytes())
 
 

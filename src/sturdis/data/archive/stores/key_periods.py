@@ -21,10 +21,9 @@ MAGIC = b"age-encryption.org/v1\n"
 """The first bytes of an encrypted object."""
 
 UNREADABLE_ERROR_CODES = ("archive.damaged", "archive.key")
-"""Error codes on which a comparison with older objects is skipped instead of failing.
+"""Error codes that cause a comparison with older objects to be skipped rather than fail.
 
-After a key rotation, the new key alone must be enough for the points of its own period.
-"""
+After a key rotation, the new key alone must be sufficient to restore points in its own period."""
 
 ADD_KEY_HINT = (
     "pass that key with another --key-file, or add it to the key file. To print the public key "
@@ -38,9 +37,9 @@ class KeyPeriod(Struct, frozen=True):
     """A period in which chains or exports are encrypted for the same recipients."""
 
     since_ms: int
-    """When the period begins; 0 if the store was encrypted from its start."""
+    """The period's start time, or 0 if the store has always been encrypted."""
     recipients: tuple[str, ...]
-    """Public keys, sorted. The secret key of any of them opens the objects."""
+    """The sorted public keys. Any matching secret key can decrypt the objects."""
 
     def has_any_recipient(self, public_keys: Collection[str]) -> bool:
         """Return whether one of these keys is among the recipients."""
@@ -52,7 +51,7 @@ class _Marker(Struct):
 
 
 def parse_marker(name: str, content: bytes) -> tuple[KeyPeriod, ...]:
-    """Return the periods in a marker, the oldest first; none if the store is plain.
+    """Parse a marker's key periods, oldest first. An unencrypted store has none.
 
     Raises:
         ArchiveError: `archive.damaged`.
@@ -93,9 +92,9 @@ def has_time(name: str) -> bool:
 
 
 def find_period(name: str, periods: Sequence[KeyPeriod]) -> KeyPeriod | None:
-    """Return an object's key period by the time in its name; None if it predates all.
+    """Look up an object's key period by its timestamp, or None if it predates all periods.
 
-    An object without a time is written anew when the keys change.
+    Objects with no timestamp in their name are rewritten when the keys change.
     """
     match = _TIMESTAMP_PATTERN.search(name)
     started_periods = [
@@ -133,7 +132,7 @@ def wrong_key_error(what: str, period: KeyPeriod | None, given: Collection[str])
 
 
 def describe_missing_key(period: KeyPeriod) -> str:
-    """Return why the objects of a period were not read."""
+    """Describe the missing key that prevented a period's objects from being read."""
     return f"the key of {_format_recipients(period)} was not given"
 
 

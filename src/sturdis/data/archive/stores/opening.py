@@ -1,4 +1,4 @@
-"""Opens the store at an address. Only this module knows every kind of store."""
+"""Opens a store by address. This is the only module that knows about all backends."""
 
 import os
 import re
@@ -24,11 +24,11 @@ def open_store(address: str, key_files: Sequence[str] = ()) -> Store:
     """Open the store at a URL or directory path, with encryption if keys are configured.
 
     Args:
-        address: The store's address.
-        key_files: The keys to use if the environment names none.
+        address: The backup location.
+        key_files: Key files to use if none are set in the environment.
 
     Raises:
-        UsageError: `usage.store`, `usage.key`.
+        UsageError: `usage.store` or `usage.key`.
     """
     store = _open_plain(address)
     encryption_keys = keys.load(os.environ)

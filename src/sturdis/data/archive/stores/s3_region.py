@@ -13,9 +13,9 @@ _GLOBAL_ENDPOINT = "https://s3.amazonaws.com"
 
 
 def find_region(bucket: str, settings: AwsSettings, timeout: float) -> str:
-    """Return the region of a bucket, or an empty string if the service does not say.
+    """Return a bucket's region, or an empty string if the service does not report it.
 
-    The request needs no credentials: S3 includes the region in a redirect or a refusal too.
+    No credentials are needed, because S3 also includes the region in redirect and error responses.
     """
     url = f"{(settings.endpoint or _GLOBAL_ENDPOINT).rstrip('/')}/{quote(bucket)}"
     request = urllib.request.Request(url, method="HEAD")  # noqa: S310  the endpoint is http(s)
@@ -28,7 +28,7 @@ def find_region(bucket: str, settings: AwsSettings, timeout: float) -> str:
 
 
 def _build_opener(url: str, ca: bytes | None) -> urllib.request.OpenerDirector:
-    """Return an opener that returns every response as it is, and follows no redirect."""
+    """Build a URL opener that returns raw responses and does not follow redirects."""
     opener = urllib.request.OpenerDirector()
     is_local = urlsplit(url).hostname in LOOPBACK_HOSTS
     opener.add_handler(urllib.request.ProxyHandler({} if is_local else None))

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _WRONG_REGION_PATTERN = re.compile(
     r"redirect without LOCATION|<Code>PermanentRedirect<|the region '[^']*' is wrong"
 )
-"""How obstore and S3 report a request that was sent to, or signed for, another region."""
+"""Matches the obstore and S3 errors for a request sent to or signed for the wrong region."""
 
 
 class S3Store(BucketStore):
@@ -45,7 +45,7 @@ class S3Store(BucketStore):
     def __init__(self, bucket: str, prefix: str, *, silence: float = READ_TIMEOUT_SECONDS) -> None:
         self._settings: aws.AwsSettings | None = None
         self._credentials_error = ""
-        """Why the profile gave no credentials. obstore would report that as a plain refusal."""
+        """The error from loading profile credentials, which obstore reports as a generic denial."""
         checksum_mode = os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION", "")
         self._sends_checksum = checksum_mode.lower() != "when_required"
         super().__init__(bucket, prefix, silence=silence)
@@ -55,7 +55,7 @@ class S3Store(BucketStore):
         try:
             super().upload(name, chunks)
         except ArchiveError as error:
-            # Some providers refuse a checksum only for parts. The caller tries again.
+            # Some providers reject checksums only for multipart uploads. The caller retries.
             if self._is_checksum_rejected(error.__cause__):
                 self._set_checksum_enabled(on=False)
             raise

@@ -1,6 +1,6 @@
 """The storage interface for backups, in a directory or an S3, Azure or Google bucket.
 
-tests/data/archive/test_stores.py is the contract of every store.
+tests/data/archive/test_stores.py defines the contract that every store must meet.
 """
 
 import contextlib
@@ -16,21 +16,21 @@ PROBE_NAME = "probe"
 
 
 class ExistsError(Exception):
-    """An object of that name exists with other content."""
+    """Raised if an object with the same name but different content already exists."""
 
 
 class Store(Protocol):
     """A store of named objects. Writes are atomic, and durable once they return.
 
-    Every method raises `ArchiveError` with the code `archive.store` if the store does not answer
-    or refuses; the caller may retry.
+    All methods raise `ArchiveError` with code `archive.store` if the store is unreachable or
+    rejects the request. The caller can retry.
     """
 
     def create(self, name: str, content: bytes) -> None:
-        """Store a new object; storing the same content again does nothing.
+        """Create an object. Does nothing if it already exists with the same content.
 
         Raises:
-            ExistsError: The name is taken by other content.
+            ExistsError: The object already exists with different content.
         """
 
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
@@ -40,14 +40,14 @@ class Store(Protocol):
         """Yield the content of an object.
 
         Raises:
-            ArchiveError: `archive.damaged`: it is not there.
+            ArchiveError: `archive.damaged` if the object does not exist.
         """
 
     def objects(self, below: str = "") -> list[tuple[str, int]]:
-        """Return name and size of each object with the prefix `below`, sorted by name."""
+        """List (name, size) for each object with the prefix `below`, sorted by name."""
 
     def remove(self, name: str) -> None:
-        """Remove an object, if it is there."""
+        """Remove an object if it exists."""
 
 
 def exists(store: Store, name: str) -> bool:

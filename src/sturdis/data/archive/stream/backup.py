@@ -51,7 +51,7 @@ LOSS_KIND_BY_COMMAND = {
     "flushdb": "flush",
     "del": evictions.STREAM_EVICTION_KIND,
 }
-"""The kinds of loss that are not named after their command."""
+"""Maps commands to loss kinds where the two names differ."""
 
 _FLUSH_COMMANDS = {"flushall": "FLUSHALL", "flushdb": "FLUSHDB"}
 
@@ -59,7 +59,7 @@ NOT_COMPARED_MESSAGE = (
     "it is unknown whether the server has lost jobs since the backup's last write"
 )
 
-# How far back, and for how long, a restore searches for deletions that raise no alarm.
+# Lookback window and time limit for a restore's search for non-alerting deletions.
 QUIET_LOSS_LOOKBACK_MS = 7 * DAY_MS
 SEARCH_SECONDS = 10.0
 
@@ -70,7 +70,7 @@ class StreamBackup:
 
     store: Store
     address: str
-    """The store's address as the user typed it."""
+    """The backup location as given by the user."""
     kind: ClassVar[BackupKind] = "stream"
 
     def status(
@@ -122,7 +122,7 @@ class StreamBackup:
     def _compare_jobs(
         self, chain: ArchivedChain, conn: RedisConnection, advice: BackupCommandBuilder
     ) -> Iterator[OpenLoss]:
-        """Yield the loss of jobs that were deleted after the backup's last write, if any were."""
+        """Yield a loss if any jobs were deleted after the backup's last write."""
         deleted = unrecorded.find_lost_queues(
             self.store, segments.load_chains(self.store)[-1], conn
         )

@@ -1,4 +1,4 @@
-"""Records in the store that the end of a chain cannot be restored.
+"""Records corruption that prevents restoring the end of a backup chain.
 
 A listing cannot show corruption, so the process that finds it leaves a damage record. Then `status`
 fails, and the archiver starts a new chain.
@@ -36,11 +36,11 @@ NOT_RECORDED_HINT = (
 
 
 class DamageRecord(Struct, frozen=True):
-    """Why a restore from a snapshot does not reach the end of its chain."""
+    """Describes corruption between a snapshot and the end of its chain."""
 
     chain: str
     snapshot: int
-    """The number of the snapshot that the restore starts from. A later one avoids the damage."""
+    """The number of the affected base snapshot. Restores from later snapshots are unaffected."""
     what: str
     why: str
     format: int = formats.FIRST_VERSION
@@ -50,7 +50,7 @@ class DamageRecord(Struct, frozen=True):
 
 
 class DamageFinding(Struct, frozen=True):
-    """Damage that was just confirmed."""
+    """Newly confirmed corruption in a backup chain."""
 
     damage: DamageRecord
     is_recorded: bool
@@ -62,7 +62,7 @@ class DamageFinding(Struct, frozen=True):
 
 
 def has_damage_record(store: Store, chain: str) -> bool:
-    """Return whether a chain has a damage record, even an outdated one. One small request.
+    """Check with one cheap request whether a chain has a damage record, even a stale one.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -95,16 +95,16 @@ def read_damage_record(store: Store, chain: Chain) -> DamageRecord | None:
 
 
 def recheck(store: Store, name: str = "") -> DamageFinding | None:
-    """Verify a chain from its last snapshot on, and write or remove its damage record.
+    """Verify a chain from its last snapshot, and write or remove its damage record.
 
     The store is listed again, since a missing object may only have been merged or pruned.
 
     Args:
-        store: The archive's store; it may be read-only.
-        name: The chain; empty selects the newest that has a snapshot.
+        store: The backup location, which can be read-only.
+        name: The chain name. Defaults to the newest chain with a snapshot.
 
     Raises:
-        ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
+        ArchiveError: `archive.none`, `archive.foreign` or `archive.store`.
     """
     chains = [
         chain
@@ -143,7 +143,7 @@ def recheck_after_error(store: Store, error: SturdisError) -> DamageFinding | No
 
 @contextmanager
 def recording_damage(store: Store) -> Iterator[None]:
-    """Record any damage that a restore runs into, so `status` fails until it is replaced."""
+    """Record corruption found by a restore, so `status` fails until the data is replaced."""
     try:
         yield
     except ArchiveError as error:

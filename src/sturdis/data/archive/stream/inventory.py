@@ -1,4 +1,4 @@
-"""`archive list` and `archive verify`: the chains of an archive, and whether they are intact.
+"""`archive list` and `archive verify`: list backup chains and check their integrity.
 
 A chain is a snapshot and the unbroken replication stream after it, stored in numbered segments.
 """
@@ -18,33 +18,33 @@ from sturdis.errors import ArchiveError
 
 
 class ArchivedChain(Struct, frozen=True):
-    """A time range without a gap, any point of which can be restored."""
+    """A continuous time range in which any point can be restored."""
 
     name: str
     begin_ms: int
-    """The time of its first snapshot."""
+    """The time of the chain's first snapshot."""
     end_ms: int
-    """The time of its last stored write."""
+    """The time of the chain's last stored write."""
     positions: tuple[str, str]
-    """Its first and last position, as `restore --to` takes them."""
+    """The chain's first and last positions, in `restore --to` format."""
     history: str
-    """The replication ID at its end; shortened if only the chain's name is known."""
+    """The chain's final replication ID, in short form if only the chain name is known."""
     server: str
     keys: int
-    """The key count at its start."""
+    """The key count at the start of the chain."""
     segments: int
     size: int
-    """Bytes of its segments, as stored."""
+    """The total stored size of the segments in bytes."""
     problems: tuple[str, ...] = ()
-    """Why its last point cannot be restored; empty if no problem is known."""
+    """Known problems that prevent restoring the chain's latest point."""
 
 
 def list_chains(address: str) -> tuple[ArchivedChain, ...]:
-    """Return the chains of an archive, the oldest first.
+    """List a backup's chains, oldest first.
 
     Raises:
         UsageError: `usage.store`.
-        ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
+        ArchiveError: `archive.none`, `archive.foreign` or `archive.store`.
     """
     store = open_store(address)
     return tuple(describe(store, chain) for chain in segments.load_chains(store))
@@ -111,31 +111,31 @@ def describe(store: Store, chain: Chain) -> ArchivedChain:
 
 
 class ChainVerification(Struct, frozen=True):
-    """The result of reading a whole chain."""
+    """The result of verifying a chain."""
 
     chain: ArchivedChain
     size: int
-    """Bytes that were read, uncompressed."""
+    """The number of uncompressed bytes read."""
     damage: tuple[str, ...]
-    """Each damaged object, with the reason."""
+    """An error message for each corrupt object."""
     advice: str = ""
-    """How to get a restorable latest point again; empty unless this chain's damage prevents it."""
+    """Recovery advice. Empty unless this chain's corruption affects the latest restore point."""
     unknown: str = ""
-    """Why the chain was not read, such as a missing encryption key. Its integrity is unknown."""
+    """The reason the chain could not be verified, such as a missing encryption key."""
 
 
 def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[ChainVerification]:
-    """Read every object of an archive, and check each by its hash and its neighbours.
+    """Read every object in a backup and verify its hash and chain continuity.
 
-    Damage that affects the end of a chain is recorded in the store, if that may be written.
+    Corruption that affects the end of a chain is recorded in the store if it is writable.
 
     Args:
-        address: The store's address.
-        tell: Called with the objects of a chain that were read, and their total.
+        address: The backup location.
+        tell: Called with the number of objects read and the total for the chain.
 
     Raises:
         UsageError: `usage.store`.
-        ArchiveError: `archive.none`, `archive.foreign`; `archive.store`.
+        ArchiveError: `archive.none`, `archive.foreign` or `archive.store`.
     """
     store = open_store(address)
     chains = segments.load_chains(store)
@@ -161,20 +161,20 @@ def verify(address: str, tell: Callable[[int, int], None]) -> Iterator[ChainVeri
 
 
 class _ChainVerifier:
-    """Reads every object of a chain, and collects the damage."""
+    """Reads every object in a chain and records any corruption."""
 
     def __init__(self, store: Store, chain: Chain) -> None:
         self._store = store
         self._chain = chain
         self._links: dict[int, ChainEnd] = {}
-        """For each segment that follows a snapshot, the offset and hash that it must continue."""
+        """The expected starting offset and hash for each segment that follows a snapshot."""
         self._previous_end: ChainEnd | None = None
-        """The end of the previous segment; None after damage."""
+        """The end of the previous segment, or None if it was corrupt."""
         self.size = 0
         self.damage: list[str] = []
 
     def verify_snapshot(self, place: StreamPosition) -> None:
-        """Read a snapshot."""
+        """Read and verify a snapshot."""
         try:
             record = segments.read_record(self._store, self._chain, place)
             self._links[place.number] = record.chain_end
@@ -184,7 +184,7 @@ class _ChainVerifier:
             self._record_damage(error)
 
     def verify_segments(self, stored: SegmentObject) -> None:
-        """Read the next object with segments."""
+        """Read and verify the next segment object."""
         name = self._chain.segment_name(stored)
         try:
             for number, segment in enumerate(

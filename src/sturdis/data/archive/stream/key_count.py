@@ -1,4 +1,4 @@
-"""Samples the key count of the archived server for each segment's header, and reads it back.
+"""Samples the server's key count for segment headers and reads the stored counts.
 
 A segment is a stored piece of the replication stream. A chain is a snapshot with its segments.
 """
@@ -26,7 +26,7 @@ MIN_LOST_KEYS = 10
 """The smallest significant drop in key count. Keys such as locks expire in any restart."""
 
 TAIL_OBJECTS = 3
-"""Objects at the end of a chain that are searched for a key count; the end marker has none."""
+"""Number of trailing objects to search for a key count, since the end marker has none."""
 
 
 def is_large_drop(after: int, before: int) -> bool:
@@ -35,7 +35,7 @@ def is_large_drop(after: int, before: int) -> bool:
 
 
 def read_last_key_count(store: Store, chain: Chain) -> tuple[int, bool]:
-    """Return the last recorded key count of a chain, and whether no write followed it."""
+    """Return a chain's last recorded key count and whether it is still current."""
     snapshot = chain.snapshots[-1]
     is_at_end = True
     later_segments = [stored for stored in chain.segments if stored.next_number > snapshot.number]
@@ -50,7 +50,7 @@ def read_last_key_count(store: Store, chain: Chain) -> tuple[int, bool]:
 
 
 class KeyCountSampler:
-    """Polls the key count of the process `run_id` on its own connection, every `seconds`."""
+    """Periodically polls the key count of server `run_id` over a dedicated connection."""
 
     def __init__(self, address: Address, run_id: str | None, seconds: float) -> None:
         self._address = address
@@ -63,7 +63,7 @@ class KeyCountSampler:
         self._keys: int | UnsetType = UNSET
 
     def sample(self) -> int | UnsetType:
-        """Return the latest count; UNSET if the server has not given one."""
+        """Return the latest key count, or UNSET if none is available yet."""
         if time.monotonic() >= self._next and (self._request is None or self._request.done()):
             self._next = time.monotonic() + self._seconds
             self._request = self._thread.submit(self._poll)
@@ -71,7 +71,7 @@ class KeyCountSampler:
         return self._keys
 
     def close(self) -> None:
-        """Close the connection, without waiting for a reply that is under way."""
+        """Close the connection without waiting for a pending reply."""
         self._thread.submit(self._disconnect)
         self._thread.shutdown(wait=False)
 

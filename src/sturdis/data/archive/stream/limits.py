@@ -1,4 +1,4 @@
-"""Reports archives that no installed server can restore, and how to install one that can."""
+"""Detects backups that no installed server can restore and suggests what to install."""
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -15,7 +15,7 @@ from sturdis.model.servers import ServerVersion
 from sturdis.text import units
 
 MIN_TRANSLATION_VERSION = (9, 1, 0)
-"""The oldest Valkey that understands the output of `translation`: the embedded one."""
+"""The minimum Valkey version that can load `translation` output (the bundled version)."""
 
 # Limits up to which `status` scans a backup that has had no restore test.
 MAX_SCAN_BYTES = 16 << 20
@@ -30,13 +30,13 @@ _Release = TypeVar("_Release", bound=ServerVersion)
 
 
 def find_translation_server(candidates: Sequence[_Release]) -> _Release | None:
-    """Return the first server that can load a translated archive; None if there is none."""
+    """Return the first server that can load a translated backup, or None."""
     valkeys = (server for server in candidates if server.product == "valkey")
     return next((server for server in valkeys if server.version >= MIN_TRANSLATION_VERSION), None)
 
 
 def format_install_advice(archived: str) -> str:
-    """Return advice on installing a server that can restore the archived release in full."""
+    """Explain how to install a server that can fully restore the backed-up version."""
     release = servers.parse_server_version(archived)
     if release is None:
         return "add --server PATH with a binary of the version that was backed up"
@@ -71,10 +71,10 @@ def unsupported_keys_error(archived: str, left_out: Sequence[str]) -> DataError:
 def find_restore_problems(
     store: Store, chains: Sequence[Chain], proof: RestoreTestResult | None
 ) -> list[str]:
-    """Return why this machine cannot restore the latest point, using only cheap checks.
+    """Run cheap checks for problems restoring the latest point on this machine.
 
-    Test restores (`proof` is the last one) find all other problems. Until the first has run, a
-    small archive is searched for keys that no installed server can hold.
+    All other problems are found by restore tests (`proof` is the latest result). Until the first
+    test has run, small backups are scanned for keys that no installed server supports.
     """
     chain = next((chain for chain in reversed(chains) if chain.snapshots), None)
     if chain is None:
@@ -99,7 +99,7 @@ def find_restore_problems(
 
 
 def _find_unsupported_keys(store: Store, chain: Chain, record: SnapshotRecord) -> tuple[str, ...]:
-    """Return what translating a chain's latest point would drop. Large chains are skipped."""
+    """Find the data that translation would drop from a chain, skipping large chains."""
     from sturdis.data.archive.stream.translation import Translator
 
     position = chain.snapshots[-1]
@@ -125,7 +125,7 @@ def _format_installed(installed: Sequence[ServerVersion]) -> str:
 def iter_restore_limits(
     archived: ServerVersion, installed: Sequence[ServerVersion]
 ) -> Iterator[RestoreLimited]:
-    """Yield the reasons why an exact restore of a release is not possible on this machine."""
+    """Yield the reasons why this machine cannot exactly restore a given server version."""
     # A newer version may write nothing new. If it does, the restore test reports exactly what.
     may_translate = archived.is_known or archived.is_newer_than_known
     is_translated = may_translate and find_translation_server(installed) is not None

@@ -1,7 +1,7 @@
-"""Translates commands that Redis 7.4 and later replicate, for the embedded server.
+"""Translate commands replicated by Redis 7.4+ for the embedded server.
 
-A server replicates a command only if it changed something. So a condition such as IFNE held, and
-can be left out: docs/decisions/servers.md#newer-archives.
+A command is only replicated if it changed something, so conditions such as IFNE are known to be
+true and can be dropped. See docs/decisions/servers.md#newer-archives.
 """
 
 import hashlib
@@ -21,7 +21,7 @@ SUPPORTED_COMMANDS = frozenset(
     XREADGROUP XSETID XTRIM ZADD ZDIFFSTORE ZINCRBY ZINTERSTORE ZMPOP ZPOPMAX ZPOPMIN ZRANGESTORE
     ZREM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE ZUNIONSTORE""".split()
 )
-"""Replicated commands that the embedded server knows, though not always with every option."""
+"""Replicated commands supported by the embedded server, apart from some options."""
 
 _UNSUPPORTED_TYPES = {
     **dict.fromkeys((b"ARDEL", b"ARDELRANGE", b"ARINSERT", b"ARMSET", b"ARRING"), "array"),
@@ -113,7 +113,7 @@ _STREAM_OPTIONS = {
     **dict.fromkeys((b"MAXLEN", b"MINID", b"LIMIT", b"IDMPAUTO"), 1),
     b"IDMP": 2,
 }
-"""Options of XADD and XTRIM, with the number of their arguments."""
+"""Argument count for each XADD and XTRIM option."""
 
 _SET_CONDITIONS = (b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE")
 _SHARED_BIT_OPERATIONS = (b"AND", b"OR", b"XOR", b"NOT")
@@ -123,7 +123,7 @@ def translate(name: bytes, words: CommandArgs) -> Sequence[CommandArgs]:
     """Return equivalent commands for the embedded server. `name` is the upper-case name.
 
     Raises:
-        ValueError: There are none; also `IndexError`.
+        ValueError, IndexError: The command cannot be translated.
     """
     if translation := _TRANSLATIONS.get(name):
         return translation(words)
@@ -133,7 +133,7 @@ def translate(name: bytes, words: CommandArgs) -> Sequence[CommandArgs]:
 
 
 def get_unsupported_type(name: bytes, words: CommandArgs) -> tuple[str, CommandArgs]:
-    """Return the unsupported type that a command writes and its keys, or ("", ())."""
+    """Return (type, keys) if a command writes an unsupported type, otherwise ("", ())."""
     if name in SUPPORTED_COMMANDS or not (
         kind := _UNSUPPORTED_TYPES.get(name) or _UNSUPPORTED_TYPES.get(name.partition(b".")[0])
     ):
@@ -142,7 +142,7 @@ def get_unsupported_type(name: bytes, words: CommandArgs) -> tuple[str, CommandA
 
 
 def is_idempotency_command(name: bytes, words: CommandArgs) -> bool:
-    """Return whether a command records an idempotent message, or sets how long those are kept."""
+    """Return whether a command records idempotent messages or sets their retention."""
     if name == b"XADD":
         return not _parse_stream_options(words)[0].keys().isdisjoint((b"IDMP", b"IDMPAUTO"))
     return name in (b"XCFGSET", b"XIDMPRECORD")
@@ -162,7 +162,7 @@ def _translate_msetex(args: CommandArgs) -> Sequence[CommandArgs]:
 
 
 def _move_fields_last(args: CommandArgs) -> Sequence[CommandArgs]:
-    """Reorder a command such as HSETEX so that FIELDS comes last; Redis 8.4 takes any order."""
+    """Move FIELDS to the end of a command such as HSETEX. Redis 8.4 accepts any order."""
     name = args[0].upper()
     start = [arg.upper() for arg in args].index(b"FIELDS", 2)
     end = start + 2 + int(args[start + 1]) * (2 if name == b"HSETEX" else 1)
@@ -180,7 +180,7 @@ def _parse_stream_options(args: CommandArgs) -> tuple[dict[bytes, bytes], int]:
     while index < len(args) and (option := args[index].upper()) in _STREAM_OPTIONS:
         index += _STREAM_OPTIONS[option]
         if option in (b"MAXLEN", b"MINID") and args[index] in (b"=", b"~"):
-            index += 1  # a server replaces ~ and its threshold by what it has trimmed to
+            index += 1  # the server rewrites ~ to the exact threshold it used
         options[option] = args[index]
         index += 1
     return options, index
@@ -190,7 +190,7 @@ def _translate_xadd_or_xtrim(args: CommandArgs) -> Sequence[CommandArgs]:
     key = args[1]
     (options, end) = _parse_stream_options(args)
     entry = args[end:]
-    if entry and entry[0] == b"*":  # it got no id: a duplicate of an idempotent message
+    if entry and entry[0] == b"*":  # no ID assigned: duplicate idempotent message
         return ()
     commands: list[CommandArgs] = [(b"XADD", key, *entry)] if entry else []
     policy = next((policy for policy in _POLICIES if policy in options), _KEEP_REFERENCES)
@@ -203,7 +203,7 @@ def _translate_xadd_or_xtrim(args: CommandArgs) -> Sequence[CommandArgs]:
 
 
 def _translate_entry_command(args: CommandArgs) -> Sequence[CommandArgs]:
-    """Translate XDELEX, XACKDEL or XNACK, whose options may stand on either side of IDS."""
+    """Translate XDELEX, XACKDEL or XNACK. Options can appear before or after IDS."""
     name = args[0].upper()
     key = args[1]
     group, arguments = (b"", args[2:]) if name == b"XDELEX" else (args[2], args[3:])

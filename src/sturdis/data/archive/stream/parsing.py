@@ -12,7 +12,7 @@ from sturdis.model.aof import resp
 from sturdis.model.bullmq.layout import PART_TYPES
 
 NON_WRITE_COMMANDS = frozenset((b"PING", b"PUBLISH", b"REPLCONF", b"SELECT", b"SPUBLISH"))
-"""Commands that change no data. They are stored only together with one that does."""
+"""Commands that do not modify data. They are only stored alongside a write."""
 
 DELETE_COMMANDS = frozenset((b"DEL", b"UNLINK"))
 
@@ -26,26 +26,26 @@ _MEMBER_ARG_SLICES = {
     b"LREM": slice(3, None),
     b"ZADD": slice(-1, 2, -2),
 }
-"""The arguments of a command that are members of its collection."""
+"""For each command, the slice of arguments that are collection members."""
 
 _FEED_BYTES = 1 << 13
-"""hiredis moves its whole buffer as it consumes it, so it is fed in small pieces."""
+"""Parser input chunk size. Kept small because hiredis shifts its whole buffer as it reads."""
 
 _FLUSH_PATTERN = re.compile(rb"\r\nFLUSH(?:ALL|DB)\r\n", re.IGNORECASE)
 
 
 class StreamError(Exception):
-    """The stream has invalid RESP at an offset."""
+    """Raised when the replication stream contains invalid RESP."""
 
     def __init__(self, offset: int) -> None:
         super().__init__(f"byte {offset} of the replication stream is not part of a command")
 
 
 class StreamCommand(Struct, frozen=True):
-    """A command of a segment."""
+    """A command parsed from a backup segment."""
 
     start: int
-    """The byte offset in the segment of this command, or of the MULTI before it."""
+    """Byte offset of this command (or its enclosing MULTI) within the segment."""
     db: int
     words: tuple[bytes, ...]
 
@@ -55,11 +55,11 @@ class StreamCommand(Struct, frozen=True):
         return self.words[0].upper()
 
     def affects_queue(self, queue: bytes) -> bool:
-        """Return whether it writes a key of a queue, given as `name` or `prefix:name`."""
+        """Return whether this command writes to a queue, given as `name` or `prefix:name`."""
         return any(b":%b:" % queue in b":" + key for key in extract_keys(self.name, self.words))
 
     def references_job(self, job: bytes, queue: bytes = b"") -> bool:
-        """Return whether a key, a member or an event refers to a job; values never match."""
+        """Return whether a key, member or event refers to a job. Values are not searched."""
         owner = rb"(.*:)?%b" % re.escape(queue) if queue else rb".*:.*"
         job_key = re.compile(
             rb"%b:%b(:(%b))?" % (owner, re.escape(job), _JOB_SUFFIX_PATTERN), re.DOTALL
@@ -76,7 +76,7 @@ class StreamCommand(Struct, frozen=True):
 
 
 def extract_keys(name: bytes, words: Sequence[bytes]) -> Sequence[bytes]:
-    """Return the keys of a command that Bull or BullMQ may write."""
+    """Return the key arguments of a Bull or BullMQ write command."""
     return (
         words[1:]
         if name in DELETE_COMMANDS
@@ -103,7 +103,7 @@ class WriteUnit(Struct, frozen=True, gc=False):
     offset: int
     """The replication offset just before this unit."""
     time_ms: int
-    """When its segment ended: at most the archiver's `--every` after the write."""
+    """End time of the containing segment, at most one `--every` interval after the write."""
     writes: Sequence[WriteCommand]
 
     @property
@@ -113,7 +113,7 @@ class WriteUnit(Struct, frozen=True, gc=False):
 
 
 def parse_units(segment: StreamSegment) -> Iterator[WriteUnit]:
-    """Yield the units of a segment that change data; several times as fast as `parse_commands`."""
+    """Yield a segment's write units. Several times faster than `parse_commands`."""
     head = segment.head
     body = segment.body
     reader = hiredis.Reader()
@@ -140,7 +140,7 @@ def parse_units(segment: StreamSegment) -> Iterator[WriteUnit]:
 
 
 def parse_commands(body: bytes) -> Iterator[StreamCommand]:
-    """Yield the commands of whole units, which begin with a SELECT.
+    """Parse a sequence of complete commands and transactions that starts with SELECT.
 
     Raises:
         StreamError: The bytes are not valid RESP.
@@ -172,12 +172,12 @@ def parse_commands(body: bytes) -> Iterator[StreamCommand]:
 
 
 def has_flush(body: bytes) -> bool:
-    """Return whether a segment may have a flush; a hundred times as fast as parsing it."""
+    """Return whether a segment might contain a flush. About 100x faster than parsing."""
     return _FLUSH_PATTERN.search(body) is not None
 
 
 def find_last_flush(body: bytes) -> int | None:
-    """Return the offset of the last flush or its transaction; None if there is no flush."""
+    """Return the offset of the last flush (or its transaction), or None if not found."""
     if not has_flush(body):
         return None
     flushes = [

@@ -1,4 +1,4 @@
-"""A replication link to a server: PSYNC, its snapshot, and then its stream of writes."""
+"""Replication client that sends PSYNC and receives the snapshot and write stream."""
 
 import re
 import time
@@ -21,7 +21,7 @@ logger = Logger(__name__)
 
 CHUNK_SIZE = 1 << 18
 EOF_MARK_LENGTH = 40
-"""Length of the mark that ends a diskless snapshot."""
+"""Length of the EOF marker that ends a diskless snapshot."""
 
 POLL_SECONDS = 0.2
 """Poll interval for the stop event."""
@@ -39,13 +39,13 @@ IDLE_CHECK_SECONDS = 15.0
 """Idle time before the link is checked on a second connection. Masters send PING every 10s."""
 
 RDB_HEADER_BYTES = 1024
-"""Bytes at the start of a snapshot that hold its auxiliary fields."""
+"""Number of leading snapshot bytes to search for auxiliary fields."""
 
 USE_EXPORTS_HINT = (
     "use export mode, which backs up the queues without replication:\n"
     f"  {sturdis()} archive run --exports TARGET STORE"
 )
-"""Advice for a server that cannot be archived through replication."""
+"""Hint shown when a server cannot be backed up through replication."""
 
 _STREAM_DB_PATTERN = re.compile(
     rb"\xfa\x0erepl-stream-db(?:\xc0(.)|\xc1(..)|\xc2(....))", re.DOTALL
@@ -59,14 +59,14 @@ class PartialResync(Struct, frozen=True):
 
 
 class FullResync(Struct, frozen=True):
-    """The server sends a snapshot first."""
+    """The server requires a full resync, starting with a snapshot."""
 
     history: str
     offset: int
 
 
 Anew = FullResync
-"""The name of `FullResync` in earlier releases."""
+"""Backward-compatible alias for `FullResync`."""
 
 
 def count_keys(info: Mapping[str, str]) -> int:
@@ -75,7 +75,7 @@ def count_keys(info: Mapping[str, str]) -> int:
 
 
 def parse_stream_db(rdb_head: bytes) -> int:
-    """Return the database that is selected after a snapshot: a replica sends no SELECT there."""
+    """Return the database selected after a snapshot, since replicas do not resend SELECT."""
     match = _STREAM_DB_PATTERN.search(rdb_head)
     return (
         max(0, int.from_bytes(b"".join(match.groups(b"")), "little", signed=True)) if match else 0
@@ -83,7 +83,10 @@ def parse_stream_db(rdb_head: bytes) -> int:
 
 
 def diagnose_master_link(info: Mapping[str, str]) -> str:
-    """Return why a replica does not get its master's writes; empty if it does, or is a master."""
+    """Explain why a replica is not receiving writes.
+
+    Return an empty string for a healthy replica or a master.
+    """
     if info.get("role") != "slave":
         return ""
     master = f"{info.get('master_host')}:{info.get('master_port')}"
@@ -101,28 +104,28 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
     """A connection on which the server treats us as its replica.
 
     Raises:
-        TargetError: It cannot be reached.
-        AccessError: It refuses the login.
+        TargetError: The server is unreachable.
+        AccessError: Authentication failed.
     """
 
     def __init__(self, address: Address, stop: Event) -> None:
         self._stop = stop
         self._address = address
         self._link = RedisConnection(address)
-        info = client.info(self._link)  # Redis 6.2 takes one section at most
+        info = client.info(self._link)  # Redis 6.2 accepts only one section
         self.info = info if isinstance(info, dict) else {}
         self._socket = self._link.detach()
         self._unread = b""
-        """Bytes that were received after a line or a snapshot."""
+        """Leftover bytes received after a line or snapshot."""
         self.stream_db = 0
-        """The selected database at the end of the snapshot, once that was read."""
+        """Database selected at the end of the snapshot. Set once the snapshot has been read."""
 
     def __exit__(self, *_error: object) -> None:
         self._link.close()
 
     @property
     def server(self) -> str:
-        """Product and version, such as `valkey 9.1.2`; empty if INFO is refused."""
+        """Product and version, such as `valkey 9.1.2`, or an empty string if INFO is denied."""
         return " ".join(servers.get_reported_version(self.info)) if self.info else ""
 
     @property
@@ -155,9 +158,9 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
 
         Raises:
             ArchiveError: `archive.refused`.
-            TargetError: `target.lost`, or `target.refused`: it is not ready.
+            TargetError: `target.lost`, or `target.refused` if the server is not ready.
         """
-        if servers.is_dragonfly(self.info):  # first: it may pose as a Redis Cluster
+        if servers.is_dragonfly(self.info):  # check first, as it can emulate Redis Cluster
             headline = f"{self._address} is a Dragonfly server"
             why = "Dragonfly does not support PSYNC, so Sturdis cannot replicate from it"
             raise ArchiveError("archive.refused", headline, why=why, do=USE_EXPORTS_HINT)
@@ -199,7 +202,7 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
         )
 
     def read_snapshot(self) -> Iterator[bytes]:
-        """Yield the snapshot that the server announced.
+        """Yield the full resync snapshot in chunks.
 
         Raises:
             TargetError: `target.lost`.
@@ -260,11 +263,11 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
         return received
 
     def require_alive(self, received: int, silence: float) -> None:
-        """Find out on a second connection whether a silent link is dead, or the server only idle.
+        """Use a second connection to distinguish a dead link from an idle server.
 
         Args:
-            received: The offset up to which the stream has arrived.
-            silence: Seconds since its last byte.
+            received: The replication offset received so far.
+            silence: Seconds since data was last received.
 
         Raises:
             TargetError: `target.lost`.
@@ -311,7 +314,7 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
             raise self._connection_lost_error(error.strerror or str(error)) from error
 
     def _read_line(self) -> bytes:
-        """Return the next line, skipping the empty ones that keep the link alive."""
+        """Return the next line, skipping empty keepalive lines."""
         buffer = b""
         while not (buffer := buffer.lstrip(b"\r\n")) or b"\n" not in buffer:
             buffer += self._receive_more()
@@ -319,7 +322,7 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
         return line.rstrip(b"\r")
 
     def _receive_more(self) -> bytes:
-        """Return the next bytes, or raise after `SYNC_TIMEOUT_SECONDS`."""
+        """Wait for more data, timing out after `SYNC_TIMEOUT_SECONDS`."""
         end = time.monotonic() + SYNC_TIMEOUT_SECONDS
         while time.monotonic() < end:
             if self._stop.is_set():

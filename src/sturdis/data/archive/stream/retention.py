@@ -1,4 +1,4 @@
-"""Determine which objects are no longer needed within the retention period."""
+"""Determine which backup objects have expired under the retention policy."""
 
 from collections.abc import Sequence
 
@@ -9,7 +9,7 @@ from sturdis.data.archive.layout import CHAIN_START_MARKER, RECORD_SUFFIX, Chain
 def oldest_snapshot_to_keep(
     chains: Sequence[Chain], until_ms: int
 ) -> tuple[Chain, StreamPosition] | None:
-    """Return the snapshot that a restore to `until_ms` starts from; None if all are later."""
+    """Return the snapshot needed to restore to `until_ms`, or None if all are newer."""
     candidates = [
         chain for chain in chains if chain.snapshots and chain.snapshots[0].time_ms <= until_ms
     ]
@@ -20,7 +20,7 @@ def oldest_snapshot_to_keep(
 
 
 needed = oldest_snapshot_to_keep
-"""The name of `oldest_snapshot_to_keep` in earlier releases."""
+"""Backward-compatible alias for `oldest_snapshot_to_keep`."""
 
 
 def find_expired_objects(
@@ -31,9 +31,9 @@ def find_expired_objects(
     Records come first: a half-removed snapshot must not look restorable.
 
     Args:
-        names: The names of all objects, sorted.
-        chains: Their chains, the oldest first.
-        until_ms: The earliest restore point that is kept, in ms since 1970.
+        names: All object names, sorted.
+        chains: The backup chains, oldest first.
+        until_ms: The earliest restore point to keep, as Unix time in milliseconds.
     """
     if (oldest := oldest_snapshot_to_keep(chains, until_ms)) is None:
         return ()

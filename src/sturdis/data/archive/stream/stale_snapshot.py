@@ -1,7 +1,7 @@
-"""Whether attaching as a replica leaves a stale snapshot on a server without persistence.
+"""Check whether replication leaves a stale snapshot on a server without persistence.
 
-A full resync through the disk writes dump.rdb, and such a server never updates that file. At its
-next start it loads the file, so jobs that have finished since then run again.
+A disk-based full resync writes dump.rdb, which such a server never updates. The server loads the
+file on its next start, so jobs that have finished since then run again.
 """
 
 from collections.abc import Mapping
@@ -23,7 +23,7 @@ DISKLESS_DEFAULT_VERSION = (7, 0, 0)
 
 
 class StaleSnapshotRisk(NamedTuple):
-    """A snapshot that replication leaves behind. It is certain if the settings could be read."""
+    """The risk of leaving a stale snapshot. Only certain if the server config is readable."""
 
     is_certain: bool
     filename: str = "dump.rdb"
@@ -36,7 +36,7 @@ class StaleSnapshotRisk(NamedTuple):
 
     @property
     def why(self) -> str:
-        """The cause and its effect."""
+        """An explanation of the risk and its consequences."""
         if self.is_certain:
             return (
                 "persistence and repl-diskless-sync are off, and a restart would load that file "
@@ -63,7 +63,7 @@ class StaleSnapshotRisk(NamedTuple):
         )
 
     def to_notice(self) -> StaleSnapshot:
-        """Return the warning for a backup that attaches anyway."""
+        """Return the warning to show when the backup proceeds despite the risk."""
         return StaleSnapshot(self.what, self.why, self.fix)
 
 
@@ -82,9 +82,11 @@ def assess_risk(info: Mapping[str, str], config: Mapping[str, str]) -> StaleSnap
 
 
 def read_risk(address: Address) -> StaleSnapshotRisk | None:
-    """Return the risk of a server; None if it has none, or cannot be reached or replicated.
+    """Check a server for the risk of a stale snapshot.
 
-    This takes a separate connection, because a proxy may close one that sends CONFIG.
+    Return None if there is no risk, or the server is unreachable or cannot be replicated.
+
+    Uses a separate connection, because some proxies disconnect clients that send CONFIG.
     """
     info: Mapping[str, str] = {}
     config: dict[str, str] = {}
@@ -107,10 +109,10 @@ def read_risk(address: Address) -> StaleSnapshotRisk | None:
 
 
 def reject_unsafe_new_backup(address: Address, store: Store) -> None:
-    """Refuse to start a backup in an unused location if that leaves a stale snapshot.
+    """Refuse to start a new backup if it would leave a stale snapshot on the server.
 
     Raises:
-        ArchiveError: `archive.stale_snapshot`; `archive.store`.
+        ArchiveError: `archive.stale_snapshot` or `archive.store`.
     """
     names = {name for name, _size in store.objects()}
     is_unused = names <= {layout.MARKER_FILENAME, layout.LEASE_FILENAME, PROBE_NAME}

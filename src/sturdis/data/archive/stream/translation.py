@@ -22,10 +22,10 @@ Key = tuple[int, bytes]
 
 _CHUNK_SIZE = 1 << 20
 _FEED_BYTES = 1 << 13
-"""hiredis moves its whole buffer as it consumes it, so it is fed in small pieces."""
+"""Parser input chunk size. Kept small because hiredis shifts its whole buffer as it reads."""
 
 _DROPPED_COMMANDS = (NON_WRITE_COMMANDS | {b"MULTI", b"EXEC"}) - {b"SELECT"}
-"""Commands to drop. MULTI and EXEC are needless, as no client sees a loading server."""
+"""Commands to drop. MULTI and EXEC are unnecessary because a loading server serves no clients."""
 
 _TYPE_PRESERVING_COMMANDS = frozenset(
     (
@@ -37,20 +37,20 @@ _TYPE_PRESERVING_COMMANDS = frozenset(
 
 
 class Translator:
-    """Translates one snapshot, and then the stream after it, in order."""
+    """Translates a snapshot and the replication stream that follows it, in order."""
 
     def __init__(self) -> None:
         self._db = 0
         self._unsupported_keys: dict[Key, str] = {}
-        """Keys that are left out, with their types."""
+        """Maps each omitted key to its type."""
         self._untranslated: dict[str, None] = {}
-        """Other data that is left out. Later commands may have spread its effect to any key."""
+        """Other omitted data, which may have affected any key through later commands."""
         self._idempotent: set[Key] = set()
         self._has_script = False
         self._field_expiries = bytearray()
 
     def list_omitted(self) -> tuple[str, ...]:
-        """Return the keys and other data that only a newer server can hold at this point."""
+        """List the keys and other data currently omitted because they need a newer server."""
         keys = (
             f"{_format_key(key)} ({kind})" for key, kind in sorted(self._unsupported_keys.items())
         )
@@ -61,10 +61,12 @@ class Translator:
         return tuple(map(_format_key, sorted(self._idempotent)))
 
     def translate_snapshot(self, data: Data) -> Iterator[bytes]:
-        """Yield the translated snapshot. The stream then begins with `get_field_expiry_commands`.
+        """Yield the translated snapshot.
+
+        The stream that follows must start with the output of `get_field_expiry_commands`.
 
         Raises:
-            ValueError: It has an unknown type, or is damaged; also `IndexError`.
+            ValueError, IndexError: The snapshot is corrupt or contains an unknown type.
         """
         crc = 0
         for chunk in self._translate_records(Reader(data)):
@@ -77,7 +79,7 @@ class Translator:
         return bytes(self._field_expiries)
 
     def translate_stream(self, body: bytes) -> bytes:
-        """Return the translation of whole units of the stream, without MULTI and EXEC."""
+        """Translate complete commands and transactions, dropping MULTI and EXEC."""
         reader = hiredis.Reader()
         translated = []
         for offset in range(0, len(body), _FEED_BYTES):
@@ -107,7 +109,7 @@ class Translator:
         yield reader.data[copied : record.start + 1]
 
     def _translate_opcode(self, reader: Reader, record: RdbRecord) -> bytes | None:
-        """Return the replacement for an opcode's record; None to keep it unchanged."""
+        """Return the translated opcode record, or None to keep it unchanged."""
         if record.kind == records.SELECTDB:
             self._db = record.numbers[0]
         elif record.kind == records.MODULE_AUX and downgrade.module_holds_data(reader.data, record):
@@ -117,7 +119,7 @@ class Translator:
         return b"" if is_dropped else None
 
     def _translate_key(self, reader: Reader, record: RdbRecord, name: bytes) -> bytes | None:
-        """Return the replacement for a key's record; None to keep it unchanged."""
+        """Return the translated key record, or None to keep it unchanged."""
         value = downgrade.downgrade_value(reader, record)
         if isinstance(value, NewerType):
             self._unsupported_keys[self._db, name] = value.name
@@ -150,7 +152,7 @@ class Translator:
             if name in (b"RESTORE", b"RESTORE-ASKING"):
                 return self._translate_restore(args)
             commands = newer_commands.translate(name, args)
-        except (ValueError, IndexError):  # also a form that no known release writes
+        except (ValueError, IndexError):  # includes syntax that no known version emits
             key = b"".join(args[2:3] if name == b"BITOP" else args[1:2])
             self._untranslated[
                 f"{_format_key((self._db, key))} (written by {_decode_printable(name)})"
@@ -234,7 +236,7 @@ class Translator:
 
 
 def _pack_commands(commands: Iterable[CommandArgs]) -> bytes:
-    # Not `redis.client.encode_command`: this module is pure, and may not import the client.
+    # This module is pure, so it cannot import `redis.client.encode_command`.
     return b"".join(hiredis.pack_command(tuple(args)) for args in commands)  # type: ignore[arg-type]  # its stub allows one word
 
 

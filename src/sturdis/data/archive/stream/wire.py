@@ -1,4 +1,4 @@
-"""Splits the replication stream into units: single commands, and MULTI to EXEC."""
+"""Split the replication stream into units (single commands or MULTI/EXEC blocks)."""
 
 import re
 
@@ -12,7 +12,7 @@ from sturdis.data.archive.stream.parsing import (
 from sturdis.model.aof import resp
 
 MAX_NON_WRITE_BYTES = 256 << 10
-"""A segment is cut after this many bytes, even if they are only PING, PUBLISH and the like."""
+"""Size at which a segment is flushed even if it only has non-writes such as PING or PUBLISH."""
 
 __all__ = [
     "MAX_NON_WRITE_BYTES",
@@ -30,8 +30,8 @@ class ReplicationBuffer:
     """Buffer of replication bytes that are not uploaded yet.
 
     Args:
-        start: The offset of its first byte.
-        db: The database that is selected there.
+        start: Replication offset of the first byte.
+        db: The database selected at that offset.
     """
 
     def __init__(self, start: int, db: int) -> None:
@@ -41,10 +41,10 @@ class ReplicationBuffer:
         self.has_data = False
         """Whether any complete unit in the buffer changes data."""
         self.is_awaited = False
-        """Whether a client is in WAIT: the last command was REPLCONF GETACK."""
+        """Whether the last command was REPLCONF GETACK, meaning a client is blocked in WAIT."""
         self._buffer = bytearray()
         self._complete = 0
-        """Bytes up to the end of the last complete unit."""
+        """Number of buffered bytes that form complete commands or transactions."""
         self._parse_offset = 0
         self._remaining_args = 0
         self._args: list[bytes] = []
@@ -60,10 +60,10 @@ class ReplicationBuffer:
         return self.start + self._complete
 
     def feed(self, chunk: bytes) -> None:
-        """Append bytes of the stream.
+        """Append replication data to the buffer.
 
         Raises:
-            StreamError: They are not commands.
+            StreamError: The data cannot be parsed as commands.
         """
         self._buffer += chunk
         while self._skip_command():
@@ -134,6 +134,6 @@ class ReplicationBuffer:
 
 
 def encode_select(db: int) -> bytes:
-    """Return the command that selects a database."""
+    """Encode a SELECT command as RESP."""
     number = b"%d" % db
     return b"*2\r\n$6\r\nSELECT\r\n$%d\r\n%b\r\n" % (len(number), number)

@@ -28,7 +28,7 @@ CRASH_LOOP_WINDOW_MS = 10 * 60_000
 """Time window for detecting a crash loop, which the restored jobs may be causing."""
 
 MAX_OVERLAP_MS = 10 * 60_000
-"""How long a platform may run a new server before it stops the old one."""
+"""Maximum time that a hosting platform is expected to run the old and new servers at once."""
 
 BACKUP_CATCH_UP_MS = 60_000
 """How long the backup may take to reflect which jobs a restore skipped."""
@@ -37,7 +37,7 @@ MAX_IDLE_QUEUE_KEYS = 6
 """Maximum number of keys in a Bull queue that has no backlog."""
 
 EMPTY_AOF_BYTES = 1024
-"""An append-only file without keys still has a header."""
+"""Size threshold for treating an AOF as empty, allowing for its header."""
 
 MEMORY_OVERHEAD_FACTOR = 2
 """Approximate upper bound on a job's memory usage relative to its exported size."""
@@ -49,7 +49,7 @@ class KeySampleSummary(Struct, frozen=True):
     """The result of sampling a server's keys."""
 
     has_older_data: bool = True
-    """Whether a key may be from before the outage, when the application used another server."""
+    """Whether any key might predate the outage, when the application used another server."""
     has_other_keys: bool = True
     """Whether there may be keys that do not belong to a Bull queue."""
     queues: int = 0
@@ -61,24 +61,24 @@ class ServerProcessInfo(Struct, frozen=True, kw_only=True):
 
     run_id: str
     started_ms: int | None
-    """None if its uptime is missing or implausible."""
+    """Server start time, or None if the reported uptime is missing or implausible."""
     is_ready: bool = True
-    """Whether it is a master that has loaded its data."""
+    """Whether the server is a master and has finished loading."""
     replication_id: str = ""
     offset: int = 0
     inherited_id: str = ""
     inherited_offset: int = 0
-    """The replication position of the master or snapshot that its data came from, if known."""
+    """Replication offset inherited from the previous master or snapshot, if known."""
     started_empty: bool = False
     """Whether INFO confirms that the server started with no keys."""
     keys: int = 0
     loaded_keys: int | None = None
     """The number of keys loaded from the RDB at startup, or None if not reported."""
     aof_bytes: int = 0
-    """The size of its append-only file at the start, or after the last rewrite."""
+    """AOF size at startup or after the last rewrite."""
     aof_current_bytes: int = 0
     flushes: int | None = 0
-    """Calls of FLUSHALL and FLUSHDB since the start; None if it does not count them."""
+    """Number of FLUSHALL and FLUSHDB calls since startup, or None if not reported."""
     evicted_keys: int = 0
     used_memory: int = 0
     maxmemory: int = 0
@@ -98,7 +98,7 @@ class DecisionContext(Struct, frozen=True, kw_only=True):
     losses: Mapping[OpenLoss, Outage]
     """Maps each unresolved loss that has not been declined to the outage that caused it."""
     points: Sequence[str] = ()
-    """The restore points before the newest outage, even if it lost no unfinished job."""
+    """Restore points before the latest outage, even if no unfinished jobs were lost."""
     records: Sequence[AutoRestore] = ()
     """Auto-restore records for earlier server processes."""
     now_ms: int
@@ -151,7 +151,7 @@ def _carry_over_unfinished(
     if is_interrupted:
         points = tuple(dict.fromkeys((*record.points, *previous.points)))
         record = replace(record, points=points, is_resumed=True)
-    # Jobs that it has withheld may be part of the new loss, and must be withheld again.
+    # Jobs withheld by the previous restore may be part of the new loss, so withhold them again.
     is_recent = outage.last_contact.current_ms - previous.time_ms < BACKUP_CATCH_UP_MS
     if is_interrupted or (previous.may_have_run and is_recent):
         record = replace(
@@ -164,7 +164,7 @@ def _carry_over_unfinished(
 
 
 def finalize_record(record: AutoRestore) -> AutoRestore:
-    """Return the record of a finished restore, which is `skipped` if it withheld every job."""
+    """Finalize a restore record, marking it `skipped` if every job was withheld."""
     if not record.may_have_run:
         return record
     if record.doubtful_until_ms:
@@ -187,7 +187,7 @@ def find_cause(server: ServerProcessInfo, outage: Outage) -> Literal["restart", 
 
 
 def classify_startup_state(situation: DecisionContext) -> RestartDataState:
-    """Return whether the server came back empty, or with an older state of its own data."""
+    """Determine whether the server restarted empty or with an older copy of its data."""
     server = situation.server
     outage = situation.outages[-1]
     last_contact = outage.last_contact
@@ -251,7 +251,7 @@ def check_flush_or_eviction(server: ServerProcessInfo) -> str:
 def _is_unrelated_server(
     startup_state: RestartDataState, server: ServerProcessInfo, outage: Outage
 ) -> bool:
-    """Return whether a server was in use elsewhere before it got this address."""
+    """Return whether a server was in use elsewhere before it took over this address."""
     last_ms = outage.last_contact.answered_ms
     if server.has_started_after(last_ms):
         return False

@@ -21,9 +21,9 @@ class SplitExport(Struct):
     """The two parts of a split export file, with their job counts."""
 
     urgent: Path
-    """Settings, schedulers, unfinished jobs and flows."""
+    """File containing settings, schedulers, unfinished jobs and flows."""
     history: Path
-    """The other completed and failed jobs."""
+    """File containing the remaining completed and failed jobs."""
     jobs: int = 0
     """The total number of jobs in both files."""
     withheld: int = 0

@@ -18,16 +18,16 @@ from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES, Queue
 
 WORKER_CLOCK_ERROR_MS = 2_000
-"""Workers decide by their own clocks whether a job is due."""
+"""Allowance for clock skew, since workers use their own clocks to decide when a job is due."""
 
 
 class RerunRisk(Struct, frozen=True):
     """Conditions under which lost jobs may have run without the backup recording it."""
 
     until_ms: int = 0
-    """The end of an unobserved period that was longer than allowed; 0 if there was none."""
+    """End of an unmonitored period that exceeded the limit, or 0 if there was none."""
     had_data: bool = False
-    """Whether the new server may have started with some of the jobs, and run them since."""
+    """Whether the new server might have loaded some of the jobs and already run them."""
 
 
 def may_have_run(job: JobLine, doubts: RerunRisk, *, is_paused: bool) -> bool:
@@ -49,7 +49,7 @@ def may_have_run(job: JobLine, doubts: RerunRisk, *, is_paused: bool) -> bool:
 def select_withheld(
     read_lines: Callable[[], Iterable[QueueRecord]], doubts: RerunRisk
 ) -> set[JobKey]:
-    """Return the jobs of an export that are not restored automatically."""
+    """Return the exported jobs to exclude from an automatic restore."""
     if not (doubts.until_ms or doubts.had_data):
         return set()
     paused: set[Queue] = set()
@@ -71,13 +71,13 @@ def select_withheld(
         # A scheduler never fires again without its next job, so one run may be repeated.
         and (get_line_queue(job), to_bytes(job.id)) not in next_jobs
     ]
-    # Half a flow cannot finish: a parent needs its children, and a child its parent.
+    # A partial flow cannot finish, because parents and children depend on each other.
     return {job.key for job in uncertain_jobs} | find_conflicting_flow_jobs(
         uncertain_jobs, read_jobs()
     )
 
 
 def is_history(job: JobLine) -> bool:
-    """Return whether a job has finished and is in no flow, so that nothing waits for it."""
+    """Return whether a job is finished and not part of a flow, so nothing depends on it."""
     has_children = job.dependencies or job.processed or job.failed or job.unsuccessful
     return job.state in FINISHED_STATES and not has_children and "parentKey" not in job.fields

@@ -32,9 +32,9 @@ class RestartObserver:
     """Tracks server restarts. Other threads may read its attributes.
 
     Args:
-        server: The server that is backed up.
-        address: The backup's location.
-        on_new_process: Called when a server process answers for the first time, or again.
+        server: The server being backed up.
+        address: The backup location.
+        on_new_process: Called when a server process first responds or comes back.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -45,7 +45,7 @@ class RestartObserver:
     ) -> None:
         self.server = server
         self.facts: decision.ServerProcessInfo | None = None
-        """The server process at the last poll; None if it did not answer."""
+        """Server process info from the last poll, or None if the server did not respond."""
         self.is_attached = False
         """Whether this process is writing the backup, rather than waiting to take over."""
         self._on_new_process = on_new_process

@@ -38,7 +38,7 @@ class AutoRestoreProgress(Struct, frozen=True):
 
     restored: int
     total: int
-    """0 while the jobs are being read from the backup."""
+    """Total number of jobs, or 0 while they are still being read from the backup."""
 
 
 class AutoRestoreAttempt:
@@ -73,7 +73,7 @@ class AutoRestoreAttempt:
         """Restore the given losses and the record's other restore points, and return the result.
 
         Raises:
-            SturdisError: As for a restore of queues.
+            SturdisError: Same as a manual queue restore.
         """
         record = replace(started, state="restored", jobs=0)
         with (
@@ -116,7 +116,7 @@ class AutoRestoreAttempt:
         return decision.finalize_record(record)
 
     def check(self, record: AutoRestore) -> blocked.StuckCheckResult:
-        """Find and record the parents and schedulers that a finished restore has left stuck."""
+        """Find and record parent jobs and schedulers left stuck after a restore."""
         with (
             self._server.link() as conn,
             scripts.translate_redis_errors(conn, "cannot read the queues"),
@@ -130,11 +130,12 @@ class AutoRestoreAttempt:
     ) -> Iterator[tuple[QueueRestoreRequest, bool]]:
         """Yield a request for each restore point, and whether its loss is still unresolved."""
         request = replace(self._request, started_empty=record.started_empty)
-        # The newest first: restored jobs go to the front, so the oldest then run first.
+        # Restore the newest first. Restored jobs go to the front, so the oldest will run first.
         by_point = {loss.point: loss for loss in sorted(losses, key=lambda loss: -loss.time_ms)}
         for loss in by_point.values():
             yield by_loss.build_loss_request(loss, request), True
-        # A loss closes once its unfinished jobs are back, although finished ones may be missing.
+        # A loss is resolved once its unfinished jobs are restored, but finished ones may be
+        # missing.
         options = replace(AUTO_RESTORE_OPTIONS, again=True)
         for point in record.points:
             if point not in by_point:
@@ -187,7 +188,7 @@ def _read_facts(conn: RedisConnection, record: AutoRestore) -> ServerProcessInfo
 def _recheck_preconditions(
     server: ServerProcessInfo, outage: Outage, split: files.SplitExport
 ) -> str:
-    """Check the server again, since finding the jobs has taken some time."""
+    """Recheck the server, since it may have changed during the search for lost jobs."""
     size = split.urgent.stat().st_size + split.history.stat().st_size
     return (
         decision.check_later_deletion(outage, split.newest_ms)

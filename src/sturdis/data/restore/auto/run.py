@@ -53,21 +53,22 @@ AutoRestoreNotice = AutoRestore | AutoRestoreProgress | AutoRestoreWarning
 
 
 class _StoppedError(Exception):
-    """Cancels a restore. The next backup process continues it."""
+    """Raised to cancel a restore. The next backup process resumes it."""
 
 
 class AutoRestorer:
-    """Restores the jobs that a restart or a failover has lost.
+    """Automatically restores jobs lost in a restart or failover.
 
     Args:
-        server: The server that is backed up, with a user that may write.
-        address: The backup's location.
+        server: The server being backed up. The user must have write permission.
+        address: The backup location.
         report: Called with each notice, from another thread.
-        program: The binary for the temporary Redis server; None picks an installed one.
-        max_unobserved_ms: After a longer unobserved period, jobs that may have run are left out.
+        program: The temporary server's binary, or None to use an installed one.
+        max_unobserved_ms: If the server was unmonitored for longer than this, skip
+            jobs that may have already run.
 
     Raises:
-        SturdisError: As for `server.require_usable`; `archive.store`.
+        SturdisError: `archive.store`, or any error from `server.require_usable`.
     """
 
     def __init__(
@@ -91,7 +92,7 @@ class AutoRestorer:
         self._synced_run_ids: tuple[str, ...] = ()
         """Run IDs of the server processes that were most recently replicated or exported."""
         self._reported_ms = 0
-        """When the backup last reported a loss. A restore follows that report in the log."""
+        """Time of the last loss report, used to log the restore after that report."""
         self._handled_run_id = ""
         """The run ID of the last server process that was fully handled."""
         self._claimed_run_id = ""
@@ -155,7 +156,7 @@ class AutoRestorer:
             raise _StoppedError
 
     def _handle_process(self, run_id: str) -> None:
-        """Restore, or decide not to restore, the losses of the current server process."""
+        """Evaluate the current server process's losses, and restore them if it is safe."""
         outages = self._observer.timeline.outages
         outage = outages[-1] if outages and outages[-1].run_id == run_id else None
         if outage and not self._has_backup_caught_up(outage):
@@ -240,7 +241,7 @@ class AutoRestorer:
             self._restore(backup, [*losses], record, outage)
 
     def _resume(self, backup: Backup, record: AutoRestore, outage: Outage) -> None:
-        """Continue a restore after an error, or after its process has crashed."""
+        """Resume a restore after an error or crash."""
         age_ms = clock.now_ms() - record.time_ms
         is_ours = self._claimed_run_id == record.run_id or record.time_ms < self._started_ms
         if not is_ours and age_ms < TAKEOVER_DELAY_MS:

@@ -137,11 +137,12 @@ def _has_older_key(link: RedisConnection, keys: Sequence[bytes], time_ms: int) -
 
 
 def require_usable(server: ConnectedServer) -> None:
-    """Check that restarts of a server can be detected, and that jobs may be restored into it.
+    """Check that a server supports restart detection and accepts restored jobs.
 
     Raises:
-        UsageError: `usage`: the server does not report restarts.
-        TargetError: It is a Redis Cluster or a replica, or the user may not write.
+        UsageError: `usage` if the server does not report restarts.
+        TargetError: The server is a Redis Cluster or a replica, or the user lacks
+            write permission.
     """
     server.require_one_server("--auto-restore", "remove --auto-restore")
     server.require_master("--auto-restore")

@@ -1,7 +1,7 @@
 """Builds a history of server restarts and unmonitored periods from poll results.
 
-A server that does not answer a poll counts as stopped. Time is unobserved if the server answers
-while the backup is behind, or if no backup process is polling.
+A server that does not respond to a poll is considered stopped. A period is unmonitored if the
+server responds while the backup is behind, or if no backup process is polling.
 """
 
 from msgspec.structs import replace
@@ -22,7 +22,7 @@ def resume(stored: Timeline | None, last_write_ms: int, now_ms: int) -> Timeline
         return Timeline(polled_ms=now_ms)
     timeline = stored or Timeline()
     contact = timeline.contact
-    # The record is written only now and then, so the backup's data may be more recent.
+    # The timeline is only saved periodically, so the backup data may be more recent.
     if timeline.is_current and timeline.polled_ms < last_write_ms:
         contact = replace(contact, current_ms=last_write_ms, answered_ms=last_write_ms)
         timeline = replace(timeline, contact=contact, polled_ms=last_write_ms)

@@ -20,11 +20,11 @@ from sturdis.data.restore.queues.outcomes import RestoreScope
 
 
 class RestartEvent(DeletionEvent):
-    """A pseudo-event for a restart that lost data, at a chain's end. It acts like a flush."""
+    """A synthetic event for a restart that lost data. Treated as a flush at a chain's end."""
 
     @classmethod
     def from_chain_end(cls, store: Store, chain: Chain) -> "RestartEvent":
-        """Return the restart at the end of a chain that has a snapshot."""
+        """Create a restart event at the end of a chain, which must have a snapshot."""
         chain_end = segments.read_chain_end(store, chain)
         assert chain_end is not None  # noqa: S101
         # the time at which the gap begins
@@ -83,7 +83,7 @@ class StreamDeletionFinder:
         """Return the requested deletion, along with earlier matching flushes and restarts.
 
         Raises:
-            SturdisError: As for `points.resolve`.
+            SturdisError: Same as `points.resolve`.
         """
         restarts = [] if isinstance(wanted, BeforeBulkDeletion) else [*self._iter_lossy_restarts()]
         is_flush = isinstance(wanted, BeforeFlush)

@@ -18,13 +18,13 @@ MAX_IDS_SHOWN = 8
 
 
 def select_losses(status: BackupStatus, typed: Sequence[str]) -> list[OpenLoss]:
-    """Return the losses that `--loss` values select, in the order in which to restore them.
+    """Return the losses selected by `--loss`, in restore order.
 
     `all` selects the losses that raise an alert. The newest loss comes first: restored jobs go to
     the front of their queue, so the oldest then run first.
 
     Raises:
-        UsageError: `usage`: no open loss has one of the IDs.
+        UsageError: `usage` if an ID does not match any unresolved loss.
     """
     available = [*status.losses, *status.quiet, *filter(None, [status.suspected])]
     selected_losses: dict[OpenLoss, None] = {}

@@ -58,8 +58,8 @@ class ExportChoice(Struct, frozen=True):
 class ExportDeletionFinder:
     """Finds bulk deletions in a backup in export mode.
 
-    Every method raises `ArchiveError`: `archive.moment`, `archive.damaged`, `archive.store`;
-    and `UsageError` if several databases would be merged.
+    All methods can raise `ArchiveError` (`archive.moment`, `archive.damaged` or `archive.store`),
+    or `UsageError` if several databases would be merged.
 
     Args:
         store: The backup location.
@@ -101,7 +101,7 @@ class ExportDeletionFinder:
         return _build_choice(self._select_single("" if isinstance(wanted, plan.Latest) else kind))
 
     def choose_eviction(self, period: range) -> ExportChoice:
-        """Choose the evictions that were noticed in a period, and have not been acknowledged."""
+        """Select the unacknowledged evictions detected during a period."""
         evictions = [
             deletion
             for deletion in self._list_candidates(None, is_searching=False)
@@ -122,7 +122,7 @@ class ExportDeletionFinder:
         )  # the loss is in another database
 
     def find_last_export_before(self, time_ms: int) -> int | None:
-        """Return the start time of the last export complete at `time_ms`; None if none was."""
+        """Return the start time of the last export completed by `time_ms`, or None."""
         for started_ms in reversed(
             [started_ms for started_ms in self.listing.times if started_ms <= time_ms]
         ):

@@ -15,15 +15,15 @@ from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES,
 
 
 class LastEvent(Struct, frozen=True):
-    """The last change of a job's state."""
+    """A job's most recent state change."""
 
     kind: str = ""
-    """The event's kind; empty if the stream has no event for the job."""
+    """The event type, or an empty string if the stream has no event for the job."""
     detail: str = ""
-    """The return value, or the reason of the failure."""
+    """The job's return value or failure reason."""
     time_ms: int = 0
     is_reused: bool = False
-    """Whether a new job has taken its id since. The new job's events are ignored."""
+    """Whether a new job has reused this ID. The new job's events are ignored."""
 
 
 class EventCoverage(Struct, frozen=True):
@@ -31,7 +31,7 @@ class EventCoverage(Struct, frozen=True):
 
     is_complete: bool
     was_cleaned: bool
-    """Whether `Queue.clean` has removed jobs; its event does not say which."""
+    """Whether `Queue.clean` removed any jobs. Its event does not include job IDs."""
     now_ms: int
 
 
@@ -66,7 +66,7 @@ def explain_missing_job(
 
 
 class QueueEventLog:
-    """The events of one queue since an export, read when the object is created.
+    """A queue's events since an export, loaded on construction.
 
     Args:
         link: The connection to the queue's master, with its database selected.
@@ -87,10 +87,10 @@ class QueueEventLog:
             job_changes, exported.progress.last_event
         )
         ends = (exported.before.last_event, exported.progress.last_event)
-        # Checked last, since the stream is trimmed while it is read.
+        # Check this last, because the stream can be trimmed concurrently.
         is_complete = streams.has_events(link, queue, *ends)
         self.covers_restores = is_complete or progress.is_untrimmed
-        """Whether the stream has every event since jobs of the export were first restored."""
+        """Whether the stream has all events since the exported jobs were first restored."""
         self.evidence = EventCoverage(is_complete, self._was_cleaned, clock.now_ms())
 
     def get_last_event(self, job: str) -> LastEvent:

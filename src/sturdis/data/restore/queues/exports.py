@@ -67,7 +67,7 @@ class ExportPart(Struct, frozen=True):
     is_named: bool = False
     """Whether the user selected this part, which also restores jobs missing for no known reason."""
     undone: frozenset[Queue] = frozenset()
-    """The queues into which these jobs were restored before."""
+    """Queues that these jobs were previously restored to."""
 
     def get_queues_to_restore(self, policy: rules.RestorePolicy) -> set[Queue]:
         """Return the queues to restore from this part. Other queues' jobs are only counted."""
@@ -76,7 +76,7 @@ class ExportPart(Struct, frozen=True):
             # The application removed these jobs one by one.
             if deletion.kind == "remove":
                 return set()
-            # Nothing shows that these jobs were deleted, and the user has not chosen them.
+            # There is no evidence that these jobs were deleted, and the user did not select them.
             if not deletion.kind and not self.is_named:
                 return set()
         return {state.name for state in self.queues}
@@ -127,10 +127,10 @@ def export_lost_jobs(
     Parts are ordered newest first, and the newest takes precedence if a job is in several.
 
     Raises:
-        ArchiveError: `archive.damaged`; `archive.store`.
+        ArchiveError: `archive.damaged` or `archive.store`.
         OutputError: `output.file`.
-        UsageError: `usage`: the release of BullMQ matters, and is not known.
-        RefusedError: The user may not read the queues.
+        UsageError: `usage` if the BullMQ version is required but unknown.
+        RefusedError: The user lacks permission to read the queues.
     """
     outcomes: dict[Queue, QueueRestoreOutcome] = {}
     with (
@@ -160,7 +160,7 @@ def export_lost_jobs(
                 output_paths.append(output)
             if part is not parts[-1] and is_needed:
                 _mark_seen(newer, source, {state.name for state in part.queues})
-        # Each file keeps its id, which the server's restore marks refer to. Older jobs go first.
+        # Keep each file's ID, since restore markers on the server refer to it. Older jobs go first.
         storage.write_file(
             path, (chunk for file in reversed(output_paths) for chunk in _read_chunks(file))
         )
@@ -236,7 +236,7 @@ class _Comparison:
         self._events: dict[Queue, QueueEventLog] = {}
         self._schedulers: dict[tuple[Queue, str], SchedulerLine] = {}
         self._next_jobs: dict[tuple[Queue, str], bool] = {}
-        """Whether the next job of a scheduler is needed to make it fire again."""
+        """For each scheduler's next job, whether the scheduler needs it to fire again."""
         self._live_schedulers: set[tuple[Queue, bytes]] = set()
         """Job ID prefixes of the exported schedulers that still exist on the server."""
         self._last_omitted: dict[Queue, tuple[str | None, str]] = {}
@@ -261,7 +261,7 @@ class _Comparison:
             file.finish()
 
     def _compare(self, source: Path) -> None:
-        """Record which jobs the server has, and which were restored before."""
+        """Record which jobs exist on the server and which were previously restored."""
         targets = {}
         for name in self._exported_queues:
             queue = self._outcomes[name].queue
@@ -313,7 +313,7 @@ class _Comparison:
             ):
                 (score,) = stuck.read_due_times(link, outcome.queue, [line])
             if score is not None:
-                # The scheduler exists. It needs the saved job only if it has not moved on.
+                # The scheduler still exists, and only needs the saved job if it has not advanced.
                 is_needed = score == due_ms
             elif self._newer.has(line) or name not in self._restored or self._was_restored(name):
                 # This scheduler is not restored from this part.
@@ -370,10 +370,10 @@ class _Comparison:
 
         job_facts, job = self._collect_job_facts(name, saved, verdict)
         if is_in_newer and not job_facts.explained:
-            # The next export still had it, so a later deletion took it.
+            # The job is in the next export, so it was removed by a later deletion.
             job_facts = rules.MissingJobFacts("later")
         elif self._was_restored(name) and verdict == "back":
-            # A later deletion has erased the marks of the earlier restore.
+            # A later deletion removed the markers from the earlier restore.
             job_facts = rules.MissingJobFacts("restored_before")
 
         fate = rules.classify_missing_job(job_facts, self._options.policy)
@@ -416,7 +416,7 @@ class _Comparison:
         if verdict == "present":
             return rules.MissingJobFacts("present"), job
 
-        # None means that it is not the next job of a scheduler.
+        # None means this is not a scheduler's next job.
         is_needed_by_scheduler = self._next_jobs.get((name, job.id))
         # The application has registered the scheduler again, and the backup has that newer state.
         is_unstarted = (
@@ -425,7 +425,7 @@ class _Comparison:
         is_scheduled = (name, get_scheduler_prefix(to_bytes(job.id))) in self._live_schedulers
         if is_needed_by_scheduler is None and is_unstarted and is_scheduled:
             return rules.MissingJobFacts("back"), job
-        # Its scheduler has moved on, or is not restored.
+        # The job's scheduler has advanced or is not being restored.
         if is_needed_by_scheduler is False:
             return rules.MissingJobFacts("removed" if last_event.kind == "removed" else "ran"), job
 
@@ -482,7 +482,7 @@ class _Comparison:
         return rules.MissingJobFacts(job_facts.explained or "restored_before")
 
     def _iter_child_results(self, name: Queue, parent: JobLine) -> Iterator[tuple[str, str]]:
-        """Yield the awaited children that have completed since, with their return values."""
+        """Yield pending children that completed after the export, with their return values."""
         if not parent.dependencies:
             return
         for queue, queue_events in self._events.items():

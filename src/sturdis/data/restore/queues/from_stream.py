@@ -51,7 +51,7 @@ class StreamSource:
 
     store: Store
     address: str
-    """The store's address as the user typed it."""
+    """The backup location as entered by the user."""
     needs_server: ClassVar[bool] = False
     extent: ClassVar[str] = "in the period that the backup covers"
     unused_options: ClassVar[dict[str, str]] = {

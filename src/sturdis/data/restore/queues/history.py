@@ -4,8 +4,9 @@ Every job that a deletion removes from its state is recorded as a `DeletedJob`. 
 when the stream puts the job back into a state, or shows that the application added an equivalent
 job.
 
-It starts from an export of the queue. Lists and sorted sets are not simulated: every command that
-puts a job into a state names it, so its last such command says where it was when it was deleted.
+Tracking starts from an export of the queue. Lists and sorted sets are not simulated. Every command
+that moves a job into a state includes the job ID, so the last such command gives the job's state at
+deletion time.
 """
 
 import math
@@ -47,7 +48,7 @@ _STATE_BY_KEY = {b"wait": "waiting", b"paused": "waiting", b"active": "active"} 
     name.encode(): name for name in SORTED_SET_STATES
 }
 _MERGE_KEY_PREFIX = b"sturdis:merge:"
-"""Prefix of the temporary list in which a restore merges its jobs with the wait list."""
+"""Key prefix of the temporary list used to merge restored jobs into the wait list."""
 _BULL_MAJOR_VERSION = 2
 """The `major` value that identifies Bull in an export."""
 _HASH_WRITES = (b"HSET", b"HMSET")
@@ -60,7 +61,7 @@ class QueueReplayState:
     """Tracks a queue's jobs, schedulers and settings, including those lost to deletions.
 
     Args:
-        undo_removals: Whether jobs that the application removed one by one count as lost.
+        undo_removals: Whether to treat individually removed jobs as lost.
     """
 
     def __init__(self, *, undo_removals: bool = False) -> None:
@@ -75,29 +76,30 @@ class QueueReplayState:
         self._schedulers: dict[bytes, TrackedScheduler] = {}
         self.lost_schedulers: dict[bytes, TrackedScheduler] = {}
         self.lost_templates: dict[bytes, TrackedScheduler] = {}
-        """The schedulers that still exist, but whose hash with the job's template was deleted."""
+        """Schedulers that still exist but whose job template hash was deleted."""
         self.removed_schedulers: set[bytes] = set()
         self._settings: dict[str, str] = {}
         self._was_paused = False
-        """Whether the queue was paused before the latest pause: an obliterate pauses first."""
+        """Paused state before the latest pause, since an obliterate pauses the queue first."""
         self.lost_settings: dict[str, str] = {}
         self._keys: list[int] = []
         self.lost_keys: list[int] = []
         """References to the exported metrics."""
         self._deduplication: dict[bytes, tuple[bytes, bytes]] = {}
         self.lost_deduplication: dict[bytes, tuple[bytes, bytes]] = {}
-        """The job and the expiry of each deduplication key; the expiry is -1 if it has none."""
+        """Maps each deduplication key to (job ID, expiry). An expiry of -1 means no TTL."""
         self._merges: dict[bytes, deque[bytes]] = {}
-        """The ids in each `_MERGE_KEY_PREFIX` list, from its head to its tail."""
+        """Job IDs in each `_MERGE_KEY_PREFIX` list, from head to tail."""
         self._unwritable: set[bytes] = set()
         self.lost_unwritable: set[bytes] = set()
-        """The ids of lost Bull jobs that collide with BullMQ's key names. Their data is unknown."""
+        """IDs of lost Bull jobs that collide with BullMQ key names. Their data is unknown."""
         self.has_paused_list = False
         self.major = 0
         self.last_id = 0
         self._counter = 0
         self.counter_lost_ms = 0
-        """When the id counter was evicted. New jobs then overwrite those that have their ids."""
+        """When the ID counter was evicted. After that, new jobs overwrite old jobs with the same
+        ID."""
         self._lowest_rank = 0
         self._highest_rank = 0
         self._rank_before_export = 0
@@ -153,7 +155,7 @@ class QueueReplayState:
         went_back: bool,
         may_have_run: Collection[bytes] = (),
     ) -> bool:
-        """Continue from the export after a gap, and return whether the server has lost anything.
+        """Resume from the export taken after a gap. Return True if any data was lost.
 
         Args:
             lines: Returns the lines of that export.
@@ -199,15 +201,16 @@ class QueueReplayState:
             self.lost_keys += old_keys
             self.lost_deduplication |= old_deduplication
 
-        # Load the export again, to match the new losses with jobs that are already back.
+        # Reload the export to match the new losses against jobs that were already restored.
         if missing_jobs:
             self.load_export(lines())
         return fate == "lost" and bool(missing_jobs or missing_schedulers or missing_settings)
 
     def track_unexportable(self, ids: Collection[bytes], *, is_loss: bool) -> bool:
-        """Record the current ids of Bull jobs that cannot be exported, such as `meta`.
+        """Record the current IDs of Bull jobs that cannot be exported, such as `meta`.
 
-        With `is_loss`, recorded ids that are now gone count as lost. Return whether there were any.
+        If `is_loss` is true, previously recorded IDs that are missing are marked as lost. Return
+        True if any were lost.
         """
         lost = self._unwritable.difference(ids) if is_loss else set()
         self._unwritable = set(ids)
@@ -253,7 +256,7 @@ class QueueReplayState:
                 self._record_held_job(args)
 
     def _record_held_job(self, args: CommandArgs) -> None:
-        """Record the job that `keepLastIfActive` stores behind an active one."""
+        """Record a job that `keepLastIfActive` holds until the active job finishes."""
         owner, _expires = self._deduplication.get(b"de:" + args[1][3:], (b"", b""))
         if job := self.jobs.get(owner):
             job.writes += ((b"HSET", b"dn", *args[2:]),)
@@ -305,7 +308,7 @@ class QueueReplayState:
         if b"id" in keys:
             self._counter = 0
             self.counter_lost_ms = time_ms if kind == "del" and fate == "lost" else 0
-        # A restored job brings its own deduplication key.
+        # Restoring a job also restores its deduplication key.
         for key in keys & self._deduplication.keys():
             del self._deduplication[key]
         # The other writes release parents. If the children are restored, the parents must wait.
@@ -322,7 +325,7 @@ class QueueReplayState:
     ) -> None:
         """Record the jobs whose hash or state was deleted. `keys` is `deleted_keys` as a set."""
         missing_jobs = [self.jobs.pop(suffix) for suffix in deleted_keys if suffix in self.jobs]
-        # A DEL or a flush does not show whether a job had a lock, so assume that it had.
+        # A DEL or flush does not show whether a job was locked, so assume it was.
         hides_locks = kind in ("del", "flushall", "flushdb")
         for job in missing_jobs:
             was_locked = hides_locks or job.id + b":lock" in keys
@@ -346,7 +349,7 @@ class QueueReplayState:
             )
 
     def _find_broken_parents(self, deleted_keys: Sequence[bytes]) -> list[TrackedJob]:
-        """Return the waiting parents whose set of children, or whose results, were deleted."""
+        """Return waiting parents whose dependency set or child results were deleted."""
         parts = (suffix.rpartition(b":") for suffix in deleted_keys)
         owners = {owner for owner, _colon, part in parts if part in _PARENT_KEY_SUFFIXES}
         jobs = filter(None, map(self.jobs.get, sorted(owners)))
@@ -371,7 +374,8 @@ class QueueReplayState:
     def _find_trimmed_jobs(self, drained: Sequence[TrackedJob]) -> list[TrackedJob]:
         """Return the waiting scheduler jobs that a drain trimmed from the list.
 
-        BullMQ 5 and 6 spare their hashes, but then trim the list by count, from its newest end.
+        BullMQ 5 and 6 keep their hashes, but then trim the list by count, starting with the newest
+        jobs.
         """
         oldest = min((job.rank for job in drained if job.state == "waiting"), default=math.inf)
         ids = (
@@ -458,7 +462,7 @@ class QueueReplayState:
             merged_ids.extendleft(args[2:])
         elif name == b"RENAME":
             for job in filter(None, map(self.jobs.get, reversed(self._merges.pop(args[1])))):
-                if job.state in ("", "waiting"):  # else a worker took it while it was copied
+                if job.state in ("", "waiting"):  # otherwise a worker fetched it during the copy
                     self._set_state(job, "waiting")
 
     def _write_settings(self, name: bytes, args: CommandArgs) -> None:
@@ -492,7 +496,7 @@ class QueueReplayState:
         names = args[2::2] if name in _HASH_WRITES else ()
         job = self.jobs.get(suffix)
         part = b""
-        # Some keys of a queue, such as `limiter`, are legal ids where the queue does not use them.
+        # Queue key names such as `limiter` are valid job IDs if the queue does not use those keys.
         if b"timestamp" in names and (
             suffix in layout.QUEUE_KEYS or layout.classify(suffix).role not in _NON_JOB_ROLES
         ):
@@ -534,7 +538,7 @@ class QueueReplayState:
             if loss.fate == "back":
                 continue
             if loss.job.timestamp == timestamp:
-                # A restore is writing the lost job. It is back once it has a state.
+                # A restore is writing the lost job, which counts as restored once it has a state.
                 job.undoes = loss
                 loss.new_id = b"" if name == loss.job.id else name
             elif loss.fate == "lost" and name == loss.job.id and is_custom_job_id(to_text(name)):
@@ -545,7 +549,7 @@ class QueueReplayState:
         return job
 
     def _replace_duplicates(self, job: TrackedJob, before_ms: float = math.inf) -> None:
-        """Mark lost jobs as added again if a new job has their deduplication id."""
+        """Mark lost jobs as re-added if a new job has the same deduplication ID."""
         if job.undoes:
             return
         for loss in self._deduplicated.get(job.deduplication_id, ()):

@@ -8,11 +8,10 @@ from msgspec import Struct, field
 from sturdis.model.bullmq.text import to_text
 
 LossStatus = Literal["lost", "removed", "back", "added again", "later", "vanished"]
-"""As in `rules.RestoreDecision`, with two differences.
+"""Status of a lost job. Same as `rules.RestoreDecision`, with two differences.
 
-`back` also covers a job whose scheduler has moved on. `added again` means that the application
-added a job with the same custom id, or with the deduplication id of an unfinished lost job.
-"""
+`back` also covers a job whose scheduler has advanced. `added again` means that the application
+added a job with the same custom ID, or with the deduplication ID of an unfinished lost job."""
 
 CommandArgs = Sequence[bytes]
 
@@ -23,16 +22,16 @@ class TrackedJob(Struct, gc=False):
     id: bytes
     timestamp: bytes
     source: int | None = None
-    """The caller's reference to its exported line; None if it was added later."""
+    """Opaque reference to the job's export line, or None if it was added after the export."""
     state: str = ""
-    """Its last known state; empty while it is in no list or sorted set."""
+    """The job's last known state, or an empty string if it is not in any list or sorted set."""
     score: bytes = b""
     rank: float = 0
-    """For waiting jobs, the position in line, lowest first. For others, the creation order."""
+    """Queue position for waiting jobs (lowest first), or creation order for other jobs."""
     writes: tuple[CommandArgs, ...] = ()
-    """Commands since the export. The key is replaced by its suffix, such as `logs`."""
+    """Writes to this job since the export, with each key shortened to its suffix (e.g. `logs`)."""
     undoes: "DeletedJob | None" = None
-    """The earlier loss of this job, which counts as restored once the job is in a state again."""
+    """A previous loss of this job, which is resolved once the job has a state again."""
     deduplication_id: bytes = b""
 
 
@@ -43,11 +42,11 @@ class DeletedJob(Struct, gc=False):
     fate: LossStatus
     time_ms: int
     was_locked: bool
-    """Whether a worker may have been running it."""
+    """Whether a worker might have been processing the job."""
     has_hash: bool
-    """Whether only its state was deleted, and its hash is still on the server."""
+    """Whether the job's hash still exists because only its state entry was deleted."""
     new_id: bytes = b""
-    """The id under which it was restored, if that differs from the original."""
+    """The job's new ID, if it was restored under a different one."""
     is_of_gap: bool = False
     """Whether the job was lost during a backup gap that began at `time_ms`."""
     may_have_run: bool = False
@@ -64,7 +63,7 @@ class TrackedScheduler(Struct):
 
 
 def parse_zadd_members(words: CommandArgs) -> Iterable[tuple[bytes, bytes]]:
-    """Return the members of a ZADD with their scores, whatever flags precede them."""
+    """Return the (member, score) pairs from a ZADD command, skipping any flags."""
     flags = (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR")
     start = next(index for index in range(2, len(words)) if words[index].upper() not in flags)
     return zip(words[start + 1 :: 2], words[start::2], strict=True)

@@ -34,13 +34,13 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 LineLoader = Callable[[int], QueueRecord]
-"""Returns the exported line for a reference that was passed to `QueueReplayState.load_export`."""
+"""Callback that loads an export line by the reference given to `QueueReplayState.load_export`."""
 
 
 _EMPTY_JOB_LINE = JobLine(
     format=FULL_EXPORT_FORMAT, prefix="", queue="", state="", id="", fields={}, place=""
 )
-"""The content of a job before its first write."""
+"""Initial contents of a job, before any writes are applied."""
 
 
 class LostJobs:
@@ -158,13 +158,13 @@ class LostJobs:
 
     def _get_restored_id(self, loss: DeletedJob) -> str:
         job = loss.job
-        # Of several lost jobs with one id, only the newest can keep it.
+        # If several lost jobs share an ID, only the newest keeps it.
         if self._newest[job.id] is loss:
             return to_text(job.id)
         return to_text(job.id + b"-" + job.timestamp)
 
     def _map_predecessors(self) -> dict[int, str]:
-        """Map `id(loss)` of each job restored as waiting to the id of the job ahead of it."""
+        """Map `id(loss)` to the preceding job's ID, for each job restored as waiting."""
         entries = [
             (loss.job.state == "waiting", loss.job.rank, self._get_restored_id(loss), id(loss))
             for loss in self.restored
@@ -191,14 +191,14 @@ def _export_sort_key(loss: DeletedJob) -> tuple[bool, float]:
     """Sort key that puts children before parents, although a flow is added parent first."""
     job = loss.job
     is_parent = job.state == "waiting-children"
-    # An export already has its parents in that order.
+    # Exported parents are already in this order.
     if is_parent and job.source is None:
         return True, -job.rank
     return is_parent, job.rank
 
 
 def _apply_writes(line: JobLine, job: TrackedJob) -> JobLine:
-    """Return the content of a job after the writes that followed its export."""
+    """Apply a job's post-export writes to its export line."""
     if not job.writes:
         return line
     logs = list(line.logs)

@@ -1,8 +1,8 @@
 """Implements `archive missing`, which lists backed-up jobs that the server has lost.
 
-After a power cut, the server has only what reached its disk, while the archive may have more. Both
-states are in the archive: the end of one chain, and the next chain's first snapshot. Deletions in
-the stream count too, if `archive status` reports them.
+After a power failure, the server only has what was written to disk, while the backup may have more.
+The backup contains both states: the end of one chain and the next chain's first snapshot. Deletions
+in the stream are also included if `archive status` reports them.
 """
 
 from collections.abc import Iterator, Sequence
@@ -40,9 +40,9 @@ class LossInterval(Struct, frozen=True):
     """The time interval in which a restart or deletion changed the server's data."""
 
     since_ms: int
-    """The last restore point before it."""
+    """Time of the last restore point before the loss."""
     until_ms: int
-    """When archiving resumed. For a deletion, the same as `since_ms`."""
+    """Time when the backup resumed. Equal to `since_ms` for a deletion."""
     cause: str = "restart"
 
 
@@ -52,7 +52,7 @@ class MissingRequest(Struct, frozen=True):
     store: str
     """The backup location."""
     since_ms: int
-    """Gaps that ended earlier are left out."""
+    """Ignore gaps that ended before this time."""
     server: str | None = None
     """The temporary server's binary, or None to use a compatible installed one."""
     policy: RestorePolicy = RestorePolicy()
@@ -65,21 +65,21 @@ class MissingJobsKey(Struct, frozen=True):
     queue: Queue
     state: str
     ran: str
-    """"yes", "no", "perhaps" (they were active) or "unknown" (they may have run in the gap)."""
+    """Whether the jobs ran: `yes`, `no`, `perhaps` (active) or `unknown` (possibly in the gap)."""
 
 
 class MissingJobsReport(Struct, frozen=True):
     """The jobs and schedulers that the server has lost."""
 
     ids: dict[MissingJobsKey, list[str]]
-    """Job ids by group. If a live job has taken an id, the new id for a restore is given."""
+    """Job IDs by group. IDs reused by live jobs are replaced with the ID a restore would assign."""
     schedulers: dict[Queue, list[str]]
     found: SearchResult | None = None
-    """The details of the search; None if the archive has no gap and no loss."""
+    """Search details, or None if the backup has no gaps or losses."""
     saved: int | None = None
-    """The number of jobs in the export file; None if no file was written."""
+    """Number of jobs in the export file, or None if no file was written."""
     losses: Sequence[DetectedLoss] = ()
-    """All losses that fail `archive status`, including those older than the search."""
+    """All losses that make `archive status` fail, including those before the search period."""
     problems: Sequence[str] = ()
     """In export mode, a description of each loss with suggested actions."""
 
@@ -95,14 +95,14 @@ def search(
     """Report the jobs and schedulers that a server has lost, oldest loss first.
 
     Args:
-        request: Where to look.
-        live: The live server. If it is given, jobs that it has again are left out.
-        path: A new export file for the restorable jobs. It is not written if there are none.
-        tell: Called with the progress.
+        request: The backup location and period to search.
+        live: The live server. If given, jobs that exist on it are excluded.
+        path: A new export file for restorable jobs. Not created if there are none.
+        tell: Progress callback.
 
     Raises:
         UsageError: `usage.store`.
-        SturdisError: As for `restore`; `output.file`.
+        SturdisError: `output.file`, or any error raised by `restore`.
     """
     store = open_store(request.store)
     chains = segments.load_chains(store)
@@ -146,7 +146,7 @@ def search(
 def _group_missing_ids(
     live: RedisConnection | None, lost: Sequence[LostJobs], result: SearchResult
 ) -> dict[MissingJobsKey, list[str]]:
-    """Return the ids of the missing jobs, the oldest loss first."""
+    """Return the missing job IDs by group, oldest loss first."""
     gaps = {gap.since_ms: LossInterval(gap.since_ms, gap.until_ms) for gap in result.gaps}
     deletions = [event for event in result.events if not isinstance(event, RestartEvent)]
     ids: dict[MissingJobsKey, list[str]] = {}

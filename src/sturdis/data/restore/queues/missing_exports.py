@@ -32,8 +32,8 @@ def search(
     """Report lost jobs like `missing.search`, but ignore `since_ms`.
 
     Raises:
-        UsageError: `usage`: there is a `path` but no server.
-        SturdisError: As for a restore of queues.
+        UsageError: `usage` if `path` is given without a server.
+        SturdisError: Same as a queue restore.
     """
     status = inventory.check_status(store, server)
     losses = [loss for loss in status.held if loss.is_major]

@@ -18,13 +18,13 @@ def resolve_queue_names(
     """Resolve queue names. A name without a prefix matches any prefix, preferring `bull`.
 
     Args:
-        typed: The names as the user typed them.
-        stored: The store's queues in batches. Reading stops once every name is found.
-        start_ms: The time of the store's oldest restore point, for the error message.
+        typed: The names entered by the user.
+        stored: Batches of backed-up queues. Reading stops once every name is found.
+        start_ms: Time of the oldest restore point, for the error message.
 
     Raises:
-        ArchiveError: `archive.moment`: a queue is not in the store.
-        UsageError: `usage`: a name is empty, or matches several prefixes.
+        ArchiveError: `archive.moment` if a queue is not in the backup.
+        UsageError: `usage` if a name is empty or matches several prefixes.
     """
     known_queues: set[Queue] = set()
     for batch in stored:

@@ -1,4 +1,4 @@
-"""Decides whether `restore --into SERVER` restores everything, offers losses, or fails."""
+"""Decide whether `restore --into SERVER` restores everything, prompts for losses, or fails."""
 
 from collections.abc import Sequence
 
@@ -20,7 +20,7 @@ class RestoreOffer(Struct, frozen=True):
     earlier: Sequence[OpenLoss] = ()
     """Older deletions that trigger no alert and appear only in JSON output."""
     default: Sequence[int] = ()
-    """The numbers of the losses that are restored unless the user chooses others."""
+    """Menu numbers of the losses selected by default."""
     refusal: SturdisError | None = None
     """The error to raise if no loss is selected, or None for a full restore."""
 
@@ -40,7 +40,7 @@ def build_offer(
     losses = [*quiet_losses, *status.losses, *filter(None, [status.suspected])]
     numbers = range(len(quiet_losses) + 1, len(losses) + 1)
     default_numbers = [number for number in numbers if losses[number - 1].is_certain]
-    # After a flush, the latest point is as empty as the server. The user wants the lost jobs.
+    # After a flush, the latest restore point is empty too, so the user wants the lost jobs.
     if obstacle is None and losses and not is_agreed:
         what = "the latest restore point is empty"
         why = "restoring it would not bring back any data"

@@ -15,7 +15,7 @@ from sturdis.text import units
 
 
 class OtherDatabaseLoss(Struct, frozen=True):
-    """The part of a loss that is in other databases."""
+    """Lost jobs in databases other than the selected one."""
 
     queues: Sequence[Queue]
     command: str
@@ -48,7 +48,7 @@ def find_skipped_losses(
     try:
         # Replication mode records every loss, but export mode needs the server for recent ones.
         status = backup.status(whole_server if backup.kind == "exports" else None, advice)
-    except SturdisError as error:  # no reason to refuse the restore
+    except SturdisError as error:  # this should not block the restore
         warn(f"cannot check other databases for lost jobs: {error.what}")
         return []
     bases = {queue.base for queue in request.queues}

@@ -33,9 +33,9 @@ class RestoreScope(Struct, frozen=True):
     """The queues to recover."""
 
     queues: Sequence[Queue] = ()
-    """Empty selects all queues. A `db` of None matches the name in every database."""
+    """Queues to restore, or empty for all. A queue whose `db` is None matches any database."""
     db: int | None = None
-    """Limits the recovery to one database; None means all."""
+    """The database to restore, or None for all databases."""
 
     def covers(self, db: int | None, base: bytes) -> bool:
         """Return whether a deletion is in scope. A `db` of None or an empty `base` means any."""
@@ -52,19 +52,19 @@ class QueueRestoreOptions(Struct, frozen=True):
 
     policy: RestorePolicy = RestorePolicy()
     pause: bool | None = None
-    """Whether to pause the restored queues; None pauses those whose jobs may have run."""
+    """Whether to pause restored queues. If None, pause only those whose jobs may have run."""
     release: int = 0
-    """The BullMQ major version; 0 takes it from the live queue or the backup."""
+    """BullMQ major version, or 0 to detect it from the live queue or the backup."""
     again: bool = False
-    """Also restore jobs that were restored before, where no event shows whether they ran."""
+    """Whether to include previously restored jobs when no event shows if they ran."""
 
 
 class QueueRestoreRequest(Struct, frozen=True):
-    """The queues, restore point and options of a recovery."""
+    """The queues, restore point and options for a queue restore."""
 
     store: str
     queues: Sequence[Queue]
-    """The queues from `LostJobSource.look_up`; empty selects all."""
+    """Queues returned by `LostJobSource.look_up`, or empty for all queues."""
     wanted: RequestedPoint
     """A time or position selects all later deletions. Other forms select a single deletion."""
     options: QueueRestoreOptions = QueueRestoreOptions()
@@ -77,9 +77,9 @@ class QueueRestoreRequest(Struct, frozen=True):
     sentinels: Sentinels | None = None
     """The live server's Sentinels, used to identify it after a failover."""
     eviction: range | None = None
-    """If set, only the evictions in this period are undone. Its times are Unix milliseconds."""
+    """If set, only restore evictions in this time range (Unix time in milliseconds)."""
     started_empty: bool = False
-    """Whether the server is known to have come back from the restart without any data."""
+    """Whether the server is known to have restarted with no data."""
 
 
 class QueueRestoreOutcome(Struct):
@@ -88,7 +88,7 @@ class QueueRestoreOutcome(Struct):
     queue: Queue
     """The destination queue on the live server."""
     pause_as: int = 0
-    """The BullMQ major version whose pause format to use; 0 if the queue is not paused."""
+    """BullMQ major version that determines the pause format, or 0 to not pause the queue."""
     jobs: Counter[str] = field(default_factory=Counter)
     """The number of jobs for each `rules.RestoreDecision`."""
     has_repeats: bool = False
@@ -97,21 +97,21 @@ class QueueRestoreOutcome(Struct):
     """Job IDs for each outcome in `OVERRIDABLE_OUTCOMES`, and for jobs that may have run."""
     removed_schedulers: list[str] = field(default_factory=list)
     was_deleted: bool = False
-    """Whether its events were deleted after the export."""
+    """Whether the queue's events were deleted after the export."""
     has_all_events: bool = False
-    """Whether its events reach back to the export."""
+    """Whether the queue's event stream covers the whole period since the export."""
     major: int = 0
-    """The BullMQ major version according to the backup; 0 if unknown."""
+    """BullMQ major version recorded in the backup, or 0 if unknown."""
     deduplicated: int = 0
     """Number of restored jobs with a deduplication ID. Finished duplicates cannot be detected."""
     has_lost_counter: bool = False
-    """Whether new jobs overwrite older ones, until the restore raises the evicted id counter."""
+    """Whether the ID counter was evicted, so new jobs overwrite old ones until it is restored."""
     held_back: int = 0
     """Number of additional restored jobs that were deferred by `keepLastIfActive`."""
     files: set[str] = field(default_factory=set)
-    """The ids of the files that its restored jobs come from."""
+    """IDs of the export files containing the restored jobs."""
     unwritable: list[str] = field(default_factory=list)
-    """The ids of lost Bull jobs that collide with BullMQ's key names, and cannot be restored."""
+    """IDs of lost Bull jobs that cannot be restored because they collide with BullMQ key names."""
     added_again: list[tuple[str, str, str]] = field(default_factory=list)
     """The ID, timestamp and file of each job whose outcome is `reused`."""
 
@@ -137,7 +137,7 @@ class UnrestoredDeletion(Struct, frozen=True):
 
 
 class SearchResult(Struct, frozen=True, kw_only=True):
-    """The result of a search for lost jobs, which describes the export file written."""
+    """Summary of a lost job search and the export file it produced."""
 
     outcomes: Sequence[QueueRestoreOutcome] = ()
     others: Sequence[UnrestoredDeletion] = ()

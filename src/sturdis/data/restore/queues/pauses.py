@@ -16,7 +16,7 @@ from sturdis.queues import log
 PAUSE_REASON = f"{pausing.RESTORE_REASON_PREFIX}a backup; some jobs may have run already"
 
 DEFAULT_PAUSE_VERSION = pausing.IN_PLACE_PAUSE_VERSION - 1
-"""The BullMQ major version (5) whose pause format is used if a queue's version is unknown.
+"""BullMQ major version (5) to assume when pausing a queue of unknown version.
 
 It moves waiting jobs to the `paused` list, from which BullMQ 6 can resume too. Leaving them in
 `wait`, as BullMQ 6 does, is unsafe: an earlier release could overwrite that list when it resumes.
@@ -36,7 +36,8 @@ def plan_pause(
     `outcome.pause_as` to the BullMQ major version whose pause format to use.
 
     Raises:
-        UsageError: `usage`: its waiting jobs have priorities, and its release is not known.
+        UsageError: `usage` if waiting jobs have priorities and the BullMQ version is
+            unknown.
     """
     if not (outcome.jobs["unknown"] if options.pause is None else options.pause):
         return
@@ -75,8 +76,8 @@ def enforce_lost_pause(
 ) -> QueueLine:
     """Mark a queue to be paused again on restore if its paused state was lost.
 
-    A restore of a plain export assumes that a running queue was resumed, unless its ID counter is
-    behind. After a loss, the counter may have caught up, or never have fallen.
+    Restoring a plain export assumes that a running queue was deliberately resumed, unless its ID
+    counter is behind. After a loss, the counter may have caught up or may never have been reset.
     """
     if not line.is_paused:
         return line

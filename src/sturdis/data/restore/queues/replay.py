@@ -60,10 +60,10 @@ class _GapComparison:
     """A queue's state before and after a gap in the backup."""
 
     progress: QueueCounters
-    """Its counters before the gap."""
+    """The queue's counters before the gap."""
     went_back: bool | None
     has_marks: bool
-    """Whether a restore has written to it on either side."""
+    """Whether the queue has restore markers on either side of the gap."""
     is_untraced: bool = False
     done: Collection[bytes] = ()
     export_before: int | None = None
@@ -91,7 +91,7 @@ class StreamReplay:
         self._detector = DeletionDetector(self._bases)
         self._export_count = 0
         self._unwritable: dict[int | None, set[bytes]] = {}
-        """The job ids that each export could not hold, by the export's file number."""
+        """IDs of jobs that could not be exported, keyed by export file number."""
         self._open_file: BinaryIO | None = None
         self._open_file_number = 0
         self.histories: dict[Queue, QueueReplayState] = {}
@@ -172,13 +172,14 @@ class StreamReplay:
         *,
         went_back_whole: bool,
     ) -> bool:
-        """Compare the end of a chain with what follows, and return whether anything was lost.
+        """Compare the data before and after a gap. Return True if anything was lost.
 
-        `start` is the start of the next chain, or the live server if there is no later chain. `hit`
-        are queues known to have lost jobs in the gap, as in a drain, which has no event.
-        `went_back_whole` says that the server is known to have come back empty or older.
+        `start` is the start of the next chain, or the live server if there is none. `hit` lists
+        queues known to have lost jobs in the gap, for example to a drain, which emits no event.
+        `went_back_whole` is true if the server is known to have restarted with no data or stale
+        data.
 
-        Only one scratch server runs at a time, since each takes as much memory as the live one.
+        Only one temporary server runs at a time, since each uses as much memory as the live server.
         """
         comparisons = {}
         with self._start_temp_server(end) as link:
@@ -189,7 +190,7 @@ class StreamReplay:
                 comparisons[queue] = _GapComparison(
                     progress, went_back or None, _has_restore_marks(link, queue)
                 )
-                # Loading the chain again would take longer than a needless export.
+                # Export now, since an unused export is cheaper than reloading the chain.
                 if went_back or went_back_whole:
                     comparisons[queue].export_before = self._load(link, queue)
         if not comparisons:
@@ -227,7 +228,8 @@ class StreamReplay:
             )
             if comparison.went_back is False:
                 continue
-            # In this order: a job that runs meanwhile on a live server must show in its events.
+            # Order matters: a job that runs concurrently on a live server must appear in its
+            # events.
             if queue in existing:
                 comparison.export_after = self._export(link, queue)
                 comparison.is_untraced = _has_incomplete_events(link, queue, comparison.progress)
@@ -237,7 +239,7 @@ class StreamReplay:
     def _resume(
         self, history: QueueReplayState, comparison: _GapComparison, period_ms: range
     ) -> bool:
-        """Continue a history after a gap, and return whether the queue has lost anything."""
+        """Resume replaying a queue after a gap. Return True if it lost any data."""
         lines = partial(self._iter_lines, comparison.export_after)
         went_back = bool(comparison.went_back)
         untraced = UntracedJobs()
@@ -256,7 +258,7 @@ class StreamReplay:
         return history.track_unexportable(unwritable, is_loss=went_back) or has_lost
 
     def load(self, reference: int) -> QueueRecord:
-        """Return an exported line."""
+        """Load an export line by reference."""
         number, offset = divmod(reference, _FILE_REF_MULTIPLIER)
         if self._open_file is None or self._open_file_number != number:
             self.close()  # one at a time: there may be thousands of queues
@@ -268,7 +270,7 @@ class StreamReplay:
         return line
 
     def close(self) -> None:
-        """Close the file that `load` has opened."""
+        """Close the file opened by `load`."""
         if self._open_file:
             self._open_file.close()
 
@@ -310,7 +312,7 @@ class StreamReplay:
                 self._load(link, queue)
 
     def _load(self, link: RedisConnection, queue: Queue) -> int:
-        """Start a queue's history from a server, and return the number of its export."""
+        """Load a queue's initial state from a server and return the export file number."""
         history = self.histories.setdefault(
             queue, QueueReplayState(undo_removals=self._undo_removals)
         )
@@ -323,7 +325,7 @@ class StreamReplay:
         return number
 
     def _export(self, link: RedisConnection, queue: Queue) -> int:
-        """Export a queue, and return the number of the file."""
+        """Export a queue and return the file number."""
         self._export_count += 1
         path = self._get_export_path(self._export_count)
         exported = export_run.export(link, path, [replace(queue, db=queue.db or 0)])
@@ -347,7 +349,7 @@ def list_all_queues(link: RedisConnection) -> list[Queue]:
 
 
 def _list_databases(link: RedisConnection) -> list[int]:
-    """Return the databases with keys, without those that `restore --replace` has staged."""
+    """Return non-empty databases, excluding `restore --replace` staging databases."""
     staging = find_staging_databases(link)
     nonempty_dbs = (link.db if db is None else db for db in keyspace.list_databases(link))
     return [db for db in nonempty_dbs if db not in staging]
@@ -365,7 +367,7 @@ def _is_selected_deletion(
 
 
 def _was_rolled_back(link: RedisConnection, queue: Queue, before: QueueCounters) -> bool | None:
-    """Return whether a queue was rolled back or deleted since `before`; None if unknown.
+    """Return whether a queue was rolled back or deleted since `before`, or None if unknown.
 
     If the stream still has the last event of `before`, the queue continued from there, and its
     missing jobs were finished or removed in the meantime.
@@ -375,7 +377,7 @@ def _was_rolled_back(link: RedisConnection, queue: Queue, before: QueueCounters)
         if events.has_events(link, queue, last):
             return False
         current = live.read_progress(link, queue)
-    is_emptied = current.last_event and not current.first_event  # as by trimEvents(0)
+    is_emptied = current.last_event and not current.first_event  # e.g. by trimEvents(0)
     is_event_missing = (
         last and not is_emptied and event_order(current.first_event) <= event_order(last)
     )
@@ -400,7 +402,7 @@ def _has_restore_marks(link: RedisConnection, queue: Queue) -> bool:
 def _find_finished_since(
     link: RedisConnection, queue: Queue, before: QueueCounters
 ) -> Collection[bytes]:
-    """Return the ids of the jobs that ended since `before`, or that a rollback holds back."""
+    """Return the IDs of jobs that finished since `before` or are withheld after a rollback."""
     last = before.last_event
     with keyspace.using_database(link, queue.db or 0):
         current = live.read_progress(link, queue)

@@ -13,12 +13,12 @@ from sturdis.data.archive.layout import StreamSegment
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteUnit, parse_units
 
 ChildKey = tuple[int, bytes]
-"""A job's database and key."""
+"""A job's (database, key) pair."""
 
 _EVENTS_SUFFIX = b":events"
 
 MAX_SEARCHED_IDS = 100
-"""Up to this many ids, searching a segment for them is faster than parsing it."""
+"""Maximum number of IDs for which searching a segment is faster than parsing it."""
 
 
 class ChildResults:

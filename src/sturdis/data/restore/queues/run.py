@@ -24,23 +24,22 @@ __all__ = ["LostJobSource", "QueueRestoreRequest", "create_source", "mark_restor
 
 
 class LostJobSource(Protocol):
-    """Finds lost jobs in one kind of backup. The live server is only read.
+    """Finds lost jobs for one backup mode, without modifying the live server.
 
-    Every method may raise `SturdisError`, as `restore.run.restore` and `exports.export_lost_jobs`
-    do.
+    All methods can raise `SturdisError`. See `restore.run.restore` and `exports.export_lost_jobs`.
     """
 
     @property
     def needs_server(self) -> bool:
-        """Whether even a dry run needs the live server."""
+        """Whether the live server is required, even for a dry run."""
 
     @property
     def extent(self) -> str:
-        """The period searched, as the end of the sentence "nothing was deleted from this queue"."""
+        """The search period, phrased to follow "nothing was deleted from this queue"."""
 
     @property
     def unused_options(self) -> Mapping[str, str]:
-        """The options that would have no effect, each with the reason."""
+        """Maps each option that has no effect in this mode to an explanation."""
 
     def prepare(
         self,

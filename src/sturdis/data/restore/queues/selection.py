@@ -37,7 +37,7 @@ class DeletionCandidate(Struct, frozen=True):
     finished: int = 0
     """The number of finished jobs deleted from the selected queues."""
     is_deletion: bool = False
-    """Whether it is recorded as a loss."""
+    """Whether the backup recorded this deletion as a loss."""
     is_major: bool = False
     is_open: bool = False
     """Whether the loss has been neither restored nor acknowledged."""

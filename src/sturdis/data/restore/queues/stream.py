@@ -54,19 +54,19 @@ _QUEUE_KEY_PATTERN = re.compile(rb":(?:id|meta|wait)\r\n")
 
 @dataclass(frozen=True)
 class UndoRequest:
-    """The queues to recover, and the point after which deletions are undone."""
+    """The queues to restore and the point from which to undo deletions."""
 
     store: str
     since: AtTime | AtOffset
     queues: Sequence[Queue]
-    """Empty selects all queues. A `db` of None matches the name in every database."""
+    """Queues to restore, or empty for all. A queue whose `db` is None matches any database."""
     policy: RestorePolicy = field(default_factory=RestorePolicy)
     server: str | None = None
     """The temporary server's binary, or None to use a compatible installed one."""
     only: bool = False
     """Whether to restore only the first deletion after the restore point."""
     db: int | None = None
-    """Limits the recovery to one database; None means all."""
+    """The database to restore, or None for all databases."""
     eviction: range | None = None
     """If set, only the keys that were evicted in this period are restored."""
     started_empty: bool = False
@@ -106,7 +106,7 @@ class _ChainSpan(Struct, frozen=True):
 class LostJobSearch:
     """Searches for lost jobs from a restore point to the end of the backup.
 
-    Every method raises `SturdisError` as `run.restore` does.
+    All methods can raise the same errors as `run.restore`.
 
     Args:
         request: The queues and the restore point.
@@ -201,7 +201,7 @@ class LostJobSearch:
             file.finish()
 
     def _collect_child_results(self, lost: Sequence[LostJobs]) -> ChildResults:
-        """Find the children that survived their parents, and have completed since."""
+        """Find child jobs that completed after their parents were deleted."""
         awaited: set[tuple[int, bytes]] = set()
         restored: set[tuple[int, bytes]] = set()
         for jobs in lost:
@@ -322,7 +322,10 @@ def export_lost_jobs(
     live: RedisConnection | None = None,
     target: RedisConnection | None = None,
 ) -> SearchResult:
-    """Write the jobs deleted after a point to a new export file. Raises as `LostJobSearch` does."""
+    """Write the jobs deleted after a restore point to a new export file.
+
+    Raises the same errors as `LostJobSearch`.
+    """
     with temporary_folder("undo") as folder:
         search = LostJobSearch(request, folder, tell)
         lost = search.find_losses(live)
@@ -412,7 +415,7 @@ def _make_file_id(events: Sequence[DeletionEvent]) -> str:
 
 
 def _update_references(line: QueueRecord, renames: JobIdMapper) -> QueueRecord:
-    """Update a job's references to parents and children that an earlier restore gave new ids."""
+    """Update references to parents and children whose IDs changed in an earlier restore."""
     if isinstance(line, JobLine) and renames.conflicts:
         return replace(renames.apply(line), id=line.id, place=line.place)
     return line

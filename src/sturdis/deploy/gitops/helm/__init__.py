@@ -1,1 +1,1 @@
-"""The values of the Helm chart, and the templates that apply them."""
+"""Helm chart values and the templates that use them."""

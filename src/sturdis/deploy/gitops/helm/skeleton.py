@@ -1,8 +1,8 @@
-"""Derives the chart's template of a deployment from `render`, so that the two cannot drift apart.
+"""Generate the Helm template from `render` output to keep the two in sync.
 
-The spec is rendered with a marker in place of each value, once for every combination of the values
-that change the objects' structure. The results are merged, and each marker becomes an action that
-prints a field which values.tpl computes.
+The config is rendered with a placeholder for each value, once per combination of values that affect
+the objects' structure. The results are merged, and each placeholder becomes a template action that
+prints a field computed by values.tpl.
 """
 
 import math
@@ -36,8 +36,8 @@ CPU_LIMIT_MARKER = "4093m"
 SCRIPT_TIMEOUT_MARKER = 7_364_519
 NODE_TIMEOUT_MARKER = 8_475_621
 THRESHOLD_MARKERS = Thresholds(connections=918_273, memory_percent=9173, waiting_jobs=564_738_291)
-"""Unique numbers that stand for Helm values in the rendered text. Numbers derived from them stay
-below every cap, so they are unique too."""
+"""Unique placeholder numbers for Helm values in the rendered text. Numbers derived from them are
+never capped, so they are also unique."""
 
 _START_SECONDS = math.ceil(liveness.compute_start_timeout(MAXMEMORY_MARKER))
 
@@ -76,7 +76,7 @@ _LIST_ITEMS_PATTERN = re.compile(r'( *-) key: "<<value:(\w+)\*>>"')
 """Matches a placeholder line that expands to the items of a list."""
 
 _MAXMEMORY_COMMENT_PATTERN = re.compile(r"( *# )(<<value:maxmemoryText>>.*)")
-"""The comment on maxmemory in redis.conf, whose line breaks depend on the numbers in it."""
+"""Matches the maxmemory comment in redis.conf, which wraps differently depending on the values."""
 
 POD_FIELD_MARKERS = {
     "nodeSelector": {"<<value:nodeSelector>>": ""},
@@ -84,7 +84,7 @@ POD_FIELD_MARKERS = {
     "affinity": {"<<value:affinity>>": ""},
     "imagePullSecrets": [{"name": "<<value:imagePullSecrets>>"}],
 }
-"""Markers for the pod fields that are lists or mappings."""
+"""Placeholders for pod fields that are lists or mappings."""
 
 OPTIONAL_OBJECTS = {
     "servicemonitor.yaml": "serviceMonitor",
@@ -94,7 +94,7 @@ OPTIONAL_OBJECTS = {
 
 
 def insert_placeholders(spec: Spec, on: Variant = frozenset()) -> Spec:
-    """Return the spec with a placeholder for each Helm value; `on` names the options that are set.
+    """Replace each Helm value in the spec with a placeholder, enabling the options in `on`.
 
     Environments that give the same result can share one template.
     """
@@ -138,7 +138,7 @@ def insert_placeholders(spec: Spec, on: Variant = frozenset()) -> Spec:
 
 
 def build_template(spec: Spec) -> str:
-    """Return the template of a deployment's objects, without the user's labels and annotations."""
+    """Build the deployment's Helm template, excluding user labels and annotations."""
     rendered = {
         variant: objects.deployment(insert_placeholders(spec, variant))
         for variant in variants.list_variants(list(_iter_switches(spec)))
@@ -157,7 +157,7 @@ def build_template(spec: Spec) -> str:
 
 
 def _iter_switches(spec: Spec) -> Iterator[str]:
-    """Yield the template fields that add or remove parts of the objects when they are set."""
+    """Yield the template fields that toggle optional parts of the manifests."""
     yield from ("cpuLimit", "affinity", "serverDigest", "lostNodeSeconds")
     if not metadata.is_replicated(spec):
         yield "passwordSecret"
@@ -203,7 +203,7 @@ def _unwrap_maxmemory_comment(conf: str, spec: Spec) -> str:
 
 
 def _to_template_line(line: str) -> str:
-    """Return a line of YAML as template text."""
+    """Convert a line of YAML to Go template syntax."""
     line = _NUMBER_PATTERN.sub(lambda number: NUMBER_PLACEHOLDERS[number[0]], line)
     if match := _OPTIONAL_LINE_PATTERN.fullmatch(line):
         return f"{{{{- with .{match[2]} }}}}\n{match[1]} {{{{ toJson . }}}}\n{{{{- end }}}}"

@@ -35,7 +35,7 @@ Schema = dict[str, Any]
 
 
 def get_defaults(spec: Spec) -> overrides.Settings:
-    """Return the default of each Helm value, which is the spec's setting."""
+    """Return the default Helm values, taken from the config."""
     settings = {
         **overrides.flatten_settings(objects.ensure_sentinel_password(spec)),
         "engine.image": specs.engine_image(spec),

@@ -1,11 +1,11 @@
-"""Merges the variants of a text into one Go template, with `if` around the lines that differ."""
+"""Merge text variants into one Go template, wrapping differing lines in `if` blocks."""
 
 import difflib
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 Variant = frozenset[str]
-"""A combination of boolean template fields (switches), as the set of those that are true."""
+"""The set of boolean template fields (switches) that are enabled."""
 
 VariantLine = tuple[str, frozenset[Variant]]
 """A line of text and the set of variants that contain it."""
@@ -18,7 +18,7 @@ def list_variants(switches: Sequence[str]) -> list[Variant]:
 
 
 def merge(texts: Mapping[Variant, str], fill: Callable[[str], str]) -> Iterator[str]:
-    """Yield the lines of a template that prints the text of whichever variant is chosen.
+    """Yield the lines of a template that can render any of the variants.
 
     Args:
         texts: The text for every combination of the switches, which are template fields.

@@ -1,4 +1,4 @@
-"""`up --archive` with sentinels: one archiver for the group, which follows a replica."""
+"""Back up a local Sentinel group from one of its replicas, for `up --archive`."""
 
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -23,7 +23,7 @@ class GroupArchive:
 
     Raises:
         UsageError: `usage.store`.
-        ArchiveError: The store cannot be used, and no server has data.
+        ArchiveError: The backup location is unavailable and no server has data.
     """
 
     def __init__(
@@ -35,7 +35,7 @@ class GroupArchive:
         self._exit_stack = ExitStack()
         self._samples: Callable[[], list[MetricSample]] | None = None
         self.store = open_store(address)
-        archives.load_archive_record(self._folder)  # refuses a newer record before a server starts
+        archives.load_archive_record(self._folder)  # fail early if a newer version wrote the record
         if not any((site.path / name / AOF_FOLDER).exists() for name in members.SERVERS):
             segments.open_for_writing(self.store)
 
@@ -57,9 +57,9 @@ class GroupArchive:
         self._samples = self._exit_stack.enter_context(running)
 
     def collect_metrics(self) -> list[MetricSample]:
-        """Return the archive's metrics."""
+        """Return the backup metrics."""
         return [] if self._samples is None else self._samples()
 
     def close(self) -> None:
-        """Flush received writes to the store, and stop the archiver."""
+        """Flush pending writes and stop the backup process."""
         self._exit_stack.close()

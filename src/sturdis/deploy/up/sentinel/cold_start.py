@@ -43,7 +43,7 @@ class ElectionResult:
     source: int
     """The server with the most recent data, which all others will replicate."""
     master: int
-    """Equal to `source`, unless that cannot run and another server starts with a copy."""
+    """The initial master. Same as `source`, unless it cannot run and another gets its data."""
     surprise: str
     """The reason for a forced or changed master, or empty if the previous one continues."""
     data: ElectedData | None = None
@@ -65,15 +65,15 @@ def elect(
     """Decide which server starts as master, without modifying anything.
 
     Args:
-        path: The deployment's folder.
+        path: The deployment directory.
         parts: The deployment's ports and master name.
-        absent: Members that cannot run now.
-        unloadable: Why a server could not load its data, by its name.
-        promote: The user's choice, if any.
+        absent: Members that currently cannot run.
+        unloadable: Data loading errors, keyed by server name.
+        promote: The server that the user chose to promote, if any.
 
     Raises:
         DataError: `data.undecided`.
-        UsageError: The chosen server has nothing to start with.
+        UsageError: The chosen server has no usable data.
     """
     closed_files = [
         replication_position.fingerprint_closed_files(path / name) for name in members.SERVERS

@@ -1,4 +1,4 @@
-"""Prepares a Sentinel deployment on this machine: folders, ports, election, configurations."""
+"""Set up directories, ports and configs for a local Sentinel group, and elect a master."""
 
 import subprocess
 import tempfile
@@ -48,7 +48,7 @@ class LocalSentinelGroup:
     servers: Sequence[SupervisedMember]
     sentinels: Sequence[SupervisedMember]
     master: SupervisedMember
-    """The master at the start; a failover may change it."""
+    """The initial master, which can change after a failover."""
     addresses: Sentinels
     links: SentinelConnections
     password: str
@@ -78,21 +78,21 @@ class GroupContext:
     unloadable: dict[str, str] = field(default_factory=dict)
     """Maps each elected server that failed to load its data to the reason."""
     folders: dict[str, DataFolder] = field(default_factory=dict)
-    """The open data folders. They stay locked, as a killed server's child may still hold a lock."""
+    """Open data directories. Kept locked, since a killed server's child can still hold a lock."""
     locks: ExitStack = field(default_factory=ExitStack)
-    """Closing this stack unlocks the data folders."""
+    """Exit stack that releases the data directory locks."""
 
 
 def prepare(
     request: UpRequest, stack: ExitStack, site: GroupContext | None = None, why: str = ""
 ) -> LocalSentinelGroup:
-    """Elect a master and prepare all members; `stack` releases them.
+    """Elect a master and prepare all members, registering cleanup on `stack`.
 
-    For an election in the middle of a run, pass that run's `site` and the reason `why`.
+    To elect a new master during a run, pass the existing `site` and a reason in `why`.
 
     Raises:
-        SturdisError: As `deployment.prepare`; `data.undecided`; `spec.topology`: the folder has the
-            data of a single server.
+        SturdisError: `data.undecided`, `spec.topology` if the directory contains a
+            standalone server's data, or any error from `deployment.prepare`.
     """
     site = site or GroupContext(resolve_data_dir(request, stack), locks=stack)
     default_port = 0 if request.ephemeral else REDIS_PORT
@@ -160,10 +160,11 @@ def resolve_data_dir(request: UpRequest, stack: ExitStack) -> Path:
 def _open_members(
     site: GroupContext, parts: GroupLayout
 ) -> tuple[dict[str, DataFolder], dict[str, SturdisError]]:
-    """Return the members' open folders, and the errors of members that cannot run, by name.
+    """Open each member's directory. Return (directories, errors), keyed by member name.
 
     Raises:
-        SturdisError: Another `up` runs there, or too few members could run to accept a write.
+        SturdisError: Another `sturdis up` is using the directory, or too few members
+            can run to accept writes.
     """
     folders: dict[str, DataFolder] = {}
     errors: dict[str, SturdisError] = {}
@@ -216,7 +217,7 @@ def _open_member_folder(path: Path, stack: ExitStack) -> DataFolder:
 
 
 def _terminate(process: AdoptedProcess) -> None:
-    """Stop a process, repeating SIGTERM: a replica ignores it while writing its first AOF."""
+    """Send SIGTERM repeatedly, since a replica ignores it while writing its first AOF."""
     deadline = time.monotonic() + liveness.STOP_GRACE_SECONDS
     while time.monotonic() < deadline:
         process.terminate()
@@ -244,7 +245,7 @@ class _MemberFactory:
     def create_servers(
         self, folders: Mapping[str, DataFolder], outcome: ElectionResult
     ) -> list[SupervisedMember]:
-        """Return the servers, after backing up any data that the master may lack."""
+        """Create the servers, first backing up any data that the master might be missing."""
         servers = []
         for number, name in enumerate(members.SERVERS):
             if name not in folders:
@@ -254,7 +255,7 @@ class _MemberFactory:
             try:
                 if name not in self.troubles:  # Otherwise it rejoins once it can run.
                     self._configure(server, number, outcome)
-            except DataError:  # a replica fails the same way at its start, which is reported
+            except DataError:  # a replica reports the same error when it starts
                 if number == outcome.master:
                     raise
         return servers

@@ -1,4 +1,4 @@
-"""The directory layout of a Sentinel deployment on this machine.
+"""Directory layout for a local Sentinel deployment.
 
 `sentinel.json` records the ports and the master name, and `password` holds the shared password.
 Each server has an ordinary data folder, and each sentinel a folder with its sentinel.conf.
@@ -32,11 +32,11 @@ SENTINEL_PORT_OFFSET = 20_000
 REPLICAOF_PATTERN = replication_position.REPLICAOF_PATTERN
 
 FORMER_MASTER_DIR = "former-master"
-"""Subfolder in which earlier releases kept the data of a demoted master."""
+"""Subdirectory where older Sturdis versions kept a demoted master's data."""
 
 
 class GroupLayout(Struct, frozen=True):
-    """The master name and ports of a deployment. They never change, as sentinels store them."""
+    """A group's master name and ports. These never change because Sentinel persists them."""
 
     master_name: str
     servers: tuple[int, ...]
@@ -56,17 +56,17 @@ def sentinel_folder(path: Path, number: int) -> Path:
 
 
 def open_layout(path: Path, name: str, port: int) -> GroupLayout:
-    """Read the ports and master name of the deployment in `path`; assign them if it is new.
+    """Load a deployment's ports and master name, or assign them if it is new.
 
     Args:
-        path: Its folder.
-        name: Its name in the spec.
-        port: The first server's port, for a new deployment; 0 picks free ports.
+        path: The deployment directory.
+        name: The deployment name from the config.
+        port: The first server's port for a new deployment, or 0 to pick free ports.
 
     Raises:
-        SpecError: `spec.topology`: the data of a single server is there.
+        SpecError: `spec.topology` if the directory has a standalone server's data.
         DataError: `data.foreign` or `data.not_writable`.
-        PortError: A port is taken.
+        PortError: A port is already in use.
         FormatError: `format.newer`.
     """
     members = (
@@ -152,7 +152,8 @@ def get_or_create_password(path: Path, wanted: str | None) -> str:
     """Return the stored password, initializing it to `wanted` or a random value if missing.
 
     Raises:
-        AccessError: `access.denied`: it has another than `wanted`. `access.unreadable`.
+        AccessError: `access.unreadable`, or `access.denied` if the stored password
+            differs from `wanted`.
         DataError: `data.not_writable`.
     """
     file = path / PASSWORD_FILENAME

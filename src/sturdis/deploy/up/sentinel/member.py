@@ -1,4 +1,4 @@
-"""One server or sentinel of a deployment. Each has its own supervisor thread."""
+"""Run each server or Sentinel in a group under its own supervisor thread."""
 
 import signal
 import threading
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class StartCancelledError(Exception):
-    """The deployment ended while a member waited to start."""
+    """Raised when the deployment shuts down while a member is waiting to start."""
 
 
 class MemberReported(Struct, frozen=True):
@@ -35,7 +35,7 @@ class MemberReported(Struct, frozen=True):
 
 
 class MemberExited(Struct, frozen=True):
-    """A member's supervisor has exited, perhaps with an error."""
+    """A member's supervisor has exited, possibly with an error."""
 
     member: "SupervisedMember"
     error: SturdisError | None

@@ -33,7 +33,7 @@ from sturdis.model.replies import Reply
 
 
 class FailoverMonitor:
-    """Monitors a deployment's replication and failovers, from one election to the next."""
+    """Monitors replication and failovers between master elections."""
 
     def __init__(self, group: LocalSentinelGroup) -> None:
         self._group = group
@@ -52,7 +52,7 @@ class FailoverMonitor:
         self._group.watch.start(self._fence, lambda: self.master.cpu_ticks())  # noqa: PLW0108  it changes
 
     def close(self) -> None:
-        """Write the last stamp, and close the connections."""
+        """Write a final position stamp and close all connections."""
         if self.master in self._lost_at:
             self.master.kill()
         self._group.watch.close()
@@ -65,7 +65,7 @@ class FailoverMonitor:
         self._lost_at.setdefault(self.master, time.monotonic())
 
     def _fence(self, unresponsive: Address) -> None:
-        """Keep a frozen master from acknowledging writes that its successor will not have."""
+        """Prevent a hung master from acknowledging writes that would be lost in a failover."""
         master = self.master
         group = self._group
         if master.at.port == unresponsive.port:
@@ -111,7 +111,8 @@ class FailoverMonitor:
         """Switch to the master reported by the sentinels.
 
         Returns:
-            Seconds since the last master was lost, or 0; None: the master is the same.
+            Seconds since the previous master was lost (0 if it was not), or None if the
+            master has not changed.
         """
         master = self._master_from_sentinels()
         if master is None or master is self.master:
@@ -133,7 +134,7 @@ class FailoverMonitor:
         return 0.0 if lost_at is None else time.monotonic() - lost_at
 
     def set_down_after(self) -> None:
-        """Set `down-after-milliseconds`: long enough for scripts, but short for a lost master."""
+        """Set `down-after-milliseconds` to allow for slow scripts, unless the master is lost."""
         name = self._group.addresses.master_name
         setting = "down-after-milliseconds"
         desired = (

@@ -22,7 +22,7 @@ class MasterPublisher:
     """Manages the master's metrics endpoint and its entry in the local server registry.
 
     Raises:
-        PortError: The port of the metrics cannot be listened on.
+        PortError: The metrics port cannot be bound.
     """
 
     def __init__(self, request: UpRequest, archive: "GroupArchive | None" = None) -> None:
@@ -35,7 +35,7 @@ class MasterPublisher:
         self._last_published: LocalServerInfo | None = None
 
     def publish(self, group: LocalSentinelGroup, master: SupervisedMember) -> LocalServerInfo:
-        """Publish `master` in place of the previous one, and return its description."""
+        """Register `master` as the current master and return its connection details."""
         copies = ", ".join(members.list_backups(group.password_file.parent))
         server = structs.replace(
             master.at,

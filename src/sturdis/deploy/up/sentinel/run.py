@@ -1,4 +1,4 @@
-"""`up` with topology: sentinel: runs three servers and three sentinels until it is stopped."""
+"""Run three servers and three Sentinels locally, for `topology: sentinel`."""
 
 import threading
 import time
@@ -51,14 +51,15 @@ POLL_SECONDS = 0.5
 
 
 def up(request: UpRequest, notify: NotifyCallback) -> int:
-    """Run the deployment on this machine until a signal stops it or its command ends.
+    """Run a local Sentinel group until a signal stops it or the user's command exits.
 
     Returns:
         The command's exit status, or 0 without a command.
 
     Raises:
-        UsageError: An option does not apply to several servers.
-        SturdisError: As `deploy/up/run.up`, `spec.topology` and `data.undecided`.
+        UsageError: An option is only supported for a single server.
+        SturdisError: `spec.topology`, `data.undecided`, or any error from
+            `deploy/up/run.up`.
     """
     deployment.reject_single_server_options(request)
     deployment.require_command(request)
@@ -74,7 +75,7 @@ def up(request: UpRequest, notify: NotifyCallback) -> int:
         group = groups.prepare(request, members_stack, site)
         publication = stack.enter_context(closing(MasterPublisher(request, archive)))
         if archive is not None:
-            stack.callback(archive.close)  # after the members, whose last writes it stores
+            stack.callback(archive.close)  # close after the members, to capture their final writes
         stack.callback(signals.ignore)
 
         def elect(why: str) -> LocalSentinelGroup:
@@ -123,7 +124,7 @@ class _GroupRunner:
         self._command_running = False
         """Whether the user's command is running."""
         self._status: int | None = None
-        """The exit status; None until shutdown begins."""
+        """The exit code, or None until shutdown begins."""
         self._error: SturdisError | None = None
         self._election_reason = ""
         """The reason for a pending election, or empty if none is needed."""
@@ -134,7 +135,7 @@ class _GroupRunner:
         """Run the deployment until it is stopped, and return the exit status.
 
         Raises:
-            SturdisError: No server can be master.
+            SturdisError: No server is eligible to become master.
         """
         try:
             self._serve()

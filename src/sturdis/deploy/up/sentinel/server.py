@@ -36,7 +36,7 @@ from sturdis.model.servers import LOAD_FAILURE_PATTERN, ServerBinary
 from sturdis.model.spec import Spec
 
 POLL_SECONDS = 0.1
-"""Seconds between polls for the current master."""
+"""Poll interval in seconds while waiting for a master."""
 
 STAMP_TIMEOUT_SECONDS = 1.0
 """How long to wait for a stamp confirming that the master has all of this server's data."""
@@ -44,10 +44,10 @@ STAMP_TIMEOUT_SECONDS = 1.0
 
 @dataclass(frozen=True)
 class ReplicatedServer:
-    """One server of a Sentinel deployment.
+    """A server in a Sentinel deployment.
 
-    It starts as master only after an election. On any other restart it waits for a reachable
-    master, and replicates that: docs/decisions/sentinel.md#who-is-master.
+    It only starts as master after an election. On any other restart, it waits for a reachable
+    master and becomes its replica. See docs/decisions/sentinel.md#who-is-master.
     """
 
     spec: Spec
@@ -73,7 +73,7 @@ class ReplicatedServer:
         self.folder.write_conf(sentinel_conf.render_server_conf(self.spec, setup))
 
     def back_up_data(self, holding: MemberDataState) -> None:
-        """Back up this server's data files, which `holding` describes, and notify the user.
+        """Back up the data files described by `holding` and notify the user.
 
         Raises:
             DataError: `data.not_writable`.
@@ -86,8 +86,8 @@ class ReplicatedServer:
         """Prepare the server for startup and return any repairs made to its data.
 
         Raises:
-            DataError: The guard refuses its data, or no copy of it can be kept.
-            StartCancelledError: The deployment ends before there is a master.
+            DataError: The startup AOF check failed, or the data cannot be backed up.
+            StartCancelledError: The deployment shut down while waiting for a master.
         """
         if not self.elected.is_set():
             self._rejoin()
@@ -110,7 +110,7 @@ class ReplicatedServer:
         return any(re.search(LOAD_FAILURE_PATTERN, line) for line in last_lines)
 
     def _wait_for_master(self, holding: MemberDataState) -> tuple[Address, bool]:
-        """Wait for a master; return it, and whether it has all the data described by `holding`."""
+        """Wait for a master. Return its address and whether it has all the data in `holding`."""
         deadline = None
         while not self.stopping.wait(POLL_SECONDS):
             master = self._find_master()

@@ -1,4 +1,4 @@
-"""Writes position stamps to the master, and fences a master that stops answering.
+"""Write position stamps to the master, and fence it if it stops responding.
 
 A stamp records the replication progress, so that stopped servers can be compared.
 """
@@ -18,10 +18,10 @@ from sturdis.model.render.sentinel_conf import DOWN_AFTER_MS, SUSPENDED_DOWN_AFT
 from sturdis.model.replies import Reply
 
 POLL_SECONDS = 0.1
-"""Seconds between polls of the master."""
+"""Master poll interval in seconds."""
 
 STAMP_INTERVAL_SECONDS = 0.5
-"""Seconds between two stamps while there are writes."""
+"""Interval in seconds between position stamps while the master receives writes."""
 
 FENCE_MARGIN_SECONDS = 0.2
 """How long before the sentinels' timeout an unresponsive master is fenced, in seconds."""
@@ -34,7 +34,7 @@ FINAL_PAUSE_MS = 10_000
 
 
 def find_stamp(reply: Reply) -> PositionStamp | None:
-    """Return the stamp in a reply to `stamp.READ_STAMP_COMMAND`."""
+    """Extract the position stamp from a `stamp.READ_STAMP_COMMAND` reply."""
     if isinstance(reply, tuple):
         return next(filter(None, map(find_stamp, reply)), None)
     return stamps.parse(reply) if isinstance(reply, bytes) else None
@@ -56,21 +56,21 @@ def should_fence(silent: float, down_after: float, *, is_idle: bool) -> bool:
 
 
 class MasterWatchdog:
-    """A thread with a connection to the master; only this thread writes stamps."""
+    """Monitors the master from a thread, which is the only writer of position stamps."""
 
     def __init__(self, master: Address) -> None:
         self.master = master
         """The master to watch. The monitor replaces it after a failover."""
         self.stamp: PositionStamp | None = None
-        """The last stamp that a master has acknowledged."""
+        """The last position stamp acknowledged by a master."""
         self.down_after = DOWN_AFTER_MS / 1000
         """The sentinels' `down-after-milliseconds` setting, converted to seconds."""
         self.wanted = threading.Event()
-        """Set to request a stamp even if there were no writes."""
+        """Event that forces a position stamp even if there were no writes."""
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
         self._last_stamped_state: tuple[str, int] | None = None
-        """Replication ID and count of changes at the last stamp."""
+        """Replication ID and change count when the last stamp was written."""
         self._next_stamp_at = 0.0
         self.is_idle = False
         """Whether the master used no CPU time during the last unanswered poll."""
@@ -81,8 +81,8 @@ class MasterWatchdog:
         """Start the watchdog thread.
 
         Args:
-            fence: Called with a master that has been silent for too long.
-            cpu_ticks: Returns the processor time that the master has used; None: not known.
+            fence: Called when the master has been unresponsive for too long.
+            cpu_ticks: Returns the master's CPU time, or None if unknown.
         """
         self._thread = threading.Thread(target=self._run, args=(fence, cpu_ticks), daemon=True)
         self._thread.start()
@@ -123,7 +123,7 @@ class MasterWatchdog:
                 fence(watched)
 
     def _write_stamp(self, conn: RedisConnection, *, is_last: bool) -> bool:
-        """Write a stamp if one is due; return False if a script keeps the master from answering."""
+        """Write a position stamp if due. Return False if the master is busy with a script."""
         reply = replies.as_text(conn.call("INFO", "replication", "persistence"))
         if reply.startswith("BUSY"):
             return False

@@ -1,1 +1,1 @@
-"""The options of `doctor` that change a server or its files."""
+"""`doctor` options that modify a server or its files."""

@@ -1,4 +1,4 @@
-"""`doctor --append-only`: enables the AOF, after copying the files that this would overwrite."""
+"""`doctor --append-only`: enable the AOF after backing up any files it would overwrite."""
 
 import errno
 import re
@@ -39,7 +39,7 @@ class EnableAofResult:
     kept: tuple[Path, ...]
     """Backup copies of the files that the server overwrote."""
     seconds: float
-    """Time taken to enable the AOF; 0 if it was already enabled."""
+    """Time taken to enable the AOF, or 0 if it was already enabled."""
     next: str
     """The command to run next, which shows how to keep the AOF enabled after a restart."""
     nodes: "tuple[EnableAofResult, ...]" = ()
@@ -53,20 +53,21 @@ def enable_aof(
     agree: Callable[[EnableAofPlan], None],
     done: Callable[[str], None],
 ) -> EnableAofResult:
-    """Turn the append-only file on, and wait until it holds all data.
+    """Enable the AOF and wait until it contains the full dataset.
 
     Args:
-        address: The server.
-        target: The server's name in messages.
-        commands: Builds the command lines that messages suggest for that server.
-        agree: Called with the plan first; if it raises, nothing is changed.
+        address: The server's address.
+        target: The server's display name.
+        commands: Builds suggested commands for the server.
+        agree: Called with the plan before any changes. Can raise to cancel.
         done: Called after each step.
 
     Raises:
-        DataError: `data.locked`, `data.no_room`, `data.not_readable` or `data.not_writable`.
-        TargetError: `target.files_elsewhere`, `target.not_allowed`, `target.rewrite_failed`; or it
-            does not answer.
-        AccessError: The server refuses the credentials.
+        DataError: `data.locked`, `data.no_room`, `data.not_readable` or
+            `data.not_writable`.
+        TargetError: `target.files_elsewhere`, `target.not_allowed`,
+            `target.rewrite_failed`, or the server is not responding.
+        AccessError: Authentication failed.
     """
     server = _AofEnabler(address, target, commands)
     facts = server.inspect()
@@ -88,7 +89,7 @@ def enable_aof(
 
 
 REWRITE_FAILURES_FIELD = "aof_rewrites_consecutive_failures"
-"""The INFO field that shows a failed first rewrite, which the server would retry for ever."""
+"""INFO field used to detect a failed initial rewrite, which the server would retry forever."""
 
 
 @dataclass(frozen=True)
@@ -196,7 +197,7 @@ class _AofEnabler:
             raise
 
     def wait_for_rewrite(self, failures: int) -> None:
-        """Wait for the rewrite; raise if it fails. `failures` is the failure count before it."""
+        """Wait for the rewrite and raise if it fails. `failures` is the previous failure count."""
         with RedisConnection(self.address) as conn:
             for info in rewrite.poll_rewrite(lambda: self._read_info(conn)):
                 # Redis 6.2 does not count failures; it schedules the next attempt after one.

@@ -1,4 +1,4 @@
-"""Plans how to enable a server's AOF without losing the files that this overwrites."""
+"""Plan how to enable a server's AOF without losing existing files."""
 
 from dataclasses import dataclass
 
@@ -28,9 +28,9 @@ class EnableAofFacts:
     data: int
     """Bytes of data in memory."""
     old: ExistingAof | None
-    """The old AOF at `place`; None if there is none."""
+    """The existing AOF at `place`, if any."""
     snapshot: OldSnapshot | None
-    """An RDB file that the running process did not write; None if there is none."""
+    """An RDB file not written by the running server process, if any."""
     keys: int
     """Number of keys in the server's first non-empty database."""
     free: int | None

@@ -1,6 +1,6 @@
-"""`doctor --free-memory`: delete completed jobs and old events until memory is no longer full.
+"""`doctor --free-memory`: free memory by deleting completed jobs and old events.
 
-It is `queues clean --keep 0s --until-free --no-export` on one server.
+Equivalent to running `queues clean --keep 0s --until-free --no-export` on a single server.
 """
 
 from collections.abc import Callable, Sequence
@@ -30,7 +30,7 @@ CLEAN_WITH_EXPORT_ARGS = ("queues clean", "--keep", "0s", "--until-free")
 """The equivalent command that exports the jobs before it deletes them."""
 
 MAX_ENTRIES_SHOWN = 12
-"""Maximum number of entries that a plan lists, the largest first."""
+"""Maximum number of entries to list in a plan, largest first."""
 
 
 @dataclass(frozen=True)
@@ -97,13 +97,13 @@ class FreeMemoryResult:
     jobs: int = 0
     events: int = 0
     coverage: SearchCoverage = field(default_factory=SearchCoverage)
-    """How complete the search for queues was. There is no search unless memory is full."""
+    """Queue search coverage. The search only runs if memory is full."""
     nodes: "tuple[FreeMemoryResult, ...]" = ()
     """Per-master results for a Redis Cluster. The other fields then hold the totals."""
 
 
 def sum_results(target: str, nodes: Sequence[FreeMemoryResult]) -> FreeMemoryResult:
-    """Add up the results of a Redis Cluster's masters."""
+    """Sum the results from all Redis Cluster masters."""
 
     def total(uses: Sequence[MemoryUsage]) -> MemoryUsage:
         return MemoryUsage(sum(use.used for use in uses), sum(use.limit for use in uses))
@@ -129,20 +129,20 @@ def free_memory(
     deleted: Callable[[int, int], None] = lambda _jobs, _events: None,
     origin: str = "",
 ) -> FreeMemoryResult:
-    """Delete completed jobs and old events, if memory is full and there are any.
+    """Delete any completed jobs and old events if the server's memory is full.
 
     Args:
         address: The server's address.
-        name: The server's name in messages.
-        commands: Builds the command lines that messages suggest for that server.
-        agree: Called with the plan first; if it raises, nothing is deleted.
-        searching: Called with the progress of the search for queues, which scans all keys.
+        name: The server's display name.
+        commands: Builds suggested commands for the server.
+        agree: Called with the plan before deleting anything. Can raise to cancel.
+        searching: Progress callback for the queue search, which scans all keys.
         deleted: Called after each step with the jobs and events deleted so far.
-        origin: Where the target was named, for the log.
+        origin: Where the target was specified, for logging.
 
     Raises:
-        TargetError: The server does not answer.
-        AccessError: The server refuses the credentials.
+        TargetError: The server is not responding.
+        AccessError: Authentication failed.
     """
     what = f"cannot find out what is using the memory of {name}"
     with RedisConnection(address) as conn, scripts.translate_redis_errors(conn, what):

@@ -3,7 +3,6 @@
 See docs/repair.md#with-sentinels.
 
 A pre-sync backup is a copy of a server's old AOF, saved before the server synced from a new master.
-See docs/repair.md#with-sentinels.
 """
 
 import os
@@ -65,15 +64,15 @@ class CopyComparison(Struct, frozen=True):
 
     path: Path
     jobs: Sequence[Conflict] = ()
-    """The jobs that the master lacks."""
+    """Jobs that are missing from the master."""
     keys: Sequence[bytes] = ()
     """Keys containing data that is missing from the master, including the keys for `jobs`."""
     unknown: str = ""
-    """Why the comparison is incomplete; empty if it is complete."""
+    """The reason the comparison is incomplete, or an empty string if it is complete."""
 
     @property
     def is_redundant(self) -> bool:
-        """Whether the comparison was complete, and the master has everything in the copy."""
+        """Whether a complete comparison found all of the copy's data on the master."""
         return not (self.jobs or self.keys or self.unknown)
 
 
@@ -99,7 +98,7 @@ def find_copies(folder: Path) -> list[Path]:
 
 
 def is_owned_by_server(server: ConnectedServer, copy: Path) -> bool:
-    """Return whether a copy belongs to the running local deployment of this master."""
+    """Return whether a copy belongs to this master's running local deployment."""
     group = data_folder.find_sentinel_dir(Path(server.running.at.data)) if server.running else None
     backup_dirs = (
         [group / name / guard.PRESYNC_BACKUPS_DIRNAME for name in members.SERVERS] if group else []
@@ -148,7 +147,7 @@ def _load_and_compare(
 
 
 def _describe_skipped_parts(copy: Path, conn: RedisConnection) -> Iterator[str]:
-    """Yield a message for each part of a copy that is not compared: extra files and functions."""
+    """Describe any extra files and functions in a copy that were not compared."""
     aof_dir = copy / guard.AOF_DIRNAME
     entries = manifest.parse((aof_dir / guard.MANIFEST_FILENAME).read_bytes()).active_files
     expected_paths = {
@@ -234,7 +233,7 @@ def _find_differing_keys(
 
 
 def _build_value_checks(key: bytes, kind: Reply, value: Reply) -> Iterator[tuple[Command, object]]:
-    """Yield read commands, each with the reply expected if the master contains this value."""
+    """Yield (command, expected reply) pairs that check whether the master has this value."""
     if isinstance(value, bytes) or not isinstance(value, Sequence):
         yield ("GET", key), value
         return

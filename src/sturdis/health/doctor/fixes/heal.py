@@ -22,10 +22,10 @@ from sturdis.model.replies import ErrorReply, Reply, as_text
 from sturdis.text.units import pluralize
 
 DEFAULT_PAUSE_SECONDS = 10.0
-"""Time limit of the write pause. It is raised to twice a rewrite's duration if that is longer."""
+"""Default write pause limit. Increased to twice the rewrite duration if that is longer."""
 
 MAX_PAUSE_SECONDS = 120.0
-"""Upper bound on the write pause, however long a rewrite takes."""
+"""Maximum write pause, regardless of rewrite duration."""
 
 AOF_MISCONF_PATTERN = re.compile(r"MISCONF .*\bAOF\b")
 """Matches the error for a failed AOF write (Redis 7.0 to 8.0, Valkey 8.1 to 9.1). The MISCONF
@@ -116,7 +116,7 @@ class HealResult:
 
 
 def compute_pause_limit(rewrite_seconds: float) -> float:
-    """Return the longest pause of writes in seconds, given how long a rewrite took."""
+    """Return the write pause limit in seconds for a given rewrite duration."""
     return min(max(DEFAULT_PAUSE_SECONDS, 2 * rewrite_seconds), MAX_PAUSE_SECONDS)
 
 
@@ -124,7 +124,7 @@ def plan_heal(seen: WriteProbeResult, commands: Commands) -> HealPlan | None:
     """Return the repair plan, or None if writes succeed and the AOF appears intact.
 
     Raises:
-        TargetError: `target.not_healed`: writes are refused for another reason.
+        TargetError: `target.not_healed` if writes are rejected for another reason.
     """
     confirm_command = commands.sturdis("doctor", "--heal", "--yes")
     if seen.state is WriteState.TAKES:
@@ -153,7 +153,7 @@ def needs_aof_toggle(product: str, version: tuple[int, ...]) -> bool:
 
 
 def disk_failure_error(seen: WriteProbeResult, why: str, commands: Commands) -> TargetError:
-    """Return the error for a disk that still fails. The AOF is on, and no data was lost."""
+    """Build the error for a disk that is still failing, with the AOF on and no data lost."""
     heal = commands.sturdis("doctor", "--heal")
     writes = "writes are accepted" if seen.state is WriteState.TAKES else "writes are still refused"
     return TargetError(
@@ -167,7 +167,7 @@ def disk_failure_error(seen: WriteProbeResult, why: str, commands: Commands) -> 
 
 
 def aof_disabled_error(target: str, why: str, commands: Commands) -> TargetError:
-    """Return the error for an AOF that could not be enabled again, the worst outcome."""
+    """Build the error for the worst case, where the AOF could not be re-enabled."""
     switch_on = commands.redis("config", "set", "appendonly", "yes")
     return TargetError(
         "target.not_healed",
@@ -187,18 +187,18 @@ def heal_server(
 ) -> HealResult:
     """Clear a MISCONF error, or rewrite an AOF that may contain zero bytes.
 
-    A server that accepts writes and never refused any is left alone.
+    This is a no-op if the server accepts writes and has never rejected any.
 
     Args:
-        server: The server.
-        commands: Builds the command lines that messages suggest for that server.
-        agree: Called with the plan first; if it raises, nothing is changed.
+        server: The server to repair.
+        commands: Builds suggested commands for the server.
+        agree: Called with the plan before any changes. Can raise to cancel.
         done: Called after each step.
 
     Raises:
-        TargetError: `target.not_healed`: the disk still fails, or writes are refused for another
-            reason; or the server does not answer.
-        AccessError: The server refuses the credentials.
+        TargetError: The server is not responding, or `target.not_healed` if the disk
+            is still failing or writes are rejected for another reason.
+        AccessError: Authentication failed.
     """
     before = server.probe_writes()
     plan = plan_heal(before, commands)
@@ -246,8 +246,8 @@ class HealTarget:
     """The server operations that `--heal` needs.
 
     Args:
-        address: Its address.
-        target: The server's name in messages.
+        address: The server's address.
+        target: The server's display name.
     """
 
     address: Address
@@ -257,8 +257,8 @@ class HealTarget:
         """Test whether the server accepts writes by sending a no-op write.
 
         Raises:
-            TargetError: The server does not answer. The other methods raise this too.
-            AccessError: The server refuses the credentials.
+            TargetError: The server is not responding. Also raised by the other methods.
+            AccessError: Authentication failed.
         """
         with RedisConnection(self.address) as conn:
             reply = conn.call("DEL", _get_probe_key(conn))
@@ -280,7 +280,7 @@ class HealTarget:
         )
 
     def check_pending_write(self) -> str:
-        """Return why a failed write still fails when the server retries it, or an empty string.
+        """Wait for the server to retry a failed write. Return the error, or an empty string.
 
         The server retries failed writes every second, but does not retry a failed fsync.
         """
@@ -310,7 +310,7 @@ class HealTarget:
         return True
 
     def rewrite(self) -> str:
-        """Rewrite the append-only file; return why that failed, or an empty string."""
+        """Rewrite the AOF. Return an error message, or an empty string on success."""
         with RedisConnection(self.address) as conn:
             if why := redis_rewrite.rewrite_and_wait(
                 conn, lambda: self._read_info(conn)
@@ -359,7 +359,7 @@ class HealTarget:
         return redis_rewrite.get_rewrite_error(self._read_info(conn))
 
     def _wait_until_writable(self) -> None:
-        """Wait for at most `SETTLE_SECONDS` until writes are accepted."""
+        """Wait up to `SETTLE_SECONDS` for the server to accept writes."""
         deadline = time.monotonic() + SETTLE_SECONDS
         while self.probe_writes().state is WriteState.MISCONF and time.monotonic() < deadline:
             clock.sleep(POLL_SECONDS)

@@ -11,14 +11,14 @@ from sturdis.model.providers import RedisProvider
 from sturdis.text.units import format_duration, human_bytes, pluralize
 
 RESTART_WINDOW_SECONDS = 60
-"""Maximum time between the last error and a server's start for the two to be related."""
+"""Maximum time between an error and a server restart to consider them related."""
 
 
 class CurrentServerState(Struct, frozen=True):
     """The current state of a server, read after authenticating."""
 
     info: Mapping[str, str]
-    """The fields of INFO; empty if it is refused."""
+    """Parsed INFO output, or an empty mapping if INFO is denied."""
     commands: Commands
     now: float
     """When the state was read, in seconds since the epoch."""
@@ -26,20 +26,20 @@ class CurrentServerState(Struct, frozen=True):
     has_tls: bool = False
     has_password: bool = False
     settings: Mapping[str, str] = {}
-    """`timeout`, `bind` and `port`; empty if CONFIG is refused."""
+    """The `timeout`, `bind` and `port` settings, or an empty mapping if CONFIG is denied."""
     provider: RedisProvider | None = None
     worker_ages: tuple[int, ...] | None = None
-    """Seconds since each worker connected; None if the connections could not be listed."""
+    """Seconds since each worker connected, or None if connections could not be listed."""
     clients: frozenset[str] = frozenset()
-    """The Redis clients that the workers use, if they report them."""
+    """The client libraries reported by the workers."""
     failed_logins: Mapping[str, float] = {}
-    """Seconds since the last failed login, by its reason, such as `unknown_user`."""
+    """Seconds since the last failed login, keyed by reason (such as `unknown_user`)."""
     has_stopped_workers: bool = False
     """Whether `doctor` found missing or rejected workers.
 
     If so, other connected workers do not prove that an error is resolved."""
     last_completion: float | None = None
-    """Seconds since a job completed; None if none was seen."""
+    """Seconds since the last job completed, or None if no completion was seen."""
 
     @property
     def uptime(self) -> int | None:
@@ -58,13 +58,13 @@ class CurrentServerState(Struct, frozen=True):
 
 
 class ErrorConfirmation(Struct, frozen=True):
-    """The server's evidence for a finding."""
+    """Evidence from the live server about a logged error."""
 
     seen: str
     do: str = ""
-    """Advice that replaces the error's standard advice from `table/`; empty for no change."""
+    """Optional override for the error's default advice in `table/`."""
     is_over: bool = False
-    """Whether the server no longer has the condition."""
+    """Whether the condition has been resolved on the server."""
 
 
 RESOLVED_SUFFIX = "so the error is over, or it came from another server"
@@ -183,5 +183,5 @@ SERVER_CHECKS: Mapping[str, Callable[[CurrentServerState], ErrorConfirmation | N
     **dict.fromkeys(("crossslot", "moved"), _check_cluster_mode),
     **dict.fromkeys(("old_server", "aging_server", "command_missing"), _check_version),
 }
-"""For each kind of error, the function that checks the server for the same condition. The
-function returns None if the server shows nothing useful."""
+"""Maps each error kind to a function that checks the server for that condition. The function
+returns None if the check is inconclusive."""

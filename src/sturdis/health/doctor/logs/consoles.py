@@ -1,4 +1,4 @@
-"""Turns the JSON or CSV export of a log console into plain lines, the oldest first.
+"""Convert JSON or CSV exports from log viewers to plain lines in chronological order.
 
 Consoles store each line of a stack trace as an entry, and often list the newest first. The order
 must be restored before an error can be matched with its stack trace or with later lines.
@@ -36,7 +36,7 @@ _ERROR_KEYS = (
 )  # fmt: skip
 _PROCESS_KEYS = ("service", "servicename", "container", "containername", "logstreamname", "pod")
 _NESTED_KEYS = ("jsonpayload", "attributes", "source", "fields", "content")
-"""Keys under which Google Cloud, Datadog and Elasticsearch put the application's own fields."""
+"""Keys under which Google Cloud, Datadog and Elasticsearch nest application fields."""
 
 _JSON_DOCUMENT = re.compile(
     rb'\s*(?:\[\s*[\[{\]]|\[\s*"|\{\s*\n|\{[^\n]{0,500}?"\s*:\s*\[\s*[\[{\]])'
@@ -44,10 +44,10 @@ _JSON_DOCUMENT = re.compile(
 
 _JSON_LINES = re.compile(rb'\s*\{.*\}\s*\n\{"')
 _PASTED_MARKUP_PATTERN = re.compile(rb"^(?:```|//).*", re.MULTILINE)
-"""Code fences and comments around JSON that was copied from a ticket."""
+"""Matches code fences and comments around JSON pasted from a ticket."""
 
 LogEntries = list[tuple[int, str]]
-"""The text of each entry, with its position in the file."""
+"""A list of (file position, text) pairs."""
 
 
 def normalize(name: str, content: Iterable[bytes]) -> tuple[LogFile, Iterable[bytes]]:
@@ -106,7 +106,7 @@ def _is_newest_first(lines: Sequence[str]) -> bool:
 
 
 def _split_text_entries(log_text: str) -> LogEntries:
-    """Split plain text into entries. A line without a time stays with the line before it."""
+    """Split plain text into entries. Lines without a timestamp continue the previous entry."""
     groups: list[tuple[int, list[str]]] = []
     for number, line in enumerate(log_text.removesuffix("\n").split("\n"), 1):
         if not groups or parse_timestamp(text.normalize_text(line.encode())):
@@ -116,7 +116,7 @@ def _split_text_entries(log_text: str) -> LogEntries:
 
 
 def _find_csv_header(lines: Sequence[str]) -> tuple[int, str] | None:
-    """Return the index of the header line and its delimiter; None if the text is not CSV."""
+    """Return the header's line index and delimiter, or None if the text is not CSV."""
     for index, line in enumerate(lines[:10]):  # a title may come first
         for delimiter in ",;\t|":
             names = {_normalize_key(name) for name in line.split(delimiter)}
@@ -182,7 +182,7 @@ def _walk_entries(value: object) -> Iterator[str]:
 
 
 def _is_wrapper(value: object) -> bool:
-    """Return whether a value holds a list of entries, rather than being one entry."""
+    """Return whether a value is a container of entries rather than a single entry."""
     if isinstance(value, dict):
         is_entry = get_first_value(extract_fields(value), (*_TIME_KEYS, *LEVEL_KEYS))
         return not is_entry and any(map(_is_wrapper, value.values()))
@@ -190,7 +190,7 @@ def _is_wrapper(value: object) -> bool:
 
 
 def _format_entry(record: Mapping[str, object]) -> str | None:
-    """Return an entry as Compose would print it; None if it has no message field."""
+    """Format an entry like a Compose log line, or return None if it has no message field."""
     fields = extract_fields(record)
     message = extract_message(fields)
     if not message:

@@ -1,4 +1,4 @@
-"""Decides whether a network error is about Redis, and which parts of it are safe to print."""
+"""Determine whether a network error involves Redis, and which parts are safe to print."""
 
 import re
 from functools import lru_cache
@@ -12,7 +12,7 @@ REDIS_PORTS = frozenset({*range(6378, 6400), 16379, 25061, 26379, 26380, 26381})
 """Common Redis ports, including 6378 (Memorystore with TLS) and 25061 (DigitalOcean)."""
 
 NON_REDIS_PORTS = frozenset({11211, 11434, 15672, 25060, 26257, 27017, 27018, 27019, 50051, 54322})
-"""Well-known high ports of other services. Any other high port may be a managed Redis."""
+"""High ports used by well-known non-Redis services. Any other could be a managed Redis."""
 
 FIRST_HIGH_PORT = 10_000
 CLUSTER_PORTS = range(7000, 7006)
@@ -64,20 +64,20 @@ PROCESS_PREFIX_REGEX = r"\[pod/[^\]]+\]|(?:\d+\|)?[a-zA-Z][\w.@-]{0,80}(?= *\|) 
 _PREFIX_PATTERN = re.compile(rb"(?:\x1b(?: |\[[\d;]+m))?(%s)" % PROCESS_PREFIX_REGEX.encode())
 
 MAX_RECORD_LINES = 16
-"""Maximum number of lines after an error that are searched for its stack trace."""
+"""Maximum number of lines after an error to search for its stack trace."""
 
 CONTEXT_LINES = 2
 """Number of lines before and after an error to search for a service name."""
 
 
 def extract_prefix(line: bytes) -> bytes:
-    """Return the name of the container or process in front of a line; empty if there is none."""
+    """Return a line's container or process name prefix, if any."""
     match = _PREFIX_PATTERN.match(line)
     return match[1].rstrip() if match else b""
 
 
 def is_continuation(line: bytes) -> bool:
-    """Return whether a line is indented, as stack frames and the properties of errors are."""
+    """Return whether a line is indented like a stack frame or error property."""
     return _INDENT_PATTERN.match(line) is not None
 
 
@@ -98,7 +98,7 @@ def extract_record(line: bytes, following: bytes) -> bytes:
 
 
 def classify_by_context(error: bytes, preceding: bytes, following: bytes) -> ErrorSource:
-    """Return `other` if the adjacent lines of the same process blame another service.
+    """Return `other` if nearby lines from the same process point to another service.
 
     Args:
         error: The error's line with its stack trace and properties.
@@ -131,17 +131,17 @@ def classify_by_context(error: bytes, preceding: bytes, following: bytes) -> Err
 
 
 def mentions_redis(text: bytes) -> bool:
-    """Return whether lower-case text names Redis, Valkey or one of their clients."""
+    """Return whether lowercase text mentions Redis, Valkey or one of their clients."""
     return bool(_REDIS_CLIENT_PATTERN.search(text) or _REDIS_NAME_PATTERN.search(text))
 
 
 def extract_address(error: bytes) -> str:
-    """Return the address in the properties of a Node error; empty if there is none."""
+    """Extract the address from a Node.js error's properties, or return an empty string."""
     host = _HOST_PROPERTY.search(error)
     port = _PORT_PROPERTY.search(error)
     if not host:
         return ""
-    is_address = host[0].startswith(b"address")  # a name is looked up without its port
+    is_address = host[0].startswith(b"address")  # DNS lookups have no port
     return (host[1] + (b":" + port[1] if port and is_address else b"")).decode(errors="replace")
 
 
@@ -183,14 +183,15 @@ def classify_by_text(error: bytes, place: str) -> ErrorSource:
         return "redis"
     host, port = _split_host_port(place)
     if port is None:
-        return "other" if "." in host else "unknown"  # a public name, without a sign of Redis
+        return "other" if "." in host else "unknown"  # a public hostname with no mention of Redis
     return "unknown" if port >= FIRST_HIGH_PORT or port in CLUSTER_PORTS else "other"
 
 
 def is_error(before: bytes, after: bytes) -> bool:
-    """Return whether a line reports a failure, given its text split where a message begins.
+    """Return whether a line reports an error, given the text before and from the match.
 
-    A message at the start of a line counts: it was pasted, or printed without a label.
+    A match at the start of a line counts as an error, since it was either pasted or printed without
+    a label.
     """
     return not before.strip(b" >`\"'") or _ERROR_PATTERN.search(before + after) is not None
 
@@ -220,7 +221,7 @@ ERROR_LABEL_PATTERNS = {
         rb"redis\]? (?:client |connection )?error(?:(?::? +\w*error:)+|:) +(?!none|null|false|0)"
     ),
 }
-"""Patterns for the labels that clients put before a Redis error, by one word of each label."""
+"""Patterns for the prefixes that clients add to Redis errors, keyed by a word from each."""
 
 _PLAIN_WORDS_PATTERN = re.compile(rb"(?: ?[a-z]{1,16}(?=[ :,]|\.?\s|\.?$|\.?\\?\")){1,12}")
 _SENSITIVE_TAIL_PATTERN = re.compile(
@@ -229,7 +230,7 @@ _SENSITIVE_TAIL_PATTERN = re.compile(
 
 
 def summarize_error(text: bytes) -> str:
-    """Return the first words of an unknown error, up to where it may quote a password or data."""
+    """Truncate an unknown error before any part that could contain a password or data."""
     match = _PLAIN_WORDS_PATTERN.match(text)
     words = match[0].decode().strip() if match else ""
     words = _SENSITIVE_TAIL_PATTERN.sub(r"\1", words)

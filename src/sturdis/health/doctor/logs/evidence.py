@@ -1,7 +1,7 @@
-"""Collects the facts that point to one cause of an error, or rule one out.
+"""Collect evidence that supports or rules out each possible cause of an error.
 
-The table names these facts in `shown_by` and `ruled_out_by`. A fact that could not be observed is
-absent, and so is its opposite, so the causes that depend on it stay listed.
+The error table refers to these facts in `shown_by` and `ruled_out_by`. If something could not be
+checked, neither the fact nor its opposite is set, so the related causes are still listed.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -57,7 +57,7 @@ BLOCKING_READ_MS = 10_000
 def collect_facts(
     tally: ErrorOccurrences, server: CurrentServerState | None, *, is_over: bool
 ) -> set[str]:
-    """Return the names of the facts that hold for an error."""
+    """Return the names of the facts that apply to an error."""
     names = set()
     for message, value in tally.examples:
         if message.kind.id == "socket_timeout" and value.isdecimal():
@@ -178,7 +178,7 @@ def _iter_topology_facts(server: CurrentServerState) -> Iterator[str]:
 
 
 def _iter_login_facts(tally: ErrorOccurrences, server: CurrentServerState) -> Iterator[str]:
-    """Yield why logins failed, ignoring entries of ACL LOG from before the last error."""
+    """Yield login failure reasons, ignoring ACL LOG entries older than the last error."""
     age = get_min_age(tally.last, server.now) or min(server.failed_logins.values(), default=0)
     for reason, seconds_ago in server.failed_logins.items():
         if seconds_ago <= age + RETRY_SECONDS:

@@ -29,7 +29,7 @@ MAX_NESTING = 4
 """Maximum depth of nested compression and archives. Rotated logs in a .tar.gz need three."""
 
 ZSTD_CHUNK_BYTES = 512
-"""Compressed bytes to decode at once. The library has no other limit on the size of its output."""
+"""Compressed input chunk size. This is the only way to bound the library's output size."""
 
 _UNSUPPORTED_FORMATS = {
     rb"7z\xbc\xaf": "a 7-Zip archive",
@@ -63,7 +63,7 @@ def unpack(file: "SupportsRead[bytes]", name: str, depth: int = 0) -> UnpackedLo
     Each log must be consumed before advancing to the next.
 
     Raises:
-        UsageError: `usage`: the file is damaged, encrypted, or in a format that is not read.
+        UsageError: `usage` if the file is corrupt, encrypted or in an unsupported format.
     """
     rest = _read_chunks(file, name)
     head = next(rest, b"")
@@ -97,7 +97,7 @@ def _open_decompressor(head: bytes, chunks: Iterator[bytes]) -> "SupportsRead[by
 
 
 def _decompress_zstd(file: BufferedReader) -> Iterator[bytes]:
-    """Decompress all frames. The library's own reader accepts a truncated file without an error."""
+    """Decompress all frames. The library's reader silently accepts truncated files."""
     pending = b""
     while pending or file.peek(1):
         frame = zstandard.ZstdDecompressor().decompressobj()

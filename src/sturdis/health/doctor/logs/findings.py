@@ -1,4 +1,4 @@
-"""Turns the errors in logs into diagnoses: one for each kind, causes before their symptoms."""
+"""Build one diagnosis per kind of logged error, listing causes before symptoms."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -31,8 +31,8 @@ from sturdis.text.invocation import sturdis
 from sturdis.text.units import format_duration, format_list, pluralize
 
 MAX_EXCERPT_LINES_PER_ERROR = 100
-"""A network error that names no service may be attributed to Redis if it occurs once per this
-many lines: the user has probably cut the log down to that error."""
+"""Maximum lines per error for a log to count as an excerpt. The user probably trimmed such a log to
+the relevant error, so ambiguous network errors can be attributed to Redis."""
 
 MAX_SIGNATURES_SHOWN = 5
 
@@ -50,7 +50,7 @@ SECONDARY_ERROR_NOTE = (
 RUN_DOCTOR_ADVICE = "check the server and its queues:\n  {doctor}"
 
 PLACEHOLDER_COMMANDS = Commands(address="ADDRESS")
-"""Commands with a placeholder address. The default target may not be the log's server."""
+"""Commands with a placeholder address, since the log might not be from the default server."""
 
 _CLIENT_ERROR_KINDS = frozenset(
     {*CONNECTION_ERROR_KINDS, "gave_up", "offline", "closed", "command_timeout"}
@@ -72,7 +72,7 @@ _SERVER_ERRORS = {**ADVICE_BY_ERROR, "MISCONF RDB": FAILED_SNAPSHOT_ADVICE}
 def diagnose_logs(
     name: str, scan: LogScan, server: CurrentServerState | None = None, now: float | None = None
 ) -> Diagnoses:
-    """Return the problems in logs, compared with the server and the current time if given."""
+    """Diagnose logged errors, using the server state and current time if provided."""
     table = kinds.load_kinds()
     assumed = {
         id_: occurrences
@@ -168,7 +168,7 @@ def _iter_timeline_events(
 
 
 def _is_likely_redis_error(occurrences: ErrorOccurrences, scan: LogScan) -> bool:
-    """Return whether a network error that names no service is probably about Redis."""
+    """Return whether a network error with no service name probably involves Redis."""
     if _CLIENT_ERROR_KINDS & scan.certain.keys():
         return True
     return not scan.has_others and occurrences.count * MAX_EXCERPT_LINES_PER_ERROR >= scan.lines
@@ -210,7 +210,7 @@ def _compare_with_server(
     if server and comparison and comparison.is_over and kind.id not in ("loading", "eviction"):
         time = occurrences.last.time
         if time and time.epoch and server.now - time.epoch < timeline.RETRY_SECONDS:
-            return replace(comparison, is_over=False)  # usage may swing around its limit
+            return replace(comparison, is_over=False)  # usage can fluctuate around the limit
     return comparison or ErrorConfirmation("")
 
 
@@ -223,7 +223,7 @@ def _build_diagnosis(
     *,
     server: CurrentServerState | None,
 ) -> Diagnosis:
-    """Return the finding for one kind; `other_kinds` are the kinds that may have caused it."""
+    """Build the diagnosis for one error kind. `other_kinds` lists its possible causes."""
     commands = server.commands if server else DEFAULT_COMMANDS
     facts = evidence.collect_facts(occurrences, server, is_over=comparison.is_over)
     facts |= {f"logs.{id_}" for id_ in other_kinds}

@@ -1,4 +1,4 @@
-"""The kinds of errors that a log may show, loaded from the files in `table/`.
+"""Known log error types, loaded from the files in `table/`.
 
 Findings are reported in table order, which lists causes before their symptoms.
 """
@@ -23,7 +23,7 @@ MessageOrigin = Literal["messages", "network", "generic", "codes"]
 
 
 class Remedy(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """An explanation with its advice. `findings` replaces names in braces with commands."""
+    """An explanation and suggested fix. `findings` expands placeholders into commands."""
 
     why: str = ""
     do: str = ""
@@ -31,7 +31,7 @@ class Remedy(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     options: Sequence[str] = ()
     """Client-specific settings, referenced by their names in `options.toml`."""
     code: str = ""
-    """Steps that need a change of the application's code."""
+    """Steps that require application code changes."""
 
 
 class LogErrorCause(Remedy, frozen=True):
@@ -40,46 +40,46 @@ class LogErrorCause(Remedy, frozen=True):
     shown_by: Sequence[str] = ()
     """Facts that support this cause. If any of them holds, unsupported causes are omitted."""
     ruled_out_by: Sequence[str] = ()
-    """If one of these facts holds, this cause is left out."""
+    """Facts that each rule out this cause."""
     only_if_shown: bool = False
-    """Whether this cause is listed only when a fact in `shown_by` holds."""
+    """Whether to list this cause only when a fact in `shown_by` is true."""
 
 
 class LogErrorKind(Remedy, frozen=True):
-    """One kind of error: its messages, and the explanation and advice common to all its causes."""
+    """An error type, with its messages and the explanation and advice for all its causes."""
 
     id: str
     severity: Severity | None = None
-    """None for a harmless message. `what`, if set, is then printed as a note."""
+    """The severity, or None for a harmless message, whose `what` is printed as a note if set."""
     what: str = ""
     causes: Sequence[LogErrorCause] = ()
     """Possible causes, most likely first."""
     causes_of: str = ""
     """The ID of another kind to inherit the causes from."""
     refusal: str = ""
-    """The error in `server_errors.ADVICE_BY_ERROR` that supplies a missing `what` or `do`."""
+    """The `server_errors.ADVICE_BY_ERROR` key that provides defaults for `what` and `do`."""
     messages: MessagesBySource = {}
     """Messages that only Redis, its clients or BullMQ produce."""
     network: MessagesBySource = {}
     """Generic network errors, attributed to a service by their address or stack trace."""
     generic: MessagesBySource = {}
-    """Common phrases, which count only if their line or its stack trace names Redis."""
+    """Generic phrases that only match if the line or its stack trace mentions Redis."""
     codes: MessagesBySource = {}
-    """Error codes, treated like `network`. They count only if the log lacks the full message."""
+    """Error codes, handled like `network`. Only used if the log lacks the full message."""
     stack: str = ""
-    """Pattern that a `generic` message's stack trace must match, instead of naming Redis."""
+    """Stack trace pattern for `generic` messages, which replaces the check for a Redis mention."""
     unless: str = ""
-    """A message is ignored if the text around it matches this pattern."""
+    """Pattern that suppresses a message if it matches the surrounding text."""
     narrows: str = ""
-    """The id of a broader kind, whose messages are reclassified as this kind if their address or
-    command matches the pattern `where`."""
+    """ID of a broader kind, whose messages are reclassified as this kind if their address or
+    command matches `where`."""
     where: str = ""
     follows: Sequence[str] = ()
-    """Kinds that can cause this one; `connection` stands for all of `CONNECTION_ERROR_KINDS`."""
+    """Error kinds that can cause this one. `connection` expands to `CONNECTION_ERROR_KINDS`."""
     echoes: Sequence[str] = ()
-    """Kinds that describe the same error better. This one is left out if the log has any."""
+    """Error kinds that describe the same problem better, and suppress this one if present."""
     only_with: Sequence[str] = ()
-    """This kind is reported only if the log also has one of these; empty means always."""
+    """If set, only report this error when the log also contains one of these kinds."""
     at_start: bool = False
     """Whether the error prevents server startup, so a later successful start means it is resolved.
     """
@@ -101,7 +101,7 @@ _COMMANDS = (
 )
 
 WORD_GAP_PATTERN = r"[^a-z0-9\n]{1,12}"
-"""Matches the gap between words. Loggers and pasting change quotes, escapes and spaces."""
+"""Matches separators between words, since logging and pasting alter quotes, escapes and spaces."""
 
 PLACEHOLDER_PATTERNS = {
     "{}": r"[^\n]{0,200}?",
@@ -114,7 +114,7 @@ PLACEHOLDER_PATTERNS = {
     "{command}": rf"(?P<value>{_COMMANDS})\b",
     "{policy}": r"(?P<value>(?:allkeys|volatile|optimistic)-(?:lru|lfu|lrm|ttl|random|volatile))",
 }
-"""Patterns for the placeholders in a message. Only the group `value` is ever printed."""
+"""Patterns for message placeholders. Only the `value` group is ever printed."""
 
 _ADDRESS_PLACEHOLDERS = frozenset({"{address}", "{host}", "{name}"})
 _OPTIONAL_ADDRESS = ("{address}", "network")
@@ -145,7 +145,7 @@ class MessageTemplate:
 
     @cached_property
     def stems(self) -> frozenset[bytes]:
-        """The message's words without hex digits. Log blocks that lack one are not searched."""
+        """The message's words with hex digits removed, used to skip blocks that cannot match."""
         return frozenset(extract_stems(b" ".join(self.words)).split())
 
     @cached_property
@@ -155,7 +155,7 @@ class MessageTemplate:
 
     @cached_property
     def pattern(self) -> re.Pattern[bytes]:
-        """Matches the message in lower-case text. It starts with a literal, for speed."""
+        """A regex for the message in lowercase text. Starts with a literal for speed."""
         first, *rest = self.tokens
         parts = [first, rf"(?<![a-z0-9]{first})"]
         for token in rest:
@@ -186,7 +186,7 @@ class MessageTemplate:
 
 @cache
 def load_kinds() -> Mapping[str, LogErrorKind]:
-    """Return all kinds by their id, in the order of the table."""
+    """Return all error kinds keyed by ID, in table order."""
     files = sorted((resources.files(__package__) / "table").iterdir(), key=lambda file: file.name)
     rows = [row for file in files for row in tomllib.loads(file.read_text("utf-8"))["kind"]]
     table = {kind.id: kind for kind in msgspec.convert(rows, list[LogErrorKind])}
@@ -198,7 +198,7 @@ def load_kinds() -> Mapping[str, LogErrorKind]:
 
 @cache
 def load_messages() -> Sequence[MessageTemplate]:
-    """Return the messages of all kinds."""
+    """Return the message templates for all error kinds."""
     return tuple(message for kind in load_kinds().values() for message in _iter_messages(kind))
 
 

@@ -24,19 +24,18 @@ _ROTATION_SUFFIX_PATTERN = re.compile(
 )
 
 ProcessKey = tuple[str, bytes]
-"""Identifies the writer of a line: `LogFile.base_name`, and the prefix that Compose or kubectl
-adds."""
+"""Identifies the logging process by `LogFile.base_name` and its Compose or kubectl prefix."""
 
 
 @dataclass(eq=False)
 class LogFile:
-    """One log file, or one member of an archive."""
+    """A log file or archive member."""
 
     name: str
     unit: str = "line"
-    """How positions are counted: `line`, or `entry` in a JSON document."""
+    """The unit for positions: `line`, or `entry` for a JSON document."""
     positions: list[int] = field(default_factory=list)
-    """For each scanned line, its position in the file; empty if the file was not converted."""
+    """Original file position of each scanned line. Empty if the file was not converted."""
     is_unconverted: bool = False
     """Whether the log is JSON, CSV or newest first, but too large or malformed to convert to
     chronological lines."""
@@ -45,13 +44,13 @@ class LogFile:
 
     @cached_property
     def base_name(self) -> str:
-        """The part of the name that `api-error.log`, `api-out.log` and their rotations share."""
+        """The base name shared by `api-error.log`, `api-out.log` and their rotated files."""
         return _ROTATION_SUFFIX_PATTERN.sub("", self.name)
 
 
 @dataclass(slots=True)
 class LogLine:
-    """A line in lower case, split where a message begins. It may hold secrets: never print it."""
+    """A lowercase log line, split at the match. Never print it, as it can contain secrets."""
 
     log: LogFile
     number: int
@@ -88,13 +87,13 @@ class LogLine:
         return None
 
     def is_after(self, other: "LogLine") -> bool:
-        """Return whether this line is known to follow `other`, by time or else by line number."""
+        """Return whether this line is known to follow `other`, by timestamp or line number."""
         if seconds := self.seconds_since(other):
             return seconds > 0
         return self.log is other.log and not self.log.is_unconverted and self.number > other.number
 
     def seconds_since(self, other: "LogLine") -> float | None:
-        """Return the time from `other` to this line; None if their times cannot be compared."""
+        """Return the seconds since `other`, or None if the timestamps are not comparable."""
         time = self.time
         return time.seconds_since(other.time) if time else None
 
@@ -119,7 +118,7 @@ class ErrorOccurrences:
         self._seen_prefixes: set[bytes] = set()
 
     def add(self, line: LogLine) -> None:
-        """Count a line, unless it was just counted."""
+        """Record an occurrence, ignoring repeated matches on the same line."""
         if line.number == self._latest_line.number and line.log is self._latest_line.log:
             return
         self.count += 1
@@ -132,7 +131,7 @@ class ErrorOccurrences:
             self.update_bounds()
 
     def update_bounds(self) -> None:
-        """Update the first and last occurrence with the line that was added last."""
+        """Update the first and last occurrence using the most recently added line."""
         line = self._latest_line
         if self.first.is_after(line):
             self.first = line

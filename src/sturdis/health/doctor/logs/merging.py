@@ -1,6 +1,6 @@
 """Merges log findings into server findings.
 
-A log adds evidence and steps. It never removes or replaces what the server itself shows.
+Log findings only add evidence and fix steps. They never remove or replace server findings.
 """
 
 from collections.abc import Mapping, Sequence
@@ -33,8 +33,8 @@ SERVER_FINDINGS_BY_KIND: Mapping[str, tuple[str, ...]] = {
     "snapshot_failed": ("persistence.snapshots",),
     "wrong_password": ("clients.denied WRONGPASS:",),
 }
-"""For each kind, the server's findings that report the same problem. Each is an id, optionally
-followed by the first word of its evidence. Findings with the same headline match too."""
+"""Maps each log error kind to the equivalent server findings. Each entry is an ID, optionally
+followed by the first word of its evidence. Findings with the same headline also match."""
 
 _STALL_FINDINGS = ("jobs.stalling", "jobs.stalled", "jobs.moved")
 
@@ -54,8 +54,8 @@ _KINDS_WITH_EXTRA_ADVICE = ("data_denied", "disk_full", "max_clients", "readonly
 """Error kinds that provide a cause or a client-side fix that the server finding lacks."""
 
 _SUPERSEDING_FINDINGS = {"data_denied": "persistence.folder"}
-"""Kinds whose advice cannot help if the server has this finding: a deleted directory has no
-permissions to change."""
+"""Maps log error kinds to server findings that make their advice irrelevant. For example, changing
+permissions cannot fix a deleted directory."""
 
 _WORKER_BLOCKING_IDS = {
     f"logs.{kind}" for kind in (*timeline.BLOCKING_KINDS, restarts.PROCESS_RESTART_KIND)

@@ -31,7 +31,7 @@ _STOPPED_WORKER_FINDINGS = {
 def read_server_state(
     target: TargetRequest | ClusterRequest | str | None, spec: Spec | None, diagnoses: Diagnoses
 ) -> CurrentServerState | None:
-    """Return the state of a server that doctor has just examined; None if it does not answer."""
+    """Read the state of the server that `doctor` examined, or None if it is unreachable."""
     with (
         suppress(TargetError, AccessError, ClusterError),
         open_server(target, spec, reads_only=True) as server,
@@ -39,7 +39,7 @@ def read_server_state(
     ):
         info = {} if isinstance(stats := read_counters(conn), Unavailable) else stats
         now, workers = time.time(), _list_workers(conn, diagnoses)
-        if server.kind == "cluster":  # one node says nothing about the others
+        if server.kind == "cluster":  # one node is not representative of the cluster
             info = {"cluster_enabled": "1"}
             workers = None
         settings: dict[str, str] = {}
@@ -73,7 +73,7 @@ def read_server_state(
 
 
 def _list_workers(conn: RedisConnection, diagnoses: Diagnoses) -> list[ClientConnection] | None:
-    """Return the connections of workers; None if they cannot be listed."""
+    """Return the worker connections, or None if they cannot be listed."""
     if isinstance(connections := list_clients(conn), Unavailable):
         return None
     names = {name for queue in diagnoses.queues for name in queue.worker_names}
@@ -87,13 +87,13 @@ def _list_workers(conn: RedisConnection, diagnoses: Diagnoses) -> list[ClientCon
 def _read_failed_logins(conn: RedisConnection) -> dict[str, float]:
     """Return the seconds since the last failed login, by reason.
 
-    User names are not kept: an unknown one may be a password in the wrong place.
+    Usernames are discarded, since an unknown username could be a misplaced password.
     """
     entries, users = conn.call_all([("ACL", "LOG", MAX_ACL_LOG_ENTRIES), ("ACL", "USERS")])
     ages: dict[str, float] = {}
     if not isinstance(entries, tuple) or not isinstance(users, tuple):
         return ages
-    for entry in entries:  # the newest first
+    for entry in entries:  # newest first
         fields = {name: replies.as_text(value) for name, value in _reply_to_dict(entry).items()}
         if fields.get("reason") != "auth":
             continue

@@ -42,7 +42,7 @@ class RestartCounter:
 
     def __init__(self) -> None:
         self._running: set[ProcessKey] = set()
-        """The servers that have started, and have not been shut down since."""
+        """Servers that have logged a startup with no subsequent shutdown."""
         self._crash_series: dict[tuple[str, ProcessKey], tuple[ErrorOccurrences, LogLine]] = {}
         """The latest run of crashes and its last line, keyed by event type and process."""
 

@@ -43,7 +43,7 @@ def examine_logs(
         expect: Same as in `doctor`.
 
     Raises:
-        UsageError: `usage`: the log cannot be read; or an address or a rule is invalid.
+        UsageError: `usage` if a log is unreadable, or an address or rule is invalid.
     """
     rules = ignoring.parse(ignore).with_rules(spec.ignore if spec else ())
     address = None
@@ -74,7 +74,7 @@ def examine_logs(
         )
     is_explicit = address is not None or isinstance(target, ClusterRequest)
     server = observe.read_server_state(target, spec, server_report) if is_explicit else None
-    # The rules apply before the merge, so accepting a server's finding does not hide the log's.
+    # Apply the rules before merging, so ignoring a server finding does not hide the log finding.
     log_report = apply_ignore_rules(findings.diagnose_logs(title, scan, server, time.time()), rules)
     return _combine_reports(log_report, server_report, is_explicit=is_explicit)
 

@@ -38,16 +38,16 @@ MAX_UNKNOWN_ERRORS = 5
 MAX_SIGNATURES = 500
 
 MAX_GROUPED_ERRORS = 5_000
-"""Application errors to group per log. Signatures are slow, so the rest is only counted."""
+"""Maximum application errors to group per log. Grouping is slow, so the rest are only counted."""
 
 MIN_SERVER_ERROR_COUNT = 3
 """An unknown server error is only reported if it is logged at least this many times."""
 
 TAIL_BLOCKS = 3
-"""Blocks at the end of each log that are searched for signs of recovery."""
+"""Number of blocks at the end of each log to search for signs of recovery."""
 
 CONTEXT_BYTES = 80
-"""Bytes on each side of a match to search for `Kind.unless`, a pattern that rules the match out."""
+"""Bytes of context on each side of a match to check against `LogErrorKind.unless`."""
 
 _UNKNOWN_BY_STEM = {
     text.extract_stems(word).strip(): label
@@ -99,10 +99,9 @@ class LogScan:
 
     logs: list[LogFile] = field(default_factory=list)
     certain: dict[str, ErrorOccurrences] = field(default_factory=dict)
-    """Known errors that are certainly about Redis or BullMQ, by the id of their kind.
+    """Known errors that definitely involve Redis or BullMQ, keyed by kind ID.
 
-    The known kinds are listed in "the table": the TOML files in `health/doctor/logs/table/`.
-    """
+    The known kinds are defined by the TOML files in `health/doctor/logs/table/`."""
     unowned: dict[str, ErrorOccurrences] = field(default_factory=dict)
     """Network errors that do not mention a service, keyed by error kind."""
     unknown: dict[str, ErrorOccurrences] = field(default_factory=dict)
@@ -131,7 +130,7 @@ class LogScan:
 
 
 def scan_log(chunks: Iterable[bytes], target: tuple[str, int] | None = None) -> LogScan:
-    """Return the errors in one log; see `scan_logs`."""
+    """Scan a single log for errors. See `scan_logs`."""
     return scan_logs([("the log", chunks)], target)
 
 
@@ -155,7 +154,7 @@ def _resolve_kind_id(base: str, value: str) -> str:
 
 @cache
 def _build_message_index() -> tuple[Mapping[bytes, list[MessageTemplate]], frozenset[bytes]]:
-    """Return the messages by their longest stem, and the stems of all messages."""
+    """Return the messages indexed by their longest stem, and the set of all stems."""
     by_stem: dict[bytes, list[MessageTemplate]] = {}
     for message in kinds.load_messages():
         by_stem.setdefault(max(sorted(message.stems), key=len), []).append(message)
@@ -332,7 +331,7 @@ class _Scanner:
     def _count_message(
         self, block: LogBlock, line: LogLine, match: re.Match[bytes], message: MessageTemplate
     ) -> bool:
-        """Count a message if it is or may be about Redis, and return whether it was counted."""
+        """Count a message if it could involve Redis. Return True if it was counted."""
         kind = message.kind
         is_code = message.origin == "codes"
         if self._last_line_by_kind.get(kind.id) == line.number:
@@ -369,7 +368,7 @@ class _Scanner:
     def _is_unambiguous(
         self, message: MessageTemplate, match: re.Match[bytes], address: str
     ) -> bool:
-        """Return whether the matched text alone shows that an error is about Redis."""
+        """Return whether the matched text alone identifies a Redis error."""
         if message.kind.unless:
             return False
         has_address = message.has_address and bool(match[1])
@@ -477,7 +476,7 @@ def _search_unmatched_lines(
 def _precedes_known_error(
     block: LogBlock, line: LogLine, offset: int, matched_line_ends: set[int]
 ) -> bool:
-    """Return whether an already recognized error is in a line's stack trace, or right after it."""
+    """Return whether a known error appears in or right after a line's stack trace."""
     end = block.text.find(b"\n", offset)
     for _line in range(
         error_attribution.extract_record(line.before, line.following).count(b"\n") + 1
@@ -524,7 +523,7 @@ def _locate_matches(
 
 
 def _group_by_prefix(content: bytes) -> dict[bytes, dict[int, bytes]]:
-    """Return the lines of each process, by their index in the text."""
+    """Group lines by process prefix, keeping their line indexes."""
     groups: dict[bytes, dict[int, bytes]] = {}
     for index, line in enumerate(content.split(b"\n")):
         groups.setdefault(error_attribution.extract_prefix(line), {})[index] = line

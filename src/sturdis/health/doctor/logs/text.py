@@ -15,13 +15,13 @@ LOOKAHEAD_BYTES = 4096
 """Overlap with the next block, so that stack traces and split lines are not cut off."""
 
 MAX_CONTROL_CHAR_RATIO = 0.04
-"""Share of control characters above which a block is not text. Compressed data has about 0.09."""
+"""Control character ratio above which a block is treated as binary. Compressed data is ~0.09."""
 
 _CONTROL_BYTES = bytes([*range(1, 7), *range(14, 27), *range(28, 32), 127])
 _NORMALIZE_TABLE = bytes(
     1 if byte in _CONTROL_BYTES else byte for byte in bytes(range(256)).lower()
 )
-"""Maps letters to lower case and control characters to 0x01, so that one pass does both."""
+"""Translation table that lowercases letters and maps control characters to 0x01 in one pass."""
 
 _ANSI_COLOR_PATTERN = re.compile(rb"\[[0-9;]{1,24}m")
 """Matches an ANSI color code without the ESC byte, which is lost in pasted text and escaped in
@@ -31,11 +31,11 @@ _HTML_ENTITY_PATTERN = re.compile(rb"&(?:#x?[0-9a-f]{2,4}|quot|apos|gt|lt|nbsp);
 
 
 class LogBlock(Struct, frozen=True):
-    """A part of a log, in lower case and without colours and escapes."""
+    """A lowercase chunk of a log, with color codes and escapes removed."""
 
     text: bytes
     end: int
-    """Where the next block begins in `text`."""
+    """Offset in `text` where the next block starts."""
     line: int
     """The line number at which the block starts."""
     breaks: int
@@ -97,7 +97,7 @@ def iter_blocks(chunks: Iterable[bytes]) -> Iterator[LogBlock]:
 
 
 def convert_to_utf8(chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """Convert a log to UTF-8 with line feeds. PowerShell's `>` and `>>` write UTF-16."""
+    """Convert a log to UTF-8 with LF line endings. PowerShell's `>` and `>>` write UTF-16."""
     first = next(chunks, b"").removeprefix(codecs.BOM_UTF8)
     chunks = chain([first], chunks)
     # Text that was appended to a UTF-16 file in another encoding must not be decoded with it.
@@ -115,7 +115,7 @@ def convert_to_utf8(chunks: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def normalize_text(raw: bytes) -> bytes:
-    """Return text in lower case, with spaces for colour codes, escapes and HTML entities."""
+    """Lowercase text and replace color codes, escapes and HTML entities with spaces."""
     text = raw.translate(_NORMALIZE_TABLE)
     if b"[" in text:
         text = _ANSI_COLOR_PATTERN.sub(b" ", text)

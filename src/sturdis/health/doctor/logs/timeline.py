@@ -37,16 +37,16 @@ REJECTED_COMMAND_KINDS = frozenset({
 SERVER_EVENTS = frozenset({"crash", "truncated"})
 
 RETRY_SECONDS = 60
-"""A client that still cannot connect logs again within this time. BullMQ retries after 20 s."""
+"""Maximum time between errors from a client that cannot connect. BullMQ retries after 20s."""
 
 QUIET_SECONDS = 3600
-"""Minimum time without a sporadic error before it counts as over."""
+"""How long an intermittent error must be absent to be considered resolved."""
 
 FAILOVER_SECONDS = 10
-"""A worker that is still on the former master logs READONLY again within this time."""
+"""Maximum time between READONLY errors from a worker still connected to the old master."""
 
 STABLE_SECONDS = 600
-"""Minimum time without a crash before a crash loop counts as over."""
+"""How long a process must run without crashing for a crash loop to be considered resolved."""
 
 UPTIME_TOLERANCE_SECONDS = 2
 """Allows for rounding in the server's uptime, connection ages and log timestamps."""

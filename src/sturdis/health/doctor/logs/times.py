@@ -1,4 +1,4 @@
-"""Parses the timestamps of log lines."""
+"""Parse log line timestamps."""
 
 import re
 from contextlib import suppress
@@ -8,24 +8,24 @@ from functools import lru_cache
 from msgspec import Struct
 
 MAX_ZONE_OFFSET = 14 * 3600
-"""Seconds by which a local time can differ from UTC."""
+"""Maximum time zone offset from UTC, in seconds."""
 
 MAX_CLOCK_SKEW = 120
-"""Seconds by which a log's clock may be ahead before its times are distrusted."""
+"""Maximum seconds that log timestamps can be in the future and still be trusted."""
 
 
 class LogTimestamp(Struct, frozen=True):
-    """The timestamp of a line."""
+    """A timestamp parsed from a log line."""
 
     text: str
     epoch: float | None = None
-    """Whole seconds since the epoch; None if the line has no date or no time zone."""
+    """Unix time in whole seconds, or None if the line lacks a date or time zone."""
     readings: tuple[float, ...] = ()
     """Candidate Unix times, assuming UTC if there is no time zone. Empty without a full date. An
     ambiguous date such as 01/02/2026 has two candidates, most likely first."""
 
     def seconds_since(self, other: "LogTimestamp | None") -> float | None:
-        """Return the seconds from `other` to this time; None if they cannot be compared."""
+        """Return the seconds since `other`, or None if the timestamps are not comparable."""
         if not (other and self.readings and other.readings):
             return None
         if (self.epoch is None) != (other.epoch is None):
@@ -62,7 +62,8 @@ _LEADING_EPOCH = re.compile(r"\[?(1\d{9})(?:\.?(\d{3})\d{0,6})?\b")
 def parse_timestamp(before: bytes, after: bytes = b"") -> LogTimestamp | None:
     """Parse the timestamp from the lowercase text around a message, or return None.
 
-    After the message only a JSON field counts, since any other time there is part of the error.
+    After the message, only JSON fields are considered, since any other timestamp there is part of
+    the error text.
     """
     head = before.decode(errors="replace")
     if epoch := _LEADING_EPOCH.match(head):

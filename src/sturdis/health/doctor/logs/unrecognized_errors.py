@@ -34,7 +34,7 @@ ERROR_HINT_PATTERNS = {
     b"cannot": re.compile(rb"cannot"),
     b"level": re.compile(rb'vel\\?": ?[56]0'),
 }
-"""Fast patterns for possible errors. Each runs only on a block that has the words of its key."""
+"""Fast patterns for possible errors, keyed by the words a block must contain to be searched."""
 
 CLASS_HINTS = {b"rror": re.compile(rb"rror"), b"xption": re.compile(rb"xception")}
 """Fast patterns for error class names, keyed by the suffix of their `text.extract_stems`."""
@@ -77,18 +77,18 @@ _FALSE_POSITIVE_PATTERN = re.compile(
     r"|\(node:\d+\)|\[function)",
     re.IGNORECASE,
 )
-"""Text after a word such as `error` that makes it a counter, a setting or an empty field."""
+"""Matches text after a word like `error` that indicates a counter, setting or empty field."""
 _TRACE_LINE_PATTERN = re.compile(
     r"\s*(?:at \S.*[:)]|throw |raise |[\]})^]|\d+ \| )|\s{2,}(?:\W?[a-z]\w*\W?[: ]|['\"])"
 )
-"""A stack frame, a property of an error, or a quoted line of source code."""
+"""Matches a stack frame, error property or quoted source line."""
 _CONTROL_FLOW = re.compile(r"bullmq:(?:movedTo|rateLimit)|\b(?:Delayed|WaitingChildren)Error\b")
-"""Processors throw these on purpose, to tell the worker that they have moved the job."""
+"""Matches control flow errors that processors throw to signal that they moved the job."""
 
 
 @lru_cache(maxsize=64)
 def _parse_line(line: bytes) -> tuple[str, str]:
-    """Return a line's text without prefix, time and JSON, and its level if the JSON has one."""
+    """Strip a line's prefix, timestamp and JSON wrapper. Return (text, JSON log level)."""
     content = line.decode(errors="replace")
     level = ""
     for _layer in range(3):  # Docker's JSON may hold the application's JSON
@@ -107,7 +107,7 @@ def _parse_line(line: bytes) -> tuple[str, str]:
 
 
 def extract_error(line: bytes) -> str | None:
-    """Return the error that a line reports, without its time and level; None if it reports none."""
+    """Return a line's error message without its timestamp and level, or None."""
     content, level = _parse_line(line)
     first_line = content.lstrip("\n").partition("\n")[0][:MAX_HEADLINE_LENGTH]
     if (
@@ -139,13 +139,13 @@ def extract_error(line: bytes) -> str | None:
 
 
 def extract_server_warning(line: bytes) -> str:
-    """Return the message of a line that a server logged as a warning; empty for any other line."""
+    """Return the message from a server warning line, or an empty string for other lines."""
     content, _level = _parse_line(line)
     return content.partition(" # ")[2][:MAX_HEADLINE_LENGTH] if _SERVER_LINE.match(content) else ""
 
 
 def extract_details(line: bytes, following: Iterable[bytes]) -> list[str]:
-    """Return the lines that continue an error: the rest of its message, and its stack trace."""
+    """Return an error's continuation lines, including its stack trace."""
     prefix = error_attribution.extract_prefix(line)
     message: list[str] = []
     trace: list[str] = []
@@ -163,7 +163,7 @@ def extract_details(line: bytes, following: Iterable[bytes]) -> list[str]:
 
 
 def is_heading(error: str) -> bool:
-    """Return whether an error line only announces the error on a later line."""
+    """Return whether a line is just a heading for an error on a later line."""
     return "AggregateError" in error or error.lower().endswith((":", "{", "error"))
 
 
@@ -192,8 +192,8 @@ def find_error_origin(error: str, preceding: Sequence[bytes]) -> ErrorOrigin:
     Errors from a processor also include worker frames, but further up the stack.
 
     Args:
-        error: Its message and the stack trace that follows.
-        preceding: The lines before it, where Python prints the innermost frame.
+        error: The error message and the stack trace that follows it.
+        preceding: The preceding lines, where Python prints the innermost frame.
     """
     if re.match(r"(?:.*Error: )?BullMQ: ", error):
         return "bullmq"
@@ -242,11 +242,11 @@ _SECRET_PATTERNS = (
     re.compile(r"()(?<![\w+/])(?=[a-zA-Z+/]*\d)[a-zA-Z0-9+/]{32,}=*"),
     re.compile(r"(\{|\bargs\b\W*).+"),  # an object or a command's arguments may be a job's data
 )
-"""Each pattern's first group is kept, and the rest of its match is masked."""
+"""Patterns for secrets. The first group is kept, and the rest of the match is masked."""
 
 
 def build_masked_signature(error: str) -> str:
-    """Return an error's signature without passwords, tokens, objects and control characters."""
+    """Return an error signature with passwords, tokens, objects and control codes removed."""
     line = redact_passwords(extract_headline(error))
     for pattern in _SECRET_PATTERNS:
         line = pattern.sub(rf"\1{MASK}", line)

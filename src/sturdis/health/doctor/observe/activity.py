@@ -1,4 +1,4 @@
-"""Follows workers that may be reconnecting or restarting, and reads which commands were slow."""
+"""Track reconnecting or restarting workers, and collect slow commands."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -18,10 +18,10 @@ from sturdis.model.replies import Reply, as_int, as_text, decode_strings, get_in
 Clients = Sequence[ClientConnection] | Unavailable
 
 CLIENT_POLL_SECONDS = 0.5
-"""Interval between calls of CLIENT LIST."""
+"""CLIENT LIST poll interval in seconds."""
 
 RECONNECT_SECONDS = 3
-"""A worker is expected to reconnect within this time after its first disconnect."""
+"""Expected maximum time for a worker to reconnect after its first disconnect."""
 
 
 def track_reconnects(
@@ -69,7 +69,7 @@ def track_reconnects(
 
 
 MAX_TRACKED_CONNECTIONS = 300
-"""With more connections than this, CLIENT LIST is too expensive to poll."""
+"""Connection count above which CLIENT LIST is too expensive to poll."""
 
 
 class DisconnectTracker:
@@ -91,7 +91,7 @@ class DisconnectTracker:
         return time.monotonic() - self._started_at
 
     def poll(self) -> None:
-        """List the connections once."""
+        """Poll CLIENT LIST once."""
         clients = self._list_clients()
         now = time.monotonic()
         if isinstance(clients, Unavailable):
@@ -104,7 +104,7 @@ class DisconnectTracker:
             self._open[address] = earlier if earlier.has_fetched else client, opened_at
 
     def get_disconnects(self) -> list[ClosedConnection]:
-        """Return the connections that have closed so far, the earliest first."""
+        """Return the connections that have closed so far, earliest first."""
         now = time.monotonic()
         return [
             ClosedConnection(client, now - opened_at, now - closed_at)

@@ -35,10 +35,10 @@ from sturdis.model.render.objects import ClusterDeployment
 from sturdis.model.spec import Spec
 
 EXEC_TIMEOUT_SECONDS = 20.0
-"""Timeout of `DISK_USAGE_SCRIPT` in the container."""
+"""Timeout for running `DISK_USAGE_SCRIPT` in the container."""
 
 DISK_USAGE_SCRIPT = """echo "disk $(stat -f -c '%a %b %f %S' "$1" 2>&1)"\n"""
-"""Prints the block counts and block size of the file system that holds the folder $1."""
+"""Prints the block counts and block size of the file system containing directory $1."""
 
 
 def inspect_container(
@@ -76,7 +76,7 @@ MAX_PATCH_ATTEMPTS = 5
 
 
 def set_taint(cluster: Cluster, name: str) -> None:
-    """Give a node the out-of-service taint, unless it already has it.
+    """Add the out-of-service taint to a node if it is not already set.
 
     Raises:
         ClusterError: The request was rejected, or the node does not exist.
@@ -123,7 +123,7 @@ def find_node(cluster: Cluster, name: str) -> RequestedNode:
     """Look up a node by its name.
 
     Raises:
-        ClusterError: The user may not read it.
+        ClusterError: The user lacks permission to read the node.
     """
     node = cluster.get(Ref(NODE, name))
     names = [] if node else [other["metadata"]["name"] for other in cluster.list(NODE)]
@@ -149,14 +149,15 @@ def delete_pod(cluster: Cluster, spec: Spec, uid: str, name: str = "") -> None:
 
 
 class ClusterObserver:
-    """Collects facts about a deployment in a cluster, without writing.
+    """Collects facts about a Kubernetes deployment without modifying it.
 
     Args:
-        cluster: The cluster.
-        spec: The deployment's spec.
-        password: The password of the ACL user `sturdis`; None: read from the spec's Secret.
-        on_node: The node given to `--node-is-off`. The pod on that node is examined instead of
-            the master, and a temporary pod may be started to PING its server.
+        cluster: The Kubernetes cluster.
+        spec: The deployment configuration.
+        password: Password for the `sturdis` ACL user, or None to read it from the
+            configured Secret.
+        on_node: The node passed to `--node-is-off`. The pod on that node is inspected
+            instead of the master, and a temporary pod may be started to PING it.
     """
 
     def __init__(
@@ -178,7 +179,7 @@ class ClusterObserver:
                 yield objects.build_cluster_deployment(self.spec, number)
 
     def _find_member_on_node(self, node: str) -> sentinel_pods.MasterPod | None:
-        """Return the Sentinel deployment's member whose pod, or else volume, is on a node."""
+        """Find the Sentinel deployment member on a node, matching by pod and then by volume."""
         for deployment in self._iter_members():
             if (self.cluster.get(deployment.pod) or {"spec": {}})["spec"].get("nodeName") == node:
                 return sentinel_pods.MasterPod(deployment)
@@ -211,8 +212,8 @@ class ClusterObserver:
         """Collect all facts, marking anything the user cannot read as unavailable.
 
         Raises:
-            ClusterError: `cluster.no_pod`: the deployment does not exist; or the user may not read
-                the pod, or the cluster does not answer.
+            ClusterError: The deployment does not exist (`cluster.no_pod`), the user lacks
+                permission to read the pod, or the cluster is unreachable.
         """
         self._unavailable, deployment = [], self.place
         pod = self.cluster.get(deployment.pod)

@@ -32,17 +32,17 @@ if TYPE_CHECKING:
     from sturdis.model.rdb.checksum import RdbCheckResult
 
 READ_TIMEOUT_SECONDS = 8.0
-"""Time limit for reading a folder; enough for 300 to 600 MB of incremental files."""
+"""Timeout for reading a data directory. Allows for 300 to 600 MB of incremental files."""
 
 BYTES_PER_SECOND = 200 << 20
 """Assumed disk throughput, to decide whether a base file can be checksummed in time."""
 
 RECORD_BYTES_PER_SECOND = 10 << 20
-"""Assumed speed of parsing a base file. It is a tenth of the real speed, to leave most of the time
+"""Assumed parsing speed for base files. Set to a tenth of the real speed to leave most of the time
 for the incremental files."""
 
 STALE_SECONDS = 300
-"""A temporary file counts as left over once it has not been modified for this long."""
+"""Time since the last modification after which a temporary file is considered stale."""
 
 REREAD_DELAY_SECONDS = 0.2
 """Delay before rereading a live file whose tail looks corrupt."""
@@ -54,12 +54,12 @@ FILES_NOT_LOCAL = NotVisible("the server's files are not in that directory on th
 
 
 class _FilesReplacedError(Exception):
-    """A rewrite replaced the files while they were read."""
+    """An AOF rewrite replaced the files while they were being read."""
 
 
 @dataclass
 class _ReadState:
-    """The deadline and the accumulated results of reading one data folder."""
+    """Tracks the deadline and results while reading a data directory."""
 
     until: float
     unread: int = 0
@@ -307,7 +307,7 @@ def _scan(path: Path, state: _ReadState, start: int = 0) -> AofScanResult | None
 
 
 def _scan_once(path: Path, state: _ReadState, start: int, *, strict: bool) -> AofScanResult | None:
-    """Read a file from `start` up to the size that it has now.
+    """Scan a file from `start` up to its current size.
 
     Return None if time ran out before the end and no corruption was found.
     """
@@ -341,7 +341,7 @@ def _find_temp_files(folder: Path, aof_dir: Path) -> list[Path]:
 
 
 def _find_abandoned_temp_files(aof_dir: Path) -> list[tuple[Path, os.stat_result]]:
-    """Return temporary files of a running server that it no longer writes to.
+    """Return the temporary files that a running server has abandoned.
 
     A running rewrite's file is named after its pid and modified constantly. Both are checked,
     because a server in a container has a different pid on the host.

@@ -40,7 +40,7 @@ from sturdis.model.replies import (
 from sturdis.text.units import truncate
 
 READ_TIMEOUT_SECONDS = 4.0
-"""Time limit for reading the histories of one database's queues."""
+"""Timeout for reading all queue histories in a database."""
 
 QUEUE_BATCH_SIZE = 50
 """Number of queues read in one pipeline."""
@@ -50,15 +50,15 @@ MAX_EVENTS = 1_000
 MIN_EVENTS = 40
 
 DEFAULT_STREAM_LENGTH = 10_000
-"""Events that BullMQ keeps by default."""
+"""Number of events that BullMQ retains by default."""
 
 EVENT_BUDGET = 20_000
-"""Budget of events to read, divided among the queues of a database."""
+"""Total number of events to read across all queues in a database."""
 
 MAX_JOBS = 20
 """Maximum number of jobs read per queue and state."""
 
-# Budget of jobs per state, divided among a database's queues, and the minimum per queue.
+# Total number of jobs to read per state in a database, and the minimum per queue.
 JOB_BUDGET = 5_000
 MIN_JOBS = 4
 
@@ -69,17 +69,17 @@ JOB_FIELDS = (
     "name", "timestamp", "processedOn", "finishedOn", "failedReason", "opts",
     "atm", "attemptsMade", "stc", "stalledCounter", "pb", "ats",
 )  # fmt: skip
-"""Fields of a job. BullMQ 5 shortened the names of the two counters."""
+"""Job hash fields to read. BullMQ 5 shortened the names of the two counters."""
 
 ERROR_RESULT_PATTERN = re.compile(
     rb'\{"(?:(?:success|ok)":false|status":"(?:error|failed)"|error":(?:\{|"[^"]))'
 )
-"""The beginning of a return value that reports a failure."""
+"""Matches the start of a job return value that indicates a failure."""
 
 BUILT_IN_BACKOFFS = ("fixed", "exponential")
 
 PTTL_KEY_MISSING = -2
-"""The reply of PTTL for a key that does not exist."""
+"""PTTL reply for a missing key."""
 
 
 _Value = TypeVar("_Value", str, frozenset[str])
@@ -102,7 +102,7 @@ def read_histories(
     """Read queue histories in order, within the time and reply size limits.
 
     Raises:
-        RefusedError: The user may not run a command.
+        RefusedError: The user lacks permission to run a required command.
     """
     histories: dict[Queue, RecentQueueHistory] = {}
     max_events = min(MAX_EVENTS, max(MIN_EVENTS, EVENT_BUDGET // max(1, len(found))))
@@ -140,7 +140,7 @@ def get_server_time_ms(link: RedisConnection) -> int:
 
 
 def parse_pttl(reply: Reply) -> float | None:
-    """Convert a PTTL reply to seconds: infinite without an expiry, None for a missing key."""
+    """Convert a PTTL reply to seconds (infinity if no TTL, None if the key is missing)."""
     if not isinstance(reply, int) or reply == PTTL_KEY_MISSING:
         return None
     return math.inf if reply < 0 else reply / 1000
@@ -298,7 +298,7 @@ def _build_job_commands(queue: Queue, job: str) -> tuple[Command, ...]:
 def _parse_job(
     job: str, replies: Sequence[Reply], now_ms: int, due: float | None
 ) -> SampledJob | None:
-    """Return a job from the replies to `_build_job_commands`; None if it has no data."""
+    """Parse the `_build_job_commands` replies, or return None if the job has no data."""
     values, expiry, lock = replies
     fields = {name: value or b"" for name, value in zip(JOB_FIELDS, as_array(values), strict=False)}
     if len(fields) < len(JOB_FIELDS) or not fields["timestamp"]:
@@ -345,7 +345,7 @@ def _parse_options(field: Reply) -> _JobOptions:
 
 
 def _is_removed_immediately(option: object) -> bool:
-    """Return whether a value of `removeOnFail` keeps no job: true, or a count of 0."""
+    """Return whether a `removeOnFail` value removes jobs immediately (true or count 0)."""
     keep_count = option.get("count") if isinstance(option, dict) else option
     return keep_count is True or (keep_count == 0 and keep_count is not False)
 

@@ -32,15 +32,15 @@ from sturdis.model.bullmq.failures import FailedJob, build_failed_job, group_fai
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.replies import as_byte_strings, as_int, as_text
 
-# Time limits, over all queues, for reading failures, and for each of the other tasks.
+# Total time limits across all queues: one for reading failures, one for each other task.
 FAILURE_SCAN_SECONDS = 3.0
 TASK_TIMEOUT_SECONDS = 1.0
 
-# Budget of failed jobs to read, divided among the queues, and the minimum per queue.
+# Total number of failed jobs to read across all queues, and the minimum per queue.
 FAILED_JOB_BUDGET = 20_000
 MIN_FAILED_JOBS = 200
 
-# Budget of jobs per state to compare for duplicates, and its bounds per queue.
+# Total number of jobs per state to check for duplicates, and the per-queue limits.
 COMPARED_JOB_BUDGET = 2_000
 MIN_COMPARED_JOBS = 20
 MAX_COMPARED_JOBS = 250
@@ -146,7 +146,10 @@ def add_outcomes(
 
 
 def add_sizes_and_schedulers(link: RedisConnection, sample: QueueSamples) -> QueueSamples:
-    """Add the largest field of the first job in each state, and the next schedulers."""
+    """Add upcoming schedulers and job size information to a queue sample.
+
+    Records the largest field of the first job in each state.
+    """
     history = sample.history
     queue = sample.queue
     if history is None:

@@ -52,14 +52,15 @@ from sturdis.queues.check.run import CheckBudget, can_measure_memory, check
 from sturdis.text.units import format_list
 
 SEARCH_SECONDS = 5.0
-"""Time limit of the SCAN for queues in all databases; about ten million keys at low latency."""
+"""Timeout for scanning all databases for queues. Allows for about ten million keys at low latency.
+"""
 
 SNAPSHOT_TIMEOUT_SECONDS = 8.0
 """Approximate time limit for the first snapshot of all queues. An idle machine reads 5,000 queues
 in 3 s."""
 
 KEY_SAMPLE_SIZE = 2_000
-"""Number of random keys sampled per database, to find job ids and keys outside queues."""
+"""Number of random keys sampled per database to find job IDs and non-queue keys."""
 
 # Maximum number of extra samples of a queue that has only just stopped or grown, and the time after
 # which no further sample starts.
@@ -79,7 +80,7 @@ MAX_FAILING_QUEUES = 100
 """Maximum number of queues whose failure rate is taken from their events."""
 
 FAILURE_RATE_EVENT_COUNT = 200
-"""Number of events from which a failure rate is computed; about 50 jobs."""
+"""Number of events used to compute a failure rate (about 50 jobs)."""
 
 ACTIVE_SAMPLE_SIZE = 200
 """Number of active jobs to sample per queue."""
@@ -103,7 +104,7 @@ WATCH_CHECK_BUDGET = CheckBudget(seconds=3, keys=500, first_pages=True)
 """The reduced budget used when `watch` runs `queues check` periodically."""
 
 MAX_SMALL_SERVER_KEYS = 5_000
-"""On a server with at most this many keys, all keys are checked instead of a sample."""
+"""Maximum key count at which all keys are checked instead of a sample."""
 
 FULL_CHECK_BUDGET = CheckBudget(seconds=15)
 
@@ -112,12 +113,13 @@ METERED_CHECK_BUDGET = CheckBudget(seconds=3, keys=200, first_pages=True)
 OVERDUE_MS = OVERDUE_SECONDS * 1000
 
 LISTS = ("wait", "paused", "active")
-"""States that are kept as lists, in the order in which a job passes through them."""
+"""Job states stored as Redis lists, in lifecycle order."""
 
 SORTED = tuple(state.part for state in STATES if state.count == "ZCARD")
 
 LEGACY_REPEAT_KEY_PATTERN = re.compile(r"[^:]*:[^:]*:\d*:[^:]*:(?:.* .*|\d+)", re.ASCII)
-"""The key of a repeatable job before BullMQ 6: name, id, end, time zone, pattern or interval."""
+"""Matches a pre-BullMQ 6 repeatable job key: name, ID, end date, time zone, and pattern or
+interval."""
 
 
 def search(
@@ -192,7 +194,7 @@ def describe_skipped(
     samples: Sequence[QueueSamples],
     coverage: SearchCoverage | None = None,
 ) -> str:
-    """Describe what was skipped for lack of time or permission; empty if nothing was."""
+    """Describe anything skipped due to timeouts or permissions, or return an empty string."""
     coverage = coverage or SearchCoverage(
         keys=sum(database.total for database in databases),
         keys_searched=sum(database.searched for database in databases),
@@ -249,10 +251,10 @@ def sample_queues(
     *,
     repeats: bool = False,
 ) -> tuple[QueueSamples, ...]:
-    """Sample the queues before and after `wait`; `repeats` is as for `DoctorSession`.
+    """Sample the queues before and after `wait`. See `DoctorSession` for `repeats`.
 
-    A queue that has only just stopped or begun to grow is sampled a few more times, to rule out a
-    worker's restart or a burst: docs/decisions/checks.md#restarts-and-bursts.
+    A queue that has just stopped or started growing is sampled a few more times to rule out a
+    worker restart or a burst. See docs/decisions/checks.md#restarts-and-bursts.
     """
     deadline = time.monotonic() + RESAMPLE_TIMEOUT_SECONDS
     samplers = [
@@ -328,7 +330,7 @@ def _resample(
     *,
     repeats: bool,
 ) -> list[QueueSamples]:
-    """Sample the queues again. Jobs are checked only for the queues that are keys of `jobs`."""
+    """Resample the queues, checking jobs only for the queues in `jobs`."""
     if not before:
         return []
     queues_to_refresh = {
@@ -348,7 +350,7 @@ def _resample(
     remaining = iter([(queue, ids) for queue, ids in jobs.items() if queue in after])
     while batch := dict(
         islice(remaining, QUEUE_BATCH_SIZE)
-    ):  # the ids of all queues would not fit in memory
+    ):  # job IDs for all queues would not fit in memory
         after |= _sample_jobs(link, after, batch)
     samples = [
         QueueSamples(before[queue], sample, history=histories.get(queue), is_watched=repeats)
@@ -427,7 +429,7 @@ def _read_failure_stats(
 def _add_standstill_details(
     link: RedisConnection, samples: Sequence[QueueSamples]
 ) -> list[QueueSamples]:
-    """Add `StuckQueueTimes` details to the queues that do not move or have unlocked active jobs."""
+    """Add `StuckQueueTimes` to queues that are stuck or have unlocked active jobs."""
     stuck = [pair for pair in samples if pair.is_stuck or pair.after.unlocked]
     replies = execute_batches(link, (_build_standstill_commands(pair.queue) for pair in stuck))
     newest = [
@@ -509,7 +511,7 @@ def _find_custom_ids(
     other_ids: Collection[str],
     counter: int,
 ) -> set[str]:
-    """Return the numeric ids above the queue's id counter that the counter did not generate.
+    """Return the custom numeric job IDs that exceed the queue's ID counter.
 
     Bull and BullMQ 1 to 4 allow custom numeric IDs. A key that is not in any list and has no
     options belongs to the application.
@@ -576,8 +578,8 @@ def _sample_jobs(
 def _find_missing_keys(
     link: RedisConnection, samples: Sequence[QueueSample], jobs: Sequence[frozenset[str]], part: str
 ) -> list[frozenset[str]]:
-    """Return, for each queue, the job ids for which the key `<id><part>` does not exist."""
-    # Usually all keys exist, which one EXISTS per queue proves. Otherwise each key is checked.
+    """Return each queue's job IDs whose `<id><part>` key is missing."""
+    # A single EXISTS per queue usually confirms that all keys exist. If not, check each key.
     jobs = list(jobs)
     for start in range(0, len(jobs), QUEUE_BATCH_SIZE):
         batch = [

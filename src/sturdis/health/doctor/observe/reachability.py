@@ -34,7 +34,7 @@ KUBELET_TIMEOUT_SECONDS = streams.HANDSHAKE_SECONDS
 """Timeout for kubelet requests, matching the exec and port-forward timeout."""
 
 CONNECT_FAILURE_PATTERN = re.compile(r"dial|timeout|timed out")
-"""Parts of the API server's message when it cannot connect to a kubelet."""
+"""Matches API server errors caused by a failed kubelet connection."""
 
 
 def probe_kubelet(cluster: Cluster, pod: Ref, container: str) -> str:
@@ -44,7 +44,7 @@ def probe_kubelet(cluster: Cluster, pod: Ref, container: str) -> str:
     which looks like an API server problem.
 
     Raises:
-        ClusterError: The API server itself does not answer.
+        ClusterError: The API server itself is unreachable.
     """
     path = f"{session.resource_path(pod)}/log?container={container}&tailLines=1"
     try:
@@ -79,13 +79,13 @@ def evaluate_probes(
     *,
     direct: bool | Unavailable,
 ) -> bool | Unavailable:
-    """Decide from the probes' results whether a pod is alive; Unseen if they may be blocked.
+    """Return whether the pod is alive, or `Unavailable` if the probes may be blocked.
 
     Args:
-        spec: The deployment's spec.
-        direct: Whether the pod's exporter answered the API server.
+        spec: The deployment configuration.
+        direct: Whether the pod's exporter responded to the API server.
         policies: Names of the NetworkPolicies that restrict traffic to the pod.
-        ping: The result of a PING from another pod, which the deployment's NetworkPolicy admits.
+        ping: Result of a PING from a pod allowed by the deployment's NetworkPolicy.
     """
     if direct is True or (
         isinstance(ping, PingFromPod) and ping.reply.startswith(LIVE_REPLY_PREFIXES)
@@ -141,7 +141,7 @@ def _find_network_policies(
 def _ping(
     cluster: Cluster, spec: Spec, pod: Manifest, *, may_start_pod: bool
 ) -> PingFromPod | Unavailable:
-    """Send PING to a pod's server from another server's pod, or else from a new one."""
+    """PING a pod's server from another server pod, falling back to a temporary pod."""
     address = (pod.get("status") or {}).get("podIP")
     if not address:
         return Unavailable("the pod has no IP address")

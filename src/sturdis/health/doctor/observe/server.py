@@ -1,4 +1,4 @@
-"""Collects facts about a server at an address, and its files if they are on this machine."""
+"""Collects facts about a Redis server, including its data files if they are local."""
 
 import threading
 import time
@@ -50,11 +50,11 @@ from sturdis.model.replies import Command, ErrorReply, Reply, as_text
 from sturdis.model.target import ResolvedTarget
 
 SAMPLE_INTERVAL_SECONDS = 2.0
-"""Time between the two samples: an idle worker fetches a job within milliseconds, and everysec
-starts an fsync each second."""
+"""Sampling interval. This is long enough because an idle worker fetches a job within milliseconds
+and everysec starts an fsync every second."""
 
 DISK_POLL_SECONDS = 0.1
-"""Time between two samples of the disk."""
+"""Disk polling interval."""
 
 
 def sample_server(
@@ -67,13 +67,13 @@ def sample_server(
     """Sample a server twice.
 
     Args:
-        address: Its address.
-        seconds: Time between the samples.
-        turns: Returns how often its fsync thread has waited for work, if that is visible.
-        routine: As for `doctor`.
+        address: The server address.
+        seconds: The sampling interval.
+        turns: Returns how many times the fsync thread has waited for work, if known.
+        routine: State shared across repeated `doctor` runs.
 
     Raises:
-        AccessError: The server refuses the credentials.
+        AccessError: Authentication failed.
     """
     routine = routine or DoctorSession(repeats=False)
     life_seconds = MAX_CONNECTION_SECONDS
@@ -197,7 +197,7 @@ class _SampleInterval:
         self._disconnect_tracker: observe_activity.DisconnectTracker | None = None
 
     def track_disconnects(self, clients: Sequence[ClientConnection] | Unavailable) -> None:
-        """Poll the connections during each wait from now on, if that is cheap enough."""
+        """Enable connection polling during waits, unless it would be too expensive."""
         if isinstance(clients, Unavailable) or providers.is_billed_per_command(self._link.address):
             return
         if len(clients) <= observe_activity.MAX_TRACKED_CONNECTIONS:
@@ -252,13 +252,13 @@ class _SampleInterval:
 def _count_flushes(info: Mapping[str, str]) -> dict[str, int]:
     names = ["flushall", "flushdb"]
     was_replica = info.get("role") != "master" or {"cmdstat_replicaof", "cmdstat_slaveof"} & {*info}
-    if was_replica and servers.is_dragonfly(info):  # it counts each full sync as a FLUSHALL
+    if was_replica and servers.is_dragonfly(info):  # Dragonfly counts a full sync as a FLUSHALL
         names.remove("flushall")
     return {name: calls for name in names if (calls := infos.sum_command_stats(info, name))}
 
 
 def read_counters(link: RedisConnection) -> Mapping[str, str] | Unavailable:
-    """Return INFO merged with commandstats, read in one pipeline so that the counts agree."""
+    """Read INFO and commandstats in a single pipeline to get consistent counts."""
     info_reply, commands = link.call_all([("INFO",), ("INFO", "commandstats")])
     if isinstance(info_reply, ErrorReply):
         return Unavailable(f"INFO is refused: {info_reply.text}")
@@ -432,16 +432,16 @@ def connect_and_inspect(found: ResolvedTarget, *, has_spec: bool) -> InspectedSe
 def inspect_server(
     server: ConnectedServer, *, has_spec: bool, routine: DoctorSession | None = None
 ) -> InspectedServer:
-    """Collect all facts about one server, without writing.
+    """Collect all facts about a server without modifying it.
 
     Args:
-        server: The server; of a Redis Cluster, only the node at its address.
-        has_spec: Whether a spec describes it.
-        routine: As for `doctor`.
+        server: The server. For Redis Cluster, only the addressed node is inspected.
+        has_spec: Whether the server is defined in a config file.
+        routine: State shared across repeated `doctor` runs.
 
     Raises:
-        TargetError: No Redis answers at the address.
-        AccessError: The server refuses the credentials.
+        TargetError: No Redis server is reachable at the address.
+        AccessError: Authentication failed.
     """
     routine = routine or DoctorSession(repeats=False)
     address = server.address
@@ -483,7 +483,7 @@ def _collect_activity(
 def _inspect_files(
     address: Address, facts: ServerFacts, folder: Path | None
 ) -> DataFiles | NotVisible | Unavailable:
-    """Check the files in `folder`, or if that is None in the `dir` of a local server."""
+    """Check the data files in `folder`, which defaults to a local server's `dir` setting."""
     if folder is not None:
         return observe_files.inspect_aof(folder, is_live=True)
     config = facts.config if isinstance(facts.config, Mapping) else {}

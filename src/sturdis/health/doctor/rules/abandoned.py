@@ -58,7 +58,7 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
     if activity.coverage.unread:
         evidence += f". Possible queues that were not read: {activity.coverage.unread:,}"
     steps = [NO_EXPIRY_ADVICE]
-    # `queues repair` needs a job or an event to tell for how long a queue has been unused.
+    # `queues repair` needs a job or an event to determine how long a queue has been unused.
     repairable_queues = [
         queue for queue in unused if queue.after.events or any(queue.after.counts.values())
     ]
@@ -80,7 +80,7 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
 
 
 def correct_expiry_advice(diagnosis: Diagnosis, facts: ServerFacts) -> Diagnosis:
-    """Correct `keys.expiry` if the keys look like id counters of Bull under a custom prefix."""
+    """Correct `keys.expiry` if the keys look like Bull ID counters with a custom prefix."""
     examples = () if isinstance(facts.sample, Unavailable) else facts.sample.examples
     if not examples or not all(key.endswith(":id") for key in examples):
         return diagnosis

@@ -15,7 +15,7 @@ from sturdis.model.report import Severity
 from sturdis.text.units import format_list, make_printable, pluralize
 
 MAX_IDS_SHOWN = 5
-"""Maximum number of ids listed in a message."""
+"""Maximum number of IDs listed in a message."""
 
 
 def queue_command(commands: Commands, task: str, queue: Queue, *words: str) -> str:
@@ -24,7 +24,7 @@ def queue_command(commands: Commands, task: str, queue: Queue, *words: str) -> s
 
 
 def format_db_command(commands: Commands, db: int | None, verb: str, *words: str) -> str:
-    """Return a Sturdis command for database `db`, or for the target's own if that is None."""
+    """Format a Sturdis command for database `db`, which defaults to the target's database."""
     if db is None:
         return commands.sturdis(verb, *words)
     if commands.address is None:  # only an address can select a database
@@ -36,12 +36,12 @@ def format_db_command(commands: Commands, db: int | None, verb: str, *words: str
 
 
 def format_key_command(commands: Commands, queue: Queue, name: str, part: str, *words: str) -> str:
-    """Return a Redis command for a key of the queue."""
+    """Format a Redis command for one of the queue's keys."""
     return commands.redis(name, queue.key(part), *words, db=queue.db)
 
 
 def age_to_timestamp(activity: ServerActivity, age: float | None) -> float | None:
-    """Return the time `age` seconds before the second sample, by the server's clock, if known."""
+    """Convert an age relative to the second sample to a server timestamp, if known."""
     now = replies.get_int_field(activity.after, "server_time_usec") / 1e6
     return round(now - max(0, age), 3) if now and age is not None else None
 
@@ -52,7 +52,7 @@ def join_sentences(*parts: str) -> str:
 
 
 def format_ids(ids: Iterable[str]) -> str:
-    """Format ids as a short sorted list, ending with the number of those left out."""
+    """Format IDs as a sorted, truncated list with a count of the omitted IDs."""
     # Escape newlines so that an ID cannot be mistaken for a line of advice.
     return format_list(sorted(map(make_printable, ids)), MAX_IDS_SHOWN)
 

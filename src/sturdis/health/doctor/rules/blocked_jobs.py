@@ -34,7 +34,7 @@ AGE_TOLERANCE_SECONDS = 2
 """Tolerance when comparing a job's start with a connection's age, which is in whole seconds."""
 
 MAX_PLAUSIBLE_DELAY_SECONDS = 10 * 365 * 86_400
-"""A longer delay is assumed to be a timestamp that was passed by mistake."""
+"""Maximum plausible job delay. Larger values are assumed to be timestamps passed by mistake."""
 
 
 def diagnose(
@@ -82,7 +82,7 @@ def _diagnose_stalled_jobs(
 
 
 def _report_jobs_without_worker(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
-    """Yield a note on active jobs whose worker is not connected, while their locks still hold."""
+    """Yield a note about active jobs that are still locked but have no connected worker."""
     if isinstance(activity.clients, Unavailable) or activity.after.get("role") == "slave":
         return
     if activity.get_workers(queue.queue) or activity.nameless_workers:
@@ -101,7 +101,7 @@ def _report_jobs_without_worker(queue: QueueSamples, activity: ServerActivity) -
 def _evaluate_stall_recovery(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> tuple[Severity, str, str]:
-    """Return whether a worker will recover the stalled jobs: severity, reason and advice."""
+    """Check whether stalled jobs will be recovered, and return (severity, reason, advice)."""
     workers = activity.get_workers(queue.queue)
     check_ttl = queue.standstill.checked
     library = detect_library(queue, activity)
@@ -199,7 +199,7 @@ def _diagnose_stale_locks(
     workers = named_workers or activity.workers.get("", ())
     uptime = activity.get_info_number("uptime_in_seconds")
     leads = {job: _compute_fetch_lead(job, history, workers, uptime) for job in long_locked_jobs}
-    # Ages are whole seconds, so a replacement that starts at once looks like the first worker.
+    # Ages are in whole seconds, so an immediate replacement looks like the original worker.
     is_certain = any(lead > 1 for lead in leads.values())
     jobs = [
         job for job, lead in leads.items() if lead > (1 if is_certain else -AGE_TOLERANCE_SECONDS)

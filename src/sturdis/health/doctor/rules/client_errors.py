@@ -27,7 +27,7 @@ RETRY_LOOP_ERROR_RATE = 100
 """Errors per second that indicate a retry loop. One blocked worker generates 10,000."""
 
 MIN_REPEATED_ERRORS = 3
-"""Minimum number of errors that indicates a retrying program rather than a person's typo."""
+"""Minimum error count that indicates a retrying client rather than a one-off typo."""
 
 MAX_DENIAL_AGE_SECONDS = 60
 """Older ACL LOG entries are ignored, since BullMQ reconnects at least every 20s."""
@@ -39,7 +39,7 @@ BULLMQ_COMMANDS = frozenset({"eval", "evalsha", "bzpopmin", "brpoplpush", "xread
 """Commands that identify producers, workers and QueueEvents."""
 
 TOO_MANY_CLIENTS = "max number of clients reached"
-"""The reply to a connection beyond maxclients (Redis 7.0 to 8.0, Valkey 8.1 to 9.1)."""
+"""Error returned when maxclients is exceeded (Redis 7.0 to 8.0, Valkey 8.1 to 9.1)."""
 
 HANDLED_ERROR_CODES = ("ERR", "NOAUTH", "NOPERM", "NOSCRIPT", "WRONGPASS", "WRONGTYPE")
 """Error codes other than `ADVICE_BY_ERROR` that this module or `scripts.failing` diagnoses."""
@@ -67,7 +67,7 @@ def suppress_symptoms(
 
 
 def attribute_to_denied_access(of_queue: Diagnosis, denied: Sequence[Diagnosis]) -> Diagnosis:
-    """Blame a "no worker" finding on denied access, if the server is denying clients now."""
+    """Attribute a "no worker" finding to access errors if clients are being rejected."""
     is_refusing = any(diagnosis.severity is Severity.CRITICAL for diagnosis in denied)
     if not is_refusing or of_queue.what != NO_WORKER_MESSAGE:
         return of_queue
@@ -155,7 +155,7 @@ def _diagnose_rising_errors(
 
 
 def describe_rising_errors(activity: ServerActivity) -> dict[str, str]:
-    """Describe each error count that rose while doctor itself sent nothing but INFO."""
+    """Describe the error counters that increased while `doctor` was only sending INFO."""
     load = activity.load
     rates = {}
     for name in load.after if load else ():
@@ -170,7 +170,7 @@ def describe_rising_errors(activity: ServerActivity) -> dict[str, str]:
 
 
 def _diagnose_other_errors(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
-    """Yield a diagnosis if BullMQ's commands get an error that has no rule of its own."""
+    """Diagnose BullMQ command errors that no other rule covers."""
     load = activity.load
     rates = describe_rising_errors(activity)
     others = [
@@ -214,9 +214,9 @@ def diagnose_error_rates(activity: ServerActivity, commands: Commands) -> Iterat
 def merge_error_rates(
     found: Sequence[Diagnosis], activity: ServerActivity, commands: Commands
 ) -> list[Diagnosis]:
-    """Add each rising error count to the diagnosis of its cause, or else as a new diagnosis.
+    """Merge rising error counts into related diagnoses, or report them separately.
 
-    OOM stays a diagnosis of its own: `memory.used` is also reported before any write is refused.
+    OOM is always reported separately because `memory.used` can fire before any writes are rejected.
     """
     merged = list(found)
     for code, rate_diagnosis in _diagnose_rising_errors(activity, commands):
@@ -290,7 +290,7 @@ def _has_bullmq_client(activity: ServerActivity) -> bool:
 
 
 def diagnose_denied(facts: ServerFacts, activity: ServerActivity) -> Iterator[Diagnosis]:
-    """Yield diagnoses of clients that send no password, send a wrong one, or lack a permission."""
+    """Diagnose missing passwords, wrong passwords and insufficient permissions."""
     recent_denials = [denial for denial in activity.denials if denial.age <= MAX_DENIAL_AGE_SECONDS]
     password_findings = [
         *_diagnose_wrong_password(
@@ -317,7 +317,7 @@ ADD_USER_ADVICE = (
     "lost when the server restarts"
 )
 MAX_RETRY_DELAY_SECONDS = 25
-"""A client that is still refused tries again within this time."""
+"""Maximum expected retry delay for a rejected client."""
 
 LOGIN_DENIED_MESSAGE = (
     "A client that cannot log in cannot add or process jobs. Stored jobs are not affected."
@@ -441,7 +441,7 @@ def _diagnose_missing_permissions(
 
 
 def _build_acl_rules(denial: AclDenial) -> tuple[str, ...]:
-    """Return the ACL rules that allow what was denied: a command, or the keys of one queue."""
+    """Build the ACL rules that grant access to the denied command or queue keys."""
     if denial.reason == "command":
         is_script = denial.name in ("eval", "evalsha")  # clients fall back from one to the other
         return ("+eval", "+evalsha", "+script|load") if is_script else (f"+{denial.name}",)

@@ -1,7 +1,8 @@
 """Infers the state of workers and producers from a server's connections.
 
-A worker has two connections, which it opens together: a named one for its blocking read, and an
-unnamed one for its scripts. A producer has one, which looks like the second.
+A worker opens two connections at the same time: a named connection for blocking reads and an
+unnamed connection for scripts. A producer opens a single connection that looks like a worker's
+script connection.
 """
 
 from collections import Counter
@@ -32,10 +33,10 @@ MAX_BLOCKING_READ_SECONDS = 12
 """The longest blocking read of a worker with default options, plus a margin."""
 
 AGE_TOLERANCE_SECONDS = 2
-"""Connections whose ages differ by at most this may belong to one worker."""
+"""Maximum age difference between two connections from the same worker."""
 
 WRITE_COMMANDS = frozenset({"eval", "evalsha", "exec", "hset", "hmset"})
-"""Last commands that identify a producer's connection, or a worker's connection for scripts."""
+"""Commands that identify a producer or worker script connection when seen as its last command."""
 
 REPLICA_FLAG = "S"
 """The CLIENT LIST flag for a replica connection."""
@@ -49,8 +50,8 @@ def is_in_first_read(client: ClientConnection) -> bool:
 def find_reopened_readers(clients: Sequence[ClientConnection]) -> list[ClientConnection]:
     """Return the blocking connections that running workers have just reopened.
 
-    A starting worker also opens a connection for scripts. So a blocking connection counts as
-    reopened if its host has an older connection for scripts, and none of the same age.
+    A new worker also opens a script connection, so a blocking connection is considered reopened
+    only if its host has an older script connection and none of the same age.
     """
     ages: dict[str, set[int]] = {}
     for client in clients:
@@ -168,7 +169,7 @@ def get_replica_addresses(activity: ServerActivity) -> list[str]:
 
 
 def describe_missed_failover(queue: QueueSamples, activity: ServerActivity) -> str:
-    """Describe the evidence that no job was fetched since a failover; empty if there is none.
+    """Describe evidence that job fetching stopped at a failover, or return an empty string.
 
     `master_replid2` is set after a promotion, but also after a master's restart. REPLICAOF in the
     command statistics, or a replica that connected well after the start, indicates a promotion.
@@ -198,7 +199,7 @@ def describe_missed_failover(queue: QueueSamples, activity: ServerActivity) -> s
 
 
 RESYNC_SECONDS = 60
-"""Replicas are expected to reconnect within this time after a master's restart."""
+"""Maximum expected time for replicas to reconnect after a master restart."""
 
 
 def has_no_blocking_reads(activity: ServerActivity) -> bool:

@@ -21,7 +21,7 @@ from sturdis.model.report import Severity
 from sturdis.text.units import format_duration, format_precise_duration, pluralize
 
 CRASH_POLL_SECONDS = 6
-"""How long connections are polled in total if a worker may be restarting."""
+"""Total time to poll connections when a worker may be restarting."""
 
 MAX_CRASH_POLL_SECONDS = 15
 """Extended polling limit after a short-lived worker exits, to allow for its restart."""
@@ -30,7 +30,7 @@ MAX_CRASH_UPTIME_SECONDS = 60
 """A worker that stayed connected for longer than this is not in a crash loop."""
 
 STALL_GROUPING_SECONDS = 2
-"""Jobs that stall or are picked up within this time may belong to one check or one crash."""
+"""Time window for attributing stalled or fetched jobs to the same check or crash."""
 
 RECENT_SECONDS = 600
 
@@ -75,7 +75,7 @@ def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
 
 
 def is_crash_looping(queue: QueueSamples, activity: ServerActivity) -> bool:
-    """Return whether there is evidence that the queue's workers exit one after another."""
+    """Return whether the queue's workers appear to be crashing repeatedly."""
     return not activity.repeats and any(_iter_crash_evidence(queue, activity))
 
 

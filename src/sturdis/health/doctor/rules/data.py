@@ -19,11 +19,11 @@ from sturdis.text.invocation import sturdis
 from sturdis.text.units import capitalize, human_bytes, pluralize
 
 IN_PROGRESS_TAILS = (TailKind.TORN_COMMAND, TailKind.OPEN_TRANSACTION)
-"""Incomplete endings that are normal for the file that a running server appends to."""
+"""Kinds of incomplete tail that are expected while a server is appending to the file."""
 
 
 class AofLoadProblem(Struct, frozen=True):
-    """The error with which the pre-start check would reject an append-only file."""
+    """An error that would cause the startup AOF check to fail."""
 
     code: str
     what: str
@@ -31,30 +31,31 @@ class AofLoadProblem(Struct, frozen=True):
 
 
 class DataFiles(Struct, frozen=True):
-    """The result of reading a data folder."""
+    """The result of inspecting a data directory."""
 
     folder: str
     is_live: bool
-    """Whether a running server uses the folder."""
+    """Whether a running server is using the directory."""
     problems: Sequence[AofLoadProblem] = ()
     torn: str = ""
-    """Describes the incomplete tail that the next start would truncate; empty if there is none, or
-    if the server is running."""
+    """Description of the incomplete tail that would be truncated at the next startup. Empty if
+    there is none or the server is running."""
     unread: int = 0
-    """Bytes of the append-only file that were skipped for lack of time."""
+    """Number of AOF bytes skipped because of the time limit."""
     stale: Sequence[str] = ()
     """Paths of temporary files left by interrupted rewrites."""
     stale_bytes: int = 0
     wrong_bytes: Sequence[str] = ()
     """For each file, the position of the first corrupt byte that Redis skips when loading."""
     conversion: str = ""
-    """The command that converts an RDB or Redis 6 file to a multi-part AOF; empty if not needed."""
+    """Command to convert an RDB or Redis 6 file to a multi-part AOF. Empty if not needed."""
     unsaved: FolderScan | None = None
-    """The folder's contents if its running server has the AOF disabled; otherwise None."""
+    """The directory contents if the running server has AOF disabled, otherwise None."""
     passed_over: FolderScan | None = None
-    """The folder's contents if a server started empty and ignored an RDB there; otherwise None."""
+    """The directory contents if the server ignored an RDB file and started empty, otherwise None.
+    """
     notes: Sequence[str] = ()
-    """One-line remarks on the checks that were made, and their limits."""
+    """One-line notes about the checks performed and their limitations."""
 
 
 AOF_PARSED_NOTE = (
@@ -72,8 +73,8 @@ def format_conversion_note(name: str, steps: str) -> str:
     """Return the note for data that is an RDB or a Redis 6 AOF instead of a multi-part AOF.
 
     Args:
-        name: The data file's name.
-        steps: The commands that convert the file; empty while a server uses it.
+        name: The data file name.
+        steps: The conversion commands, or an empty string if the file is in use.
     """
     form = "a Redis 6 append-only file"
     if name.endswith(".rdb"):
@@ -87,12 +88,12 @@ def format_conversion_note(name: str, steps: str) -> str:
 def explain_invalid_data_dir(
     folder: str, names: Collection[str], manifests: Collection[str]
 ) -> str:
-    """Return the message that explains why a folder cannot be read as a data folder.
+    """Explain why a path is not a valid data directory.
 
     Args:
-        folder: Its path.
-        names: The names of the folder's entries.
-        manifests: The relative paths of AOF manifests in the folder.
+        folder: The directory path.
+        names: Names of the directory entries.
+        manifests: Relative paths of the AOF manifests in the directory.
     """
     if guard.MANIFEST_FILENAME in names:
         parent = folder.rpartition("/")[0] or "/"
@@ -115,12 +116,12 @@ def explain_invalid_data_dir(
 
 
 def is_damaged(scan: AofScanResult, *, is_live: bool, is_last: bool) -> bool:
-    """Return whether a file ends abnormally; a running server's write in progress is normal.
+    """Return whether a file's tail is damaged, ignoring any write in progress.
 
     Args:
-        scan: The result of parsing the file, up to its size when it was opened.
-        is_live: Whether a server writes to it.
-        is_last: Whether this is the AOF's last part, to which a server appends.
+        scan: The result of parsing the file up to its size when opened.
+        is_live: Whether a running server is using the file.
+        is_last: Whether this is the last AOF part, which receives new writes.
     """
     if scan.tail is TailKind.NONE:
         return False

@@ -42,7 +42,7 @@ def diagnose(
 def _diagnose_ignored_jobs(
     queue: QueueSamples, history: RecentQueueHistory, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
-    """Yield a diagnosis if new jobs are ignored, since a finished job still has their id."""
+    """Diagnose new jobs that are ignored because a finished job has the same ID."""
     adds = [
         event
         for event in history.filter_events("added", "duplicated")

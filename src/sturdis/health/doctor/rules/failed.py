@@ -13,7 +13,7 @@ from sturdis.model.commands import Commands
 from sturdis.text.units import format_duration, format_list, pluralize
 
 MAX_QUEUES_SHOWN = 3
-"""Maximum number of queues whose errors are shown. Further queues are only named."""
+"""Maximum number of queues to show errors for. The rest are listed by name only."""
 
 MAX_GROUPS_SHOWN = 3
 
@@ -21,7 +21,10 @@ MAX_GROUPS_SHOWN = 3
 def iter_failure_notes(
     queues: Sequence[QueueSamples], findings: Mapping[Queue, Collection[str]], commands: Commands
 ) -> Iterator[str]:
-    """Yield notes on failed jobs and unknown outcomes; `findings` has the ids already reported."""
+    """Yield notes about failed jobs and unknown outcomes.
+
+    `findings` contains the finding IDs already reported for each queue.
+    """
     failing = [
         (queue, groups)
         for queue in queues
@@ -46,7 +49,7 @@ def _sort_key(groups: Sequence[FailureGroup]) -> tuple[int, int]:
 
 
 def _find_unreported_failures(queue: QueueSamples) -> list[FailureGroup]:
-    """Return a queue's failures by error, except for errors that have their own finding."""
+    """Group a queue's failures by error, excluding errors that are reported separately."""
     groups = outcomes.get_stored_failure_groups(queue)
     retained_signatures = {group.signature for group in groups}
     failures = outcomes.get_recent_failures(queue)

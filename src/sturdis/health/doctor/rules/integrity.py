@@ -45,11 +45,11 @@ _HEADLINES = {
 DIAGNOSES_BY_KIND: Mapping[ProblemKind, tuple[str, Severity, str]] = {
     kind: (name, *_HEADLINES[name]) for kind, name in FINDING_IDS.items()
 }
-"""The id, severity and headline of each kind of problem; the other kinds are notes."""
+"""Finding ID, severity and headline for each problem kind. Unlisted kinds are reported as notes."""
 
 
 def report(problem: QueueProblem, commands: Commands) -> Diagnosis | str:
-    """Return a problem as a diagnosis, or as a note if it may be intended."""
+    """Convert a problem to a diagnosis, or to a note if it may be intentional."""
     evidence = _format_evidence(problem)
     steps = [
         f"{note}:\n  {format_db_command(commands, problem.queue.db, ' '.join(args[:2]), *args[2:])}"
@@ -75,7 +75,7 @@ def report(problem: QueueProblem, commands: Commands) -> Diagnosis | str:
 def diagnose_with_causes(
     problem: QueueProblem, queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str:
-    """Return a problem as `report` does, with causes and advice refined by the queue's samples."""
+    """Like `report`, but use the queue's samples to refine the causes and advice."""
     finding = report(problem, commands)
     inapplicable = BULLMQ_ONLY_HINT if queue.after.is_bull else ""
     if isinstance(finding, str):
@@ -132,7 +132,7 @@ def diagnose_with_causes(
 def diagnose_blocked_schedulers(
     problems: Sequence[QueueProblem], queue: QueueSamples, commands: Commands
 ) -> tuple[list[Diagnosis], list[QueueProblem]]:
-    """Diagnose stopped job schedulers whose job is orphaned: in no list or set of the queue.
+    """Diagnose stopped job schedulers whose job is orphaned (not in any list or set).
 
     Return the diagnoses and any problems that they do not fully explain.
     """

@@ -90,7 +90,7 @@ def suggest_next_steps(
 
 
 def collect_queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]:
-    """Return notes on behaviour of the queues that is unusual but may be intended."""
+    """Return notes about unusual but possibly intentional queue behavior."""
     queues = activity.visible_queues
     notes: list[str] = []
     finding_ids: dict[Queue, set[str]] = {}
@@ -122,7 +122,7 @@ def collect_queue_notes(activity: ServerActivity, commands: Commands) -> tuple[s
 
 
 def is_only_paused(activity: ServerActivity) -> bool:
-    """Return whether all legacy-format keys are just the normal pause of Bull or BullMQ 1 to 5."""
+    """Return whether all legacy keys are due to a normal pause in Bull or BullMQ 1 to 5."""
     queues = activity.visible_queues
     older = [queue.after for queue in queues if queue.after.older]
     return bool(older) and all(
@@ -299,7 +299,7 @@ def _diagnose_failing_scripts(activity: ServerActivity, commands: Commands) -> I
 
 
 def _has_had_queues(activity: ServerActivity) -> bool:
-    """Return whether the server has queues, or its command statistics show that it had some."""
+    """Return whether the server has queues or, based on command stats, used to have them."""
     if activity.visible_queues or activity.queues_with_workers:
         return True
 

@@ -17,7 +17,7 @@ SYMPTOMS_BY_KIND = {
     ProblemKind.SCHEDULER_DEAD.value: Symptom.DEAD_SCHEDULER,
     ProblemKind.FINISHED_ORPHAN.value: Symptom.UNLISTED,
 }
-"""Maps problems of `queues check` to the symptoms under which known bugs are listed."""
+"""Maps `queues check` problem kinds to known bug symptoms."""
 
 MAX_BUGS_SHOWN = 2
 """Maximum number of bugs listed in a diagnosis."""

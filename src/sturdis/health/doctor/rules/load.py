@@ -26,11 +26,11 @@ from sturdis.text.units import format_duration, make_printable, pluralize
 
 
 class ExpensiveFeature(NamedTuple):
-    """A feature of BullMQ or Bull, and the Redis commands that it makes expensive."""
+    """A BullMQ or Bull feature and the expensive Redis commands it runs."""
 
     commands: tuple[str, ...]
     states: tuple[str, ...]
-    """The cost grows with the jobs in these states."""
+    """Job states whose job counts determine the cost."""
     why: str
     do: str
     """The code change that avoids the cost."""
@@ -131,7 +131,7 @@ BUSY_POLL_RATE = 100
 BUSY_POLL_RATE_PER_WORKER = 10
 
 MIN_IDLE_COMMAND_RATE = 50
-"""Minimum commands per second for a note on the cost of idle workers."""
+"""Minimum commands per second at which idle worker overhead is reported."""
 
 
 class CommandLoad(NamedTuple):
@@ -142,7 +142,7 @@ class CommandLoad(NamedTuple):
 
 
 def compute_command_costs(load: ServerLoadSample) -> dict[str, CommandLoad]:
-    """Return the commands that were called during the measurement."""
+    """Return the load of each command called during the sampling period."""
     by_command = {}
     for field, value in load.after.items():
         if field.startswith("cmdstat_"):
@@ -197,7 +197,7 @@ def _is_limiter_delaying_jobs(queue: QueueSamples) -> bool:
     if queue.history and queue.history.limits.deferred:
         return True
     before, after = (sample.counts.get("delayed", 0) for sample in (queue.before, queue.after))
-    # A limiter with a groupKey has other keys, so only the moved jobs show it.
+    # A limiter with a groupKey uses different keys, so detect it from the moved jobs.
     has_moved = after - before > queue.after.counter - queue.before.counter + BUSY_POLL_RATE
     return queue.after.is_bull and after > 0 and (queue.after.is_limited or has_moved)
 
@@ -369,7 +369,7 @@ def _find_longest_queue(feature: ExpensiveFeature, activity: ServerActivity) -> 
 
 
 def _find_queue_for_entry(entry: SlowCommand, activity: ServerActivity) -> Queue | None:
-    """Return the queue of an entry's key. SLOWLOG does not record the database."""
+    """Find the queue that owns an entry's key. SLOWLOG does not record the database."""
     bases = {queue.base for queue in iter_candidate_queues(entry.key.encode())}
     return next(
         (queue.queue for queue in activity.visible_queues if queue.queue.base in bases), None
@@ -454,7 +454,7 @@ def _describe_normal_load(
     share = compute_cpu_share(load)
     info_calls = _count_calls(costs, "info")
     rate = (sum(command.calls for command in costs.values()) - info_calls) / load.seconds
-    # Each read of an idle worker is followed by a script of about ten commands.
+    # An idle worker runs a script of about ten commands after each read.
     is_polling = 20 * _count_calls(costs, *WORKER_BLOCKING_COMMANDS) >= rate * load.seconds
     if share >= BUSY_CPU_SHARE:
         top_commands = sorted(

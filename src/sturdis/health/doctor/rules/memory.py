@@ -1,4 +1,4 @@
-"""Finds what uses a server's memory, and what can be deleted safely."""
+"""Analyzes server memory usage and identifies data that is safe to delete."""
 
 from collections.abc import Iterator, Sequence
 
@@ -20,7 +20,7 @@ MAX_CONSUMERS_SHOWN = 6
 """Maximum number of memory consumers listed in a finding."""
 
 MIN_FRAGMENTATION_RATIO = 1.5
-"""Minimum ratio of RSS to used memory that is reported; activedefrag begins at 1.1."""
+"""Minimum ratio of RSS to used memory to report. For comparison, activedefrag starts at 1.1."""
 
 MIN_FRAGMENTED_BYTES = 256 << 20
 """Minimum excess of RSS over used memory, since small servers always look fragmented."""
@@ -34,7 +34,8 @@ MIN_CLEANUP_BYTES = 1 << 20
 """Minimum size in bytes of jobs or events for which a cleanup is suggested."""
 
 MIN_RETENTION_ADVICE_BYTES = 32 << 20
-"""Size of a queue's finished jobs or events at which a retention limit is advised early."""
+"""Minimum size of a queue's finished jobs or events for proactively suggesting a retention limit.
+"""
 
 DELETABLE_KINDS = ("completed", "events")
 """Parts of a queue that `doctor --free-memory` deletes."""
@@ -49,7 +50,7 @@ MEMORY_FULL_PERCENT = 95
 
 
 def is_full(activity: ServerActivity) -> bool:
-    """Return whether memory is full: a worker that starts now cannot fetch jobs."""
+    """Return whether memory is too full for a new worker to fetch jobs."""
     limit = activity.get_info_number("maxmemory")
     return (
         bool(limit)
@@ -86,7 +87,7 @@ def add_memory_breakdown(diagnosis: Diagnosis, activity: ServerActivity) -> Diag
 
 
 def add_retention_advice(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
-    """Append retention advice, since maxmemory alone only turns growth into refused writes."""
+    """Append retention advice, since maxmemory alone would just lead to rejected writes."""
     large_shares = [
         share
         for share in _get_largest_consumers(activity)[:MAX_CONSUMERS_SHOWN]
@@ -102,9 +103,9 @@ def set_cleanup_advice(
     """Replace the advice with steps that safely free memory, most effective first.
 
     Args:
-        diagnosis: The finding that memory is full.
-        activity: The server's activity.
-        commands: Builds the command lines that messages suggest for the server.
+        diagnosis: The out-of-memory finding.
+        activity: The sampled server activity.
+        commands: Builder for suggested commands.
         more: Advice on raising the server's memory limit.
     """
     largest = _get_largest_consumers(activity)
@@ -137,7 +138,7 @@ def _join_steps(steps: Sequence[str]) -> str:
 def diagnose_memory(
     activity: ServerActivity, commands: Commands, *, is_managed: bool = False
 ) -> Iterator[Diagnosis]:
-    """Yield a diagnosis for fragmentation, and one for client buffers."""
+    """Diagnose memory fragmentation and large client buffers."""
     yield from _diagnose_fragmentation(activity, commands, is_managed=is_managed)
     yield from _diagnose_client_buffers(activity, commands)
 

@@ -95,7 +95,7 @@ def _find_option_mistakes(job: SampledJob, *, is_of_bull: bool) -> Iterator[str]
 
 
 def _suggest_option(name: str) -> str | None:
-    """Return the option that an unknown name probably stands for."""
+    """Suggest the most likely intended option for an unknown option name."""
     by_lower = {option.lower(): option for option in CHECKED_JOB_OPTIONS}
     matches = get_close_matches(name.lower(), by_lower, 1, MIN_TYPO_SIMILARITY)
     return by_lower[matches[0]] if matches else FOREIGN_OPTION_NAMES.get(name)

@@ -12,7 +12,7 @@ MIN_STALE_AGE_SECONDS = 600
 STALE_AGE_FACTOR = 10
 
 MIN_START_GAP_SECONDS = 4
-"""Workers that connect this far apart were not started together."""
+"""Minimum gap between connection times for workers to be considered started separately."""
 
 
 def report_outdated_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
@@ -81,7 +81,7 @@ def _list_workers_by_age(queue: QueueSamples, activity: ServerActivity) -> list[
 
 
 def _find_stale_workers(workers: Sequence[ClientConnection]) -> Sequence[ClientConnection]:
-    """Return the workers that are far older than the rest; `workers` is sorted oldest first."""
+    """Return workers much older than the rest. `workers` must be sorted oldest first."""
     for count, (older, newer) in enumerate(pairwise(workers), 1):
         if (older.age or 0) >= max(MIN_STALE_AGE_SECONDS, STALE_AGE_FACTOR * (newer.age or 0)):
             # If most workers are old, the few new ones were simply added or restarted.

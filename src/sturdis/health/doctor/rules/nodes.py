@@ -1,4 +1,4 @@
-"""Diagnoses Kubernetes nodes that stopped reporting, and plans marking one as out of service."""
+"""Diagnoses unresponsive Kubernetes nodes and plans how to mark them out of service."""
 
 import difflib
 from collections.abc import Iterator, Sequence
@@ -55,12 +55,11 @@ def is_attached(attachments: Sequence[Manifest], node: str) -> bool:
 
 
 def get_taints(node: Manifest) -> list[Manifest]:
-    """Return the taints of a node."""
     return list(node["spec"].get("taints") or ())
 
 
 def diagnose(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
-    """Yield the problems of Kubernetes nodes, starting with the node of the server's pod."""
+    """Diagnose Kubernetes node problems, starting with the server pod's node."""
     node = deployment.node
     reported_nodes = set()
     if isinstance(node, dict) and not is_ready(node):
@@ -90,7 +89,7 @@ TCP_TIMEOUT_SECONDS = 1000
 """How long Linux retransmits to an unresponsive peer before giving up, plus a margin."""
 
 MAX_DETECTION_SECONDS = 90
-"""Longest time from a crash until Kubernetes marks the node as not ready, with some tolerance."""
+"""Maximum time for Kubernetes to mark a crashed node as not ready, including a margin."""
 
 
 def diagnose_hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
@@ -118,7 +117,7 @@ def diagnose_hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 
 
 def _has_hung_workers(queue: QueueSamples, activity: ServerActivity, down_seconds: float) -> bool:
-    """Return whether the queue's work stopped just before the node became not ready.
+    """Return whether job processing stopped just before the node became NotReady.
 
     A worker in CLIENT LIST may still hang: BullMQ reopens its named, blocking connection, but not
     its connection for scripts.
@@ -336,9 +335,9 @@ class RequestedNode:
 
     name: str
     node: Manifest | None
-    """The Node object; None if the cluster has no node of that name."""
+    """The Node object, or None if the node does not exist."""
     names: Sequence[str] = ()
-    """The names of all nodes, for a suggestion; filled only if `node` is None."""
+    """All node names, used for suggestions. Only populated if `node` is None."""
     pods: int | Unavailable = 0
     """The number of pods on the node, across all namespaces."""
 
@@ -353,7 +352,7 @@ class NodeOffPlan:
     """Whether the node already has the out-of-service taint."""
     pod_name: str
     pod_uid: str | None
-    """The UID of the pod to delete; None if the pod is not on that node."""
+    """UID of the pod to delete, or None if the pod is not on this node."""
     evidence: str
     pods: int | Unavailable
     seconds: float
@@ -513,7 +512,7 @@ def should_remove_taint(named: RequestedNode, commands: Commands) -> bool:
     """Return whether a recovered node still has the out-of-service taint.
 
     Raises:
-        ClusterError: `cluster.node`: it does not exist, or is not Ready.
+        ClusterError: The node does not exist or is not Ready (`cluster.node`).
     """
     node = _require_node(named, commands)
     if not is_out_of_service(node):

@@ -15,7 +15,7 @@ from sturdis.text.units import human_bytes, make_printable, pluralize
 REUSE_QUEUE_ADVICE = "create each Queue once, and reuse it"
 
 MIN_RECONNECT_RATE = 10.0
-"""Minimum reconnects per second that are reported. BullMQ's connections are long-lived."""
+"""Minimum reconnects per second to report. BullMQ connections are normally long-lived."""
 
 MIN_LEAKED_CONNECTIONS = 100
 """Minimum number of unnamed idle connections from one host that is reported as a leak. The alert
@@ -25,14 +25,14 @@ MIN_IDLE_SECONDS = 60
 """Seconds without a command after which a connection counts as idle."""
 
 MIN_UNREAD_BYTES = 16 << 20
-"""Minimum size of a client's output buffer that is reported, in bytes."""
+"""Minimum client output buffer size to report, in bytes."""
 
 MONITOR_FLAG = "O"
-"""The flag of a connection in MONITOR mode."""
+"""CLIENT LIST flag for a connection in MONITOR mode."""
 
 
 def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
-    """Yield the problems of clients: too many connections, unread replies, missing names."""
+    """Diagnose excessive connections, unread replies and missing client names."""
     clients = activity.visible_clients
     yield from _diagnose_connection_churn(activity, commands)
     yield from _diagnose_connection_leak(clients)

@@ -50,13 +50,14 @@ SERIOUS_FAILURE_PERCENT = 20
 MIN_SERIOUS_FAILURES = 10
 
 MAX_GROUPS_SHOWN = 3
-"""Number of different errors that a finding describes. `queues show` has all of them."""
+"""Maximum number of distinct errors shown in a finding. `queues show` lists them all."""
 
 MAX_FAILURE_AGE_SECONDS = 7 * 86_400
-"""A queue's failure rate is ignored once its newest failure is older than this."""
+"""Maximum age of a queue's latest failure for its failure rate to be considered."""
 
 MAX_TRUSTED_COUNTER = 1_000_000
-"""An id counter this high is not used as a job count: a restore or migration may have raised it."""
+"""Upper limit for using the ID counter as a job count. Higher values may come from a restore or
+migration."""
 
 STALLED_ERROR = "job stalled more than allowable limit"
 
@@ -73,7 +74,7 @@ Failure = FailedJob
 
 
 class KnownError(NamedTuple):
-    """An error that BullMQ or Bull raises itself, not the job's code."""
+    """An error raised by BullMQ or Bull rather than by application code."""
 
     sign: str
     why: str
@@ -161,7 +162,7 @@ def _is_library_failure(failure: Failure, history: RecentQueueHistory) -> bool:
 
 
 def _has_recovered(history: RecentQueueHistory, fault_ages: Sequence[float]) -> bool:
-    """Return whether more jobs have completed since the last fault than did between the faults."""
+    """Return whether more jobs completed after the last failure than between failures."""
     later_completions = sum(age < min(fault_ages) for age in history.completions)
     interim_completions = sum(
         min(fault_ages) < age < max(fault_ages) for age in history.completions
@@ -184,7 +185,7 @@ def has_stopped_failing(queue: QueueSamples, share: FailureStats) -> bool:
 def describe_later_completions(history: RecentQueueHistory, age: float) -> str:
     """Describe how many jobs completed since a failure, to show whether a fix worked."""
     jobs = sum(completion < age for completion in history.completions)
-    # Only the newest events and jobs are read, and Bull leaves no trace of a removed one.
+    # Only recent events and jobs are read, and Bull keeps no record of removed jobs.
     is_exact = bool(history.events) and history.events[0].age >= age
     if not jobs:
         return "no job has completed since" if is_exact else "no later completion was found"
@@ -193,7 +194,7 @@ def describe_later_completions(history: RecentQueueHistory, age: float) -> str:
 
 
 def get_recent_failures(queue: QueueSamples) -> list[Failure]:
-    """Return the recent failures from all sources, the newest first."""
+    """Return recent failures from all sources, newest first."""
     published = queue.published.failures if queue.published else ()
     sampled = queue.history.failures if queue.history else ()
     by_job = {failure.job: failure for failure in (*published, *sampled, *queue.failed_in_events)}
@@ -208,7 +209,7 @@ def get_stored_failure_groups(queue: QueueSamples) -> Sequence[FailureGroup]:
 
 
 def get_recent_error_prefixes(failures: Sequence[Failure]) -> tuple[str, ...]:
-    """Return the prefixes of the library errors that are recent enough for their own finding."""
+    """Return the prefixes of library errors recent enough to be reported separately."""
     return tuple(prefix for prefix in _LIBRARY_ERRORS if _filter_recent_failures(failures, prefix))
 
 
@@ -280,7 +281,7 @@ def format_failure_groups(
 
 def _format_group_retry_advice(queue: QueueSamples, share: FailureStats, commands: Commands) -> str:
     """Advise retrying only the jobs with recent errors. Other failures may be intentional."""
-    # An old group may be larger than the one that fails now.
+    # An old failure group may be larger than the current one.
     groups = sorted(
         get_stored_failure_groups(queue), key=lambda group: group.seconds > share.last + HOUR
     )
@@ -294,7 +295,7 @@ def _format_group_retry_advice(queue: QueueSamples, share: FailureStats, command
 
 
 INCIDENT_WINDOW_SECONDS = 90
-"""Stalls within this span may stem from one restart: lockDuration plus two stalled checks."""
+"""Time window for attributing stalls to a single restart (lockDuration plus two stalled checks)."""
 
 
 def _diagnose_stalls(
@@ -454,7 +455,7 @@ def _diagnose_library_errors(
 
 
 def _explain_missing_handler(queue: QueueSamples, failure: Failure) -> str:
-    """Return a sentence on why Bull found no handler, inferred from jobs of the same name."""
+    """Explain why Bull found no handler, based on other jobs with the same name."""
     name = failure.error.removeprefix(NO_HANDLER_ERROR).strip()
     completed = queue.history.completed if queue.history else ()
     ages = [job.finished for job in completed if job.name == name and job.finished is not None]

@@ -42,7 +42,7 @@ DIAGNOSES_BY_KIND = {
     ),
     "probe": ("pod.unready", "The container is running, but its probe is failing."),
 }
-"""Maps the first word of `DeploymentProblem.about` to a diagnosis's id and explanation."""
+"""Maps the first word of `DeploymentProblem.about` to a finding ID and explanation."""
 
 
 def diagnose_not_ready(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
@@ -137,7 +137,7 @@ def _format_conditions(pod: Manifest | None) -> str:
 
 
 def diagnose_killed_containers(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
-    """Yield why containers were killed within the last hour, even if they are running again."""
+    """Diagnose containers killed in the last hour, even if they have since restarted."""
     pod = deployment.state.pod
     for status in container_statuses(pod) if pod else ():
         kills = [*_diagnose_oom_kill(deployment, status)] if status.get("ready") else []

@@ -271,7 +271,7 @@ def _get_last_completion_age(history: RecentQueueHistory, name: str) -> tuple[fl
 
 
 def describe_job(name: str) -> str:
-    """Return `job named NAME` for messages, or just `job` if any name counts."""
+    """Return `job named NAME`, or just `job` if the name is a wildcard."""
     return "job" if name == ANY_NAME else f"job named {make_printable(name)}"
 
 

@@ -19,7 +19,8 @@ from sturdis.model.report import Severity
 from sturdis.text.units import format_duration
 
 TOLERANCE_SECONDS = 5
-"""Uptime and connection ages are whole seconds, and are read at different moments."""
+"""Tolerance for comparing uptime and connection ages, which are in whole seconds and are read at
+different times."""
 
 WRITE_ERROR_CODES = ("MISCONF", "OOM", "READONLY", "NOREPLICAS")
 
@@ -30,7 +31,7 @@ ADD_SCHEDULERS_ADVICE = (
 
 
 def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
-    """Yield a diagnosis if workers wait on a server that has been empty since its start."""
+    """Yield a diagnosis if workers are waiting and the server has been empty since startup."""
     if not _is_empty_since_restart(activity):
         return
     uptime = activity.get_info_number("uptime_in_seconds")
@@ -59,7 +60,7 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
 
 
 def iter_restart_notes(activity: ServerActivity, commands: Commands) -> Iterator[str]:
-    """Yield a note on a recent start, or on workers that have never had a job."""
+    """Yield a note about a recent startup or workers that have never received a job."""
     uptime = activity.get_info_number("uptime_in_seconds")
     if _has_other_explanation(activity) or _is_empty_since_restart(activity):
         return
@@ -95,7 +96,7 @@ def iter_restart_concerns(activity: ServerActivity) -> Iterator[Concern]:
 
 
 def _has_other_explanation(activity: ServerActivity) -> bool:
-    """Return whether another rule, or the history of `watch`, says why jobs may be missing."""
+    """Return whether another rule or the `watch` history can explain missing jobs."""
     return (
         activity.repeats or bool(activity.flushes) or activity.get_info_number("evicted_keys") > 0
     )
@@ -123,7 +124,7 @@ def _format_unused_note(activity: ServerActivity) -> str:
 
 
 def _is_empty_since_restart(activity: ServerActivity) -> bool:
-    """Return whether the server is empty, and not even a `new Queue()` has run since its start."""
+    """Return whether the server is empty, with no `new Queue()` calls since startup."""
     if _has_other_explanation(activity) or not is_unused(activity):
         return False
     is_refusing = any(replies.get_error_count(activity.after, code) for code in WRITE_ERROR_CODES)
@@ -132,9 +133,9 @@ def _is_empty_since_restart(activity: ServerActivity) -> bool:
 
 
 def _has_lost_settings(activity: ServerActivity) -> bool:
-    """Return whether jobs are added by a Queue that may be older than the server.
+    """Return whether jobs come from a Queue instance that may predate server startup.
 
-    A Queue of BullMQ 5.20 or later records its version once, when it is constructed.
+    Since BullMQ 5.20, a Queue records its version once, in its constructor.
     """
     used_queues = [queue for queue in activity.visible_queues if queue.after.counter]
     workers = (worker for queue in used_queues for worker in activity.get_workers(queue.queue))
@@ -177,7 +178,7 @@ def _has_full_history(queue: QueueSamples) -> bool:
 
 
 def _has_older_data(activity: ServerActivity) -> bool:
-    """Return whether a job or an event is from before the server's start."""
+    """Return whether any job or event predates server startup."""
     start = activity.get_info_number("uptime_in_seconds") + TOLERANCE_SECONDS
     return any(_get_oldest_data_age(queue) > start for queue in activity.visible_queues)
 

@@ -60,24 +60,24 @@ MIN_DISK_SAMPLES = 5
 """Minimum number of samples needed to evaluate fsync duration."""
 
 SLOW_DISK_PERCENT = 50
-"""The disk is slow if an fsync is running in this percentage of the samples. With everysec, a good
-disk is busy for a few per cent of the time."""
+"""Percentage of samples with a running fsync at which the disk is considered slow. With everysec, a
+healthy disk is busy only a few percent of the time."""
 
 MAX_LATENCY_AGE_SECONDS = 60
 """Older LATENCY LATEST events are ignored."""
 
 MIN_DISK_LATENCY_MS = 1000
-"""Minimum disk latency that is reported: with everysec, the next fsync is due by then."""
+"""Minimum disk latency to report. With everysec, the next fsync is already due at this point."""
 
 DISK_LATENCY_EVENTS = ("aof-fsync-always", "aof-write-pending-fsync", "aof-write")
-"""Events of LATENCY LATEST caused by the disk; recorded if latency-monitor-threshold is not 0."""
+"""Disk-related LATENCY LATEST events. Only recorded if latency-monitor-threshold is nonzero."""
 
 
 FSYNC_DEADLINE_SECONDS = 1.5
 """How soon after a write everysec must start an fsync: 1s plus a margin."""
 
 CHILD_PROCESS_FIELDS = ("aof_rewrite_in_progress", "rdb_bgsave_in_progress")
-"""Fields of INFO that are 1 while a child process writes; fsyncs may be postponed then."""
+"""INFO fields that are set to 1 while a child process is writing, which can delay fsyncs."""
 
 
 def diagnose_unsynced_writes(
@@ -190,11 +190,11 @@ FAILED_SNAPSHOT = server_errors.FAILED_SNAPSHOT_ADVICE
 RETRY_LOOP = client_errors.RETRY_LOOP_ERROR_RATE
 TOO_MANY_CLIENTS = client_errors.TOO_MANY_CLIENTS
 diagnose_error_rates = client_errors.diagnose_error_rates
-"""Aliases kept for compatibility; see `refusals` and `server_errors`."""
+"""Backward-compatible aliases. See `client_errors` and `server_errors`."""
 
 
 def diagnose_in_cluster(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
-    """Yield the problems of the server's passwords and its volume."""
+    """Diagnose password and volume problems in a Kubernetes deployment."""
     yield from _diagnose_changed_password(deployment)
     yield from _diagnose_volume_usage(deployment)
 
@@ -213,7 +213,7 @@ def diagnose_facts(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
 
 
 def diagnose_check(check: Check, finding: Finding) -> Iterator[Diagnosis]:
-    """Yield the problems that doctor reports for the result of a `verify` check."""
+    """Convert the result of a `verify` check into diagnoses."""
     severity = {Verdict.FAIL: check.fail, Verdict.WARN: check.warn}.get(finding.verdict)
     if severity is not None and not server_errors.is_secondary(finding):
         for part in finding.parts or (finding,):
@@ -236,7 +236,7 @@ def iter_unknown_checks(spec: Spec, facts: ServerFacts) -> Iterator[Unavailable]
 
 
 def iter_unavailable_pod_facts(deployment: DeploymentFacts) -> Iterator[Unavailable]:
-    """Yield why facts about the server's pod and volume are missing."""
+    """Yield the reasons why pod or volume facts are unavailable."""
     if isinstance(deployment.server, Unavailable):
         yield from () if deployment.server == NO_POD else (deployment.server,)
     container = deployment.inside
@@ -280,7 +280,7 @@ def _diagnose_changed_password(deployment: DeploymentFacts) -> Iterator[Diagnosi
 
 
 def diagnose_quota(reply: str) -> Diagnosis:
-    """Return the diagnosis of a server that refuses commands because its quota is used up."""
+    """Return the diagnosis for a server that is rejecting commands due to its quota."""
     finding = managed.report_exhausted_quota(reply)
     return Diagnosis(
         id=finding.check,
@@ -364,14 +364,14 @@ JOB_LOSS_IDS = get_ids_with_trait(FindingTrait.LOST_JOBS)
 
 
 class InspectedServer(Struct, frozen=True):
-    """A server at an address, with its files if they are on this machine."""
+    """Inspection results for a server, including its data files if they are local."""
 
     target: str
     server: ServerFacts
     activity: ServerActivity | Unavailable
     files: DataFiles | NotVisible | Unavailable
     log: str = ""
-    """The end of its log, if that is on this machine."""
+    """The tail of the server log, if available locally."""
 
 
 def diagnose_running(
@@ -434,7 +434,7 @@ def collect_cache_notes(facts: ServerFacts) -> tuple[str, ...]:
 def collect_activity_notes(
     activity: ServerActivity | Unavailable, commands: Commands
 ) -> tuple[str, ...]:
-    """Return the notes on a running server's queues and refused logins."""
+    """Return notes about a running server's queues and failed logins."""
     if isinstance(activity, Unavailable):
         return ()
     return (
@@ -548,12 +548,12 @@ def _iter_all_unavailable(
 def diagnose_files(
     files: DataFiles | NotVisible | Unavailable, commands: Commands
 ) -> Sequence[Diagnosis]:
-    """Return the problems of a server's files, if they are visible."""
+    """Diagnose the server's data files if they are accessible."""
     return tuple(data.diagnose(files, commands)) if isinstance(files, DataFiles) else ()
 
 
 def iter_unread_file_reasons(files: DataFiles | NotVisible | Unavailable) -> Iterator[Unavailable]:
-    """Yield why files were not read. Files on another machine do not count."""
+    """Yield the reasons why local files could not be read. Remote files are ignored."""
     if isinstance(files, Unavailable):
         yield Unavailable(files.reason, ("files",))
     elif isinstance(files, DataFiles) and files.unread:
@@ -583,9 +583,10 @@ class LoggedWriteFailures:
     """The AOF write failures found in a server log."""
 
     line: str = ""
-    """The last failed write's log line; empty if none, or if a rewrite or restart followed."""
+    """Log line for the last failed write. Empty if there was none, or if a rewrite or restart
+    followed."""
     is_repaired: bool = False
-    """Whether a complete rewrite or a start followed a failed write."""
+    """Whether a failed write was followed by a successful rewrite or a restart."""
 
 
 def parse_write_failures(log: str) -> LoggedWriteFailures:
@@ -604,7 +605,7 @@ def parse_write_failures(log: str) -> LoggedWriteFailures:
 
 
 def is_aof_corruption_likely(info: dict[str, str]) -> bool:
-    """Return whether INFO suggests that a full disk has left zero bytes in the AOF.
+    """Return whether INFO suggests that a full disk has left null bytes in the AOF.
 
     This stays true after a rewrite, which does not reset the count of errors.
     """

@@ -21,7 +21,7 @@ def get_server_time(activity: ServerActivity) -> float | None:
 
 
 def iter_timeline_entries(activity: ServerActivity) -> Iterator[TimelineEntry]:
-    """Yield the events of a server and of its queues."""
+    """Yield timeline entries for a server and its queues."""
     if (now := get_server_time(activity)) is None:
         return
     if "uptime_in_seconds" in activity.after:
@@ -85,12 +85,12 @@ def has_steady_completions(queue: QueueSamples, activity: ServerActivity) -> boo
     observed_seconds = min(events[0].age, workers[0].age or 0)
     periods = [(start, end) for start, end in _find_lock_losses(queue) if start <= observed_seconds]
     steady_count = sum(_is_steady(history, start, end) for start, end in periods)
-    # One pause of the whole machine must not outweigh the locks that were lost without a pause.
+    # A single machine-wide pause must not outweigh locks lost during normal operation.
     return steady_count > 0 and 2 * steady_count >= len(periods)
 
 
 def _is_steady(history: RecentQueueHistory, start: float, end: float) -> bool:
-    """Return whether jobs completed between two ages without a pause that could lose a lock."""
+    """Return whether jobs completed throughout a period, with no gap that could expire a lock."""
     events = history.all_events or history.events
     completions = (event.age for event in events if event.kind == "completed")
     ages = sorted((start, end, *(age for age in completions if end < age < start)))

@@ -23,7 +23,7 @@ LAST_AFFECTED_VERSIONS = {"redis": (8, 4, 0), "valkey": (9, 1, 0)}
 Redis 8.8 and Valkey 9.1.2 do not apply ACLs to AOF transactions, and neither does Redis 6.2."""
 
 DEFAULT_MAX_DATABASE = 15
-"""The highest database number by default. A restore stages its keys in the highest free ones."""
+"""The default maximum database number. Restores stage keys in the highest unused databases."""
 
 RESTORE_COMMANDS = frozenset({"swapdb", "flushdb"})
 
@@ -80,7 +80,7 @@ def _has_skipped_writes(activity: ServerActivity) -> bool:
 
 
 def _find_stranded_queues(activity: ServerActivity) -> dict[int, list[QueueSamples]]:
-    """Return, by database, the restored queues that were left in a restore's staging database.
+    """Return the queues left behind in restore staging databases, keyed by database.
 
     A later restart resets the statistics that show a skipped transaction. So these queues are
     recognized by their location: the highest databases, which no client has selected.

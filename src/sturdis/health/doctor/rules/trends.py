@@ -23,23 +23,24 @@ from sturdis.model.report import Severity
 from sturdis.text.units import format_duration, format_precise_duration, make_printable, pluralize
 
 MIN_BACKLOG_SECONDS = 15
-"""Waiting jobs are a backlog only if fetching them all takes at least this long."""
+"""Minimum drain time for waiting jobs to be considered a backlog."""
 
 MAX_BURST_SECONDS = 60
-"""A backlog whose jobs wait less than this may be a harmless burst."""
+"""Wait time below which a backlog may just be a harmless burst."""
 
 SLOW_DRAIN_SECONDS = 3600
-"""A shrinking backlog is a finding instead of a note if it needs this long to drain."""
+"""Drain time at which a shrinking backlog is reported as a finding instead of a note."""
 
 INTERVAL_COUNT = 4
 """Number of intervals into which recent events are split. All but one must show growth, which
 excludes a single burst."""
 
 MIN_WINDOW_SECONDS = 2.0
-"""If the events span fewer seconds, rates come from the two samples instead."""
+"""Minimum time span for computing rates from events. Below this, the two samples are used instead.
+"""
 
 DURATION_SAMPLE_SIZE = 9
-"""Number of recently completed jobs from which the median duration is taken."""
+"""Number of recently completed jobs used to compute the median duration."""
 
 
 class ThroughputRates(NamedTuple):
@@ -303,7 +304,7 @@ STARVATION_FACTOR = 10
 def diagnose_starved_jobs(
     queue: QueueSamples, commands: Commands, activity: ServerActivity | None = None
 ) -> Iterator[Diagnosis]:
-    """Yield a diagnosis if prioritized jobs are overtaken by newer ones again and again."""
+    """Yield a diagnosis if prioritized jobs are being starved by newer jobs."""
     history = queue.history
     if history is None or queue.after.is_paused or not history.prioritized:
         return
@@ -351,7 +352,8 @@ LONG_JOB_FACTOR = 10
 MIN_DURATION_SAMPLES = 3
 
 LONG_JOB_NOTE_SECONDS = 3600
-"""Running time at which an active job gets a note if too few durations are known to compare."""
+"""Run time at which an active job triggers a note when there is too little duration data for
+comparison."""
 
 
 def diagnose_long_running_jobs(

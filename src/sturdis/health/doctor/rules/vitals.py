@@ -60,7 +60,7 @@ def iter_unusual_facts(
 def iter_queue_facts(
     queue: QueueSamples, *, has_finding: bool = False, is_failing: bool = False
 ) -> Iterator[tuple[str, bool]]:
-    """Yield each fact of a queue, and whether it is unusual."""
+    """Yield (observation, is_unusual) pairs for a queue."""
     history = queue.history or RecentQueueHistory()
     if queue.is_stuck and not has_finding:  # A finding would already include this.
         waiting = max(queue.after.waiting, queue.after.held)
@@ -223,7 +223,7 @@ def find_possibly_stuck_queues(activity: ServerActivity) -> Iterator[str]:
 
 
 def get_last_completion_age(queues: Sequence[QueueSamples]) -> float | None:
-    """Return the seconds since a job of any queue completed; None if none was seen."""
+    """Return the seconds since the last job completion in any queue, or None if unknown."""
     ages = [age for queue in queues if queue.history for age in queue.history.completions]
     ages += [
         published.seconds

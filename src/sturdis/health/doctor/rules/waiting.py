@@ -70,7 +70,7 @@ def diagnose_waiting_jobs(
 
 
 def _get_rate_limit_ttl(queue: QueueSamples) -> float | None:
-    """Return the seconds until the limiter's window ends. BullMQ ignores a key without expiry."""
+    """Return the seconds left in the rate limit window. BullMQ ignores a key with no TTL."""
     seconds = queue.standstill.limited
     if seconds is None and queue.before.is_limited and not queue.after.is_limited:
         return 0.0
@@ -277,7 +277,7 @@ def _diagnose_busy_workers(
 
 
 def describe_rate_limit_source(queue: QueueSamples) -> str:
-    """Return the option or call with which the application sets this queue's rate limit."""
+    """Return the name of the option or call that sets this queue's rate limit."""
     limits = queue.history.limits if queue.history else QueueLimits()
     if limits.is_manual:
         return "rateLimit()"

@@ -30,10 +30,10 @@ STALLED_INTERVAL_SECONDS = 30
 """The default `stalledInterval`: the time between checks for stalled jobs."""
 
 MAX_RECONNECT_SECONDS = 20
-"""BullMQ's longest delay between two attempts to reconnect."""
+"""BullMQ's maximum reconnect delay."""
 
 MIN_CLOCK_SKEW_SECONDS = 90
-"""Minimum clock skew between a client and the server that is reported."""
+"""Minimum client-server clock skew to report."""
 
 MAX_SPELLING_CANDIDATES = 20
 """Maximum number of queue names checked for a misspelling, since fuzzy matching is slow."""
@@ -57,7 +57,7 @@ FREE_MEMORY_FIRST_ADVICE = (
     "free memory first (see the memory.used finding). A worker that starts now cannot pick up "
     "jobs, and retries in a loop"
 )
-"""Advice about workers while memory is full."""
+"""Advice for worker problems when the server is out of memory."""
 
 
 def describe_stuck_queue(queue: QueueSamples, activity: ServerActivity) -> str:
@@ -95,7 +95,7 @@ def _get_last_finish_age(queue: QueueSamples) -> float | None:
 def diagnose_workers(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str:
-    """Return a diagnosis or note on why no worker fetches the jobs that are ready."""
+    """Return a diagnosis or note explaining why workers are not fetching ready jobs."""
     finding = _diagnose_workers(queue, activity, commands)
     if isinstance(finding, str):
         return finding
@@ -106,7 +106,7 @@ def get_stuck_seconds(queue: QueueSamples) -> float | None:
     """Return how many seconds jobs have waited without any being fetched, or None."""
     times = queue.standstill
     history = queue.history or RecentQueueHistory()
-    # A job with a delay was added long before it began to wait.
+    # A delayed job may have been added long before it became ready.
     ready = max((job.wait_seconds for job in history.waiting), default=times.waited)
     waited = max(ready, history.overdue_seconds)
     ages = (age for age in (times.finished, history.last_activity_age) if age is not None)
@@ -135,7 +135,7 @@ def _diagnose_workers(
 def _diagnose_disconnected(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str:
-    """Explain waiting jobs when CLIENT LIST shows no worker of their queue."""
+    """Diagnose waiting jobs when CLIENT LIST shows no workers for the queue."""
     uptime = activity.get_info_number("uptime_in_seconds")
     is_ignored = _is_ignoring_jobs(queue)
     may_reconnect = 0 < uptime <= MAX_RECONNECT_SECONDS and not (
@@ -203,7 +203,7 @@ def _diagnose_missing_scheduler(queue: QueueSamples, activity: ServerActivity) -
 def _diagnose_missed_wakeup(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str | None:
-    """Explain why workers stay blocked although jobs are waiting; None if no cause is evident."""
+    """Diagnose workers that stay blocked despite waiting jobs, or return None if unclear."""
     history = queue.history
     counts = queue.after.counts
     if history is None:
@@ -306,7 +306,7 @@ def _format_upgrade_advice(queue: QueueSamples, activity: ServerActivity) -> str
 
 
 def _format_failover_advice(library: ClientLibrary) -> str:
-    """Return the advice that moves workers to the new master after the next failover."""
+    """Return advice on making workers follow the new master after a failover."""
     disconnect = "after a failover, you can also run CLIENT KILL TYPE normal on the former master"
     return library.format_option_advice("follow_failover") or disconnect
 
@@ -335,7 +335,7 @@ def _diagnose_missed_failover(
 
 
 def _diagnose_silent_workers(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
-    """Explain workers that got the reply to a blocking read, and have sent nothing since."""
+    """Diagnose workers that have sent nothing since their last blocking read returned."""
     seconds = connections.get_worker_idle_seconds(queue, activity)
     if seconds is None:
         return None
@@ -462,7 +462,7 @@ def _describe_connections(workers: Sequence[ClientConnection]) -> str:
 
 
 def _diagnose_queue_mismatch(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
-    """Diagnose workers that listen to a similarly named queue, which has never had a job."""
+    """Diagnose workers that are listening on an unused queue with a similar name."""
     job_queue = queue.queue
     unused = activity.never_used_queues
     same_name_queues = [other for other in unused if other.name == job_queue.name]
@@ -568,7 +568,7 @@ def _diagnose_no_workers(
 
 
 def _find_likely_cause(queue: QueueSamples, activity: ServerActivity) -> tuple[str, str] | None:
-    """Return why no worker is connected, and the fix, if some evidence points to one cause."""
+    """Return the likely cause and fix for missing workers, or None if inconclusive."""
     if queue.queue in activity.producer_only_queues:
         return (
             "queue.process() was not called, or its connection has the lazyConnect option",
@@ -596,7 +596,7 @@ def _find_likely_cause(queue: QueueSamples, activity: ServerActivity) -> tuple[s
 
 
 def _iter_no_worker_evidence(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
-    """Yield the evidence that no worker runs, including any reasons for doubt."""
+    """Yield evidence that no worker is running, including any caveats."""
     if isinstance(activity.clients, Unavailable):
         yield "the server's connections could not be listed"
     elif queue.queue in activity.producer_only_queues:

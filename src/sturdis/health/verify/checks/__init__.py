@@ -34,7 +34,7 @@ LOGGED_SETTINGS = (
     "appendonly", "appendfsync", "save", "maxmemory", "maxmemory-policy", "min-replicas-to-write",
     "no-appendfsync-on-rewrite", "tcp-keepalive", "timeout",
 )  # fmt: skip
-"""Only these are logged, because other settings can hold passwords."""
+"""Settings that are safe to log. Others can contain passwords."""
 
 CHECKS: Sequence[Check] = (
     *access.AVAILABILITY_CHECKS,
@@ -54,17 +54,17 @@ CHECKS: Sequence[Check] = (
 """All checks, in the order they are shown."""
 
 RESTART_CHECK_ID = "persistence.restart"
-"""The check that runs, and is listed, only with `--restart`."""
+"""ID of the check that only applies with `--restart`."""
 
 KUBERNETES_CHECK_IDS = frozenset(row.id for row in cluster.KUBERNETES_CHECKS)
-"""The checks that run, and are listed, only with `--context`."""
+"""IDs of the checks that only apply with `--context`."""
 
 
 SLOT_CHECK_IDS = frozenset(row.id for row in slots.SLOT_CHECKS)
-"""The checks that run, and are listed, only where a queue's keys must share a hash slot."""
+"""IDs of the checks that only apply when a queue's keys must share a hash slot."""
 
 SENTINEL_CHECK_IDS = frozenset(row.id for row in sentinel.SENTINEL_CHECKS)
-"""The checks that run, and are listed, only if sentinels are known."""
+"""IDs of the checks that only apply when sentinels are known."""
 
 PER_QUEUE_CHECK_IDS = frozenset(
     {"bullmq.retention", "bullmq.events", "bullmq.formats", "bullmq.release", "slots.names"}
@@ -79,7 +79,7 @@ def settings_to_read(rows: Sequence[Check] = CHECKS) -> tuple[str, ...]:
 
 
 def check(spec: Spec, facts: ServerFacts) -> ServerReport:
-    """Return the result of every check that applies to the server of `facts`."""
+    """Run all applicable checks against `facts` and return a report."""
     applicable = [row for row in CHECKS if _is_applicable(row, spec, facts)]
     findings = link_to_causes([_evaluate_per_queue(row, spec, facts) for row in applicable])
     return ServerReport(facts.address, findings, facts.coverage)
@@ -118,7 +118,7 @@ def _is_applicable(row: Check, spec: Spec, facts: ServerFacts) -> bool:
 
 
 def _evaluate_per_queue(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
-    """Return a check's finding, with a sub-finding in `parts` for each queue that causes it."""
+    """Evaluate a check, adding a sub-finding to `parts` for each affected queue."""
     overall = _evaluate_check(row, spec, facts)
     is_problem = overall.verdict in (Verdict.WARN, Verdict.FAIL)
     if row.id not in PER_QUEUE_CHECK_IDS or not is_problem or isinstance(facts.queues, Unavailable):

@@ -1,4 +1,4 @@
-"""Checks on access: whether the server answers and takes writes, who can connect, and metrics."""
+"""Checks for server availability, writability, access control and metrics."""
 
 from collections.abc import Mapping
 from urllib.parse import urlsplit
@@ -56,7 +56,7 @@ from sturdis.model.spec import Spec
 from sturdis.text.units import pluralize
 
 TCP_URL_PREFIXES = ("redis://", "rediss://")
-"""Prefixes of addresses that have a host."""
+"""URL prefixes for TCP addresses."""
 
 
 def _check_ping(_spec: Spec, facts: ServerFacts) -> CheckResult:
@@ -139,7 +139,7 @@ BACKUP_LAG_ADVICE = (
     "check the log of the backup process, and whether it can write to the backup location. The "
     "server accepts writes again once the backup has caught up"
 )
-"""The advice when writes are refused because the archiver has fallen behind."""
+"""Advice for writes that are rejected because the backup process is lagging."""
 
 
 def _check_metrics(_spec: Spec, facts: ServerFacts) -> CheckResult:
@@ -297,7 +297,7 @@ AVAILABILITY_CHECKS = (
         settings=("min-replicas-to-write",),
     ),
 )
-"""The checks that the server answers and accepts writes. They are shown first."""
+"""Checks that the server responds and accepts writes. These are shown first."""
 
 METRICS_AND_ACCESS_CHECKS = (
     Check(
@@ -317,4 +317,4 @@ METRICS_AND_ACCESS_CHECKS = (
         settings=("bind", "port", "protected-mode"),
     ),
 )
-"""The checks on metrics and access control, shown after those on the server itself."""
+"""Metrics and access control checks, shown after the server checks."""

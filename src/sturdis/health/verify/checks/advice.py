@@ -1,4 +1,4 @@
-"""Builds the advice of checks, in the form that `pasteable.format_advice_lines` describes."""
+"""Builds check advice in the format expected by `pasteable.format_advice_lines`."""
 
 from sturdis.model.facts import ClusterFacts, ServerFacts
 from sturdis.text.pasteable import COMMAND_INDENT
@@ -11,7 +11,7 @@ AUTO_RESTORE_ADVICE = (
 
 
 def format_step(purpose: str, *commands: str) -> str:
-    """Return a line that says what the commands are for, with each command below it."""
+    """Format a step as a description followed by indented commands."""
     return "\n".join((f"{purpose}:", *(COMMAND_INDENT + command for command in commands)))
 
 
@@ -22,20 +22,20 @@ def join_steps(*parts: str) -> str:
 
 
 def suggest_info(facts: ServerFacts, *section: str) -> str:
-    """Return the advice to read INFO, or one section of it."""
+    """Suggest running INFO, optionally for a single section."""
     name = " ".join(("INFO", *section))
     return format_step(f"check the output of {name}", facts.commands.redis("info", *section))
 
 
 def suggest_config_get(facts: ServerFacts, name: str) -> str:
-    """Return the advice to read one setting, or all of them if `name` is `*`."""
+    """Suggest running CONFIG GET for a setting, or for all settings if `name` is `*`."""
     subject = {"*": "the server's settings", "dir": "the path of the data directory"}
     purpose = f"look up {subject.get(name, f'the {name} setting')}"
     return format_step(purpose, facts.commands.redis("config", "get", name))
 
 
 def suggest_acl_check(facts: ServerFacts) -> str:
-    """Return the advice for a command that may have been refused because of the user's ACL."""
+    """Suggest checking the user's ACL permissions after a rejected command."""
     return format_step(
         "check that the Redis user has the required permissions. To see which user is logged in",
         facts.commands.redis("acl", "whoami"),
@@ -43,12 +43,12 @@ def suggest_acl_check(facts: ServerFacts) -> str:
 
 
 def suggest_auth_check(facts: ServerFacts) -> str:
-    """Return the advice to find out whether the server requires a password."""
+    """Suggest checking whether the server requires a password."""
     return format_step(
         "check whether the server answers without a password", facts.commands.redis("ping")
     )
 
 
 def suggest_redeploy(cluster: ClusterFacts) -> str:
-    """Return the advice to make the Kubernetes objects match the config file."""
+    """Suggest redeploying so that the Kubernetes objects match the config file."""
     return format_step("deploy the current configuration", cluster.commands.sturdis("apply"))

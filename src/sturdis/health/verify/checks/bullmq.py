@@ -1,4 +1,4 @@
-"""Checks on BullMQ: whether the server supports it, and what its queues keep in memory."""
+"""Checks for BullMQ compatibility and queue memory usage."""
 
 from collections.abc import Sequence
 
@@ -34,16 +34,17 @@ from sturdis.model.spec import Spec
 from sturdis.text.units import capitalize, format_list, human_bytes, join_with_semicolons, pluralize
 
 UNDECLARED_KEYS_FEATURE = "undeclared keys in scripts"
-"""The feature that Dragonfly lacks by default."""
+"""Name of the required feature that Dragonfly disables by default."""
 
 MAX_FINISHED_JOBS = 10_000
-"""Completed or failed jobs per queue before a warning: docs/decisions/checks.md#thresholds."""
+"""Warning threshold for completed or failed jobs per queue. See
+docs/decisions/checks.md#thresholds."""
 
 EVENTS_OVERSHOOT_FACTOR = 2
 """Factor by which an events stream may exceed its limit, since MAXLEN ~ is approximate."""
 
 MAX_EVENT_STREAM_BYTES = 10 * 2**20
-"""Size of an events stream above which to warn: BullMQ's default of 10,000 events, at 1 KiB.
+"""Warning threshold for event stream size (BullMQ's default 10,000 events at 1 KiB each).
 
 See docs/decisions/checks.md#thresholds.
 """
@@ -52,7 +53,7 @@ MAX_QUEUES_SHOWN = 5
 """Maximum number of queues to list in a message. The rest are shown as a count."""
 
 MAX_STRAY_KEYS_PERCENT = 10
-"""Percentage of maxmemory that keys with no queue and no TTL may use before a warning.
+"""Warning threshold for non-queue keys without a TTL, as a percentage of maxmemory.
 
 See docs/decisions/checks.md#thresholds.
 """

@@ -27,7 +27,7 @@ WRITE_FLAG_ADVICE = (
     "pass --write to run this check. It only writes temporary keys (sturdis:verify:*), and "
     "deletes them again"
 )
-"""The advice for a test that was skipped because it would write."""
+"""Advice shown when a write test is skipped."""
 
 
 NO_QUEUE_MESSAGE = "no BullMQ queue was found on this server"
@@ -55,11 +55,11 @@ class Check(Struct, frozen=True):
     problem: str
     """The headline of a warning or failure."""
     fail: Severity | None = None
-    """The severity that `doctor` gives a failure; None if `doctor` does not report it."""
+    """Severity of a failure in `doctor`, or None if `doctor` does not report it."""
     warn: Severity | None = None
-    """The severity that `doctor` gives a warning; None if `doctor` does not report it."""
+    """Severity of a warning in `doctor`, or None if `doctor` does not report it."""
     settings: tuple[str, ...] = ()
-    """The settings that `judge` reads; only declared ones are requested from the server."""
+    """Settings required by `judge`. Only declared settings are fetched from the server."""
 
 
 class InconclusiveCheckError(Exception):
@@ -81,19 +81,18 @@ def warn_result(seen: str, do: str, *, problem: str = "") -> CheckResult:
 
 
 def fail_result(seen: str, do: str, *, problem: str = "", why: str = "") -> CheckResult:
-    """Return a failure."""
     return CheckResult(verdict=Verdict.FAIL, seen=seen, do=do, problem=problem, why=why)
 
 
 def unknown_result(reason: str, do: str) -> CheckResult:
-    """Return an unknown result: there is no evidence either way."""
+    """Return an inconclusive result."""
     return CheckResult(Verdict.UNKNOWN, reason, do)
 
 
 def unavailable_result(fact: Unavailable, do: str) -> CheckResult:
-    """Return the result for a missing fact: unknown, with the advice `do`.
+    """Return an unknown result for a missing fact, using `do` as the advice.
 
-    If a write test was merely skipped, it is "not applicable", with the advice to add `--write`.
+    A skipped write test is instead reported as "not applicable", with a hint to pass `--write`.
     """
     return (
         not_applicable(fact.reason, WRITE_FLAG_ADVICE)
@@ -103,15 +102,15 @@ def unavailable_result(fact: Unavailable, do: str) -> CheckResult:
 
 
 def not_applicable(reason: str, do: str) -> CheckResult:
-    """Return a "not applicable" result: nothing to check, or nothing visible from here."""
+    """Return a "not applicable" result for something that is absent or inaccessible."""
     return CheckResult(Verdict.NOT_APPLICABLE, reason, do)
 
 
 def require_fact(fact: Fact | Unavailable | NotVisible, do: str) -> Fact:
-    """Return `fact` if it was observed. `do` is the advice in case it was not.
+    """Return `fact` if it is available, or raise an error with `do` as the advice.
 
     Raises:
-        UndecidedError: It is missing.
+        InconclusiveCheckError: The fact is unavailable.
     """
     if isinstance(fact, NotVisible):
         raise InconclusiveCheckError(not_applicable(fact.reason, do))
@@ -124,7 +123,7 @@ def require_cluster(facts: ServerFacts) -> ClusterFacts:
     """Return the facts about the Kubernetes deployment.
 
     Raises:
-        UndecidedError: The server was not reached through a cluster.
+        InconclusiveCheckError: The target is not a Kubernetes deployment.
     """
     if facts.cluster is None:
         advice = format_step("pass the Kubernetes context", f"{sturdis()} verify --context CONTEXT")
@@ -138,7 +137,8 @@ def require_object(live: LiveObject, ref: Ref, do: str) -> Manifest:
     """Return the manifest of a live Kubernetes object.
 
     Raises:
-        UndecidedError: It could not be read, or does not exist, which is a failure.
+        InconclusiveCheckError: The object is unreadable or missing. A missing object
+            fails the check.
     """
     manifest = require_fact(
         live, "ask for permission to read this object, then run the command again"
@@ -149,10 +149,10 @@ def require_object(live: LiveObject, ref: Ref, do: str) -> Manifest:
 
 
 def get_info_field(facts: ServerFacts, field: str) -> str:
-    """Return one field of INFO.
+    """Return the value of an INFO field.
 
     Raises:
-        UndecidedError: INFO was refused, or has no such field.
+        InconclusiveCheckError: INFO was rejected or the field is missing.
     """
     advice = suggest_info(facts)
     fields = require_fact(facts.info, advice)
@@ -177,7 +177,8 @@ def get_info_int(facts: ServerFacts, field: str) -> int:
     """Return an INFO field as an integer.
 
     Raises:
-        UndecidedError: INFO was refused, or the field is missing or is not a number.
+        InconclusiveCheckError: INFO was rejected, or the field is missing or is not
+            a number.
     """
     value = get_info_field(facts, field)
     if not value.isascii() or not value.isdigit():
@@ -198,7 +199,7 @@ def require_forks(facts: ServerFacts) -> None:
     """Skip the check unless the server forks to persist its data.
 
     Raises:
-        UndecidedError: It is a Dragonfly.
+        InconclusiveCheckError: The server is Dragonfly, which does not fork.
     """
     if is_dragonfly(facts):
         advice = suggest_info(facts, "memory")
@@ -209,7 +210,7 @@ def require_maxmemory(facts: ServerFacts) -> int:
     """Return maxmemory, in bytes.
 
     Raises:
-        UndecidedError: None is set, or it is not known.
+        InconclusiveCheckError: maxmemory is unset or unknown.
     """
     limit = get_info_int(facts, "maxmemory")
     if limit == 0:
@@ -219,10 +220,10 @@ def require_maxmemory(facts: ServerFacts) -> int:
 
 
 def is_cache(facts: ServerFacts) -> bool:
-    """Return whether the server looks like a cache: it evicts keys, and has no queue.
+    """Return whether the server looks like a cache (eviction enabled and no queues).
 
-    A server that is empty or has a spec is not a cache, since it may be about to get its first
-    queue. The search for queues must have been complete.
+    A server that is empty or has a config file is never considered a cache, since queues may be
+    added later. Returns False if the queue search was incomplete.
     """
     if not (facts.may_be_cache and facts.coverage.is_complete):
         return False
@@ -241,7 +242,7 @@ def require_queues(facts: ServerFacts) -> None:
     """Skip the check if the server is only a cache.
 
     Raises:
-        UndecidedError: The server evicts keys and has no queue.
+        InconclusiveCheckError: The server has eviction enabled and no queues.
     """
     if is_cache(facts):
         evidence = f"{NO_QUEUE_MESSAGE}. It evicts keys, so it looks like a cache"
@@ -251,10 +252,10 @@ def require_queues(facts: ServerFacts) -> None:
 
 
 def require_all_queues(facts: ServerFacts) -> None:
-    """Make the check unknown unless the search for queues was complete.
+    """Mark the check as unknown unless the queue search was complete.
 
     Raises:
-        UndecidedError: There may be more queues.
+        InconclusiveCheckError: Some queues may have been missed.
     """
     if not facts.coverage.is_complete:
         advice = format_step(
@@ -273,7 +274,7 @@ def require_append_only(facts: ServerFacts) -> None:
     """Skip the check unless the AOF is enabled.
 
     Raises:
-        UndecidedError: The AOF is off, or INFO does not say.
+        InconclusiveCheckError: AOF is disabled or its status is unknown.
     """
     if get_info_field(facts, "aof_enabled") == "0":
         advice = suggest_config_get(facts, "appendonly")
@@ -281,5 +282,5 @@ def require_append_only(facts: ServerFacts) -> None:
 
 
 def percent(part: int, whole: int) -> float:
-    """Return `part` as a percentage of `whole`, and 100 if `whole` is 0."""
+    """Return `part` as a percentage of `whole`, or 100 if `whole` is 0."""
     return 100 * part / whole if whole else 100.0

@@ -1,4 +1,4 @@
-"""Checks on the deployment's Kubernetes objects: pod, PVC, Service and monitoring."""
+"""Checks for the deployment's Kubernetes objects: pod, PVC, Service and monitoring."""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -117,7 +117,7 @@ def _describe_exit(terminated: Manifest) -> str:
 
 
 def _describe_restarts(status: Manifest) -> Iterator[tuple[str, str]]:
-    """Yield the name of each container that was restarted, and a sentence about it."""
+    """Yield (name, description) for each restarted container."""
     for container in status.get("containerStatuses", ()):
         if count := container.get("restartCount", 0):
             last = container.get("lastState", {}).get("terminated", {})
@@ -249,7 +249,7 @@ def adapt_for_gitops(do: str, spec: Spec, facts: ServerFacts) -> str:
 
 
 def _is_managed_namespace(namespace: Manifest) -> bool:
-    """Return whether a namespace was made by `apply`, or from the rendered tree."""
+    """Return whether a namespace was created by `apply` or from rendered manifests."""
     labels = namespace["metadata"].get("labels") or {}
     return labels.get(
         metadata.MANAGED_BY_LABEL
@@ -502,7 +502,7 @@ PLACEMENT_CHECK = Check(
     fail=Severity.SERIOUS,
     warn=Severity.SERIOUS,
 )
-"""The check that applies only in a cluster, with `topology: sentinel`."""
+"""Pod placement check. Only applies to Kubernetes deployments with `topology: sentinel`."""
 
 KUBERNETES_CHECKS = (
     *POD_CHECKS,

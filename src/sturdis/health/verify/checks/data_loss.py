@@ -1,4 +1,4 @@
-"""Decides which failed checks show that the server can lose jobs that it has accepted."""
+"""Determines which failed checks indicate a risk of losing acknowledged jobs."""
 
 from sturdis.model import replies
 from sturdis.model.facts import RestartTestResult, ServerFacts
@@ -15,7 +15,7 @@ _DATA_LOSS_CHECK_IDS = frozenset(
 
 
 def implies_loss(check: str, facts: ServerFacts) -> bool:
-    """Return whether the failure of a check means data loss, and not only an outage."""
+    """Return whether a failed check implies data loss rather than just an outage."""
     if check == "persistence.restart":  # it also fails if the restart is refused
         return isinstance(facts.restarted, RestartTestResult)
     if check == "memory.policy":

@@ -79,7 +79,7 @@ def _check_lost_node(spec: Spec, facts: ServerFacts) -> CheckResult:
 
 
 def _get_eviction_seconds(pod: Manifest) -> int | None:
-    """Return how long a pod tolerates an unreachable node; None if it does so forever."""
+    """Return how long a pod tolerates an unreachable node, or None if indefinitely."""
     for toleration in pod["spec"].get("tolerations") or ():  # the first match counts
         has_key = toleration.get("key", "") in ("", workload.UNREACHABLE_TAINT)
         has_effect = toleration.get("effect", "") in ("", "NoExecute")
@@ -98,7 +98,7 @@ def _get_client_notice(spec: Spec, cluster: ClusterFacts) -> str:
 
 
 def _check_longhorn_volume(cluster: ClusterFacts) -> str:
-    """Return why Longhorn's node-down policy may not apply to the volume; empty if it does."""
+    """Explain why Longhorn's node-down policy might not apply, or return an empty string."""
     if isinstance(cluster.node_down_policy, NotVisible):
         return cluster.node_down_policy.reason
     if not isinstance(cluster.claim, dict):
@@ -120,4 +120,4 @@ LOST_NODE_CHECK = Check(
     problem="the pod would stay on a failed node",
     fail=Severity.SERIOUS,
 )
-"""The check that applies only in a cluster, with `pod.lostNodeSeconds`."""
+"""Node failure check. Only applies to Kubernetes deployments with `pod.lostNodeSeconds`."""

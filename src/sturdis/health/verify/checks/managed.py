@@ -42,12 +42,12 @@ HOST_CHECK_IDS = frozenset(
         "settings.lasting",
     }
 )  # fmt: skip
-"""Checks on the host, which customers of a managed service can neither see nor change."""
+"""IDs of the host-level checks. Managed services do not give customers access to the host."""
 
 AOF_CHECK_IDS = frozenset(
     {"persistence.appendfsync", "persistence.fsync", "persistence.rewrite", "persistence.write"}
 )
-"""Checks on the append-only file."""
+"""IDs of the AOF checks."""
 
 MIN_RECOMMENDED_VERSION = (6, 2, 0)
 
@@ -60,7 +60,7 @@ def run_check(row: Check, spec: Spec, facts: ServerFacts) -> CheckResult:
     """Run a check, applying provider-specific overrides for managed services.
 
     Raises:
-        UndecidedError: A fact is missing.
+        InconclusiveCheckError: A required fact is missing.
     """
     provider = facts.provider
     if provider is None or provider.is_container:
@@ -168,7 +168,7 @@ _PROVIDER_OVERRIDES: Mapping[str, Callable[[RedisProvider, ServerFacts], CheckRe
     "server.defects": _check_known_bugs,
     "server.version": _check_version,
 }
-"""Overrides for managed services, by check id. If one returns None, the normal check runs."""
+"""Managed service overrides by check ID. An override can return None to run the normal check."""
 
 
 def drop_unsupported_steps(do: str, facts: ServerFacts) -> str:
@@ -243,7 +243,7 @@ QUOTA_CHECK = Check(
 
 
 def report_exhausted_quota(reply: str) -> Finding:
-    """Return the only finding for a server that refuses commands because its quota is used up."""
+    """Return the finding for a server that is rejecting commands due to its quota."""
     return Finding(
         check=QUOTA_CHECK.id,
         promise=QUOTA_CHECK.promise,

@@ -1,4 +1,4 @@
-"""Checks on memory: whether the data fits, with room for copy-on-write during a rewrite."""
+"""Checks that the data fits in memory, with headroom for copy-on-write during rewrites."""
 
 from collections.abc import Mapping
 
@@ -40,22 +40,22 @@ from sturdis.model.spec import Spec
 from sturdis.text.units import capitalize, human_bytes
 
 MAX_SAFE_MEMORY_PERCENT = 75
-"""Above this percentage of container or host memory, a rewrite may run out of memory.
+"""Maximum percentage of container or host memory that leaves headroom for a rewrite.
 
 See docs/decisions/checks.md#thresholds.
 """
 
 MEMORY_WARN_PERCENT = 80
-"""Percentage of maxmemory in use above which to warn, as the alert RedisMemoryHigh does.
+"""Warning threshold as a percentage of maxmemory. Matches the RedisMemoryHigh alert.
 
 See docs/decisions/checks.md#thresholds.
 """
 
 MEMORY_FAIL_PERCENT = 95
-"""Percentage of maxmemory in use above which to fail: docs/decisions/checks.md#thresholds."""
+"""Failure threshold as a percentage of maxmemory. See docs/decisions/checks.md#thresholds."""
 
 RSS_RATIO_SETTING = "rss_oom_deny_ratio"
-"""Dragonfly's setting: the multiple of maxmemory that may be resident before it refuses writes."""
+"""Dragonfly setting for the RSS-to-maxmemory ratio at which writes are rejected."""
 
 # Values of vm.overcommit_memory. The default, 0, uses a heuristic.
 ALWAYS_OVERCOMMIT = "1"
@@ -171,9 +171,9 @@ def _summarize_usage(used: int, limit: int) -> tuple[float, str]:
 
 
 def _get_dragonfly_usage(facts: ServerFacts, limit: int) -> tuple[float, str]:
-    """Return Dragonfly's memory use in percent, and the evidence.
+    """Return Dragonfly's memory usage as (percentage, evidence).
 
-    It refuses writes at maxmemory and also at an RSS limit, so a high RSS counts too.
+    Dragonfly rejects writes at either maxmemory or an RSS limit, so both are considered.
     """
     used_percent, evidence = _summarize_usage(get_info_int(facts, "used_memory"), limit)
     config = facts.config if isinstance(facts.config, Mapping) else {}
@@ -239,7 +239,7 @@ def suggest_higher_limit(spec: Spec, facts: ServerFacts) -> str:
 
 
 def _compute_max_safe_limit(spec: Spec, facts: ServerFacts) -> int:
-    """Return the highest maxmemory that leaves room for a rewrite; 0 if unknown.
+    """Return the highest maxmemory that leaves headroom for a rewrite, or 0 if unknown.
 
     Without a config file, the result is capped at twice the current limit, because other programs
     may need the memory.

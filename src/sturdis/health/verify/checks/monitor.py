@@ -22,14 +22,14 @@ from sturdis.model.spec import Spec
 from sturdis.text import units
 
 NAME_LABEL = "kubernetes.io/metadata.name"
-"""The label in which the API server repeats the name of every namespace."""
+"""Label containing the namespace name, set automatically by the API server."""
 
 MAX_INSTANCES_SHOWN = 3
 """Maximum number of Prometheus objects to list in a message. The rest are shown as a count."""
 
 
 def matches_selector(selector: Manifest, labels: Mapping[str, str]) -> bool:
-    """Return whether labels satisfy a Kubernetes label selector; an empty one matches all."""
+    """Return whether labels match a Kubernetes selector. An empty selector always matches."""
     return (selector.get("matchLabels") or {}).items() <= labels.items() and all(
         _matches_expression(expression, labels)
         for expression in selector.get("matchExpressions") or ()
@@ -49,7 +49,7 @@ def _matches_expression(expression: Manifest, labels: Mapping[str, str]) -> bool
 
 
 def describe_selector(selector: Manifest) -> str:
-    """Return a label selector in one line: `release=x,team In (a,b)`."""
+    """Format a label selector as a single line, such as `release=x,team In (a,b)`."""
     terms = [f"{key}={value}" for key, value in (selector.get("matchLabels") or {}).items()]
     for expression in selector.get("matchExpressions") or ():
         values = f" ({','.join(expression['values'])})" if expression.get("values") else ""
@@ -61,7 +61,7 @@ def check_monitor_selected(monitor: Manifest, namespace: str, cluster: ClusterFa
     """Check whether any Prometheus selects a ServiceMonitor in `namespace`.
 
     Raises:
-        UndecidedError: The Prometheus objects could not be listed.
+        InconclusiveCheckError: The Prometheus objects could not be listed.
     """
     show = cluster.commands.kubectl("get", "prometheuses", "-A", "-o", "yaml", namespace="")
     prometheuses = require_fact(

@@ -1,4 +1,4 @@
-"""Checks on whether a restart would keep the server's current settings and data."""
+"""Checks whether the server's current settings and data would survive a restart."""
 
 from collections.abc import Mapping
 
@@ -76,7 +76,10 @@ def _suggest_running_as_root(facts: ServerFacts) -> str:
 
 
 def _is_directory_deleted(facts: ServerFacts) -> bool:
-    """Return whether `dir` is empty. Redis answers with getcwd(), which fails after a deletion."""
+    """Return whether the data directory has been deleted.
+
+    Redis reports `dir` using getcwd(), so the value is empty after a deletion.
+    """
     # In Dragonfly, an empty `dir` is the default.
     if (
         not isinstance(facts.config, Mapping)
@@ -302,7 +305,7 @@ def _check_runtime_changes(spec: Spec, facts: ServerFacts) -> CheckResult:
 
 
 def _suggest_saving_settings(facts: ServerFacts) -> str:
-    """Return advice on persisting the settings, and on a snapshot in case that fails."""
+    """Suggest persisting the settings and taking a snapshot as a fallback."""
     unsaved = _find_unsaved_settings(facts)
     return join_steps(
         suggest_persisting_settings(facts, unsaved) if unsaved else "",
@@ -365,10 +368,10 @@ def _check_startup_settings(spec: Spec, facts: ServerFacts) -> CheckResult | Non
 
 
 def _is_rendered(facts: ServerFacts) -> bool:
-    """Return whether a server runs from the files of a rendered deployment.
+    """Return whether the server uses the config files from a rendered deployment.
 
-    Such a deployment's scripts call CONFIG SET for failovers and certificates, which is harmless. A
-    caller that has only an address, such as `watch`, has no spec to recognise it by.
+    These deployments make harmless CONFIG SET calls for failovers and certificates. Callers that
+    only have an address, such as `watch`, cannot use a spec to identify them.
     """
     config = facts.config if isinstance(facts.config, Mapping) else {}
     files = (
@@ -462,4 +465,4 @@ RESTART_SAFETY_CHECKS = (
         settings=("dir", "enable-protected-configs"),
     ),
 )
-"""The checks on what survives a restart, in display order."""
+"""The restart safety checks, in display order."""

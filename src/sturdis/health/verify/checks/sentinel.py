@@ -1,4 +1,4 @@
-"""Checks on the sentinels that monitor a server and the replicas available for failover."""
+"""Checks for a server's sentinels and the replicas available for failover."""
 
 from dataclasses import replace
 
@@ -22,7 +22,7 @@ from sturdis.model.spec import Spec
 from sturdis.text.invocation import sturdis
 
 MIN_SENTINELS = 3
-"""Minimum number of sentinels that still have a majority for a failover after losing one."""
+"""Minimum number of sentinels needed to keep a failover majority if one is lost."""
 
 _NO_MASTER_MESSAGE = "no sentinel reports a master"
 

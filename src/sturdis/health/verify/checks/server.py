@@ -1,4 +1,4 @@
-"""Checks on the server's version, known bugs, settings and connection capacity."""
+"""Checks for the server's version, known bugs, settings and connection capacity."""
 
 import re
 from collections.abc import Sequence
@@ -42,10 +42,10 @@ from sturdis.model.spec import DEFAULT_IMAGES, Spec
 from sturdis.text.units import capitalize, pluralize
 
 CLIENTS_WARN_PERCENT = 80
-"""Percentage of maxclients in use above which to warn: docs/decisions/checks.md#thresholds."""
+"""Warning threshold as a percentage of maxclients. See docs/decisions/checks.md#thresholds."""
 
 CLIENTS_FAIL_PERCENT = 95
-"""Percentage of maxclients in use above which to fail: docs/decisions/checks.md#thresholds."""
+"""Failure threshold as a percentage of maxclients. See docs/decisions/checks.md#thresholds."""
 
 DRIFT_EXEMPT_SETTINGS = frozenset(
     {
@@ -53,10 +53,11 @@ DRIFT_EXEMPT_SETTINGS = frozenset(
         "port", "protected-mode", "save",
     }
 )  # fmt: skip
-"""Settings that have a check of their own, or depend on where the server runs."""
+"""Settings excluded from drift detection because they are checked separately or are
+environment-specific."""
 
 FILENAME_SETTINGS = ("dbfilename", "appenddirname", "appendfilename")
-"""The settings that name the files in the server's folder."""
+"""Settings that control file names in the data directory."""
 
 
 ADD_REPLICAS_ADVICE = (
@@ -102,7 +103,7 @@ def _suggest_upgrade(release: ServerVersion) -> str:
 
 
 def _suggest_version(release: ServerVersion) -> str:
-    """Advise one release series only: early patches of a newer series may be vulnerable."""
+    """Suggest a single release series, since early versions of newer ones may be vulnerable."""
     major, minor, _patch = release.version
     return f"switch to {release} or a later {major}.{minor}.x version"
 
@@ -147,7 +148,7 @@ def _check_known_bugs(_spec: Spec, facts: ServerFacts) -> CheckResult:
 
 
 def _describe_newer_version(release: ServerVersion, facts: ServerFacts) -> str:
-    """Return where the list of known bugs ends, and which data-loss bugs were still open there."""
+    """Describe the last version in the known bug list and its unfixed data-loss bugs."""
     major, minor = servers.get_latest_known_series(release.product)
     last_listed = f"{release.product} {major}.{minor}"
     evidence = f"{release} is newer than the list of known bugs, which ends at {last_listed}"
@@ -274,7 +275,7 @@ OTHERS = ("disable-thp", "enable-protected-configs", "snapshot_cron")
 
 
 def _is_omitted_by_provider(facts: ServerFacts, field: str) -> bool:
-    """Return whether INFO lacks a field, as is normal for the server's provider."""
+    """Return whether an INFO field is missing because the provider normally omits it."""
     is_expected = facts.provider is not None and field in facts.provider.info_omits
     return is_expected and field not in facts.info_or_empty
 

@@ -1,4 +1,4 @@
-"""Explains the errors a server rejects commands with, and the fixes and their risks."""
+"""Explains Redis error replies, how to fix them, and the risks of each fix."""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -30,7 +30,7 @@ from sturdis.text.units import format_duration, human_bytes
 
 @dataclass(frozen=True)
 class ServerErrorAdvice:
-    """The meaning of an error reply and its generic remedy, for when no other facts are known."""
+    """A generic explanation and fix for an error reply, used when nothing else is known."""
 
     what: str
     do: Callable[[Commands], str]
@@ -112,7 +112,7 @@ ADVICE_BY_ERROR: Mapping[str, ServerErrorAdvice] = {
         ),
     ),
 }
-"""The meaning and remedy of each error, by the first word of the reply."""
+"""Explanation and fix for each error code (the first word of the reply)."""
 
 FAILED_SNAPSHOT_ADVICE = ServerErrorAdvice(
     "writes are refused: the last snapshot failed",
@@ -124,7 +124,7 @@ FAILED_SNAPSHOT_ADVICE = ServerErrorAdvice(
         ),
     ),
 )
-"""MISCONF when a failed BGSAVE caused it, rather than a failed AOF write."""
+"""Advice for MISCONF errors caused by a failed BGSAVE rather than a failed AOF write."""
 
 
 def suggest_freeing_storage(commands: Commands) -> str:
@@ -213,7 +213,8 @@ def _diagnose_loading(reply: str, facts: ServerFacts) -> CheckResult:
 
 
 SYSTEM_DIR_PATTERN = re.compile(r"/etc/?$|/etc/cron|/var/spool/cron|.*/\.ssh/?$")
-"""Folders that intruders set as `dir`, so that a snapshot installs a cron job or an SSH key."""
+"""Matches directories that attackers set as `dir` to install a cron job or SSH key via a snapshot.
+"""
 
 
 def _diagnose_failed_snapshot(facts: ServerFacts) -> CheckResult:
@@ -325,7 +326,7 @@ def diagnose_replica(spec: Spec, facts: ServerFacts, master: Address) -> CheckRe
     """Return a failed result for a server that is a replica of `master`.
 
     Raises:
-        UndecidedError: The state of its link is not known.
+        InconclusiveCheckError: The replication link status is unknown.
     """
     link = get_info_field(facts, "master_link_status")
     evidence = f"replica of {master}, link {link}"
@@ -398,7 +399,7 @@ CAUSE_CHECKS_BY_ERROR: Mapping[str, Sequence[str]] = {
     "NOREPLICAS": ("replicas",),
     "CLUSTERDOWN": ("slots.served", "slots.reached"),
 }
-"""For each error reply, the checks that can find its cause. The first that fails is cited."""
+"""Maps error codes to the checks that can identify the cause. The first failing check is cited."""
 
 _ERROR_CODE_PATTERN = re.compile(rf"(?:^|: |with )({'|'.join(CAUSE_CHECKS_BY_ERROR)})[ :]")
 _COMMAND_CHECK_IDS = ("ping", "roundtrip", "bullmq.job")
@@ -437,11 +438,11 @@ SKIPPED_DURING_PAUSE = Unavailable("not tested, because writes are paused")
 
 
 def is_secondary(finding: Finding) -> bool:
-    """Return whether a finding only points to another one."""
+    """Return whether a finding is caused by another finding."""
     return bool(finding.cause)
 
 
 def drop_redundant_reasons(reasons: Sequence[Unavailable], facts: ServerFacts) -> list[Unavailable]:
-    """Drop the "could not be read" reasons that only repeat the error that PING already got."""
+    """Drop "could not be read" reasons that duplicate the PING error."""
     error = "" if isinstance(facts.ping, Unavailable) else facts.ping.text.partition(" ")[0]
     return [gap for gap in reasons if error not in CAUSE_CHECKS_BY_ERROR or error not in gap.reason]

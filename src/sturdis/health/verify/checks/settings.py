@@ -34,7 +34,7 @@ INFO_FIELD_BY_SETTING = {
     "maxmemory": "maxmemory",
     "maxmemory-policy": "maxmemory_policy",
 }
-"""The INFO field of each setting that INFO also reports."""
+"""Maps settings to their equivalent INFO fields."""
 
 STANDARD_SETTINGS = ("appendfsync", "appendonly", "maxmemory", "maxmemory-policy", "save")
 """Settings that every Redis and Valkey server has. If any is missing, the server hides its
@@ -54,7 +54,8 @@ MIB = 2**20
 GIB = 2**30
 
 MAX_USED_PERCENT = 80
-"""Percentage of a suggested maxmemory that may be in use. Above it, `memory.used` warns."""
+"""Maximum usage as a percentage of a suggested maxmemory. Higher usage triggers a `memory.used`
+warning."""
 
 
 class KnownHelmChart(Struct, frozen=True):
@@ -73,11 +74,11 @@ CHARTS_BY_CONFIG_PATH: Mapping[str, KnownHelmChart] = {
     "/valkey-conf/valkey.conf": VALKEY_HELM,
     "/usr/local/etc/redis/redis.conf": KnownHelmChart("CloudPirates", "config.content"),
 }
-"""Known charts, by the path of their configuration file: docs/checks.md#settings-that-last."""
+"""Known Helm charts, keyed by config file path. See docs/checks.md#settings-that-last."""
 
 
 def explain_hidden_settings(facts: ServerFacts) -> str:
-    """Return why settings are hidden, as on managed services; empty if they are not."""
+    """Explain why settings are hidden (e.g. on managed services), or return an empty string."""
     if isinstance(facts.config, NotVisible):
         return facts.config.reason
     if isinstance(facts.config, Unavailable) or is_dragonfly(facts):
@@ -87,10 +88,10 @@ def explain_hidden_settings(facts: ServerFacts) -> str:
 
 
 def get_setting(facts: ServerFacts, name: str) -> str:
-    """Return the value of one setting, from INFO if CONFIG GET does not show it.
+    """Return a setting's value from CONFIG GET, falling back to INFO.
 
     Raises:
-        UndecidedError: It cannot be seen, or the server has no such setting.
+        InconclusiveCheckError: The setting is hidden or does not exist.
     """
     if isinstance(facts.config, Mapping) and name in facts.config:
         return facts.config[name]
@@ -120,7 +121,7 @@ def check_setting(
     """Check a setting's value. A failed result includes advice on changing it.
 
     Raises:
-        UndecidedError: Its value is not known.
+        InconclusiveCheckError: The setting's value is unknown.
     """
     value = get_setting(facts, name)
     if accept(value):
@@ -148,7 +149,7 @@ DRAGONFLY_FLAGS = {
     "maxmemory": "--maxmemory={}",
     "maxmemory-policy": "--cache_mode=false",
 }
-"""Dragonfly's command-line flag for each Redis setting that is checked on it."""
+"""Maps the checked Redis settings to their Dragonfly command-line flags."""
 
 
 def _suggest_dragonfly_flags(facts: ServerFacts, values: Mapping[str, str]) -> str:
@@ -253,12 +254,12 @@ def _suggest_manual_aof_setup(facts: ServerFacts, command: str) -> str:
 
 
 def suggest_restart(facts: ServerFacts) -> str:
-    """Return the advice to restart the server, with a precaution if that could lose its data."""
+    """Suggest restarting the server, with a warning if data could be lost."""
     return add_restart_warning(facts, "restart the server")
 
 
 def add_restart_warning(facts: ServerFacts, step: str) -> str:
-    """Return advice that involves a restart, marked as risky if the server may come back empty.
+    """Add a data loss warning to a restart step if the server could restart empty.
 
     Only a self-hosted server that started with its AOF on is known to keep its data.
     """
@@ -267,7 +268,7 @@ def add_restart_warning(facts: ServerFacts, step: str) -> str:
 
 
 def _build_config_set(facts: ServerFacts, values: Mapping[str, str]) -> str:
-    """Return the CONFIG SET command line: a single call from Redis 7.0 on, else one per setting."""
+    """Build the CONFIG SET command line. Before Redis 7.0, each setting needs its own call."""
     redis = facts.commands.redis
     values = _format_memory_units(values)
     major = facts.info_or_empty.get("redis_version", "").partition(".")[0]
@@ -287,7 +288,7 @@ def get_settings_location(facts: ServerFacts) -> str:
 
 
 def suggest_larger_plan(facts: ServerFacts, otherwise: str) -> str:
-    """Return the provider's advice on a larger plan, or `otherwise` if there is no such plan."""
+    """Return the provider's plan upgrade advice, or `otherwise` if not applicable."""
     if facts.provider is None or facts.provider.is_container:
         return otherwise
     return facts.provider.upgrade_advice
@@ -335,7 +336,7 @@ def _format_settings(values: Mapping[str, str], prefix: str = "") -> str:
 
 
 def _format_memory_units(values: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the settings with maxmemory in the largest unit that keeps it exact."""
+    """Return the settings with maxmemory expressed in the largest exact unit."""
     size = replies.get_int_field(values, "maxmemory")
     for unit, factor in (("gb", GIB), ("mb", MIB)):
         if size and size % factor == 0:
@@ -344,7 +345,7 @@ def _format_memory_units(values: Mapping[str, str]) -> Mapping[str, str]:
 
 
 def round_limit(size: int) -> int:
-    """Round a memory limit down to whole GiB or MiB, if that loses at most a tenth."""
+    """Round a memory limit down to whole GiB or MiB, reducing it by at most 10%."""
     return next((size - size % unit for unit in (GIB, MIB) if size >= 10 * unit), size)
 
 
@@ -368,7 +369,7 @@ def find_conflicting_servers(facts: ServerFacts) -> list[ColocatedServer]:
 
 
 def shares_files(facts: ServerFacts) -> bool:
-    """Return whether another server writes the same files, or may do so."""
+    """Return whether another server may be writing to the same files."""
     return bool(find_conflicting_servers(facts))
 
 
@@ -438,13 +439,13 @@ def _suggest_startup_flags(
 
 
 def has_written_snapshot(info: Mapping[str, str]) -> bool:
-    """Return whether INFO shows that the running process wrote the RDB in its folder."""
+    """Return whether INFO shows that the current process has written the RDB file."""
     succeeded = info.get("rdb_last_bgsave_status") == "ok"  # rdb_saves counts failures too
     return succeeded and info.get("rdb_saves", "0") != "0" and info["rdb_bgsave_in_progress"] == "0"
 
 
 def is_aof_complete(facts: ServerFacts) -> bool:
-    """Return whether the append-only file is on, and holds all data.
+    """Return whether the AOF is enabled and contains the full dataset.
 
     After `appendonly yes`, the file is only complete once the first rewrite finishes. If the
     setting is persisted before then and the server is killed, it restarts empty.
@@ -459,7 +460,7 @@ def is_aof_complete(facts: ServerFacts) -> bool:
 
 
 def is_aof_on_since_startup(facts: ServerFacts) -> bool:
-    """Return whether the server certainly started with its append-only file on.
+    """Return whether the server is known to have started with AOF enabled.
 
     Enabling the AOF at run time needs CONFIG SET and causes a rewrite. Both show in INFO.
     """
@@ -479,7 +480,7 @@ def get_used_bytes(facts: ServerFacts) -> int:
     """Return the size of the data, in memory or on disk, whichever is larger.
 
     Raises:
-        UndecidedError: It is not known.
+        InconclusiveCheckError: The dataset size is unknown.
     """
     return max(
         get_info_int(facts, "used_memory"),
@@ -501,7 +502,7 @@ def suggest_maxmemory(facts: ServerFacts, wanted: int) -> str:
     server evict keys.
 
     Raises:
-        UndecidedError: The size of the data is not known.
+        InconclusiveCheckError: The dataset size is unknown.
     """
     used = get_used_bytes(facts)
     if not wanted or 100 * used <= MAX_USED_PERCENT * wanted:

@@ -1,4 +1,4 @@
-"""Checks on hash slots, for servers that need all keys of a queue in one slot."""
+"""Hash slot checks for servers that require a queue's keys to share a slot."""
 
 from sturdis.health.verify.checks.advice import format_step, join_steps, suggest_acl_check
 from sturdis.health.verify.checks.check import (

@@ -1,1 +1,1 @@
-"""Decides when an alert starts, is repeated and is resolved. No I/O. Start at rules.py."""
+"""Logic for raising, repeating and resolving alerts, without I/O. See rules.py first."""

@@ -1,4 +1,4 @@
-"""Decides whether delayed jobs pile up far enough beyond the usual number for an alert.
+"""Detects abnormal growth in the number of delayed jobs.
 
 Invariant: a high number of delayed jobs never causes an alert by itself. A campaign adds thousands
 at once, and a reminder queue fills up every morning. The backlog must keep growing, and the queue's

@@ -1,6 +1,6 @@
 """Compares consecutive checks to detect restarts, failovers, flushes and lost jobs.
 
-The invariant: a job counts as lost only if no event can explain why it is gone. Where events were
+Invariant: a job is only considered lost if no event explains its disappearance. If events were
 missed, the count is a lower bound.
 """
 
@@ -31,19 +31,18 @@ JOBS_LOST_ID = "jobs.lost"
 
 MIN_LOST_JOBS = 10
 MIN_LOST_PERCENT = 25
-"""How many of a queue's unfinished jobs must vanish before a loss is reported.
+"""Minimum count and percentage of unfinished jobs that must disappear to report a loss.
 
-Both must be reached. After a restart, failover or flush, any loss is reported.
-"""
+Both thresholds must be met. After a restart, failover or flush, any loss is reported."""
 
 FINAL_EVENTS = ("completed", "failed", "removed")
-"""The BullMQ events that explain why a job is no longer unfinished."""
+"""BullMQ events that mark a job as finished or removed."""
 
 MAX_DETECTION_LAG_SECONDS = 30
 """How long an export-mode backup may take to detect a loss."""
 
 MAX_SIMILAR_EVENTS_PER_HOUR = 3
-"""Limits repeated notifications, such as for a server that crashes in a loop."""
+"""Rate limit for repeated notifications, for example from a crash-looping server."""
 
 THROTTLE_MESSAGE = (
     "This is the third such alert in an hour. More are sent only for a much larger loss."
@@ -51,7 +50,7 @@ THROTTLE_MESSAGE = (
 
 
 class NodeCheckpoint(Struct, frozen=True):
-    """A master's counters in one round, kept for comparison with the next."""
+    """A snapshot of a master's counters, saved for comparison with the next check."""
 
     at: float
     uptime: int
@@ -59,31 +58,31 @@ class NodeCheckpoint(Struct, frozen=True):
     role: str
     flushes: int
     syncs: int | None = 0
-    """Dragonfly's REPLICAOF calls; None while it is a replica, and 0 on other servers.
+    """Number of REPLICAOF calls on Dragonfly. None for a Dragonfly replica and 0 for other servers.
 
     Dragonfly counts a full sync as a FLUSHALL, which must not be reported as a flush.
     """
 
 
 class QueueCheckpoint(Struct, frozen=True, array_like=True):
-    """A queue's counters in one round, kept for comparison with the next."""
+    """A snapshot of a queue's counters, saved for comparison with the next check."""
 
     queue: Queue
     at: float
-    """When the round began."""
+    """Start time of the check."""
     ended: float
-    """When the round ended."""
+    """End time of the check."""
     unfinished: int
     failed: int
     counter: int
     events: int
     events_added: int | None = None
     last_event_ms: int | None = None
-    """The time of the newest event, read after the jobs were counted; None if not read."""
+    """Timestamp of the latest event, read after counting jobs, or None if not read."""
 
 
 class CounterBaseline(Struct, frozen=True):
-    """The last known counters of each master by its run_id, and of each queue by its name."""
+    """The last known counters for each master (by run_id) and each queue (by name)."""
 
     nodes: dict[str, NodeCheckpoint] = {}
     queues: dict[str, QueueCheckpoint] = {}
@@ -109,7 +108,7 @@ class DetectedEvent(Struct, frozen=True):
 def detect_events(
     before: CounterBaseline, round_: CheckRound, commands: Commands
 ) -> tuple[CounterBaseline, list[DetectedEvent], set[str]]:
-    """Return the next baseline, the events since the last one, and the emptied queues."""
+    """Compare a check with the baseline and return (new baseline, events, emptied queues)."""
     nodes, causes = _compare_nodes(before.nodes, round_, commands)
     queues = {} if round_.has_all_queues else dict(before.queues)
     queues |= {
@@ -181,7 +180,7 @@ def _compare_nodes(
     for run_id, counters in current.items():
         if run_id in before:
             findings += _compare_same_process(run_id, before[run_id], counters, commands)
-        elif missing:  # otherwise it is a master that was not reached before
+        elif missing:  # otherwise, this master was not previously reachable
             same_port = (run_id for run_id, node in missing.items() if node.port == counters.port)
             old = missing.pop(next(same_port, next(iter(missing))))
             is_restart = old.port == counters.port and counters.uptime <= round_.at - old.at + 1
@@ -223,7 +222,7 @@ def _compare_same_process(
             do="give your cache its own Redis server, or deny its user FLUSHALL and FLUSHDB",
             since=old.at,
         )
-    if new.uptime < old.uptime and not run_id:  # some services hide the run id
+    if new.uptime < old.uptime and not run_id:  # some providers hide the run ID
         yield _build_restart_finding(old, new, commands)
     elif new.role != old.role:
         yield _build_failover_finding(old, new, commands)
@@ -261,7 +260,7 @@ def _build_failover_finding(
 
 
 def _count_lost_jobs(counters: QueueCheckpoint, round_: CheckRound) -> int:
-    """Return how many unfinished jobs vanished without an event; 0 if that is unknown."""
+    """Count unfinished jobs that disappeared without an event, or return 0 if unknown."""
     queue = round_.queues.get(str(counters.queue))
     if queue is None:
         # An empty Bull queue with a custom prefix is not discovered, so its absence proves nothing.
@@ -310,7 +309,7 @@ def _count_finished_jobs(
 
 
 def _add_job_counts(cause: Diagnosis, before: CounterBaseline, round_: CheckRound) -> Diagnosis:
-    """Add the job counts before and after an event. They cannot prove that no job was lost."""
+    """Add before and after job counts to an event. These alone cannot rule out job loss."""
     if not round_.has_all_queues:
         return cause
     jobs = sum(count_unfinished(queue.after.counts) for queue in round_.queues.values())

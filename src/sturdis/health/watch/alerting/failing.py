@@ -1,10 +1,10 @@
-"""Decides whether the jobs of a queue fail often enough for an alert.
+"""Decides whether a queue's job failure rate warrants an alert.
 
 stats/failure_baseline.py detects unusual failures separately for the queue, for each job name and
 for each scheduler.
 
-The invariant: the same failures are reported once. They belong either to the job names and
-schedulers that account for them, or to the whole queue.
+Invariant: each failure is reported only once, either under the responsible job name or scheduler,
+or for the queue as a whole.
 """
 
 from collections.abc import Sequence
@@ -152,7 +152,7 @@ def _open_incidents(context: QueueContext) -> None:
 
 
 def _drop_incidents(context: QueueContext) -> None:
-    """Drop the incidents that are over and need no alert, or that have lasted too long."""
+    """Drop incidents that ended without needing an alert or have lasted too long."""
     if FAILING_SYMPTOM in context.notified:
         # More jobs may have failed between the previous check and the end of the incident.
         subjects = _find_failing_subjects(context)
@@ -228,8 +228,8 @@ def _diagnose_from_counts(
         total.start_incident()
 
     if every_job_fails or _is_queue_wide(context, subjects):
-        # Names that fail along with the queue are not reported separately.
-        # Schedulers still are, as long as some other jobs succeed.
+        # Job names are not reported separately during a queue-wide failure. Schedulers are, as long
+        # as some other jobs succeed.
         covered_runs = record.get_all_run_stats() if every_job_fails else record.names.values()
         independent_names = _find_independent_failures(record)
         for runs in covered_runs:
@@ -326,7 +326,7 @@ def _is_queue_wide(context: QueueContext, subjects: FailingSubjects) -> bool:
     total = context.record.total
     if not total.failing:
         return False
-    # An alert on the whole queue keeps its subject until it is resolved.
+    # A queue-wide alert keeps its subject until it is resolved.
     if context.has_queue_wide_alert:
         return True
     return _get_max_failures(subjects) < DOMINANT_FAILURE_RATIO * total.recent_failures
@@ -356,7 +356,7 @@ def _diagnose_from_samples(
     total = context.record.total
     most_frequent = multimode(errors)[:1]
     has_usual_error = any(map(total.errors.get, most_frequent))
-    # A sample alone cannot tell a bug from jobs that are meant to fail.
+    # A sample alone cannot distinguish a bug from expected failures.
     if finding.id == "jobs.failing" and not (has_usual_error or total.has_error_baseline):
         most_frequent = []
     affected = _select_jobs_since_alert(context, finding, *most_frequent)
@@ -366,7 +366,7 @@ def _diagnose_from_samples(
 def _select_doctor_finding(
     context: QueueContext, doctor_findings: Sequence[Diagnosis]
 ) -> Diagnosis | None:
-    """Return doctor's finding if the counts have a gap, or if jobs run and never finish."""
+    """Return the `doctor` finding if events were missed or jobs start but never finish."""
     record = context.record
     open_alert = context.notified.get(FAILING_SYMPTOM)
     for finding in doctor_findings:

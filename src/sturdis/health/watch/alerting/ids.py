@@ -43,7 +43,7 @@ def get_known_ids() -> set[str]:
 
 
 def check_rule_ids(rules: Iterable[str]) -> Iterator[str]:
-    """Yield a warning for each rule of `--ignore` whose id does not exist."""
+    """Yield a warning for each `--ignore` rule with an unknown ID."""
     ids = get_known_ids()
     for rule in ignore.parse(rules).rules:
         if not (ignore.IgnoreRule(rule.id).matches(ids) or rule.id.startswith(LOG_ID_PREFIX)):

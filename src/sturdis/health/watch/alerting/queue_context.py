@@ -24,7 +24,7 @@ INCIDENT_EXPIRY_SECONDS = 2 * DAY
 
 @dataclass
 class QueueContext:
-    """The rules' input for one queue. They update `record`, and add to the last four fields."""
+    """Alert rule state for one queue. Rules update `record` and add to the last four fields."""
 
     queue: QueueSamples
     record: QueueStatsRecord
@@ -62,7 +62,7 @@ class QueueContext:
 
     @property
     def has_queue_wide_alert(self) -> bool:
-        """Whether an alert is open on failures of the whole queue."""
+        """Whether a queue-wide failure alert is open."""
         notified = self.notified.get(FAILING_SYMPTOM)
         return notified is not None and WHOLE_QUEUE_SUBJECT in notified.subjects
 

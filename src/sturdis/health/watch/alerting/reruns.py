@@ -1,8 +1,8 @@
 """Builds the commands that retry the jobs affected by an incident.
 
-The invariant: a command that changes jobs selects no job outside the incident. Running a job twice
-can charge a card twice, so a command is limited to the incident's job name, error and period. The
-times are absolute, because an alert may be read days later.
+Invariant: a command that modifies jobs never selects jobs outside the incident. Running a job twice
+could charge a card twice, so commands filter by the incident's job name, error and time range.
+Times are absolute because an alert may be read days later.
 """
 
 import math
@@ -25,7 +25,7 @@ CAUTIOUS_RETRY_ADVICE = (
 
 
 def to_name_filter(name: str) -> str:
-    """Return a job name for `--name`; empty if it was grouped or shortened."""
+    """Return the `--name` value, or an empty string if the name was grouped or truncated."""
     return "" if "*" in name or name.endswith("…") else name
 
 

@@ -1,4 +1,4 @@
-"""Counts a queue's job outcomes during a problem, and summarises what is left when it ends."""
+"""Tracks job outcomes during an incident and summarizes any remaining work afterward."""
 
 from collections.abc import Sequence
 
@@ -41,10 +41,10 @@ class IncidentCounts(Struct, frozen=True):
     failed: int = 0
     removed: int = 0
     stalled: int = 0
-    """The peak number of active jobs without a lock; 0 unless the problem is `jobs.stalled`."""
+    """Peak number of active jobs without a lock. Always 0 except for `jobs.stalled`."""
     retried: int = 0
     job_names: frozenset[str] = frozenset()
-    """The names of the affected jobs; empty if the problem was not limited to known names."""
+    """Names of the affected jobs. Empty if the incident is not limited to specific names."""
     affected: tuple[AffectedJobs, ...] = ()
     """The jobs that failed because of the problem."""
 
@@ -160,7 +160,7 @@ def _describe_pending_retries(finding: Diagnosis, queue: QueueSamples, round_: C
 
 
 def _select_incident_period(counts: IncidentCounts, finding: Diagnosis, end: float) -> AffectedJobs:
-    """Return all jobs that failed during an incident, whatever their error."""
+    """Select all jobs that failed during an incident, regardless of the error."""
     since = min((finding.since or end, *(jobs.since for jobs in counts.affected)))
     name = next(iter(counts.job_names)) if len(counts.job_names) == 1 else ""
     return AffectedJobs(since, end, name)

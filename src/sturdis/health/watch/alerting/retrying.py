@@ -91,7 +91,7 @@ def build_retry_alert(context: QueueContext, name: str, backoff: BackoffStats) -
         subjects=(context.get_job_label(name),),
         job_names=(affected.name,) if affected.name else (),
     )
-    # An alert on the whole queue already covers these jobs, or will once their attempts run out.
+    # A queue-wide alert already covers these jobs, or will once they run out of attempts.
     if context.has_queue_wide_alert or not context.record.has_other_names(name):
         return replace(finding, subjects=(WHOLE_QUEUE_SUBJECT,))
     return finding

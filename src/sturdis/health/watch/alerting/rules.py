@@ -1,4 +1,4 @@
-"""Turns doctor's findings and the history of each queue into alerts, and entries of the digest.
+"""Converts `doctor` findings and queue history into alerts and digest entries.
 
 Invariant: a queue has at most one alert for waiting jobs (waiting.py) and one for failing jobs
 (failing.py). Doctor's findings explain these symptoms instead of raising separate alerts. Unusual
@@ -35,7 +35,7 @@ BACKLOG_SYMPTOM_IDS = {"jobs.absent", "schedulers.overdue"}
 """Findings that are redundant while the queue already has an alert for waiting jobs."""
 
 SCHEDULER_EXPIRY_SECONDS = 7 * DAY
-"""Time after which a missing scheduler is assumed to be removed on purpose."""
+"""Time after which a missing scheduler is assumed to have been removed intentionally."""
 
 
 def apply_alert_rules(
@@ -126,7 +126,7 @@ def _log_decision(
 
 
 def evaluate_queue(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagnosis]:
-    """Return the findings of a queue. Those with the same symptom become one alert."""
+    """Return a queue's findings. Findings with the same symptom are merged into one alert."""
     waiting_findings = [
         finding for finding in from_doctor if get_symptom(finding) == WAITING_SYMPTOM
     ]
@@ -156,7 +156,7 @@ def evaluate_queue(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> l
     findings = [finding for finding in alerts if finding]
     if waiting_alert is None:
         return findings
-    # An alert that was already sent stays, or it would look resolved.
+    # Keep alerts that were already sent, so that they do not appear resolved.
     consequences = BACKLOG_SYMPTOM_IDS - context.notified.keys()
     return [finding for finding in findings if finding.id not in consequences]
 
@@ -170,16 +170,16 @@ def _is_currently_failing(context: QueueContext) -> bool:
 
 
 def _get_last_completion(context: QueueContext, name: str) -> float:
-    """Return when a job with this name last completed; 0 if that was never observed."""
+    """Return when a job with this name last completed, or 0 if never observed."""
     if name == ANY_NAME:
         return context.record.total.last_completed or 0
     return context.record.last_completed.get(normalize_job_name(name), 0)
 
 
 def _add_missed_runs(findings: list[Diagnosis], context: QueueContext) -> list[Diagnosis]:
-    """Add a finding for each job that missed its `runsEvery` expectation.
+    """Add a finding for each job that violates its `runsEvery` rule.
 
-    `doctor`'s own finding is preferred, since it may reach further back.
+    The `doctor` finding takes precedence, since it may cover a longer period.
     """
     record = context.record
     doctor_findings = {
@@ -201,7 +201,7 @@ def _add_missed_runs(findings: list[Diagnosis], context: QueueContext) -> list[D
 
 
 def _diagnose_missed_run(context: QueueContext, name: str, interval: float) -> Diagnosis | None:
-    """Return the finding for a job that was not seen to complete within its interval."""
+    """Return a finding if no completion was observed within the job's expected interval."""
     last_run = max(_get_last_completion(context, name), context.record.since)
     open_alert = context.notified.get("jobs.absent")
     is_open = open_alert is not None and queue_rules.describe_job(name) in open_alert.subjects
@@ -232,7 +232,7 @@ def _diagnose_missing_schedulers(context: QueueContext) -> Iterator[Diagnosis]:
         ):
             continue
         if absent_seconds > SCHEDULER_EXPIRY_SECONDS:
-            # Nobody has added it again, so it was removed on purpose.
+            # The scheduler was not re-added, so assume the removal was intentional.
             context.lapsed.add(SCHEDULER_GONE_ID)
             del schedules[member]
         elif _was_permanent(schedule, context):
@@ -255,7 +255,8 @@ def _was_permanent(schedule: SchedulerRecord, context: QueueContext) -> bool:
     # It had a limit or an end date, or had already stopped firing.
     if schedule.is_finite or schedule.next_run < schedule.last_seen - HOUR:
         return False
-    # Similar schedulers remain, so the application adds and removes them, such as one per customer.
+    # Similar schedulers remain, so the application manages them dynamically (e.g. one per
+    # customer).
     if not all(other.is_gone for other in context.record.find_sibling_schedulers(schedule)):
         return False
     existed_at_start = schedule.first_seen - context.record.watched_since < 1
@@ -289,7 +290,7 @@ def _record_idle_producer(context: QueueContext) -> None:
     """Add an idle producer to the digest instead of alerting, since it may be a holiday."""
     arrivals = context.record.arrivals
     open_alert = context.notified.get(PRODUCER_STOPPED_ID)
-    # Close an alert that 0.3.0 has left open.
+    # Close any alert left open by version 0.3.0.
     if open_alert and arrivals.last <= (open_alert.since or 0):
         context.lapsed.add(PRODUCER_STOPPED_ID)
     if context.queue.expected.runs_every or not arrivals.is_quiet(context.now, context.every):

@@ -19,11 +19,12 @@ from sturdis.health.watch.stats.record import OUTCOME_WINDOW_SIZE
 from sturdis.model.report import Severity
 
 CRITICAL_FAILURE_RATIO = 0.4
-"""Lower than doctor's limit, because doctor samples slightly different jobs."""
+"""Failure ratio that is considered critical. Lower than the `doctor` threshold because `doctor`
+samples slightly different jobs."""
 
 
 def diagnose_from_counts(context: QueueContext) -> Iterator[Diagnosis]:
-    """Yield the critical findings that a queue's counts show without running doctor on it."""
+    """Yield critical findings based on job counts alone, without running `doctor`."""
     queue = context.queue
     if context.lacks_workers and not queue.after.is_paused:
         yield Diagnosis(
@@ -58,7 +59,7 @@ def diagnose_from_counts(context: QueueContext) -> Iterator[Diagnosis]:
 def collect_critical_findings(
     round_: CheckRound, earlier: Iterable[Diagnosis], current: Iterable[Diagnosis]
 ) -> list[Diagnosis]:
-    """Return doctor's `current` critical findings, and the `earlier` ones of idle queues."""
+    """Combine the `current` critical findings with `earlier` findings for idle queues."""
     findings = [finding for finding in current if finding.severity is Severity.CRITICAL]
     for finding in earlier:
         queue = round_.queues.get(finding.place)

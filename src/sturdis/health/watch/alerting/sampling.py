@@ -1,4 +1,4 @@
-"""Decides which queues a round samples in detail: docs/decisions/monitoring.md#rounds."""
+"""Selects the queues to sample in detail. See docs/decisions/monitoring.md#rounds."""
 
 from collections.abc import Iterator, Mapping
 
@@ -42,9 +42,9 @@ def should_always_sample(
     *,
     has_workers: bool,
 ) -> bool:
-    """Return whether a queue has a symptom that justifies sampling it in every round."""
+    """Return whether a queue's symptoms justify sampling it on every check."""
     record = tally.record
-    # Examining every queue during each deployment would be expensive, and could raise no alert.
+    # Inspecting every queue during a deployment is expensive and would never raise an alert.
     are_workers_gone = not has_workers and now - record.last_served >= DEPLOYMENT_GRACE_SECONDS
     if queue.waiting or queue.counts.get("paused"):
         if expected.allowed_wait is not None and tally.wait(queue, now) > expected.allowed_wait:
@@ -131,7 +131,7 @@ def estimate_mean_commands(first: CheckRound, commands: int) -> int:
 
 
 def is_under_pressure(before: Mapping[str, str], after: Mapping[str, str], seconds: float) -> bool:
-    """Return whether two readings of INFO give a reason to sample the server over time."""
+    """Return whether two INFO snapshots indicate that server load should be sampled."""
     interval = ServerActivity(seconds, before, after)
     has_rejections = any(
         replies.get_error_count(after, error_code) > replies.get_error_count(before, error_code)

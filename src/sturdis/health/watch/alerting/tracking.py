@@ -3,7 +3,7 @@
 Invariant: an alert is only resolved by checks that could have detected it. If a check cannot read
 the relevant data, the alert stays open.
 
-The findings of a queue that share a symptom are one incident, which is tracked under one key.
+Findings with the same queue and symptom are tracked as a single incident under one key.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -69,11 +69,11 @@ UNCONFIRMED_FIX_NOTES = {
     ),
     "queue.paused": notices.STILL_PAUSED_NOTE,
 }
-"""Findings that can disappear without being fixed, each with the note to send in that case."""
+"""Notes to send for findings that can disappear without being fixed."""
 
 
 class TrackedFinding(Struct, frozen=True):
-    """A finding and its notification state across rounds.
+    """A finding and its notification state across checks.
 
     A field's `name` is its key in `state.json`, which must not change.
     """
@@ -87,18 +87,18 @@ class TrackedFinding(Struct, frozen=True):
     """Number of consecutive checks that detected the finding at the same urgency, or 0 if the last
     check did not."""
     absent: int = 0
-    """Rounds that have confirmed the finding's absence since it was last detected."""
+    """Number of checks that have confirmed the finding's absence since it was last detected."""
     notified_urgency: int = field(default=0, name="told")
     """The highest urgency sent so far, or 0 if the alert is unsent or resolved."""
     notified_at: float = field(default=0.0, name="told_at")
     ends: int = 0
-    """How often it has been resolved, as a measure of flapping."""
+    """Number of times the finding has been resolved, used to detect flapping."""
     seen_at: float = 0.0
-    """The end time of the last round that detected the finding."""
+    """End time of the last check that detected the finding."""
     is_deleted: bool = False
     """Whether the queue has since lost jobs, which clears the finding without fixing the cause."""
     is_cured: bool = False
-    """Whether a later round has observed the queue working again."""
+    """Whether a later check confirmed that the queue is working again."""
     toll: IncidentCounts | None = None
     """The queue's job outcomes while the finding has been open."""
     has_lapsed: bool = False
@@ -120,11 +120,11 @@ class TrackedFinding(Struct, frozen=True):
 
     @property
     def checks_to_resolve(self) -> int:
-        """How many rounds must confirm the finding's absence before it counts as resolved."""
+        """Number of clean checks required before the finding is considered resolved."""
         if self.ends:
             doublings = min(self.ends - 1, 10)
             return min(MAX_RESOLVE_CHECKS, FLAPPING_RESOLVE_CHECKS << doublings)
-        # An outage is resolved at once, so that the restart appears in the same message.
+        # Resolve outages immediately so that the restart appears in the same message.
         return 1 if self.finding.id == UNREACHABLE_FINDING_ID else CONFIRMATION_CHECKS
 
 
@@ -137,7 +137,7 @@ def update_tracked_findings(
     *,
     commands: Commands = DEFAULT_COMMANDS,
 ) -> tuple[dict[str, TrackedFinding], list[Notice]]:
-    """Return the tracked findings after a round, and the notices to send.
+    """Return the updated tracked findings and the notices to send after a check.
 
     Args:
         tracked: The tracked findings before this check.
@@ -219,7 +219,7 @@ def _add_open_problems(notice: Notice, still_open: Iterable[Diagnosis]) -> Notic
 
 
 def _merge_findings(first: Diagnosis, other: Diagnosis) -> Diagnosis:
-    """Return one finding for two with the same key: the first, with the subjects of both."""
+    """Merge two findings with the same key by adding `other`'s subjects to `first`."""
     if set(other.subjects) <= set(first.subjects):
         return first
     has_job_names = first.job_names and other.job_names
@@ -267,7 +267,7 @@ def _build_alert_note(tracked: TrackedFinding) -> str:
 def _build_resolution_notice(
     tracked: TrackedFinding, round_: CheckRound, commands: Commands
 ) -> Notice:
-    """Return the notice that a finding has ended, with how it ended and what is left to do."""
+    """Build the resolution notice for a finding, including its outcome and next steps."""
     finding = tracked.notified_as or tracked.finding
     note = _get_resolution_note(tracked)
     notice = Notice(
@@ -294,10 +294,10 @@ def _get_resolution_note(tracked: TrackedFinding) -> str:
 def _record_detection(
     previous: TrackedFinding | None, finding: Diagnosis, round_: CheckRound
 ) -> TrackedFinding:
-    """Update a finding that this round detected."""
+    """Update a finding that was detected in this check."""
     previous = previous or TrackedFinding(finding)
 
-    # An open incident keeps its start and its counts.
+    # An open incident keeps its start time and counts.
     since = finding.since
     counts = None
     if previous.is_open:
@@ -351,7 +351,7 @@ def _update_notified_subjects(previous: TrackedFinding, finding: Diagnosis) -> d
         return {}
     subjects = {}
     for subject, absent in previous.notified_subjects.items():
-        # A flapping subject is notified again only after a long absence.
+        # Only alert again on a flapping subject after a long absence.
         if absent < FLAPPING_RESOLVE_CHECKS:
             subjects[subject] = 0 if subject in finding.subjects else absent + 1
     # Alerts sent by version 0.3.0 were stored with different subjects.
@@ -363,7 +363,7 @@ def _update_notified_subjects(previous: TrackedFinding, finding: Diagnosis) -> d
 def _get_confirmed_subjects(
     previous: TrackedFinding, finding: Diagnosis, round_: CheckRound
 ) -> list[str]:
-    """Return the subjects that are certain, or that the previous round detected too."""
+    """Return the subjects that need no confirmation or also appeared in the previous check."""
     if _is_certain(finding, round_):
         return [*finding.subjects]
     if not previous.consecutive_rounds:
@@ -402,7 +402,7 @@ def _describe_change(tracked: TrackedFinding) -> str:
 
 
 def _record_absence(tracked: TrackedFinding, round_: CheckRound) -> TrackedFinding | None:
-    """Update a finding that this round did not detect. Return None to forget it."""
+    """Update a finding that this check did not detect. Return None to stop tracking it."""
     finding = tracked.finding
 
     # No alert is open. A resolved finding is remembered for a while, to detect flapping.
@@ -453,7 +453,7 @@ def _has_recovered(tracked: TrackedFinding, queue: QueueSamples, round_: CheckRo
 
     if activity.started:
         return True
-    # Allow an extra second, since rounds vary in length.
+    # Allow an extra second, since check durations vary.
     since_detection = round_.at - tracked.seen_at + 1
     if history.last_activity_age is not None and history.last_activity_age < since_detection:
         return True

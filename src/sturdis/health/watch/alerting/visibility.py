@@ -1,4 +1,4 @@
-"""Reports what can no longer be monitored, and disconnected replicas or backup processes."""
+"""Reports monitoring gaps and disconnected replicas or backup processes."""
 
 from collections.abc import Iterator, Mapping
 
@@ -25,10 +25,10 @@ SUBJECT_DESCRIPTIONS = {
     "queues": "the queues",
     "queues.events": "the job events",
 }
-"""A description of each thing that doctor may fail to read, by its id."""
+"""Descriptions of the data sources that `doctor` can fail to read, keyed by ID."""
 
 SERVER_CHECKS_ID = "checks"
-"""The id that groups all server checks which used to pass and can no longer be run."""
+"""Shared ID for server checks that previously passed but can no longer run."""
 
 COMMAND_REJECTION_IDS = WRITE_BLOCKING_IDS | {"clients", "quota"}
 """Findings that mean the server rejects commands. Checks that this blocks are not reported."""
@@ -40,7 +40,8 @@ MIN_STABLE_CHECKS = 3
 """Consecutive checks after which a new replica or backup process is expected to stay."""
 
 MAX_ABSENCE_SECONDS = 86_400
-"""Time after which a missing replica or archiver is assumed to be removed on purpose."""
+"""Time after which a missing replica or backup process is assumed to have been removed
+intentionally."""
 
 
 class ExpectedFollowers(Struct, frozen=True):
@@ -69,7 +70,7 @@ def compare_visibility(
 
     Returns the updated state, the findings, and `round_` with expired findings marked.
 
-    `has_store` says whether a backup store is configured, which doctor then checks itself.
+    `has_store` indicates that a backup location is configured, in which case `doctor` checks it.
     """
     diagnoses = round_.diagnoses
     reported = {finding.id for finding in (*diagnoses.found, *diagnoses.accepted)}
@@ -130,7 +131,10 @@ def _diagnose_blind_spots(
 
 
 def _count_followers(round_: CheckRound) -> dict[str, int]:
-    """Count the connected replicas and archivers; empty unless exactly one master was read."""
+    """Count the connected replicas and backup processes.
+
+    The result is empty unless exactly one master was read.
+    """
     if len(round_.masters) != 1:
         return {}
     info = round_.masters[0].after

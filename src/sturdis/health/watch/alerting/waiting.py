@@ -1,8 +1,8 @@
-"""Decides whether the jobs of a queue wait long enough for an alert.
+"""Decides whether a queue's wait times warrant an alert.
 
-The invariant: the number of waiting jobs alone never causes an alert. Either the queue is stopped
-for longer than a deployment takes, or jobs wait longer than the user's limit. Without such a limit,
-the wait is compared with the queue's own past.
+Invariant: the number of waiting jobs alone never triggers an alert. The queue must be stopped for
+longer than a deployment takes, or wait times must exceed the configured limit. If no limit is
+configured, wait times are compared with the queue's history.
 """
 
 from collections.abc import Sequence
@@ -45,7 +45,7 @@ DEPLOYMENT_GRACE_SECONDS = 150
 STARTUP_SECONDS = 2
 
 MAX_RATE_LIMITED_SECONDS = HOUR
-"""A rate limit may hold a queue for this long, since hourly quotas are common."""
+"""Maximum time a queue is expected to stay rate limited. Hourly quotas are common."""
 
 DIGEST_FINDING_IDS = {"jobs.overlong", "jobs.starved"}
 DELAY_FINDING_IDS = get_ids_with_trait(FindingTrait.ONLY_DELAYS) | DIGEST_FINDING_IDS
@@ -55,7 +55,7 @@ MIN_LARGE_BACKLOG_JOBS = 8
 """A backlog of at least this many jobs raises an alert sooner."""
 
 MIN_THROUGHPUT_RATIO = 0.7
-"""Throughput has fallen if it is below this share of what it was before the backlog."""
+"""Fraction of the pre-backlog throughput below which throughput is considered degraded."""
 
 MIN_LIMITED_THROUGHPUT_RATIO = 0.1
 """The minimum fraction of its usual throughput expected from a rate-limited queue."""
@@ -67,7 +67,8 @@ GROWING_WAIT_FACTOR = 2
 DRAINING_WAIT_FACTOR = 24
 
 SLOW_JOBS_HOLD_FACTOR = 18
-"""How long slow jobs keep an alert open after their backlog has drained, in the same unit."""
+"""How long slow jobs keep an alert open after the backlog drains, as a multiple of `late_seconds`.
+"""
 
 SLOW_JOBS_CAUSES = format_possible_causes(
     ("a service that the jobs call is slow", "a deployment made them slower")
@@ -83,19 +84,19 @@ def diagnose_waits(
     """Return a finding if jobs wait too long, using doctor's findings to explain why.
 
     Args:
-        context: The queue.
-        from_doctor: Its findings on waiting jobs, the worst first.
-        is_failing: Whether its jobs fail just now, which accounts for a backlog.
+        context: The queue's alerting context.
+        from_doctor: The `doctor` findings about waiting jobs, most severe first.
+        is_failing: Whether jobs are currently failing, which would explain a backlog.
     """
     stop_finding = _find_stop_cause(context, from_doctor)
-    # Doctor is not run on a queue whose workers have only just left.
+    # `doctor` skips queues whose workers have just disconnected.
     is_deploying = context.lacks_workers and not context.queue.is_examined
     _record_worker_activity(context, has_stop=stop_finding is not None or is_deploying)
 
     if stop_finding:
         if _exceeds_grace_period(context, stop_finding):
             return stop_finding
-        # Keep an open alert open, but start no new one.
+        # Keep an existing alert open, but do not raise a new one.
         logger.debug(
             "%s: %s may be a deployment, so no new alert", context.queue.name, stop_finding.id
         )
@@ -144,7 +145,7 @@ def _extend_slow_jobs_alert(context: QueueContext) -> Diagnosis | None:
 
 
 def _find_stop_cause(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
-    """Return doctor's finding if it shows for certain that the queue is stopped."""
+    """Return the `doctor` finding that proves the queue is stopped, if any."""
     for finding in from_doctor:
         age = context.now - (finding.since or context.now)
         if finding.id == "queue.paused" and age >= context.late_seconds:
@@ -215,11 +216,11 @@ def _get_backlog_alert_reason(
     late_seconds = context.late_seconds
     has_many_jobs = context.queue.after.waiting >= MIN_LARGE_BACKLOG_JOBS
     observed_seconds = context.now - (backlog.counted_since or context.now)
-    # A job that always runs long holds others up, so the limits below grow with it.
+    # Long-running jobs delay other jobs, so scale the limits below accordingly.
     longest_run = max((runs.usual_duration for runs in context.record.names.values()), default=0)
 
     if not context.activity.is_complete:
-        # Events were missed, so the fetches are unknown and doctor's sample decides.
+        # Events were missed, so fetch counts are unknown. Fall back to the `doctor` sample.
         for cause in from_doctor:
             if cause.id != BACKLOG_FINDING_ID and cause.severity is not Severity.MINOR:
                 return f"doctor found {cause.id}"
@@ -261,7 +262,7 @@ def _get_rate_limit_problem(
     if is_blocked and (context.queue.standstill.limited or 0) > MAX_RATE_LIMITED_SECONDS:
         return "the rate limit stops the queue for hours"
 
-    # A short limit can be renewed for ever, or let only a trickle through.
+    # A short rate limit can be renewed indefinitely, or allow very few jobs through.
     observed_seconds = context.now - (backlog.counted_since or context.now)
     if observed_seconds < MAX_RATE_LIMITED_SECONDS + context.late_seconds:
         return None

@@ -36,13 +36,13 @@ if TYPE_CHECKING:
     from apprise import Apprise, AppriseResult
 
 TIMEOUT_SECONDS = 10.0
-"""The socket timeout of a webhook request."""
+"""Socket timeout for webhook requests."""
 
 MAX_POSTS = 4
-"""Maximum number of posts that a message is split into, where a service limits their length."""
+"""Maximum number of posts per message on services with a length limit."""
 
 RESERVED_CHARACTERS = 30
-"""Characters of each post that are reserved for Apprise's additions and for escaping."""
+"""Number of characters reserved in each post for escaping and text added by Apprise."""
 
 MAX_POST_BYTES = {"NotifyNtfy": 4_096, "NotifyWorkflows": 12_000}
 """Overrides for Apprise's size limits, which are too high for ntfy and too low for Teams."""
@@ -72,27 +72,26 @@ APPRISE_HOST_PATTERN = re.compile(
 )
 """Hosts whose plain https:// webhook URLs are passed to Apprise.
 
-Other hosts are not, because Apprise would claim some paths on any host, such as /notify/TOKEN.
-"""
+Other hosts are excluded because Apprise matches some paths, such as /notify/TOKEN, on any host."""
 
 
 class AlertDestination:
     """A notification target: a service that Apprise supports, or a webhook.
 
     Args:
-        url: An Apprise URL, or the http(s) URL of a webhook.
-        name: What to call it in the log.
+        url: An Apprise URL or an HTTP(S) webhook URL.
+        name: The display name used in logs.
 
     Raises:
-        UsageError: `usage`: the URL is invalid.
+        UsageError: The URL is invalid (`usage`).
     """
 
     def __init__(self, url: str, name: str) -> None:
         self.name = name
         self.key = hashlib.sha256(url.encode(errors="surrogateescape")).hexdigest()[:16]
-        """A hash of the URL, which identifies it in the stored state without revealing it."""
+        """A hash that identifies the destination in saved state without exposing its URL."""
         self.is_pager = url.lower().startswith("pagerduty://")
-        """Whether it is PagerDuty, where incidents are triggered and resolved by a key."""
+        """Whether the destination is PagerDuty, which triggers and resolves incidents by key."""
         self._url = url
         self._service: Apprise | Webhook
         if url.lower().startswith(("http://", "https://")):
@@ -146,7 +145,7 @@ class AlertDestination:
         )
 
     def create_incident_client(self, key: str, action: str) -> "Apprise":
-        """Return an Apprise client that sends `action`, trigger or resolve, for an incident."""
+        """Return an Apprise client that sends `action` (trigger or resolve) for an incident."""
         separator = "&" if "?" in self._url else "?"
         return _create_apprise_client(
             f"{self._url}{separator}dedup={key}&action={action}", self.name
@@ -160,7 +159,7 @@ def _select_renderer(
     kind = type(plugin).__name__
     if options.get("format", ["markdown" if kind in MARKDOWN_SERVICES else ""]) != ["markdown"]:
         return str, "text"
-    # Mattermost shows Markdown, although Apprise would turn that into plain text for it.
+    # Mattermost renders Markdown, but Apprise would convert it to plain text.
     body_format = str(plugin.resolve_format("markdown").value)
     return render_adaptive_card if kind == "NotifyWorkflows" else render_markdown, body_format
 
@@ -182,7 +181,7 @@ def _create_apprise_client(url: str, name: str) -> "Apprise":
 
 
 def _get_failure_reason(result: "AppriseResult") -> str:
-    """Return why a delivery failed, or an empty string.
+    """Return the reason a delivery failed, or an empty string on success.
 
     Apprise's own log is not quoted, because it may contain a part of the secret URL.
     """
@@ -240,7 +239,7 @@ class Webhook:
         return self._send_request(body)
 
     def send_heartbeat(self) -> str:
-        """GET the URL as a heartbeat. Return why it was not recorded, or an empty string."""
+        """Send a heartbeat GET. Return the failure reason, or an empty string on success."""
         self.is_rate_limited = False
         return self._send_request(None)
 

@@ -1,7 +1,7 @@
 """Delivers notifications through a persistent outbox, and sends the heartbeat.
 
-A notice reports an event, or that a finding has begun, persists or has ended. A silence is a period
-in which the user has suspended notifications.
+A notice reports an event or a new, ongoing or resolved finding. A silence is a period during which
+the user has suspended notifications.
 """
 
 import threading
@@ -32,11 +32,11 @@ WARMUP_CHECKS = 5
 """The number of full checks before a new watcher resolves unconfirmed pager incidents."""
 
 MAX_RESOLVES_PER_ROUND = 60
-"""Keeps the requests that resolve incidents well within a pager's rate limit."""
+"""Maximum number of incidents to resolve per check, to stay well within pager rate limits."""
 
 
 class DeploymentLabels(Struct, frozen=True):
-    """The name and links that messages show for the watched server. Each may be empty."""
+    """Optional display name and links for the monitored server, shown in messages."""
 
     name: str = ""
     page: str = ""
@@ -53,12 +53,12 @@ class Dispatcher:
     """Delivers notices, and persists undelivered ones for a later retry.
 
     Args:
-        destinations: Where messages go.
-        heartbeat: Called after each round that leaves nothing undelivered.
+        destinations: The destinations to send messages to.
+        heartbeat: Pinged after each check if all notices have been delivered.
         deployment: The name and links to show in messages.
-        folder: Where the state is saved.
-        state: The watcher's state, which is changed in place.
-        warn: Called with a warning when delivering or saving fails.
+        folder: The state directory.
+        state: The watcher state, which is modified in place.
+        warn: Called with a warning when delivery or saving fails.
     """
 
     def __init__(
@@ -145,7 +145,7 @@ class Dispatcher:
             return all(list(pool.map(self._deliver_to, destinations)))
 
     def send_heartbeat(self) -> bool:
-        """Call the heartbeat, if there is one; return False if that failed."""
+        """Send the heartbeat if one is configured. Return False on failure."""
         failure = ""
         if heartbeat := self._heartbeat:
             if time.monotonic() < heartbeat.next_beat:

@@ -1,8 +1,8 @@
-"""Maps findings to the incidents of a pager.
+"""Maps findings to pager incidents.
 
-One incident covers all findings of one urgency for one queue, or for one part of the server. That
-keeps the possible incidents few, so a watcher that has lost its state can enumerate them and
-resolve those that have ended.
+Findings are grouped into incidents by urgency and by queue or server category. This keeps the set
+of possible incidents small, so a watcher that has lost its state can enumerate them and resolve any
+stale ones.
 """
 
 from collections.abc import Iterable, Mapping
@@ -15,7 +15,7 @@ from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID
 RISKS_INCIDENT = "risks"
 
 SERVER_CATEGORIES = ("archive", "memory", "persistence", UNREACHABLE_FINDING_ID, "other")
-"""The id prefixes by which server-wide findings are grouped into incidents."""
+"""ID prefixes used to group server-wide findings into incidents."""
 
 PROBLEM_URGENCY_LEVELS = range(len(SEVERITY_ORDER) + 1, 2 * len(SEVERITY_ORDER) + 1)
 """The urgency levels of current problems. Configuration warnings rank lower."""
@@ -36,7 +36,7 @@ def _format_incident_name(finding: Diagnosis, level: int) -> str:
 
 
 def get_incident_name(notice: Notice) -> str:
-    """Return the name of the incident that a notice triggers; empty if it pages nobody."""
+    """Return the incident name for a notice, or an empty string if it should not page."""
     if notice.kind in ("event", "test"):
         return f"{notice.kind} {get_finding_key(notice.finding)} {notice.at}"
     if notice.kind in ("resolved", "digest"):

@@ -44,17 +44,17 @@ def _escape_word(match: re.Match[str]) -> str:
 
 
 def escape_mentions(text: str) -> str:
-    """Defuse mentions such as @everyone, and disguised links, with a zero-width space."""
+    """Insert zero-width spaces to disable mentions (such as @everyone) and masked links."""
     return _MENTION_PATTERN.sub("\\g<0>\u200b", text)
 
 
 def utf16_length(text: str) -> int:
-    """Return the length of a text for a service that counts an emoji as two characters."""
+    """Return the length in UTF-16 code units, where an emoji counts as two."""
     return len(text.encode("utf-16-le", errors="surrogatepass")) // 2
 
 
 def split_posts(text: str, limit: int, render: Callable[[str], str]) -> list[str]:
-    """Split text between its lines into posts of at most `limit` characters once rendered."""
+    """Split text at line breaks into posts of at most `limit` rendered characters."""
 
     def fits(post: str) -> bool:
         return utf16_length(escape_mentions(render(post))) <= limit

@@ -1,4 +1,4 @@
-"""Formats notices as one message: short for a phone, or in full for a log."""
+"""Formats notices as a single message, in short form for mobile or in full for logs."""
 
 import json
 import re
@@ -44,13 +44,13 @@ class AlertMessage(Struct, frozen=True, dict=True):
     target: str
     notices: Sequence[Notice]
     name: str = ""
-    """The deployment's display name; if empty, the target is shown."""
+    """The deployment's display name. Falls back to the target if empty."""
     page: str = ""
     """The dashboard URL, or an empty string if there is none."""
 
     @cached_property
     def groups(self) -> list[NoticeGroup]:
-        """The notices in groups: the most urgent first, and superseded ones last."""
+        """Grouped notices, with the most urgent first and superseded notices last."""
         groups: dict[tuple[object, ...], list[Notice]] = {}
         for notice in self.notices:
             finding = notice.finding
@@ -71,7 +71,7 @@ class AlertMessage(Struct, frozen=True, dict=True):
 
     @property
     def priority(self) -> Priority:
-        """The highest priority among the latest notices of each finding."""
+        """The highest priority, considering only the latest notice for each finding."""
         latest = {(notice.key, notice.kind == "digest"): notice for notice in self.notices}
         return max(map(_get_priority, latest.values()))
 
@@ -86,7 +86,7 @@ class AlertMessage(Struct, frozen=True, dict=True):
 
     @property
     def title(self) -> str:
-        """One line with the deployment, the queue, and the most urgent notice."""
+        """A one-line title with the deployment, queue and most urgent notice."""
         locations = (
             format_short_location(group[0].finding) or group[0].finding.id for group in self.groups
         )
@@ -153,7 +153,7 @@ class AlertMessage(Struct, frozen=True, dict=True):
         return escape_controls("\n\n".join(filter(None, (below_title, *others))))
 
     def to_dict(self) -> dict[str, object]:
-        """Return the JSON body of a webhook."""
+        """Return the webhook JSON payload."""
         return {
             "format": formats.FIRST_VERSION,
             "target": self.target,

@@ -20,7 +20,7 @@ MAX_EVIDENCE_LENGTH = 220
 """Maximum characters of evidence per queue when a message has to be shortened."""
 
 MAX_HEADLINE_QUEUES = 3
-"""Maximum number of queues that a headline names."""
+"""Maximum number of queues listed in a headline."""
 
 MAX_QUEUES_SHOWN = 10
 """Maximum number of queues that are shown in detail under one headline."""
@@ -30,7 +30,7 @@ NoticeGroup = Sequence[Notice]
 
 
 class DetailLevel(IntEnum):
-    """How much of an item is shown. Each level adds to the one before."""
+    """Verbosity of a message item. Each level includes the previous levels."""
 
     HEADLINE = 0
     FIRST_FACTS = 1
@@ -43,12 +43,12 @@ class DetailLevel(IntEnum):
 
 
 def has_recovery_commands(notice: Notice) -> bool:
-    """Return whether a notice has the commands that restore or retry jobs."""
+    """Return whether a notice includes restore or retry commands."""
     return bool(notice.lost_jobs or notice.retry)
 
 
 def format_headline(group: NoticeGroup) -> str:
-    """Return one line that says what has happened, and to which queues."""
+    """Return a one-line summary of what happened and which queues are affected."""
     first = group[0]
     if first.kind == "digest":
         return "Daily digest"
@@ -65,7 +65,7 @@ def format_headline(group: NoticeGroup) -> str:
 
 
 def format_paragraph(group: NoticeGroup, detail: DetailLevel) -> str:
-    """Return an item as text. Its first line is the headline."""
+    """Format a notice group as text, starting with its headline."""
     first = group[0]
     if detail is DetailLevel.HEADLINE:
         return f"{format_headline(group)} [{first.finding.id}]"
@@ -110,7 +110,7 @@ def _format_facts(notice: Notice, detail: DetailLevel) -> str:
 
 
 def _truncate_evidence(evidence: str) -> str:
-    """Return as many whole facts as fit into `MAX_EVIDENCE_LENGTH`."""
+    """Truncate evidence to `MAX_EVIDENCE_LENGTH`, preferably at a sentence boundary."""
     if len(evidence) <= MAX_EVIDENCE_LENGTH:
         return evidence
     end = max(
@@ -121,7 +121,7 @@ def _truncate_evidence(evidence: str) -> str:
 
 
 def _iter_advice_lines(group: NoticeGroup, detail: DetailLevel) -> Iterator[str]:
-    """Yield the steps for every queue, with each command alone on its line."""
+    """Yield the advice for each queue, with one command per line."""
     is_resolved = group[0].kind == "resolved"
     remedies = []
     for notice in group:

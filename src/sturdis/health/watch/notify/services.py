@@ -1,4 +1,4 @@
-"""Loads only the documented Apprise plugins, to save memory, and fills gaps in them.
+"""Loads only the documented Apprise plugins to save memory, and works around their limits.
 
 See docs/decisions/monitoring.md#memory.
 """
@@ -21,7 +21,7 @@ PLUGINS = {
     "custom_json": "NotifyJSON",
     "email": "NotifyEmail",
 }
-"""Modules of `apprise.plugins`, and their classes."""
+"""Maps `apprise.plugins` module names to plugin classes."""
 
 _DISCORD_WEBHOOK_PATTERN = re.compile(
     r"https?://(?:(?:ptb|canary)\.)?discord(?:app)?\.com/api(?:/v\d+)?/webhooks/", re.IGNORECASE
@@ -30,7 +30,7 @@ _DISCORD_WEBHOOK_PATTERN = re.compile(
 
 
 def normalize_discord_url(url: str) -> str:
-    """Return a Discord URL in the form that Apprise understands, and any other URL unchanged."""
+    """Convert a Discord URL to Apprise's format. Other URLs are returned unchanged."""
     if webhook := _DISCORD_WEBHOOK_PATTERN.match(url):
         url = "https://discord.com/api/webhooks/" + url[webhook.end() :]
     elif not url.lower().startswith("discord://"):
@@ -40,13 +40,13 @@ def normalize_discord_url(url: str) -> str:
 
 
 def load_known_plugin(url: str, asset: "AppriseAsset") -> "NotifyBase | None":
-    """Return the Apprise plugin for a URL; None if it is invalid or is not one of `PLUGINS`."""
+    """Return the Apprise plugin for a URL, or None if it is invalid or not in `PLUGINS`."""
     from apprise.exception import AppriseException
 
-    if url.count("://") > 1:  # Apprise may take it for several URLs
+    if url.count("://") > 1:  # Apprise could parse this as multiple URLs
         return None
     scheme = url.partition("://")[0].lower()
-    url = url.replace("/#", "/%23")  # as Apprise does, for the name of a channel
+    url = url.replace("/#", "/%23")  # escape channel names like Apprise does
     try:
         for module, name in PLUGINS.items():
             plugin = getattr(import_module(f"apprise.plugins.{module}"), name)
@@ -59,7 +59,7 @@ def load_known_plugin(url: str, asset: "AppriseAsset") -> "NotifyBase | None":
                 service: NotifyBase = plugin(**fields | {"asset": asset, "tag": set()})
                 return service if service.enabled else None
     except (AppriseException, AttributeError, ImportError, LookupError, TypeError, ValueError):
-        pass  # fall back to Apprise's own lookup, also if a release has moved a plugin
+        pass  # fall back to Apprise's lookup, e.g. if the plugin has moved
     return None
 
 
@@ -84,7 +84,7 @@ def add_previews(slack: Any) -> None:
 
 
 def set_body_limit(plugin: Any, limit: int) -> int:
-    """Set the length at which a plugin splits a message, and return the length that fits one post.
+    """Set a plugin's maximum post length and return the effective limit.
 
     Some plugins define `body_maxlen` as a read-only property, and others may do so in the future.
     """

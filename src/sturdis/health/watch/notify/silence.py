@@ -1,4 +1,4 @@
-"""Silences: the file that suspends notifications, and the summary that is sent afterwards."""
+"""Manages the silence file that suspends notifications, and the summary sent afterward."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -23,7 +23,7 @@ def request_silence(folder: Path, until: float) -> None:
     """Silence the watcher that uses this state directory until the given Unix time.
 
     Raises:
-        DataError: `data.not_writable`.
+        DataError: The state directory is not writable (`data.not_writable`).
     """
     temporary = folder / f"{SILENCE_FILENAME}.new"
     try:
@@ -40,7 +40,7 @@ def request_silence(folder: Path, until: float) -> None:
 
 
 def read_silence_end(folder: Path, now: float) -> float | None:
-    """Return when the current silence ends; None if there is none or its file is unreadable."""
+    """Return the current silence's end time, or None if it is absent or unreadable."""
     try:
         content = (folder / SILENCE_FILENAME).read_bytes()
         formats.require_readable(SILENCE_FILENAME, content)
@@ -55,7 +55,7 @@ def build_catch_up_notices(
 ) -> list[Notice]:
     """Return the notices to send when a silence ends.
 
-    These are lost jobs, the digests, the resolutions that still matter, and every open problem.
+    This includes job losses, digests, resolutions that are still relevant, and all open problems.
     """
     notices = []
     is_new: dict[str, bool] = {}

@@ -1,1 +1,1 @@
-"""Reads job events and the backup, and collects the values for metrics."""
+"""Collects job events, backup status and metric values."""

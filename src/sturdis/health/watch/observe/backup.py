@@ -1,4 +1,4 @@
-"""Reads a backup for `watch`: its restorable ranges, and the commands that undo a loss."""
+"""Reads a backup's restorable ranges and builds restore commands for `watch`."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -23,10 +23,10 @@ from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text.units import pluralize
 
 SEARCH_TIMEOUT_SECONDS = 10.0
-"""Time limit of the search for the command that deleted jobs."""
+"""Timeout for finding the command that deleted the jobs."""
 
 MAX_UNDO_COMMANDS = 3
-"""Maximum number of undo commands that a message lists for one event."""
+"""Maximum number of restore commands shown per event."""
 
 DELETION_LOOKBACK_SECONDS = 7 * 86_400
 """How far back the dashboard lists bulk deletions found in the backup."""
@@ -38,13 +38,13 @@ START_ARCHIVER_ADVICE = (
 
 
 class RestorableLoss(Struct, frozen=True):
-    """A deletion or loss of jobs that can be restored from the archive."""
+    """A job deletion or loss that can be restored from the backup."""
 
     at: float
     what: str
     do: str
     is_missing: bool = False
-    """Whether the archiver has confirmed that the jobs are missing on the server."""
+    """Whether the backup process has confirmed that the jobs are missing from the server."""
 
 
 class ArchiveView(Struct, frozen=True):
@@ -53,22 +53,22 @@ class ArchiveView(Struct, frozen=True):
     address: str
     at: float
     chains: Sequence[ArchivedChain] = ()
-    """The ranges that can be restored, oldest first. Between them are gaps."""
+    """Restorable time ranges, oldest first, separated by gaps."""
     exports: Sequence[int] = ()
-    """The times of the exports in Unix ms, oldest first, if the backup consists of exports."""
+    """Export timestamps in Unix milliseconds, oldest first. Only set in export mode."""
     proof: layout.RestoreTestResult | None = None
     accidents: Sequence[RestorableLoss] = ()
     """Recent deletions and losses, newest first."""
     is_searched: bool = True
     """False if the search timed out, so that `accidents` may be incomplete."""
     error: str = ""
-    """Why the archive could not be read completely; empty if it was."""
+    """The error that prevented a full read of the backup, or an empty string."""
 
 
 def summarize_backup(
     advice: BackupCommandBuilder, key_files: Sequence[str], at: float
 ) -> ArchiveView:
-    """Summarise an archive. A failure to read it is returned in `error`, not raised."""
+    """Summarize a backup. Read failures are stored in `error` instead of being raised."""
     archive = ArchiveView(advice.store, at)
     try:
         backup = open_backup(advice.store, key_files)
@@ -114,7 +114,7 @@ def _build_restore_command(
 
 def read_drain_rules(advice: BackupCommandBuilder, key_files: Sequence[str]) -> Expectations:
     """Return the backup process's rules for expected drains, or no rules on a read error."""
-    with suppress(SturdisError):  # doctor reports that
+    with suppress(SturdisError):  # already reported by `doctor`
         return lease.read_queue_rules(open_backup(advice.store, key_files).store)
     return Expectations()
 
@@ -127,15 +127,15 @@ def add_restore_advice(
 ) -> list[Diagnosis]:
     """Return each event's finding, with the commands to restore any lost jobs.
 
-    Doctor's `findings` of the same round show whether the archiver is stopped.
+    `findings` must come from the same check and is used to detect a stopped backup process.
     """
     is_stopped = any("no_archiver" in finding.faults for finding in findings)
     since = min((item.finding.since or 0 for item in detected if item.lost), default=None)
     if since is None:
         return [item.finding for item in detected]
     deleted = DeletionSearchResult()
-    # Doctor already reports an unreadable archive. The advice then restores to the time of the
-    # previous round.
+    # `doctor` already reports an unreadable backup. In that case, suggest restoring to the time of
+    # the previous check.
     with suppress(SturdisError):
         deleted = open_backup(advice.store, key_files).deletions(
             int(1000 * since), SEARCH_TIMEOUT_SECONDS
@@ -151,7 +151,7 @@ def add_restore_advice(
                 undo.insert(0, START_ARCHIVER_ADVICE)
             if event is last_loss and (
                 command := build_list_losses_command(advice)
-            ):  # once in a message
+            ):  # only once per message
                 undo.append(f"or choose from all the data losses in the backup:\n  {command}")
             finding = replace(finding, do="\n".join((*undo, event.prevention)))
         result.append(finding)
@@ -177,7 +177,7 @@ def _iter_restore_steps(
         yield (
             f"restore the jobs:\n  {_build_restore_command(whole_server, (), last_round, '--only')}"
         )
-    # List these last: most cleans delete finished jobs, and a FLUSHDB may be a cache's.
+    # List these last, since most cleans delete finished jobs and a FLUSHDB may target a cache.
     candidates.sort(
         key=lambda deletion: (deletion.kind == "clean", deletion.kind == "flushdb", -deletion.jobs)
     )

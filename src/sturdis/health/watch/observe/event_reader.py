@@ -22,16 +22,16 @@ if TYPE_CHECKING:
     from sturdis.model.address import Address
 
 MAX_READS = 50
-"""Maximum number of consecutive event reads. The rest waits for the next poll."""
+"""Maximum number of consecutive event reads. Remaining events are read in the next poll."""
 
 MAX_NAMES_READ = 100
-"""Maximum number of job names fetched with HGET per batch, where no event has the name."""
+"""Maximum number of HGET calls per batch to fetch job names that are missing from events."""
 
 MAX_SCHEDULERS = 100
-"""Maximum number of schedulers tracked per queue. Those due first are chosen."""
+"""Maximum number of schedulers tracked per queue, in order of next run time."""
 
 MAX_TRACKED_JOBS = 10_000
-"""Maximum number of unfinished jobs per master that are tracked in memory: about 2 MB."""
+"""Maximum number of unfinished jobs tracked in memory per master (about 2 MB)."""
 
 # Limits on past events read for new queues: per-queue maximum and minimum, and total.
 MAX_PAST_EVENTS = 1_000
@@ -43,19 +43,19 @@ class EventFeed:
     """Follows the job events on one master, reusing the check's connection during a check.
 
     Args:
-        is_node: Whether the master is one of a Redis Cluster.
+        is_node: Whether the master is part of a Redis Cluster.
     """
 
     def __init__(self, *, is_node: bool) -> None:
         self.tallies: dict[Queue, QueueEventCounter] = {}
         self.clock_offset = 0.0
-        """Seconds that the server's clock is ahead of ours."""
+        """Server time minus local time, in seconds."""
         self.address: Address | None = None
         """The address to poll between checks, or None to disable polling."""
         self.refusal = ""
-        """The server's error if it refused the last read; otherwise empty."""
+        """The server error from the last read, or an empty string if it was not rejected."""
         self.seconds_to_overflow = float("inf")
-        """Seconds until the busiest stream trims away unread events, at its latest rate."""
+        """Estimated seconds until the busiest stream trims unread events, at its current rate."""
         self._limits: dict[Queue, int] = {}
         self._streams = EventFollower(by_slot=is_node)
         self._channels = EventFollower()
@@ -64,7 +64,7 @@ class EventFeed:
 
     @property
     def now(self) -> float:
-        """The server's time."""
+        """The current time according to the server's clock."""
         return time.time() + self.clock_offset
 
     @property
@@ -84,16 +84,17 @@ class EventFeed:
         tally_of: Callable[[Queue, float | None], QueueEventCounter],
         known: Callable[[Queue], bool],
     ) -> None:
-        """Follow these queues and no others, and read their schedulers.
+        """Set the queues to follow and read their schedulers.
 
         Args:
             link: A connection to the master.
-            snapshots: Its queues.
-            tally_of: Returns the tally of a queue, given the time of its first event if it is new.
-            known: Returns whether a queue has a tally.
+            snapshots: Snapshots of the master's queues.
+            tally_of: Returns a queue's event counter. For a new queue, it also
+                receives the time of the first event.
+            known: Returns whether a queue already has an event counter.
 
         Raises:
-            RefusedError: The user may not read them.
+            RefusedError: The user lacks permission to read the queues.
         """
         for queue in self.tallies.keys() - {snapshot.queue for snapshot in snapshots}:
             del self.tallies[queue]
@@ -163,7 +164,7 @@ class EventFeed:
         """Count all new events. If the server rejects the read, store the error in `refusal`.
 
         Raises:
-            TargetError: The server does not answer.
+            TargetError: The server is unreachable.
         """
         self.refusal, now = "", time.monotonic()
         seconds = now - self._last_read
@@ -174,7 +175,7 @@ class EventFeed:
         self.seconds_to_overflow = min(times, default=float("inf"))
 
     def poll_between_checks(self, *, only_channels: bool) -> None:
-        """Poll on a separate connection. After a failure, polling stops until the next round."""
+        """Poll on a separate connection. A failure suspends polling until the next check."""
         if self.address is None:
             return
         try:
@@ -197,7 +198,7 @@ class EventFeed:
         self._link = None
 
     def _drain(self, link: RedisConnection, follower: EventFollower) -> Mapping[Queue, int]:
-        """Count the new events of a follower, and return how many each queue had."""
+        """Process a follower's new events and return the event count for each queue."""
         counts = dict.fromkeys(follower.queues, 0)
         masters = Masters(link, one_node=True)
         lagging_queues = set(counts)
@@ -244,7 +245,7 @@ class EventFeed:
 def _read_field(
     link: RedisConnection, queue: Queue, jobs: Sequence[bytes], field: str
 ) -> dict[bytes, bytes]:
-    """Return a field of the jobs that have it, by ID."""
+    """Map job IDs to the value of `field`, omitting jobs where it is not set."""
     with keyspace.using_database(link, queue.db):
         replies = budget.call_all(link, [("HGET", queue.key(job), field) for job in jobs])
     return {job: value for job, value in zip(jobs, replies, strict=True) if type(value) is bytes}

@@ -1,4 +1,4 @@
-"""Extracts metric values from a check, whose full samples are too large to keep."""
+"""Extracts metric values from check samples, which are too large to retain in full."""
 
 from collections.abc import Mapping, Sequence
 
@@ -12,19 +12,19 @@ from sturdis.model.facts import Unavailable
 
 
 class Gauges(Struct, frozen=True):
-    """The metric values of one round. A value that was not observed is None or absent."""
+    """Metric values from a single check. Unobserved values are None or omitted."""
 
     is_up: bool | None = None
     info: Mapping[str, str] | None = None
-    """The fields of INFO, if the target is one server."""
+    """The INFO fields, if the target is a single server."""
     stuck_parents: Mapping[Queue, int] = {}
     dead_schedulers: Mapping[Queue, int] = {}
     has_archive_problem: bool | None = None
-    """Whether doctor found a problem with the archive. It is meaningless without an archive."""
+    """Whether `doctor` found a backup problem. Only meaningful if a backup is configured."""
 
 
 def extract_gauges(round_: CheckRound) -> Gauges:
-    """Return the gauges of a round. Ignored findings still count."""
+    """Extract the gauge values from a check, including ignored findings."""
     diagnoses = round_.diagnoses
     ids = {finding.id for finding in (*diagnoses.found, *diagnoses.accepted)}
     if not round_.masters:
@@ -77,6 +77,6 @@ def _count_occurrences(check: KeyCheck, finding_id: str) -> dict[Queue, int]:
 
 
 def _count_distinct(problems: Sequence[QueueProblem]) -> int:
-    """Return a lower bound on the distinct cases: one parent may be stuck in several ways."""
+    """Return a lower bound on distinct cases, since a parent job can have several problems."""
     example_names = {name for problem in problems for name in problem.examples}
     return max((len(example_names), *(problem.count for problem in problems)))

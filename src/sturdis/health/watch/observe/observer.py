@@ -29,13 +29,13 @@ from sturdis.model.commands import Commands
 from sturdis.model.facts import Unavailable
 
 POLLS_PER_ROUND = 4
-"""How often quiet event streams are polled between two rounds."""
+"""Number of times quiet event streams are polled between checks."""
 
 MIN_POLL_SECONDS = 0.1
-"""The shortest interval between polls of busy streams. Bull's Pub/Sub is polled twice as often."""
+"""Minimum polling interval for busy streams. Bull's Pub/Sub is polled twice as often."""
 
 ABSENT_QUEUE_TTL_SECONDS = 86_400
-"""Time after which the history of a queue that no longer exists is dropped."""
+"""How long to keep the history of a deleted queue."""
 
 MAX_ABSENT_QUEUES = 200
 
@@ -53,17 +53,18 @@ class ActivityFile(Struct):
 
 
 class QueueObserver(AbstractContextManager["QueueObserver"]):
-    """Keeps the history of each queue of a target.
+    """Tracks the history of every queue on a target.
 
     Args:
-        folder: Where `activity.json` keeps the history across restarts. A damaged one is replaced.
-        every: Seconds between rounds.
-        expectations: The user's expectations, from `--expect` and the spec.
-        warn: Called if an expectation names no queue, or the file cannot be written.
-        stays_connected: Whether the server's address is valid between rounds.
+        folder: Directory for `activity.json`, which persists history across restarts.
+            A corrupt file is replaced.
+        every: The check interval in seconds.
+        expectations: Per-queue rules from `--expect` and the config file.
+        warn: Called if a rule matches no queue or the file cannot be written.
+        stays_connected: Whether the server address remains valid between checks.
 
     Raises:
-        FormatError: `format.newer`.
+        FormatError: The history file uses a newer format (`format.newer`).
     """
 
     def __init__(
@@ -103,7 +104,7 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
             feed.close()
 
     def start_round(self, findings: Iterable[TrackedFinding]) -> bool:
-        """Start a round, and return whether it must sample every queue."""
+        """Start a check and return whether it must sample every queue."""
         self._open_findings = [entry for entry in findings if entry.is_open]
         self._active_feeds, self._started_at = {}, time.time()
         self._round += 1
@@ -118,7 +119,7 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
         return False
 
     def focus(self, link: RedisConnection, glance: MasterSnapshot) -> SamplingScope:
-        """Read a master's new events, and return which queues this round should sample."""
+        """Read a master's new events and select the queues to sample in this check."""
         is_node = glance.info.get("cluster_enabled") == "1"
         node = str(link.address) if is_node else ""
         with self._lock:
@@ -176,7 +177,8 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
         expected = self._expectations.for_queue(queue)
         hints = [*sampling.iter_sampling_hints(snapshot, self._snapshots.get(queue), counter, now)]
         is_due = self._backoff[queue].is_due(hints, self._round)
-        # If CLIENT LIST is refused, assume workers, or the queue would be sampled in every round.
+        # If CLIENT LIST is denied, assume there are workers to avoid sampling the queue on every
+        # check.
         has_workers = isinstance(clients.clients, Unavailable) or any(
             map(waiting.has_started_up, clients.get_named_clients(queue))
         )
@@ -185,7 +187,7 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
         )
 
     def catch_up(self, link: RedisConnection) -> None:
-        """Read the events that a master has written while it was sampled."""
+        """Read the events written while the master was being sampled."""
         feed = self._active_feeds.get(str(link.address))
         if feed and not feed.refusal:
             feed.read(link)
@@ -208,7 +210,7 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
             last_read = now if is_due else last_read
 
     def evaluate(self, round_: CheckRound, commands: Commands) -> CheckRound:
-        """Return the round with each queue's job statistics and history-based findings added."""
+        """Add per-queue job statistics and history-based findings to a check result."""
         counters: dict[str, tuple[QueueEventCounter, float]] = {}
         unavailable = [*round_.diagnoses.unseen]
         for feed in self._active_feeds.values():
@@ -267,5 +269,5 @@ def _load_records(path: Path) -> dict[str, QueueStatsRecord]:
         content = path.read_bytes()
         formats.require_readable(str(path), content)
         return formats.decode(content, ActivityFile).queues
-    except (OSError, ValueError):  # the history is learned again
+    except (OSError, ValueError):  # the history will be rebuilt
         return {}

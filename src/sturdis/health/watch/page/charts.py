@@ -1,4 +1,4 @@
-"""Charts on one time axis. Shapes stretch with the page; text and lines keep their size."""
+"""Responsive charts with a shared time axis. Text size and line width stay fixed."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
@@ -13,21 +13,21 @@ VIEWBOX_WIDTH = 1000
 """The width of the time axis in SVG units."""
 
 TICK_SECONDS_BY_SPAN = {HOUR: 900, DAY: 6 * HOUR, WEEK: DAY}
-"""Seconds between the labels of each span."""
+"""Tick interval in seconds for each time span."""
 
-# The height in pixels of a timeline lane including its name, and of its bar.
+# Heights in pixels of a timeline lane (including its label) and the bar inside it.
 LANE_HEIGHT = 28
 BAR_HEIGHT = 5
 
 Points = Sequence[tuple[float, float | None]]
-"""Pairs of time and value. Each value holds until the next; None means no data."""
+"""(time, value) pairs. Each value applies until the next point, and None indicates missing data."""
 
 
 class TimelineMark(NamedTuple):
     """A finding, an event or a restorable range on the time axis."""
 
     kind: str
-    """Its CSS classes."""
+    """The mark's CSS classes."""
     begin: float
     end: float
     what: str
@@ -35,7 +35,7 @@ class TimelineMark(NamedTuple):
 
 
 class TimeAxis(NamedTuple):
-    """The time range that all charts of a page share."""
+    """The time range shared by all charts on a page."""
 
     now: float
     span: int
@@ -43,7 +43,7 @@ class TimeAxis(NamedTuple):
     """Seconds between checks."""
 
     def to_x(self, at: float) -> float:
-        """Return the coordinate of a time."""
+        """Convert a timestamp to an x coordinate."""
         return min(
             max(round(VIEWBOX_WIDTH - VIEWBOX_WIDTH * (self.now - at) / self.span), 0),
             VIEWBOX_WIDTH,
@@ -51,7 +51,7 @@ class TimeAxis(NamedTuple):
 
     @property
     def ticks(self) -> range:
-        """The times that are labelled."""
+        """The timestamps of the axis labels."""
         step = TICK_SECONDS_BY_SPAN[self.span]
         return range(int((self.now - self.span) // step + 1) * step, int(self.now), step)
 
@@ -71,7 +71,7 @@ def render_chart(
     limit: Points = (),
     scale: AxisScale = COUNT_SCALE,
 ) -> str:
-    """Return a chart with labeled axes, and with its gaps and marks shaded."""
+    """Render a chart with labeled axes, shading any gaps and marks."""
     ticks = scale.compute_ticks(max((value or 0 for _at, value in (*points, *limit)), default=0))
     top = max(ticks)
 
@@ -104,7 +104,7 @@ def _build_segments(
     if not points:
         return []
     last_end = points[-1][0] + RESOLUTION_BY_SPAN[axis.span]
-    if axis.now - last_end > 1.5 * axis.every:  # rounds are missing at the end
+    if axis.now - last_end > 1.5 * axis.every:  # the most recent checks are missing
         points = [*points, (last_end, None)]
     if points[0][0] - (axis.now - axis.span) > RESOLUTION_BY_SPAN[axis.span] + 1.5 * axis.every:
         points = [(axis.now - axis.span, None), *points]  # a blank would be read as zero
@@ -122,7 +122,7 @@ def _build_segments(
 
 
 def render_timeline(axis: TimeAxis, lanes: Mapping[str, Sequence[TimelineMark]]) -> str:
-    """Return a named lane for each kind of mark."""
+    """Render a timeline with a labeled lane for each kind of mark."""
     shapes = []
     names = []
     for number, (name, marks) in enumerate(lanes.items(), 1):
@@ -141,7 +141,6 @@ def render_timeline(axis: TimeAxis, lanes: Mapping[str, Sequence[TimelineMark]])
 
 
 def render_time_labels(axis: TimeAxis) -> str:
-    """Return the labels of the time axis."""
     time_format = "%a" if axis.span == WEEK else "%H:%M"
     texts = (
         f'<text x="{100 * axis.to_x(timestamp) / VIEWBOX_WIDTH:g}%" y="13" '
@@ -157,7 +156,7 @@ def render_time_labels(axis: TimeAxis) -> str:
 def _render_bands(
     axis: TimeAxis, marks: Sequence[TimelineMark], kind: str, top: int, height: int
 ) -> Iterable[str]:
-    """Yield an SVG rectangle for each mark, but only one for marks that coincide."""
+    """Yield an SVG rectangle for each mark, skipping duplicates at the same position."""
     by_position = {
         (min(axis.to_x(mark.begin), VIEWBOX_WIDTH - 2), axis.to_x(mark.end), mark.kind): mark
         for mark in marks

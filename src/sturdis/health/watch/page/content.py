@@ -38,15 +38,15 @@ class PageParams(NamedTuple):
     """The page's query parameters."""
 
     span: str = ""
-    """A key of `SPANS`. Empty means the day, or the hour if there is little history yet."""
+    """A key in `SPANS`. Defaults to one day, or one hour if there is little history."""
     queue: str = ""
-    """The only queue to show; empty shows all."""
+    """The queue to filter by, or an empty string to show all queues."""
     find: str = ""
     skip: int = 0
 
     @classmethod
     def parse(cls, query: Mapping[str, str]) -> "PageParams":
-        """Parse a query string's parameters. An invalid one keeps its default."""
+        """Parse query string parameters, using defaults for invalid values."""
         span = query.get("span", "")
         skip = query.get("skip", "")[:9]
         queue = query.get("queue", "")
@@ -72,8 +72,8 @@ def render_dashboard(
 ) -> str:
     """Return the dashboard's HTML.
 
-    Without `choice` it is static: it has every queue, and no links or script. For `concerns`, see
-    `status.HealthSummary`.
+    If `choice` is omitted, the page is static and includes every queue but no links or scripts. See
+    `status.HealthSummary` for `concerns`.
     """
     health = status.HealthSummary(view, now, concerns or {})
     try:
@@ -166,7 +166,7 @@ class _DashboardRenderer:
         yield "</header>"
 
     def _describe_recent_event(self) -> Iterator[str]:
-        """Yield the last day's worst event, since a long queue table could hide a data loss."""
+        """Highlight the worst event of the past day so a long table cannot hide data loss."""
         now = self._axis.now
         if recent := [event for event in self._events if event.at > now - DAY]:
             worst = max(recent, key=lambda event: (get_urgency(event.finding), event.at))

@@ -17,10 +17,10 @@ from sturdis.text.pasteable import COMMAND_INDENT, split_commands
 from sturdis.text.units import capitalize, format_duration, format_list, pluralize, truncate
 
 MAX_BACKUP_ROWS = 10
-"""Maximum number of restorable ranges, and of losses, that the page lists."""
+"""Maximum number of rows in the restorable range and data loss lists."""
 
 MAX_VISIBLE_ROWS = 3
-"""A longer list is collapsed after this many rows, to keep the queues on the first screen."""
+"""Number of rows shown before a list is collapsed, to keep the queues above the fold."""
 
 _CAUSE_HEADING_PATTERN = re.compile(
     rf"(Likely cause:|{POSSIBLE_CAUSE_LABEL}s?:|{LESS_LIKELY_HEADING})"
@@ -57,7 +57,7 @@ def _render_command(command: str) -> str:
 def render_problems(
     findings: Sequence[Diagnosis], note: NoteFormatter, limit: int | None
 ) -> Iterator[str]:
-    """Yield the rows of current problems, which are given worst first."""
+    """Yield HTML rows for current problems. `findings` must be sorted most severe first."""
     groups = _group_findings(findings)
     # Server problems are not in the queue table, so list the worst one first unless it is minor.
     major = (group for group in groups if group[0].severity is not Severity.MINOR)
@@ -72,7 +72,7 @@ def render_problems(
 
 
 def render_collapsed_list(name: str, rows: Sequence[str], label: str = "") -> Iterator[str]:
-    """Yield the first rows of the list `name`, and one row that expands to the rest."""
+    """Yield the first few rows of a list, followed by an expandable row for the rest."""
     yield from rows[:MAX_VISIBLE_ROWS]
     if rest := rows[MAX_VISIBLE_ROWS:]:
         yield markup.render_expandable(name, "more", label or f"{len(rest):,} more", rest)
@@ -96,11 +96,11 @@ def render_finding_rows(
     """Yield one HTML row per finding. Queues with the same finding share a row.
 
     Args:
-        findings: The findings, in order.
-        note: Returns the text at the end of a row.
-        limit: How many queues a shared row lists; None lists all.
-        scope: Distinguishes these rows from others on the page for the same findings.
-        is_open: Whether the rows start expanded.
+        findings: The findings, in display order.
+        note: Returns the text shown at the end of a row.
+        limit: Maximum number of queues per shared row, or None for no limit.
+        scope: Distinguishes these rows from other rows for the same findings.
+        is_open: Whether the rows are initially expanded.
     """
     for group in _group_findings(findings):
         rows = [
@@ -146,7 +146,7 @@ def _render_summary(tag: str, subject: str, what: str, note: str) -> str:
 
 def _iter_finding_details(finding: Diagnosis) -> Iterator[tuple[str, str]]:
     yield "Evidence", escape_text(finding.seen)
-    # Only what the rule itself calls a cause is labeled as one.
+    # Only label text as a cause if the rule explicitly marks it as one.
     introduction, *causes = _CAUSE_HEADING_PATTERN.split(finding.why)
     yield "Explanation", _render_prose(introduction.strip())
     for heading, cause in zip(causes[::2], causes[1::2], strict=True):
@@ -162,7 +162,7 @@ def _render_definition_list(entries: Iterable[tuple[str, str]]) -> Iterator[str]
 
 
 def render_events(notices: Sequence[Notice], limit: int | None) -> Iterator[str]:
-    """Yield the rows of restarts, failovers, flushes and data losses, newest first."""
+    """Yield HTML rows for restarts, failovers, flushes and data losses, newest first."""
     by_time: dict[float, list[Diagnosis]] = {}
     for notice in reversed(notices):
         by_time.setdefault(notice.at, []).append(notice.finding)
@@ -174,7 +174,7 @@ def render_events(notices: Sequence[Notice], limit: int | None) -> Iterator[str]
 
 
 def render_resolutions(notices: Sequence[Notice]) -> Iterator[str]:
-    """Yield the rows of findings that have ended, newest first."""
+    """Yield HTML rows for resolved findings, newest first."""
     rows = []
     for notice in reversed(notices):
         finding = notice.finding
@@ -197,7 +197,7 @@ def render_resolutions(notices: Sequence[Notice]) -> Iterator[str]:
 
 
 def render_backup(view: ArchiveView, now: float) -> Iterator[str]:
-    """Yield the HTML of the restorable ranges, the last restore test, and recent data losses."""
+    """Yield HTML for the restorable ranges, the last restore test and recent data losses."""
     yield pages.key_value_table(
         (("Location", view.address), *_describe_ranges(view), *_describe_backup_checks(view, now))
     )

@@ -9,13 +9,13 @@ from sturdis.text.pages import escape_text
 from sturdis.text.units import format_duration, truncate
 
 MAX_OVERDUE_SECONDS = 60
-"""How long a run may be overdue before it is marked."""
+"""Grace period before a scheduled run is marked as overdue."""
 
 
 def render_job_names(
     activity: Mapping[str, QueueActivity], link: QueueLink, max_rows: int | None
 ) -> list[str]:
-    """Return the HTML table of job names; empty if no job was counted."""
+    """Render the job name table, or return an empty list if no jobs were counted."""
     entries = [
         (queue, name, jobs)
         for queue, counts in activity.items()
@@ -37,7 +37,7 @@ def render_job_names(
 def render_schedulers(
     activity: Mapping[str, QueueActivity], link: QueueLink, max_rows: int | None, now: float
 ) -> list[str]:
-    """Return the HTML table of schedulers; empty if there are none."""
+    """Render the scheduler table, or return an empty list if there are no schedulers."""
     entries = [(queue, entry) for queue, counts in activity.items() for entry in counts.schedulers]
     entries.sort(
         key=lambda entry: (not _get_scheduler_status(entry[1], now), entry[1].next_run or 0)

@@ -1,4 +1,4 @@
-"""The building blocks that the dashboard's sections share. Each function returns HTML."""
+"""Shared HTML helpers for the dashboard sections."""
 
 from collections.abc import Callable, Iterable
 
@@ -8,7 +8,7 @@ from sturdis.text.pages import escape_text
 UNKNOWN_HTML = '<span class="dim">unknown</span>'
 
 QueueLink = Callable[[str], str]
-"""Returns the markup for the name of a queue."""
+"""Callback that renders a queue name as HTML."""
 
 
 def format_number(value: float) -> str:
@@ -17,7 +17,7 @@ def format_number(value: float) -> str:
 
 
 def render_key_attribute(*identity: str) -> str:
-    """Return the attribute by which live.js recognizes an element after an update."""
+    """Return the attribute that live.js uses to identify an element across updates."""
     return f'data-key="{fingerprint(repr(identity))[:12]}"'
 
 
@@ -38,7 +38,10 @@ def render_section(name: str, title: str, body: Iterable[str], controls: str = "
 def render_expandable(
     identity: str, kind: str, summary: str, body: Iterable[str], *, is_open: bool = False
 ) -> str:
-    """Return a row of CSS class `kind` that expands. `identity` must be stable across checks."""
+    """Render an expandable row with CSS class `kind`.
+
+    `identity` must be stable across checks.
+    """
     state = ' open=""' if is_open else ""
     return (
         f'<details class="{kind}" {render_key_attribute("details", identity)}{state}>'

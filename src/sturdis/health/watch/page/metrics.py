@@ -47,7 +47,7 @@ ARCHIVE_HEALTHY = replace(
 
 
 def collect_samples(view: WatchView, history: HistoryDatabase) -> Iterator[MetricSample]:
-    """Yield the Prometheus samples of the last round."""
+    """Yield Prometheus samples from the latest check."""
     yield LAST_CHECK_METRIC(view.at or 0)
     if view.at is None:
         return
@@ -81,7 +81,8 @@ def _collect_backup_samples(view: WatchView) -> Iterator[MetricSample]:
 def _collect_queue_samples(
     view: WatchView, history: HistoryDatabase, at: float
 ) -> Iterator[MetricSample]:
-    # Queue metrics have no `db` label. If a name is in several databases, the target's wins.
+    # Queue metrics have no `db` label, so the target's database takes precedence for duplicate
+    # names.
     sorted_snapshots = sorted(view.snapshots, key=lambda snapshot: snapshot.queue.db is None)
     unique = {snapshot.queue.base: snapshot for snapshot in sorted_snapshots}.values()
     busiest = sorted(unique, key=lambda snapshot: -count_unfinished(snapshot.counts))

@@ -1,4 +1,4 @@
-"""The dashboard's current numbers: the totals and the queue table."""
+"""Renders the dashboard's totals and queue table."""
 
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
@@ -36,7 +36,7 @@ def _render_note(note: str) -> str:
 
 
 def _build_cells(view: WatchView, name: str) -> dict[str, _Cell]:
-    """Return a queue's cells by column. A phone shows the first ones without scrolling."""
+    """Return a queue's cells by column. The first few fit on mobile without scrolling."""
     stats = view.queues.get(name)
     counts = view.counts.get(name, {})
     retrying = view.activity[name].retrying if name in view.activity else None
@@ -58,7 +58,7 @@ def _build_cells(view: WatchView, name: str) -> dict[str, _Cell]:
 def render_table(
     view: WatchView, names: Sequence[str], health: HealthSummary, link: QueueLink
 ) -> Iterator[str]:
-    """Yield the HTML table of one or more queues."""
+    """Yield the HTML for the queue table. `names` must not be empty."""
     yield '<div class="scroll"><table><thead><tr><th>Queue</th><th>Status</th>'
     yield from (f'<th class="n">{column}</th>' for column in _build_cells(view, names[0]))
     yield "</tr></thead><tbody>"
@@ -72,7 +72,7 @@ def render_table(
 
 
 def render_totals(view: WatchView) -> Iterator[str]:
-    """Yield the HTML of the sums over all queues, and of the server's memory."""
+    """Yield HTML for the totals across all queues and the server's memory usage."""
     rows = [_build_cells(view, name) for name in view.queues]
     has_all_queues = view.coverage is None or view.coverage.is_complete
     yield "<dl>"

@@ -1,4 +1,4 @@
-"""Chooses round ticks for the value axis of a chart."""
+"""Chooses round tick values for a chart's y-axis."""
 
 import math
 from collections.abc import Sequence
@@ -11,12 +11,12 @@ MAX_INTERVALS = 3
 
 
 class AxisScale(NamedTuple):
-    """The units in which an axis can be labeled."""
+    """The units available for axis labels."""
 
     units: Sequence[tuple[int, str]]
-    """The size and the suffix of each unit, the smallest first."""
+    """(size, suffix) pairs in ascending order of size."""
     min_exponent: int = 0
-    """The smallest step is 10 to this power, so that a count gets no fractional ticks."""
+    """Base-10 exponent of the smallest step. Prevents fractional ticks for counts."""
 
     def compute_ticks(self, highest: float) -> dict[float, str]:
         """Return the label of each tick, evenly spaced from 0 to at least `highest`."""

@@ -32,17 +32,17 @@ PAGE_HEADERS = {
 
 
 class DashboardServer(AbstractContextManager["DashboardServer"]):
-    """The page's HTTP server. It binds when constructed, and serves inside the `with` block.
+    """The dashboard HTTP server. Binds on creation and serves within the `with` block.
 
     Args:
-        watcher: The source of the data. A request never causes a command to Redis.
-        host: A name or an address of this machine.
-        port: 0 takes a free one.
-        password: For HTTP Basic, with any user name.
+        watcher: The data source. HTTP requests never trigger Redis commands.
+        host: The hostname or address to bind to.
+        port: The port to listen on, or 0 to pick a free port.
+        password: The HTTP Basic auth password. Any username is accepted.
 
     Raises:
-        UsageError: `usage`: the host is not loopback, and there is no password.
-        SturdisError: The port cannot be listened on.
+        UsageError: A non-loopback host was given without a password (`usage`).
+        SturdisError: Binding to the port failed.
     """
 
     def __init__(self, watcher: Watcher, host: str, port: int, password: str | None = None) -> None:
@@ -63,7 +63,7 @@ class DashboardServer(AbstractContextManager["DashboardServer"]):
 
 def _listen(host: str, port: int, *, has_password: bool) -> socket.socket:
     try:
-        # IPv4 first: that is where clients look for `localhost`.
+        # Prefer IPv4, which clients use for `localhost`.
         family, *_, address = min(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
         if has_password or ipaddress.ip_address(address[0]).is_loopback:
             return socket.create_server(address, family=family)

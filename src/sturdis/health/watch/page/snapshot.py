@@ -26,13 +26,13 @@ def build_html_report(
 ) -> tuple[Diagnoses, str]:
     """Run doctor without job error messages, and return its result and the HTML page.
 
-    The page has charts if `watch` keeps a history of the target in its default folder.
+    Charts are included if the default `watch` state directory has history for the target.
 
     Args:
-        examine: Runs doctor with the keyword argument `routine`.
-        request: What it examines; None: a data folder.
-        spec: As for `doctor`.
-        store: As for `doctor`.
+        examine: Callback that runs `doctor`. Takes a `routine` keyword argument.
+        request: The target being inspected, or None for a data directory.
+        spec: The expected configuration, as passed to `doctor`.
+        store: The backup location, as passed to `doctor`.
     """
     started_at = time.time()
     routine = DoctorSession(repeats=False)

@@ -1,6 +1,6 @@
-"""Decides the dashboard's status line, and the status word of each queue.
+"""Determines the overall and per-queue statuses shown on the dashboard.
 
-A status is green only if a recent check observed that nothing is wrong.
+A status is only green if a recent check confirmed that there are no problems.
 """
 
 from collections.abc import Iterator, Mapping
@@ -60,13 +60,13 @@ class DashboardStatus(NamedTuple):
     """The status of the deployment, or of one queue."""
 
     rank: str
-    """Its CSS class: a severity, or `well`."""
+    """The CSS class, either a severity or `well`."""
     label: str
     note: str = ""
 
 
 def is_stale(view: WatchView, now: float) -> bool:
-    """Return whether the checks have stopped."""
+    """Return whether the view is out of date because checks have stopped running."""
     return view.at is not None and now - view.at > 2 * view.every + STALE_GRACE_SECONDS
 
 
@@ -106,7 +106,7 @@ class HealthSummary:
         for finding in (*self.problems, *self.warnings):
             if finding.place:
                 self.by_queue.setdefault(finding.place, []).append(finding)
-        # One master of a Redis Cluster blocks only its own queues.
+        # A Redis Cluster master only blocks its own queues.
         self._refuses_writes = any(
             problem.id in _WRITE_BLOCKING_IDS
             and not problem.node
@@ -123,7 +123,6 @@ class HealthSummary:
         return f"for {format_duration(self._now - finding.since)}" if finding.since else ""
 
     def get_overall_status(self) -> DashboardStatus:
-        """Return the status line."""
         view = self._view
         if view.at is None:
             return DashboardStatus("minor", "Running the first check")
@@ -161,7 +160,6 @@ class HealthSummary:
         return pluralize(confirmed, "problem")
 
     def get_queue_status(self, name: str) -> DashboardStatus:
-        """Return the status of a queue."""
         findings = self.by_queue.get(name, [])
         problems = [
             finding for finding in findings if is_problem(finding) or finding in self._unalerted

@@ -1,4 +1,4 @@
-"""The dashboard's style sheet and script, and the security policies that allow only these."""
+"""The dashboard's stylesheet, script and matching Content Security Policies."""
 
 import base64
 import hashlib

@@ -1,4 +1,4 @@
-"""The dashboard's history: a timeline of incidents, and the charts of memory and queues."""
+"""Renders the dashboard's incident timeline and its memory and queue charts."""
 
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
@@ -35,7 +35,7 @@ _SERIES = (
 
 
 def build_mark(finding: Diagnosis, end: float, *, is_event: bool = False) -> TimelineMark | None:
-    """Return the chart mark of an event or a problem; None for a configuration warning."""
+    """Build the chart mark for an event or problem. Return None for configuration warnings."""
     if is_event:
         return TimelineMark(
             kind=f"{finding.severity.value} event",
@@ -63,7 +63,7 @@ class TrendCharts(NamedTuple):
     marks: Sequence[TimelineMark]
 
     def render_timeline(self) -> str:
-        """Return a lane for each incident, and one for the backup; empty if there is neither."""
+        """Render the incident and backup lanes, or return an empty string if there are none."""
         lanes = self._build_incident_lanes() | self._build_backup_lane()
         if not lanes:
             return ""
@@ -97,7 +97,7 @@ class TrendCharts(NamedTuple):
         return {f"Restorable from the backup (checked {age} ago)": ranges} if ranges else {}
 
     def render_memory(self, history: HistoryDatabase) -> str:
-        """Return the chart of the server's memory and its limit."""
+        """Render a chart of memory usage and the memory limit."""
         points = history.get_memory_series(self.axis.span, self.axis.now)
         used = [(timestamp, point.used if point else None) for timestamp, point in points]
         limits = [
@@ -120,7 +120,7 @@ class TrendCharts(NamedTuple):
         return _render_figure(markup.UNKNOWN_HTML, "memory", "", chart)
 
     def queue(self, history: HistoryDatabase, name: str) -> Iterator[str]:
-        """Yield the charts of a queue."""
+        """Yield the HTML for a queue's charts."""
         samples = history.queue(name, self.axis.span, self.axis.now)
         if not samples:
             yield '<p class="dim">No data for this period.</p>'

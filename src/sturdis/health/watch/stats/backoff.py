@@ -1,8 +1,8 @@
 """Tracks, per job name, the jobs that failed an attempt and are waiting for a retry.
 
-BullMQ writes `failed` only after the last attempt, which a long backoff puts off for days. Until
-then it writes `delayed`, just as for a job that its processor postpones on purpose. Only the error
-in the job's hash tells the two apart, so it is read for a few jobs.
+BullMQ only emits `failed` after the last attempt, which can take days with a long backoff. Until
+then it emits `delayed`, as it does for intentionally postponed jobs. The two cases can only be
+distinguished by the error in the job hash, so that field is read for a sample of jobs.
 """
 
 from collections import Counter
@@ -27,16 +27,17 @@ class BackoffStats(Struct, omit_defaults=True):
     """Counts jobs delayed after their first attempt since this job name last succeeded."""
 
     since: float
-    """When the first of these attempts started."""
+    """Start time of the earliest recorded attempt."""
     jobs: int = 0
     occasions: int = 0
     last_occasion: float = 0
     errors: dict[str, str | None] = {}
-    """The error signatures of the first jobs by ID: empty without an error, None until read."""
+    """Error signatures of the first few jobs, by job ID. The value is None until read, and empty if
+    the job has no error."""
     is_incident: bool = False
 
     def add(self, job_id: str, started: float, at: float) -> None:
-        """Count a job."""
+        """Record a job that was delayed after an attempt."""
         self.jobs += 1
         self.since = min(self.since, started)
         if at - self.last_occasion >= FAILURE_BURST_SECONDS:
@@ -46,7 +47,7 @@ class BackoffStats(Struct, omit_defaults=True):
             self.errors[job_id] = None
 
     def record_retry(self, job_id: str) -> None:
-        """Note a later attempt. A job that was only postponed before may have failed this time."""
+        """Record another attempt, since a previously postponed job may now have failed."""
         if self.errors.get(job_id) == "":
             self.errors[job_id] = None
 
@@ -64,6 +65,6 @@ class BackoffStats(Struct, omit_defaults=True):
 
     @property
     def signatures(self) -> tuple[str, ...]:
-        """The errors that at least a third of the sampled jobs have."""
+        """Error signatures shared by at least a third of the sampled jobs."""
         counts = Counter(error for error in self.errors.values() if error)
         return tuple(error for error, jobs in counts.most_common() if 3 * jobs >= len(self.errors))

@@ -25,11 +25,11 @@ class DelayTotals(Struct, omit_defaults=True):
 
     @property
     def mean(self) -> float:
-        """The delay per job, including the jobs that had none."""
+        """The mean delay per job, including jobs with no delay."""
         return self.seconds / max(1, self.jobs)
 
     def add(self, newer: "DelayTotals") -> None:
-        """Add a later period, and fade out the oldest jobs."""
+        """Merge in totals from a later period, decaying the weight of older jobs."""
         decay = min(1.0, MAX_BASELINE_JOBS / max(1, self.jobs + newer.jobs))
         self.jobs = decay * (self.jobs + newer.jobs)
         self.seconds = decay * (self.seconds + newer.seconds)
@@ -47,14 +47,14 @@ class DelayPileup(Struct):
     completed: int = 0
     """The number of jobs completed since the pileup started."""
     is_incident: bool = False
-    """Whether it has raised an alert, or is the result of another incident."""
+    """Whether the pileup raised an alert or was caused by another incident."""
 
 
 class DelayBaseline(Struct, omit_defaults=True):
-    """The delayed jobs of a queue."""
+    """Baseline statistics for a queue's delayed jobs."""
 
     since: float = 0
-    """The time of the first round."""
+    """Time of the first check."""
     peaks: dict[int, float] = {}
     """The peak number of delayed jobs per day, excluding incidents."""
     usual: DelayTotals = field(default_factory=DelayTotals)

@@ -1,6 +1,6 @@
 """Counts one queue's BullMQ events by job name and by scheduler.
 
-Times are Unix seconds by the server's clock.
+Timestamps are in Unix seconds, according to the server's clock.
 """
 
 import re
@@ -29,19 +29,18 @@ from sturdis.text.units import truncate
 MAX_NAMES = 50
 
 OVERFLOW_JOB_NAME = "*"
-"""The name under which jobs are counted once a queue has `MAX_NAMES` distinct names."""
+"""Catch-all job name used once a queue has `MAX_NAMES` distinct names."""
 
 MAX_RETRYING = 5_000
 """The maximum number of retrying job IDs that are tracked per queue."""
 
 MAX_DELAY_SECONDS = 365 * DAY
-"""Caps a delay, so that one absurd value does not dominate the average."""
+"""Upper limit on recorded delays, so that a single outlier cannot dominate the average."""
 
 MAX_EXTRA_JOBS = 200
-"""How many jobs stay in memory beyond the queue's unfinished ones.
+"""Maximum number of jobs tracked in excess of the queue's unfinished job count.
 
-The same number of failed jobs is remembered, to recognise their retries.
-"""
+Also limits how many failed jobs are remembered in order to detect retries."""
 
 _ID_PATTERN = re.compile(
     r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?=[a-f]*\d)[0-9a-f]{12,}|\d{3,}", re.IGNORECASE
@@ -50,42 +49,42 @@ _ID_PATTERN = re.compile(
 
 @lru_cache(maxsize=1024)
 def normalize_job_name(name: str) -> str:
-    """Return the name under which a job is counted: `invoice-*` for `invoice-1042`."""
+    """Replace IDs in a job name with `*`, so `invoice-1042` becomes `invoice-*`."""
     return _ID_PATTERN.sub("*", truncate(name, 100))
 
 
 class _Job(Struct, gc=False):
     name: str
     round: int = -1
-    """The round counter when its `added` event was read; -1 if that event was missed."""
+    """Number of the check that read the job's `added` event, or -1 if the event was missed."""
     ready: float | None = None
     started: float | None = None
     waited: float = 0.0
     failed_at: float = 0.0
     is_named_late: bool = False
-    """Whether its name was read from its hash after it had finished."""
+    """Whether the name was read from the job hash after the job finished."""
     was_put_back: bool = False
 
 
 class QueueEventCounter:
-    """Keeps the `record` of a queue up to date.
+    """Updates a queue's statistics record from its events.
 
     Args:
-        record: What earlier runs of `watch` have counted, or a new one.
-        every: Seconds between rounds.
+        record: Statistics saved by previous `watch` runs, or an empty record.
+        every: The check interval in seconds.
     """
 
     def __init__(self, record: QueueStatsRecord, every: float) -> None:
         self.record = record
         self.every = every
         self.kinds: Counter[str] = Counter()
-        """The number of events of each kind since the last round."""
+        """Event counts by kind since the last check."""
         self.was_idle = False
         """Whether the last check saw no events, including any read after the jobs were counted."""
         self.is_complete = True
         self.settled = record.carried_ends
         self.limited_seconds = 0.0
-        """Seconds until the queue's rate limit expires; 0 if no job waits for one."""
+        """Seconds until the queue's rate limit expires, or 0 if no jobs are rate limited."""
         self._delays = DelayTotals()
         self._first_failure: float | None = None
         self._latest_wait = 0.0
@@ -95,14 +94,14 @@ class QueueEventCounter:
         self._jobs: dict[bytes, _Job] = {}
         self._failed: dict[bytes, _Job] = {}
         self._forgotten_failures = record.total.failed
-        """Failed jobs that were counted, and whose ids are not in `_failed`."""
+        """Number of counted failures whose job IDs are not in `_failed`."""
         self._named_late: set[str] = set()
         self._schedules_by_prefix: dict[bytes, SchedulerRecord] = {}
         self._index_schedules()
 
     @property
     def tracked_job_count(self) -> int:
-        """How many unfinished jobs are in memory."""
+        """The number of unfinished jobs tracked in memory."""
         return len(self._jobs)
 
     def find_unnamed_jobs(self, events: Sequence[Event]) -> list[bytes]:
@@ -121,13 +120,13 @@ class QueueEventCounter:
         room: int,
         clock_offset: float = 0.0,
     ) -> None:
-        """Count the next events.
+        """Update the statistics with a batch of events.
 
         Args:
-            events: The oldest first.
-            names: The names of the `find_unnamed_jobs` jobs by ID, as far as they could be read.
-            room: How many more jobs may stay in memory afterwards.
-            clock_offset: Seconds that the server's clock is ahead of that of the events.
+            events: The events, oldest first.
+            names: Job names by ID for the results of `find_unnamed_jobs`, where available.
+            room: Maximum number of additional jobs to keep in memory.
+            clock_offset: Server time minus event time, in seconds.
         """
         limit = len(self._jobs) + max(0, room)
         finished_ids = (
@@ -142,7 +141,7 @@ class QueueEventCounter:
             at = event.time_ms / 1000 + clock_offset
             if event.job is not None:
                 self._count_event(event, event.job, at)
-            elif event.kind == "delayed":  # Bull does not say which job, nor why
+            elif event.kind == "delayed":  # Bull reports neither the job ID nor the reason
                 self._count_delay(event, at)
                 self._record_reschedule(at)
         while len(self._jobs) > limit:  # drop the newest: the oldest run next
@@ -154,7 +153,7 @@ class QueueEventCounter:
             retrying.remove(to_text(job_id))
             self._get_or_create_job(job_id).was_put_back = True
         if event.kind == "added":
-            self._failed.pop(job_id, None)  # its id is given to another job
+            self._failed.pop(job_id, None)  # the ID has been reused
             name = normalize_job_name(to_text(event.fields.get(b"name", b"")))
             self._jobs[job_id] = _Job(name, self._round)
             self._record_arrival(job_id, at)
@@ -180,7 +179,7 @@ class QueueEventCounter:
     def _enqueue(self, event: Event, job_id: bytes, at: float) -> None:
         failed = self._failed.get(job_id)
         job = self._get_or_create_job(job_id)
-        # Some releases also write `prev` failed between two attempts of an active job.
+        # Some versions also set `prev` to failed between attempts of an active job.
         if job.started is not None:
             self._record_reschedule(at)
         elif failed:
@@ -231,7 +230,7 @@ class QueueEventCounter:
         ]
 
     def record_errors(self, errors: Mapping[str, str]) -> None:
-        """Note the error messages of jobs by ID. A job without one has an empty message."""
+        """Record error messages by job ID. An empty message means the job has no error."""
         for backoff in self._get_backoffs():
             for job in backoff.errors.keys() & errors.keys():
                 backoff.errors[job] = signature_id(errors[job]) if errors[job] else ""
@@ -328,7 +327,7 @@ class QueueEventCounter:
     def _get_stats_for_name(self, name: str) -> RunStats:
         names = self.record.names
         if name not in names and len(names) >= MAX_NAMES:
-            # A name that has run only once probably has an id in it.
+            # A name that has only run once probably contains an ID.
             one_off_names = (
                 old for old, runs in names.items() if runs.completed + runs.failed <= 1
             )
@@ -359,7 +358,8 @@ class QueueEventCounter:
     ) -> None:
         """Update the queue's schedulers from their due times, and add the `new` ones.
 
-        `is_all` says whether `due_ms` is complete. Only then is a missing scheduler marked as gone.
+        `is_all` indicates that `due_ms` is complete, in which case missing schedulers are marked as
+        removed.
         """
         schedules = self.record.schedules
         for scheduler in new:
@@ -394,10 +394,10 @@ class QueueEventCounter:
         record.waits.last_fetch = now
         record.waits.usual_jobs = 0
         self._reset_unconfirmed_backoffs()
-        self._jobs.clear()  # their ids may be given out again
+        self._jobs.clear()  # job IDs may be reused
 
     def wait(self, snapshot: QueueSnapshot, now: float) -> float:
-        """Return for how long the next job of the queue has been waiting."""
+        """Return how long the queue's next job has been waiting."""
         waits = [0.0]
         for job_id in snapshot.next_jobs:
             job = self._jobs.get(to_bytes(job_id))
@@ -410,15 +410,15 @@ class QueueEventCounter:
         return max(waits)
 
     def earliest_start(self, active: int) -> float | None:
-        """Return when the oldest of the `active` running jobs started; None if unknown."""
+        """Return the start time of the oldest running job, or None if unknown."""
         starts = sorted(job.started for job in self._jobs.values() if job.started is not None)
         if self.kinds["active"] and len(starts) < active:
-            # Short jobs end between the count and the read of the events, so some are missing.
+            # Short jobs can finish between counting jobs and reading events, so some are missing.
             return min(starts, default=self.record.waits.last_fetch)
         return starts[-active] if 0 < active <= len(starts) else None
 
     def start_round(self, began: float) -> None:
-        """Record a round's start. Jobs that end from now on may be counted as unfinished by it."""
+        """Record the start of a check, which may count jobs that end later as unfinished."""
         self._round_started_at = began
         self.record.carried_ends = 0
 
@@ -428,12 +428,12 @@ class QueueEventCounter:
         wait = self.wait(snapshot, now)
         backlog = record.waits.backlog
         had_outage = backlog is not None and (backlog.is_late or backlog.is_explained)
-        # On a busy queue, the next job can be gone in every round before its age is read.
+        # On a busy queue, the next job may always be fetched before its age can be read.
         known_wait = (wait or self._latest_wait) if snapshot.waiting else wait
         record.waits.advance(now, known_wait, snapshot.waiting, self.every)
         self._commit_or_discard_timings(had_outage=had_outage)
         if not (delayed := snapshot.counts.get("delayed", 0)):
-            record.retrying.clear()  # a drain or a clean ends them without an event
+            record.retrying.clear()  # drain and clean remove jobs without an event
         if not snapshot.waiting:
             record.last_empty = now
         record.last_round = now
@@ -469,7 +469,7 @@ class QueueEventCounter:
         self._retried = 0
         self._round += 1
         self._round_started_at = float("inf")
-        # Jobs that were drained or cleaned have no event that ends them.
+        # Drained or cleaned jobs have no terminal event.
         surplus = len(self._jobs) - count_unfinished(snapshot.counts) - MAX_EXTRA_JOBS
         for job_id in [*islice(self._jobs, max(0, surplus))]:
             del self._jobs[job_id]
@@ -479,7 +479,10 @@ class QueueEventCounter:
         return activity
 
     def _commit_or_discard_timings(self, *, had_outage: bool) -> None:
-        """Keep incidents out of the usual wait and run time. A backlog may yet become one."""
+        """Update the baseline wait and run times, excluding incidents.
+
+        A backlog can still turn into an incident.
+        """
         record = self.record
         for runs in record.get_all_run_stats():
             if had_outage or record.total.failing or runs.has_incident:

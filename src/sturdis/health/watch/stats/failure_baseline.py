@@ -1,14 +1,14 @@
-"""Counts the outcomes of jobs in windows, and compares them with a baseline.
+"""Counts job outcomes in windows and compares them with a baseline.
 
-A window opens with a failure, and stays open while the share of failures in it is unusual. If it
-collects enough of them, the jobs are failing. Otherwise it closes, and only then do its jobs join
-the baseline.
+A window opens on a failure and stays open while its failure rate is unusually high. If it
+accumulates enough failures, it becomes an incident. Otherwise it closes, and its outcomes are then
+added to the baseline.
 
-The invariant: the baseline holds neither the present nor an earlier incident. The exception is a
-failure rate that lasts for days, which alerting/failing.py accepts as the new baseline. A gradual
-rise does get into the baseline, so that is limited by its long-term average (long_term.py).
+Invariant: the baseline excludes current and past incidents. The exception is a failure rate that
+persists for days, which alerting/failing.py accepts as the new baseline. A gradual rise does affect
+the baseline, so the baseline is capped based on its long-term average (see long_term.py).
 
-Times are Unix seconds by the server's clock.
+Timestamps are in Unix seconds, according to the server's clock.
 """
 
 from itertools import islice
@@ -41,24 +41,23 @@ WINDOW_THRESHOLDS = {
     "some": WindowThresholds(share=0.03, jobs=200, occasions=1, mass=200),
     "new": WindowThresholds(share=0.1, jobs=12, occasions=5, mass=50),
 }
-"""The windows by name. `new` counts only the failures whose error is new."""
+"""Thresholds by window name. The `new` window only counts failures with a new error."""
 
 HIGH_BASELINE_FAILURE_RATE = 0.15
 NEW_ERROR_SECONDS = 4 * DAY
 """How long an error counts as new if at least 15% of the jobs normally fail.
 
-A gradual rise hardly shows in the total there, and its error joins the baseline while it is rare.
-Elsewhere the total shows the rise, and this rule would only add false alerts.
-"""
+On such queues, a gradual rise barely affects the total, and the error enters the baseline while it
+is still rare. On other queues, the rise shows in the total and this rule would only add false
+alerts."""
 
 UNUSUAL_RATE_FACTOR = 3
 """A failure rate is unusual if it is at least this multiple of the baseline."""
 
 MIN_INCIDENT_ODDS = 10_000
-"""The likelihood ratio of the observed to the baseline failure rate needed for an incident.
+"""Minimum likelihood ratio (observed vs. baseline failure rate) for an incident.
 
-Where a third of the jobs usually fail, chance alone reaches the limits above every few days.
-"""
+If a third of jobs normally fail, the thresholds above are reached by chance every few days."""
 
 MAX_WINDOW_SECONDS = 6 * HOUR
 """The age at which a window closes regardless of its failure rate."""
@@ -73,7 +72,8 @@ MIN_LONG_STREAK = 20
 """The consecutive failures needed for an incident if no job succeeds afterwards."""
 
 FALSE_ALARM_SECONDS = 90 * DAY
-"""A streak is an incident if it would occur by chance less than once in this time."""
+"""Minimum expected time between false alarms. A failure streak is an incident if it would occur by
+chance less often than this."""
 
 RECOVERY_ODDS = 400
 """The likelihood ratio, per failed job, needed to consider an incident over.
@@ -82,7 +82,7 @@ It compares the baseline failure rate with the incident's rate. It scales with t
 failures because a long incident has more chances of a lucky streak."""
 
 RARE_JOB_INTERVAL_SECONDS = 600
-"""For jobs that run at least this far apart, a single success ends a streak."""
+"""Minimum interval between runs for a single success to end a failure streak."""
 
 MIN_BASELINE_RUNS = 20
 """The minimum number of runs needed to establish a baseline."""
@@ -97,7 +97,7 @@ MIN_LONG_TERM_DURATIONS = 100
 """The number of samples needed to start a long-term average of the run time."""
 
 MIN_INCIDENT_ERROR_RATIO = 0.2
-"""An error belongs to an incident only if it has this share of the failures."""
+"""Minimum fraction of failures that an error must account for to be part of an incident."""
 
 DOMINANT_ERROR_RATIO = 0.8
 
@@ -106,7 +106,7 @@ MAX_ERRORS = 30
 
 DURATION_WINDOW_SIZE = 5
 SLOW_FACTOR = 4
-"""Jobs are slow if the median of the last 5 runs is 4 times the average."""
+"""Slowdown threshold: the ratio of the median of the last 5 runs to the average run time."""
 
 
 class FailureWindow(Struct):
@@ -117,10 +117,9 @@ class FailureWindow(Struct):
     completed: int = 0
     occasions: int = 0
     errors: dict[str, int] = {}
-    """The failed jobs by error signature."""
+    """Failure counts by error signature."""
 
     def record_failure(self, error: str) -> None:
-        """Count a failed job."""
         self.failed += 1
         if error not in self.errors and len(self.errors) >= MAX_ERRORS:
             del self.errors[min(self.errors, key=self.errors.__getitem__)]
@@ -128,7 +127,7 @@ class FailureWindow(Struct):
 
 
 class FailureIncident(FailureWindow):
-    """A window that has become an incident."""
+    """A failure window that has escalated to an incident."""
 
     completed_in_a_row: int = 0
     retried: int = 0
@@ -144,7 +143,7 @@ class FailureIncident(FailureWindow):
 
 
 class Timings(Struct, frozen=True, array_like=True):
-    """A copy of the fields of `RunStats` with the same names."""
+    """A snapshot of the `RunStats` timing fields."""
 
     waits: int = 0
     wait: float = 0
@@ -162,12 +161,12 @@ class RunStats(Struct, omit_defaults=True):
     usual_runs: float = 0
     usual_failures: float = 0
     errors: dict[str, bool] = {}
-    """For the signature of each error: whether it is in the baseline."""
+    """Maps each error signature to whether it is part of the baseline."""
     first_seen: dict[str, float] = {}
-    """When each of these errors first occurred, if the baseline was reliable by then."""
+    """When each error first occurred. Only recorded once the baseline is reliable."""
     windows: dict[str, FailureWindow] = {}
     pending: FailureWindow | None = None
-    """The outcomes that join the baseline once every window has closed."""
+    """Outcomes to add to the baseline once all windows have closed."""
     last_occasion: float = 0
     failed_in_a_row: int = 0
     first_in_row: float = 0
@@ -175,7 +174,7 @@ class RunStats(Struct, omit_defaults=True):
     usual_occasions: int = 0
     """The largest number of bursts in a failure streak that did not become an incident."""
     is_suspect: bool = False
-    """Whether an earlier round has seen the same streak of a new error."""
+    """Whether an earlier check saw the same failure streak with a new error."""
     failing: FailureIncident | None = None
     waits: int = 0
     wait: float = 0
@@ -185,18 +184,18 @@ class RunStats(Struct, omit_defaults=True):
     long_term_share: LongTermAverage | None = None
     long_term_duration: LongTermAverage | None = None
     healthy_timings: Timings = Timings()
-    """The averages as of the last round without a backlog or an incident."""
+    """Average timings as of the last check with no backlog or incident."""
     backoff: BackoffStats | None = None
-    """Only tracked for job names."""
+    """Retry backoff statistics. Only tracked for job names."""
 
     @property
     def last_run(self) -> float:
-        """When a job last finished; 0 if none has."""
+        """When the last job finished, or 0 if none has finished."""
         return max(self.last_completed or 0, self.last_failed or 0)
 
     @property
     def recent_failures(self) -> int:
-        """The failed jobs of the current incident or streak."""
+        """The number of failed jobs in the current incident or streak."""
         return self.failing.failed if self.failing else self.failed_in_a_row
 
     @property
@@ -218,7 +217,7 @@ class RunStats(Struct, omit_defaults=True):
 
     @property
     def usual_duration(self) -> float:
-        """The average run time, without a gradual slowdown."""
+        """The average run time, capped to exclude gradual slowdowns."""
         if self.long_term_duration:
             return self.long_term_duration.clamp(self.duration)
         return self.duration
@@ -227,8 +226,8 @@ class RunStats(Struct, omit_defaults=True):
     def incident_errors(self) -> tuple[str, ...]:
         """The signatures of the errors that make up the current incident.
 
-        Jobs that fail all the time, such as declined payments, go on failing during an incident.
-        Their errors are left out, so that nobody is advised to run them again.
+        Routine failures, such as declined payments, continue during an incident. Their errors are
+        excluded so that users are not advised to retry them.
         """
         failing = self.failing
         if failing is None:
@@ -240,13 +239,13 @@ class RunStats(Struct, omit_defaults=True):
             if jobs >= MIN_INCIDENT_ERROR_RATIO * failing.failed
         ]
         finished = failing.failed + failing.completed_between
-        # Without a baseline, any error may be a usual one, unless nearly all jobs have it.
+        # Without a baseline, any error could be routine unless nearly all jobs have it.
         if self.usual_runs < MIN_BASELINE_RUNS:
             return tuple(
                 error for error, jobs in main_errors if jobs >= DOMINANT_ERROR_RATIO * finished
             )
 
-        # A known error counts only if it alone clearly exceeds all the failures that are usual.
+        # Only include a known error if it clearly exceeds the total expected failures.
         expected = self.baseline_failure_rate * finished
         noise_threshold = 1.5 * expected + 3 * sqrt(expected)
         return tuple(
@@ -257,14 +256,14 @@ class RunStats(Struct, omit_defaults=True):
 
     @property
     def slow_duration(self) -> float | None:
-        """The median of recent run times if it is far above the average; otherwise None."""
+        """The median recent run time if it is far above average, otherwise None."""
         if self.durations < MIN_BASELINE_RUNS:
             return None
         latest = sorted(self.latest_durations)[DURATION_WINDOW_SIZE // 2]
         return latest if latest >= SLOW_FACTOR * self.usual_duration else None
 
     def record_failure(self, at: float, error: str, *, is_scheduler: bool = False) -> None:
-        """Count a job's final failure; `error` is its signature.
+        """Record a job's final failure with the given error signature.
 
         Each scheduler run counts as a separate burst, since it is not a user repeating a request.
         """
@@ -368,7 +367,7 @@ class RunStats(Struct, omit_defaults=True):
                 window.since, window.failed, window.completed, errors=window.errors
             )
         self.discard_pending()
-        # The early part of a gradual rise has joined the baseline.
+        # The baseline already includes the early part of a gradual rise.
         if self.long_term_share:
             long_term_failures = self.long_term_share.value * self.usual_runs
             self.usual_failures = min(self.usual_failures, long_term_failures)
@@ -443,7 +442,7 @@ class RunStats(Struct, omit_defaults=True):
             self.failing.retried += 1
 
     def reset_failures(self) -> None:
-        """Forget the current failures, since they are over or something else accounts for them."""
+        """Clear the current failures once they have ended or are explained by another cause."""
         self.failing = None
         self.failed_in_a_row = 0
         self.is_suspect = False
@@ -459,7 +458,7 @@ class RunStats(Struct, omit_defaults=True):
         }
 
     def learn(self, window: FailureWindow) -> None:
-        """Add the outcomes of a window to the baseline, with the errors that are pending."""
+        """Add a window's outcomes and any pending errors to the baseline."""
         self._add_to_baseline(window.failed + window.completed, window.failed)
         self.pending = None
         self.errors = dict.fromkeys(self.errors, True)
@@ -489,7 +488,7 @@ class RunStats(Struct, omit_defaults=True):
         self.wait += (seconds - self.wait) / min(self.waits, MAX_BASELINE_RUNS)
 
     def record_duration(self, seconds: float, *, is_behind: bool) -> None:
-        """Count a job's run time. A slow run during a backlog stays out of the average."""
+        """Record a job's run time. Slow runs during a backlog are excluded from the average."""
         self.latest_durations = [*self.latest_durations, seconds][-DURATION_WINDOW_SIZE:]
         if (
             not is_behind
@@ -500,7 +499,7 @@ class RunStats(Struct, omit_defaults=True):
             self.duration += (seconds - self.duration) / min(self.durations, MAX_BASELINE_RUNS)
 
     def commit_timings(self) -> None:
-        """Confirm the averages after a healthy round."""
+        """Save the current averages after a healthy check."""
         self.healthy_timings = Timings(self.waits, self.wait, self.durations, self.duration)
         if self.long_term_duration:
             self.long_term_duration.update(self.duration, self.last_run)

@@ -1,7 +1,7 @@
 """A long-term average, which keeps a baseline from learning a gradual change as normal.
 
-A baseline of the last 1,000 jobs follows any change that is slow enough, and on a busy queue that
-takes only minutes. This average moves with time instead, however many jobs there are.
+A baseline over the last 1,000 jobs absorbs any sufficiently slow change, which takes only minutes
+on a busy queue. This average is weighted by time instead of job count.
 """
 
 from msgspec import Struct
@@ -9,12 +9,12 @@ from msgspec import Struct
 from sturdis.health.doctor.history import HOUR
 
 INITIAL_WEIGHT_HOURS = 24
-"""The weight of the first value."""
+"""Weight given to the initial value, in hours."""
 
 AVERAGING_WINDOW_HOURS = 14 * 24
 
 MAX_DRIFT_FACTOR = 1.25
-"""A baseline is trusted up to this multiple of its long-term average."""
+"""Maximum ratio of a baseline to its long-term average."""
 
 
 class LongTermAverage(Struct):

@@ -1,4 +1,7 @@
-"""What `activity.json` stores about a queue. Times are Unix seconds by the server's clock."""
+"""Per-queue records stored in `activity.json`.
+
+Timestamps are in Unix seconds, according to the server's clock.
+"""
 
 import re
 
@@ -37,7 +40,7 @@ class SchedulerRecord(Struct, omit_defaults=True):
     last_seen: float
     next_run: float
     is_finite: bool = False
-    """Whether it has a limit or an end date."""
+    """Whether the scheduler has a run limit or an end date."""
     is_gone: bool = False
     last_run: float | None = None
     runs: RunStats | None = None
@@ -55,20 +58,19 @@ class QueueStatsRecord(Struct, omit_defaults=True):
     names: dict[str, RunStats] = {}
     schedules: dict[str, SchedulerRecord] = {}
     last_completed: dict[str, float] = {}
-    """The last completion of each job name with a `runsEvery` expectation.
+    """Last completion time for each job name with a `runsEvery` rule.
 
-    It is kept apart from `names`, whose size is limited.
-    """
+    Stored separately because `names` has a size limit."""
     cursor: str = ""
     stalls: list[float] = []
-    """The last times at which BullMQ's check found stalled jobs."""
+    """Timestamps of the most recent BullMQ checks that found stalled jobs."""
     last_round: float = 0
     last_empty: float = 0
-    """The time of the last round in which no job was waiting."""
+    """Time of the last check with no waiting jobs."""
     last_gap: float = 0
     """The last time that events were missed."""
     last_served: float = 0
-    """The time of the last round in which the queue had workers that were not stopped."""
+    """Time of the last check at which the queue had running workers."""
     retrying: set[str] = set()
     """The IDs of delayed jobs that were rescheduled after an attempt."""
     first_put_back: float = 0
@@ -77,7 +79,8 @@ class QueueStatsRecord(Struct, omit_defaults=True):
     """The number of jobs that finished during the last check and may count as unfinished."""
     delays: DelayBaseline = field(default_factory=DelayBaseline)
     latest_failures: int = 0
-    """One bit for each of the `OUTCOME_WINDOW_SIZE`, set if the job failed. The newest is bit 0."""
+    """Bitmask of the last `OUTCOME_WINDOW_SIZE` outcomes. A set bit is a failure, and bit 0 is the
+    most recent."""
 
     @classmethod
     def create(cls, since: float, now: float) -> "QueueStatsRecord":
@@ -97,7 +100,7 @@ class QueueStatsRecord(Struct, omit_defaults=True):
         self.latest_failures = (self.latest_failures << 1 | has_failed) % 2**OUTCOME_WINDOW_SIZE
 
     def get_all_run_stats(self) -> list[RunStats]:
-        """Return the statistics of the whole queue, and then of its names and schedulers."""
+        """Return the queue-wide statistics, followed by per-name and per-scheduler statistics."""
         scheduled = (schedule.runs for schedule in self.schedules.values() if schedule.runs)
         return [self.total, *self.names.values(), *scheduled]
 
@@ -118,7 +121,7 @@ class QueueStatsRecord(Struct, omit_defaults=True):
         return [other for other in others if _DIGITS_PATTERN.sub("", other.job_name) == job]
 
     def is_stalling_repeatedly(self, now: float) -> bool:
-        """Return whether jobs have stalled more often lately than a deployment explains."""
+        """Return whether recent stalls are too frequent to be explained by a deployment."""
         if (
             len(self.stalls) < MIN_REPEATED_STALLS
             or now - self.stalls[-1] > STALL_WINDOW_SECONDS / MIN_REPEATED_STALLS

@@ -1,7 +1,7 @@
-"""Learns when the jobs of a queue arrive, and how long they wait.
+"""Learns a queue's normal job arrival pattern and wait times.
 
-Each class is updated incrementally, has a bounded size, and is stored as JSON. Times are Unix
-seconds by the server's clock. `every` is the interval between rounds, in seconds.
+Each class is updated incrementally, has a bounded size, and is stored as JSON. Timestamps are in
+Unix seconds, according to the server's clock. `every` is the check interval in seconds.
 """
 
 from statistics import median
@@ -28,7 +28,7 @@ def get_late_threshold(every: float) -> float:
 
 
 def record_daily_peak(by_day: dict[int, float], at: float, value: float) -> None:
-    """Record a day's highest value, and forget the days that are too old."""
+    """Update the day's peak value and discard expired days."""
     day = int(at // DAY)
     if value > by_day.get(day, 0):
         by_day[day] = value
@@ -37,16 +37,16 @@ def record_daily_peak(by_day: dict[int, float], at: float, value: float) -> None
 
 
 class ArrivalStats(Struct, omit_defaults=True):
-    """When producers add jobs to a queue. Jobs from schedulers do not count."""
+    """Job arrival statistics for a queue, excluding scheduled jobs."""
 
     last: float = 0
-    """When the last job was added; initially, when counting began."""
+    """When the last job was added. Initialized to the time tracking started."""
     jobs: int = 0
     gaps: dict[int, float] = {}
-    """The longest time between two jobs, by day."""
+    """The longest gap between jobs for each day."""
 
     def add(self, at: float) -> None:
-        """Count a job."""
+        """Record a job arrival."""
         record_daily_peak(self.gaps, at, at - self.last)
         self.last = max(self.last, at)
         self.jobs += 1
@@ -73,13 +73,13 @@ class Backlog(Struct):
     last_growth: float = 0
     counted_since: float = 0
     fetched: int = 0
-    """The jobs that workers have fetched since `counted_since`."""
+    """Number of jobs fetched by workers since `counted_since`."""
     is_late: bool = False
-    """Whether it is part of an incident."""
+    """Whether the backlog is part of an incident."""
     is_explained: bool = False
-    """Whether it built up while the queue was stopped."""
+    """Whether the backlog built up while the queue was stopped."""
     last_late: float = 0
-    """The last round in which it grew, or its next job was late."""
+    """Time of the last check at which the backlog grew or its next job was late."""
 
     def mark_queue_stopped(self, now: float) -> None:
         """Record that the queue is stopped, so that only later activity is evaluated."""
@@ -91,20 +91,20 @@ class Backlog(Struct):
 
 
 class WaitStats(Struct, omit_defaults=True):
-    """How long the jobs of a queue wait for a worker."""
+    """Statistics on how long a queue's jobs wait for a worker."""
 
     slots: list[tuple[int, int, float]] = []
-    """For each recent round-long interval with jobs: its index, job count and total wait."""
+    """(index, job count, total wait) for each recent check interval that had jobs."""
     usual: float | None = None
     """The median per-interval wait before the last backlog, or None if there has been none."""
     usual_jobs: float = 0
-    """The jobs that were fetched in a round, on average, before the last backlog began."""
+    """Average number of jobs fetched per check before the last backlog started."""
     last_fetch: float = 0
     backlog: Backlog | None = None
     peaks: dict[int, float] = {}
-    """The longest wait in a backlog that ended without being an incident, by day."""
+    """The longest wait for each day, counting only backlogs that cleared without an incident."""
     last_incident: float = 0
-    """The last round in which a backlog was part of an incident."""
+    """Time of the last check at which a backlog was part of an incident."""
 
     @property
     def usual_peak(self) -> float:
@@ -115,7 +115,7 @@ class WaitStats(Struct, omit_defaults=True):
         return min(max(peaks, default=0), MAX_PEAK_GROWTH_FACTOR * max(older_half, default=0))
 
     def add(self, at: float, seconds: float | None, every: float) -> None:
-        """Count a job that was fetched, with its wait if that is known."""
+        """Record a fetched job and its wait time, if known."""
         self.last_fetch = at
         if self.backlog:
             self.backlog.fetched += 1
@@ -130,7 +130,7 @@ class WaitStats(Struct, omit_defaults=True):
 
     def advance(self, now: float, wait: float, waiting: int, every: float) -> None:
         """Update the backlog from the next job's wait time and the number of waiting jobs."""
-        if waiting and not wait:  # the next job has gone before its age could be read
+        if waiting and not wait:  # the next job was gone before its age could be read
             return
         late_threshold = get_late_threshold(every)
         backlog = self.backlog

@@ -87,10 +87,10 @@ def read_jobs(
 ) -> Iterator[list[DecodedJob]]:
     """Add job contents and positions to the changes, yielding batches of about 1 MB.
 
-    `on_unread` is called for each job that the server has too little free memory to send.
+    `on_unread` is called for each job that is skipped because the server is low on memory.
 
     Raises:
-        RefusedError: The user may not read them.
+        RefusedError: The user lacks permission to read the jobs.
     """
     budget.get_budget(link).purpose = "save"
     changes_by_key: dict[bytes, tuple[Queue, JobChange]] = {}

@@ -25,7 +25,7 @@ from sturdis.model.facts import Unavailable
 from sturdis.model.replies import as_byte_strings, as_int, get_int_field, parse_subfields
 
 COUNT_INTERVAL_SECONDS = 20.0
-"""Time between two counts of a queue while the server is busy."""
+"""Interval between job counts for each queue while the server is busy."""
 
 TRANSIENT_KEYS_PER_QUEUE = 3
 """Number of state keys, such as `wait` and `active`, that Redis may drop as they empty."""
@@ -38,17 +38,17 @@ _UNFINISHED_STATES = tuple(state for state in STATES if state.name not in FINISH
 
 @dataclass
 class JobCountTracker:
-    """A lower bound on a queue's unfinished jobs, from its last count and the events since."""
+    """Tracks a lower bound on a queue's unfinished jobs, using counts and later events."""
 
     at_least: int = 0
     counted: int | None = None
-    """The latest count. It is checked after the next read, as jobs may have just ended."""
+    """The latest job count. Checked after the next read, since jobs may have just finished."""
     has_events: bool = False
     is_stale: bool = True
     """Whether anything on the server has changed since the count."""
     ended_since_count: int = 0
     growth: int | None = None
-    """Jobs added minus jobs ended since the last poll; None if there were no events."""
+    """Jobs added minus jobs finished since the last poll, or None if there were no events."""
     counted_at: float = float("-inf")
     sizes: Mapping[str, int] | None = None
     """The size of each state's key at the last count."""
@@ -91,7 +91,7 @@ class ChangePoller:
         self.tallies: dict[Queue, JobCountTracker] = {}
         self._key_counts: dict[tuple[str, int], int] | None = None
         self._cursors: dict[tuple[str, int], bytes] = {}
-        """SCAN cursors of the unfinished searches for new queues, by master and database."""
+        """SCAN cursors for in-progress queue searches, keyed by master and database."""
         self._pending_rescans: set[tuple[str, int]] = set()
         self._non_queues: set[Queue] = set()
         self._restore_mark_counts: dict[Queue, int] = {}
@@ -141,7 +141,7 @@ class ChangePoller:
         self._evictions = evictions
 
     def _estimate_min_keys(self, before: Mapping[tuple[str, int], int]) -> int:
-        """Estimate the lowest key count to expect, from the last poll and the events since."""
+        """Estimate the minimum expected key count from the last poll and later events."""
         total = sum(before.values())
         for tracker in self.tallies.values():
             if tracker.growth is not None:
@@ -190,7 +190,7 @@ class ChangePoller:
         return snapshots
 
     def count(self, masters: Masters) -> None:
-        """Count the unfinished jobs of the queues that may have lost some."""
+        """Count the unfinished jobs in each queue that may have lost jobs."""
         now = time.monotonic()
         due = {}
         for queue, tracker in self.tallies.items():

@@ -81,7 +81,7 @@ class JobRelations(ExitStack):
         if "parentKey" in fields or "deid" in fields:
             names = (to_bytes(fields.get(name, "")) for name in ("parentKey", "deid"))
             self._execute(_UPSERT_JOB_SQL, db, key, *names, clock.now_ms())
-        for child in children:  # it may end before it is read
+        for child in children:  # a child may finish before it is read
             self._execute(_UPSERT_JOB_SQL, db, to_bytes(child), key, None, clock.now_ms())
 
     def load(self, lines: Iterable[bytes], began_ms: int) -> None:
@@ -97,19 +97,19 @@ class JobRelations(ExitStack):
         self._execute("DELETE FROM jobs WHERE time_ms < ?", began_ms)
 
     def lookup(self, db: int, key: bytes) -> tuple[bytes, ...]:
-        """Return a job's parent key and deduplication id; each is empty if it has none."""
+        """Return a job's parent key and deduplication ID, using empty bytes for missing values."""
         query = "SELECT parent, coalesce(deduplication, x'') FROM jobs WHERE db = ? AND key = ?"
         return self._execute(query, db, key) or (b"", b"")
 
     def read(
         self, link: RedisConnection, readings: EventBatchesByQueue, whole: Container[bytes]
     ) -> None:
-        """Add each job's status in its parent, and its deduplication key, to the blocks.
+        """Record each job's child status and deduplication key in the change log blocks.
 
         `whole` contains the keys of jobs that were just read in full, including their children.
 
         Raises:
-            RefusedError: The user may not read a deduplication key.
+            RefusedError: The user lacks permission to read a deduplication key.
         """
         children: list[_ChildLookup] = []
         keys: dict[tuple[Queue, bytes], bool] = {}
@@ -188,7 +188,7 @@ def _read_deduplication_keys(
 
 
 def _read_held_jobs(link: RedisConnection, readings: EventBatchesByQueue) -> None:
-    """Read the jobs that `keepLastIfActive` holds back. Their only event is `deduplicated`."""
+    """Read jobs deferred by `keepLastIfActive`, which only emit a `deduplicated` event."""
     owners: dict[tuple[Queue, bytes], str] = {}
     for queue, reading in readings.items():
         for event in reading.events:

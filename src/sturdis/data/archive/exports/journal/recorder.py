@@ -52,7 +52,7 @@ class PollIntervals(Struct, frozen=True):
 
     @property
     def window_ms(self) -> int:
-        """The approximate longest delay until a new job is stored."""
+        """The approximate maximum delay before a new job is backed up."""
         return 1000 * math.ceil(self.read_seconds + SEGMENT_SECONDS)
 
 
@@ -63,10 +63,9 @@ MAX_READ_GAP_SECONDS = 2.0
 """If events go unread for longer than this, deleted jobs may have run before the deletion."""
 
 MAX_RESTART_SECONDS = 60.0
-"""The longest outage that counts as a restart or failover, if the run id has changed.
+"""Maximum outage duration to treat as a restart or failover when the run ID changes.
 
-No jobs are assumed to have run during it.
-"""
+We assume that no jobs ran during such an outage."""
 
 RECONNECT_SECONDS = 0.1
 MAX_RECONNECT_SECONDS = 5.0
@@ -77,13 +76,13 @@ STOP_TIMEOUT_SECONDS = 1.0
 
 
 class JournalRecorder:
-    """Writes the journal from its own thread. It never writes to the server.
+    """Records the change log in a background thread, without writing to the server.
 
     Args:
-        server: As for `Exporter`.
-        store: The destination.
+        server: Same as in `Exporter`.
+        store: The backup location.
         notify: Called with each notice, from other threads.
-        pace: How often to query the server.
+        pace: The polling intervals.
     """
 
     def __init__(
@@ -122,7 +121,7 @@ class JournalRecorder:
         self._exported: ExportRecord | None = None
         """The most recent export, kept until the recorder starts following its queues."""
         self._suspect_queues: frozenset[Queue] = frozenset()
-        """The queues that have lost jobs, or may have since the last export."""
+        """Queues known or suspected to have lost jobs since the last export."""
         self._busy: set[Queue] = set()
         """Queues with job changes in the last read. The next read checks that they still exist."""
         self._last_ids: dict[Queue, int] = {}
@@ -135,7 +134,7 @@ class JournalRecorder:
         self._failing_since: float | None = None
 
     def start(self, previous: ExportRecord | None, after_ms: int) -> SegmentUploader:
-        """Start recording where the journal of `previous` ended. Does nothing if running.
+        """Resume recording from the end of the `previous` change log, unless already running.
 
         Raises:
             ArchiveError: `archive.store`.
@@ -154,7 +153,7 @@ class JournalRecorder:
         cursors = {state.name: state.before.last_event for state in previous.queues}
         for segment in segments.read(self._store, names):
             for block in segment.blocks:
-                if block.cursor or block.gap:  # the block of a poll covers no events
+                if block.cursor or block.gap:  # blocks from polling contain no events
                     cursors[block.name] = block.cursor
         for name, cursor in cursors.items():
             if cursor and self._is_in_scope(name):
@@ -195,7 +194,7 @@ class JournalRecorder:
             self._rereader.relatives.load(lines, began_ms)
 
     def register_export(self, record: ExportRecord, held: Collection[Queue]) -> None:
-        """Follow an export's queues too, and watch the `held` queues for restores."""
+        """Start following an export's queues, and watch the `held` queues for restores."""
         self._exported = record
         names = frozenset(map(self._to_server_queue, filter(self._is_in_scope, held)))
         self._suspect_queues = (
@@ -226,12 +225,12 @@ class JournalRecorder:
         return is_reading and is_storing and not is_silent
 
     def require_running(self) -> None:
-        """Raise `RuntimeError` if an unexpected error has ended one of the journal's threads."""
+        """Raise `RuntimeError` if the recorder or uploader thread has crashed."""
         if self.uploader and not (self._thread.is_alive() and self.uploader.is_alive()):
             raise RuntimeError("the change log recorder crashed")
 
     def close(self) -> None:
-        """Read and store the last events. Any thread may call this."""
+        """Read and store any remaining events. Safe to call from any thread."""
         self._stop()
         self._waiter.wake()
         if self.uploader is not None:
@@ -325,7 +324,7 @@ class JournalRecorder:
             is_read_due |= has_events
 
     def _on_connect(self, masters: Masters) -> None:
-        """Start on a new connection. Anything missed while disconnected must show as a gap."""
+        """Handle a new connection, ensuring that any missed events are reported as a gap."""
         current_run_ids = read_run_ids(masters)
         self._is_new_process = bool(self._run_ids) and current_run_ids != self._run_ids
         if self._is_new_process and time.monotonic() - self._current_at < MAX_RESTART_SECONDS:

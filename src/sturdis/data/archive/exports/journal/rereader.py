@@ -73,7 +73,7 @@ class ChangeReader:
     def poll(
         self, masters: Masters, names: Collection[Queue], cursors: Mapping[Queue, str]
     ) -> dict[Queue, JournalBlock]:
-        """Store removed schedulers and new parents. Return the blocks of changed settings."""
+        """Record removed schedulers and new parents, and return blocks for changed settings."""
         probes = {
             queue: self._build_poll_commands(queue, is_bull=queue not in cursors) for queue in names
         }

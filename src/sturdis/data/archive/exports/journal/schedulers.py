@@ -21,7 +21,7 @@ from sturdis.model.replies import Command
 class SchedulerTracker:
     """Tracks each scheduler's due time, which determines the ID of its next job.
 
-    Every method raises `RefusedError` if the user may not read the schedulers.
+    All methods raise `RefusedError` if the user lacks permission to read the schedulers.
     """
 
     def __init__(self) -> None:
@@ -98,7 +98,7 @@ def _build_read_commands(queue: Queue, name: bytes, jobs: Iterable[bytes]) -> li
 
 
 def _has_ended(states: Mapping[bytes, str], next_jobs: Iterable[bytes]) -> bool:
-    """Return whether the events of a scheduler's jobs show that it has no next job."""
+    """Return whether job events show that a scheduler has no next job."""
     is_last = "removed" in states.values() or any(job in states for job in next_jobs)
     return is_last and TERMINAL_EVENTS.issuperset(states.values())
 

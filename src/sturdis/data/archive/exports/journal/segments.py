@@ -1,4 +1,4 @@
-"""The stored format of the journal, the log of job changes between two exports.
+"""Storage format for the change log, which records job changes between exports.
 
 Each object is a segment: a header line, then blocks. See docs/archive-format.md#the-journal.
 
@@ -30,10 +30,10 @@ VERSION = formats.FIRST_VERSION
 JOURNAL_PREFIX = "journal/"
 
 HEARTBEAT_SECONDS = 30.0
-"""Longest interval between segments while the server is up, so silence means a failure."""
+"""Maximum interval between segments while the server is up. Longer gaps indicate a failure."""
 
 OVERDUE_MS = 100_000
-"""The age at which the journal is overdue: more than a heartbeat plus the slowest poll."""
+"""Age at which the change log is overdue. Exceeds one heartbeat plus the slowest poll."""
 
 _SEGMENT_NAME_PATTERN = re.compile(rf"{JOURNAL_PREFIX}(\d{{8}}T\d{{6}}\.\d{{3}})Z-\w+\.jsonl\.zst")
 
@@ -43,13 +43,13 @@ class SegmentHeader(Struct):
 
     format: int = VERSION
     previous: str = ""
-    """The name of the previous segment; empty in the first segment of an archiver's run."""
+    """The previous segment's name, or empty for the first segment of a backup process."""
     is_last: bool = False
-    """Whether the archiver stopped after this segment."""
+    """Whether the backup process stopped after this segment."""
 
 
 class SchedulerEntry(Struct):
-    """A scheduler or repeatable, as in an export."""
+    """A job scheduler or repeatable job, in export format."""
 
     id: str
     next: str
@@ -65,7 +65,7 @@ class ChildStatus(Struct, omit_defaults=True):
     """The parent's `timestamp`, and the fields that can be set when a child finishes."""
     is_awaited: bool = False
     outcomes: dict[str, str] = {}
-    """The child's value in each of the parent's `layout.FINISHED_CHILD_SUFFIXES` that lists it."""
+    """The child's entries in the parent's `layout.FINISHED_CHILD_SUFFIXES` keys."""
 
 
 class JournalBlock(Struct, omit_defaults=True, gc=False):
@@ -78,9 +78,9 @@ class JournalBlock(Struct, omit_defaults=True, gc=False):
     """When the events were read."""
     after: str = ""
     cursor: str = ""
-    """The block covers event ids after `after`, up to `cursor`. Both are empty for Bull."""
+    """The last event ID in the range (`after`, `cursor`]. Both bounds are empty for Bull."""
     gap: str = ""
-    """Why events are missing before this block, as in `follow.EventBatch`; empty if none are."""
+    """The reason for a gap before this block (see `follow.EventBatch`), or empty if none."""
     is_blind: bool = False
     """Whether the gap exceeds the read interval, so jobs may have run without being recorded."""
     was_busy: bool = False
@@ -107,11 +107,11 @@ class JournalBlock(Struct, omit_defaults=True, gc=False):
     settings: dict[str, str] | None = None
     """The queue's `meta` hash, if it has changed."""
     is_paused: bool | None = None
-    """Whether the events leave the queue paused; None if none paused or resumed it."""
+    """The pause state after these events, or None if they did not pause or resume the queue."""
 
     @property
     def name(self) -> Queue:
-        """The queue's name as in an export file, where database 0 is None."""
+        """The queue as identified in export files, which use None for database 0."""
         return Queue(self.prefix, self.queue, self.db or None)
 
     @property
@@ -126,12 +126,12 @@ class JournalSegment(Struct, frozen=True):
     name: str
     time_ms: int
     header: SegmentHeader | None
-    """None if the segment is damaged or missing, or its encryption key was not given."""
+    """The header, or None if the segment is corrupt, missing or cannot be decrypted."""
     blocks: Sequence[JournalBlock] = ()
 
 
 def build_name(time_ms: int, writer: str) -> str:
-    """Return the name of a segment; names sort by time."""
+    """Build a segment name that sorts chronologically."""
     return f"{JOURNAL_PREFIX}{layout.format_compact_time(time_ms)}-{writer}.jsonl.zst"
 
 
@@ -142,18 +142,18 @@ def parse_timestamp(name: str) -> int | None:
 
 
 def filter_since(names: Iterable[str], time_ms: int) -> list[str]:
-    """Return the segment names in `names` from `time_ms` on, in order."""
+    """Return the sorted segment names at or after `time_ms`."""
     first = JOURNAL_PREFIX + layout.format_compact_time(time_ms)
     return sorted(name for name in names if name >= first and _SEGMENT_NAME_PATTERN.fullmatch(name))
 
 
 def list_since(store: Store, time_ms: int) -> list[str]:
-    """List the store's segment names from `time_ms` on, in order."""
+    """List the stored segment names at or after `time_ms`, in order."""
     return filter_since((name for name, _size in store.objects(JOURNAL_PREFIX)), time_ms)
 
 
 def is_overdue(last_ms: int) -> bool:
-    """Return whether a running archiver would have stored a segment since `last_ms`."""
+    """Return whether the next segment is overdue, given the time of the last one."""
     return clock.now_ms() > last_ms + OVERDUE_MS
 
 

@@ -21,7 +21,7 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 SEGMENT_SECONDS = 0.7
-"""Minimum interval between segments. With the read pause, the delay stays below a second."""
+"""Minimum interval between segments. Keeps the total delay, including reads, under 1s."""
 
 MAX_BUFFER_BYTES = 8 << 20
 """Reading pauses at this buffer size. Another buffer of the same size may be uploading."""
@@ -35,9 +35,10 @@ class SegmentUploader:
     """Buffers journal blocks and uploads them as segments.
 
     Args:
-        store: The destination.
-        notify: Called when the store fails, and when it recovers.
-        after_ms: The newest object's time. New names sort after it, even if the clock steps back.
+        store: The backup location.
+        notify: Called when uploads start failing and when they recover.
+        after_ms: The newest object's timestamp. New names always sort after it, even
+            if the clock goes backwards.
     """
 
     def __init__(
@@ -77,7 +78,7 @@ class SegmentUploader:
             self._changed.notify_all()
 
     def flush(self, seconds: float = 0.0) -> bool:
-        """Store a segment now, even an empty one; return whether that was done within `seconds`."""
+        """Upload a segment now, even if empty. Return whether it finished within `seconds`."""
         with self._changed:
             self._requested += 1
             self._is_urgent, ticket = True, self._requested

@@ -4,7 +4,7 @@ The invariant: a job is lost if it was added, did not finish, was not removed by
 and is not on the server. If missed events make this unclear, the job is kept and flagged as
 uncertain.
 
-accidents.py runs these steps:
+bulk_deletions.py runs these steps:
 
 1. job_table.py loads the last export, and replays the journal on top of it.
 2. repeat_losses.py adds restored jobs that no export contains yet.

@@ -46,10 +46,10 @@ GRACE_SECONDS = 7.0
 POLL_SECONDS = 0.25
 
 BULL_LAG_SECONDS = 1.5
-"""The longest expected delay between the end of a Bull job and the segment that records it."""
+"""Maximum expected delay before a finished Bull job is recorded in a segment."""
 
 MAX_FALLBACK_EXPORTS = 3
-"""How many older exports are tried when the newest is damaged."""
+"""Maximum number of older exports to try if the newest is corrupt."""
 
 Checkpoint = Callable[[], None]
 
@@ -191,7 +191,7 @@ def _wait_for_archiver(
 def _refresh_from_server(
     store: Store, table: JobTable, server: PairedServer, coverage: BackupCoverage
 ) -> tuple[Mapping[Queue, ExportQueueState], BackupCoverage]:
-    """Bring a table up to date from the server. Return its queues, and the completed coverage."""
+    """Update a job table from the server. Return the queue states and updated coverage."""
     states = _read_queue_states(table, server)
     journal_step = table.step
     for name, entry in table.entries.items():
@@ -278,7 +278,7 @@ def _open_job_table(
 
 
 def is_unchanged(state: ExportQueueState, later: ObservedServerState) -> bool:
-    """Return whether an exported queue has had no event since, and has lost no job."""
+    """Return whether a queue has had no events and lost no jobs since it was exported."""
     now = later.queues.get(state.name)
     is_same = now is not None and (now.progress, now.counts) == (state.before, state.counts)
     return is_same and bool(state.before.last_event)

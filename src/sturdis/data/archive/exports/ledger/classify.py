@@ -1,11 +1,12 @@
-"""Groups the jobs that are missing from a queue by what deleted them.
+"""Groups a queue's missing jobs by cause of deletion.
 
 The invariant: a missing job ends up in at most one group. If it may have run or been removed on
 purpose, it is flagged with a `RestoreCaveat`, which determines whether it is restored by default.
 
-There are two steps. First, each job gets a `MissingCause` from its own events. Then the queue as a
-whole decides which `DeletionKind` of deletion each cause was. For example, one job that vanished
-without an event proves little, but many of them with no older job left are a drain.
+Classification has two steps. First, each job is assigned a `MissingCause` based on its own events.
+Then queue-wide evidence is used to map each cause to a `DeletionKind`. For example, a single job
+that vanished without an event is inconclusive, but many such jobs with no older job remaining
+indicate a drain.
 """
 
 import json
@@ -45,7 +46,7 @@ class ServerEvidence(NamedTuple):
     reset: DeletionKind
     """The kind of bulk deletion to report if this queue was deleted."""
     progress: QueueCounters | None
-    """The queue's current counters; None if it no longer exists."""
+    """The queue's current counters, or None if it no longer exists."""
     removals: int | None = 0
     """Single-job list removals not explained by finished jobs, or None if INFO lacks the data."""
 
@@ -61,19 +62,19 @@ class MissingJobGroup:
     lost: int = 0
     """The number of unfinished jobs that did not run or were definitely deleted."""
     restored: int = 0
-    """How many of `lost` have been restored already."""
+    """The number of lost jobs that have already been restored."""
     parents: int = 0
-    """How many of `lost` waited for children. `clean` removes such jobs without counting them."""
+    """The number of lost jobs that were waiting for children, which `clean` does not count."""
     delayed: int = 0
-    """How many of `lost` were delayed."""
+    """The number of lost jobs that were delayed."""
     offered: int = 0
     """Additional restorable jobs that trigger no alert because they failed or may have run."""
     unsaved: int = 0
-    """Further lost jobs, whose content was never read."""
+    """The number of additional lost jobs whose content was never read."""
     noticed_ms: int = 0
 
     def merge(self, other: "MissingJobGroup") -> None:
-        """Add the jobs of another group."""
+        """Merge another group into this group."""
         self.doubts |= other.doubts
         self.untraced |= other.untraced
         self.lost += other.lost
@@ -104,19 +105,19 @@ class _JobsByCause:
         default_factory=lambda: defaultdict(MissingJobGroup)
     )
     finished_gone: int = 0
-    """Finished jobs that are gone, whether by retention or by `clean`."""
+    """The number of finished jobs removed by retention or by `clean`."""
     newest_silent: int = 0
     """The serial number of the newest job that vanished without an event."""
 
     def get_group(self, cause: MissingCause) -> MissingJobGroup:
-        """Return the group of a cause, without creating it."""
+        """Return the group for a cause, or an empty group if there is none."""
         return self.groups.get(cause, MissingJobGroup())
 
 
 def classify_missing_jobs(
     table: JobTable, entry: QueueEntry, server: ServerEvidence
 ) -> Mapping[DeletionKind, MissingJobGroup]:
-    """Return the jobs of a queue that are gone without having completed, by kind of deletion."""
+    """Group a queue's missing, uncompleted jobs by deletion kind."""
     causes = _group_by_cause(table, entry, server)
     kinds = _classify_causes(table, entry, server, causes)
     logger.debug("%s: gaps in the events: %s", entry.name, entry.gaps or "none")
@@ -223,12 +224,12 @@ def _add_finished_job(
 def _diagnose_finished_job(
     row: _JobRow, job: JobLine | None, entry: QueueEntry
 ) -> MissingCause | None:
-    """Return why a finished job is gone; None if the queue's retention removed it."""
+    """Return why a finished job is missing, or None if normal retention removed it."""
     if row.is_removed:
         return "removed"
     if row.presence == "unplaced":
         return "unplaced"
-    # It failed after the export, and BullMQ deleted it right then.
+    # The job failed after the export and BullMQ deleted it immediately.
     if job and _is_removed_on_fail(job):
         return None
     if deletion := verdicts.find_deletion_after(row.step, entry.gaps):
@@ -270,7 +271,7 @@ def _diagnose_unfinished_job(
             return cause, True
     if row.presence == "traceless":
         return "traceless", may_have_run
-    # Somebody has already decided that it was lost, and restored it.
+    # The job was already treated as lost and restored.
     if row.mark and cause == "unseen":
         return "silent", may_have_run
     return cause, may_have_run
@@ -282,7 +283,7 @@ def _compare_to_cutoff(row: _JobRow, job: JobLine | None, entry: QueueEntry) -> 
         return None
     number, timestamp = identify_job(job)
     side = entry.cutoff.locate(number, timestamp)
-    # A job with its ID has run since, and no new job can have had that ID.
+    # A job with this ID has run since, and the ID cannot have been reassigned.
     if side == "unknown" and row.is_displaced and 0 < number < entry.kept_number:
         return "kept"
     return side
@@ -302,7 +303,7 @@ def _add_unfinished_job(
     if cause == "removed":
         group.doubts[row.serial] = "removed"
         return
-    # A newer job with the same custom id is the same work.
+    # A newer job with the same custom ID is a duplicate of this job.
     is_added_again = row.is_displaced and not row.scheduler and not has_generated_id(job)
     if is_added_again and not row.mark:
         group.doubts[row.serial] = "reused"
@@ -417,7 +418,7 @@ def _classify_silent_loss(
     causes: _JobsByCause,
     due_in_gap: int,
 ) -> DeletionKind:
-    """Return what deleted the jobs that vanished without an event."""
+    """Determine the deletion kind for jobs that vanished without an event."""
     silent = causes.get_group("silent")
     jobs = silent.lost
 

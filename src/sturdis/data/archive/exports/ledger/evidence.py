@@ -37,7 +37,7 @@ BATCH_SIZE = 500
 _UNFINISHED_JOB_SQL = f"is_early AND NOT is_removed AND state NOT IN {TERMINAL_STATES}"
 
 _ORPHAN_SCAN_PASSES = 2
-"""How many scans of a queue's states must miss a job before it counts as orphaned."""
+"""Number of state scans that must miss a job before it is considered orphaned."""
 
 
 class _Candidate(NamedTuple):
@@ -84,7 +84,7 @@ def catch_up(
 def _classify_gap(
     entry: QueueEntry, link: RedisConnection, queue: Queue, now: QueueCounters
 ) -> str:
-    """Classify the gap after the last applied event. `now` may be an old reading."""
+    """Classify the gap after the last applied event. `now` may be stale."""
     if not now.first_event:
         return "trimmed" if now.last_event else "reset"
     if event_sort_key(now.first_event) > event_sort_key(entry.cursor):
@@ -97,7 +97,7 @@ def _classify_gap(
 def detect_counter_reset(
     table: JobTable, entry: QueueEntry, now: QueueCounters | None, *, is_followed: bool
 ) -> None:
-    """Detect a deletion or rollback from the id counter, where events cannot show it.
+    """Use the ID counter to detect deletions and rollbacks that events do not reveal.
 
     Bull has no event stream, and in BullMQ a gap can hide the deletion.
     """
@@ -144,8 +144,8 @@ def propagate_database_reset(
     if any(entry.is_unchanged or has_surviving_job(table, entry) for entry in entries):
         return
 
-    # A queue whose events continue proves that the flush hit another database.
-    # Otherwise it explains why jobs are gone from a queue that no worker has touched.
+    # If any queue's events are continuous, the flush hit a different database. Otherwise the flush
+    # explains why jobs are missing from a queue that no worker has touched.
     if not any(entry.cursor and not entry.was_reset for entry in entries):
         for entry in entries:
             if _is_untouched_since_restore(entry):
@@ -192,7 +192,7 @@ def mark_exported_jobs(
 def mark_live_jobs(
     table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
 ) -> ExportQueueState | None:
-    """Mark the jobs that the server has, and return the queue's state.
+    """Mark the jobs that exist on the server and return the queue's state.
 
     Call `catch_up` immediately before this function.
     """
@@ -231,7 +231,7 @@ def mark_live_jobs(
 def _all_exist(
     entry: QueueEntry, link: RedisConnection, queue: Queue, jobs: Sequence[_Candidate]
 ) -> bool:
-    """Return whether a single EXISTS proves that the server has all these jobs."""
+    """Try to confirm with a single EXISTS that all these jobs are on the server."""
     # If events are missing, an id may belong to another job by now.
     if entry.gaps or entry.is_bull or any(job.is_displaced for job in jobs):
         return False
@@ -308,7 +308,7 @@ def _record_live_schedulers(entry: QueueEntry, link: RedisConnection, queue: Que
 def load_restore_markers(
     table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
 ) -> None:
-    """Read the restore marks: which jobs were restored, or skipped for a newer duplicate."""
+    """Load the markers for jobs that were restored or superseded by a newer duplicate."""
     if not as_int(execute_pipeline(link, [("HLEN", queue.key(RESTORE_MARKERS_SUFFIX))])[0]):
         return
     entry.has_marks = True

@@ -1,4 +1,4 @@
-"""An SQLite table of the jobs in an export and those added since, with their latest states.
+"""An SQLite table that tracks the latest state of exported and subsequently added jobs.
 
 The invariant: a job is identified by its id and timestamp, and at most one job owns an id at a
 time. Applying an event twice has no effect.
@@ -51,7 +51,7 @@ CREATE INDEX schedulers ON jobs (queue, scheduler) WHERE scheduler IS NOT NULL;
 CREATE TABLE children (db, parent, child, content, PRIMARY KEY (db, parent, child));
 CREATE TABLE others (queue, kind, name, line, PRIMARY KEY (queue, kind, name));
 """
-"""The columns of `jobs` that need explaining:
+"""The job table schema. The less obvious `jobs` columns are:
 
 - `step`: a counter that orders changes and gaps.
 - `is_early`: the job existed before the server or the later export was read.
@@ -65,7 +65,7 @@ CREATE TABLE others (queue, kind, name, line, PRIMARY KEY (queue, kind, name));
 """
 
 SUPERSEDED = "superseded"
-"""The state of a scheduler's delayed job that an upsert has replaced, which leaves no event."""
+"""State of a scheduler's delayed job after an upsert replaces it without an event."""
 
 TERMINAL_STATES = (*FINISHED_STATES, ORPHANED, SUPERSEDED)
 """States in which a job is not expected to run."""
@@ -80,7 +80,7 @@ WHERE queue = ? AND id = ? AND NOT is_displaced
 
 
 class QueueChangedError(Exception):
-    """A queue that seemed unchanged has journal events, which a rollback may have undone."""
+    """Raised if a seemingly unchanged queue has logged events, possibly due to a rollback."""
 
 
 class JobTable:
@@ -101,7 +101,7 @@ class JobTable:
         self.base = base
         self.entries: dict[Queue, QueueEntry] = {}
         self.file = f"{base.time_ms:x}"
-        """The file id that a restore writes into its marks for jobs from this table."""
+        """The file ID used in restore markers for jobs from this table."""
         self.step = 0
         self.restart: identity.ServerRestart | None = None
         """Set before a replay if the server process has changed since the export."""
@@ -132,7 +132,7 @@ class JobTable:
         return self.entries[name]
 
     def load(self, lines: Iterable[tuple[QueueRecord, bytes]], *, is_exported: bool = True) -> None:
-        """Load the lines of an export, each given as a pair of decoded and raw line."""
+        """Load an export from (decoded record, raw line) pairs."""
         for line, content in lines:
             name = get_line_queue(line)
             self.file = line.file
@@ -313,7 +313,7 @@ class JobTable:
             if not is_restored and not self._is_new_job(entry, change, owner):
                 self._update_job_state(entry, owner.serial, change, owner.timestamp)
                 return
-            # Another job has the id now. The former owner keeps its row, since it may be lost.
+            # The ID was reused. Keep the previous owner's row, since that job may be lost.
             certainty = identity.ID_REUSE_CONFIRMED if change.fields else identity.ID_REUSE_ASSUMED
             self.update(entry, "is_displaced = ?", "serial = ?", certainty, owner.serial)
             self._supersede(entry, "serial = ? AND scheduler IS NOT NULL", owner.serial)
@@ -322,7 +322,8 @@ class JobTable:
             self._insert(entry, change, is_early=is_early)
             self._execute("UPDATE jobs SET is_stray = 1 WHERE serial = last_insert_rowid()")
         elif change.state == "completed" and change.id.isdecimal():
-            # It needs no row. A job with another kind of id may be a child, whose result is needed.
+            # This job needs no row. Jobs with other ID formats may be children whose results are
+            # needed.
             entry.passed += 1
         elif change.added or change.state not in TERMINAL_EVENTS:
             self._insert(entry, change, is_early=is_early)
@@ -473,17 +474,17 @@ class JobTable:
         self._execute_many(query, [(mark, entry.number, *job) for job, mark in marks.items()])
 
     def select(self, entry: QueueEntry, columns: str, condition: str, *values: object) -> Any:
-        """Return a cursor over the jobs of a queue; columns and condition are SQL."""
+        """Query a queue's jobs. `columns` and `condition` are SQL fragments."""
         query = f"SELECT {columns} FROM jobs WHERE queue = ? AND {condition}"  # noqa: S608
         return self._execute(query, (entry.number, *values))
 
     def update(self, entry: QueueEntry, changes: str, condition: str, *values: object) -> None:
-        """Change jobs of a queue; changes and condition are SQL."""
+        """Update a queue's jobs. `changes` and `condition` are SQL fragments."""
         query = f"UPDATE jobs SET {changes} WHERE queue = {entry.number} AND {condition}"  # noqa: S608
         self._execute(query, values)
 
     def count_completed(self, entry: QueueEntry) -> int:
-        """Return how many jobs of the export have completed since, and are gone."""
+        """Count the exported jobs that have since completed and been removed."""
         condition = "is_exported AND step AND state = 'completed' AND presence = ''"
         return int(self.select(entry, "count(*)", condition).fetchone()[0])
 
@@ -495,7 +496,7 @@ class JobTable:
         return bool(self.select(entry, "1", f"{is_gone} AND {condition} LIMIT 1").fetchone())
 
     def iter_metadata_lines(self, entry: QueueEntry, *, is_removal: bool) -> Iterator[QueueRecord]:
-        """Yield a queue's schedulers, keys and settings, in the order of an export.
+        """Yield a queue's schedulers, keys and settings in export order.
 
         A scheduler whose next job was removed also counts as removed, and is only included if
         `is_removal` is true.
@@ -548,7 +549,7 @@ class JobTable:
                     self.update(entry, changes, condition, b"%d" % due, job, deletion_step)
 
     def get_job(self, entry: QueueEntry, serial: int) -> JobLine | None:
-        """Return a job in its last known state; None if its data was never read."""
+        """Return a job in its last known state, or None if its data was never read."""
         columns = "line, state, detail, event, step, place"
         content, state, detail, event, step, place = self.select(
             entry, columns, "serial = ?", serial
@@ -609,7 +610,7 @@ class JobTable:
         )
 
     def _apply_dedup_expiry(self, entry: QueueEntry, job: JobLine) -> JobLine:
-        """Return a job with the expiry of its deduplication key, which duplicates can extend."""
+        """Update a job's deduplication key expiry, which duplicates can extend."""
         if not job.deduplication:
             return job
         name, _expires, *next_job = job.deduplication

@@ -44,7 +44,7 @@ class BackupCoverage(Struct, frozen=True):
 
     @property
     def stored_until_ms(self) -> int:
-        """All jobs that were added before this time are stored."""
+        """The time before which all added jobs have been backed up."""
         return min((self.compared_ms, *(lag.since_ms for lag in self.lags)))
 
 
@@ -55,7 +55,7 @@ def measure_journal_lag(
     progress = server.progress
     read_ms = entry.read_ms or base.time_ms
     has_events = bool(progress.first_event) or entry.is_bull
-    if entry.is_bull:  # it keeps no events, but counts every job that is added
+    if entry.is_bull:  # Bull stores no events, but counts every added job
         is_behind = progress.last_id != entry.newest_id and read_ms < time_ms
     else:
         is_behind = event_sort_key(entry.cursor) < event_sort_key(progress.last_event)

@@ -19,7 +19,7 @@ _DROPPED_STATE = ""
 """The state assigned to a change that was merged into a later one."""
 
 _PendingChanges = dict[str, list[JobChange]]
-"""The changes of each new job that has not completed, by its id."""
+"""Pending changes for new, uncompleted jobs, keyed by job ID."""
 
 
 def compact_segments(segments: Iterable[JournalSegment]) -> Iterator[JournalSegment]:

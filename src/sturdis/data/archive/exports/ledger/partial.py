@@ -1,7 +1,7 @@
 """Detect jobs that look completed or intact but had some of their keys deleted.
 
-An eviction deletes single keys, and a drain can leave ids in the wait list. Workers go on with what
-remains. Every function raises `RefusedError` if a read is refused.
+An eviction deletes individual keys, and a drain can leave IDs in the wait list. Workers keep
+processing whatever remains. All functions raise `RefusedError` if a read is rejected.
 """
 
 from collections.abc import Sequence
@@ -28,10 +28,10 @@ def is_stub(values: Reply) -> bool:
 def mark_stub_jobs(
     table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
 ) -> list[int]:
-    """Mark the jobs that workers have run without their data as waiting.
+    """Mark jobs as waiting if a worker ran them without their data.
 
-    Starting a deleted job creates its hash anew, without a timestamp. Return the serials of the
-    jobs that ended after an eviction and have left no hash.
+    Starting a deleted job recreates its hash without a timestamp. Return the serial numbers of the
+    jobs that finished after an eviction and left no hash.
     """
     has_run = "state IN ('active', 'completed', 'failed') AND step AND place IS NULL"
     condition = f"{has_run} AND presence = '' AND {_SAVED_JOB_SQL}"
@@ -52,10 +52,10 @@ def mark_stub_jobs(
 
 
 def may_have_drained_ids(table: JobTable, entry: QueueEntry) -> bool:
-    """Return whether a queue may have ids without data in its wait list, from a drain.
+    """Return whether a drain may have left dangling IDs in the queue's wait list.
 
-    A drain spares the jobs of schedulers, but then trims the list by count. That cuts those jobs
-    from the list, and leaves as many deleted ones in it.
+    A drain skips scheduler jobs but then trims the list by count. This removes the scheduler jobs
+    from the list and leaves the same number of deleted jobs in it.
     """
     is_cut_off = "scheduler IS NOT NULL AND presence = 'unplaced' LIMIT 1"
     return table.select(entry, "1", is_cut_off).fetchone() is not None
@@ -70,7 +70,7 @@ def count_missing(table: JobTable, entry: QueueEntry) -> int:
 def mark_childless_parents(
     table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
 ) -> int:
-    """Mark the waiting parents whose set of children is gone as orphaned; return how many."""
+    """Mark waiting parents with no dependencies set as orphaned, and return the count."""
     condition = (
         f"state = 'waiting-children' AND is_parent AND presence = 'present' AND {_SAVED_JOB_SQL}"
     )
@@ -85,10 +85,10 @@ def mark_childless_parents(
 def find_childless_parents(
     link: RedisConnection, queue: Queue, parents: Sequence[bytes]
 ) -> set[bytes]:
-    """Return the parents that wait for children although their set of children is gone."""
+    """Return the waiting parents whose dependencies set is missing."""
     commands: list[Command] = []
     for job in parents:
-        # In this order, since the last child empties the set and releases the parent at once.
+        # Order matters, since the last child empties the set and releases the parent atomically.
         commands.append(("EXISTS", queue.key(job + b":dependencies")))
         commands.append(("ZSCORE", queue.key("waiting-children"), job))
     replies = iter(execute_pipeline(link, commands))
@@ -102,7 +102,7 @@ def find_childless_parents(
 def mark_stopped_schedulers(
     table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
 ) -> None:
-    """Mark the next jobs of schedulers that an eviction has stopped as missing."""
+    """Mark the next job as missing for each scheduler stopped by an eviction."""
     lines = table.iter_metadata_lines(entry, is_removal=False)
     schedulers = [line for line in lines if isinstance(line, SchedulerLine)]
     changes = "state = 'delayed', place = NULL, detail = ?, step = max(step, 1), presence = ''"

@@ -26,7 +26,7 @@ class QueueEntry:
     number: int
     name: Queue
     exported: ExportQueueState | None = None
-    """The queue's state in the export; None if it was created later."""
+    """The queue's state in the export, or None if it was created later."""
     major: int = 0
     settings: Mapping[str, str] = field(default_factory=dict)
     is_paused: bool = False
@@ -36,9 +36,9 @@ class QueueEntry:
     gaps: list[QueueEventGap] = field(default_factory=list)
     cleaned: int = 0
     passed: int = 0
-    """Jobs that were added and ended between two reads, and so have no row."""
+    """Number of jobs that were added and finished between reads, and so have no row."""
     late_ms: int = 0
-    """When a new job was last read too late to save its data; 0 if never."""
+    """The last time a new job was read too late to save its data, or 0 if never."""
     is_unchanged: bool = False
     """Whether the queue is unchanged since the export. Its jobs are then not loaded."""
     adopted: set[int] = field(default_factory=set)
@@ -50,7 +50,7 @@ class QueueEntry:
     has_evictions: bool = False
     """Whether the server has evicted any keys since the export."""
     evicted_after: str | None = None
-    """The last event before keys were first seen to be evicted."""
+    """The last event ID before evictions were first detected."""
     read_ms: int = 0
     """The time job changes were last read from this queue, or 0 if never."""
     newest_id: int = 0
@@ -66,10 +66,11 @@ class QueueEntry:
     cutoff: SnapshotCutoff | None = None
     """For Bull, the bounds on which jobs could have survived a restart."""
     kept_number: int = 0
-    """With a `cutoff`, the restarted server cannot have generated any ID below this one."""
+    """The lowest ID that the restarted server could have generated, if `cutoff` is set."""
     sampled_events: list[str] = field(default_factory=list)
-    """IDs of events before the first gap, `SAMPLE_INTERVAL_MS` apart. They identify an older
-    snapshot."""
+    """Event IDs sampled every `SAMPLE_INTERVAL_MS` before the first gap.
+
+    They are used to identify an older snapshot."""
 
     @property
     def is_bull(self) -> bool:
@@ -95,7 +96,7 @@ class QueueEntry:
         if block.settings is not None and not (had_deletion and self.settings):
             if not self.settings:  # after the first read, events report the pause state sooner
                 self.is_paused = "paused" in block.settings
-            # After an eviction, BullMQ creates the hash anew with a single field.
+            # After an eviction, BullMQ recreates the hash with a single field.
             was_evicted = "version" in self.settings and "version" not in block.settings
             self.settings = {**self.settings, **block.settings} if was_evicted else block.settings
         self.held |= block.held

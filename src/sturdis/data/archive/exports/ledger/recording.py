@@ -58,7 +58,7 @@ class LossFindings(Struct, frozen=True):
     """The deletions of jobs that the user may want to restore."""
     missed: Sequence[MissedEvents] = ()
     adopted: Collection[tuple[int, Queue]] = ()
-    """(`export_ms`, queue) of restored losses whose jobs were lost again, now in `losses`."""
+    """(`export_ms`, queue) pairs for restored jobs that were lost again and are in `losses`."""
     hit: Collection[Queue] = ()
     """The queues that were deleted or rolled back."""
     coverage: BackupCoverage = BackupCoverage()
@@ -88,13 +88,13 @@ class ObservedServerState(Struct, frozen=True):
 
     time_ms: int
     end_ms: int
-    """The state was read between `time_ms` and `end_ms`."""
+    """The time at which reading the state finished. It started at `time_ms`."""
     queues: Mapping[Queue, ExportQueueState]
     counters: ServerCounters
     previous_ms: int
     """The previous export's time. Deletion records are named from it, 1 ms apart."""
     only_db: int | None = None
-    """The only stored database that is compared with this state; None means all."""
+    """The backed-up database to compare with this state, or None for all databases."""
 
 
 def record_deletions(
@@ -108,10 +108,10 @@ def record_deletions(
 ) -> LossFindings:
     """Group a table's missing jobs by bulk deletion, and store each group in `into`.
 
-    The jobs that the server still has must be marked in the table first. `deletions.until_export`
-    describes the arguments.
+    Jobs that still exist on the server must be marked in the table first. See
+    `bulk_deletions.record_between_exports` for the arguments.
     """
-    # Collect the evidence that events do not give.
+    # Collect the evidence that is not available from events.
     evictions = later.counters.evictions_since(table.base.counters) or 0
     for name, entry in table.changed_entries.items():
         entry.has_evictions = evictions > 0
@@ -221,7 +221,7 @@ def _group_missing_jobs(
 
 
 def _mark_drained_jobs(table: JobTable, server: PairedServer) -> None:
-    """Mark the jobs that ran without their data, since a drain left their ids in the list."""
+    """Mark jobs that ran without data because a drain left their IDs in the wait list."""
     for name, entry in table.changed_entries.items():
         if partial.may_have_drained_ids(table, entry):
             with server.select(name) as (link, queue):
@@ -265,7 +265,7 @@ def _collect_server_evidence(
     unexplained = None if removals is None else max(0, removals - ends)
     logger.debug("since the last export: restarted=%s flushes=%s", has_restarted, flushes)
 
-    # A flush or a restart takes all queues of a database on one master.
+    # A flush or restart affects every queue in a database on one master.
     databases: dict[tuple[int | None, str], list[QueueEntry]] = defaultdict(list)
     for name, entry in table.entries.items():
         state = later.queues.get(name) or entry.exported

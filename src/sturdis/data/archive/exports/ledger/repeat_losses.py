@@ -1,4 +1,4 @@
-"""Handles jobs that were restored, and then lost again before any export had them.
+"""Handles jobs that were restored and then lost again before the next export.
 
 A restore emits no event, and the second deletion erases the restore markers. Without this module,
 the first loss would appear unresolved, and restoring it again would repeat jobs that have since

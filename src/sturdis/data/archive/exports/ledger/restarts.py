@@ -57,7 +57,8 @@ def evaluate_bull_queues(
             _record_loss(table, entry, "reset")
         return
 
-    # A cancelled job looks like a lost one, unless something shows that the counter never fell.
+    # A canceled job looks like a lost job unless there is evidence that the counter never
+    # decreased.
     infos = live.read_master_info(server.masters)
     calls = live.read_master_info(server.masters, "commandstats")
     increments = [*map(rollbacks.count_increments, infos, calls)]
@@ -101,7 +102,7 @@ def evaluate_bull_queues(
 def _raise_cutoff(
     table: JobTable, entry: QueueEntry, step: int, cutoff: SnapshotCutoff, counter: int
 ) -> SnapshotCutoff:
-    """Return the bounds for a server that came back with at least this ID counter."""
+    """Adjust the snapshot cutoff, given the minimum ID counter after the restart."""
     is_added = "NOT is_exported AND step < ?"
     (added,) = table.select(entry, "count(*)", is_added, step).fetchone()
     exported = entry.exported.progress.last_id if entry.exported else 0
@@ -170,7 +171,7 @@ def exclude_held_jobs(table: JobTable, server: PairedServer) -> None:
 def has_backed_up_data(
     store: Store, table: JobTable, states: Iterable[ExportQueueState], server: PairedServer
 ) -> bool:
-    """Return whether the server has a job or an event that the backup has seen.
+    """Return whether the server has any job or event that is also in the backup.
 
     Another server with the same queue names looks like a rollback too, but has neither.
     """

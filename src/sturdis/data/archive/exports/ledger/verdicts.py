@@ -11,7 +11,7 @@ DeletionKind = Literal[
 """The operation or failure that deleted jobs."""
 
 UNKNOWN: DeletionKind = ""
-"""The jobs may have run, or may have been removed on purpose."""
+"""Deletion kind for jobs that may have run or been removed intentionally."""
 
 DATA_LOSS_KINDS: tuple[DeletionKind, ...] = (
     "flush",
@@ -21,23 +21,23 @@ DATA_LOSS_KINDS: tuple[DeletionKind, ...] = (
     "drain",
     "eviction",
 )
-"""The kinds whose unfinished jobs are lost. After `del` their hashes are still on the server."""
+"""Deletion kinds that lose unfinished jobs. After `del`, the job hashes still exist."""
 
 SERVER_WIDE_KINDS: tuple[DeletionKind, ...] = ("flush", "restart", "rollback")
 
 MissingCause = Literal[
     "reset", "rollback", "unplaced", "silent", "cleaned", "removed", "unseen", "traceless"
 ]  # fmt: skip
-"""How one job disappeared:
+"""The reason a job is missing.
 
-- `reset`, `rollback`: the queue was deleted or rolled back, with its event stream.
-- `unplaced`: its hash exists but is in no state.
-- `silent`: without an event, although no events are missing.
-- `cleaned`: possibly by `Queue.clean`, whose event names no jobs.
-- `removed`: with a `removed` event.
-- `unseen`: during a gap in the events.
-- `traceless`: it has run while keys were evicted, and no hash shows whether it had its data.
-"""
+- `reset`, `rollback`: the queue and its event stream were deleted or rolled back.
+- `unplaced`: the job's hash exists but is not in any state.
+- `silent`: the job vanished without an event, and no events are missing.
+- `cleaned`: possibly removed by `Queue.clean`, whose event lists no job IDs.
+- `removed`: the job has a `removed` event.
+- `unseen`: the job vanished during a gap in the events.
+- `traceless`: the job ran during an eviction and left no hash to show whether it
+still had its data."""
 
 MIN_DRAINED_JOBS = 10
 """The minimum number of missing jobs to infer a drain when removals are not observable.
@@ -53,18 +53,18 @@ MIN_JOBS_PER_READ = 10
 """Workers can speed up, so this is added to the observed rate after applying the margin."""
 
 MAX_JOBS_PER_READ = 2_000
-"""The most jobs that BullMQ can finish between two reads."""
+"""Maximum number of jobs that BullMQ can finish between reads."""
 
 
 class QueueEventGap(NamedTuple):
-    """A point at which events of a queue are missing."""
+    """A gap in a queue's event history."""
 
     kind: str
     """"trimmed", "reset", "rollback" or "unsubscribed", as in `follow.EventBatch`."""
     step: int
     time_ms: int
     is_blind: bool
-    """Whether jobs may have run unseen during the gap."""
+    """Whether jobs may have run undetected during the gap."""
     pace: int = 0
     """If a busy queue was deleted, how many waiting jobs could have run since the last read."""
 
@@ -83,7 +83,7 @@ class AbsentJob(NamedTuple):
     """An unfinished job that is not in any state of its queue."""
 
     step: int
-    """When the job last changed, by the counter that orders all changes and gaps."""
+    """The sequence number of the job's last change, relative to other changes and gaps."""
     is_due: bool
     """Whether a worker could have taken it by now."""
     has_hash: bool = False
@@ -168,27 +168,27 @@ class SilentLossEvidence(Struct, frozen=True, kw_only=True):
     """Whether `job.remove()` would have gone undetected, as in Bull or during an event gap."""
     cleaned: int = 0
     finished_gone: int = 0
-    """Finished jobs that are gone too. They may account for `cleaned`."""
+    """The number of finished jobs that are also missing, which may account for `cleaned`."""
     has_evictions: bool = False
     outnumber_events: bool = False
-    """Whether more jobs are gone than there were events, so some vanished without one."""
+    """Whether missing jobs outnumber events, meaning that some vanished without an event."""
     may_be_clean: bool = False
     """Whether the jobs could have been removed by Bull's `clean`, which publishes no event."""
 
 
 def classify_silent_loss(silence: SilentLossEvidence) -> DeletionKind:
     """Determine which kind of deletion removed jobs without emitting an event."""
-    # The event of `clean` has only a count. It explains the jobs if it matches them exactly, or is
-    # large enough for them and for all finished jobs that are gone.
+    # A `clean` event only has a count. It explains the missing jobs if the count matches exactly,
+    # or is large enough to also cover all missing finished jobs.
     if silence.cleaned == silence.jobs or silence.cleaned >= silence.jobs + silence.finished_gone:
         return "clean"
-    # The count could be of these jobs or of finished ones.
+    # The count could refer to either these jobs or finished jobs.
     if silence.cleaned >= silence.jobs:
         return UNKNOWN
 
     may_be_single_removals = silence.hides_removals and not silence.outnumber_events
     if may_be_single_removals:
-        # A drain would have taken the older job too.
+        # A drain would also have deleted the older job.
         if silence.has_older_survivor:
             return "eviction" if silence.has_evictions else "remove"
         if silence.jobs < MIN_DRAINED_JOBS:
@@ -205,7 +205,7 @@ def classify_reset(
     *, has_restarted: bool, flushes: int | None, took_database: bool
 ) -> DeletionKind:
     """Classify a queue's deletion. `flushes` is None if the server does not count them."""
-    # A restart or a flush would have taken the other queues too.
+    # A restart or flush would also have deleted the other queues.
     if not took_database:
         return "obliterate"
     if has_restarted:

@@ -1,7 +1,7 @@
 """Look up a chain's bulk deletions in the index written by the backup process.
 
-The index only saves reading the stream. Whatever it does not cover, such as the chains of earlier
-releases, is read from the segments: docs/decisions/archive.md#the-index-of-accidents.
+The index is only an optimization. Anything it does not cover, such as chains written by older
+versions, is read from the segments. See docs/decisions/archive.md#the-index-of-accidents.
 
 A chain is a snapshot and the replication stream after it. The index holds traces: summaries of the
 writes that delete jobs, or that pause or resume a queue.
@@ -29,11 +29,11 @@ from sturdis.model import formats
 ANY_PREFIX = b""
 
 SegmentReader = Callable[[Chain], Iterable[StreamSegment]]
-"""A function that yields a chain's segments. The chain it gets lists only the needed objects."""
+"""A callable that yields segments, given a chain trimmed to the required objects."""
 
 
 class IndexPart(Struct, kw_only=True):
-    """The index of a chain from one offset to another."""
+    """The deletion index for one offset range of a chain."""
 
     format: int = formats.FIRST_VERSION
     start: int
@@ -57,7 +57,7 @@ class IndexPart(Struct, kw_only=True):
 
 
 def save(store: Store, chain: str, part: IndexPart) -> None:
-    """Store a part, in place of its earlier version.
+    """Save an index part, overwriting any earlier version.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -67,10 +67,10 @@ def save(store: Store, chain: str, part: IndexPart) -> None:
 
 
 def load(store: Store, name: str) -> IndexPart | None:
-    """Load a part of the index; None if it is damaged or of a newer format.
+    """Load an index part, or return None if it is corrupt or uses a newer format.
 
     Raises:
-        ArchiveError: `archive.store`; `archive.key`.
+        ArchiveError: `archive.key` or `archive.store`.
     """
     with suppress(ValueError), suppress_codes("archive.damaged"):
         part = formats.decode(b"".join(segments.decompress(name, store.read(name))), IndexPart)
@@ -79,7 +79,7 @@ def load(store: Store, name: str) -> IndexPart | None:
 
 
 def list_index_objects(store: Store) -> dict[str, list[str]]:
-    """Return the objects of the index by chain, in the order of their offsets."""
+    """List the index objects for each chain, sorted by offset."""
     by_chain: dict[str, list[str]] = {}
     for name, _size in store.objects(layout.DELETION_INDEX_PREFIX):
         if parsed := layout.parse_index(name):
@@ -88,7 +88,7 @@ def list_index_objects(store: Store) -> dict[str, list[str]]:
 
 
 def slice_chain(chain: Chain, start: int, end: int | None = None) -> Chain:
-    """Return a chain with only the objects that hold the stream from one offset up to another."""
+    """Return a copy of a chain with only the objects that cover the given offset range."""
     stored = chain.segments
     first = max(0, sum(entry.place.offset <= start for entry in stored) - 1)
     covering = (entry for entry in stored[first:] if end is None or entry.place.offset < end)
@@ -107,7 +107,7 @@ def scan(
 
 
 class DeletionIndex:
-    """The index of an archive. Every method raises `ArchiveError` if the store fails."""
+    """A backup's deletion index. Methods raise `ArchiveError` on storage errors."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -170,9 +170,10 @@ class DeletionIndex:
     def add_job_counts(
         self, chain: Chain, traces: Iterable[DeletionTrace], kinds: Collection[str]
     ) -> Iterator[DeletionTrace]:
-        """Yield traces with the number of jobs in their deleted states and databases.
+        """Add job counts for the deleted states and databases to each trace.
 
-        If the archiver has not counted a deletion of `kinds`, it is counted now by a replay.
+        Deletions matching `kinds` that the backup process did not count are counted by replaying
+        the chain.
         """
         indexed: dict[tuple[object, ...], Deletion] | None = None
         counter = DeletedJobCounter(self._store, chain)
@@ -202,12 +203,12 @@ class DeletionIndex:
 
 
 class DeletedJobCounter:
-    """Counts the jobs in a deleted list or database, by replaying the chain up to it.
+    """Counts the jobs in a deleted list or database by replaying up to the deletion.
 
     Args:
-        store: The archive's store.
-        chain: The chain of the deletions, which must come in order.
-        checkpoint: Called between two steps; raises to cancel.
+        store: The backup location.
+        chain: The chain containing the deletions, which must be counted in order.
+        checkpoint: Called between steps. It can raise an exception to cancel.
     """
 
     def __init__(
@@ -220,7 +221,7 @@ class DeletedJobCounter:
         self._inventory: ChainReplay[JobInventory] | None = None
 
     def close(self) -> None:
-        """Release the models that the replay has built, and their temporary database."""
+        """Release the replay state and its temporary database."""
         if self._inventory is not None:
             self._inventory.model.close()
         self._states = self._inventory = None
@@ -229,7 +230,7 @@ class DeletedJobCounter:
         """Return the deletion with `listed` set, or unchanged if the earlier data is unreadable.
 
         Raises:
-            ArchiveError: `archive.store`; `archive.key`.
+            ArchiveError: `archive.key` or `archive.store`.
         """
         with suppress_codes("archive.damaged"), suppress(ValueError, IndexError, sqlite3.Error):
             snapshot = find_snapshot_before(self._chain, offset)

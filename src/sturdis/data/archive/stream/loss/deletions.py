@@ -1,7 +1,8 @@
 """Detect bulk deletions in the replication stream.
 
-A script replicates as its effects, so the stream never says `obliterate`. Each call of Bull and
-BullMQ that deletes jobs leaves its own pattern: docs/restore.md#how-accidents-are-found.
+Scripts are replicated by their effects, so `obliterate` never appears in the stream. Instead, each
+Bull or BullMQ call that deletes jobs leaves a distinct pattern. See
+docs/restore.md#how-accidents-are-found.
 
 A unit is one command, or one transaction from MULTI to EXEC. A queue's base is `prefix:name`, and a
 key's suffix is the part after the base.
@@ -44,7 +45,7 @@ BULK_DELETION_KINDS: tuple[Kind, ...] = (
 FLUSH_KINDS: tuple[Kind, ...] = ("flushdb", "flushall")
 
 BATCH_GAP_MS = 2_000
-"""Deletions of one kind that are at most this far apart are one event."""
+"""Maximum gap between deletions of the same kind for them to count as one event."""
 
 PAUSE_GAP_MS = 65_000
 """The maximum gap between the steps of an obliterate. Segments can be a minute apart."""
@@ -55,7 +56,7 @@ _PROCESSING_EVENTS = frozenset((b"added", b"completed", b"debounced", b"deduplic
 _QUEUE_KEY_SUFFIXES = frozenset(
     (b"completed", b"delayed", b"paused", b"prioritized", b"stalled-check", b"wait")
 )
-"""Key suffixes by which a queue with an unusual prefix is recognised."""
+"""Key suffixes used to detect queues with a custom prefix."""
 
 _MAX_UNKNOWN_PREFIXES = 1000
 """The maximum number of unknown key prefixes to track, since a cache can have many."""
@@ -67,7 +68,7 @@ _UNFINISHED_KEYS = frozenset(
 _STATE_REMOVALS = frozenset((b"LREM", b"LSET", b"LTRIM", b"ZREM", b"ZREMRANGEBYRANK"))
 _SCHEDULED_JOB_PATTERN = re.compile(rb"repeat:.*:\d{10,}", re.DOTALL)
 
-# Patterns in the bytes of a segment, which is many times faster to search than to parse.
+# Byte patterns for searching a raw segment, which is much faster than parsing it.
 _MULTI = b"*1\r\n$5\r\nMULTI\r\n"
 _EXEC_PATTERN = re.compile(rb"\*1\r\n\$4\r\n(?i:EXEC)\r\n")
 _DELETE_PATTERNS = (
@@ -83,20 +84,20 @@ _QUEUE_KEY_PATTERN = re.compile(rb":(?:%b)\r\n" % b"|".join(sorted(_QUEUE_KEY_SU
 
 
 class Deletion(Struct, frozen=True):
-    """What one command or transaction deleted from one queue, or from a whole database."""
+    """A deletion from one queue or a whole database by a single command or transaction."""
 
     kind: Kind
     db: int | None
-    """The database; None for FLUSHALL."""
+    """The database number, or None for FLUSHALL."""
     base: bytes = b""
-    """`prefix:name`; empty for a flush."""
+    """The queue's `prefix:name`, or empty for a flush."""
     jobs: int = 0
     may_be_batch: bool = False
-    """Whether it could also be one batch of an obliterate that has not finished yet."""
+    """Whether this deletion could be one batch of an obliterate still in progress."""
     states: tuple[bytes, ...] = ()
-    """The suffixes of the lists and sorted sets of jobs that were deleted by hand."""
+    """The suffixes of manually deleted job lists and sorted sets."""
     listed: int | None = 0
-    """The jobs in `states` or in the flushed databases; None if they were not counted."""
+    """The number of jobs in `states` or the flushed databases, or None if not counted."""
     is_harmless: bool = False
     """Whether only finished jobs were deleted, or Sturdis deleted the jobs after saving them."""
     has_failed: bool = False
@@ -123,10 +124,10 @@ class DeletionTrace(Struct, frozen=True):
     time_ms: int
     deletions: tuple[Deletion, ...] = ()
     pauses: tuple[tuple[int, bytes, bool], ...] = ()
-    """(database, `prefix:name`, is_pause) for each queue that it pauses or resumes."""
+    """(database, `prefix:name`, is_pause) for each queue that was paused or resumed."""
 
     def filter_queues(self, bases: Collection[bytes]) -> "DeletionTrace":
-        """Return a copy with only the flushes and the changes to `bases`; empty means all."""
+        """Keep only flushes and changes to `bases`, or everything if `bases` is empty."""
         if not bases:
             return self
         deletions = tuple(
@@ -154,9 +155,9 @@ class DeletionEvent(Struct):
     time_ms: int
     jobs: int = 0
     end: int = 0
-    """The offset of its last unit."""
+    """The offset of the event's last command or transaction."""
     is_counted: bool = True
-    """Whether `jobs` includes those of a deleted list or database."""
+    """Whether `jobs` includes the jobs in a deleted list or database."""
     took_unfinished: bool = False
     took_failed: bool = False
     """Whether unfinished or failed jobs were deleted, respectively."""
@@ -167,7 +168,7 @@ class DeletionEvent(Struct):
         return layout.format_position(self.history, self.offset)
 
     def values(self) -> dict[str, object]:
-        """Return the JSON fields of the event."""
+        """Return the event as a dict for JSON output."""
         queue = queue_from_base(self.base)
         names = {"prefix": queue and queue.prefix, "queue": queue and queue.name, "db": self.db}
         location = {"time_ms": self.time_ms, "position": self.position}
@@ -196,7 +197,7 @@ class DeletionDetector:
     """Detects deletions in replicated commands and transactions.
 
     Args:
-        bases: The queues to look at, as `prefix:name`; empty means all in the stream.
+        bases: The queues to track, as `prefix:name`. If empty, all queues are tracked.
     """
 
     def __init__(self, bases: Iterable[bytes] = ()) -> None:
@@ -210,7 +211,7 @@ class DeletionDetector:
         return self._bases
 
     def register_queues(self, bases: Iterable[bytes]) -> None:
-        """Add custom-prefix queues to the known ones, unless the detector has a fixed list."""
+        """Register custom-prefix queues, unless the detector was given a fixed list."""
         if self._is_learning:
             self._bases.update(base for base in bases if not has_default_prefix(base))
 
@@ -221,7 +222,7 @@ class DeletionDetector:
         return prefixes
 
     def may_have_trace(self, body: bytes) -> bool:
-        """Return False if a segment can be skipped: it has no deletion, pause or new queue."""
+        """Return whether a segment could contain a deletion, a pause or a new queue."""
         if has_flush(body):
             return True
         if not self._is_learning and not any(base + b":" in body for base in self._bases):
@@ -253,7 +254,7 @@ class DeletionDetector:
         return None
 
     def group_by_queue(self, unit: WriteUnit) -> dict[tuple[int, bytes], list[WriteCommand]]:
-        """Return a unit's writes by database and queue, with suffixes in place of their keys."""
+        """Group a unit's writes by database and queue, replacing keys with their suffixes."""
         by_queue: dict[tuple[int, bytes], list[WriteCommand]] = {}
         for db, name, args in unit.writes:
             keys = extract_keys(name, args)
@@ -266,7 +267,7 @@ class DeletionDetector:
         return by_queue
 
     def find_deletions(self, unit: WriteUnit) -> list[Deletion]:
-        """Return what a unit deleted, except in the normal processing of jobs."""
+        """Return the deletions in a write unit, excluding normal job processing."""
         deletions = []
         deletes = False
         for db, name, args in unit.writes:
@@ -313,7 +314,7 @@ class DeletionDetector:
                     self._other_prefixes.add(key.partition(b":")[0])
 
     def find_pauses(self, unit: WriteUnit) -> Iterator[tuple[int, bytes, bool]]:
-        """Yield database and base of the queues that a unit pauses (True) or resumes."""
+        """Yield (database, base, is_pause) for each queue that a unit pauses or resumes."""
         for db, name, args in unit.writes:
             if len(args) > 1 and args[1].endswith((b":meta", b":meta-paused")):
                 base, _colon, suffix = args[1].rpartition(b":")
@@ -328,7 +329,7 @@ class DeletionDetector:
 
 
 def _matches_outside_processing(body: bytes, pattern: re.Pattern[bytes]) -> bool:
-    """Return whether a pattern occurs anywhere but in transactions that add or finish a job."""
+    """Return whether a pattern occurs outside transactions that add or finish a job."""
     end = 0
     while match := pattern.search(body, end):
         start = body.rfind(_MULTI, end, match.start())
@@ -359,16 +360,16 @@ def _get_event_name(args: Sequence[bytes]) -> bytes:
 
 
 class _WriteSummary(Struct):
-    """The writes of one unit to one queue, summarised."""
+    """A summary of the writes to one queue in a single command or transaction."""
 
     deletes: list[Sequence[bytes]] = field(default_factory=list)
-    """The suffixes of each DEL."""
+    """The key suffixes passed to each DEL."""
     events: set[bytes] = field(default_factory=set)
     removals: set[bytes] = field(default_factory=set)
-    """The commands that took ids out of a state."""
+    """The commands that removed job IDs from a state."""
     schedulers: int = 0
     keys: set[bytes] = field(default_factory=set)
-    """The first suffix of each command."""
+    """The suffix of each command's first key."""
 
     @classmethod
     def from_writes(cls, writes: Iterable[WriteCommand]) -> "_WriteSummary":
@@ -406,7 +407,7 @@ class _WriteSummary(Struct):
         # Keys such as locks are deleted all the time.
         if not jobs and not any(map(_is_essential_key, suffixes)):
             return None
-        # No script looks like this, so it was a manual DEL or an eviction.
+        # This matches no known script, so it was a manual DEL or an eviction.
         states = tuple(suffix for suffix in dict.fromkeys(suffixes) if suffix in _STATE_KEYS)
         return Deletion("del", db, base, jobs, states=states, listed=None if states else 0)
 
@@ -437,13 +438,13 @@ def _is_job(suffix: bytes) -> bool:
 
 
 def _is_essential_key(suffix: bytes) -> bool:
-    """Return whether a key is one that BullMQ itself deletes only in an obliterate."""
+    """Return whether BullMQ only ever deletes this key during an obliterate."""
     roles = (KeyRole.STATE, KeyRole.SCHEDULERS, KeyRole.SCHEDULER, KeyRole.JOB_PART)
     return suffix in (b"id", b"meta") or classify(suffix).role in roles
 
 
 class _EventBuilder(Struct):
-    """An event that may still grow, or a pause that may turn out to begin an obliterate."""
+    """Accumulates an in-progress deletion event, or a pause that may start an obliterate."""
 
     last_ms: int
     event: DeletionEvent | None = None
@@ -505,7 +506,7 @@ class _EventBuilder(Struct):
 
 
 def iter_events(units: Iterable[WriteUnit], detector: DeletionDetector) -> Iterator[DeletionEvent]:
-    """Yield the events of one chain in the order in which they began."""
+    """Yield a chain's deletion events in order of start time."""
     return group_traces(iter_traces(units, detector))
 
 

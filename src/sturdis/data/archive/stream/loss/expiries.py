@@ -13,15 +13,20 @@ CREATE TABLE expiring (db INTEGER, key BLOB, PRIMARY KEY (db, key)) WITHOUT ROWI
 """
 
 _UNIT_MS = {b"EX": 1000, b"EXPIRE": 1000, b"SETEX": 1000, b"PX": 1, b"PEXPIRE": 1, b"PSETEX": 1}
-"""Commands and options of SET with a relative expiry, which Redis 6.2 replicates as they are."""
+"""Milliseconds per unit for relative expiry commands and SET options.
+
+Redis 6.2 replicates these unchanged."""
 
 
 class ExpiringKeys:
-    """The keys that expire by the end of a gap. Methods raise `sqlite3.Error` if the disk is full.
+    """Tracks the keys that expire by the end of a backup gap.
+
+    Methods raise `sqlite3.Error` if the disk is full.
 
     Args:
-        start_ms: When the gap began. A relative expiry counts from here, the latest possible time.
-        end_ms: When it ended.
+        start_ms: The start of the gap. Relative expiries are counted from here,
+            the latest time at which they could have been set.
+        end_ms: The end of the gap.
     """
 
     def __init__(self, start_ms: int, end_ms: int) -> None:
@@ -40,12 +45,12 @@ class ExpiringKeys:
         return int(self._run("SELECT count(*) FROM expiring").fetchone()[0])
 
     def load(self, db: int, name: bytes, key: SnapshotKey) -> None:
-        """Add a key of a snapshot."""
+        """Add a key from a snapshot."""
         if (expiry_ms := key.expiry_ms()) is not None:
             self._set(db, name, expiry_ms)
 
     def apply(self, write: WriteCommand) -> None:
-        """Apply a replicated command to the expiries."""
+        """Update the tracked expiries from a replicated command."""
         db, name, args = write
         if name in DELETE_COMMANDS or name in (b"PERSIST", b"RENAME"):
             for key in args[1:]:

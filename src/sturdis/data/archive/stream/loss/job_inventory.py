@@ -1,9 +1,9 @@
 """Reconstruct a server's jobs at a point in its backup, from a snapshot and the stream.
 
-The rows are in a temporary SQLite database, which needs the disk only beyond 32 MiB: about 600,000
-jobs.
+Rows are kept in a temporary SQLite database, which spills to disk above 32 MiB (about 600,000
+jobs).
 
-A gap is a time in which nothing was archived, as during a restart of the server.
+A gap is a period in which nothing was backed up, such as a server restart.
 """
 
 import sqlite3
@@ -26,7 +26,7 @@ from sturdis.model.bullmq.layout import KeyOwnerIndex
 from sturdis.model.bullmq.queues import Queue, queue_from_base
 from sturdis.model.rdb import layouts
 
-# The marker keys of the staging databases of `restore --replace`; see data/restore/swap.py.
+# Marker keys for the `restore --replace` staging databases. See data/restore/swap.py.
 _SPARE_DB_KEY = b"sturdis:restore:spare"
 _STAGING_DB_KEY = b"sturdis:restore:staging"
 
@@ -41,7 +41,10 @@ CREATE TABLE parts (db INTEGER, key BLOB, value BLOB, stream BLOB, PRIMARY KEY (
 CREATE TABLE marks (db INTEGER, key BLOB, mark BLOB, value BLOB);
 CREATE INDEX marks_of_queue ON marks (db, key);
 """
-"""`parts` has the keys that identify a queue: `meta`, `id` (with value), `events` (last id)."""
+"""The inventory schema.
+
+`parts` holds the keys that identify a queue: `meta`, `id` (with its value) and `events` (with its
+last ID)."""
 
 _SET_STATE_SQL = "UPDATE jobs SET is_finished = ? WHERE db = ? AND key = ?"
 
@@ -57,7 +60,9 @@ MAX_PENDING = 20_000
 
 EVENTS_PER_SAMPLE = 500
 MAX_SAMPLES = 2_000
-"""A stream keeps 10,000 events by default, so a snapshot of it has several of the samples."""
+"""Maximum number of event IDs sampled per stream.
+
+A stream keeps 10,000 events by default, so any snapshot of it contains several samples."""
 
 
 class InventoryJob(NamedTuple):
@@ -67,9 +72,9 @@ class InventoryJob(NamedTuple):
     timestamp: int
     due_ms: int
     is_named: bool
-    """Whether the application chose its id."""
+    """Whether the job has a custom ID."""
     is_finished: int
-    """`COMPLETED` or `FAILED`; 0 if it is neither."""
+    """`COMPLETED`, `FAILED`, or 0 if the job is unfinished."""
 
     @property
     def number(self) -> int:
@@ -83,7 +88,7 @@ def _parse_int(text: bytes | None) -> int:
 
 
 def get_job_timestamp(fields: Mapping[bytes, bytes]) -> int | None:
-    """Return the timestamp in a job hash's fields; None if the hash is not a job."""
+    """Return the timestamp from a job's hash fields, or None if the hash is not a job."""
     return (
         _parse_int(fields[b"timestamp"]) if b"timestamp" in fields and b"opts" in fields else None
     )
@@ -99,7 +104,7 @@ def extract_hash_fields(name: bytes, words: Sequence[bytes]) -> Mapping[bytes, b
 
 
 class JobInventory:
-    """The queues and jobs of a server. Methods raise `sqlite3.Error` if the disk is full."""
+    """Tracks a server's queues and jobs. Methods raise `sqlite3.Error` on a full disk."""
 
     def __init__(self) -> None:
         self._database = sqlite3.connect("")
@@ -113,9 +118,9 @@ class JobInventory:
         self._sampled_events: dict[tuple[int, bytes], deque[bytes]] = defaultdict(
             lambda: deque(maxlen=MAX_SAMPLES)
         )
-        """Some of the event IDs that each stream has had. They identify an older snapshot."""
+        """Sampled event IDs for each stream, used to identify an older snapshot."""
         self.staging: set[int] = set()
-        """The staging databases of `restore --replace`."""
+        """The staging databases used by `restore --replace`."""
 
     def close(self) -> None:
         """Remove the temporary database."""
@@ -150,7 +155,7 @@ class JobInventory:
             self._pending_jobs[db, key] = (*row[:-1], is_finished)
 
     def load(self, db: int, name: bytes, key: SnapshotKey) -> None:
-        """Add a key of a snapshot."""
+        """Add a key from a snapshot."""
         if name in (_SPARE_DB_KEY, _STAGING_DB_KEY) and key.kind == layouts.STRING:
             self._mark_staging_db(db, name, key.string())
         elif key.kind in HASH_TYPES:
@@ -276,7 +281,7 @@ class JobInventory:
         return self._execute(query, (queue.db or 0, base + b":", base + b";"))
 
     def jobs(self, queue: Queue) -> Iterator[InventoryJob]:
-        """Yield a queue's jobs, excluding those of nested queues that `queues` has found."""
+        """Yield a queue's jobs, excluding jobs in nested queues found by `queues`."""
         owners = self._owners.get(queue.db or 0)
         start = len(queue.key(b""))
         for key, *values in self._select_queue_rows(queue):
@@ -299,7 +304,7 @@ class JobInventory:
         )
 
     def has_marks(self, queue: Queue) -> bool:
-        """Return whether Sturdis has marked a job of a queue as restored or removed."""
+        """Return whether Sturdis has marked any of a queue's jobs as restored or removed."""
         query = "SELECT 1 FROM marks WHERE db = ? AND key = ?"
         return (
             self._execute(query, (queue.db or 0, queue.key(RESTORE_MARKERS_SUFFIX))).fetchone()
@@ -328,7 +333,7 @@ class JobInventory:
         return tuple(map(_parse_int, last.split(b"-"))) if last else ()
 
     def events_since(self, queue: Queue, since: EventId) -> EventStreamSummary:
-        """Summarize a queue's events after `since`, from the stream as the snapshot had it."""
+        """Summarize a queue's events after `since`, using the stream in the snapshot."""
         query = "SELECT stream FROM parts WHERE db = ? AND key = ?"
         row = self._execute(query, (queue.db or 0, queue.key(b"events"))).fetchone()
         if row is None or row[0] is None:
@@ -342,7 +347,7 @@ class JobInventory:
         )
 
     def find_held_jobs(self, queue: Queue, until: EventId) -> set[bytes]:
-        """Return the jobs that the snapshot's events up to `until` have held back."""
+        """Return the jobs that were deferred by snapshot events up to `until`."""
         query = "SELECT stream FROM parts WHERE db = ? AND key = ? AND stream NOT NULL"
         row = self._execute(query, (queue.db or 0, queue.key(b"events"))).fetchone()
         entries = SnapshotKey.from_rdb(row[0]).entries(()) if row else ()
@@ -350,7 +355,7 @@ class JobInventory:
         return {*filter(None, held)}
 
     def has_older_events(self, before: "JobInventory") -> bool:
-        """Return whether a stream of this snapshot is an earlier state of one in `before`."""
+        """Return whether this snapshot has an older version of any event stream in `before`."""
         for db, key, content in self._execute(
             "SELECT db, key, stream FROM parts WHERE stream NOT NULL"
         ):
@@ -455,8 +460,8 @@ def locate_missing_jobs(
 def _iter_drained_jobs(
     queue: Queue, before: JobInventory, after: JobInventory, events: EventStreamSummary
 ) -> Iterator[InventoryJob]:
-    """Yield the unfinished jobs that vanished in a gap with no event that ends or removes them."""
-    # The event of `clean` names no jobs, so it can explain any of them.
+    """Yield unfinished jobs that vanished during a gap with no finish or removal event."""
+    # A `clean` event lists no job IDs, so it could explain any missing job.
     if events.was_cleaned:
         return
     for job in before.jobs(queue):
@@ -469,7 +474,7 @@ def _iter_drained_jobs(
 
 
 def count_failed(queue: Queue, before: JobInventory, after: JobInventory | None = None) -> int:
-    """Return how many of a queue's failed jobs `after` lacks; all of them if it is None."""
+    """Count a queue's failed jobs missing from `after`, or all of them if it is None."""
     failed = (job for job in before.jobs(queue) if job.is_finished == FAILED)
     return sum(after is None or after.get_job(queue, job.id) != job for job in failed)
 
@@ -480,7 +485,7 @@ def find_lost_jobs(
     after: JobInventory | None = None,
     seen: QueueGapComparison | None = None,
 ) -> LostQueue:
-    """Return a queue's unfinished jobs that `after` lacks; all of them if it is None."""
+    """Return a queue's unfinished jobs missing from `after`, or all of them if it is None."""
     if after and seen and seen.events and seen.was_drained:
         drained = LostQueue(queue, has_older_marks=before.has_marks(queue))
         for job in _iter_drained_jobs(queue, before, after, seen.events):

@@ -1,7 +1,7 @@
-"""Finds data that only the archive still holds: lost jobs, or the keys of an emptied server.
+"""Finds data that exists only in the backup, such as lost jobs or a wiped server's keys.
 
-The archive is still intact and current, so no other check shows that its latest point is the wrong
-one to restore: docs/decisions/archive.md#lost-jobs.
+The backup is still intact and up to date, so no other check reveals that its latest point is the
+wrong one to restore. See docs/decisions/archive.md#lost-jobs.
 
 A chain is a snapshot and the unbroken replication stream after it. The review is the cached result
 of the search for lost jobs; see review.py.
@@ -29,7 +29,7 @@ from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text import units
 
 MAX_CHAINS_COMPARED = 50
-"""How many of the newest chains are compared by their key counts; each takes a few requests."""
+"""Maximum number of recent chains to compare by key count. Each costs a few requests."""
 
 RECOVERED_MARKER_CONTENT = b"the key count has recovered"
 """Content of `layout.ACCEPTED_MARKER` once the key count has recovered. Lost jobs are still
@@ -66,14 +66,14 @@ class DetectedLoss(Struct, frozen=True):
     """The chain that continues after the loss."""
     keys_before: int
     keys_after: int
-    """The key counts before and after; both 0 for a deletion, where keys are not counted."""
+    """The key counts before and after the loss. Both are 0 (not counted) for a deletion."""
     position: str
-    """The last position before the loss, as `restore --to` takes it."""
+    """The last position before the loss, in `restore --to` format."""
     time_ms: int
-    """The time of that position."""
+    """The timestamp of `position`."""
     cause: LossCause = "restart"
     held_chain: str = ""
-    """The chain that has the lost jobs; empty if only the key count fell."""
+    """The chain containing the lost jobs, or empty if only the key count dropped."""
     queues: tuple[MissingJobCount, ...] = ()
     unknown: str = ""
     """The reason the loss is uncertain. Its data is then retained, but no alert is sent."""
@@ -98,7 +98,7 @@ class DetectedLoss(Struct, frozen=True):
         return f"the server has lost {jobs} in {event}"
 
     def format_advice(self, store: str, target: str = "TARGET", options: Sequence[str] = ()) -> str:
-        """Return the commands that restore what is missing, or accept its loss."""
+        """Format the commands that restore the missing data or acknowledge the loss."""
         accept = losses.accept_command(store, self.position, (), target)
         if self.held_chain and not self.unknown:
             is_narrow = self.is_partly_accepted or self.cause in SINGLE_QUEUE_CAUSES
@@ -117,13 +117,13 @@ class DetectedLoss(Struct, frozen=True):
         return losses.format_alternatives(restore, accept)
 
     def to_notice(self, store: str, target: str, options: Sequence[str] = ()) -> DataLossDetected:
-        """Return the notice with which an archiver reports this loss."""
+        """Convert this loss to a `DataLossDetected` notice."""
         why = "the latest restore point does not have this data. The earlier points are not pruned"
         return DataLossDetected(str(self), why, self.format_advice(store, target, options))
 
 
 def find_last_restart_loss(store: Store, chains: Sequence[Chain]) -> DetectedLoss | None:
-    """Return the latest restart within `chains` that certainly lost data, or None.
+    """Return the latest restart in `chains` with confirmed data loss, or None.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -169,7 +169,7 @@ def load_updated_review(store: Store, sizes: Mapping[str, int] | None = None) ->
 
 
 def list_open_losses(store: Store, chains: Sequence[Chain], seen: LossReview) -> list[DetectedLoss]:
-    """Return the losses that are neither accepted nor restored, oldest first.
+    """Return the losses that have not been acknowledged or restored, oldest first.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -182,7 +182,7 @@ def list_open_losses(store: Store, chains: Sequence[Chain], seen: LossReview) ->
 
 
 def summarize_job_loss(loss: StreamLoss) -> DetectedLoss:
-    """Return the summary of a loss."""
+    """Summarize a `StreamLoss` as a `DetectedLoss`."""
     queues = tuple(
         MissingJobCount(lost.queue.prefix, lost.queue.name, lost.queue.db or 0, lost.jobs)
         for lost in loss.queues
@@ -205,7 +205,7 @@ def summarize_job_loss(loss: StreamLoss) -> DetectedLoss:
 def find_key_count_drops(
     store: Store, chains: Sequence[Chain], skipped: Collection[str]
 ) -> Iterator[DetectedLoss]:
-    """Yield the chains that began with far fewer keys and have not recovered, the newest first.
+    """Yield large, unrecovered drops in key count between chains, newest first.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -239,7 +239,7 @@ def find_key_count_drops(
 
 
 def accept(store: Store, found: DetectedLoss, queues: Collection[Queue] = ()) -> None:
-    """Record that a loss is accepted, as a whole or only in some queues.
+    """Mark a loss as acknowledged, either entirely or only for `queues`.
 
     Raises:
         ArchiveError: `archive.store`.

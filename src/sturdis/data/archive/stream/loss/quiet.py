@@ -27,7 +27,7 @@ def is_quiet(event: DeletionEvent, queue: Queue, expected: Expectations) -> bool
 def find_quiet_losses(
     events: Iterable[DeletionEvent], expected: Expectations
 ) -> Iterator[QuietLoss]:
-    """Yield the quiet losses among the deletions in single queues."""
+    """Yield the single-queue deletions that are restorable but need no alert."""
     for event in events:
         queue = queue_from_base(event.base, event.db or None) if event.base else None
         if queue and is_quiet(event, queue, expected):
@@ -43,10 +43,10 @@ def find_quiet_losses(
 
 
 def is_restored(link: RedisConnection, loss: QuietLoss) -> bool:
-    """Return whether the server has a record of the loss's restore.
+    """Return whether the server has recorded this loss as restored.
 
     Raises:
-        RefusedError: The user may not read the queues.
+        RefusedError: The user lacks permission to read the queues.
     """
     for queue in loss.queues:
         with keyspace.using_database(link, queue.db or 0):

@@ -16,7 +16,7 @@ class ReplayModel(Protocol):
     """A partial model of a server's data, built from a snapshot and the stream."""
 
     def load(self, db: int, name: bytes, key: SnapshotKey) -> None:
-        """Add a key of a snapshot."""
+        """Add a key from a snapshot."""
 
     def apply(self, write: WriteCommand) -> None:
         """Apply a replicated command."""
@@ -26,7 +26,7 @@ _Model = TypeVar("_Model", bound=ReplayModel)
 
 
 def find_snapshot_before(chain: Chain, offset: int) -> StreamPosition:
-    """Return the last snapshot up to an offset; raise `IndexError` if there is none."""
+    """Return the last snapshot at or before an offset, or raise `IndexError`."""
     return [snapshot for snapshot in chain.snapshots if snapshot.offset <= offset][-1]
 
 
@@ -44,11 +44,11 @@ class ChainReplay(Generic[_Model]):
         self.model = model
 
     def advance(self, offset: int) -> _Model:
-        """Apply the units before an offset, and return the model.
+        """Replay all writes before `offset` and return the model.
 
         Raises:
-            ArchiveError: `archive.damaged`; `archive.store`.
-            ValueError: A key cannot be read; also `IndexError`.
+            ArchiveError: `archive.damaged` or `archive.store`.
+            ValueError, IndexError: A key cannot be parsed.
         """
         if self._units is None:
             self._units = self._load()

@@ -1,7 +1,7 @@
-"""Searches an archive for jobs that were lost in a restart or a deletion, and later restored.
+"""Track jobs lost in a restart or deletion, and whether they were later restored.
 
-The invariant: the result follows from the snapshots and the stream alone, whichever release stored
-them. The object `layout.LOST_JOBS_FILENAME` is only a cache: docs/decisions/archive.md#lost-jobs.
+The result depends only on the snapshots and the stream, regardless of which Sturdis version wrote
+them. `layout.LOST_JOBS_FILENAME` is only a cache. See docs/decisions/archive.md#lost-jobs.
 
 A chain is a snapshot and the unbroken replication stream after it; a gap lies between two chains. A
 loss is open until its jobs are restored, or the user accepts it as intended.
@@ -54,7 +54,7 @@ _FLUSH_CAUSES: Mapping[bytes, LossCause] = {b"FLUSHALL": "flushall", b"FLUSHDB":
 _SWAPDB_PATTERN = re.compile(rb"\r\nSWAPDB\r\n", re.IGNORECASE)
 
 DELETIONS_FORMAT_VERSION = 2
-"""The format version of a review that has a loss with a cause in `SINGLE_QUEUE_CAUSES`.
+"""Format version used when any loss has a cause in `SINGLE_QUEUE_CAUSES`.
 
 Otherwise, a Sturdis version that only supports format 1 would treat the review as damaged, forget
 the loss, and prune its jobs."""
@@ -65,18 +65,18 @@ NO_EVIDENCE_MESSAGE = "nothing shows whether they have run meanwhile"
 
 
 class LossReview(Struct):
-    """The open losses and the search position, as stored in `layout.LOST_JOBS_FILENAME`."""
+    """Unresolved losses and scan progress, as stored in `layout.LOST_JOBS_FILENAME`."""
 
     format: int = formats.FIRST_VERSION
     chain: str = ""
     offset: int = 0
-    """Everything up to this point was read."""
+    """Replication offset that the scan has reached."""
     losses: list[StreamLoss] = []
-    """The losses that are neither restored nor accepted, oldest first."""
+    """Losses that have not been restored or acknowledged, oldest first."""
     explained: list[str] = []
     """Chains whose drop in key count is explained: most keys were jobs, or have expired."""
     bases: set[bytes] = set()
-    """The queues of `chain` found so far whose prefix is not `bull`."""
+    """Queues with a prefix other than `bull` found in `chain` so far."""
     of_failed_jobs: list[QuietLoss] = []
     """Recent flushes and restarts that removed failed jobs but no unfinished ones."""
 
@@ -88,15 +88,15 @@ class DeletionFreeRange(Struct, frozen=True):
     start: int = 0
     end: int = 0
     bases: frozenset[bytes] = frozenset()
-    """The custom-prefix queues found in it, as in `LossReview.bases`."""
+    """Custom-prefix queues found in this range. See `LossReview.bases`."""
 
 
 class _UnreadableError(Exception):
-    """The jobs at a point of the archive cannot be read."""
+    """Raised when the jobs at a backup position cannot be read."""
 
 
 def load(store: Store, sizes: Mapping[str, int]) -> LossReview:
-    """Return the stored review; an empty one if there is none, or it is damaged.
+    """Load the saved review, or return an empty one if it is missing or damaged.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -114,7 +114,9 @@ def load(store: Store, sizes: Mapping[str, int]) -> LossReview:
 
 
 def save(store: Store, review: LossReview) -> None:
-    """Store a review. If an older one overwrites it, the difference is just read again.
+    """Save a review.
+
+    If an older review overwrites it, the missing range is simply scanned again.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -155,14 +157,14 @@ def update(
     quiet: DeletionFreeRange | None = None,
     checkpoint: Callable[[], None] = lambda: None,
 ) -> None:
-    """Bring a review up to the end of the archive.
+    """Advance a review to the end of the backup.
 
     Args:
-        store: The archive's store.
-        review: Changed in place; after an error it can be updated again.
-        sizes: The store's listing, as sizes by name.
-        quiet: A range without deletions, which is skipped while no job is missing.
-        checkpoint: Called between two steps; raises to cancel.
+        store: The backup location.
+        review: The review to update in place. Safe to reuse after an error.
+        sizes: Mapping of object names to sizes.
+        quiet: A range without deletions, which is skipped if no jobs are missing.
+        checkpoint: Called between steps. Can raise an exception to cancel.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -188,7 +190,7 @@ def update(
                 listed_offset = chain.segments[-1].place.offset if chain.segments else 0
                 if quiet.start <= review.offset:
                     review.offset = max(review.offset, min(quiet.end, listed_offset))
-            with suppress_codes("archive.key"):  # `status` says which points lack their key
+            with suppress_codes("archive.key"):  # `status` reports missing encryption keys
                 reader.read_stream()
     starts = {chain.name: chain.snapshots[0].offset for chain in chains}
     review.explained = [name for name in review.explained if name in starts]
@@ -364,7 +366,7 @@ class _ChainReviewer:
                 if are_keys_jobs or self._have_keys_expired(loss, before):
                     self._review.explained.append(self._chain.name)
         except _UnreadableError as error:
-            if not loss.position.startswith(self._chain.history):  # else it has not restarted
+            if not loss.position.startswith(self._chain.history):  # otherwise there was no restart
                 self._add_loss(replace(loss, unknown=str(error)))
 
     def _populate_gap_details(self, loss: StreamLoss, before: Chain) -> None:
@@ -419,7 +421,7 @@ class _ChainReviewer:
         before: JobInventory,
         after: JobInventory,
     ) -> None:
-        """Complete the comparisons of the queues without events after a restart."""
+        """Finish comparing queues that have no events after a restart."""
         first = self._chain.snapshots[0]
         record = segments.read_record(self._store, self._chain, first)
         is_rollback_certain = any(
@@ -444,7 +446,7 @@ class _ChainReviewer:
                 comparison.lacks_future_job = False
 
     def _have_keys_expired(self, loss: StreamLoss, before: Chain) -> bool:
-        """Return whether the server came back with far fewer keys only because they expired."""
+        """Return whether key expiry explains a large drop in key count after a restart."""
         if not is_large_drop(loss.keys_after, loss.keys_before):
             return False
         with closing(ExpiringKeys(loss.time_ms, self._chain.snapshots[0].time_ms)) as expiries:
@@ -459,7 +461,7 @@ class _ChainReviewer:
         return not is_large_drop(loss.keys_after, loss.keys_before - expired)
 
     def read_stream(self) -> None:
-        """Read the segments that the review has not seen."""
+        """Scan the segments that have not been reviewed yet."""
         review = self._review
         objects = self._chain.segments
         start = max(0, sum(entry.place.offset <= review.offset for entry in objects) - 1)
@@ -534,7 +536,7 @@ class _ChainReviewer:
         self._record_failed_job_loss(loss, failed)
 
     def _read_deletions(self, unit: WriteUnit) -> bool:
-        """Add the unfinished jobs that a unit deletes; return whether there were any."""
+        """Record unfinished jobs deleted by a write unit. Return True if there were any."""
         has_lost = False
         for deletion in self._detector.find_deletions(unit):
             queue = queue_from_base(deletion.base, deletion.db or None)
@@ -579,10 +581,10 @@ class _ChainReviewer:
         return has_lost
 
     def _find_event(self, unit: WriteUnit, deletion: Deletion) -> DeletionEvent:
-        """Return the event, such as an obliterate, that a deletion is one step of."""
+        """Return the event (such as an obliterate) that a deletion belongs to."""
         if self._events is None:
             events: dict[tuple[int | None, bytes], list[DeletionEvent]] = {}
-            start = self._chain.snapshots[0].offset  # no restore reaches further back
+            start = self._chain.snapshots[0].offset  # the earliest restorable offset
             traces = DeletionIndex(self._store).iter_traces(self._chain, self._read)
             for event in deletions.group_traces(trace for trace in traces if trace.offset >= start):
                 if event.end >= unit.offset:
@@ -604,12 +606,13 @@ class _ChainReviewer:
                 if lost.queue == deleted.queue:
                     lost.by_id |= deleted.by_id
                     lost.schedulers |= deleted.schedulers
-                    # Only its last step shows that it was an obliterate, which began with a pause.
+                    # An obliterate starts with a pause, and can only be recognized by its last
+                    # step.
                     earlier.cause = loss.cause
                     earlier.position = loss.position
                     earlier.time_ms = loss.time_ms
                     return
-            if earlier.offset == loss.offset:  # one command has hit several queues
+            if earlier.offset == loss.offset:  # one command affected several queues
                 earlier.queues.append(deleted)
                 return
         self._review.losses.append(replace(loss, queues=[deleted]))
@@ -652,7 +655,7 @@ class _RestoredJobTracker:
             return
         try:
             fields = job_inventory.extract_hash_fields(name, args)
-        except (ValueError, IndexError):  # the payload of a newer server
+        except (ValueError, IndexError):  # payload from a newer server version
             return
         queue, suffix = located
         timestamp = job_inventory.get_job_timestamp(fields)

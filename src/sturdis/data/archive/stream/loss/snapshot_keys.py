@@ -1,4 +1,4 @@
-"""Reads the keys of a snapshot as it is downloaded, with no server and no temporary file."""
+"""Stream keys from a snapshot download, without a server or temporary file."""
 
 import struct
 from collections import deque
@@ -10,7 +10,7 @@ from sturdis.model.rdb import layouts, packed, records, templates, values
 from sturdis.model.rdb.records import RdbRecord, Reader, RecordError, UnknownTypeError
 
 MAX_KEY_BYTES = 48 << 20
-"""The largest key that is held in memory, in bytes. The archiver's pod has 256 MiB."""
+"""Maximum size in bytes of a key loaded into memory. The backup pod has 256 MiB."""
 
 HASH_TYPES = frozenset(
     (records.HASH, layouts.ZIPMAP, 13, 16, *layouts.HASHES_WITH_TTLS, *templates.TYPES)
@@ -24,7 +24,7 @@ _FLAG_SAME_FIELDS = 2
 
 
 class SnapshotKey:
-    """A key and its value. Methods raise `ValueError` or `IndexError` if that is damaged."""
+    """A key and its value. Methods raise `ValueError` or `IndexError` on corrupt data."""
 
     def __init__(self, data: bytes, record: RdbRecord) -> None:
         self._data = data
@@ -45,23 +45,23 @@ class SnapshotKey:
 
     @classmethod
     def from_rdb(cls, data: bytes) -> "SnapshotKey":
-        """Return the key that `to_rdb` has encoded."""
+        """Decode a key serialized by `to_rdb`."""
         return cls(data, records.read(data, records.HEADER_BYTES))
 
     def to_rdb(self) -> bytes:
-        """Return an RDB of this key alone, which must not use a hash template."""
+        """Serialize this key as a single-key RDB. Hash templates are not supported."""
         record = self._record
         return self._data[: records.HEADER_BYTES] + self._data[record.start : record.end]
 
     def expiry_ms(self) -> int | None:
-        """Return the expiry in Unix milliseconds; None if the key does not expire."""
+        """Return the expiry as Unix time in milliseconds, or None if the key has no TTL."""
         start = self._record.start  # the expiry always comes first in a record
         if self._data[start] != _EXPIRY_MS_OPCODE:
             return None
         return int.from_bytes(self._data[start + 1 : start + 9], "little")
 
     def string(self) -> bytes:
-        """Return the value of a string."""
+        """Return the value of a string key."""
         return records.read_string(self._data, self._record.value)[0]
 
     def fields(self, wanted: Collection[bytes] | None = None) -> dict[bytes, bytes]:
@@ -71,7 +71,7 @@ class SnapshotKey:
         if wanted is None or record.kind != records.HASH:
             elements = values.iter_elements(data, record)
             return dict(zip(elements, elements, strict=True))
-        fields = {}  # the data of a job is large, and need not be decompressed
+        fields = {}  # avoid decompressing large job payloads
         for name_offset, value_offset in zip(
             record.strings[::2], record.strings[1::2], strict=True
         ):
@@ -98,7 +98,7 @@ class SnapshotKey:
                 yield from zip(items[::2], map(float, items[1::2]), strict=True)
 
     def stream_state(self) -> tuple[EventId, bool]:
-        """Return the last id of a stream, and whether it is known to have all its entries."""
+        """Return a stream's last ID and whether the stream is known to be complete."""
         data = self._data
         version = layouts.STREAM_VERSIONS[self.kind]
         offset = layouts.skip_counted(data, self._record.value, [], each=2)
@@ -112,7 +112,7 @@ class SnapshotKey:
         return last, ever_added == [length]
 
     def entries(self, since: EventId) -> Iterator[tuple[EventId, Mapping[bytes, bytes]]]:
-        """Yield a stream's entries, starting with the listpack node that covers the id `since`."""
+        """Yield stream entries, starting from the listpack node that covers the ID `since`."""
         data = self._data
         strings = self._record.strings
         count, _end = records.read_length(data, self._record.value)
@@ -129,7 +129,7 @@ class SnapshotKey:
 def _iter_node_entries(
     first: EventId, listpack: list[bytes]
 ) -> Iterator[tuple[EventId, Mapping[bytes, bytes]]]:
-    """Yield the entries of a node, as `streamAppendItem` in t_stream.c lays them out."""
+    """Yield a stream node's entries. See `streamAppendItem` in t_stream.c for the layout."""
     items = iter(listpack[3:])
     shared_fields = list(islice(items, int(listpack[2]) + 1))[:-1]
     for flags in map(int, items):
@@ -146,10 +146,10 @@ def _iter_node_entries(
 
 
 def iter_keys(chunks: Iterable[bytes]) -> Iterator[tuple[int, SnapshotKey]]:
-    """Yield the keys of an RDB with their databases, and read it to its end.
+    """Yield (database, key) pairs from an RDB, consuming the entire input.
 
     Raises:
-        RecordError: It is damaged or of a newer format, or a key is larger than `MAX_KEY_BYTES`.
+        RecordError: The RDB is corrupt or too new, or a key exceeds `MAX_KEY_BYTES`.
     """
     source = iter(chunks)
     data = _read_chunks(source, records.HEADER_BYTES)
@@ -160,7 +160,7 @@ def iter_keys(chunks: Iterable[bytes]) -> Iterator[tuple[int, SnapshotKey]]:
     while True:
         try:
             record = reader.read(offset)
-        except RecordError as error:  # most likely, the window ends within it
+        except RecordError as error:  # the record probably extends past the window
             if isinstance(error, UnknownTypeError):
                 raise
             if len(data) - offset > MAX_KEY_BYTES:
@@ -183,7 +183,7 @@ def iter_keys(chunks: Iterable[bytes]) -> Iterator[tuple[int, SnapshotKey]]:
 
 
 def _read_chunks(source: Iterator[bytes], size: int) -> bytes:
-    """Return the next chunks, more than `size` bytes unless the source ends."""
+    """Read chunks until more than `size` bytes are read or the source is exhausted."""
     chunks = []
     while size >= 0 and (chunk := next(source, None)) is not None:
         chunks.append(chunk)

@@ -15,7 +15,7 @@ MAX_IDS = 300_000
 """The maximum number of IDs kept in memory. Beyond it, the largest key is no longer tracked."""
 
 _STATE_KEY_SUFFIXES = tuple(f":{state.part}".encode() for state in STATES)
-# The RDB type numbers of lists and of sorted sets.
+# RDB type codes for lists and sorted sets.
 _LIST_TYPES = (1, 10, 14, 18)
 _SORTED_SET_TYPES = (5, 12, 17)
 
@@ -24,7 +24,7 @@ _ZADD_FLAGS = (b"CH", b"GT", b"INCR", b"LT", b"NX", b"XX")
 
 
 class _SortedSet:
-    """The members of a sorted set; BullMQ also removes them by rank and by score."""
+    """An in-memory sorted set that supports removal by rank and score, as BullMQ needs."""
 
     def __init__(self, scores: Iterable[tuple[bytes, float]] = ()) -> None:
         self._scores = dict(scores)
@@ -37,7 +37,7 @@ class _SortedSet:
         return iter(self._scores)
 
     def apply_command(self, name: bytes, values: Sequence[bytes]) -> bool:
-        """Apply a command, and return whether its result is known."""
+        """Apply a command. Return False if its effect cannot be determined."""
         ranked = self._ranked
         match name:
             case b"ZADD" if values[0].upper() not in _ZADD_FLAGS:
@@ -76,19 +76,19 @@ _Ids = deque[bytes] | _SortedSet
 
 
 class StateKeys:
-    """Models the keys named like job states. An unsupported command makes a key unknown."""
+    """In-memory model of job state keys. Unsupported commands mark a key as unknown."""
 
     def __init__(self) -> None:
         self._keys: dict[_Name, _Ids | None] = {}
         self._added = 0
 
     def count_jobs(self, db: int, key: bytes) -> int | None:
-        """Return the number of jobs in a key; None if unknown."""
+        """Return the number of jobs in a key, or None if unknown."""
         ids = self._keys.get((db, key), ())
         return None if ids is None else sum(not is_marker(job) for job in ids)
 
     def load(self, db: int, name: bytes, key: SnapshotKey) -> None:
-        """Add a key of a snapshot."""
+        """Add a key from a snapshot."""
         if name.endswith(_STATE_KEY_SUFFIXES) and key.kind in (*_LIST_TYPES, *_SORTED_SET_TYPES):
             ids: _Ids
             if key.kind in _LIST_TYPES:
@@ -119,7 +119,7 @@ class StateKeys:
             self._enforce_memory_limit(len(args))
 
     def _apply_command(self, db: int, name: bytes, args: Sequence[bytes]) -> bool:
-        """Apply a command, and return whether its result is known."""
+        """Apply a command. Return False if its effect cannot be determined."""
         if name in DELETE_COMMANDS:
             for key in args[1:]:
                 self._keys.pop((db, key), None)
@@ -142,7 +142,7 @@ class StateKeys:
     def _move(self, db: int, args: Sequence[bytes]) -> None:
         source = self._keys.get((db, args[1]))
         ends = [arg.upper() for arg in args[3:]]
-        job = b"?"  # one job enters the other list, even if it is not known which
+        job = b"?"  # placeholder in case the moved job's ID is unknown
         if isinstance(source, deque) and source:
             job = source.popleft() if ends[:1] == [b"LEFT"] else source.pop()
         if args[2].endswith(_STATE_KEY_SUFFIXES):
@@ -188,7 +188,7 @@ def _apply_list_command(ids: deque[bytes], name: bytes, values: Sequence[bytes])
 
 
 def _apply_lrem(ids: deque[bytes], count: int, job: bytes) -> bool:
-    """Apply LREM, and return whether it removed anything, as a replicated LREM must have."""
+    """Apply LREM and return whether it removed anything (a replicated LREM always should)."""
     before = len(ids)
     if count < 0:
         ids.reverse()

@@ -1,6 +1,6 @@
-"""Finds the jobs that a server has lost while no backup process was following it.
+"""Find jobs that were lost while no backup process was connected to the server.
 
-The live server takes the place of the snapshot that would follow a gap. It is only read.
+The live server stands in for the snapshot that would follow a gap, and is never modified.
 """
 
 import sqlite3
@@ -46,7 +46,7 @@ class _LiveInventory(JobInventory):
         self._link = link
 
     def read_queue(self, queue: Queue, jobs: Iterator[InventoryJob]) -> None:
-        """Look up a queue's keys, and some of its jobs."""
+        """Read a queue's keys and the given jobs from the server."""
         db = queue.db or 0
         link = self._link
         with keyspace.using_database(link, db):
@@ -81,7 +81,7 @@ class _LiveInventory(JobInventory):
             entries: list[tuple[EventId, Mapping[bytes, bytes]]] = [
                 (event_sort_key(event.id), event.fields) for event in new_events
             ]
-            # Read again, since the stream is trimmed while it is read.
+            # Read again, because the stream can be trimmed concurrently.
             extent = events.read_extent(link, queue)
         if not extent.is_untrimmed and not (extent.first and event_sort_key(extent.first) <= since):
             return EventStreamSummary(is_complete=False)
@@ -91,9 +91,9 @@ class _LiveInventory(JobInventory):
 def find_lost_queues(
     store: Store, chain: Chain, link: RedisConnection
 ) -> list[tuple[LossCause, LostQueue]]:
-    """Return the unfinished jobs at a chain's end that were certainly deleted from the server.
+    """Return unfinished jobs that were definitely deleted after a backup chain ended.
 
-    The cause is `drain`, or `obliterate` for a queue that was deleted as a whole in any way.
+    The cause is `obliterate` if the entire queue was deleted by any means, and `drain` otherwise.
 
     Raises:
         ComparisonError: The jobs cannot be read.

@@ -1,1 +1,1 @@
-"""The archiver, which follows a server and stores its writes; start at archiver.py."""
+"""The backup process, which replicates a server and stores its writes. See archiver.py."""

@@ -1,4 +1,4 @@
-"""Follows a server as a replica, stores its stream, and acknowledges only what is restorable.
+"""Back up a server as a replica, acknowledging writes only once they are restorable.
 
 The stream is stored in segments. A chain is a full resync with the segments after it, and its end
 marker is an empty segment that keeps other archivers from extending it.
@@ -41,20 +41,21 @@ PERMANENT_ERROR_CODES = (
     "archive.other_writer",
     "access.denied",
 )
-"""Codes of errors that a retry does not fix."""
+"""Error codes that are not worth retrying."""
 
 
 class Archiver(ArchiverState):
     """Keeps one backup up to date until it is stopped. See `ArchiverState` for the arguments."""
 
     def run(self, stop: Event) -> None:
-        """Follow the server until `stop` is set, and then store what was received.
+        """Replicate from the server until `stop` is set, then flush any buffered data.
 
-        Once server and store were both reached, transient errors are retried.
+        Transient errors are retried after the first successful connection to both the server and
+        the backup location.
 
         Raises:
-            ArchiveError: `archive.foreign`; `archive.refused`; `archive.other_writer`.
-            SturdisError: The server or the store cannot be reached at the start.
+            ArchiveError: `archive.foreign`, `archive.refused` or `archive.other_writer`.
+            SturdisError: The server or backup location is unreachable at startup.
         """
         allocator.configure_malloc()
         position = self._open_archive()
@@ -139,7 +140,7 @@ class Archiver(ArchiverState):
         return None if has_new_keys else position
 
     def run_with_retries(self, stop: Event) -> None:
-        """Like `run`, but also retry transient errors at the start.
+        """Like `run`, but also retry transient errors during startup.
 
         Raises:
             SturdisError: One of `PERMANENT_ERROR_CODES`.
@@ -157,7 +158,7 @@ class Archiver(ArchiverState):
 
     def _recreate_marker(self) -> None:
         marker = segments.pack_marker(self.owner)
-        with suppress(ExistsError, ArchiveError):  # the next attempt reports what is wrong
+        with suppress(ExistsError, ArchiveError):  # the next attempt reports the error
             self.store.create(layout.MARKER_FILENAME, marker)
 
     def _report_and_backoff(
@@ -178,7 +179,7 @@ class Archiver(ArchiverState):
         return RETRY_SECONDS[0] if error.code == "target.unreachable" else pause
 
     def _report_low_memory(self, error: SturdisError) -> None:
-        """Report the fix once, even if the restart that preceded it was already reported."""
+        """Report low memory once, even if the preceding restart was already reported."""
         if LOW_MEMORY_REPORT_KEY not in self._reported:
             self._reported.add(LOW_MEMORY_REPORT_KEY)
             self._failures = FAILURES_BEFORE_ALERT - 1

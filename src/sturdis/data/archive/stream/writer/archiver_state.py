@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from sturdis.data.archive.stream.writer.integrity import ChainMonitor
 
 SEGMENT_INTERVAL_SECONDS = 1.0
-"""Seconds between two segments while there are writes."""
+"""Segment upload interval in seconds while the server is receiving writes."""
 
 CHAIN_CHECK_SECONDS = 10.0
 """Seconds between chain integrity checks. One LIST per check costs $1.30 per month."""
@@ -39,29 +39,30 @@ FAILURES_BEFORE_ALERT = 2
 """Consecutive failures before an alert is sent. Reconnecting usually succeeds immediately."""
 
 LEASE_HANDOVER_SECONDS = 60.0
-"""How long an archiver must have been failing before it lets another one take its store."""
+"""How long a backup process must be failing before it lets another process take over."""
 
 
 class ArchiverState:
-    """The settings, progress and alerts of a backup, which outlive each replication session.
+    """Backup settings, progress and alerts that persist across replication sessions.
 
     Args:
-        address: The server.
-        store: The destination; no other archiver writes there.
-        tell: Called with each notice, from the thread that runs the archiver.
-        every: Seconds between two segments while there are writes.
-        merging: Merges small segments; None uses the defaults.
-        owner: The server's identity, if no other may be archived there.
-        known: The chain that this server is known to have written last.
-        claimed: The last chain of a server that this one is said to have replaced.
-        max_loss: Seconds that the archive may lag. The archiver stops acknowledging in time for
-            the server to refuse writes. None means no limit.
-        watch: Seconds between two checks that the chain is complete.
-        find_server: Returns the server to follow, if a failover can change it.
-        recorded_as: The address to record instead of the server's, such as that of its group.
-        quiet: Seconds of silence after which the replication link is checked.
-        advice: Names the server and its login in advice; None uses the recorded address.
-        expect: The team's expectations, as `QUEUE:KEY=VALUE`.
+        address: The server to back up.
+        store: The backup location, which must have no other writer.
+        tell: Called with each notice, from the backup thread.
+        every: Segment upload interval in seconds while there are writes.
+        merging: The merger for small segments, or None for the default.
+        owner: The server's identity, if the location is reserved for this server.
+        known: The last chain known to come from this server.
+        claimed: The last chain of the server that this one claims to replace.
+        max_loss: Maximum backup lag in seconds, or None for no limit. Acknowledgments
+            stop early enough for the server to reject writes beyond the limit.
+        watch: Chain integrity check interval in seconds.
+        find_server: Returns the server to replicate, if a failover can change it.
+        recorded_as: An alternative address to record, such as the group's address.
+        quiet: Idle time in seconds before the replication link is checked.
+        advice: The server and credentials to use in hints. Defaults to the recorded
+            address.
+        expect: Per-queue rules, as `QUEUE:KEY=VALUE`.
     """
 
     def __init__(
@@ -100,22 +101,22 @@ class ArchiverState:
         self.known = known
         self.claimed = claimed
         self.ended: ResumePosition | None = None
-        """The position after the end marker that this archiver gave the last chain."""
+        """Position after the end marker that this process wrote to the last chain."""
         self.stored: ResumePosition | None = None
         """The current end of the backup, or None while not replicating."""
         self.wants_snapshot = Event()
-        """Set it to start a new chain with a full resync."""
+        """Event that requests a full resync to start a new chain."""
         self.chain_watch: ChainMonitor | None = None
         self.losses = LossMonitor(store)
         self.indexer = Indexer(store, self.losses)
         self.lease = Lease(store, self._can_keep_lease, tell, expect)
         self.stamps = TimestampGenerator()
         self.proof_seconds: float | None = None
-        """Seconds between the scheduled test restores; None if there are none."""
+        """Restore test interval in seconds, or None if no tests are scheduled."""
         self.keep: float | None = None
         """The retention period applied after each restore test, in seconds."""
         self.is_unproven = False
-        """Whether the scheduled test restores cannot run, or are overdue."""
+        """Whether scheduled restore tests are overdue or unable to run."""
         self._reported: set[tuple[str, ...]] = set()
         self._has_warned_of_snapshot = False
         self._failures = 0
@@ -138,7 +139,7 @@ class ArchiverState:
         return since is None or time.monotonic() - since < LEASE_HANDOVER_SECONDS
 
     def now_ms(self) -> int:
-        """Return the time in ms since 1970, strictly increasing even if the clock is set back."""
+        """Return Unix time in milliseconds, strictly increasing even if the clock goes back."""
         return self.stamps.next().time_ms
 
     def record_failure(self, what: str, why: str) -> None:
@@ -155,7 +156,7 @@ class ArchiverState:
             self.record_failure(what, why)
 
     def report_progress(self, notice: Notice) -> None:
-        """Report progress, and the recovery if a failure was reported before."""
+        """Report progress, plus a recovery notice if a failure was previously reported."""
         self.tell(notice)
         if self._failures >= FAILURES_BEFORE_ALERT and self._failing_since is not None:
             self.tell(BackupRecovered(time.monotonic() - self._failing_since))

@@ -26,7 +26,7 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-# The index is saved after this many bytes or segments. A search reads the rest itself.
+# Save the index after this many bytes or segments. Searches scan the unindexed remainder.
 SAVE_INTERVAL_BYTES = 1 << 20
 SAVE_INTERVAL_SEGMENTS = 300
 
@@ -46,17 +46,17 @@ RETRY_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 3.0
 
 COUNT_BACKOFF_FACTOR = 10
-"""The pause after counting jobs, as a multiple of the time that it took."""
+"""Delay after counting jobs, as a multiple of the time spent counting."""
 
 
 class _StoppedError(Exception):
-    """Ends a download or a replay early."""
+    """Raised to cancel a download or replay."""
 
 
 class Indexer:
-    """Indexes the segments of one archiver. The archive never depends on it.
+    """Indexes segments as they are uploaded. The backup does not depend on the index.
 
-    It tells `losses` which segments need no review.
+    Also notifies `losses` of segments that it can skip.
     """
 
     def __init__(self, store: Store, losses: LossMonitor) -> None:
@@ -71,7 +71,7 @@ class Indexer:
         self._detector = DeletionDetector()
         self._saved_end = self._unsaved_segments = 0
         self._removing: set[tuple[int | None, bytes]] = set()
-        """The queues whose last trace is the removal of a single job."""
+        """Queues whose most recent trace is a single-job removal."""
         self._counted_to = 0
         self._count_at = 0.0
 
@@ -110,7 +110,7 @@ class Indexer:
                     self._process_overflow()
                     self._count_deleted_jobs()
                 self._save_if_due(MIN_SAVE_BYTES if self._stop.is_set() else SAVE_INTERVAL_BYTES)
-            except SturdisError:  # the archiver reports a store that fails
+            except SturdisError:  # the archiver reports storage errors
                 logger.debug("retrying the index of deletions in %.0fs", RETRY_SECONDS)
                 is_last = self._stop.wait(RETRY_SECONDS)
 
@@ -131,7 +131,7 @@ class Indexer:
             self._index(StreamSegment(head, body, ""))
 
     def _open(self, chain: str, start: int) -> None:
-        """Continue the last stored part of a chain's index, or begin a new one at an offset."""
+        """Reopen the last part of a chain's index, or create a new part at `start`."""
         names = deletion_index.list_index_objects(self._store).get(chain, ())
         last = next(
             filter(None, (deletion_index.load(self._store, name) for name in names[::-1])), None
@@ -148,7 +148,7 @@ class Indexer:
         return chains[0] if chains else Chain(self._chain, (), ())
 
     def _catch_up(self) -> None:
-        """Index what was stored before this process began, or while the thread was busy."""
+        """Index segments stored before this process started or while the thread was busy."""
         unread = deletion_index.slice_chain(self._load_chain(), self._part.end)
         for stored in unread.segments:  # one at a time: reading ahead would take memory
             for segment in segments.read_intact(self._store, replace(unread, segments=(stored,))):
@@ -202,7 +202,7 @@ class Indexer:
         return True
 
     def _count_deleted_jobs(self) -> None:
-        """Count the jobs of deleted states and databases now, so that no search has to."""
+        """Precompute job counts for deleted states and databases to speed up searches."""
         traces = self._part.traces
         started_at = time.monotonic()
         due = [
@@ -226,7 +226,7 @@ class Indexer:
                 )
                 traces[index] = replace(traces[index], deletions=tuple(counted))
         self._counted_to = self._part.end
-        # Some applications flush a cache all day.
+        # Some applications flush their cache constantly.
         elapsed = time.monotonic() - started_at
         listing_seconds = LIST_SECONDS_PER_OBJECT * len(chain.segments)
         self._count_at = time.monotonic() + max(COUNT_BACKOFF_FACTOR * elapsed, listing_seconds)

@@ -1,4 +1,4 @@
-"""Checks that the chain being written is still in the store, and not known to be damaged.
+"""Check that the current backup chain still exists and has no known damage.
 
 A chain is a snapshot and the numbered segments of the replication stream after it.
 """
@@ -15,13 +15,13 @@ from sturdis.data.archive.stream import damage
 from sturdis.errors import ArchiveError
 
 PAGE_SIZE = 1000
-"""Objects in one LIST request."""
+"""Number of objects per LIST request."""
 
 MAX_LIST_INTERVAL_SECONDS = 600.0
-"""Longest time between two listings while one is needed, however large the archive is."""
+"""Maximum interval between required listings, regardless of backup size."""
 
 LIST_SECONDS_PER_OBJECT = 0.4
-"""The pause between routine listings, per object in the store.
+"""Delay between routine listings, in seconds per stored object.
 
 An entry has about 350 bytes, so listings stay below 2.5 GB a month for an archive of any size.
 """
@@ -37,11 +37,11 @@ class ChainMonitor:
     """Monitors one chain's integrity. An unreachable store is not treated as damage.
 
     Args:
-        store: Where the chain is.
-        chain: The chain, with at least one snapshot.
-        seconds: Time between two checks. The more objects there are, the fewer checks list them.
-        listed: Called with the sizes of all objects after each periodic listing.
-        keep_up: Called by the other checks; returns False if it needs a listing.
+        store: The backup location.
+        chain: The chain to monitor. Must have at least one snapshot.
+        seconds: Check interval. Larger backups are listed on fewer of the checks.
+        listed: Called with all object sizes after each periodic listing.
+        keep_up: Called on checks that skip the listing. Returns False to request one.
     """
 
     def __init__(
@@ -61,20 +61,20 @@ class ChainMonitor:
         self._on_listing = listed
         self._keep_up = keep_up
         self.is_reachable = True
-        """Whether the store answered the last periodic check."""
+        """Whether the backup location was reachable during the last periodic check."""
 
     def require_snapshot(self) -> None:
         """Check that the chain's latest snapshot still exists, using two small requests.
 
         Raises:
-            ArchiveError: `archive.damaged`; `archive.store`: it is not known.
+            ArchiveError: `archive.damaged`, or `archive.store` if the check cannot run.
         """
         if not self._has_snapshot():
             self._require_complete(0)  # it may have been pruned in favor of a later one
         self._snapshot_found_at = time.monotonic()
 
     def check(self, number: int) -> None:
-        """Run the periodic check; the segments before `number` are known to have been stored.
+        """Run the periodic check, expecting all segments before `number` to exist.
 
         Raises:
             ArchiveError: `archive.damaged`.
@@ -103,7 +103,7 @@ class ChainMonitor:
         return all(stores.exists(self._store, name) for name in names)
 
     def _require_complete(self, number: int) -> dict[str, int]:
-        """List the store, and return the sizes of its objects."""
+        """Check that the chain is complete, and return the sizes of all stored objects."""
         objects = self._store.objects()
         if segments.find_first_missing(objects, self.chain, number):
             objects = self._store.objects()  # a listing may overlap a prune or a merge

@@ -1,4 +1,4 @@
-"""Searches a running archiver's chain for lost jobs, in a background thread.
+"""Scan a running backup for lost jobs in a background thread.
 
 A chain is a snapshot and the replication stream after it. Each search is called a review, and
 continues where the last one ended; see data/archive/stream/loss/review.py.
@@ -20,7 +20,7 @@ from sturdis.data.archive.stream.loss.review import DeletionFreeRange, LossRevie
 from sturdis.errors import SturdisError
 
 SAVE_INTERVAL_SECONDS = 60.0
-"""Interval for saving a review in which only the offset advanced."""
+"""How often to save the review when only its offset has changed."""
 
 # After a review that took over `SLOW_REVIEW_SECONDS` of CPU, pause `BACKOFF_FACTOR` times as long.
 # Each deletion of jobs costs a replay, and some applications delete all day.
@@ -29,11 +29,11 @@ BACKOFF_FACTOR = 3
 
 
 class _StoppedError(Exception):
-    """Ends a review early."""
+    """Raised to cancel a review."""
 
 
 class LossMonitor:
-    """Tracks the archived server's losses in the background, as reading a snapshot is slow."""
+    """Detects data loss in a background thread, because reading snapshots is slow."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -43,8 +43,8 @@ class LossMonitor:
         self._thread: ThreadPoolExecutor | None = None
         self._request: Future[None] | None = None
         self._has_skipped_review = False
-        """Whether the last `start_review` was ignored, as a review or the pause after one was
-        running."""
+        """Whether the last `start_review` call was skipped due to a running review or its backoff.
+        """
         self._stop = Event()
         self._saved: tuple[str, list[DetectedLoss]] = ("", [])
         self._saved_offset = 0
@@ -52,13 +52,13 @@ class LossMonitor:
         self._compared_chain = ""
         self._key_losses: list[DetectedLoss] = []
         self.found: list[DetectedLoss] = []
-        """The losses that are neither accepted nor restored, as of the last review."""
+        """Losses not yet acknowledged or restored, as of the last review."""
         self.has_failed = False
-        """Whether the last review could not be finished."""
+        """Whether the last review failed."""
 
     @property
     def is_healthy(self) -> bool:
-        """Whether no loss is known, and the last review has not failed."""
+        """True if there is no known data loss and the last review did not fail."""
         return not self.has_failed and all(loss.unknown for loss in self.found)
 
     @contextmanager
@@ -80,7 +80,7 @@ class LossMonitor:
         self._quiet = stored
 
     def start_review(self, sizes: Mapping[str, int]) -> None:
-        """Start a review of these objects, unless one is under way."""
+        """Start reviewing the given objects, unless a review is already running."""
         if self._thread is None or self._stop.is_set():
             return
         is_busy = self._request is not None and not self._request.done()
@@ -101,7 +101,7 @@ class LossMonitor:
             not quiet.chain or (quiet.chain == current.chain and quiet.start <= current.offset)
         )
         has_crashed = self._request is not None and self._request.exception() is not None
-        # A loss ends when its jobs are written again or accepted, which only a listing shows.
+        # A loss is resolved when it is restored or acknowledged. Detecting that requires a listing.
         if (
             current is None
             or not is_quiet

@@ -60,7 +60,7 @@ class MaintenancePolicy(Struct, frozen=True):
     """The user's settings for test restores, snapshots and pruning."""
 
     keep: float | None = None
-    """The retention in seconds; None disables pruning."""
+    """Retention period in seconds, or None to disable pruning."""
     every: float | None = None
     """Seconds between runs. Defaults to one day, or the retention period if shorter."""
     server: str | None = None
@@ -81,7 +81,7 @@ class MaintenanceRequest(Struct, frozen=True):
     policy: MaintenancePolicy
     is_proof_only: bool = False
     command: str = field(default_factory=sturdis)
-    """How Sturdis was invoked, for the commands in the child's advice."""
+    """The command used to invoke Sturdis, for hints printed by the child process."""
 
 
 class MaintenanceResult(Struct):
@@ -115,7 +115,7 @@ class MaintenanceResult(Struct):
 
 
 class MaintenanceBaseline(Struct, frozen=True):
-    """The newest snapshot of a chain, and when the archive was last maintained."""
+    """A chain's latest snapshot and the time of the last maintenance run."""
 
     chain: str
     offset: int
@@ -125,7 +125,7 @@ class MaintenanceBaseline(Struct, frozen=True):
     proof: RestoreTestResult | None
 
     def needs_new_snapshot(self, offset: int) -> bool:
-        """Return whether a restore at `offset` would spend most of its time on the stream."""
+        """Return whether stream replay would dominate the time to restore to `offset`."""
         return offset - self.offset >= max(REPLAY_THRESHOLD_BYTES, 2 * self.size)
 
     def apply_result(self, outcome: MaintenanceResult) -> "MaintenanceBaseline | None":
@@ -144,7 +144,7 @@ class MaintenanceBaseline(Struct, frozen=True):
 
 
 def read_baseline(store: Store) -> MaintenanceBaseline | None:
-    """Return the baseline of the newest chain; None if that cannot be read now."""
+    """Return the latest chain's baseline, or None if it cannot be read."""
     with suppress(ArchiveError):
         chains = segments.load_chains(store)
         if chains and chains[-1].snapshots:
@@ -169,7 +169,7 @@ def read_baseline(store: Store) -> MaintenanceBaseline | None:
 
 
 class MaintenanceScheduler:
-    """Maintains the archive of one archiver."""
+    """Schedules maintenance for a running backup."""
 
     def __init__(self, archiver: Archiver, policy: MaintenancePolicy) -> None:
         self._archiver = archiver
@@ -251,7 +251,7 @@ class MaintenanceScheduler:
         if outcome.proven or outcome.obstacle:
             archiver.is_unproven = bool(outcome.obstacle)
             archiver.lease.record_restore_test(outcome.obstacle, time.monotonic() - started_at)
-        after = archiver.stored  # it may have seen the record of the damage already
+        after = archiver.stored  # it may already have detected the damage
         is_same_chain = before is not None and after is not None and before.chain == after.chain
         # Nothing is pruned without a restore test, so a fork is only worthwhile if it makes
         # restores much faster. With bounded loss, the server refuses writes until its snapshot is

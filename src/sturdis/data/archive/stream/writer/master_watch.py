@@ -9,7 +9,7 @@ from sturdis.errors import SturdisError
 from sturdis.model.address import Address
 
 POLL_SECONDS = 1.0
-"""Seconds between two lookups of the master."""
+"""Master lookup interval in seconds."""
 
 
 class MasterChangeDetector:

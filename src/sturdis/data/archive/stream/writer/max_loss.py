@@ -1,4 +1,7 @@
-"""Checks that a server enforces `--max-loss`: docs/decisions/archive.md#bounded-loss."""
+"""Check that a server enforces `--max-loss`.
+
+See docs/decisions/archive.md#bounded-loss.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,7 +20,7 @@ def require_max_loss_settings(server: Address, max_loss: float) -> None:
 
     Raises:
         UsageError: `usage`.
-        TargetError: It cannot be reached.
+        TargetError: The server is unreachable.
     """
     with RedisConnection(server) as conn:
         replication = client.info(conn, "replication")
@@ -69,7 +72,7 @@ def add_settings_recheck(
         notify(notice)
         if isinstance(notice, InSync):
             try:
-                with suppress(AccessError, TargetError):  # the archiver reports those itself
+                with suppress(AccessError, TargetError):  # the archiver reports these errors
                     require_max_loss_settings(server(), max_loss)
             except UsageError as error:
                 notify(MaxLossNotEnforced(error.what, error.why, error.do))

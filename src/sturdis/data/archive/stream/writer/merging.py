@@ -16,10 +16,10 @@ BATCH_SIZE = 60
 """The number of segments merged into one object."""
 
 MAX_COMPRESSED_BYTES = 4 << 20
-"""Merge early at this many compressed bytes. Objects over a quarter of it are not merged."""
+"""Compressed size that triggers an early merge. Objects over 25% of this are not merged."""
 
 MAX_STREAM_BYTES = 32 << 20
-"""Also merge early at this many uncompressed bytes, which some readers hold in memory."""
+"""Uncompressed size that triggers an early merge, since some readers load it into memory."""
 
 MAX_PENDING_DELETIONS = 20_000
 """The maximum size of the deletion queue, which grows if delete permission is missing."""
@@ -29,12 +29,12 @@ DELETE_DELAY_SECONDS = 3600.0
 
 
 class SegmentMerger:
-    """Merges the segments of one archiver, in the order in which they were stored.
+    """Merges backup segments in upload order.
 
     Args:
-        store: The store of the segments.
-        at_once: Segments that become one object.
-        kept_seconds: How long merged segments stay.
+        store: The backup location.
+        at_once: Number of segments to merge into one object.
+        kept_seconds: How long to keep the original segments after a merge.
     """
 
     def __init__(
@@ -45,14 +45,14 @@ class SegmentMerger:
         self._kept_seconds = kept_seconds
         self._chain = Chain("", (), ())
         self._waiting: tuple[list[tuple[SegmentObject, bytes]], ...] = ([], [])
-        """Single segments, and objects that were merged once."""
+        """Pending objects at each level: unmerged segments, then first-level merge results."""
         self._merged: deque[tuple[float, str]] = deque(maxlen=MAX_PENDING_DELETIONS)
-        """The time at which each merged segment may be removed, and its name."""
+        """(earliest deletion time, name) for each merged segment."""
 
     def add(self, chain: str, place: StreamPosition, content: bytes) -> None:
         """Add a stored segment, and merge when there are enough.
 
-        If the merge fails, the segments stay as they are.
+        A failed merge leaves the segments unchanged.
         """
         if chain != self._chain.name:
             self._chain = Chain(chain, (), ())

@@ -1,8 +1,8 @@
-"""Archiving a Sentinel group through one of its replicas.
+"""Back up a Sentinel group through one of its replicas.
 
-A master counts its archiver toward `min-replicas-to-write`, and sentinels list it as a replica. A
-replica forwards the same stream at the same offsets, and neither sees who follows it:
-docs/decisions/archive.md#with-sentinel.
+A backup process attached to the master counts toward `min-replicas-to-write`, and Sentinel lists it
+as a replica. Attaching to a replica avoids both, and provides the same stream at the same offsets.
+See docs/decisions/archive.md#with-sentinel.
 """
 
 import socket
@@ -26,8 +26,8 @@ class ReplicaSelector:
     """Selects a replica to follow, and keeps it for as long as it stays in sync.
 
     Args:
-        find_master: Returns the current master, with the login of all members.
-        only_if_counted: Return the master itself unless it has `min-replicas-to-write`.
+        find_master: Returns the current master, with the group's shared credentials.
+        only_if_counted: Use the master unless it sets `min-replicas-to-write`.
     """
 
     def __init__(
@@ -38,10 +38,10 @@ class ReplicaSelector:
         self._chosen: Address | None = None
 
     def __call__(self) -> Address:
-        """Return the server to follow now.
+        """Return the server to replicate from.
 
         Raises:
-            TargetError: `target.unreachable`: there is no master, or no replica is in sync.
+            TargetError: `target.unreachable` if there is no master or no synced replica.
         """
         master = self._find_master()
         info = _read_replication_info(master)
@@ -49,7 +49,7 @@ class ReplicaSelector:
             return master
         candidates = list_synced_replicas(info, master) if info.get("role") == "master" else []
         for candidate in sorted(candidates, key=lambda replica: replica != self._chosen):
-            with suppress(TargetError):  # the master lists a dead one for a while
+            with suppress(TargetError):  # dead replicas stay listed for a while
                 if _read_replication_info(candidate).get("master_link_status") == "up":
                     self._chosen = candidate
                     return candidate
@@ -63,7 +63,7 @@ class ReplicaSelector:
 
 
 def list_synced_replicas(info: Mapping[str, str], master: Address) -> list[Address]:
-    """Return the replicas that INFO replication lists as online, with the login of `master`."""
+    """Return the online replicas from INFO replication, using the master's credentials."""
     entries = (
         replies.parse_subfields(value) for name, value in info.items() if name.startswith("slave")
     )
@@ -79,12 +79,12 @@ def list_synced_replicas(info: Mapping[str, str], master: Address) -> list[Addre
 def find_archivers(
     info: Mapping[str, str], server: Address, *, everywhere: bool = False
 ) -> list[Mapping[str, str]]:
-    """Return the INFO entries of the archivers that follow a server, or else one of its replicas.
+    """Return INFO entries for a server's backup processes, falling back to its replicas.
 
     Args:
-        info: The server's INFO replication.
-        server: Its address; the replicas take the same login.
-        everywhere: Whether to ask the replicas even if the server has an archiver itself.
+        info: The server's INFO replication fields.
+        server: The server's address. Its credentials are also used for replicas.
+        everywhere: Query the replicas even if the server has a backup process.
     """
     entries = replies.find_archivers(info)
     for replica in () if entries and not everywhere else list_synced_replicas(info, server):
@@ -96,13 +96,13 @@ def find_archivers(
 
 
 def discover_master(sentinel: Address) -> Address:
-    """Ask all sentinels behind one host name for the master, and return its address.
+    """Query all Sentinels behind a hostname for the master's address.
 
     Args:
-        sentinel: A name that resolves to every sentinel, with the login of all members.
+        sentinel: An address that resolves to every Sentinel, with shared credentials.
 
     Raises:
-        TargetError: `target.unreachable`: none of them names a master.
+        TargetError: `target.unreachable` if no Sentinel reports a master.
     """
     views = []
     why = "no Sentinel monitors exactly one master"

@@ -1,4 +1,4 @@
-"""Follows one replication connection, and uploads its snapshot and segments.
+"""Upload the snapshot and segments received over a single replication connection.
 
 A segment is a piece of the replication stream that ends after a complete unit: a command, or a
 transaction. A chain is a full resync with the segments after it.
@@ -46,7 +46,7 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 BUSY_THRESHOLD_BYTES = 32 << 10
-"""A pending segment of this size, about ten jobs, is uploaded after half the usual interval."""
+"""Pending segment size (about ten jobs) at which the upload interval is halved."""
 
 SEGMENT_BYTES = 4 << 20
 """Size at which a segment is uploaded immediately.
@@ -54,7 +54,7 @@ SEGMENT_BYTES = 4 << 20
 Reading also pauses at this size while an upload is progressing normally."""
 
 MAX_PENDING_BYTES = 32 << 20
-"""Bytes that are buffered while an upload fails or hangs; beyond that the server buffers them."""
+"""Maximum bytes to buffer while uploads fail or hang. The server buffers any excess."""
 
 STALLED_SECONDS = 2.0
 """Seconds after which an upload is considered stalled."""
@@ -64,19 +64,19 @@ SLOW_UPLOAD_SECONDS = 15.0
 
 ACK_SECONDS = 1.0
 READ_TIMEOUT_SECONDS = 0.2
-"""Timeout of one read of the stream."""
+"""Read timeout for the replication stream."""
 
 READ_PAUSE_SECONDS = 0.02
-"""Pause after a short read, so that a busy server sends batches and not single commands."""
+"""Delay after a short read, so that commands from a busy server arrive in batches."""
 
 UPLOAD_POLL_SECONDS = 0.01
-"""The read timeout during an upload: a client may be blocked in WAIT."""
+"""Read timeout during an upload. Kept short because a client may be blocked in WAIT."""
 
 RETRY_SECONDS = (1.0, 30.0)
 """Initial and maximum delay between retries."""
 
 FLUSH_TIMEOUT_SECONDS = 5.0
-"""How long the last upload is retried after a stop."""
+"""How long to retry the final upload during shutdown."""
 
 
 class _Upload(Struct):
@@ -89,7 +89,7 @@ class _Upload(Struct):
     attempt: Future[None]
     stamp: ObjectTimestamp
     since: float
-    """When its first write arrived, by `time.monotonic`."""
+    """Monotonic time at which the segment's first write arrived."""
     retry_at: float = 0.0
     pause: float = RETRY_SECONDS[0]
 
@@ -116,7 +116,7 @@ class ReplicationSession:
         """Whether another backup process has already written our next segment."""
         self._uploads = uploads
         self._background = background
-        """The executor for merges and listings, which no client waits for."""
+        """Executor for merges and listings, which never block clients."""
         self._stop = stop
         self._upload: _Upload | None = None
         self._last_segment_at = 0.0
@@ -209,7 +209,7 @@ class ReplicationSession:
         archiver.ended = succession.close_last_chain(
             store, successor, self._stop, archiver.lease.confirm
         )
-        self.position = None  # a chain that was ended is not resumed
+        self.position = None  # never resume a closed chain
         existing_chains = frozenset(
             chain.name for chain in segments.load_chains(store) if chain.snapshots
         )
@@ -405,7 +405,7 @@ class ReplicationSession:
         self._pending_since = None
 
     def _store_segment(self, name: str, content: bytes, stamp: ObjectTimestamp) -> None:
-        """Upload a segment, and meanwhile check that the snapshot it depends on is still there."""
+        """Upload a segment while checking that its base snapshot still exists."""
         check = self._uploads.submit(self._chain_watch.require_snapshot)
         try:
             self._archiver.stamps.record(self._archiver.store, stamp)

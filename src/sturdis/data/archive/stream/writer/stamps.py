@@ -26,12 +26,12 @@ class ObjectTimestamp(Struct, frozen=True, order=True):
 
     @property
     def is_ahead(self) -> bool:
-        """Whether the clock has been set back, and has not reached its former reading yet."""
+        """Whether the clock was set back and has not caught up yet."""
         return self.time_ms - self.clock_ms > TOLERANCE_MS
 
     @property
     def name(self) -> str:
-        """The name of the empty object that records a backward clock step before this stamp."""
+        """Name of the empty marker object that records a preceding backward clock jump."""
         return f"{layout.CLOCK_STEPS_PREFIX}{self.time_ms}-{self.clock_ms}"
 
 

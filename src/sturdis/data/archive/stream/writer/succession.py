@@ -27,7 +27,7 @@ class Successor(Struct, frozen=True):
 
     address: str
     histories: tuple[str, ...]
-    """Its current and previous replication IDs."""
+    """The server's current and previous replication IDs."""
     known: str = ""
     """The last backup chain that this server is known to have written."""
     claimed: str = ""
@@ -74,7 +74,8 @@ def close_last_chain(
     just before writing, and can cancel by raising an exception.
 
     Raises:
-        ArchiveError: `archive.other_writer`: another server or archiver writes there.
+        ArchiveError: `archive.other_writer` if another server or process is writing
+            to the backup.
     """
     complete_chains = tuple(chain for chain in segments.load_chains(store) if chain.snapshots)
     if not complete_chains:
@@ -139,7 +140,7 @@ def require_no_active_writer(store: Store, stop: Event) -> None:
 
 
 def _write_end_marker(store: Store, position: ResumePosition) -> ResumePosition:
-    """Store an empty segment where the next one would be."""
+    """Close a chain by writing an empty segment at the next position."""
     body = wire.encode_select(position.db)
     head = StreamSegmentHeader(
         number=position.number,
