@@ -84,7 +84,6 @@ def create_export(
     """
     listing, previous = _find_last_export(store, previous)
     base = baseline or ExportBaseline(0)
-    previous_ms = previous.time_ms if previous else 0
     with temporary_folder("export") as folder:
         path = folder / "export.jsonl"
         with (
@@ -113,7 +112,7 @@ def create_export(
                 end_ms=max(started_ms, clock.now_ms()),
                 queues=states,
                 counters=counters,
-                previous_ms=previous_ms,
+                previous_ms=previous.time_ms if previous else 0,
             )
             findings = _compare_with_previous(
                 store, previous, later, path=path, paired=paired, journal=journal, check=checkpoint
