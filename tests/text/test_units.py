@@ -2,7 +2,7 @@ import re
 from datetime import timedelta
 
 import pytest
-from hypothesis import given, seed
+from hypothesis import example, given, seed
 from hypothesis import strategies as st
 
 from sturdis.text import units
@@ -104,12 +104,13 @@ def test_parses_plain_numbers(count):
 
 
 @given(st.text(max_size=12))
+@example("8Ei")
 def test_the_schema_pattern_and_the_parser_agree(text):
     try:
         units.parse_bytes(text)
         accepted = True
     except ValueError as error:
-        accepted = "more bytes" in str(error)  # the pattern knows the form, not the size
+        accepted = "more than 2^63" in str(error)  # the pattern checks the form, not the size
     assert accepted == bool(re.match(units.QUANTITY_PATTERN, text) and not text.endswith("\n"))
 
 
