@@ -130,15 +130,36 @@ def test_leaves_a_flush_and_an_earlier_loss_alone(backup_env):
         assert backup_env.status()["problems"]
 
 
-def test_leaves_a_queue_alone_that_was_deleted_after_a_restart_with_data(backup_env):
-    with backup_env.backup() as process:
+def restart_with_data_and_delete_queue(backup_env):
+    with backup_env.backup():
         backup_env.await_current()
-        process.terminate()
-    backup_env.come_back(saved=backup_env.save())
+        # Advance the replication offset now, so that it does not depend on a periodic PING.
+        backup_env.server.call_all([("SET", "filler", "x"), ("DEL", "filler")])
+        backup_env.await_current()
+    backup_env.come_back("--repl-backlog-size", "16kb", saved=backup_env.save())
     backup_env.server.call("DEL", *backup_env.server.call("KEYS", "bull:mails:*"))
+
+
+def test_leaves_a_queue_alone_that_was_deleted_after_a_restart_with_data(backup_env):
+    restart_with_data_and_delete_queue(backup_env)
+    # Push the deletion out of the backlog, so that the backup cannot see what caused the loss.
+    backup_env.server.call_all([("SET", "filler", "x" * 16_000), ("DEL", "filler")] * 10)
     with backup_env.backup("--auto-restore"):
         assert backup_env.await_result()["state"] == "skipped"
         assert backup_env.status()["problems"]
+    assert backup_env.waiting() == []
+
+
+@pytest.mark.parametrize("backup_env", [()], ids=["replication"], indirect=True)
+def test_reports_a_deletion_that_is_still_in_the_backlog_after_a_restart(backup_env):
+    restart_with_data_and_delete_queue(backup_env)
+    with backup_env.backup("--auto-restore"):
+        wait_until(
+            lambda: f"lost {JOBS} jobs of mails in a DEL" in backup_env.logs[-1].read_text(),
+            "the deletion is reported",
+        )
+        assert backup_env.status()["problems"]
+    assert backup_env.results() == []
     assert backup_env.waiting() == []
 
 
