@@ -191,7 +191,7 @@ def crash(machine, client, node):
 
 
 @pytest.mark.thorough
-@pytest.mark.masters_without_replicas
+@pytest.mark.alone
 def test_each_node_crashes_in_turn(cluster, machine, namespace, tmp_path, report_metrics):
     allow_all_nodes(cluster, namespace)
     deployed = deploy(cluster, namespace, tmp_path)
@@ -215,7 +215,7 @@ def test_each_node_crashes_in_turn(cluster, machine, namespace, tmp_path, report
 
 
 @pytest.mark.thorough
-@pytest.mark.masters_without_replicas
+@pytest.mark.alone
 def test_a_drained_node_hands_over(cluster, namespace, tmp_path, report_metrics):
     allow_all_nodes(cluster, namespace)
     deployed = deploy(cluster, namespace, tmp_path)

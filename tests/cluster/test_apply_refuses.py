@@ -276,7 +276,7 @@ def serve(applying: ApplyRunner, *, is_served: bool) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.masters_without_replicas
+@pytest.mark.alone
 @pytest.mark.usefixtures("machine")
 def test_missing_crds_are_skipped_with_a_note(applying):
     serve(applying, is_served=False)

@@ -86,7 +86,7 @@ def test_counts_jobs_lost_to_a_fault(redis, tmp_path, report_metrics):
     assert fates[JobOutcome.LOST] + fates[JobOutcome.PROCESSED] == len(outcome.account.entries)
 
 
-@pytest.mark.masters_without_replicas  # a busy machine fills it too slowly
+@pytest.mark.alone  # a busy machine fills it too slowly
 @pytest.mark.thorough
 def test_full_memory_drains_without_an_oom_kill(cluster, tmp_path, report_metrics):
     kinds = (JobKind.PLAIN, JobKind.FLOW)
