@@ -29,7 +29,7 @@ def main(words: Sequence[str]) -> int:
     planned = list(select_batches(args, rows))
     if args.worker:
         return run_pending_batches(planned)
-    if args.is_fresh:
+    if args.fresh:
         results.remove_batches({batches.key(request) for request in planned})
     exit_code = 0 if args.page else run_all(words, rows, planned)
     page.write()

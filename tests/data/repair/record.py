@@ -63,7 +63,7 @@ def _run_missing_cases(
         if (recorded.server, recorded.seed) == (server, asked.seed)
     }
     kinds = [asked.kind] if asked.kind else damage.KINDS
-    missing = [kind for kind in kinds if asked.is_fresh or kind not in there]
+    missing = [kind for kind in kinds if asked.fresh or kind not in there]
     if not missing:
         return
     sources = running.generate_sources(row.server, asked.seed)
