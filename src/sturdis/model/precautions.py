@@ -10,10 +10,9 @@ from dataclasses import replace
 
 from sturdis.model import address
 from sturdis.model.commands import Commands
+from sturdis.model.steps import DATA_LOSS_MARKER, Precaution, Steps, StepsLike, collect_steps
 from sturdis.text.pasteable import COMMAND_INDENT
 from sturdis.text.units import capitalize
-
-DATA_LOSS_MARKER = "(this may empty the server)"
 
 EXPORT_FIRST_MESSAGE = (
     "Before any step that may empty the server, stop your producers and workers, and save the jobs "
@@ -32,6 +31,8 @@ RESTORE_BEFORE_RESTART_HINT = (
     "permanently discard work whose jobs are missing at startup"
 )
 RESTORE_FIRST_MESSAGE = f"if jobs are missing and you have a backup, {RESTORE_BEFORE_RESTART_HINT}"
+
+RESTORE_FIRST = Precaution(RESTORE_FIRST_MESSAGE)
 
 _CLIENT_RESTART_PATTERN = re.compile(
     r"\b(?:re)?start (?:the |its |that |your |a )?(?:application|producer|worker)", re.IGNORECASE
@@ -106,3 +107,23 @@ def _strip_precautions(lines: list[str]) -> list[str]:
             start = lines.index(heading)
             lines = lines[:start] + lines[start + 2 :]
     return lines
+
+
+def protect_steps(steps: StepsLike, commands: Commands) -> Steps:
+    """Give each step that may empty the server an export before it and a restore after it."""
+    steps = collect_steps(steps)
+    if not any(step.may_lose_data for step in steps):
+        return steps
+    # All databases are at risk, so do not limit the export to one database.
+    commands = replace(
+        commands, address=commands.address and address.widen_url_to_databases(commands.address)
+    )
+    export = commands.sturdis("queues export", "--output", commands.saved_jobs)
+    restore = commands.sturdis("queues restore", commands.saved_jobs)
+    precautions = (
+        Precaution(EXPORT_FIRST_MESSAGE.removesuffix(":"), (export,)),
+        Precaution(RESTORE_AFTER_MESSAGE.removesuffix(":"), (restore,), when="after"),
+    )
+    return tuple(
+        step.with_precautions(*precautions) if step.may_lose_data else step for step in steps
+    )

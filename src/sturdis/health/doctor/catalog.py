@@ -261,3 +261,13 @@ CATALOG: Mapping[str, CatalogEntry] = {**REPORTED_BY_DOCTOR, **_WATCH_FINDINGS}
 def get_ids_with_trait(trait: FindingTrait) -> frozenset[str]:
     """Return the IDs of all findings with the given trait."""
     return frozenset(name for name, entry in CATALOG.items() if trait in entry.traits)
+
+
+def get_entry(finding_id: str) -> CatalogEntry:
+    """Return a finding's entry, or an entry without traits if the ID is not in the catalog."""
+    return CATALOG.get(finding_id) or CatalogEntry()
+
+
+def has_trait(finding_id: str, trait: FindingTrait) -> bool:
+    """Return whether a finding has the given trait."""
+    return trait in get_entry(finding_id).traits

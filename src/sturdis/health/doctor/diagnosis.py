@@ -2,20 +2,23 @@
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Unpack
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import errors
 from sturdis.health.doctor.catalog import CATALOG, FindingTrait, get_ids_with_trait
+from sturdis.health.doctor.notes import Note
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
+from sturdis.model.explanation import Explanation, ExplanationParts, Likelihood
 from sturdis.model.facts import Unavailable
 from sturdis.model.ignore import IgnoreRules
-from sturdis.model.precautions import DATA_LOSS_MARKER
 from sturdis.model.report import Finding, Severity
+from sturdis.model.steps import Steps, StepsLike
 from sturdis.text.units import make_printable
 
 SEVERITY_ORDER = tuple(Severity)
@@ -32,7 +35,9 @@ FALLBACK_CHECK_ID = "other"
 """The ID that `--ignore` uses for an unavailable check that has no ID of its own."""
 
 OUTCOMES_UNKNOWN_MESSAGE = "could not check whether jobs failed in"
-"""Identifies the note about queues that might not retain failed jobs. Healthy queues can also get
+
+OUTCOMES_UNKNOWN_NOTE = "outcomes_unknown"
+"""The kind of the note about queues that might not retain failed jobs. Healthy queues can also get
 this note, so it does not affect the exit code."""
 
 OTHER_ERRORS_ID = "logs.other"
@@ -70,7 +75,10 @@ class BackedUpLoss(Struct, frozen=True):
 
 
 class Diagnosis(Struct, frozen=True):
-    """A diagnosed problem, with its evidence, cause and fix."""
+    """A diagnosed problem.
+
+    Use `create` and `revise`, which render `seen`, `why` and `do` from the explanation.
+    """
 
     id: str
     """Finding ID from docs/findings.md. The equivalent `verify` check uses the same ID."""
@@ -108,6 +116,91 @@ class Diagnosis(Struct, frozen=True):
     """The losses recorded in the backup. Each also appears in `subjects`."""
     caused_by: str = ""
     """The ID of the finding that probably causes this one, or empty if none is known."""
+    variant: str = ""
+    """Tells apart findings that share an ID, for example by the server's error code."""
+    depends_on_order: bool = False
+    """Whether the order of events supported or refuted a cause, so the timeline is evidence."""
+    structure: Explanation | None = None
+    """None if the finding was built from text or stored by an older version. See `explanation`."""
+
+    @classmethod
+    def create(  # noqa: PLR0913  all are keywords
+        cls,
+        *,
+        id: str,  # noqa: A002  the field's name
+        severity: Severity,
+        title: str,
+        since: float | None = None,
+        now: bool | None = None,
+        is_over: bool = False,
+        kind: str = "",
+        variant: str = "",
+        subjects: tuple[str, ...] = (),
+        job_names: tuple[str, ...] = (),
+        caused_by: str = "",
+        depends_on_order: bool = False,
+        **parts: Unpack[ExplanationParts],
+    ) -> "Diagnosis":
+        """Create a finding from its title and the parts of its explanation."""
+        explanation = Explanation().revise(**parts)
+        return cls(
+            id=id,
+            severity=severity,
+            what=title,
+            seen=explanation.seen,
+            why=explanation.why,
+            do=explanation.do,
+            since=since,
+            now=now,
+            is_over=is_over,
+            kind=kind,
+            variant=variant,
+            subjects=subjects,
+            job_names=job_names,
+            caused_by=caused_by,
+            depends_on_order=depends_on_order,
+            structure=explanation,
+        )
+
+    @property
+    def title(self) -> str:
+        """The headline, without the queue's name."""
+        return self.what
+
+    @property
+    def explanation(self) -> Explanation:
+        """The summary, evidence, causes and steps."""
+        return self.structure or Explanation.from_text(self.seen, self.why, self.do, self.place)
+
+    @property
+    def steps(self) -> Steps:
+        """The steps that fix the problem."""
+        return self.explanation.steps
+
+    def with_explanation(self, explanation: Explanation) -> "Diagnosis":
+        """Return a copy with another explanation."""
+        return replace(
+            self,
+            seen=explanation.seen,
+            why=explanation.why,
+            do=explanation.do,
+            structure=explanation,
+        )
+
+    def revise(self, **parts: Unpack[ExplanationParts]) -> "Diagnosis":
+        """Return a copy in which the given parts of the explanation are replaced."""
+        return self.with_explanation(self.explanation.revise(**parts))
+
+    def extend(
+        self, *, evidence: Iterable[str] = (), listing: Iterable[str] = (), steps: StepsLike = ()
+    ) -> "Diagnosis":
+        """Return a copy with further evidence and steps."""
+        current = self.explanation
+        return self.revise(
+            evidence=(*current.evidence, *evidence),
+            listing=(*current.listing, *listing),
+            steps=(current.steps, steps),
+        )
 
     @property
     def is_active_problem(self) -> bool:
@@ -123,16 +216,11 @@ class Diagnosis(Struct, frozen=True):
     @property
     def has_uncertain_cause(self) -> bool:
         """Whether the evidence is insufficient to identify a likely cause."""
-        return POSSIBLE_CAUSE_LABEL in self.why
+        return bool(self.explanation.get_causes(Likelihood.POSSIBLE))
 
     def summarize(self) -> "Diagnosis":
         """Return a copy without the less likely causes and their fixes, if it has any."""
-        why, has_others, _others = self.why.partition(f"\n{LESS_LIKELY_HEADING}\n")
-        if not has_others:
-            return self
-        fix = self.do.partition(f"\n{FALLBACK_STEPS_HEADING}\n")[0]
-        # Keep all steps if one may empty the server, because the restore step comes last.
-        return replace(self, why=why, do=self.do if DATA_LOSS_MARKER in fix else fix)
+        return self.with_explanation(self.explanation.drop_unlikely_causes())
 
     @property
     def place(self) -> str:
@@ -241,12 +329,31 @@ class Diagnoses(Struct, frozen=True):
     """Whether logs were also examined."""
     auto_restores: Sequence[AutoRestore] = ()
     """Automatic restore records for recent server restarts."""
+    note_structures: Sequence[Note] = ()
+    """The parts of the entries in `notes` and `facts`. See `all_notes`."""
 
-    def with_findings(self, *diagnoses: Diagnosis, notes: Iterable[str] = ()) -> "Diagnoses":
-        """Return a copy with additional diagnoses, sorted by rank, and additional notes."""
+    def with_findings(
+        self, *diagnoses: Diagnosis, notes: Iterable[Note | str] = (), facts: Iterable[Note] = ()
+    ) -> "Diagnoses":
+        """Return a copy with additional diagnoses, sorted by rank, notes and facts."""
+        notes = tuple(notes)
+        facts = tuple(facts)
+        structures = (note for note in (*notes, *facts) if isinstance(note, Note))
         return replace(
-            self, found=rank_diagnoses([*self.found, *diagnoses]), notes=(*self.notes, *notes)
+            self,
+            found=rank_diagnoses([*self.found, *diagnoses]),
+            notes=(*self.notes, *map(str, notes)),
+            facts=(*self.facts, *((fact.place, fact.text) for fact in facts)),
+            note_structures=(*self.note_structures, *structures),
         )
+
+    @property
+    def all_notes(self) -> list[Note]:
+        """The facts and notes. An entry that was added as plain text has only a summary."""
+        structures = {str(note): note for note in self.note_structures}
+        entries = (*self.facts, *(("", text) for text in self.notes))
+        plain_notes = (Note.create(text, subject=place, summary=text) for place, text in entries)
+        return [structures.get(str(note), note) for note in plain_notes]
 
     @property
     def job_health(self) -> str:
@@ -284,7 +391,9 @@ class Diagnoses(Struct, frozen=True):
     @property
     def _problem_summary(self) -> str:
         if not self.found:
-            is_partial = self.unseen or any(OUTCOMES_UNKNOWN_MESSAGE in note for note in self.notes)
+            is_partial = self.unseen or any(
+                note.kind == OUTCOMES_UNKNOWN_NOTE for note in self.all_notes
+            )
             return "no problems" + (" found, but not everything was checked" if is_partial else "")
         counts = Counter(diagnosis.severity for diagnosis in self.found)
         if len(self.found) == 1:

@@ -5,12 +5,14 @@ from dataclasses import replace
 
 from msgspec import structs
 
+from sturdis.health.doctor.catalog import FindingTrait, has_trait
 from sturdis.health.doctor.diagnosis import LESS_LIKELY_HEADING, POSSIBLE_CAUSE_LABEL, Diagnosis
 from sturdis.health.doctor.facts import ServerActivity
 from sturdis.health.verify.checks.advice import join_steps as join_steps  # noqa: PLC0414  for all rules
 from sturdis.model import address, replies
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
+from sturdis.model.precautions import RESTORE_FIRST
 from sturdis.model.report import Severity
 from sturdis.text.units import format_list, make_printable, pluralize
 
@@ -79,3 +81,17 @@ def format_likely_cause(cause: str, others: Iterable[str] = ()) -> str:
     """Format the most likely cause. The other causes are only shown with `--verbose`."""
     rest = [f"- {other}" for other in others]
     return "\n".join((f"Likely cause: {cause}.", *([LESS_LIKELY_HEADING, *rest] if rest else ())))
+
+
+def advise_restoring_first(diagnosis: Diagnosis) -> Diagnosis:
+    """After a loss of jobs, add "restore first" to a fix that may restart the application.
+
+    Deploying any change to workers or producers restarts them. A finding about the loss itself
+    already has this advice among its steps.
+    """
+    involves_application = diagnosis.is_active_problem or diagnosis.queue
+    if not involves_application or has_trait(diagnosis.id, FindingTrait.LOST_JOBS):
+        return diagnosis
+    return diagnosis.revise(
+        steps=(step.with_precautions(RESTORE_FIRST) for step in diagnosis.steps)
+    )

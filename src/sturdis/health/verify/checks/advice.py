@@ -1,6 +1,7 @@
 """Builds check advice in the format expected by `pasteable.format_advice_lines`."""
 
 from sturdis.model.facts import ClusterFacts, ServerFacts
+from sturdis.model.steps import StepsLike, render_steps
 from sturdis.text.pasteable import COMMAND_INDENT
 from sturdis.text.units import capitalize
 
@@ -15,9 +16,9 @@ def format_step(purpose: str, *commands: str) -> str:
     return "\n".join((f"{purpose}:", *(COMMAND_INDENT + command for command in commands)))
 
 
-def join_steps(*parts: str) -> str:
+def join_steps(*parts: StepsLike) -> str:
     """Join the non-empty steps, capitalizing all but the first."""
-    present = [part for part in parts if part]
+    present = [part if isinstance(part, str) else render_steps(part) for part in parts if part]
     return "\n".join((*present[:1], *map(capitalize, present[1:])))
 
 

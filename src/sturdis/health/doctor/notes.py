@@ -1,0 +1,41 @@
+"""Notes: observations that are not findings, because they may be intentional or harmless."""
+
+from typing import Unpack
+
+from msgspec import Struct
+
+from sturdis.model.explanation import Explanation, ExplanationParts
+from sturdis.text.units import capitalize
+
+
+class Note(Struct, frozen=True):
+    """An observation. Reports always show its evidence, and its causes and steps when needed."""
+
+    kind: str
+    """Identifies the rule, so that the same note on many queues can be listed once."""
+    explanation: Explanation
+    is_urgent: bool = False
+    """Whether the steps are always shown, because data is at risk."""
+
+    @classmethod
+    def create(
+        cls, kind: str, *, is_urgent: bool = False, **parts: Unpack[ExplanationParts]
+    ) -> "Note":
+        """Create a note. The `subject` is the queue, named as in `Diagnosis.place`."""
+        return cls(kind, Explanation().revise(**parts), is_urgent)
+
+    @property
+    def place(self) -> str:
+        """The queue's display name, or an empty string for the server."""
+        return self.explanation.subject
+
+    @property
+    def text(self) -> str:
+        """The whole note without its queue."""
+        explanation = self.explanation.revise(subject="")
+        parts = (explanation.seen, explanation.why, capitalize(explanation.do))
+        return "\n".join(filter(None, parts))
+
+    def __str__(self) -> str:
+        """Return the note as it appears in `Diagnoses.notes`."""
+        return f"{self.place}: {self.text}" if self.place else self.text
