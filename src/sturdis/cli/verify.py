@@ -183,6 +183,8 @@ def _report_to_dict(report: "ServerReport") -> dict[str, object]:
                 "verdict": finding.verdict.value,
                 "why": finding.why,
                 "do": finding.do,
+                "title": finding.title,
+                **finding.explanation.to_dict(),
                 "accepted": finding.accepted,
                 "queues": [
                     {

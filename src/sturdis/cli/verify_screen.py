@@ -4,9 +4,10 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from sturdis.cli.shared import screen
+from sturdis.cli.shared.finding_screen import format_finding, format_steps
 from sturdis.health.verify.checks import CHECKS
+from sturdis.health.verify.checks.check import NEEDS_WRITE_VARIANT
 from sturdis.health.verify.report import ServerReport
-from sturdis.model.facts import SKIPPED_WRITE_CHECK
 from sturdis.model.report import Finding, Severity, Verdict
 from sturdis.text.units import make_printable, pluralize
 
@@ -74,14 +75,9 @@ def _format_problems(problems: Sequence[Finding]) -> Iterator[str]:
 
 
 def _format_problem(finding: Finding) -> str:
-    return screen.format_finding(
-        finding.verdict.value,
-        finding.check,
-        _format_title(finding),
-        seen=finding.seen,
-        why=finding.why,
-        fix=f"resolve the problem in {finding.cause}" if finding.cause else finding.do,
-    )
+    if finding.cause:
+        finding = finding.revise(steps=f"resolve the problem in {finding.cause}")
+    return format_finding(finding.verdict.value, finding.check, finding.title, finding.explanation)
 
 
 def _format_dependent_checks(dependents: Sequence[Finding]) -> Iterator[str]:
@@ -93,26 +89,19 @@ def _format_dependent_checks(dependents: Sequence[Finding]) -> Iterator[str]:
             yield screen.wrap_paragraph(f"{label}: {', '.join(names)}", screen.INDENT)
 
 
-def _format_title(finding: Finding) -> str:
-    return {
-        Verdict.PASS: finding.promise,
-        Verdict.UNKNOWN: f"could not check whether {finding.promise}",
-        Verdict.NOT_APPLICABLE: f"did not check whether {finding.promise}",
-    }.get(finding.verdict, finding.problem)
-
-
 def _format_ignored_finding(finding: Finding) -> str:
     queue = f"{make_printable(finding.queue)}: " if finding.queue else ""
-    return screen.format_finding("ignored", finding.check, queue + _format_title(finding))
+    return format_finding("ignored", finding.check, queue + finding.title)
 
 
 def _format_passed_or_skipped(finding: Finding) -> str:
     result = screen.format_finding(
-        finding.verdict.value, finding.check, _format_title(finding), seen=finding.seen
+        finding.verdict.value, finding.check, finding.title, seen=finding.explanation.seen
     )
-    has_hint = finding.verdict is Verdict.NOT_APPLICABLE and finding.do
+    has_hint = finding.verdict is Verdict.NOT_APPLICABLE and finding.steps
     return screen.join_lines(
-        result, screen.format_advice(finding.do, "Hint:", screen.INDENT) if has_hint else ""
+        result,
+        format_steps(finding.steps, "Hint:", screen.INDENT) if has_hint else "",
     )
 
 
@@ -134,8 +123,7 @@ def _iter_coverage_notes(report: ServerReport) -> Iterator[str]:
 def _format_counts(findings: Sequence[Finding], ignored: int) -> str:
     counts = Counter(finding.verdict for finding in findings)
     skipped = sum(
-        finding.verdict is Verdict.NOT_APPLICABLE
-        and finding.seen.startswith(SKIPPED_WRITE_CHECK.reason)
+        finding.verdict is Verdict.NOT_APPLICABLE and finding.variant == NEEDS_WRITE_VARIANT
         for finding in findings
     )
     others = (

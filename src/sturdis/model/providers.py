@@ -11,7 +11,14 @@ from types import MappingProxyType
 from typing import Literal
 
 from sturdis.model.address import Address
-from sturdis.model.precautions import DATA_LOSS_MARKER, mark_data_loss_risk
+from sturdis.model.steps import (
+    DATA_LOSS_MARKER,
+    Step,
+    Steps,
+    collect_steps,
+    make_step,
+    render_steps,
+)
 
 PROVIDER_ENV_VAR = "STURDIS_PROVIDER"
 """The environment variable that sets the provider if it cannot be detected automatically."""
@@ -26,7 +33,7 @@ class RedisProvider:
     settings: str
     """Where the provider lets users change settings, as a phrase to follow "set maxclients"."""
     no_eviction: str
-    """Instructions for disabling eviction."""
+    """Instructions for disabling eviction, as text. Findings use `eviction_steps`."""
     persistence: Literal["file", "replicas", "built in"]
     """How data survives a node failure: an optional AOF, replicas only, or built-in storage."""
     durability: str
@@ -49,15 +56,33 @@ class RedisProvider:
     """INFO fields that the checks read, but that the provider is known to omit."""
 
     @property
+    def eviction_steps(self) -> Steps:
+        """The steps that disable eviction."""
+        text, marker, _rest = self.no_eviction.partition(f" {DATA_LOSS_MARKER}")
+        return collect_steps(make_step(text, may_lose_data=True) if marker else text)
+
+    @property
+    def persistence_step(self) -> Step:
+        """The step that enables persistence. No provider guarantees that it preserves data."""
+        return make_step(self.durability, may_lose_data=True)
+
+    @property
+    def upgrade_step(self) -> Step:
+        """The step that provides more memory or connections."""
+        return make_step(
+            f"upgrade to a larger plan or node at {self.name}",
+            may_lose_data=not self.resizing_keeps_data,
+        )
+
+    @property
     def persistence_advice(self) -> str:
-        """Advice on enabling persistence. No provider guarantees that doing so preserves data."""
-        return mark_data_loss_risk(self.durability)
+        """`persistence_step` as text."""
+        return render_steps(self.persistence_step)
 
     @property
     def upgrade_advice(self) -> str:
-        """Advice on upgrading to get more memory or connections."""
-        step = f"upgrade to a larger plan or node at {self.name}"
-        return step if self.resizing_keeps_data else mark_data_loss_risk(step)
+        """`upgrade_step` as text."""
+        return render_steps(self.upgrade_step)
 
 
 _ADMIN_COMMANDS = ("bgrewriteaof", "bgsave", "config", "replicaof", "save", "shutdown")
@@ -140,9 +165,8 @@ PROVIDERS = (
         hosts=r".+\.(redis|redisenterprise\.cache)\.azure\.net",
         refuses=_ADMIN_COMMANDS,
         settings="in the Azure portal, under Advanced settings",
-        no_eviction=mark_data_loss_risk(
-            "set the eviction policy to No Eviction in the Azure portal"
-        ),
+        no_eviction="set the eviction policy to No Eviction in the Azure portal "
+        f"{DATA_LOSS_MARKER}",
         persistence="file",
         durability="turn on high availability and AOF data persistence in the Azure portal",
     ),
@@ -199,9 +223,8 @@ PROVIDERS = (
         "Railway",
         hosts=r".+\.(railway\.internal|proxy\.rlwy\.net)",
         settings="in the start command of the Railway service",
-        no_eviction=mark_data_loss_risk(
-            "add `--maxmemory-policy noeviction` to the service's start command"
-        ),
+        no_eviction="add `--maxmemory-policy noeviction` to the service's start command "
+        f"{DATA_LOSS_MARKER}",
         persistence="file",
         durability="add `--appendonly yes` to the service's start command, which only enables "
         "snapshots by default, and keep the data directory on a Railway volume",

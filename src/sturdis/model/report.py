@@ -3,12 +3,15 @@
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from enum import Enum
+from typing import Unpack
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import errors
+from sturdis.model.explanation import Explanation, ExplanationParts
 from sturdis.model.ignore import IgnoreRules, get_unavailable_ids
+from sturdis.model.steps import Steps
 from sturdis.text import units
 from sturdis.text.logs import Logger
 
@@ -71,7 +74,10 @@ class Severity(Enum):
 
 
 class Finding(Struct, frozen=True):
-    """The result of one check."""
+    """The result of one check.
+
+    Use `revise`, which renders `seen`, `why` and `do` from the explanation.
+    """
 
     check: str
     """The check ID, as listed in docs/checks.md."""
@@ -98,6 +104,43 @@ class Finding(Struct, frozen=True):
     """ID of another check that explains this result, if any."""
     loses_jobs: bool = False
     """Whether this failure means that the server can lose jobs."""
+    variant: str = ""
+    """Tells apart results of one check, for example by the server's error code."""
+    structure: Explanation | None = None
+    """None if the finding was built from text. See `explanation`."""
+
+    @property
+    def title(self) -> str:
+        """The headline for this verdict."""
+        return {
+            Verdict.PASS: self.promise,
+            Verdict.UNKNOWN: f"could not check whether {self.promise}",
+            Verdict.NOT_APPLICABLE: f"did not check whether {self.promise}",
+        }.get(self.verdict, self.problem)
+
+    @property
+    def explanation(self) -> Explanation:
+        """The summary, evidence, causes and steps."""
+        return self.structure or Explanation.from_text(self.seen, self.why, self.do)
+
+    @property
+    def steps(self) -> Steps:
+        """The steps that fix the problem."""
+        return self.explanation.steps
+
+    def with_explanation(self, explanation: Explanation) -> "Finding":
+        """Return a copy with another explanation."""
+        return replace(
+            self,
+            seen=explanation.seen,
+            why=explanation.why,
+            do=explanation.do,
+            structure=explanation,
+        )
+
+    def revise(self, **parts: Unpack[ExplanationParts]) -> "Finding":
+        """Return a copy in which the given parts of the explanation are replaced."""
+        return self.with_explanation(self.explanation.revise(**parts))
 
     @property
     def ids(self) -> tuple[str, ...]:
@@ -125,8 +168,15 @@ def apply_ignore_rules(finding: Finding, rules: IgnoreRules) -> Finding:
         return replace(finding, parts=parts, accepted=True)
     if len(active_parts) == len(parts):
         return finding
-    evidence = units.join_with_semicolons((part.seen for part in active_parts), MAX_QUEUES_SHOWN)
-    return replace(finding, parts=parts, seen=evidence, do=active_parts[0].do)
+    explanations = [part.explanation for part in active_parts]
+    return replace(finding, parts=parts).revise(
+        summary=units.join_with_semicolons(
+            (part.summary for part in explanations), MAX_QUEUES_SHOWN
+        ),
+        evidence=dict.fromkeys(fact for part in explanations for fact in part.evidence),
+        listing=dict.fromkeys(line for part in explanations for line in part.listing),
+        steps=explanations[0].steps,
+    )
 
 
 class Report(Struct, frozen=True):

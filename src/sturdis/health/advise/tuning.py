@@ -9,9 +9,10 @@ from sturdis.health.verify import checks
 from sturdis.health.verify.checks.settings import add_restart_warning
 from sturdis.model import servers
 from sturdis.model.facts import ServerFacts
-from sturdis.model.precautions import add_backup_steps
+from sturdis.model.precautions import protect_steps
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Spec
+from sturdis.model.steps import render_steps
 from sturdis.text.units import pluralize
 
 MEMORY_USAGE_CHECKS = ("bullmq.retention", "bullmq.events", "keys.expiry")
@@ -46,7 +47,7 @@ def collect_tips(spec: Spec, facts: ServerFacts, load: Workload) -> tuple[Tuning
     """Return tuning tips, ordered from least to most useful."""
     findings = checks.check(spec, facts).findings
     memory_tips = (
-        TuningTip(finding.check, finding.seen, finding.do)
+        TuningTip(finding.check, finding.explanation.seen, render_steps(finding.steps))
         for finding in findings
         if finding.check in MEMORY_USAGE_CHECKS and finding.verdict in {Verdict.WARN, Verdict.FAIL}
     )
@@ -165,5 +166,5 @@ def _check_network_overhead(facts: ServerFacts, load: Workload) -> Iterator[Tuni
     yield TuningTip(
         "processor",
         f"{100 * load.system / used:.0f}% of the server's CPU time is spent on network I/O",
-        add_backup_steps(advice, facts.commands),
+        render_steps(protect_steps(advice, facts.commands)),
     )

@@ -5,7 +5,6 @@ from dataclasses import replace
 
 from msgspec import structs
 
-from sturdis.health.verify.checks.advice import join_steps
 from sturdis.health.verify.report import ServerReport
 from sturdis.model.address import Address
 from sturdis.model.bullmq.coverage import SearchCoverage, merge_node_coverage
@@ -91,13 +90,9 @@ def _merge(by_node: Mapping[str, Finding], *, is_partial: bool) -> Finding:
     if worst.check in CLUSTER_WIDE_CHECK_IDS:
         return worst
     if worst.verdict is Verdict.PASS and is_partial:
-        evidence = f"it passes on {', '.join(by_node)}, but the other masters could not be reached"
-        return structs.replace(
-            worst,
-            verdict=Verdict.UNKNOWN,
-            seen=evidence,
-            do=UNREACHABLE_ADVICE,
-            cause="slots.reached",
+        summary = f"it passes on {', '.join(by_node)}, but the other masters could not be reached"
+        return structs.replace(worst, verdict=Verdict.UNKNOWN, cause="slots.reached").revise(
+            summary=summary, evidence=(), steps=UNREACHABLE_ADVICE
         )
     is_ok = worst.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE)
     entries = [
@@ -107,25 +102,29 @@ def _merge(by_node: Mapping[str, Finding], *, is_partial: bool) -> Finding:
         or not (is_ok or finding.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE))
     ]
     fixes = dict.fromkeys(
-        finding.do for _node, finding in entries[:MAX_MASTERS_SHOWN] if finding.do
+        finding.steps for _node, finding in entries[:MAX_MASTERS_SHOWN] if finding.steps
     )
     merged = structs.replace(
-        worst,
-        do=join_steps(*fixes),
+        worst.revise(steps=tuple(fixes)),
         cause=worst.cause if len(fixes) == 1 else "",
         loses_jobs=any(finding.loses_jobs for finding in by_node.values()),
     )
     if (
         is_ok
         and len(entries) == len(ranked)
-        and len({result.seen for _node, result in entries}) == 1
+        and len({result.explanation.revise(steps=()) for _node, result in entries}) == 1
     ):
         return merged
-    lines = [f"{node}: {finding.seen}" for node, finding in entries[:MAX_MASTERS_SHOWN]]
+    lines = [
+        f"{node}: {finding.explanation.seen}" for node, finding in entries[1:MAX_MASTERS_SHOWN]
+    ]
     if remaining_nodes := [node for node, _finding in entries[MAX_MASTERS_SHOWN:]]:
         lines.append(f"and {', '.join(remaining_nodes)}")
     # Keep per-queue parts only if every master has some. Otherwise ignoring those queues would hide
     # a master on which the check is unknown.
     is_per_queue = all(finding.parts for _node, finding in entries)
     parts = tuple(part for _node, finding in entries for part in finding.parts if is_per_queue)
-    return structs.replace(merged, seen="\n".join(lines), parts=parts)
+    return structs.replace(merged, parts=parts).revise(
+        summary=f"{entries[0][0]}: {worst.explanation.summary}",
+        listing=(*worst.explanation.listing, *lines),
+    )

@@ -65,22 +65,16 @@ def _build_facts(
 def _limit_to_info(finding: Finding, error: NearlyFullError) -> Finding:
     # Less than 1 MB is free, which is too little regardless of maxmemory.
     if finding.check == MEMORY_USED_CHECK_ID:
-        return replace(
-            finding,
-            verdict=Verdict.FAIL,
-            seen=f"{finding.seen}. {error.why}",
-            why="At the limit, this server evicts keys. Further checks could push it over the "
+        return replace(finding, verdict=Verdict.FAIL).revise(
+            evidence=(*finding.explanation.evidence, error.why),
+            impact="At the limit, this server evicts keys. Further checks could push it over the "
             "limit, so they were not run.",
-            do=error.do,
+            steps=error.do,
         )
     # The usual fixes send further commands, which could evict keys too.
     if finding.verdict in (Verdict.FAIL, Verdict.WARN):
-        return replace(finding, do=FREE_MEMORY_ADVICE)
+        return finding.revise(steps=FREE_MEMORY_ADVICE)
     # Don't report a pass, since this may be only one node of a Redis Cluster.
-    return replace(
-        finding,
-        verdict=Verdict.UNKNOWN,
-        seen=SKIPPED_LOW_MEMORY.reason,
-        do=error.do,
-        cause=MEMORY_USED_CHECK_ID,
+    return replace(finding, verdict=Verdict.UNKNOWN, cause=MEMORY_USED_CHECK_ID).revise(
+        summary=SKIPPED_LOW_MEMORY.reason, evidence=(), listing=(), steps=error.do
     )

@@ -27,8 +27,9 @@ from sturdis.model import replies, servers
 from sturdis.model.address import Address
 from sturdis.model.commands import Commands
 from sturdis.model.facts import HostFacts, NotVisible
-from sturdis.model.precautions import add_backup_steps, mark_data_loss_risk
+from sturdis.model.precautions import protect_steps
 from sturdis.model.replies import ErrorReply, Reply, as_text
+from sturdis.model.steps import make_step, render_steps
 
 
 @dataclass(frozen=True)
@@ -215,16 +216,17 @@ class _AofEnabler:
         return replies.parse(as_text(self._check_reply(conn.call("INFO"))))
 
     def _check_reply(self, reply: Reply) -> Reply:
+        steps = (
+            "connect as a user with permission to run INFO, CONFIG and BGSAVE",
+            make_step(
+                "on a managed service, enable persistence in the provider's console instead",
+                may_lose_data=True,
+            ),
+        )
         return client.require_allowed(
             reply,
             f"{self.target} rejected a command that --append-only needs",
-            do=add_backup_steps(
-                "connect as a user with permission to run INFO, CONFIG and BGSAVE\n"
-                + mark_data_loss_risk(
-                    "On a managed service, enable persistence in the provider's console instead"
-                ),
-                self.commands,
-            ),
+            do=render_steps(protect_steps(steps, self.commands)),
         )
 
     def _inaccessible_dir_error(self, aof_path: Path, host: NotVisible) -> TargetError:

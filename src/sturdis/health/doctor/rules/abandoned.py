@@ -2,15 +2,15 @@
 
 from collections.abc import Iterator
 
-from msgspec.structs import replace
-
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
 from sturdis.health.doctor.rules.advice import queue_command
+from sturdis.health.verify.checks.advice import guard_steps
 from sturdis.model.bullmq.queues import count_unfinished
 from sturdis.model.commands import Commands
 from sturdis.model.facts import ServerFacts, Unavailable
 from sturdis.model.report import Severity
+from sturdis.model.steps import Precaution, make_step
 
 MIN_QUEUES = 1_000
 """Minimum number of unused queues worth reporting."""
@@ -23,7 +23,7 @@ NO_EXPIRY_ADVICE = (
     "delete jobs"
 )
 SINGLE_QUEUE_ADVICE = (
-    "Use a single queue, and put the order or user ID in the job's data. Then call obliterate() "
+    "use a single queue, and put the order or user ID in the job's data. Then call obliterate() "
     "on each old queue for which getJobCounts() shows no jobs"
 )
 
@@ -51,31 +51,33 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
     if not (unused := find_unused_queues(activity)):
         return
     empty_queues = [queue for queue in unused if not any(queue.after.counts.values())]
-    evidence = (
+    summary = (
         f"{len(unused):,} queues have no workers and no unfinished jobs, for example "
-        f"{unused[0].name} and {unused[-1].name}. Completely empty: {len(empty_queues):,}"
+        f"{unused[0].name} and {unused[-1].name}"
     )
+    evidence = [f"completely empty: {len(empty_queues):,}"]
     if activity.coverage.unread:
-        evidence += f". Possible queues that were not read: {activity.coverage.unread:,}"
-    steps = [NO_EXPIRY_ADVICE]
+        evidence.append(f"possible queues that were not read: {activity.coverage.unread:,}")
+    cleanup = None
     # `queues repair` needs a job or an event to determine how long a queue has been unused.
     repairable_queues = [
         queue for queue in unused if queue.after.events or any(queue.after.counts.values())
     ]
     if repairable_queues:
         repair = queue_command(commands, "repair", repairable_queues[0].queue, "--abandoned")
-        steps.append(
-            "To export and delete queues that have been unused for a week, pass their names to:\n"
-            f"  {repair}"
+        cleanup = make_step(
+            "to export and delete queues that have been unused for a week, pass their names to",
+            repair,
         )
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="queues.abandoned",
         severity=Severity.MINOR,
-        what="a large number of queues appear to be abandoned",
-        seen=evidence,
-        why="A queue's keys stay in Redis after close(). An application that creates a queue for "
+        title="a large number of queues appear to be abandoned",
+        summary=summary,
+        evidence=evidence,
+        impact="A queue's keys stay in Redis after close(). An application that creates a queue for "
         "each order, user or request eventually fills memory with them.",
-        do="\n".join((*steps, SINGLE_QUEUE_ADVICE)),
+        steps=guard_steps(Precaution(NO_EXPIRY_ADVICE), cleanup, SINGLE_QUEUE_ADVICE),
     )
 
 
@@ -84,9 +86,10 @@ def correct_expiry_advice(diagnosis: Diagnosis, facts: ServerFacts) -> Diagnosis
     examples = () if isinstance(facts.sample, Unavailable) else facts.sample.examples
     if not examples or not all(key.endswith(":id") for key in examples):
         return diagnosis
-    return replace(
-        diagnosis,
-        why=f"{diagnosis.why} These keys look like the ID counters that abandoned Bull queues "
-        "leave behind.",
-        do=f"if these are Bull's ID counters, {NO_EXPIRY_ADVICE}\n{SINGLE_QUEUE_ADVICE}",
+    return diagnosis.revise(
+        impact=f"{diagnosis.explanation.impact} These keys look like the ID counters that "
+        "abandoned Bull queues leave behind.",
+        steps=guard_steps(
+            Precaution(f"if these are Bull's ID counters, {NO_EXPIRY_ADVICE}"), SINGLE_QUEUE_ADVICE
+        ),
     )

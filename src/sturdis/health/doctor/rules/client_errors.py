@@ -7,20 +7,23 @@ from msgspec.structs import replace
 from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import AclDenial, ServerActivity
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules.advice import mark_resolved
-from sturdis.health.doctor.rules.workers import NO_WORKER_MESSAGE
 from sturdis.health.verify.checks.server_errors import (
     ADVICE_BY_ERROR,
     CAUSE_CHECKS_BY_ERROR,
     FAILED_SNAPSHOT_ADVICE,
+    FAILED_SNAPSHOT_VARIANT,
     diagnose_write_pause,
 )
 from sturdis.health.verify.checks.settings import DEFAULT_SETTINGS_LOCATION, explain_hidden_settings
 from sturdis.model import replies
 from sturdis.model.commands import Commands
+from sturdis.model.explanation import rank_causes
 from sturdis.model.facts import ServerFacts, Unavailable
-from sturdis.model.precautions import RESTORE_FIRST_MESSAGE
+from sturdis.model.precautions import RESTORE_FIRST
 from sturdis.model.report import Severity
+from sturdis.model.steps import StepsLike, collect_steps, make_step
 from sturdis.text.units import format_duration, format_list, make_printable, pluralize
 
 RETRY_LOOP_ERROR_RATE = 100
@@ -69,34 +72,46 @@ def suppress_symptoms(
 def attribute_to_denied_access(of_queue: Diagnosis, denied: Sequence[Diagnosis]) -> Diagnosis:
     """Attribute a "no worker" finding to access errors if clients are being rejected."""
     is_refusing = any(diagnosis.severity is Severity.CRITICAL for diagnosis in denied)
-    if not is_refusing or of_queue.what != NO_WORKER_MESSAGE:
+    if not is_refusing or (of_queue.id, of_queue.variant) != ("workers.none", "disconnected"):
         return of_queue
-    return replace(
-        of_queue,
-        why="The server is refusing clients, which are probably this queue's workers.",
-        do="fix the credentials or permissions of the refused clients (see the clients.denied "
-        "finding)\n"
-        "If those clients are not this queue's workers, start the workers",
-        caused_by="clients.denied",
+    return replace(of_queue, caused_by="clients.denied").revise(
+        impact="",
+        causes=rank_causes(
+            "the server is refusing clients, which are probably this queue's workers"
+        ),
+        steps=(
+            (
+                "fix the credentials or permissions of the refused clients (see the clients.denied "
+                "finding)"
+            ),
+            "if those clients are not this queue's workers, start the workers",
+        ),
     )
 
 
 def diagnose_max_clients(reason: str, commands: Commands) -> Diagnosis:
     """Return the diagnosis for a server that rejected `doctor` because of maxclients."""
-    return Diagnosis(
+    return Diagnosis.create(
         id="clients",
         severity=Severity.CRITICAL,
-        what="the server is rejecting new connections because maxclients is reached",
-        seen=reason,
-        why="Rejected workers and producers cannot do anything until they connect. A common "
+        title="the server is rejecting new connections because maxclients is reached",
+        summary=reason,
+        impact="Rejected workers and producers cannot do anything until they connect. A common "
         "cause is creating a new Queue for each request and never closing it.",
-        do="on the server's machine, find out where the connections come from:\n"
-        "  ss -tn\n"
-        "Restart the application that has the most connections. Its jobs stay in Redis, so do "
-        "not restart Redis\n"
-        "Then run doctor again to see who holds the remaining connections and how to increase "
-        "maxclients:\n"
-        f"  {commands.sturdis('doctor')}",
+        steps=(
+            make_step(
+                "on the server's machine, find out where the connections come from", "ss -tn"
+            ),
+            (
+                "restart the application that has the most connections. Its jobs stay in Redis, so do "
+                "not restart Redis"
+            ),
+            make_step(
+                "then run doctor again to see who holds the remaining connections and how to "
+                "increase maxclients",
+                commands.sturdis("doctor"),
+            ),
+        ),
     )
 
 
@@ -104,14 +119,11 @@ def diagnose_pause(facts: ServerFacts) -> Iterator[Diagnosis]:
     """Yield a diagnosis if writes are paused on the server."""
     if facts.writes_paused:
         result = diagnose_write_pause(facts)
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="writes.paused",
             severity=Severity.CRITICAL,
-            what=result.problem,
-            seen=result.seen,
-            why=result.why,
-            do=result.do,
-        )
+            title=result.problem,
+        ).with_explanation(result.explanation)
 
 
 def _count_new_errors(activity: ServerActivity, code: str) -> int:
@@ -124,7 +136,7 @@ def _count_new_errors(activity: ServerActivity, code: str) -> int:
 
 def _format_error_rate(activity: ServerActivity, code: str, count: int) -> str:
     rate = count / activity.seconds if activity.seconds else float(count)
-    retries = ". Clients are retrying without a delay" if rate >= RETRY_LOOP_ERROR_RATE else ""
+    retries = ", so clients are retrying without a delay" if rate >= RETRY_LOOP_ERROR_RATE else ""
     errors = pluralize(count, f"{code} error")
     return f"{errors} in {activity.seconds:.1f}s ({rate:,.0f}/s){retries}"
 
@@ -141,14 +153,15 @@ def _diagnose_rising_errors(
     )
     for code, refusal in refusals.items():
         if count := _count_new_errors(activity, code):
-            diagnosis = Diagnosis(
+            diagnosis = Diagnosis.create(
                 id="errors.rising",
                 severity=Severity.CRITICAL,
-                what=refusal.what,
-                seen=_format_error_rate(activity, code, count),
-                why="Each error means that a job was not added, picked up or completed. Clients "
+                title=refusal.what,
+                summary=_format_error_rate(activity, code, count),
+                impact="Each error means that a job was not added, picked up or completed. Clients "
                 "that retry in a loop put load on the server and fill their own logs.",
-                do=refusal.do(commands),
+                steps=refusal.do(commands),
+                variant=FAILED_SNAPSHOT_VARIANT if refusal is FAILED_SNAPSHOT_ADVICE else code,
                 caused_by="memory.used" if code == "OOM" else "",
             )
             yield code, diagnosis
@@ -173,9 +186,11 @@ def _diagnose_other_errors(activity: ServerActivity, commands: Commands) -> Iter
     """Diagnose BullMQ command errors that no other rule covers."""
     load = activity.load
     rates = describe_rising_errors(activity)
-    others = [
-        rate for code, rate in rates.items() if code not in (*ADVICE_BY_ERROR, *HANDLED_ERROR_CODES)
-    ]
+    others = {
+        code: rate
+        for code, rate in rates.items()
+        if code not in (*ADVICE_BY_ERROR, *HANDLED_ERROR_CODES)
+    }
     if load is None or not others:
         return
     before, after = (
@@ -186,21 +201,22 @@ def _diagnose_other_errors(activity: ServerActivity, commands: Commands) -> Iter
         for info in (load.before, load.after)
     )
     if after - before >= MIN_REPEATED_ERRORS:
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="errors.rising",
             severity=Severity.SERIOUS,
-            what="the server is returning errors for queue commands",
-            seen=", ".join(others),
-            why=(
+            title="the server is returning errors for queue commands",
+            summary=", ".join(others.values()),
+            variant="MOVED" if "MOVED" in others else min(others),
+            impact=(
                 "Each error means that a job was not added, picked up or completed, unless the "
                 "client retried the command."
             )
             + (f" {NON_CLUSTER_CLIENT_MESSAGE}" if "MOVED" in rates else ""),
-            do="connect with a cluster client, such as Redis.Cluster in ioredis"
+            steps="connect with a cluster client, such as Redis.Cluster in ioredis"
             if "MOVED" in rates
-            else (
-                "pass your application's log to get an explanation of the errors:\n"
-                f"  {commands.sturdis('doctor', '--logs', 'FILE')}"
+            else make_step(
+                "pass your application's log to get an explanation of the errors",
+                commands.sturdis("doctor", "--logs", "FILE"),
             ),
         )
 
@@ -225,8 +241,8 @@ def merge_error_rates(
         if cause is None or cause.severity is not Severity.CRITICAL:
             merged.append(rate_diagnosis)
         else:
-            merged[merged.index(cause)] = replace(
-                cause, seen=f"{cause.seen}. {rate_diagnosis.seen}"
+            merged[merged.index(cause)] = cause.extend(
+                evidence=(rate_diagnosis.explanation.summary,)
             )
     return [
         *merged,
@@ -248,29 +264,34 @@ def _diagnose_missing_scripts(activity: ServerActivity, commands: Commands) -> I
 
     if flushes := count_calls("script|flush"):
         cause = f"SCRIPT FLUSH was called {pluralize(flushes, 'time')}"
-        advice = (
+        steps: StepsLike = make_step(
             "stop the program that calls SCRIPT FLUSH. While it is connected, the client list "
-            f"shows it with `cmd=script|flush`:\n  {commands.redis('client', 'list')}"
+            "shows it with `cmd=script|flush`",
+            commands.redis("client", "list"),
         )
     elif not count_calls("eval", "script|load", "script"):
-        cause = "No client reloaded its scripts"
-        advice = (
-            f"{RESTORE_FIRST_MESSAGE}\n"  # the server may have restarted
-            "Restart the producers and workers that log NOSCRIPT. They load their scripts on "
-            "startup\n"
-            "If you use a proxy, check that it forwards EVAL and SCRIPT LOAD"
+        cause = "no client reloaded its scripts"
+        restart = make_step(
+            "restart the producers and workers that log NOSCRIPT. They load their scripts on "
+            "startup"
+        )
+        steps = (
+            restart.with_precautions(RESTORE_FIRST),  # the server may have restarted
+            "if you use a proxy, check that it forwards EVAL and SCRIPT LOAD",
         )
     else:
         return
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="errors.rising",
         severity=Severity.CRITICAL,
-        what="clients are calling scripts that the server does not have",
-        seen=f"{_format_error_rate(activity, 'NOSCRIPT', count)}. {cause}",
-        why="A restart, a failover or SCRIPT FLUSH clears the script cache. Stored jobs are not "
+        title="clients are calling scripts that the server does not have",
+        summary=_format_error_rate(activity, "NOSCRIPT", count),
+        evidence=(cause,),
+        impact="A restart, a failover or SCRIPT FLUSH clears the script cache. Stored jobs are not "
         "affected, but a failed call does not add or complete its job unless the client "
         "retries it.",
-        do=advice,
+        steps=steps,
+        variant="NOSCRIPT",
     )
 
 
@@ -310,11 +331,11 @@ SET_CREDENTIALS_ADVICE = (
     "variables of every producer and worker, then restart them. In a URL, the password must be "
     "percent-encoded"
 )
-ADD_USER_ADVICE = (
+ADD_USER_ADVICE = collect_steps(
     "correct the username in the Redis URL or environment variables of these clients, or omit it "
-    "to log in as the default user\n"
-    "Or add the user to the server's ACL file. A user that was created only with ACL SETUSER is "
-    "lost when the server restarts"
+    "to log in as the default user",
+    "or add the user to the server's ACL file. A user that was created only with ACL SETUSER is "
+    "lost when the server restarts",
 )
 MAX_RETRY_DELAY_SECONDS = 25
 """Maximum expected retry delay for a rejected client."""
@@ -332,31 +353,33 @@ def _diagnose_missing_password(activity: ServerActivity) -> Iterator[Diagnosis]:
     if count > 0:
         severity = Severity.CRITICAL
         what = "clients are refused: they are not sending a password"
-        evidence = _format_error_rate(activity, "NOAUTH", count)
+        summary = _format_error_rate(activity, "NOAUTH", count)
     elif not _has_bullmq_client(activity):  # A client in backoff may miss both samples.
         severity = Severity.SERIOUS
         what = "clients were refused: the password was missing or wrong"
-        evidence = f"{total:,} NOAUTH errors since the server started, but none in the last "
-        evidence += f"{activity.seconds:.1f}s. No producer or worker is connected"
+        summary = f"{total:,} NOAUTH errors since the server started, but none in the last "
+        summary += f"{activity.seconds:.1f}s, and no producer or worker is connected"
     else:
         return
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="clients.denied",
         severity=severity,
-        what=what,
-        seen=evidence,
-        why=LOGIN_DENIED_MESSAGE,
-        do=SET_CREDENTIALS_ADVICE,
+        title=what,
+        summary=summary,
+        impact=LOGIN_DENIED_MESSAGE,
+        steps=SET_CREDENTIALS_ADVICE,
+        variant="NOAUTH",
     )
 
 
-def iter_denial_notes(activity: ServerActivity) -> Iterator[str]:
+def iter_denial_notes(activity: ServerActivity) -> Iterator[Note]:
     """Yield a note on NOAUTH errors that are too few or too old for a diagnosis."""
     total = _count_noauth_errors(activity.after)
     if total and not any(_diagnose_missing_password(activity)):
-        yield (
-            f"a client sent commands without logging in ({pluralize(total, 'NOAUTH error')} since "
-            "the server started)"
+        yield Note.create(
+            "noauth",
+            summary="a client sent commands without logging in "
+            f"({pluralize(total, 'NOAUTH error')} since the server started)",
         )
 
 
@@ -370,26 +393,27 @@ def _diagnose_wrong_password(
             f"({_format_last_attempt(denial)})"
             for denial in repeated_denials
         )
-        evidence = f"WRONGPASS: {format_list(list(lines), MAX_DENIALS_SHOWN)}"
+        summary = f"WRONGPASS: {format_list(list(lines), MAX_DENIALS_SHOWN)}"
     elif count and replies.get_error_count(activity.after, "WRONGPASS") >= MIN_REPEATED_ERRORS:
-        evidence = _format_error_rate(activity, "WRONGPASS", count)
+        summary = _format_error_rate(activity, "WRONGPASS", count)
     else:
         return
     cause = "wrong username or password, or the user is disabled"
-    advice = SET_CREDENTIALS_ADVICE
+    advice: StepsLike = SET_CREDENTIALS_ADVICE
     if repeated_denials and all(denial.is_user_missing for denial in repeated_denials):
         cause = "the user does not exist on the server"
         advice = ADD_USER_ADVICE
     elif repeated_denials and all(denial.user for denial in repeated_denials):
         cause = "wrong password, or the user is disabled"
     is_critical = bool(count) or not _has_bullmq_client(activity)
-    finding = Diagnosis(
+    finding = Diagnosis.create(
         id="clients.denied",
         severity=Severity.CRITICAL if is_critical else Severity.SERIOUS,
-        what=f"clients are refused: {cause}",
-        seen=evidence,
-        why=LOGIN_DENIED_MESSAGE,
-        do=f"{advice}\nIf these clients are not yours, block their access to the port",
+        title=f"clients are refused: {cause}",
+        summary=summary,
+        impact=LOGIN_DENIED_MESSAGE,
+        steps=(advice, "if these clients are not yours, block their access to the port"),
+        variant="WRONGPASS",
     )
     is_over = not is_critical and all(denial.age > MAX_RETRY_DELAY_SECONDS for denial in logins)
     yield mark_resolved(finding, f"clients were refused earlier: {cause}") if is_over else finding
@@ -419,23 +443,29 @@ def _diagnose_missing_permissions(
             dict.fromkeys(rule for denial in user_denials for rule in _build_acl_rules(denial))
         )
         grant = facts.commands.redis("acl", "setuser", user, *rules)
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="clients.denied",
             severity=Severity.CRITICAL,
-            what=f"user {user or '(deleted)'} is missing permissions that BullMQ needs",
-            seen=f"NOPERM: access denied to {format_list(descriptions, MAX_DENIALS_SHOWN)}",
-            why="A script that is denied cannot add or complete a job. If it is denied partway "
+            title=f"user {user or '(deleted)'} is missing permissions that BullMQ needs",
+            variant="NOPERM",
+            summary=f"NOPERM: access denied to {format_list(descriptions, MAX_DENIALS_SHOWN)}",
+            impact="A script that is denied cannot add or complete a job. If it is denied partway "
             "through, its earlier writes are not rolled back.",
-            do=f"grant the ACL permissions {' '.join(rules)} {DEFAULT_SETTINGS_LOCATION}"
+            steps=f"grant the ACL permissions {' '.join(rules)} {DEFAULT_SETTINGS_LOCATION}"
             if explain_hidden_settings(facts) or not user
             else (
-                "if this user should have access to these queues, grant the permissions:\n"
-                f"  {grant}\n"
-                "The change lasts only until the server restarts, so add it to the server's ACL "
-                "file or configuration too\n"
-                "Sturdis keeps reporting this problem for "
-                f"{MAX_DENIAL_AGE_SECONDS}s after the last "
-                "denied command"
+                make_step(
+                    "if this user should have access to these queues, grant the permissions", grant
+                ),
+                make_step(
+                    "the change lasts only until the server restarts, so add it to the server's "
+                    "ACL file or configuration too",
+                    continues_previous=True,
+                ),
+                (
+                    f"Sturdis keeps reporting this problem for {MAX_DENIAL_AGE_SECONDS}s after the "
+                    "last denied command"
+                ),
             ),
         )
 

@@ -2,19 +2,26 @@
 
 from collections.abc import Iterator, Sequence
 
-from msgspec.structs import replace
-
 from sturdis.health.doctor.clients import detect_common_client
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ServerActivity
 from sturdis.health.doctor.rules import abandoned
 from sturdis.health.doctor.rules.advice import queue_command
+from sturdis.health.verify.checks.advice import (
+    MAX_SUGGESTED_RETENTION,
+    RETENTION_OPTIONS,
+    choose_retention_limit,
+    make_retention_step,
+    suggest_cleaning,
+)
+from sturdis.health.verify.checks.bullmq import MAX_FINISHED_JOBS
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import MemoryShare, Queue
-from sturdis.model.commands import Commands
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.replies import get_effective_memory_usage
 from sturdis.model.report import Severity
-from sturdis.text.units import capitalize, human_bytes
+from sturdis.model.steps import Step, StepsLike, collect_steps, make_step
+from sturdis.text.units import human_bytes
 
 MAX_CONSUMERS_SHOWN = 6
 """Maximum number of memory consumers listed in a finding."""
@@ -40,10 +47,6 @@ MIN_RETENTION_ADVICE_BYTES = 32 << 20
 DELETABLE_KINDS = ("completed", "events")
 """Parts of a queue that `doctor --free-memory` deletes."""
 
-RETENTION_OPTIONS = {"completed": "removeOnComplete", "failed": "removeOnFail"}
-
-MAX_SUGGESTED_RETENTION = 1_000
-"""The highest retention count to suggest for finished jobs or events."""
 
 MEMORY_FULL_PERCENT = 95
 """Percentage of maxmemory at which writes are rejected or about to be."""
@@ -79,26 +82,30 @@ def add_memory_breakdown(diagnosis: Diagnosis, activity: ServerActivity) -> Diag
     buffers = human_bytes(activity.get_info_number("mem_clients_normal"))
     ratio = activity.after.get("mem_fragmentation_ratio", "?")
     lines = [
-        diagnosis.seen,
         *map(_format_consumer, _get_largest_consumers(activity)[:MAX_CONSUMERS_SHOWN]),
     ]
     lines += (f"client buffers: {buffers}", f"fragmentation ratio: {ratio}", activity.skipped)
-    return replace(diagnosis, seen="\n".join(filter(None, lines)))
+    return diagnosis.extend(listing=lines)
 
 
-def add_retention_advice(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
+def add_retention_advice(
+    diagnosis: Diagnosis, activity: ServerActivity, commands: Commands = DEFAULT_COMMANDS
+) -> Diagnosis:
     """Append retention advice, since maxmemory alone would just lead to rejected writes."""
     large_shares = [
         share
         for share in _get_largest_consumers(activity)[:MAX_CONSUMERS_SHOWN]
         if share.size >= MIN_RETENTION_ADVICE_BYTES
     ]
-    steps = (step for share in large_shares for step in _suggest_growth_limits(share, activity))
-    return replace(diagnosis, do=_join_steps((diagnosis.do, *steps)))
+    steps = collect_steps(
+        (_suggest_cautious_cleanup(share, commands) for share in large_shares if share.queue),
+        (_suggest_growth_limits(share, activity, commands) for share in large_shares),
+    )
+    return diagnosis.extend(steps=dict.fromkeys(steps))
 
 
 def set_cleanup_advice(
-    diagnosis: Diagnosis, activity: ServerActivity, commands: Commands, more: str
+    diagnosis: Diagnosis, activity: ServerActivity, commands: Commands, more: StepsLike
 ) -> Diagnosis:
     """Replace the advice with steps that safely free memory, most effective first.
 
@@ -109,10 +116,12 @@ def set_cleanup_advice(
         more: Advice on raising the server's memory limit.
     """
     largest = _get_largest_consumers(activity)
-    steps = [more]
+    steps: list[StepsLike] = [more]
     if find_deletable_data(largest):
         free = commands.sturdis("doctor", "--free-memory")
-        steps.insert(0, f"delete completed jobs and old events (asks for confirmation):\n  {free}")
+        steps.insert(
+            0, make_step("delete completed jobs and old events (asks for confirmation)", free)
+        )
     large_shares = [
         share for share in largest[:MAX_CONSUMERS_SHOWN] if share.size >= MIN_CLEANUP_BYTES
     ]
@@ -126,13 +135,10 @@ def set_cleanup_advice(
             share for share in large_shares if share.queue or not activity.coverage.unread
         ]
     steps += (step for share in large_shares for step in _suggest_cautious_cleanup(share, commands))
-    steps += (step for share in large_shares for step in _suggest_growth_limits(share, activity))
-    return replace(diagnosis, do=_join_steps(steps))
-
-
-def _join_steps(steps: Sequence[str]) -> str:
-    first, *others = dict.fromkeys(steps)
-    return "\n".join((first, *map(capitalize, others)))
+    steps += (
+        step for share in large_shares for step in _suggest_growth_limits(share, activity, commands)
+    )
+    return diagnosis.revise(steps=dict.fromkeys(collect_steps(steps)))
 
 
 def diagnose_memory(
@@ -153,24 +159,26 @@ def _format_consumer(share: MemoryShare) -> str:
     return f"{share.what} ({share.count:,}): {human_bytes(share.size)}{error}"
 
 
-def _suggest_leak_cleanup(share: MemoryShare, commands: Commands) -> Iterator[str]:
+def _suggest_leak_cleanup(share: MemoryShare, commands: Commands) -> Iterator[Step | str]:
     """Yield advice for leaked or unrecognized keys under a queue's prefix."""
     if share.queue is None:
         return
     if share.kind.startswith("leak."):
         repair = queue_command(commands, "repair", share.queue)
         yield (
-            f"save the leaked keys to a file and delete them (asks for confirmation):\n  {repair}"
+            make_step(
+                "save the leaked keys to a file and delete them (asks for confirmation)", repair
+            )
         )
     elif share.kind in (
         ProblemKind.UNKNOWN_KEYS.value,
         ProblemKind.JOB_LOST.value,
         ProblemKind.UNPROVEN.value,
     ):
-        yield f"list the {share.what}:\n  {queue_command(commands, 'check', share.queue)}"
+        yield make_step(f"list the {share.what}", queue_command(commands, "check", share.queue))
 
 
-def _suggest_cautious_cleanup(share: MemoryShare, commands: Commands) -> Iterator[str]:
+def _suggest_cautious_cleanup(share: MemoryShare, commands: Commands) -> Iterator[Step | str]:
     """Yield advice for failed jobs and keys outside queues, which the user may still need."""
     if share.queue is None:
         yield (
@@ -184,30 +192,33 @@ def _suggest_cautious_cleanup(share: MemoryShare, commands: Commands) -> Iterato
         )
     elif share.kind == "failed":
         clean = queue_command(commands, "clean", share.queue, "--keep-failed", "1h")
-        yield (
+        yield make_step(
             f"save the {share.what} to a file and delete them, except for jobs that a flow is "
-            "waiting for:\n"
-            f"  {clean}"
+            "waiting for",
+            clean,
         )
 
 
-def _suggest_growth_limits(share: MemoryShare, activity: ServerActivity) -> Iterator[str]:
+def _suggest_growth_limits(
+    share: MemoryShare, activity: ServerActivity, commands: Commands
+) -> Iterator[Step | str]:
     """Yield advice that keeps these jobs or events from filling the memory again."""
     if share.queue is None:
         return
     purpose = f"to stop the {share.what} from filling memory"
-    limit = max(
-        1, min(MAX_SUGGESTED_RETENTION, share.count // 10)
-    )  # a thousand large jobs may not fit
+    limit = choose_retention_limit(share.count)
     if share.kind in RETENTION_OPTIONS:
         queues = activity.visible_queues
         if any(queue.queue == share.queue and queue.after.is_bull for queue in queues):
-            yield f"{purpose}, set `{RETENTION_OPTIONS[share.kind]}: {limit}` in the job options"
+            setting = f"`{RETENTION_OPTIONS[share.kind]}: {limit}` in the job options"
         else:
-            yield (
-                f"{purpose}, set `{RETENTION_OPTIONS[share.kind]}: {{count: "
-                f"{limit}}}` in the worker options"
-            )
+            setting = f"`{RETENTION_OPTIONS[share.kind]}: {{count: {limit}}}` in the worker options"
+        # --free-memory stops as soon as there is room, so it may leave most of the jobs.
+        if share.kind == "completed" and share.count > MAX_FINISHED_JOBS:
+            yield suggest_cleaning(queue_command(commands, "clean", share.queue))
+        text = f"{purpose}, set {setting}"
+        is_large = share.count > MAX_SUGGESTED_RETENTION
+        yield make_retention_step(text, share.kind) if is_large else text
     elif share.kind == "events" and detect_common_client(activity.script_clients) == "python":
         yield f"{purpose}, return smaller results from jobs, or call queue.trimEvents({limit})"
     elif share.kind == "events":
@@ -233,21 +244,25 @@ def _diagnose_fragmentation(
         or resident / used < MIN_FRAGMENTATION_RATIO
     ):
         return
-    defragment = "If the server uses jemalloc, turn on "
     if is_managed:
-        defragment += "activedefrag in your provider's console or the server's configuration"
+        defragment = make_step(
+            "if the server uses jemalloc, turn on activedefrag in your provider's console or the "
+            "server's configuration"
+        )
     else:
-        enable = commands.redis("config", "set", "activedefrag", "yes")
-        defragment += f"active defragmentation:\n  {enable}"
-    yield Diagnosis(
+        defragment = make_step(
+            "if the server uses jemalloc, turn on active defragmentation",
+            commands.redis("config", "set", "activedefrag", "yes"),
+        )
+    yield Diagnosis.create(
         id="memory.fragmented",
         severity=Severity.MINOR,
-        what="memory fragmentation is high",
-        seen=f"the process holds {human_bytes(resident)} of resident memory, but uses only "
+        title="memory fragmentation is high",
+        summary=f"the process holds {human_bytes(resident)} of resident memory, but uses only "
         f"{human_bytes(used)}",
-        why="The kernel counts resident memory, so the container may reach its memory limit before "
+        impact="The kernel counts resident memory, so the container may reach its memory limit before "
         "Redis reaches maxmemory.",
-        do=f"release unused memory:\n  {commands.redis('memory', 'purge')}\n{defragment}",
+        steps=(make_step("release unused memory", commands.redis("memory", "purge")), defragment),
     )
 
 
@@ -256,14 +271,16 @@ def _diagnose_client_buffers(activity: ServerActivity, commands: Commands) -> It
     limit = activity.get_info_number("maxmemory")
     if size < MIN_BUFFER_BYTES or (limit and 100 * size < MIN_BUFFER_PERCENT * limit):
         return
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="memory.buffers",
         severity=Severity.SERIOUS,
-        what="client buffers are using a lot of memory",
-        seen=f"client buffers use {human_bytes(size)} (maxmemory is "
+        title="client buffers are using a lot of memory",
+        summary=f"client buffers use {human_bytes(size)} (maxmemory is "
         f"{human_bytes(limit) if limit else 'not set'})",
-        why="Client buffers count toward maxmemory, so replies that clients have not read leave "
+        impact="Client buffers count toward maxmemory, so replies that clients have not read leave "
         "less memory for jobs.",
-        do="find the clients with the highest tot-mem and omem values:\n"
-        f"  {commands.redis('client', 'list')}",
+        steps=make_step(
+            "find the clients with the highest tot-mem and omem values",
+            commands.redis("client", "list"),
+        ),
     )

@@ -19,6 +19,7 @@ from sturdis.health.doctor.facts import (
     Filesystem,
     ServerActivity,
 )
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules import (
     abandoned,
     client_errors,
@@ -28,10 +29,11 @@ from sturdis.health.doctor.rules import (
     other_clients,
     transactions,
 )
-from sturdis.health.doctor.rules.advice import join_steps, mark_resolved
+from sturdis.health.doctor.rules.advice import advise_restoring_first, mark_resolved
 from sturdis.health.doctor.rules.data import DataFiles
 from sturdis.health.verify import checks
 from sturdis.health.verify.checks import managed, server_errors
+from sturdis.health.verify.checks.advice import DO_NOT_RESTART, guard_steps, introduce_steps
 from sturdis.health.verify.checks.check import NO_QUEUE_MESSAGE, Check, is_cache
 from sturdis.health.verify.checks.memory import suggest_higher_limit, suggest_noeviction
 from sturdis.health.verify.checks.settings import explain_hidden_settings
@@ -40,21 +42,20 @@ from sturdis.model import replies
 from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.commands import Commands
 from sturdis.model.facts import (
-    SKIPPED_WRITE_CHECK,
     NotVisible,
     ServerFacts,
     Unavailable,
     failed_search_coverage,
 )
 from sturdis.model.precautions import (
-    RESTORE_FIRST_MESSAGE,
-    add_backup_steps,
-    prepend_restore_advice,
+    RESTORE_FIRST,
+    protect_steps,
 )
 from sturdis.model.report import Finding, Severity, Verdict
 from sturdis.model.spec import Spec
+from sturdis.model.steps import collect_steps, keep_together, make_step
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import capitalize, human_bytes, pluralize
+from sturdis.text.units import human_bytes, pluralize
 
 MIN_DISK_SAMPLES = 5
 """Minimum number of samples needed to evaluate fsync duration."""
@@ -99,18 +100,20 @@ def diagnose_unsynced_writes(
     if fsync != "everysec" or has_child_process or seconds < FSYNC_DEADLINE_SECONDS:
         return
     redis = commands.redis
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="disk.unsynced",
         severity=Severity.SERIOUS,
-        what="writes are not being synced to disk",
-        seen=f"the append-only file grew, but no fsync started in the next {seconds:.1f}s",
-        why="With appendfsync everysec, Redis schedules each fsync by the system clock. If the "
+        title="writes are not being synced to disk",
+        summary=f"the append-only file grew, but no fsync started in the next {seconds:.1f}s",
+        impact="With appendfsync everysec, Redis schedules each fsync by the system clock. If the "
         "clock is set back, no fsync runs until it catches up. Killing the server loses "
         "nothing, but a power failure loses every write since the last fsync.",
-        do="force one fsync, so that everysec follows the new time. Run all three commands:\n"
-        f"  {redis('config', 'set', 'appendfsync', 'always')}\n"
-        f"  {redis('set', f'{VERIFY_KEY_PREFIX}:doctor:fsync', '1', 'px', '1')}\n"
-        f"  {redis('config', 'set', 'appendfsync', 'everysec')}",
+        steps=make_step(
+            "force one fsync, so that everysec follows the new time. Run all three commands",
+            redis("config", "set", "appendfsync", "always"),
+            redis("set", f"{VERIFY_KEY_PREFIX}:doctor:fsync", "1", "px", "1"),
+            redis("config", "set", "appendfsync", "everysec"),
+        ),
     )
 
 
@@ -133,23 +136,27 @@ def diagnose_disk(
     evidence = tuple(_iter_slow_disk_evidence(activity))
     if not evidence:
         return
-    advice = "find out what else writes to this disk, or move the data to a faster disk"
+    steps = collect_steps(
+        "find out what else writes to this disk, or move the data to a faster disk"
+    )
     if not is_managed:
-        advice += (
-            "\nTo measure the delays, turn on the latency monitor:\n"
-            f"  {commands.redis('config', 'set', 'latency-monitor-threshold', '100')}\n"
-            "Then read the results:\n"
-            f"  {commands.redis('latency', 'latest')}"
+        steps += keep_together(
+            make_step(
+                "to measure the delays, turn on the latency monitor",
+                commands.redis("config", "set", "latency-monitor-threshold", "100"),
+            ),
+            make_step("then read the results", commands.redis("latency", "latest")),
         )
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="disk.slow",
         severity=Severity.SERIOUS,
-        what="the disk is not keeping up",
-        seen=". ".join((evidence[0], *map(capitalize, evidence[1:]))),
-        why="While an fsync is running, Redis acknowledges writes that exist only in memory. A "
+        title="the disk is not keeping up",
+        summary=evidence[0],
+        evidence=evidence[1:],
+        impact="While an fsync is running, Redis acknowledges writes that exist only in memory. A "
         "crash or power failure can lose up to 2s of writes, or the duration of the longest "
         "fsync plus 1s. If an fsync takes more than 2s, all clients are blocked.",
-        do=advice,
+        steps=steps,
     )
 
 
@@ -217,22 +224,21 @@ def diagnose_check(check: Check, finding: Finding) -> Iterator[Diagnosis]:
     severity = {Verdict.FAIL: check.fail, Verdict.WARN: check.warn}.get(finding.verdict)
     if severity is not None and not server_errors.is_secondary(finding):
         for part in finding.parts or (finding,):
-            diagnosis = Diagnosis(
-                id=check.id,
-                severity=severity,
-                what=part.problem,
-                seen=part.seen,
-                why=part.why,
-                do=part.do,
-            )
+            diagnosis = _convert_finding(part, severity)
             yield replace(diagnosis, queue=part.queue, prefix=part.prefix, db=part.db)
+
+
+def _convert_finding(finding: Finding, severity: Severity) -> Diagnosis:
+    return Diagnosis.create(
+        id=finding.check, severity=severity, title=finding.title, variant=finding.variant
+    ).with_explanation(finding.explanation)
 
 
 def iter_unknown_checks(spec: Spec, facts: ServerFacts) -> Iterator[Unavailable]:
     """Yield the reason for each server check that could not be completed."""
     for _check, finding in _run_verify_checks(spec, facts):
-        if finding.verdict is Verdict.UNKNOWN and finding.seen != SKIPPED_WRITE_CHECK.reason:
-            yield Unavailable(finding.seen, (finding.check,))
+        if finding.verdict is Verdict.UNKNOWN:
+            yield Unavailable(finding.explanation.seen, (finding.check,))
 
 
 def iter_unavailable_pod_facts(deployment: DeploymentFacts) -> Iterator[Unavailable]:
@@ -264,32 +270,26 @@ def _diagnose_changed_password(deployment: DeploymentFacts) -> Iterator[Diagnosi
         return
     states = {status["name"]: status.get("state") or {} for status in container_statuses(pod)}
     started_at = (states.get("redis", {}).get("running") or {}).get("startedAt", "an unknown time")
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="password.changed",
         severity=SERIOUS,
-        what="passwords were changed while the server was running",
-        seen="the server does not accept the Secret's current value of "
-        f"{', '.join(sorted(stale_keys))}. "
-        f"The server started at {started_at}",
-        why="The server keeps using the passwords it started with. Clients, the exporter and "
+        title="passwords were changed while the server was running",
+        summary="the server does not accept the Secret's current value of "
+        f"{', '.join(sorted(stale_keys))}",
+        evidence=(f"the server started at {started_at}",),
+        impact="The server keeps using the passwords it started with. Clients, the exporter and "
         "Sturdis get WRONGPASS errors if they read the new passwords from the Secret.",
-        do="add the new passwords without a restart. The old passwords stay valid until the "
-        "server next restarts:\n"
-        f"  {deployment.commands.sturdis('apply')}",
+        steps=make_step(
+            "add the new passwords without a restart. The old passwords stay valid until the "
+            "server next restarts",
+            deployment.commands.sturdis("apply"),
+        ),
     )
 
 
 def diagnose_quota(reply: str) -> Diagnosis:
     """Return the diagnosis for a server that is rejecting commands due to its quota."""
-    finding = managed.report_exhausted_quota(reply)
-    return Diagnosis(
-        id=finding.check,
-        severity=CRITICAL,
-        what=finding.problem,
-        seen=finding.seen,
-        why=finding.why,
-        do=finding.do,
-    )
+    return _convert_finding(managed.report_exhausted_quota(reply), CRITICAL)
 
 
 def _diagnose_volume_usage(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
@@ -301,26 +301,31 @@ def _diagnose_volume_usage(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     free_percent = 100 * disk.free / disk.total
     if free_percent >= FREE_WARN_PERCENT:
         return
-    grow = (
-        "increase storage.size in sturdis.yaml, then expand the volume:\n"
-        f"  {deployment.commands.sturdis('grow')}"
+    grow = make_step(
+        "increase storage.size in sturdis.yaml, then expand the volume",
+        deployment.commands.sturdis("grow"),
     )
-    rewrite = deployment.commands.redis("bgrewriteaof")
-    yield Diagnosis(
+    if _can_rewrite_free_space(deployment, disk.free):
+        rewrite = deployment.commands.redis("bgrewriteaof")
+        steps = collect_steps(
+            make_step("rewrite the append-only file to make it smaller", rewrite),
+            introduce_steps("or", grow),
+        )
+    else:
+        steps = keep_together(
+            grow,
+            "do not rewrite the append-only file until then, because that would fill the volume",
+        )
+    yield Diagnosis.create(
         id="volume.filling",
         severity=CRITICAL if free_percent < FREE_FAIL_PERCENT else SERIOUS,
-        what="the volume is almost full"
+        title="the volume is almost full"
         if free_percent < FREE_FAIL_PERCENT
         else "the volume is filling up",
-        seen=f"{human_bytes(disk.free)} of {human_bytes(disk.total)} free ({free_percent:.0f}%)",
-        why="A full volume stops all writes. Rewriting the append-only file also needs enough free "
+        summary=f"{human_bytes(disk.free)} of {human_bytes(disk.total)} free ({free_percent:.0f}%)",
+        impact="A full volume stops all writes. Rewriting the append-only file also needs enough free "
         "space for a second copy of the data.",
-        do=f"rewrite the append-only file to make it smaller:\n  {rewrite}\nOr {grow}"
-        if _can_rewrite_free_space(deployment, disk.free)
-        else (
-            f"{grow}\n"
-            "Do not rewrite the append-only file until then, because that would fill the volume"
-        ),
+        steps=steps,
     )
 
 
@@ -340,22 +345,24 @@ def _diagnose_evictions(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
         return
     policy = info.get("maxmemory_policy", "unknown")
     is_over = policy == "noeviction"
-    restore = RESTORE_FIRST_MESSAGE
-    if not is_over:
-        urgent = "stop the eviction now, because every write can delete more jobs"
-        restore = join_steps(urgent, suggest_noeviction(spec, facts), restore)
-    yield Diagnosis(
+    urgent = "stop the eviction now, because every write can delete more jobs"
+    recover = make_step(
+        "compare your producers' records with the queues to find missing jobs, and have your "
+        "application add its schedulers again"
+    )
+    yield Diagnosis.create(
         id="keys.evicted",
         severity=SERIOUS if is_over else CRITICAL,
-        what="keys were evicted under an earlier policy" if is_over else "keys were evicted",
-        seen=f"evicted_keys is {count} since the server started. The current maxmemory-policy is "
-        f"{policy}",
-        why="At the memory limit, any policy except noeviction silently deletes keys. These can "
+        title="keys were evicted under an earlier policy" if is_over else "keys were evicted",
+        summary=f"evicted_keys is {count} since the server started",
+        evidence=(f"the current maxmemory-policy is {policy}",),
+        impact="At the memory limit, any policy except noeviction silently deletes keys. These can "
         "include BullMQ's jobs, locks and counters.",
-        do=f"{restore}\n"
-        "Compare your producers' records with the queues to find missing jobs, and have your "
-        "application add its schedulers again\n"
-        "The evicted_keys counter is reset when the server restarts",
+        steps=(
+            () if is_over else keep_together(urgent, suggest_noeviction(spec, facts)),
+            recover.with_precautions(RESTORE_FIRST),
+            "the evicted_keys counter is reset when the server restarts",
+        ),
         is_over=is_over,
     )
 
@@ -381,10 +388,9 @@ def diagnose_running(
     diagnoses = [*_diagnose_running(spec, facts, activity)]
     has_lost_jobs = any(diagnosis.id in JOB_LOSS_IDS for diagnosis in diagnoses)
     for diagnosis in diagnoses:
-        advice = add_backup_steps(
-            managed.drop_unsupported_steps(diagnosis.do, facts), facts.commands
-        )
-        yield replace(diagnosis, do=prepend_restore_advice(advice) if has_lost_jobs else advice)
+        steps = managed.drop_unsupported_steps(diagnosis.steps, facts)
+        adapted = diagnosis.revise(steps=protect_steps(steps, facts.commands))
+        yield advise_restoring_first(adapted) if has_lost_jobs else adapted
 
 
 def _diagnose_running(
@@ -417,23 +423,23 @@ def _diagnose_running(
         yield from other_clients.diagnose_clients(activity, facts.commands)
 
 
-def collect_cache_notes(facts: ServerFacts) -> tuple[str, ...]:
+def collect_cache_notes(facts: ServerFacts) -> tuple[Note, ...]:
     """Return a note if the server looks like a cache without queues."""
     if not is_cache(facts):
         return ()
     verify = facts.commands.sturdis("verify")
     return (
-        (
-            f"{NO_QUEUE_MESSAGE}, and it is configured to evict keys like a cache. "
-            "To see which settings "
-            f"BullMQ needs, run:\n  {verify}"
+        Note.create(
+            "cache",
+            summary=f"{NO_QUEUE_MESSAGE}, and it is configured to evict keys like a cache",
+            steps=make_step("to see which settings BullMQ needs, run", verify),
         ),
     )
 
 
 def collect_activity_notes(
     activity: ServerActivity | Unavailable, commands: Commands
-) -> tuple[str, ...]:
+) -> tuple[Note, ...]:
     """Return notes about a running server's queues and failed logins."""
     if isinstance(activity, Unavailable):
         return ()
@@ -445,7 +451,7 @@ def collect_activity_notes(
 
 def collect_file_notes(
     facts: ServerFacts, files: DataFiles | NotVisible | Unavailable
-) -> tuple[str, ...]:
+) -> tuple[Note, ...]:
     """Return a note if the server's append-only file is not readable from this machine."""
     is_aof_enabled = (
         not isinstance(facts.info, Unavailable) and facts.info.get("aof_enabled") == "1"
@@ -453,9 +459,12 @@ def collect_file_notes(
     if facts.provider or not is_aof_enabled or not isinstance(files, NotVisible):
         return ()
     return (
-        (
-            "the append-only file was not checked. To check it, pass the server's data directory:\n"
-            f"  {sturdis()} doctor --data DIR"
+        Note.create(
+            "aof_unchecked",
+            summary="the append-only file was not checked",
+            steps=make_step(
+                "to check it, pass the server's data directory", f"{sturdis()} doctor --data DIR"
+            ),
         ),
     )
 
@@ -493,7 +502,7 @@ def _refine_diagnosis(
         )
     if diagnosis.id == "memory.maxmemory" and isinstance(activity, ServerActivity):
         return memory.add_retention_advice(
-            memory.add_memory_breakdown(diagnosis, activity), activity
+            memory.add_memory_breakdown(diagnosis, activity), activity, facts.commands
         )
     if diagnosis.id == "keys.expiry":
         return abandoned.correct_expiry_advice(diagnosis, facts)
@@ -507,13 +516,14 @@ def _refine_diagnosis(
         if has_headroom and has_stopped:
             return mark_resolved(diagnosis, "connections were rejected earlier")
     if diagnosis.id == "persistence.write":
-        advice = (
-            "do not restart the server. Fix the disk first: free up space, or resolve the I/O "
-            "errors in the server's log\n"
-            "Then repair the append-only file, even if writes work again:\n"
-            f"  {facts.commands.sturdis('doctor', '--heal')}"
+        steps = keep_together(
+            "fix the disk first: free up space, or resolve the I/O errors in the server's log",
+            make_step(
+                "then repair the append-only file, even if writes work again",
+                facts.commands.sturdis("doctor", "--heal"),
+            ),
         )
-        return replace(diagnosis, do=advice)
+        return diagnosis.revise(steps=guard_steps(DO_NOT_RESTART, steps))
     return diagnosis
 
 
@@ -633,28 +643,33 @@ def diagnose_short_writes(
     if not failures.line and not is_aof_corruption_likely(info):
         return
     commands = facts.commands
-    reset = ""
+    reset = None
     heal = commands.sturdis("doctor", "--heal")
     if not failures.line:  # INFO does not show when the last rewrite happened
-        reset = (
-            "\nThen reset the statistics. Without access to the server's log or files, Sturdis "
-            "keeps reporting this problem until you do:\n"
-            f"  {commands.redis('config', 'resetstat')}"
+        reset = make_step(
+            "then reset the statistics. Without access to the server's log or files, Sturdis "
+            "keeps reporting this problem until you do",
+            commands.redis("config", "resetstat"),
         )
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="aof.cut_short",
         severity=Severity.SERIOUS,
-        what="do not restart: the disk was full, and the append-only file may no longer load",
-        seen=f"the server's log shows: {failures.line}"
+        title="do not restart: the disk was full, and the append-only file may no longer load",
+        summary=f"the server's log shows: {failures.line}"
         if failures.line
         else (
             f"writes were refused earlier (errorstat_MISCONF {info[f'errorstat_{MISCONF}']}) and "
             "are now accepted again"
         ),
-        why="If a full disk interrupts a write to an append-only file that has been rewritten "
+        impact="If a full disk interrupts a write to an append-only file that has been rewritten "
         "before, zero bytes are left in the middle of the file. The server stops reporting an "
         "error, but it will fail to start next time. The data in memory is intact.",
-        do="rewrite the append-only file now, before any restart:\n"
-        f"  {commands.redis('bgrewriteaof')}\n"
-        f"Or let Sturdis repair it:\n  {heal}{reset}",
+        steps=(
+            make_step(
+                "rewrite the append-only file now, before any restart",
+                commands.redis("bgrewriteaof"),
+            ),
+            make_step("or let Sturdis repair it", heal),
+            reset,
+        ),
     )

@@ -23,7 +23,7 @@ from sturdis.health.verify.checks.server_errors import link_to_causes
 from sturdis.health.verify.checks.settings import STANDARD_SETTINGS
 from sturdis.health.verify.report import ServerReport
 from sturdis.model.facts import FeatureSupport, ServerFacts, Unavailable
-from sturdis.model.precautions import add_backup_steps
+from sturdis.model.precautions import protect_steps
 from sturdis.model.report import Finding, Verdict
 from sturdis.model.spec import Spec
 from sturdis.text.logs import Logger
@@ -137,20 +137,7 @@ def _evaluate_check(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
         result = managed.run_check(row, spec, facts)
     except InconclusiveCheckError as error:
         result = error.judgement
-    why = result.why or row.why
-    problem = result.problem or row.problem
-    next_steps = cluster.adapt_for_gitops(
-        managed.drop_unsupported_steps(result.do, facts), spec, facts
-    )
-    next_steps = add_backup_steps(next_steps, facts.commands)
+    steps = managed.drop_unsupported_steps(result.explanation.steps, facts)
+    steps = protect_steps(cluster.adapt_for_gitops(steps, spec, facts), facts.commands)
     loses_jobs = result.verdict is Verdict.FAIL and implies_loss(row.id, facts)
-    return Finding(
-        check=row.id,
-        promise=row.promise,
-        seen=result.seen,
-        verdict=result.verdict,
-        why=why,
-        do=next_steps,
-        problem=problem,
-        loses_jobs=loses_jobs,
-    )
+    return replace(row.make_finding(result.revise(steps=steps)), loses_jobs=loses_jobs)

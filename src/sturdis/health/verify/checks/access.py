@@ -4,8 +4,7 @@ from collections.abc import Mapping
 from urllib.parse import urlsplit
 
 from sturdis.health.verify.checks.advice import (
-    format_step,
-    join_steps,
+    introduce_steps,
     suggest_acl_check,
     suggest_auth_check,
     suggest_info,
@@ -31,9 +30,9 @@ from sturdis.health.verify.checks.server_errors import (
     suggest_restoring_replicas,
 )
 from sturdis.health.verify.checks.settings import (
-    SAVE_FIRST_ADVICE,
     get_setting,
     is_sturdis_managed,
+    save_dragonfly_first,
     suggest_restart,
     suggest_setting_change,
 )
@@ -53,6 +52,7 @@ from sturdis.model.facts import (
 from sturdis.model.manifests import NETWORK_POLICY
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
+from sturdis.model.steps import collect_steps, keep_together, make_step
 from sturdis.text.units import pluralize
 
 TCP_URL_PREFIXES = ("redis://", "rediss://")
@@ -77,8 +77,8 @@ def _check_round_trip(_spec: Spec, facts: ServerFacts) -> CheckResult:
     if result.read == result.written and result.deleted == 1:
         return pass_result(f"wrote, read back and deleted {result.key}")
     deleted = pluralize(result.deleted, "key")
-    evidence = f"wrote {result.written!r}, read {result.read!r}, deleted {deleted}"
-    return fail_result(evidence, suggest_info(facts, "replication"))
+    summary = f"wrote {result.written!r}, read {result.read!r}, deleted {deleted}"
+    return fail_result(summary, suggest_info(facts, "replication"))
 
 
 MIGRATED_ADVICE = (
@@ -110,29 +110,31 @@ def _check_replicas(spec: Spec, facts: ServerFacts) -> CheckResult:
     config = facts.config if isinstance(facts.config, Mapping) else {}
     min_replicas = max(1, replies.get_int_field(config, "min-replicas-to-write"))
     connected = f"{pluralize(get_info_int(facts, field), 'replica is', 'replicas are')} connected"
-    evidence = f"{connected}, and writes require {min_replicas}"
+    summary = f"{connected}, and writes require {min_replicas}"
     if get_info_int(facts, field) >= min_replicas:
         if "min-replicas-to-write" not in config:
             if isinstance(facts.round_trip, RoundTrip):
                 return pass_result(f"{connected}, and a test write was accepted")
             get_setting(facts, "min-replicas-to-write")  # raises: one replica may be too few
-        return pass_result(evidence)
+        return pass_result(summary)
     if spec.archive.max_loss is not None or replies.find_archivers(fields):
         return fail_result(
-            "the backup process is too far behind, or is not running", BACKUP_LAG_ADVICE
+            "the backup process is too far behind, or is not running",
+            BACKUP_LAG_ADVICE,
+            variant="NOREPLICAS",
         )
     advice = suggest_restoring_replicas(facts.commands)
     is_standalone = facts.is_watched is False and facts.sentinels is None and facts.slots is None
     if is_standalone and fields.get("connected_slaves") == "0" and not is_sturdis_managed(facts):
         disable_step = suggest_setting_change(facts, {"min-replicas-to-write": "0"})
-        advice = join_steps(
+        advice = collect_steps(
             advice,
-            (
-                "only if the server is meant to run without any replica or backup process, "
-                f"{disable_step}"
+            introduce_steps(
+                "only if the server is meant to run without any replica or backup process,",
+                disable_step,
             ),
         )
-    return fail_result(evidence, advice)
+    return fail_result(summary, advice, variant="NOREPLICAS")
 
 
 BACKUP_LAG_ADVICE = (
@@ -145,15 +147,15 @@ BACKUP_LAG_ADVICE = (
 def _check_metrics(_spec: Spec, facts: ServerFacts) -> CheckResult:
     scrape = facts.scrape
     verify = facts.commands.sturdis("verify", "--metrics", "URL")
-    advice = format_step("pass the URL of the metrics endpoint", verify)
+    advice = make_step("pass the URL of the metrics endpoint", verify)
     if isinstance(scrape, NotVisible):
         return not_applicable(scrape.reason, advice)
     if isinstance(scrape, Unavailable):
         return unknown_result(scrape.reason, advice)
-    inspect_step = shell_command("curl", "-s", scrape.url)
+    command = shell_command("curl", "-s", scrape.url)
     if facts.cluster is not None and scrape.url.startswith("/"):
-        inspect_step = facts.commands.kubectl("get", "--raw", scrape.url)
-    inspect_step = format_step("check what the metrics endpoint returns", inspect_step)
+        command = facts.commands.kubectl("get", "--raw", scrape.url)
+    inspect_step = make_step("check what the metrics endpoint returns", command)
     if isinstance(scrape, ScrapeFailure):
         make_result = unknown_result if scrape.timed_out else fail_result
         return make_result(scrape.reason, inspect_step)
@@ -180,9 +182,9 @@ def _check_access(_spec: Spec, facts: ServerFacts) -> CheckResult:
     description = bind or "all interfaces"
     return warn_result(
         f"no password is required, and the server listens on {description}",
-        join_steps(
+        keep_together(
             "set `requirepass` or `bind 127.0.0.1` in the server's redis.conf",
-            f"then {suggest_restart(facts)}",
+            introduce_steps("then", suggest_restart(facts)),
         ),
     )
 
@@ -195,17 +197,17 @@ def _check_dragonfly_access(facts: ServerFacts) -> CheckResult:
         return _check_local_only_access(
             facts, f"only local clients can connect (it listens on {description})"
         )
-    evidence = (
+    summary = (
         f"listens on {description}"
         if bind_addresses
         else "does not report which addresses it listens on"
     )
     bind = ", or with --bind=127.0.0.1" if bind_addresses else ""
     return warn_result(
-        f"no password is required, and Dragonfly {evidence}",
-        join_steps(
+        f"no password is required, and Dragonfly {summary}",
+        save_dragonfly_first(
+            facts,
             f"restart Dragonfly with --requirepass=PASSWORD{bind}",
-            SAVE_FIRST_ADVICE.format(save=facts.commands.redis("save")),
         ),
     )
 
@@ -235,7 +237,7 @@ def _check_local_only_access(facts: ServerFacts, reason: str) -> CheckResult:
 
 def _check_kubernetes_access(cluster: ClusterFacts) -> CheckResult:
     apply = cluster.commands.sturdis("apply")
-    advice = format_step(
+    advice = make_step(
         (
             "set `access: {passwordSecret: NAME, networkPolicy: true}` in sturdis.yaml, then "
             "deploy the change"
@@ -249,11 +251,11 @@ def _check_kubernetes_access(cluster: ClusterFacts) -> CheckResult:
                 advice,
             )
         if ref.kind == NETWORK_POLICY and isinstance(live, dict):
-            evidence = (
+            summary = (
                 f"no password is required. The cluster has {ref}, but not every network plugin "
                 "enforces network policies"
             )
-            return unknown_result(evidence, advice)
+            return unknown_result(summary, advice)
     return warn_result(
         "no password is required, and every pod in the cluster can reach the port", advice
     )

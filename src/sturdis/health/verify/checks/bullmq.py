@@ -3,9 +3,11 @@
 from collections.abc import Sequence
 
 from sturdis.health.verify.checks.advice import (
-    format_step,
-    join_steps,
+    RETENTION_OPTIONS,
+    choose_retention_limit,
+    make_retention_step,
     suggest_acl_check,
+    suggest_cleaning,
     suggest_info,
 )
 from sturdis.health.verify.checks.check import (
@@ -25,13 +27,17 @@ from sturdis.health.verify.checks.check import (
     unknown_result,
     warn_result,
 )
-from sturdis.health.verify.checks.settings import SAVE_FIRST_ADVICE, add_restart_warning
+from sturdis.health.verify.checks.settings import (
+    add_restart_warning,
+    save_dragonfly_first,
+)
 from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.bullmq.queues import FINISHED_STATES, QueueSnapshot
 from sturdis.model.facts import RefusedAttempt, ServerFacts, Unavailable
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
-from sturdis.text.units import capitalize, format_list, human_bytes, join_with_semicolons, pluralize
+from sturdis.model.steps import collect_steps, keep_together, make_step
+from sturdis.text.units import format_list, human_bytes, join_with_semicolons, pluralize
 
 UNDECLARED_KEYS_FEATURE = "undeclared keys in scripts"
 """Name of the required feature that Dragonfly disables by default."""
@@ -66,11 +72,11 @@ def _check_test_job(_spec: Spec, facts: ServerFacts) -> CheckResult:
     show_errors = suggest_info(facts, "errorstats")
     if isinstance(job, RefusedAttempt):
         return fail_result(job.reason, show_errors)
-    evidence = f"the test job {job.queue}:{job.job_id}"
+    summary = f"the test job {job.queue}:{job.job_id}"
     if job.state == "completed" and job.sent == job.returned:
-        return pass_result(f"{evidence} completed after {job.milliseconds:.0f}ms, and was removed")
-    evidence += f" is in the state {job.state}. Sent {job.sent!r}, returned {job.returned!r}"
-    return fail_result(evidence, show_errors)
+        return pass_result(f"{summary} completed after {job.milliseconds:.0f}ms, and was removed")
+    summary += f" is in the state {job.state}. Sent {job.sent!r}, returned {job.returned!r}"
+    return fail_result(summary, show_errors)
 
 
 def _check_features(_spec: Spec, facts: ServerFacts) -> CheckResult:
@@ -81,21 +87,23 @@ def _check_features(_spec: Spec, facts: ServerFacts) -> CheckResult:
     if is_dragonfly(facts) and UNDECLARED_KEYS_FEATURE in features.missing:
         return fail_result(
             f"{UNDECLARED_KEYS_FEATURE}: {features.missing[UNDECLARED_KEYS_FEATURE]}",
-            join_steps(
+            save_dragonfly_first(
+                facts,
                 (
                     "restart Dragonfly with --cluster_mode=emulated --lock_on_hashtags, and "
                     "give each queue a hash tag"
                 ),
                 "or restart it with --default_lua_flags=allow-undeclared-keys --proactor_threads=1",
-                SAVE_FIRST_ADVICE.format(save=facts.commands.redis("save")),
             ),
         )
-    missing = "\n".join(f"{feature}: {reply}" for feature, reply in features.missing.items())
+    first, *others = (f"{feature}: {reply}" for feature, reply in features.missing.items())
     upgrade = add_restart_warning(
         facts, "switch to a version of Redis or Valkey that Sturdis is tested with"
     )
     return fail_result(
-        missing, join_steps(format_step("check the server's version", version_command), upgrade)
+        first,
+        keep_together(make_step("check the server's version", version_command), upgrade),
+        listing=others,
     )
 
 
@@ -111,24 +119,18 @@ def _check_retention(_spec: Spec, facts: ServerFacts) -> CheckResult:
         return _report_no_affected_queues(
             facts, queues, f"keeps more than {MAX_FINISHED_JOBS:,} finished jobs"
         )
-    option = {"completed": "removeOnComplete", "failed": "removeOnFail"}
-    name, state, _count = large_queues[0]
+    name, state, job_count = large_queues[0]
+    option = f"{RETENTION_OPTIONS[state]}: {{count: {choose_retention_limit(job_count)}}}"
     extra_args = ("--keep-failed", "1h") if state == "failed" else ()
     clean = facts.commands.sturdis("queues clean", name.base, *extra_args)
     return warn_result(
         join_with_semicolons(
-            (f"{queue}: {count:,} {kind} jobs" for queue, kind, count in large_queues),
+            (f"queue {queue} keeps {count:,} {kind} jobs" for queue, kind, count in large_queues),
             MAX_QUEUES_SHOWN,
         ),
-        join_steps(
-            f"set `{option[state]}: {{count: 1000}}` in the job options",
-            format_step(
-                (
-                    "delete the jobs that finished more than an hour ago (see --keep). This "
-                    "saves them to a file first"
-                ),
-                clean,
-            ),
+        collect_steps(
+            suggest_cleaning(clean),
+            make_retention_step(f"set `{option}` in the job options", state),
         ),
     )
 
@@ -144,25 +146,26 @@ def _check_event_streams(_spec: Spec, facts: ServerFacts) -> CheckResult:
     if not large_queues:
         return _report_no_affected_queues(facts, queues, "has a large event stream")
     first = large_queues[0].queue
-    trim = facts.commands.redis("xtrim", first.key("events"), "maxlen", "1000", db=first.db)
+    limit = choose_retention_limit(large_queues[0].events)
+    trim = facts.commands.redis("xtrim", first.key("events"), "maxlen", str(limit), db=first.db)
     return warn_result(
         join_with_semicolons(
             (
                 (
-                    f"{snapshot.queue}: {pluralize(snapshot.events, 'event')}, "
+                    f"queue {snapshot.queue} has {pluralize(snapshot.events, 'event')}, "
                     f"{human_bytes(snapshot.events_bytes)}"
                 )
                 for snapshot in large_queues
             ),
             MAX_QUEUES_SHOWN,
         ),
-        join_steps(
-            format_step(
+        collect_steps(
+            make_step(
                 "trim the event stream" + (" of the first queue" if large_queues[1:] else ""), trim
             ),
             (
-                "set `streams: {events: {maxLen: 1000}}` in the queue options, and return less "
-                "data from your jobs"
+                f"set `streams: {{events: {{maxLen: {limit}}}}}` in the queue options, and return "
+                "less data from your jobs"
             ),
         ),
     )
@@ -175,7 +178,7 @@ def _check_legacy_formats(_spec: Spec, facts: ServerFacts) -> CheckResult:
         return _report_no_affected_queues(facts, queues, "has keys from an older BullMQ version")
     return warn_result(
         join_with_semicolons(
-            (f"{queue.queue}: {', '.join(queue.older)}" for queue in legacy_queues),
+            (f"queue {queue.queue}: {', '.join(queue.older)}" for queue in legacy_queues),
             MAX_QUEUES_SHOWN,
         ),
         (
@@ -202,19 +205,19 @@ def _check_bullmq_versions(_spec: Spec, facts: ServerFacts) -> CheckResult:
         f"from {version} to {bullmq_versions.find_worker_hang_bugs(version)[0].better} or newer"
         for version in sorted(by_version)
     )
-    evidence = []
+    usages = []
+    evidence: list[str] = []
     for version, names in sorted(by_version.items()):
         bugs = bullmq_versions.find_worker_hang_bugs(version, by_sentinels=may_have_sentinels)
-        description = ". ".join(capitalize(f"{bug.what} [{bug.reference}]") for bug in bugs)
-        evidence.append(
-            f"BullMQ {version} is used by {format_list(names, MAX_QUEUES_SHOWN)}. {description}"
-        )
+        evidence += (f"{bug.what} [{bug.reference}]" for bug in bugs)
+        usages.append(f"BullMQ {version} is used by {format_list(names, MAX_QUEUES_SHOWN)}")
     return warn_result(
-        join_with_semicolons(evidence, MAX_QUEUES_SHOWN),
-        join_steps(
+        join_with_semicolons(usages, MAX_QUEUES_SHOWN),
+        collect_steps(
             f"upgrade BullMQ {', and '.join(upgrades)}",
             "until then, restart the workers whenever the server restarts",
         ),
+        evidence=dict.fromkeys(evidence),
     )
 
 
@@ -226,12 +229,12 @@ def _report_no_known_bugs(facts: ServerFacts, queues: Sequence[QueueSnapshot]) -
         facts, queues, "was last opened by a BullMQ version with such a bug"
     )
     if unversioned := [str(queue.queue) for queue in queues if not queue.release]:
-        evidence = (
+        summary = (
             "no version of BullMQ for Node is recorded for "
             f"{format_list(unversioned, MAX_QUEUES_SHOWN)}"
         )
         return not_applicable(
-            evidence,
+            summary,
             "compare your workers' BullMQ version with the list in docs/decisions/checks.md",
         )
     return result
@@ -248,31 +251,32 @@ def _check_stray_keys(_spec: Spec, facts: ServerFacts) -> CheckResult:
     require_queues(facts)
     sample = require_fact(facts.sample, suggest_acl_check(facts))
     limit = require_maxmemory(facts)
-    evidence = (
+    summary = (
         f"{sample.stray:,} of {pluralize(sample.looked_at, 'sampled key')} ({sample.total:,} in "
-        "total) are outside any queue and never expire. Such keys use about "
+        "total) are outside any queue and never expire, and such keys use about "
         f"{human_bytes(sample.stray_bytes)}"
     )
     if percent(sample.stray_bytes, limit) <= MAX_STRAY_KEYS_PERCENT:
         if facts.coverage.failures:  # a database is missing from the sample
             require_all_queues(facts)
         if sample.looked_at >= sample.total:
-            return pass_result(evidence)
+            return pass_result(summary)
         # A sample can miss a few large keys, so compare it with used_memory_dataset.
         dataset_bytes = sample.dataset_bytes or get_info_int(facts, "used_memory_dataset")
         unexplained_bytes = dataset_bytes - sample.other_bytes
         if percent(unexplained_bytes, limit) <= MAX_STRAY_KEYS_PERCENT:
-            return pass_result(evidence)
+            return pass_result(summary)
         return unknown_result(
             (
-                f"{evidence}. However, the sample does not account for "
+                f"{summary}. However, the sample does not account for "
                 f"{human_bytes(unexplained_bytes)} of the data"
             ),
-            format_step("scan all keys to find the largest", "redis-cli --memkeys"),
+            make_step("scan all keys to find the largest", "redis-cli --memkeys"),
         )
     return warn_result(
-        f"{evidence} of {human_bytes(limit)}. Examples: {', '.join(sample.examples)}",
+        f"{summary} of {human_bytes(limit)}",
         "set a TTL on cached keys (SET … EX), or move them to another server",
+        evidence=(f"examples: {', '.join(sample.examples)}",),
     )
 
 

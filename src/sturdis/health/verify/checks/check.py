@@ -1,12 +1,14 @@
 """The `Check` type, and accessors that raise `InconclusiveCheckError` for a missing fact."""
 
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Callable, Iterable
+from typing import TypeVar, Unpack
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from sturdis.health.verify.checks.advice import format_step, suggest_config_get, suggest_info
+from sturdis.health.verify.checks.advice import suggest_config_get, suggest_info
 from sturdis.model import servers
+from sturdis.model.explanation import Explanation, ExplanationParts
 from sturdis.model.facts import (
     SKIPPED_WRITE_CHECK,
     ClusterFacts,
@@ -16,8 +18,9 @@ from sturdis.model.facts import (
     Unavailable,
 )
 from sturdis.model.manifests import Manifest, Ref
-from sturdis.model.report import Severity, Verdict
+from sturdis.model.report import Finding, Severity, Verdict
 from sturdis.model.spec import Spec
+from sturdis.model.steps import StepsLike, make_step
 from sturdis.text.invocation import sturdis
 
 Fact = TypeVar("Fact")
@@ -33,6 +36,14 @@ WRITE_FLAG_ADVICE = (
 NO_QUEUE_MESSAGE = "no BullMQ queue was found on this server"
 
 
+SKIPPED_DURING_PAUSE = Unavailable("not tested, because writes are paused")
+"""The result of a write test that was skipped because it would hang during a pause."""
+
+# Variants of the result of a skipped write test.
+NEEDS_WRITE_VARIANT = "needs_write"
+PAUSED_VARIANT = "paused"
+
+
 class CheckResult(Struct, frozen=True):
     """The result of a check: a verdict, the evidence and the suggested next steps."""
 
@@ -43,6 +54,20 @@ class CheckResult(Struct, frozen=True):
     """Overrides the `Check.problem` headline if not empty."""
     why: str = ""
     """Overrides the `Check.why` explanation if not empty."""
+    variant: str = ""
+    """See `Finding.variant`."""
+    structure: Explanation | None = None
+    """None if the result was built from text. See `explanation`."""
+
+    @property
+    def explanation(self) -> Explanation:
+        """The summary, evidence and steps."""
+        return self.structure or Explanation.from_text(self.seen, self.why, self.do)
+
+    def revise(self, **parts: Unpack[ExplanationParts]) -> "CheckResult":
+        """Return a copy in which the given parts of the explanation are replaced."""
+        revised = self.explanation.revise(**parts)
+        return replace(self, seen=revised.seen, why=revised.why, do=revised.do, structure=revised)
 
 
 class Check(Struct, frozen=True):
@@ -61,52 +86,85 @@ class Check(Struct, frozen=True):
     settings: tuple[str, ...] = ()
     """Settings required by `judge`. Only declared settings are fetched from the server."""
 
+    def make_finding(self, result: CheckResult) -> Finding:
+        """Return the finding for a result of this check."""
+        explanation = result.explanation.revise(impact=result.explanation.impact or self.why)
+        return Finding(
+            check=self.id,
+            promise=self.promise,
+            seen=explanation.seen,
+            verdict=result.verdict,
+            why=explanation.why,
+            do=explanation.do,
+            problem=result.problem or self.problem,
+            variant=result.variant,
+            structure=explanation,
+        )
+
 
 class InconclusiveCheckError(Exception):
     """A fact that the check needs is missing. `judgement` becomes the check's result."""
 
     def __init__(self, judgement: CheckResult) -> None:
-        super().__init__(judgement.seen)
+        super().__init__(judgement.explanation.summary)
         self.judgement = judgement
 
 
-def pass_result(seen: str) -> CheckResult:
+def pass_result(seen: str, *, evidence: Iterable[str] = ()) -> CheckResult:
     """Return a passing result."""
-    return CheckResult(Verdict.PASS, seen)
+    return CheckResult(Verdict.PASS, "").revise(summary=seen, evidence=evidence)
 
 
-def warn_result(seen: str, do: str, *, problem: str = "") -> CheckResult:
+def warn_result(
+    seen: str,
+    do: StepsLike,
+    *,
+    problem: str = "",
+    evidence: Iterable[str] = (),
+    listing: Iterable[str] = (),
+) -> CheckResult:
     """Return a warning: the requirement is met, but at risk."""
-    return CheckResult(Verdict.WARN, seen, do, problem)
+    result = CheckResult(Verdict.WARN, "", problem=problem)
+    return result.revise(summary=seen, evidence=evidence, listing=listing, steps=do)
 
 
-def fail_result(seen: str, do: str, *, problem: str = "", why: str = "") -> CheckResult:
-    return CheckResult(verdict=Verdict.FAIL, seen=seen, do=do, problem=problem, why=why)
+def fail_result(
+    seen: str,
+    do: StepsLike,
+    *,
+    problem: str = "",
+    why: str = "",
+    evidence: Iterable[str] = (),
+    listing: Iterable[str] = (),
+    variant: str = "",
+) -> CheckResult:
+    """Return a failure. `seen` is its one-sentence summary."""
+    result = CheckResult(Verdict.FAIL, "", problem=problem, variant=variant)
+    return result.revise(summary=seen, evidence=evidence, listing=listing, impact=why, steps=do)
 
 
-def unknown_result(reason: str, do: str) -> CheckResult:
+def unknown_result(reason: str, do: StepsLike, *, variant: str = "") -> CheckResult:
     """Return an inconclusive result."""
-    return CheckResult(Verdict.UNKNOWN, reason, do)
+    return CheckResult(Verdict.UNKNOWN, "", variant=variant).revise(summary=reason, steps=do)
 
 
-def unavailable_result(fact: Unavailable, do: str) -> CheckResult:
+def unavailable_result(fact: Unavailable, do: StepsLike) -> CheckResult:
     """Return an unknown result for a missing fact, using `do` as the advice.
 
     A skipped write test is instead reported as "not applicable", with a hint to pass `--write`.
     """
-    return (
-        not_applicable(fact.reason, WRITE_FLAG_ADVICE)
-        if fact == SKIPPED_WRITE_CHECK
-        else unknown_result(fact.reason, do)
-    )
+    if fact == SKIPPED_WRITE_CHECK:
+        return not_applicable(fact.reason, WRITE_FLAG_ADVICE, variant=NEEDS_WRITE_VARIANT)
+    variant = PAUSED_VARIANT if fact == SKIPPED_DURING_PAUSE else ""
+    return unknown_result(fact.reason, do, variant=variant)
 
 
-def not_applicable(reason: str, do: str) -> CheckResult:
+def not_applicable(reason: str, do: StepsLike, *, variant: str = "") -> CheckResult:
     """Return a "not applicable" result for something that is absent or inaccessible."""
-    return CheckResult(Verdict.NOT_APPLICABLE, reason, do)
+    return CheckResult(Verdict.NOT_APPLICABLE, "", variant=variant).revise(summary=reason, steps=do)
 
 
-def require_fact(fact: Fact | Unavailable | NotVisible, do: str) -> Fact:
+def require_fact(fact: Fact | Unavailable | NotVisible, do: StepsLike) -> Fact:
     """Return `fact` if it is available, or raise an error with `do` as the advice.
 
     Raises:
@@ -126,14 +184,14 @@ def require_cluster(facts: ServerFacts) -> ClusterFacts:
         InconclusiveCheckError: The target is not a Kubernetes deployment.
     """
     if facts.cluster is None:
-        advice = format_step("pass the Kubernetes context", f"{sturdis()} verify --context CONTEXT")
+        advice = make_step("pass the Kubernetes context", f"{sturdis()} verify --context CONTEXT")
         raise InconclusiveCheckError(
             not_applicable("the server was not reached through Kubernetes", advice)
         )
     return facts.cluster
 
 
-def require_object(live: LiveObject, ref: Ref, do: str) -> Manifest:
+def require_object(live: LiveObject, ref: Ref, do: StepsLike) -> Manifest:
     """Return the manifest of a live Kubernetes object.
 
     Raises:
@@ -245,9 +303,9 @@ def require_queues(facts: ServerFacts) -> None:
         InconclusiveCheckError: The server has eviction enabled and no queues.
     """
     if is_cache(facts):
-        evidence = f"{NO_QUEUE_MESSAGE}. It evicts keys, so it looks like a cache"
+        summary = f"{NO_QUEUE_MESSAGE}. It evicts keys, so it looks like a cache"
         raise InconclusiveCheckError(
-            not_applicable(evidence, suggest_config_get(facts, "maxmemory-policy"))
+            not_applicable(summary, suggest_config_get(facts, "maxmemory-policy"))
         )
 
 
@@ -258,7 +316,7 @@ def require_all_queues(facts: ServerFacts) -> None:
         InconclusiveCheckError: Some queues may have been missed.
     """
     if not facts.coverage.is_complete:
-        advice = format_step(
+        advice = make_step(
             (
                 "run the checks from a machine closer to the server, or as a user with more "
                 "permissions"

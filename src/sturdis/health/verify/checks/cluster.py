@@ -5,10 +5,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
+from msgspec import structs
+
 from sturdis.access.kubernetes import owners, placement, pod_problems
 from sturdis.access.kubernetes.pod_problems import DeploymentState
-from sturdis.health.verify.checks.advice import format_step, join_steps, suggest_redeploy
+from sturdis.health.verify.checks.advice import suggest_redeploy
 from sturdis.health.verify.checks.check import (
+    NEEDS_WRITE_VARIANT,
     Check,
     CheckResult,
     fail_result,
@@ -51,14 +54,15 @@ from sturdis.model.render.proxy import workload_ref
 from sturdis.model.report import Severity
 from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec
+from sturdis.model.steps import Step, Steps, StepsLike, collect_steps, make_step
 from sturdis.text import units
 
 MAX_DIFFERENCES_SHOWN = 3
 """Maximum number of differences to list in a message. The rest are shown as a count."""
 
 
-def _suggest_describe(cluster: ClusterFacts, subject: str, *args: str) -> str:
-    return format_step(f"inspect the {subject}", cluster.commands.kubectl("describe", *args))
+def _suggest_describe(cluster: ClusterFacts, subject: str, *args: str) -> Step:
+    return make_step(f"inspect the {subject}", cluster.commands.kubectl("describe", *args))
 
 
 def _check_pod(spec: Spec, facts: ServerFacts) -> CheckResult:
@@ -73,20 +77,21 @@ def _check_pod(spec: Spec, facts: ServerFacts) -> CheckResult:
         )
     if not is_ready(pod):
         return _diagnose_unready_pod(spec, cluster)
-    evidence = f"{name} is Running and Ready on {pod['spec'].get('nodeName', 'no node')}"
+    summary = f"{name} is Running and Ready on {pod['spec'].get('nodeName', 'no node')}"
     if restarted := dict(_describe_restarts(status)):
         logs = cluster.commands.kubectl("logs", name, "-c", next(iter(restarted)), "--previous")
         return warn_result(
-            ". ".join((evidence, *restarted.values())),
-            format_step("check the log from before the restart", logs),
+            "; ".join(restarted.values()),
+            make_step("check the log from before the restart", logs),
+            evidence=(summary,),
         )
     if _is_outdated(spec, cluster):
         rollout = cluster.commands.kubectl("rollout", "status", f"statefulset/{spec.name}")
         return warn_result(
-            f"{evidence}. A newer revision has not been rolled out yet",
-            format_step("check the rollout", rollout),
+            f"{summary}, but a newer revision has not been rolled out yet",
+            make_step("check the rollout", rollout),
         )
-    return pass_result(f"{evidence}, and has never restarted")
+    return pass_result(f"{summary}, and has never restarted")
 
 
 def _diagnose_unready_pod(spec: Spec, cluster: ClusterFacts) -> CheckResult:
@@ -108,8 +113,8 @@ def _diagnose_unready_pod(spec: Spec, cluster: ClusterFacts) -> CheckResult:
         for status in pod_problems.container_statuses(pod)
         if not status.get("ready")
     ]
-    evidence = f"{name} is {phase}. Not ready: {', '.join(waiting) or 'the pod'}"
-    return fail_result(evidence, _suggest_describe(cluster, "pod", "pod", name))
+    summary = f"{name} is {phase}. Not ready: {', '.join(waiting) or 'the pod'}"
+    return fail_result(summary, _suggest_describe(cluster, "pod", "pod", name))
 
 
 def _describe_exit(terminated: Manifest) -> str:
@@ -149,19 +154,21 @@ def _check_images(_spec: Spec, facts: ServerFacts) -> CheckResult:
         container["name"]: container["image"] for container in cluster.pod["spec"]["containers"]
     }
     mismatched = [
-        f"{name} runs {running.get(name, 'nothing')} instead of {image}"
+        f"container {name} runs {running.get(name, 'nothing')} instead of {image}"
         for name, image in desired.items()
         if running.get(name) != image
     ]
-    unpinned = [f"{name} runs {image}" for name, image in running.items() if not is_pinned(image)]
+    unpinned = [
+        f"container {name} runs {image}" for name, image in running.items() if not is_pinned(image)
+    ]
     apply = cluster.commands.sturdis("apply")
     if unpinned:
-        evidence = (
-            f"{', '.join(unpinned)}. An image without a tag, or with `latest`, can change at any "
-            "time"
+        summary = (
+            f"{', '.join(unpinned)}, and an image without a tag, or with `latest`, can change "
+            "at any time"
         )
         return fail_result(
-            evidence, format_step("pin a version in sturdis.yaml, then deploy the change", apply)
+            summary, make_step("pin a version in sturdis.yaml, then deploy the change", apply)
         )
     if mismatched:
         return fail_result(", ".join(mismatched), suggest_redeploy(cluster))
@@ -211,18 +218,17 @@ def _check_drift(_spec: Spec, facts: ServerFacts) -> CheckResult:
             if any(difference.wanted == manifests.ABSENT.value for difference in differences):
                 edit = cluster.commands.kubectl("edit", str(ref))
                 fixes.append(
-                    format_step(
+                    make_step(
                         "remove the fields that others have added, because a deploy keeps them",
                         edit,
                     )
                 )
     if drifted:
-        return fail_result(_summarize_drift(drifted), join_steps(*fixes))
+        return fail_result(_summarize_drift(drifted), collect_steps(*fixes))
     if unreadable:
         return unknown_result(
-            "\n".join(unreadable),
-            "ask for permission to read these objects, then run the command again",
-        )
+            unreadable[0], "ask for permission to read these objects, then run the command again"
+        ).revise(listing=unreadable[1:])
     skipped = f". Not compared: {'; '.join(not_compared)}" if not_compared else ""
     for_environment = f" for {cluster.commands.environment}" if cluster.commands.environment else ""
     return pass_result(
@@ -231,21 +237,27 @@ def _check_drift(_spec: Spec, facts: ServerFacts) -> CheckResult:
     )
 
 
-def adapt_for_gitops(do: str, spec: Spec, facts: ServerFacts) -> str:
+def adapt_for_gitops(do: StepsLike, spec: Spec, facts: ServerFacts) -> Steps:
     """Replace `apply` with `render` in advice if Argo CD or Flux manages the deployment.
 
     `apply` refuses to change such a deployment.
     """
     if facts.cluster is None:
-        return do
+        return collect_steps(do)
     live = facts.cluster.live.get(Ref(STATEFUL_SET, spec.name, spec.namespace))
     if not isinstance(live, dict) or not owners.detect_gitops_tool(live, ()):
-        return do
+        return collect_steps(do)
     commands = facts.cluster.commands
     # The rendered tree covers all environments, so omit the environment option.
     render = replace(commands, environment=None).sturdis("render", "-o", "DIR")
-    apply = re.escape(commands.sturdis("apply")) + "(?! --prepare)(.*)"
-    return re.sub(apply, lambda match: f"{render}{match[1]}\nThen commit the rendered files", do)
+    apply = re.compile(re.escape(commands.sturdis("apply")) + "(?! --prepare)")
+    steps = []
+    for step in collect_steps(do):
+        adapted = tuple(apply.sub(lambda _match: render, command) for command in step.commands)
+        steps.append(structs.replace(step, commands=adapted))
+        if adapted != step.commands:
+            steps.append(make_step("then commit the rendered files", continues_previous=True))
+    return tuple(steps)
 
 
 def _is_managed_namespace(namespace: Manifest) -> bool:
@@ -307,9 +319,9 @@ def _check_claim(spec: Spec, facts: ServerFacts) -> CheckResult:
     if phase != "Bound":
         return fail_result(f"{name} is {phase}, with storage class {storage_class}", next_step)
     if storage_class != (desired := specs.storage_class(spec) or storage_class):
-        evidence = f"{name} has storage class {storage_class} instead of {desired}"
+        summary = f"{name} has storage class {storage_class} instead of {desired}"
         return fail_result(
-            evidence,
+            summary,
             (
                 f"set `storage.class: {storage_class}` in sturdis.yaml, or move the data to a new "
                 "volume"
@@ -329,31 +341,31 @@ def _check_claim_size(spec: Spec, claim: Manifest, cluster: ClusterFacts) -> Che
     requested = _parse_quantity(claim["spec"]["resources"]["requests"]["storage"])
     size = _parse_quantity(claim["status"].get("capacity", {}).get("storage", "0"))
     storage_class = manifests.get_storage_class(claim) or "none"
-    evidence = f"{name} is Bound, with {units.human_bytes(size)} of storage class {storage_class}"
+    summary = f"{name} is Bound, with {units.human_bytes(size)} of storage class {storage_class}"
     if size < requested:
         conditions = "; ".join(
             f"{condition['type']}: {condition.get('message', '')}".rstrip(": ")
             for condition in claim["status"].get("conditions", ())
         )
-        evidence += f". It is being resized to {units.human_bytes(requested)}"
-        evidence += f" ({conditions})" if conditions else ""
+        summary += f", and is being resized to {units.human_bytes(requested)}"
+        summary += f" ({conditions})" if conditions else ""
         make_result = warn_result if size >= desired else fail_result
         describe = cluster.commands.kubectl("describe", "pvc", name)
-        return make_result(evidence, format_step("check the progress of the resize", describe))
+        return make_result(summary, make_step("check the progress of the resize", describe))
     if size < desired:
         return fail_result(
-            f"{evidence}, but sturdis.yaml specifies {units.human_bytes(desired)}",
-            format_step("resize the volume", cluster.commands.sturdis("grow")),
+            f"{summary}, but sturdis.yaml specifies {units.human_bytes(desired)}",
+            make_step("resize the volume", cluster.commands.sturdis("grow")),
         )
     if requested > desired:
-        evidence += (
-            f", but sturdis.yaml specifies {units.human_bytes(desired)}. A volume claim cannot "
-            "shrink"
+        summary += (
+            f", but sturdis.yaml specifies {units.human_bytes(desired)}, and a volume claim "
+            "cannot shrink"
         )
         return warn_result(
-            evidence, f"set `storage.size: {units.canonical_bytes(requested)}` in sturdis.yaml"
+            summary, f"set `storage.size: {units.canonical_bytes(requested)}` in sturdis.yaml"
         )
-    return pass_result(evidence)
+    return pass_result(summary)
 
 
 def _parse_quantity(quantity: str) -> int:
@@ -392,27 +404,27 @@ def _check_service(spec: Spec, facts: ServerFacts) -> CheckResult:
     if problem:
         return fail_result(f"service {spec.name}{problem}", _suggest_routing_fix(spec, cluster))
     if service["spec"].get("clusterIP") == "None":
-        evidence = "is headless, so clients keep using the address of a deleted pod"
+        summary = "is headless, so clients keep using the address of a deleted pod"
         next_step = _suggest_describe(cluster, "Service", "service", spec.name)
-        return warn_result(f"service {spec.name} {evidence}", next_step)
+        return warn_result(f"service {spec.name} {summary}", next_step)
     if is_proxied:
         return _check_proxy(spec, backend, _suggest_describe(cluster, "proxy", str(proxy)))
-    evidence = f"service {spec.name} routes to port {expected_port} of {name}"
+    summary = f"service {spec.name} routes to port {expected_port} of {name}"
     if metadata.has_proxy(spec) and is_direct:
-        evidence += ", but not yet through the proxy from sturdis.yaml"
+        summary += ", but not yet through the proxy from sturdis.yaml"
     elif metadata.has_proxy(spec):
         return warn_result(
-            f"{evidence} instead of the master, so clients must support Sentinel", apply
+            f"{summary} instead of the master, so clients must support Sentinel", apply
         )
-    return pass_result(evidence)
+    return pass_result(summary)
 
 
-def _suggest_routing_fix(spec: Spec, cluster: ClusterFacts) -> str:
+def _suggest_routing_fix(spec: Spec, cluster: ClusterFacts) -> Step:
     """Return advice for a Service that does not route to its pod."""
     if metadata.selector(spec).items() <= cluster.pod["metadata"].get("labels", {}).items():
         return suggest_redeploy(cluster)
     prepare = cluster.commands.sturdis("apply", "--prepare")
-    return format_step(
+    return make_step(
         "label the pod, which Sturdis did not deploy. The command prints the next steps", prepare
     )
 
@@ -434,32 +446,32 @@ def _find_routing_problem(service: Manifest, pod: Manifest, expected_port: int) 
     return ""
 
 
-def _check_proxy(spec: Spec, workload: Manifest, next_step: str) -> CheckResult:
+def _check_proxy(spec: Spec, workload: Manifest, next_step: Step) -> CheckResult:
     ready, desired = manifests.count_ready_pods(workload)
     desired = desired if spec.proxy.every_node else spec.proxy.replicas
-    evidence = f"service {spec.name} routes to the proxy, which has {ready} of {desired} pods ready"
+    summary = f"service {spec.name} routes to the proxy, which has {ready} of {desired} pods ready"
     if ready == 0:
-        return fail_result(evidence, next_step)
+        return fail_result(summary, next_step)
     if ready < desired and spec.proxy.every_node:
-        evidence += ". Clients on the other nodes cannot connect"
-    return warn_result(evidence, next_step) if ready < desired else pass_result(evidence)
+        summary += ". Clients on the other nodes cannot connect"
+    return warn_result(summary, next_step) if ready < desired else pass_result(summary)
 
 
 def _check_placement(_spec: Spec, facts: ServerFacts) -> CheckResult:
     cluster = require_cluster(facts)
-    inspect_step = format_step(
+    inspect_step = make_step(
         "check which nodes the pods run on", cluster.commands.kubectl("get", "pods", "-o", "wide")
     )
     nodes = require_fact(cluster.nodes, inspect_step)
     if warning := placement.check_quorum_placement(nodes, cluster.commands):
         return warn_result(*warning)
-    evidence = ", ".join(f"{pod} on {node}" for pod, node in nodes.items())
+    summary = ", ".join(f"{pod} on {node}" for pod, node in nodes.items())
     if len(nodes) < metadata.SENTINEL_POD_COUNT:
         return unknown_result(
             f"only {len(nodes)} of {metadata.SENTINEL_POD_COUNT} pods are scheduled on a node",
             inspect_step,
         )
-    return pass_result(evidence)
+    return pass_result(summary)
 
 
 def _check_address(spec: Spec, facts: ServerFacts) -> CheckResult:
@@ -473,7 +485,7 @@ def _check_address(spec: Spec, facts: ServerFacts) -> CheckResult:
     ping = cluster.commands.kubectl(
         "exec", pod, "-c", "redis", "--", "redis-cli", "-h", host, *port, "ping"
     )
-    next_step = format_step("test the address from the server's pod", ping)
+    next_step = make_step("test the address from the server's pod", ping)
     peer_ping = cluster.from_another_pod
     local_ping = cluster.from_its_own_pod
     if isinstance(peer_ping, Unavailable):
@@ -485,8 +497,8 @@ def _check_address(spec: Spec, facts: ServerFacts) -> CheckResult:
         if peer_ping != SKIPPED_WRITE_CHECK:
             return unknown_result(peer_ping.reason + reply, next_step)
         verify = cluster.commands.sturdis("verify")
-        advice = format_step("run the checks without --read-only, which starts a test pod", verify)
-        return not_applicable(peer_ping.reason + reply, advice)
+        advice = make_step("run the checks without --read-only, which starts a test pod", verify)
+        return not_applicable(peer_ping.reason + reply, advice, variant=NEEDS_WRITE_VARIANT)
     where = f"{host} ({peer_ping.resolved})" if peer_ping.resolved else host
     if peer_ping.reply.startswith(SERVER_REPLY_PREFIXES):
         return pass_result(f"{where} answers another pod: {peer_ping.reply}")

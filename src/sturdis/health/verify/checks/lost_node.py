@@ -3,7 +3,7 @@
 import json
 
 from sturdis.access.kubernetes import longhorn
-from sturdis.health.verify.checks.advice import format_step, suggest_redeploy
+from sturdis.health.verify.checks.advice import suggest_redeploy
 from sturdis.health.verify.checks.check import (
     Check,
     CheckResult,
@@ -18,6 +18,7 @@ from sturdis.model.manifests import SERVICE, Manifest, Ref, selects_pod
 from sturdis.model.render import metadata, network, workload
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
+from sturdis.model.steps import make_step
 from sturdis.text.units import capitalize
 
 MANUAL_MOVE_ADVICE = "if a node fails, move the pod manually (see docs/failures.md#node-failure)"
@@ -47,12 +48,12 @@ def _check_lost_node(spec: Spec, facts: ServerFacts) -> CheckResult:
     )
     setting = require_fact(
         cluster.node_down_policy,
-        format_step(f"check that the policy is {longhorn.POLICY_DELETE_STATEFULSET}", get_command),
+        make_step(f"check that the policy is {longhorn.POLICY_DELETE_STATEFULSET}", get_command),
     )
     policy = setting.get("value") or longhorn.POLICY_DO_NOTHING
-    evidence = f"Longhorn's {longhorn.POLICY_SETTING_NAME} is {policy}"
+    summary = f"Longhorn's {longhorn.POLICY_SETTING_NAME} is {policy}"
     if policy in (longhorn.POLICY_DELETE_STATEFULSET, longhorn.POLICY_DELETE_BOTH):
-        notes = (f"{eviction_note}, and {evidence}", capitalize(_get_client_notice(spec, cluster)))
+        notes = (f"{eviction_note}, and {summary}", capitalize(_get_client_notice(spec, cluster)))
         return pass_result(". ".join(filter(None, notes)))
     # Keep the policy's effect on Deployments: other workloads may rely on it.
     desired_policy = (
@@ -66,8 +67,8 @@ def _check_lost_node(spec: Spec, facts: ServerFacts) -> CheckResult:
         namespace=setting["metadata"]["namespace"],
     )  # fmt: skip
     return fail_result(
-        f"{eviction_note}, but is not moved, because {evidence}",
-        format_step(
+        f"{eviction_note}, but is not moved, because {summary}",
+        make_step(
             (
                 "change the policy. This affects the whole cluster: Longhorn then moves every "
                 "StatefulSet pod with a Longhorn volume, even from a node that is only "

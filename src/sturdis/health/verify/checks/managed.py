@@ -1,13 +1,12 @@
 """Adapts checks and advice to managed services, and checks their storage quota."""
 
-from collections.abc import Callable, Mapping, Sequence
-from itertools import pairwise
+from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
 from sturdis.health.verify.checks.advice import (
     AUTO_RESTORE_ADVICE,
-    join_steps,
+    make_risky_step,
     suggest_auth_check,
     suggest_info,
 )
@@ -25,14 +24,14 @@ from sturdis.health.verify.checks.check import (
     warn_result,
 )
 from sturdis.health.verify.checks.memory import MEMORY_WARN_PERCENT
+from sturdis.health.verify.checks.persistence import describe_replicas_only
 from sturdis.health.verify.checks.server_errors import suggest_freeing_storage
 from sturdis.model import providers, replies, servers
 from sturdis.model.facts import ServerFacts
-from sturdis.model.precautions import mark_data_loss_risk
 from sturdis.model.providers import RedisProvider
 from sturdis.model.report import Finding, Severity, Verdict
 from sturdis.model.spec import Spec
-from sturdis.text.pasteable import COMMAND_INDENT
+from sturdis.model.steps import Steps, StepsLike, collect_steps, make_step
 from sturdis.text.units import human_bytes, pluralize
 
 HOST_CHECK_IDS = frozenset(
@@ -72,8 +71,8 @@ def run_check(row: Check, spec: Spec, facts: ServerFacts) -> CheckResult:
     override = _PROVIDER_OVERRIDES.get(row.id)
     result = (override and override(provider, facts)) or row.judge(spec, facts)
     if row.id in AOF_CHECK_IDS and result.verdict in (Verdict.FAIL, Verdict.WARN):
-        return replace(
-            result, do=f"contact {provider.name} support, because the provider manages the disk"
+        return result.revise(
+            steps=f"contact {provider.name} support, because the provider manages the disk"
         )
     return result
 
@@ -92,21 +91,21 @@ def _check_durability(provider: RedisProvider, facts: ServerFacts) -> CheckResul
     if provider.persistence == "file":
         if get_info_field(facts, "aof_enabled") == "1":
             return pass_result("appendonly yes")
-        no_aof = "appendonly no"
+        no_aof = "the server runs with appendonly no"
     replicas = get_info_int(facts, "connected_slaves")
     if not replicas:
         return fail_result(
             f"{no_aof}, and no replica is connected",
-            join_steps(provider.persistence_advice, AUTO_RESTORE_ADVICE),
+            collect_steps(provider.persistence_step, AUTO_RESTORE_ADVICE),
             problem="one node has the only copy of the jobs",
             why="If that node fails or is replaced, you lose every job since the last snapshot, "
             "or all jobs if there is no snapshot.",
         )
-    evidence = f"{no_aof}. The data is copied to {pluralize(replicas, 'replica')}"
+    summary = f"{no_aof}. The data is copied to {pluralize(replicas, 'replica')}"
     if provider.persistence == "file":
-        return warn_result(evidence, provider.persistence_advice)
+        return warn_result(describe_replicas_only(replicas), provider.persistence_step)
     return not_applicable(
-        evidence, "keep backups too, because a failover can lose the most recent writes"
+        summary, "keep backups too, because a failover can lose the most recent writes"
     )
 
 
@@ -121,7 +120,7 @@ def _check_version(provider: RedisProvider, facts: ServerFacts) -> CheckResult:
     version = get_info_field(facts, f"{product}_version")
     release = servers.parse_product_version(product, version)
     if release is not None and release.version < MIN_RECOMMENDED_VERSION:
-        upgrade_advice = mark_data_loss_risk(f"choose a newer engine version at {provider.name}")
+        upgrade_advice = make_risky_step(f"choose a newer engine version at {provider.name}")
         return warn_result(f"{release} is older than BullMQ recommends", upgrade_advice)
     return not_applicable(
         f"{provider.name} reports {product} {version}, and applies its own patches",
@@ -171,41 +170,37 @@ _PROVIDER_OVERRIDES: Mapping[str, Callable[[RedisProvider, ServerFacts], CheckRe
 """Managed service overrides by check ID. An override can return None to run the normal check."""
 
 
-def drop_unsupported_steps(do: str, facts: ServerFacts) -> str:
+def drop_unsupported_steps(do: StepsLike, facts: ServerFacts) -> Steps:
     """Remove advice steps that use commands the provider does not allow."""
+    steps = original = collect_steps(do)
     provider = facts.provider
     if provider is None:
-        return do
-    lines = do.splitlines()
+        return steps
     refused = []
     for command in provider.refuses:
-        allowed = _remove_command(lines, facts.commands.redis(*command.split()))
-        if allowed != lines:
+        allowed = _remove_command(steps, facts.commands.redis(*command.split()))
+        if allowed != steps:
             is_partial = command == "config" and provider.shows_some_settings
             refused.append("CONFIG for most settings" if is_partial else command.upper())
-            lines = allowed
+            steps = allowed
     if not refused:
-        return do
-    if lines and lines[0][1:2].islower() and do[:1].islower():  # a later step may now be first
-        lines[0] = lines[0][0].lower() + lines[0][1:]
-    lines.append(
+        return steps
+    referral = make_step(
         f"{provider.name} does not allow {' or '.join(refused)}. Check its console and metrics, "
         f"or contact its support. You can change settings {provider.settings}"
     )
-    return "\n".join(lines)
+    # A warning such as "do not restart" still applies if all of its steps were removed.
+    return (*steps, referral) if steps else (referral.with_precautions(*original[0].precautions),)
 
 
-def _remove_command(lines: Sequence[str], command: str) -> list[str]:
-    """Remove the lines that run a command, and any heading left without commands."""
-    kept_lines: list[str] = []
-    for line, next_line in pairwise((*lines, "")):
-        if command not in line:
-            kept_lines.append(line)
-            continue
-        is_last = line.startswith(COMMAND_INDENT) and not next_line.startswith(COMMAND_INDENT)
-        if is_last and kept_lines and not kept_lines[-1].startswith(COMMAND_INDENT):
-            kept_lines.pop()
-    return kept_lines
+def _remove_command(steps: Steps, command: str) -> Steps:
+    """Remove a command from the steps, and any step that is left without commands."""
+    kept_steps = []
+    for step in steps:
+        allowed = tuple(line for line in step.commands if command not in line)
+        if allowed or not step.commands:
+            kept_steps.append(replace(step, commands=allowed))
+    return tuple(kept_steps)
 
 
 def has_quota(facts: ServerFacts) -> bool:
@@ -217,15 +212,13 @@ def _check_storage_quota(_spec: Spec, facts: ServerFacts) -> CheckResult:
     stored = get_info_int(facts, STORAGE_USED_FIELD)
     limit = get_info_int(facts, STORAGE_LIMIT_FIELD)
     used_percent = percent(stored, limit)
-    evidence = f"{human_bytes(stored)} of {human_bytes(limit)} stored ({used_percent:.0f}%)"
+    summary = f"{human_bytes(stored)} of {human_bytes(limit)} stored ({used_percent:.0f}%)"
     if stored >= limit:
-        return fail_result(evidence, suggest_freeing_storage(facts.commands))
+        return fail_result(summary, suggest_freeing_storage(facts.commands))
     if used_percent > MEMORY_WARN_PERCENT:
         headline = "the plan's quota is nearly used up"
-        return CheckResult(
-            Verdict.WARN, evidence, suggest_freeing_storage(facts.commands), headline
-        )
-    return pass_result(evidence)
+        return warn_result(summary, suggest_freeing_storage(facts.commands), problem=headline)
+    return pass_result(summary)
 
 
 QUOTA_CHECK = Check(
@@ -244,12 +237,4 @@ QUOTA_CHECK = Check(
 
 def report_exhausted_quota(reply: str) -> Finding:
     """Return the finding for a server that is rejecting commands due to its quota."""
-    return Finding(
-        check=QUOTA_CHECK.id,
-        promise=QUOTA_CHECK.promise,
-        seen=reply,
-        verdict=Verdict.FAIL,
-        why=QUOTA_CHECK.why,
-        do=providers.RAISE_QUOTA_ADVICE,
-        problem=QUOTA_CHECK.problem,
-    )
+    return QUOTA_CHECK.make_finding(fail_result(reply, providers.RAISE_QUOTA_ADVICE))

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from sturdis.health.verify.checks.advice import format_step, join_steps
+from sturdis.health.verify.checks.advice import introduce_steps
 from sturdis.health.verify.checks.check import (
     NO_QUEUE_MESSAGE,
     Check,
@@ -37,7 +37,8 @@ from sturdis.model import spec as specs
 from sturdis.model.facts import HostFacts, ServerFacts
 from sturdis.model.report import Severity, Verdict
 from sturdis.model.spec import Spec
-from sturdis.text.units import capitalize, human_bytes
+from sturdis.model.steps import Steps, collect_steps, keep_together, make_step
+from sturdis.text.units import human_bytes
 
 MAX_SAFE_MEMORY_PERCENT = 75
 """Maximum percentage of container or host memory that leaves headroom for a rewrite.
@@ -70,16 +71,20 @@ CACHE_SERVER_ADVICE = (
 
 def _check_eviction_policy(spec: Spec, facts: ServerFacts) -> CheckResult:
     result = check_setting(
-        facts, "maxmemory-policy", "noeviction", accept=lambda value: value == "noeviction"
+        facts,
+        "maxmemory-policy",
+        "noeviction",
+        accept=lambda value: value == "noeviction",
+        consequence="the server can delete keys when it reaches maxmemory",
     )
     if result.verdict is Verdict.FAIL and is_cache(facts):
-        return fail_result(f"{result.seen}. {capitalize(NO_QUEUE_MESSAGE)}", CACHE_SERVER_ADVICE)
+        return result.revise(evidence=(NO_QUEUE_MESSAGE,), steps=CACHE_SERVER_ADVICE)
     if result.verdict is not Verdict.FAIL:
         return result
-    return fail_result(result.seen, suggest_noeviction(spec, facts))
+    return result.revise(steps=suggest_noeviction(spec, facts))
 
 
-def suggest_noeviction(spec: Spec, facts: ServerFacts) -> str:
+def suggest_noeviction(spec: Spec, facts: ServerFacts) -> Steps:
     """Return advice on disabling eviction.
 
     A full server needs free memory first, or it would start rejecting writes.
@@ -98,7 +103,7 @@ def suggest_noeviction(spec: Spec, facts: ServerFacts) -> str:
         new_limit > limit and percent(get_used_bytes(facts), new_limit) <= MEMORY_WARN_PERCENT
     )
     if has_headroom and not is_volatile_policy:
-        return join_steps(
+        return collect_steps(
             suggest_setting_change(facts, {"maxmemory": str(new_limit)} | policy),
             (
                 "move any cached keys to a separate server soon. Without eviction, they will "
@@ -108,14 +113,14 @@ def suggest_noeviction(spec: Spec, facts: ServerFacts) -> str:
     resize_advice = suggest_larger_plan(
         facts, add_restart_warning(facts, "give the server more memory and raise maxmemory")
     )
-    return join_steps(
+    return keep_together(
         (
             f"make room before you change the policy. {human_bytes(used)} of "
             f"{human_bytes(limit)} is in use, and a full server rejects writes if it cannot "
             "evict keys"
         ),
-        f"either move the cache to a separate server, or {resize_advice}",
-        format_step(
+        introduce_steps("either move the cache to a separate server, or", resize_advice),
+        make_step(
             "then run the checks again to see how to change the policy",
             facts.commands.sturdis("verify"),
         ),
@@ -127,7 +132,10 @@ def _check_maxmemory(spec: Spec, facts: ServerFacts) -> CheckResult:
     if value == "0":
         safe_limit = round_limit(get_usable_memory(facts) * specs.MAXMEMORY_PERCENT // 100)
         desired_limit = specs.maxmemory(spec) if facts.has_spec else safe_limit
-        return fail_result("maxmemory 0", suggest_maxmemory(facts, desired_limit))
+        return fail_result(
+            "with maxmemory 0, the server can grow until the kernel kills it",
+            suggest_maxmemory(facts, desired_limit),
+        )
     size = f" ({human_bytes(int(value))})" if value.isdecimal() else ""
     return pass_result(f"maxmemory {value}{size}")
 
@@ -135,30 +143,28 @@ def _check_maxmemory(spec: Spec, facts: ServerFacts) -> CheckResult:
 def _check_memory_usage(_spec: Spec, facts: ServerFacts) -> CheckResult:
     require_queues(facts)
     limit = require_maxmemory(facts)
+    evidence: list[str] = []
     if is_dragonfly(facts):
-        used_percent, evidence = _get_dragonfly_usage(facts, limit)
+        used_percent, summary, evidence = _get_dragonfly_usage(facts, limit)
     else:
         used = get_info_int(facts, "used_memory")
         # A provider's INFO may lack the field; counting those buffers errs on the safe side.
         if facts.provider is None or "mem_not_counted_for_evict" in require_fact(facts.info, ""):
             used -= get_info_int(facts, "mem_not_counted_for_evict")
-        used_percent, evidence = _summarize_usage(used, limit)
+        used_percent, summary = _summarize_usage(used, limit)
     if used_percent <= MEMORY_WARN_PERCENT:
-        return pass_result(evidence)
+        return pass_result(summary, evidence=evidence)
     doctor = facts.commands.sturdis("doctor")
-    raise_step = f"raise {_get_limit_setting_name(facts)}"
+    raise_step = make_step(f"raise {_get_limit_setting_name(facts)}")
     is_set_live = not (facts.has_spec or explain_hidden_settings(facts))
     if not is_set_live:
-        raise_step = add_restart_warning(facts, raise_step)
-    advice = join_steps(
-        format_step("find out what uses the memory, and how to free some", doctor),
-        f"or {suggest_larger_plan(facts, raise_step)}",
+        raise_step = add_restart_warning(facts, raise_step.text)
+    advice = collect_steps(
+        make_step("find out what uses the memory, and how to free some", doctor),
+        introduce_steps("or", suggest_larger_plan(facts, raise_step)),
     )
-    return (
-        fail_result(evidence, advice)
-        if used_percent > MEMORY_FAIL_PERCENT
-        else warn_result(evidence, advice)
-    )
+    make_result = fail_result if used_percent > MEMORY_FAIL_PERCENT else warn_result
+    return make_result(summary, advice, evidence=evidence)
 
 
 def _get_limit_setting_name(facts: ServerFacts) -> str:
@@ -170,12 +176,12 @@ def _summarize_usage(used: int, limit: int) -> tuple[float, str]:
     return used_percent, f"{human_bytes(used)} of {human_bytes(limit)} used ({used_percent:.0f}%)"
 
 
-def _get_dragonfly_usage(facts: ServerFacts, limit: int) -> tuple[float, str]:
-    """Return Dragonfly's memory usage as (percentage, evidence).
+def _get_dragonfly_usage(facts: ServerFacts, limit: int) -> tuple[float, str, list[str]]:
+    """Return Dragonfly's memory usage as (percentage, summary, evidence).
 
     Dragonfly rejects writes at either maxmemory or an RSS limit, so both are considered.
     """
-    used_percent, evidence = _summarize_usage(get_info_int(facts, "used_memory"), limit)
+    used_percent, summary = _summarize_usage(get_info_int(facts, "used_memory"), limit)
     config = facts.config if isinstance(facts.config, Mapping) else {}
     if (ratio := float(config.get(RSS_RATIO_SETTING, "0"))) > 0:
         resident, rss_evidence = _summarize_usage(
@@ -183,19 +189,20 @@ def _get_dragonfly_usage(facts: ServerFacts, limit: int) -> tuple[float, str]:
         )
         if resident > max(used_percent, MEMORY_WARN_PERCENT):
             used_percent = resident
-            evidence += f". Resident memory: {rss_evidence}, with {RSS_RATIO_SETTING} {ratio:g}"
+            summary += f" (resident memory: {rss_evidence}, with {RSS_RATIO_SETTING} {ratio:g})"
+    evidence = []
     if rejected_writes := replies.get_int_field(require_fact(facts.info, ""), "oom_rejections"):
-        evidence += f". Writes rejected since the server started: {rejected_writes}"
-    return used_percent, evidence
+        evidence.append(f"writes rejected since the server started: {rejected_writes}")
+    return used_percent, summary, evidence
 
 
-def _check_rewrite_headroom(_spec: Spec, facts: ServerFacts) -> CheckResult:
+def _check_rewrite_headroom(spec: Spec, facts: ServerFacts) -> CheckResult:
     require_forks(facts)
     maxmemory = require_maxmemory(facts)
     limit, limited_by = _get_available_memory(facts)
     peak = max(maxmemory, get_info_int(facts, "used_memory_rss"))
     used_percent = percent(peak, limit)
-    evidence = (
+    summary = (
         f"maxmemory is {human_bytes(maxmemory)} and resident memory is "
         f"{human_bytes(get_info_int(facts, 'used_memory_rss'))}. "
         f"The larger value is {used_percent:.0f}% of "
@@ -210,23 +217,63 @@ def _check_rewrite_headroom(_spec: Spec, facts: ServerFacts) -> CheckResult:
                 f"{human_bytes(peak)}"
             ),
         )
-        return pass_result(evidence)
+        return pass_result(summary)
     desired_limit = limit * specs.MAXMEMORY_PERCENT // 100
+    if _can_restore_configured_limit(spec, facts):
+        desired_limit = specs.maxmemory(spec)
     advice = suggest_maxmemory(
         facts, desired_limit if facts.has_spec else round_limit(desired_limit)
     )
     if maxmemory <= desired_limit:
-        advice = join_steps(
-            format_step(
+        advice = collect_steps(
+            make_step(
                 "the server holds more memory than its data needs. Release it",
                 facts.commands.redis("memory", "purge"),
             ),
-            f"if that does not free enough, {suggest_restart(facts)}",
+            introduce_steps("if that does not free enough,", suggest_restart(facts)),
         )
-    return fail_result(evidence, advice) if peak > limit else warn_result(evidence, advice)
+    summary = (
+        f"with maxmemory at {human_bytes(maxmemory)} and resident memory at "
+        f"{human_bytes(get_info_int(facts, 'used_memory_rss'))}, the server can use "
+        f"{used_percent:.0f}% of the {human_bytes(limit)} available ({limited_by})"
+    )
+    return fail_result(summary, advice) if peak > limit else warn_result(summary, advice)
 
 
-def suggest_higher_limit(spec: Spec, facts: ServerFacts) -> str:
+def leaves_rewrite_headroom(facts: ServerFacts, size: int) -> bool:
+    """Return False if a server of this size is known to have too little memory for a rewrite."""
+    host_memory = replies.get_int_field(facts.info_or_empty, "total_system_memory")
+    available = get_usable_memory(facts) or host_memory
+    return not available or percent(size, available) <= MAX_SAFE_MEMORY_PERCENT
+
+
+def _can_restore_configured_limit(spec: Spec, facts: ServerFacts) -> bool:
+    """Return whether `configuration` advises the maxmemory from sturdis.yaml.
+
+    The other checks must then advise the same value.
+    """
+    configured = specs.maxmemory(spec)
+    return (
+        facts.has_spec
+        and configured != get_info_int(facts, "maxmemory")
+        and leaves_rewrite_headroom(facts, configured)
+        and percent(get_used_bytes(facts), configured) <= MEMORY_WARN_PERCENT
+    )
+
+
+def may_need_new_limit(spec: Spec, facts: ServerFacts) -> bool:
+    """Return whether a check may advise changing the current maxmemory."""
+    info = facts.info_or_empty
+    limit = replies.get_int_field(info, "maxmemory")
+    peak = max(limit, replies.get_int_field(info, "used_memory_rss"))
+    return (
+        (facts.has_spec and limit != specs.maxmemory(spec))
+        or percent(replies.get_effective_memory_usage(info), limit) > MEMORY_WARN_PERCENT
+        or not leaves_rewrite_headroom(facts, peak)
+    )
+
+
+def suggest_higher_limit(spec: Spec, facts: ServerFacts) -> Steps:
     """Return advice to raise maxmemory while leaving headroom for a rewrite."""
     new_limit = _compute_max_safe_limit(spec, facts)
     if (
@@ -242,8 +289,10 @@ def _compute_max_safe_limit(spec: Spec, facts: ServerFacts) -> int:
     """Return the highest maxmemory that leaves headroom for a rewrite, or 0 if unknown.
 
     Without a config file, the result is capped at twice the current limit, because other programs
-    may need the memory.
+    may need the memory. The limit from the config file is preferred if it is enough.
     """
+    if _can_restore_configured_limit(spec, facts):
+        return specs.maxmemory(spec)
     available = get_usable_memory(facts)
     if facts.has_spec:
         return min(available, specs.memory_limit(spec)) * MAX_SAFE_MEMORY_PERCENT // 100
@@ -255,7 +304,7 @@ def _compute_max_safe_limit(spec: Spec, facts: ServerFacts) -> int:
 
 def _get_available_memory(facts: ServerFacts) -> tuple[int, str]:
     if isinstance(facts.machine, HostFacts):
-        inspect_step = format_step("check the memory on the server's machine", "cat /proc/meminfo")
+        inspect_step = make_step("check the memory on the server's machine", "cat /proc/meminfo")
         return require_fact(facts.machine.memory_limit, inspect_step), facts.machine.limited_by
     host_memory = get_info_int(facts, "total_system_memory")
     return (
@@ -266,7 +315,7 @@ def _get_available_memory(facts: ServerFacts) -> tuple[int, str]:
 
 def _check_overcommit(_spec: Spec, facts: ServerFacts) -> CheckResult:
     require_forks(facts)
-    inspect_step = format_step(
+    inspect_step = make_step(
         "check the setting on the server's machine", "sysctl vm.overcommit_memory"
     )
     machine = require_fact(facts.machine, inspect_step)
@@ -279,21 +328,20 @@ def _check_overcommit(_spec: Spec, facts: ServerFacts) -> CheckResult:
     resident = get_info_int(facts, "used_memory_rss")
     peak = max(resident, get_info_int(facts, "maxmemory"))
     required_bytes = 2 * peak - resident  # growth up to maxmemory, plus a fork of that size
-    evidence = (
-        f"vm.overcommit_memory {mode}. A fork at maxmemory needs {human_bytes(required_bytes)}, "
+    need = (
+        f"fork at maxmemory needs {human_bytes(required_bytes)}, "
+        f"and {human_bytes(available)} is available"
     )
-    evidence += f"and {human_bytes(available)} is available"
     if required_bytes <= available:
-        return pass_result(evidence)
+        return pass_result(f"vm.overcommit_memory {mode}", evidence=(f"a {need}",))
+    summary = f"with vm.overcommit_memory {mode}, a {need}"
     allow = "sysctl -w vm.overcommit_memory=1"
-    return warn_result(
-        evidence, format_step("allow memory overcommit on the server's machine", allow)
-    )
+    return warn_result(summary, make_step("allow memory overcommit on the server's machine", allow))
 
 
 def _check_huge_pages(_spec: Spec, facts: ServerFacts) -> CheckResult:
     path = "/sys/kernel/mm/transparent_hugepage/enabled"
-    inspect_step = format_step("check the setting on the server's machine", f"cat {path}")
+    inspect_step = make_step("check the setting on the server's machine", f"cat {path}")
     pages = require_fact(require_fact(facts.machine, inspect_step).huge_pages, inspect_step)
     if pages != "always":
         return pass_result(f"transparent huge pages: {pages}")
@@ -301,10 +349,13 @@ def _check_huge_pages(_spec: Spec, facts: ServerFacts) -> CheckResult:
         return pass_result(
             "transparent huge pages: always, but the server opts out with disable-thp"
         )
-    advice = format_step(
+    advice = make_step(
         "change the setting on the server's machine, as root", f"echo madvise > {path}"
     )
-    return warn_result("transparent huge pages: always", advice)
+    return warn_result(
+        "with transparent huge pages set to always, an AOF rewrite can need much more memory",
+        advice,
+    )
 
 
 MEMORY_CHECKS = (

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from sturdis.health.verify.checks.advice import format_step, suggest_redeploy
+from sturdis.health.verify.checks.advice import suggest_redeploy
 from sturdis.health.verify.checks.check import (
     CheckResult,
     fail_result,
@@ -19,6 +19,7 @@ from sturdis.model.facts import ClusterFacts, NotVisible, ServerFacts, Unavailab
 from sturdis.model.manifests import SERVICE_MONITOR, Manifest, Ref, selects_pod
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Spec
+from sturdis.model.steps import make_step
 from sturdis.text import units
 
 NAME_LABEL = "kubernetes.io/metadata.name"
@@ -66,9 +67,7 @@ def check_monitor_selected(monitor: Manifest, namespace: str, cluster: ClusterFa
     show = cluster.commands.kubectl("get", "prometheuses", "-A", "-o", "yaml", namespace="")
     prometheuses = require_fact(
         cluster.prometheuses,
-        format_step(
-            "ask someone with the required permissions to list the Prometheus objects", show
-        ),
+        make_step("ask someone with the required permissions to list the Prometheus objects", show),
     )
     if not prometheuses:
         return warn_result(
@@ -84,8 +83,10 @@ def check_monitor_selected(monitor: Manifest, namespace: str, cluster: ClusterFa
         ):
             return result
     return fail_result(
-        units.join_with_semicolons([candidate.seen for candidate in results], MAX_INSTANCES_SHOWN),
-        results[0].do,
+        units.join_with_semicolons(
+            [candidate.explanation.summary for candidate in results], MAX_INSTANCES_SHOWN
+        ),
+        results[0].explanation.steps,
     )
 
 
@@ -101,15 +102,15 @@ def _check_prometheus(
     name = f"{prometheus['kind']} {own_namespace}/{prometheus['metadata']['name']}"
     selector = spec.get("serviceMonitorSelector")
     if selector is None:
-        evidence = f"{name} has no serviceMonitorSelector, so it selects no ServiceMonitor"
-        return fail_result(evidence, f"set serviceMonitorSelector in {name}")
+        summary = f"{name} has no serviceMonitorSelector, so it selects no ServiceMonitor"
+        return fail_result(summary, f"set serviceMonitorSelector in {name}")
     if not matches_selector(selector, monitor["metadata"].get("labels") or {}):
-        evidence = f"{name} only selects ServiceMonitors labeled {describe_selector(selector)}"
+        summary = f"{name} only selects ServiceMonitors labeled {describe_selector(selector)}"
         apply = cluster.commands.sturdis("apply")
-        advice = format_step(
+        advice = make_step(
             "add matching labels to `labels` in sturdis.yaml, then deploy the change", apply
         )
-        return fail_result(evidence, advice)
+        return fail_result(summary, advice)
     namespace_selector = spec.get("serviceMonitorNamespaceSelector")
     namespace_advice = (
         f"change the serviceMonitorNamespaceSelector of {name} to include the namespace {namespace}"
@@ -128,7 +129,7 @@ def _check_prometheus(
                 f"{name} selects namespaces by label, but the labels could not be read: "
                 f"{labels.reason}"
             ),
-            format_step("check the namespace's labels", show),
+            make_step("check the namespace's labels", show),
         )
     visible_labels = {} if isinstance(labels, Unavailable) else labels
     if namespace_selector and not matches_selector(
@@ -153,7 +154,7 @@ def check_service_monitor(spec: Spec, facts: ServerFacts) -> CheckResult:
     """Check that Prometheus can discover the pod's metrics through the ServiceMonitor."""
     cluster = require_cluster(facts)
     apply = cluster.commands.sturdis("apply")
-    enable = format_step(
+    enable = make_step(
         "set `monitoring.serviceMonitor: true` in sturdis.yaml, then deploy the change", apply
     )
     if not spec.monitoring.service_monitor:
@@ -163,7 +164,7 @@ def check_service_monitor(spec: Spec, facts: ServerFacts) -> CheckResult:
         return not_applicable("sturdis.yaml does not define a ServiceMonitor", enable)
     live = cluster.live[ref]
     if isinstance(live, NotVisible):
-        advice = format_step("install the Prometheus operator, then deploy again", apply)
+        advice = make_step("install the Prometheus operator, then deploy again", apply)
         return warn_result(f"{live.reason}, so Prometheus cannot find the exporter", advice)
     monitor = require_object(live, ref, suggest_redeploy(cluster))
     return _check_scrape_path(spec, monitor, ref, cluster)
@@ -173,14 +174,14 @@ def _check_scrape_path(
     spec: Spec, monitor: Manifest, ref: Ref, cluster: ClusterFacts
 ) -> CheckResult:
     """Check each hop from Prometheus through the ServiceMonitor and Service to the pod."""
-    show = format_step("list the Services", cluster.commands.kubectl("get", "services"))
+    show = make_step("list the Services", cluster.commands.kubectl("get", "services"))
     services = require_fact(cluster.services, show)
     apply = suggest_redeploy(cluster)
     namespace_selector = monitor["spec"].get("namespaceSelector", {})
     namespaces = namespace_selector.get("matchNames") or [spec.namespace]
     if not namespace_selector.get("any") and spec.namespace not in namespaces:
-        evidence = f"{ref} only looks in namespace {', '.join(namespace_selector['matchNames'])}"
-        return fail_result(evidence, apply)
+        summary = f"{ref} only looks in namespace {', '.join(namespace_selector['matchNames'])}"
+        return fail_result(summary, apply)
     selector = monitor["spec"].get("selector", {})
     selected = [
         service
@@ -194,8 +195,9 @@ def _check_scrape_path(
     if ports.verdict is not Verdict.PASS:
         return ports
     selection = check_monitor_selected(monitor, spec.namespace, cluster)
-    evidence = f"{ports.seen}. {units.capitalize(selection.seen)}"
-    return CheckResult(selection.verdict, evidence, selection.do)
+    if selection.verdict is Verdict.PASS:
+        return ports.revise(evidence=(selection.explanation.summary,))
+    return selection.revise(evidence=(ports.explanation.summary,))
 
 
 def _check_monitored_ports(
@@ -215,11 +217,11 @@ def _check_monitored_ports(
             return pass_result(f"{summary} through service {service['metadata']['name']}")
     service_names = ", ".join(service["metadata"]["name"] for service in services)
     port_names = ", ".join(names) or "(none)"
-    evidence = (
+    summary = (
         f"{ref} selects service {service_names}, "
         f"which has no port {port_names} that routes to the pod"
     )
-    return fail_result(evidence, suggest_redeploy(cluster))
+    return fail_result(summary, suggest_redeploy(cluster))
 
 
 def resolve_pod_port(pod: Manifest, port: int | str) -> int | None:

@@ -2,7 +2,11 @@
 
 from collections.abc import Mapping
 
-from sturdis.health.verify.checks.advice import format_step, join_steps, suggest_info
+from sturdis.health.verify.checks.advice import (
+    DO_NOT_RESTART,
+    guard_steps,
+    suggest_info,
+)
 from sturdis.health.verify.checks.check import (
     Check,
     CheckResult,
@@ -29,6 +33,7 @@ from sturdis.health.verify.checks.settings import (
 from sturdis.model.facts import HostFacts, NotVisible, RefusedAttempt, ServerFacts, Unavailable
 from sturdis.model.report import Severity, Verdict
 from sturdis.model.spec import Spec
+from sturdis.model.steps import StepsLike, collect_steps, keep_together, make_step
 from sturdis.text import units
 from sturdis.text.invocation import sturdis
 
@@ -38,6 +43,8 @@ FSYNC_POLICIES = ("no", "everysec", "always")
 FREE_SPACE_FACTOR = 2
 """Recommended free space as a multiple of the rewrite size, to allow for concurrent writes."""
 
+NO_AOF_CONSEQUENCE = "a crash loses every job added since the last snapshot"
+
 EVERY_MINUTE_CRON = "* * * * *"
 """The most frequent snapshot schedule that Dragonfly supports."""
 
@@ -46,38 +53,47 @@ def _check_appendonly(_spec: Spec, facts: ServerFacts) -> CheckResult:
     require_queues(facts)
     if is_dragonfly(facts):
         return _check_dragonfly_durability(facts)
-    result = check_setting(facts, "appendonly", "yes", accept=lambda value: value == "yes")
+    result = check_setting(
+        facts,
+        "appendonly",
+        "yes",
+        accept=lambda value: value == "yes",
+        consequence=NO_AOF_CONSEQUENCE,
+    )
     if result.verdict is not Verdict.FAIL:
         return result
     if isinstance(facts.machine, HostFacts) and facts.machine.unloaded_file:
         unloaded = (
-            f"The server did not load {facts.machine.unloaded_file}, which may contain any "
+            f"the server did not load {facts.machine.unloaded_file}, which may contain any "
             "missing jobs"
         )
-        return fail_result(f"{result.seen}. {unloaded}", result.do)
+        return result.revise(evidence=(unloaded,))
     if isinstance(facts.config, Mapping) and facts.config.get("save") == "":
-        no_snapshots = "Snapshots are off too, so any restart loses all data"
-        return fail_result(f"{result.seen}. {no_snapshots}", result.do)
+        return result.revise(
+            summary="with appendonly no and snapshots off, any restart loses all data"
+        )
     if explain_hidden_settings(facts):
         replicas = get_info_int(facts, "connected_slaves")
         if replicas:
-            evidence = (
-                f"{result.seen}. The data is copied to {units.pluralize(replicas, 'replica')}"
-            )
-            return warn_result(evidence, result.do)
+            return warn_result(describe_replicas_only(replicas), result.explanation.steps)
     return result
+
+
+def describe_replicas_only(replicas: int) -> str:
+    """Return the summary for a server that has replicas but no AOF."""
+    return f"with appendonly no, recent jobs are only protected by {units.pluralize(replicas, 'replica')}"
 
 
 def _check_dragonfly_durability(facts: ServerFacts) -> CheckResult:
     """Report that Dragonfly has no AOF, and how much data a crash would lose."""
     config = facts.config if isinstance(facts.config, Mapping) else {}
     schedule = config.get("snapshot_cron")
-    fixes = []
-    evidence = f"The snapshot_cron setting is {schedule or 'not visible'}"
+    fixes: list[StepsLike] = []
+    evidence = [f"the snapshot_cron setting is {schedule or 'not visible'}"]
     if schedule == "":
-        evidence = "No snapshots are scheduled (snapshot_cron is empty)"
+        evidence = ["no snapshots are scheduled (snapshot_cron is empty)"]
         set_schedule = facts.commands.redis("config", "set", "snapshot_cron", EVERY_MINUTE_CRON)
-        fixes.append(format_step("schedule a snapshot every minute", set_schedule))
+        fixes.append(make_step("schedule a snapshot every minute", set_schedule))
         fixes.append(f"also add --snapshot_cron='{EVERY_MINUTE_CRON}' to Dragonfly's start command")
         # A fixed --dbfilename would stop the files from piling up, but the next start would then
         # not load the existing snapshots.
@@ -86,16 +102,14 @@ def _check_dragonfly_durability(facts: ServerFacts) -> CheckResult:
                 "each snapshot creates new files. Delete the old files regularly, or the disk "
                 "will fill up"
             )
-    fixes.append("if you cannot afford to lose jobs, use Redis or Valkey with an append-only file")
+    switch = "if you cannot afford to lose jobs, use Redis or Valkey with an append-only file"
     changes_field = "rdb_changes_since_last_success_save"
     if not isinstance(facts.info, Unavailable) and changes_field in facts.info:
-        evidence += f". Changes since the last snapshot: {facts.info[changes_field]}"
+        evidence.append(f"changes since the last snapshot: {facts.info[changes_field]}")
     return fail_result(
-        (
-            "Dragonfly has no append-only file, so a crash loses all writes since the last "
-            f"snapshot. {evidence}"
-        ),
-        join_steps(*fixes, SAVE_FIRST_ADVICE.format(save=facts.commands.redis("save"))),
+        "Dragonfly has no append-only file, so a crash loses all writes since the last snapshot",
+        keep_together(*fixes, switch, make_step(SAVE_FIRST_ADVICE, facts.commands.redis("save"))),
+        evidence=evidence,
     )
 
 
@@ -105,7 +119,11 @@ def _check_appendfsync(spec: Spec, facts: ServerFacts) -> CheckResult:
     if explain_hidden_settings(facts):
         require_append_only(facts)
     result = check_setting(
-        facts, "appendfsync", desired_policy, accept=lambda value: value in accepted_policies
+        facts,
+        "appendfsync",
+        desired_policy,
+        accept=lambda value: value in accepted_policies,
+        consequence=f"a power failure can lose more jobs than with {desired_policy}",
     )
     if result.verdict is Verdict.PASS and get_setting(facts, "appendonly") != "yes":
         advice = "turn on the append-only file first (see persistence.appendonly)"
@@ -129,16 +147,16 @@ def _check_dragonfly_snapshot(facts: ServerFacts) -> CheckResult:
     save = facts.commands.redis("save")
     return fail_result(
         f"the last snapshot failed: {error}",
-        join_steps(
-            "do not restart the server",
-            format_step(
+        guard_steps(
+            DO_NOT_RESTART,
+            make_step(
                 (
                     "make sure that the data directory exists, is writable and has free space. "
                     "To find it"
                 ),
                 folder,
             ),
-            format_step("then take a snapshot. The reply must be OK", save),
+            make_step("then take a snapshot. The reply must be OK", save, continues_previous=True),
         ),
         problem="snapshots are failing",
         why="Snapshots are Dragonfly's only persistence. A restart loses all jobs added since the "
@@ -150,8 +168,8 @@ def _check_snapshots(_spec: Spec, facts: ServerFacts) -> CheckResult:
     if is_dragonfly(facts):
         return _check_dragonfly_snapshot(facts)
     if (reason := explain_hidden_settings(facts)) and not is_sturdis_managed(facts):
-        evidence = f"snapshots are configured by whoever manages the server ({reason})"
-        return not_applicable(evidence, suggest_info(facts, "persistence"))
+        summary = f"snapshots are configured by whoever manages the server ({reason})"
+        return not_applicable(summary, suggest_info(facts, "persistence"))
     rules = get_setting(facts, "save")
     if not rules:
         return pass_result("no snapshots are scheduled")
@@ -161,7 +179,10 @@ def _check_snapshots(_spec: Spec, facts: ServerFacts) -> CheckResult:
             "the server is ever started without its append-only file",
             suggest_info(facts, "persistence"),
         )
-    return warn_result(f'save "{rules}"', suggest_setting_change(facts, {"save": ""}))
+    return warn_result(
+        f'with save "{rules}", the server also forks for snapshots',
+        suggest_setting_change(facts, {"save": ""}),
+    )
 
 
 def _check_last_write(_spec: Spec, facts: ServerFacts) -> CheckResult:
@@ -173,14 +194,16 @@ def _check_last_write(_spec: Spec, facts: ServerFacts) -> CheckResult:
     heal = facts.commands.sturdis("doctor", "--heal")
     return fail_result(
         (
-            f"aof_last_write_status {status}. The server rejects all writes until it can write "
-            "the file again"
+            f"with aof_last_write_status {status}, the server rejects all writes until it can "
+            "write the file again"
         ),
-        join_steps(
-            "do not restart the server",
-            format_step("free up disk space in the data directory. To find the directory", folder),
-            format_step(
-                "then repair the append-only file, even if writes already work again", heal
+        guard_steps(
+            DO_NOT_RESTART,
+            make_step("free up disk space in the data directory. To find the directory", folder),
+            make_step(
+                "then repair the append-only file, even if writes already work again",
+                heal,
+                continues_previous=True,
             ),
         ),
     )
@@ -192,9 +215,9 @@ def _check_last_rewrite(_spec: Spec, facts: ServerFacts) -> CheckResult:
         require_append_only(facts)
         return pass_result("aof_last_bgrewrite_status ok")
     return fail_result(
-        f"aof_last_bgrewrite_status {status}. The file keeps growing until a rewrite succeeds",
-        join_steps(
-            format_step("start another rewrite", facts.commands.redis("bgrewriteaof")),
+        f"with aof_last_bgrewrite_status {status}, the file keeps growing until a rewrite succeeds",
+        collect_steps(
+            make_step("start another rewrite", facts.commands.redis("bgrewriteaof")),
             "if it fails again, check the server's log for the reason",
         ),
     )
@@ -205,25 +228,27 @@ def _check_fsync_delays(_spec: Spec, facts: ServerFacts) -> CheckResult:
     delayed = get_info_int(facts, "aof_delayed_fsync")
     if not delayed:
         return pass_result("aof_delayed_fsync 0")
-    measure = format_step(
+    measure = make_step(
         "to measure the delays, turn on the latency monitor and read it later",
         facts.commands.redis("config", "set", "latency-monitor-threshold", "100"),
         facts.commands.redis("latency", "latest"),
     )
     return warn_result(
-        (
-            f"aof_delayed_fsync {delayed} since the server started. This counts how often an "
-            "fsync took 2s or longer. A crash or power failure at such a time could have lost "
-            "all writes made during that fsync, plus 1s"
-        ),
-        join_steps(
+        f"an fsync has taken 2s or longer (aof_delayed_fsync {delayed} since the server started)",
+        collect_steps(
             "move the data to a faster disk", "" if explain_hidden_settings(facts) else measure
         ),
+        evidence=[
+            (
+                "a crash or power failure at such a time could have lost all writes made during that "
+                "fsync, plus 1s"
+            )
+        ],
     )
 
 
 def _check_disk_space(_spec: Spec, facts: ServerFacts) -> CheckResult:
-    inspect_step = format_step(
+    inspect_step = make_step(
         "run `df -h` for the data directory on the server's machine. To find the directory",
         facts.commands.redis("config", "get", "dir"),
     )
@@ -233,17 +258,17 @@ def _check_disk_space(_spec: Spec, facts: ServerFacts) -> CheckResult:
     required_bytes = max(
         get_info_int(facts, "aof_base_size"), get_info_int(facts, "used_memory_dataset")
     )
-    evidence = (
-        f"{units.human_bytes(free)} free. The append-only file uses "
+    summary = (
+        f"{units.human_bytes(free)} free, the append-only file uses "
         f"{units.human_bytes(aof_size)}, "
         f"and a rewrite needs up to {units.human_bytes(required_bytes)} more"
     )
-    advice = join_steps("free up disk space, or enlarge the disk", inspect_step)
+    advice = collect_steps("free up disk space, or enlarge the disk", inspect_step)
     if free < required_bytes:
-        return fail_result(evidence, advice)
+        return fail_result(summary, advice)
     if free < FREE_SPACE_FACTOR * required_bytes:
-        return warn_result(evidence, advice)
-    return pass_result(evidence)
+        return warn_result(summary, advice)
+    return pass_result(summary)
 
 
 def _check_restart(_spec: Spec, facts: ServerFacts) -> CheckResult:
@@ -253,23 +278,23 @@ def _check_restart(_spec: Spec, facts: ServerFacts) -> CheckResult:
         verify = f"{sturdis()} verify --restart"
         return not_applicable(
             reason,
-            format_step("to test a restart, start the local server with `up`, then run", verify),
+            make_step("to test a restart, start the local server with `up`, then run", verify),
         )
     if isinstance(result, Unavailable):
         verify = facts.commands.sturdis("verify", "--restart")
         return unknown_result(
-            result.reason, format_step("resolve that first, then repeat the test", verify)
+            result.reason, make_step("resolve that first, then repeat the test", verify)
         )
     if isinstance(result, RefusedAttempt):
         return fail_result(
             result.reason, suggest_info(facts), problem="the restart test did not complete"
         )
     if result.read != result.written:
-        evidence = (
+        summary = (
             f"wrote {result.written!r} to the test key {result.marker}, but read {result.read!r} "
             "after the restart"
         )
-        return fail_result(evidence, suggest_info(facts, "persistence"))
+        return fail_result(summary, suggest_info(facts, "persistence"))
     downtime = f"The server was down for {result.downtime_milliseconds:.0f}ms"
     return pass_result(f"the test key {result.marker} survived. {downtime}")
 

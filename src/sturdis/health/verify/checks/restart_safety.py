@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 
 from sturdis.health.verify.checks.advice import (
-    format_step,
-    join_steps,
+    guard_steps,
+    make_risky_step,
     suggest_config_get,
     suggest_info,
 )
@@ -23,6 +23,7 @@ from sturdis.health.verify.checks.check import (
     unknown_result,
     warn_result,
 )
+from sturdis.health.verify.checks.memory import may_need_new_limit
 from sturdis.health.verify.checks.server import FILENAME_SETTINGS
 from sturdis.health.verify.checks.settings import (
     CHARTS_BY_CONFIG_PATH,
@@ -36,11 +37,11 @@ from sturdis.health.verify.checks.settings import (
     suggest_persisting_settings,
 )
 from sturdis.model.facts import HostFacts, NotVisible, ServerFacts, Unavailable
-from sturdis.model.precautions import mark_data_loss_risk
 from sturdis.model.render import metadata, objects
 from sturdis.model.render.pod_scripts import DEFAULT_POD_PATHS
 from sturdis.model.report import Severity, Verdict
 from sturdis.model.spec import Spec
+from sturdis.model.steps import Precaution, Step, Steps, collect_steps, keep_together, make_step
 
 
 def _check_data_dir(_spec: Spec, facts: ServerFacts) -> CheckResult:
@@ -56,12 +57,12 @@ def _check_data_dir(_spec: Spec, facts: ServerFacts) -> CheckResult:
                 f"{neighbour.name} writes the same files: {files}", _suggest_separate_dir(facts)
             )
     if other_servers:
-        evidence = (
+        summary = (
             f"{other_servers[0].name} runs in the same directory, "
             "and does not report which files it "
             "writes"
         )
-        return warn_result(evidence, _suggest_separate_dir(facts))
+        return warn_result(summary, _suggest_separate_dir(facts))
     if is_sturdis_managed(facts) and not isinstance(facts.machine, Unavailable):
         return pass_result("the server refuses to start in a data directory that is already in use")
     require_fact(facts.machine, suggest_config_get(facts, "dir"))
@@ -71,8 +72,8 @@ def _check_data_dir(_spec: Spec, facts: ServerFacts) -> CheckResult:
     return pass_result("no other server writes to the same files")
 
 
-def _suggest_running_as_root(facts: ServerFacts) -> str:
-    return format_step("run the checks as root", facts.commands.sturdis("verify"))
+def _suggest_running_as_root(facts: ServerFacts) -> Step:
+    return make_step("run the checks as root", facts.commands.sturdis("verify"))
 
 
 def _is_directory_deleted(facts: ServerFacts) -> bool:
@@ -91,13 +92,13 @@ def _is_directory_deleted(facts: ServerFacts) -> bool:
 
 
 def _report_deleted_directory() -> CheckResult:
-    restart = mark_data_loss_risk(
-        "Create the data directory again, and restart the server. If it refuses to stop because it "
+    restart = make_risky_step(
+        "create the data directory again, and restart the server. If it refuses to stop because it "
         "cannot save, use SHUTDOWN NOSAVE"
     )
     return fail_result(
         "CONFIG GET dir returns an empty value",
-        f"do not restart the server until the jobs are saved\n{restart}",
+        restart.with_precautions(Precaution("do not restart the server until the jobs are saved")),
         problem="the server's data directory was deleted",
         why="The jobs now exist only in memory, so the next restart loses all of them. The running "
         "server cannot write to the directory, even if you create it again.",
@@ -130,16 +131,16 @@ def _check_startup_drift(spec: Spec, facts: ServerFacts) -> CheckResult | None:
     )
 
 
-def _suggest_separate_dir(facts: ServerFacts) -> str:
+def _suggest_separate_dir(facts: ServerFacts) -> Steps:
     migrate = facts.commands.sturdis(
         "migrate", "--copy", "--from", facts.address, "--to", "ADDRESS"
     )
-    return join_steps(
-        (
+    return guard_steps(
+        Precaution(
             "do not restart either server or take a snapshot, because that may overwrite the "
             "other server's data"
         ),
-        format_step(
+        make_step(
             (
                 "start a new server with `appendonly yes` and its own data directory, then move "
                 "all jobs there"
@@ -158,7 +159,7 @@ def _suggest_separate_dir(facts: ServerFacts) -> str:
 
 
 def _report_open_transaction(facts: ServerFacts, location: str | Unavailable) -> CheckResult:
-    rewrite = format_step(
+    rewrite = make_step(
         "rewrite the append-only file before any restart, and repeat until this check passes",
         facts.commands.redis("bgrewriteaof"),
     )
@@ -203,8 +204,8 @@ def _check_data_loaded(spec: Spec, facts: ServerFacts) -> CheckResult:
             "the server started with an empty append-only file, and did not load the keys in "
             f"{old_snapshot.path}"
         ),
-        join_steps(
-            format_step(
+        collect_steps(
+            make_step(
                 "back up the snapshot now, because the next snapshot overwrites it",
                 old_snapshot.backup_command,
             ),
@@ -234,9 +235,9 @@ def _check_aof_stays_enabled(spec: Spec, facts: ServerFacts) -> CheckResult:
     if not is_aof_complete(facts):
         return warn_result(
             "the first rewrite of the append-only file has not finished",
-            join_steps(
-                format_step("wait until this shows aof_rewrite_in_progress:0", inspect),
-                format_step("then run the checks again", verify),
+            collect_steps(
+                make_step("wait until this shows aof_rewrite_in_progress:0", inspect),
+                make_step("then run the checks again", verify),
             ),
         )
     if "appendonly" not in _find_unsaved_settings(facts):
@@ -250,7 +251,7 @@ def _check_aof_stays_enabled(spec: Spec, facts: ServerFacts) -> CheckResult:
             f"settings {verb} changed since the server started, and the changes may not be in its "
             "configuration"
         ),
-        _suggest_saving_settings(facts),
+        _suggest_saving_settings(spec, facts),
     )
 
 
@@ -296,25 +297,30 @@ def _check_runtime_changes(spec: Spec, facts: ServerFacts) -> CheckResult:
     if facts.changes.counted and facts.changes.is_role_only:
         summary = "the server's role was changed, for example by a failover"
     return warn_result(
-        (
-            f"{summary}. Sturdis cannot tell which settings will survive a restart, because "
-            "command-line options override the configuration file"
-        ),
-        _suggest_saving_settings(facts),
+        summary,
+        _suggest_saving_settings(spec, facts),
+        evidence=[
+            (
+                "Sturdis cannot tell which settings will survive a restart, because command-line "
+                "options override the configuration file"
+            )
+        ],
     )
 
 
-def _suggest_saving_settings(facts: ServerFacts) -> str:
+def _suggest_saving_settings(spec: Spec, facts: ServerFacts) -> Steps:
     """Suggest persisting the settings and taking a snapshot as a fallback."""
-    unsaved = _find_unsaved_settings(facts)
-    return join_steps(
+    unsaved = dict(_find_unsaved_settings(facts))
+    if may_need_new_limit(spec, facts):  # the advice to change it also says how to persist it
+        unsaved.pop("maxmemory", None)
+    return keep_together(
         suggest_persisting_settings(facts, unsaved) if unsaved else "",
         _suggest_snapshot(facts),
-        format_step("after the restart, run the checks again", facts.commands.sturdis("verify")),
+        make_step("after the restart, run the checks again", facts.commands.sturdis("verify")),
     )
 
 
-def _suggest_snapshot(facts: ServerFacts) -> str:
+def _suggest_snapshot(facts: ServerFacts) -> Steps:
     """Return advice to run BGSAVE before a restart, in case the AOF is off afterwards.
 
     BGSAVE overwrites the existing RDB, which may hold other data, so that is copied first.
@@ -325,23 +331,23 @@ def _suggest_snapshot(facts: ServerFacts) -> str:
     )
     command = facts.commands.redis("bgsave")
     if shares_files(facts):
-        return (
+        return collect_steps(
             "do not take a snapshot or restart until this server has its own data directory (see "
             "persistence.folder)"
         )
     if not isinstance(facts.info, Unavailable) and has_written_snapshot(facts.info):
-        return format_step(purpose, command)
+        return (make_step(purpose, command),)
     old_snapshot = (
         facts.machine.old_snapshot if isinstance(facts.machine, HostFacts) else NotVisible("")
     )
     if isinstance(old_snapshot, NotVisible):
-        return (
+        return collect_steps(
             f"{purpose}. First check that the data directory has no snapshot with other data, "
             "which would be overwritten"
         )
     if old_snapshot is not None:
         command = f"{old_snapshot.backup_command} && {command}"
-    return format_step(purpose, command)
+    return (make_step(purpose, command),)
 
 
 def _check_startup_settings(spec: Spec, facts: ServerFacts) -> CheckResult | None:

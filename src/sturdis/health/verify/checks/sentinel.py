@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from sturdis.health.verify.checks.advice import format_step, suggest_auth_check
+from sturdis.health.verify.checks.advice import suggest_auth_check
 from sturdis.health.verify.checks.check import (
     Check,
     CheckResult,
@@ -19,6 +19,7 @@ from sturdis.model.render.hand_over import SUSPENDED_DOWN_AFTER_MS
 from sturdis.model.report import Severity
 from sturdis.model.servers import SENTINEL_PORT
 from sturdis.model.spec import Spec
+from sturdis.model.steps import make_step
 from sturdis.text.invocation import sturdis
 
 MIN_SENTINELS = 3
@@ -29,7 +30,7 @@ _NO_MASTER_MESSAGE = "no sentinel reports a master"
 
 def _require_sentinels(facts: ServerFacts) -> SentinelFacts:
     if facts.sentinels is None:
-        advice = format_step(
+        advice = make_step(
             "pass the address of a sentinel", f"{sturdis()} verify redis://SENTINEL:26379"
         )
         raise InconclusiveCheckError(not_applicable("no sentinel was found", advice))
@@ -51,23 +52,23 @@ def _check_master(_spec: Spec, facts: ServerFacts) -> CheckResult:
     group = _require_sentinels(facts)
     masters = {view.master for view in group.sentinels if view.master}
     command = _build_sentinel_command(facts, "master")
-    inspect_step = format_step("ask a sentinel for the master", command)
+    inspect_step = make_step("ask a sentinel for the master", command)
     if not masters:
         return unknown_result(_NO_MASTER_MESSAGE, inspect_step)
     if len(masters) == 1:
-        evidence = f"the master of {group.master_name} is {masters.pop()}"
+        summary = f"the master of {group.master_name} is {masters.pop()}"
         if unresponsive := [view.address for view in group.sentinels if not view.master]:
             return unknown_result(
-                f"{evidence}. No answer from {', '.join(unresponsive)}", inspect_step
+                f"{summary}. No answer from {', '.join(unresponsive)}", inspect_step
             )
-        return pass_result(evidence)
-    evidence = ", ".join(
+        return pass_result(summary)
+    summary = ", ".join(
         f"{view.address} reports {view.master}" for view in group.sentinels if view.master
     )
-    advice = format_step(
+    advice = make_step(
         "check again in 10s. After a failover, sentinels agree within seconds", command
     )
-    return fail_result(evidence, advice)
+    return fail_result(summary, advice)
 
 
 def _check_quorum(_spec: Spec, facts: ServerFacts) -> CheckResult:
@@ -92,35 +93,33 @@ def _check_quorum(_spec: Spec, facts: ServerFacts) -> CheckResult:
     ]
     healthy_count = len(group.sentinels) - len(unresponsive) - len(without_quorum)
     summary = f"{healthy_count} of {len(group.sentinels)} sentinels can reach a quorum"
-    evidence = "\n".join((summary, *unresponsive, *without_quorum))
-    advice = format_step(
+    unhealthy = (*unresponsive, *without_quorum)
+    advice = make_step(
         "start or reconnect the other sentinels, then check the quorum",
         _build_sentinel_command(facts, "ckquorum"),
     )
     if healthy_count == 0:
-        return fail_result(evidence, advice)
-    if unresponsive or without_quorum:
-        return warn_result(evidence, advice)
+        return fail_result(summary, advice, listing=unhealthy)
+    if unhealthy:
+        return warn_result(summary, advice, listing=unhealthy)
     if healthy_count < MIN_SENTINELS:
-        return warn_result(evidence, "run three sentinels, each on a separate machine")
-    return pass_result(evidence)
+        return warn_result(summary, "run three sentinels, each on a separate machine")
+    return pass_result(summary)
 
 
 def _check_replicas(_spec: Spec, facts: ServerFacts) -> CheckResult:
     group = _require_sentinels(facts)
-    advice = format_step(
+    advice = make_step(
         "check the state of the replicas", _build_sentinel_command(facts, "replicas")
     )
     if not any(view.master for view in group.sentinels):
         return unknown_result(_NO_MASTER_MESSAGE, advice)
     unhealthy = [f"{view.address}: {view.trouble}" for view in group.replicas if view.trouble]
     healthy_count = len(group.replicas) - len(unhealthy)
-    evidence = "\n".join(
-        (f"{healthy_count} of {len(group.replicas)} replicas can be promoted", *unhealthy)
-    )
+    summary = f"{healthy_count} of {len(group.replicas)} replicas can be promoted"
     if healthy_count == 0:
-        return fail_result(evidence, advice)
-    return warn_result(evidence, advice) if unhealthy else pass_result(evidence)
+        return fail_result(summary, advice, listing=unhealthy)
+    return warn_result(summary, advice, listing=unhealthy) if unhealthy else pass_result(summary)
 
 
 def _check_isolation(_spec: Spec, facts: ServerFacts) -> CheckResult:

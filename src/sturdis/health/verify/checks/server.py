@@ -4,8 +4,8 @@ import re
 from collections.abc import Sequence
 
 from sturdis.health.verify.checks.advice import (
-    format_step,
-    join_steps,
+    introduce_steps,
+    make_risky_step,
     suggest_config_get,
     suggest_info,
 )
@@ -24,6 +24,7 @@ from sturdis.health.verify.checks.check import (
     unknown_result,
     warn_result,
 )
+from sturdis.health.verify.checks.memory import leaves_rewrite_headroom
 from sturdis.health.verify.checks.settings import (
     add_restart_warning,
     explain_hidden_settings,
@@ -33,12 +34,12 @@ from sturdis.health.verify.checks.settings import (
 )
 from sturdis.model import servers
 from sturdis.model.facts import NotVisible, ServerFacts
-from sturdis.model.precautions import append_backup_steps, mark_data_loss_risk
 from sturdis.model.render import redis_conf, workload
 from sturdis.model.render.redis_conf import ServerSetup
 from sturdis.model.report import Severity
 from sturdis.model.servers import ServerVersion
 from sturdis.model.spec import DEFAULT_IMAGES, Spec
+from sturdis.model.steps import Step, Steps, collect_steps, make_step
 from sturdis.text.units import capitalize, pluralize
 
 CLIENTS_WARN_PERCENT = 80
@@ -71,7 +72,7 @@ def _check_version(_spec: Spec, facts: ServerFacts) -> CheckResult:
         require_fact(facts.info, suggest_info(facts, "server"))
     ):
         images = " or ".join(DEFAULT_IMAGES.values())
-        advice = mark_data_loss_risk(f"use Redis or Valkey, such as {images}")
+        advice = make_risky_step(f"use Redis or Valkey, such as {images}")
         return warn_result(f"Sturdis is not tested with {product_name}", advice)
     release = _require_version(facts)
     if release.is_tested:
@@ -85,24 +86,24 @@ def _check_version(_spec: Spec, facts: ServerFacts) -> CheckResult:
         return pass_result(
             f"{release}, which is newer than the versions that Sturdis is tested with"
         )
-    evidence = f"Sturdis is not tested with {release}"
+    summary = f"Sturdis is not tested with {release}"
     if release.product == "redis" and release.version[:2] == (6, 0):
-        evidence = f"Sturdis can connect to {release}, but does not track its bugs"
-    return warn_result(evidence, _suggest_supported_version(facts, release))
+        summary = f"Sturdis can connect to {release}, but does not track its bugs"
+    return warn_result(summary, _suggest_supported_version(facts, release))
 
 
-def _suggest_supported_version(facts: ServerFacts, release: ServerVersion) -> str:
+def _suggest_supported_version(facts: ServerFacts, release: ServerVersion) -> Steps:
     """Suggest upgrading an unknown version. A downgrade might fail to load the data."""
-    upgrade = add_restart_warning(facts, _suggest_upgrade(release))
-    return join_steps(upgrade, "for a managed server, check the provider's release notes")
+    upgrade = add_restart_warning(facts, _describe_upgrade(release))
+    return collect_steps(upgrade, "for a managed server, check the provider's release notes")
 
 
-def _suggest_upgrade(release: ServerVersion) -> str:
+def _describe_upgrade(release: ServerVersion) -> str:
     upgrade = servers.find_recommended_upgrade(release)
-    return "upgrade the server" if upgrade is None else _suggest_version(upgrade)
+    return "upgrade the server" if upgrade is None else _describe_switch(upgrade)
 
 
-def _suggest_version(release: ServerVersion) -> str:
+def _describe_switch(release: ServerVersion) -> str:
     """Suggest a single release series, since early versions of newer ones may be vulnerable."""
     major, minor, _patch = release.version
     return f"switch to {release} or a later {major}.{minor}.x version"
@@ -129,9 +130,9 @@ def _check_known_bugs(_spec: Spec, facts: ServerFacts) -> CheckResult:
     bugs = servers.find_known_bugs(release.product, release.version)
     vulnerabilities = servers.find_vulnerabilities(release)
     data_loss_bugs = [bug for bug in bugs if bug.costs_jobs and not _is_prevented(bug, facts)]
-    evidence = _list_bugs(data_loss_bugs or bugs, facts)
     if not data_loss_bugs and not vulnerabilities:
-        return pass_result(evidence or "no known bugs")
+        return pass_result(_list_bugs(bugs, facts) or "no known bugs")
+    defects = [_describe_bug(bug, facts) for bug in data_loss_bugs]
     issues = ["a known data-loss bug"] if data_loss_bugs else []
     if vulnerabilities:
         issues.insert(0, "known vulnerabilities")
@@ -140,33 +141,32 @@ def _check_known_bugs(_spec: Spec, facts: ServerFacts) -> CheckResult:
             "clients can run code on the server's machine, unless your package has patches for "
             f"{names}"
         )
-        evidence = f"{rce_warning}. {capitalize(evidence)}" if data_loss_bugs else rce_warning
-    evidence = f"{release}. {capitalize(evidence)}"
+        defects.insert(0, rce_warning)
     problem = "this server version has " + " and ".join(issues)
-    advice = append_backup_steps(_suggest_bug_fix(facts, release, data_loss_bugs), facts.commands)
-    return warn_result(evidence, advice, problem=problem)
+    fix = _suggest_bug_fix(facts, release, data_loss_bugs)
+    return warn_result(f"in {release}, {defects[0]}", fix, problem=problem, evidence=defects[1:])
 
 
 def _describe_newer_version(release: ServerVersion, facts: ServerFacts) -> str:
     """Describe the last version in the known bug list and its unfixed data-loss bugs."""
     major, minor = servers.get_latest_known_series(release.product)
     last_listed = f"{release.product} {major}.{minor}"
-    evidence = f"{release} is newer than the list of known bugs, which ends at {last_listed}"
+    summary = f"{release} is newer than the list of known bugs, which ends at {last_listed}"
     open_bugs = [
         bug for bug in servers.find_known_bugs(release.product, release.version) if bug.costs_jobs
     ]
     if open_bugs:
-        evidence += f". Not fixed in {last_listed}: {_list_bugs(open_bugs, facts)}"
-    return evidence
+        summary += f". Not fixed in {last_listed}: {_list_bugs(open_bugs, facts)}"
+    return summary
 
 
 def _suggest_bug_fix(
     facts: ServerFacts, release: ServerVersion, data_loss_bugs: list[servers.ServerBug]
-) -> str:
+) -> Step:
     """Return advice on fixing a version's vulnerabilities and data-loss bugs."""
     is_vulnerable = bool(servers.find_vulnerabilities(release))
     if not data_loss_bugs or facts.slots is not None:
-        upgrades = [_suggest_upgrade(release)] if is_vulnerable else []
+        upgrades = [_describe_upgrade(release)] if is_vulnerable else []
         return add_restart_warning(
             facts, ", and ".join(upgrades + ([ADD_REPLICAS_ADVICE] if data_loss_bugs else []))
         )
@@ -181,8 +181,8 @@ def _suggest_bug_fix(
     )
     # Switching product or deployment changes the data directory, so the AOF may be left behind.
     if servers.can_read(fixed_version, release):
-        return mark_data_loss_risk(f"{_suggest_version(fixed_version)}, or {workaround}")
-    return mark_data_loss_risk(
+        return make_risky_step(f"{_describe_switch(fixed_version)}, or {workaround}")
+    return make_risky_step(
         f"{workaround} ({fixed_version} has the fix, but cannot read this server's files)"
     )
 
@@ -196,7 +196,7 @@ def _check_other_product_bugs(name: str) -> CheckResult:
         )
     return warn_result(
         "with ioredis 6, QueueEvents fails and waitUntilFinished never returns [dragonfly#8064]",
-        mark_data_loss_risk(
+        make_risky_step(
             "set `protocol: 2` in the connection options of QueueEvents, or upgrade Dragonfly"
         ),
         problem="this server version has a known bug that breaks QueueEvents",
@@ -230,7 +230,7 @@ def _require_version(facts: ServerFacts) -> ServerVersion:
 def _check_configuration(spec: Spec, facts: ServerFacts) -> CheckResult:
     if not facts.has_spec:
         verify = facts.commands.sturdis("verify", "--spec", "FILE")
-        advice = format_step("pass a config file to compare the settings with", verify)
+        advice = make_step("pass a config file to compare the settings with", verify)
         return not_applicable("there is no sturdis.yaml for this server", advice)
     inspect_step = suggest_config_get(facts, "*")
     if is_dragonfly(facts):
@@ -247,19 +247,23 @@ def _check_configuration(spec: Spec, facts: ServerFacts) -> CheckResult:
         desired.pop("maxmemory", None)
     drift = {name: value for name, value in desired.items() if config[name] != value}
     if not drift:
-        evidence = f"{len(desired)} settings match sturdis.yaml"
+        summary = f"{len(desired)} settings match sturdis.yaml"
         return (
-            unknown_result(f"{evidence}, but {hidden_reason}", manual_advice)
+            unknown_result(f"{summary}, but {hidden_reason}", manual_advice)
             if hidden_reason
-            else pass_result(evidence)
+            else pass_result(summary)
         )
-    evidence = ", ".join(
+    summary = "on the running server, " + ", ".join(
         f"{name} is {config[name]} (expected {value})" for name, value in drift.items()
     )
     limit = drift.pop("maxmemory", None)
     fixes = [suggest_setting_change(facts, drift)] if drift else []
-    fixes += [] if limit is None else [suggest_maxmemory(facts, int(limit))]
-    return warn_result(evidence, join_steps(*fixes))
+    if limit is not None and leaves_rewrite_headroom(facts, int(limit)):
+        fixes.append(suggest_maxmemory(facts, int(limit)))
+    elif limit is not None:
+        resize = "lower memory.limit in sturdis.yaml, or give the server more memory"
+        fixes.append((add_restart_warning(facts, resize),))
+    return warn_result(summary, collect_steps(*fixes))
 
 
 def _get_expected_settings(spec: Spec) -> list[tuple[str, str]]:
@@ -283,32 +287,32 @@ def _is_omitted_by_provider(facts: ServerFacts, field: str) -> bool:
 def _check_clients(_spec: Spec, facts: ServerFacts) -> CheckResult:
     connected = get_info_int(facts, "connected_clients")
     maxclients = get_info_int(facts, "max_clients" if is_dragonfly(facts) else "maxclients")
-    evidence = f"{connected} of {maxclients} connections in use"
+    summary = f"{connected} of {maxclients} connections in use"
     if not _is_omitted_by_provider(facts, "blocked_clients"):
-        evidence += f", {get_info_int(facts, 'blocked_clients')} of them blocked"
+        summary += f", {get_info_int(facts, 'blocked_clients')} of them blocked"
     rejected = 0
     if _is_omitted_by_provider(facts, "rejected_connections"):
-        evidence += ". The provider does not report rejected connections"
+        summary += ". The provider does not report rejected connections"
     elif not is_dragonfly(facts):  # Dragonfly reports -1
         rejected = get_info_int(facts, "rejected_connections")
-        evidence += f". {pluralize(rejected, 'connection was', 'connections were')} rejected"
-    advice = join_steps(
-        format_step(
+        summary += f". {pluralize(rejected, 'connection was', 'connections were')} rejected"
+    advice = collect_steps(
+        make_step(
             "find out which clients hold the connections, and share connections where you can",
             facts.commands.redis("client", "list"),
         ),
-        (
-            "or, to allow twice as many connections, "
-            f"{suggest_setting_change(facts, {'maxclients': str(2 * maxclients)})}"
+        introduce_steps(
+            "or, to allow twice as many connections,",
+            suggest_setting_change(facts, {"maxclients": str(2 * maxclients)}),
         ),
     )
     used_percent = percent(connected, maxclients)
     if used_percent > CLIENTS_FAIL_PERCENT:
-        return fail_result(evidence, advice)
+        return fail_result(summary, advice)
     return (
-        warn_result(evidence, advice)
+        warn_result(summary, advice)
         if used_percent > CLIENTS_WARN_PERCENT or rejected
-        else pass_result(evidence)
+        else pass_result(summary)
     )
 
 

@@ -6,13 +6,20 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from sturdis.health.verify.checks.advice import format_step, join_steps, suggest_info
+from sturdis.health.verify.checks.advice import (
+    DO_NOT_RESTART,
+    guard_steps,
+    make_risky_step,
+    suggest_info,
+)
 from sturdis.health.verify.checks.check import (
+    PAUSED_VARIANT,
     CheckResult,
     fail_result,
     get_info_field,
     get_info_int,
 )
+from sturdis.health.verify.checks.check import SKIPPED_DURING_PAUSE as SKIPPED_DURING_PAUSE  # noqa: PLC0414
 from sturdis.health.verify.checks.settings import (
     explain_hidden_settings,
     get_settings_location,
@@ -22,9 +29,9 @@ from sturdis.model import providers, replies
 from sturdis.model.address import Address
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.facts import HostFacts, ServerFacts, Unavailable
-from sturdis.model.precautions import mark_data_loss_risk
 from sturdis.model.report import Finding, Verdict
 from sturdis.model.spec import Spec
+from sturdis.model.steps import Precaution, Step, Steps, collect_steps, keep_together, make_step
 from sturdis.text.units import format_duration, human_bytes
 
 
@@ -33,13 +40,13 @@ class ServerErrorAdvice:
     """A generic explanation and fix for an error reply, used when nothing else is known."""
 
     what: str
-    do: Callable[[Commands], str]
+    do: Callable[[Commands], Step | Steps]
 
 
-def suggest_restoring_replicas(commands: Commands) -> str:
+def suggest_restoring_replicas(commands: Commands) -> Steps:
     """Return the advice for NOREPLICAS."""
-    return join_steps(
-        format_step(
+    return collect_steps(
+        make_step(
             "start or reconnect the missing replicas. To see which are connected",
             commands.redis("info", "replication"),
         ),
@@ -55,9 +62,9 @@ def suggest_restoring_replicas(commands: Commands) -> str:
     )
 
 
-def _suggest_using_master(commands: Commands) -> str:
-    return join_steps(
-        format_step(
+def _suggest_using_master(commands: Commands) -> Steps:
+    return collect_steps(
+        make_step(
             "connect your clients to the master. To find its address",
             commands.redis("info", "replication"),
         ),
@@ -71,14 +78,14 @@ def _suggest_using_master(commands: Commands) -> str:
 ADVICE_BY_ERROR: Mapping[str, ServerErrorAdvice] = {
     "OOM": ServerErrorAdvice(
         "writes are refused: memory is full",
-        lambda _: (
+        lambda _: make_step(
             "free some memory (see memory.used for what uses it). Do not restart workers before "
             "that, because a new worker cannot fetch jobs and retries in a loop"
         ),
     ),
     "MISCONF": ServerErrorAdvice(
         "writes are refused: the append-only file could not be written",
-        lambda commands: format_step(
+        lambda commands: make_step(
             "fix the disk, then repair the append-only file", commands.sturdis("doctor", "--heal")
         ),
     ),
@@ -93,7 +100,7 @@ ADVICE_BY_ERROR: Mapping[str, ServerErrorAdvice] = {
     ),
     "CLUSTERDOWN": ServerErrorAdvice(
         "commands are refused: the Redis Cluster is down",
-        lambda commands: format_step(
+        lambda commands: make_step(
             (
                 "restore the network, or restart the failed nodes with their existing data. "
                 "Unreachable nodes are marked `fail` in this list"
@@ -103,8 +110,8 @@ ADVICE_BY_ERROR: Mapping[str, ServerErrorAdvice] = {
     ),
     "BUSY": ServerErrorAdvice(
         "commands are refused while long scripts run",
-        lambda commands: join_steps(
-            format_step(
+        lambda commands: collect_steps(
+            make_step(
                 "find the slow scripts and the clients that run them",
                 commands.redis("slowlog", "get"),
             ),
@@ -116,9 +123,9 @@ ADVICE_BY_ERROR: Mapping[str, ServerErrorAdvice] = {
 
 FAILED_SNAPSHOT_ADVICE = ServerErrorAdvice(
     "writes are refused: the last snapshot failed",
-    lambda commands: join_steps(
+    lambda commands: collect_steps(
         "check the server's log for the cause, and fix the disk or the data directory",
-        format_step(
+        make_step(
             "then take a snapshot. If it succeeds, the server accepts writes again",
             commands.redis("bgsave"),
         ),
@@ -127,24 +134,32 @@ FAILED_SNAPSHOT_ADVICE = ServerErrorAdvice(
 """Advice for MISCONF errors caused by a failed BGSAVE rather than a failed AOF write."""
 
 
-def suggest_freeing_storage(commands: Commands) -> str:
+FAILED_SNAPSHOT_VARIANT = "MISCONF RDB"
+
+
+def suggest_freeing_storage(commands: Commands) -> Steps:
     """Return advice on getting back under the plan's storage quota."""
     clean = commands.sturdis("queues clean")
-    return join_steps(
-        format_step("delete old completed jobs. This saves them to a file first", clean),
-        mark_data_loss_risk("or upgrade your plan"),
+    return collect_steps(
+        make_step("delete old completed jobs. This saves them to a file first", clean),
+        make_risky_step("or upgrade your plan"),
     )
 
 
 def diagnose_error_reply(reply: str, facts: ServerFacts) -> CheckResult:
     """Return a failed result for a command that received the error `reply`."""
     error_code = reply.partition(" ")[0]
+    if error_code == "MISCONF" and "RDB" in reply:
+        return replace(_diagnose_failed_snapshot(facts), variant=FAILED_SNAPSHOT_VARIANT)
+    variant = error_code if error_code.isupper() else ""
+    return replace(_diagnose_error_code(error_code, reply, facts), variant=variant)
+
+
+def _diagnose_error_code(error_code: str, reply: str, facts: ServerFacts) -> CheckResult:
     if error_code == "BUSY":
         return _diagnose_busy(reply, facts)
     if error_code == "LOADING":
         return _diagnose_loading(reply, facts)
-    if error_code == "MISCONF" and "RDB" in reply:
-        return _diagnose_failed_snapshot(facts)
     if providers.STORAGE_QUOTA_MESSAGE in reply:
         return fail_result(
             reply, suggest_freeing_storage(facts.commands), problem="the plan's quota is used up"
@@ -174,12 +189,10 @@ def _diagnose_busy(reply: str, facts: ServerFacts) -> CheckResult:
         lost_data += ". Without an append-only file, it also loses ALL JOBS since the last snapshot"
     return fail_result(
         reply,
-        join_steps(
-            format_step(
-                "stop the script. This only works if it has not written anything yet", kill
-            ),
+        collect_steps(
+            make_step("stop the script. This only works if it has not written anything yet", kill),
             "if the reply is UNKILLABLE, wait. Nothing is lost if the script finishes",
-            format_step(
+            make_step(
                 (
                     "only if the script never finishes, shut the server down and then start it "
                     f"again. This loses {lost_data}"
@@ -194,13 +207,13 @@ def _diagnose_busy(reply: str, facts: ServerFacts) -> CheckResult:
 
 def _diagnose_loading(reply: str, facts: ServerFacts) -> CheckResult:
     fields = facts.info_or_empty
-    evidence = reply
+    summary = reply
     if replies.get_int_field(fields, "loading_loaded_bytes") and "loading_loaded_perc" in fields:
         remaining = format_duration(replies.get_int_field(fields, "loading_eta_seconds"))
-        evidence += f": {fields['loading_loaded_perc'].rstrip('%')}% done, about {remaining} left"
+        summary += f": {fields['loading_loaded_perc'].rstrip('%')}% done, about {remaining} left"
     return fail_result(
-        evidence,
-        join_steps(
+        summary,
+        collect_steps(
             "wait. Do not restart the server, because loading would start over",
             (
                 "if a health check keeps restarting the server, allow more time for startup "
@@ -220,48 +233,52 @@ SYSTEM_DIR_PATTERN = re.compile(r"/etc/?$|/etc/cron|/var/spool/cron|.*/\.ssh/?$"
 def _diagnose_failed_snapshot(facts: ServerFacts) -> CheckResult:
     fields = facts.info_or_empty
     folder = facts.config.get("dir") if isinstance(facts.config, Mapping) else None
-    evidence = "MISCONF: the last RDB snapshot failed"
+    summary = "MISCONF: the last RDB snapshot failed"
+    evidence = []
     if folder == "":
-        evidence += ". The server's data directory no longer exists"
+        evidence.append("the server's data directory no longer exists")
     elif folder is not None:
-        evidence += f" in {folder}"
+        summary += f" in {folder}"
     if isinstance(facts.machine, HostFacts) and isinstance(facts.machine.disk_free, int):
-        evidence += f". The disk has {human_bytes(facts.machine.disk_free)} free"
+        evidence.append(f"the disk has {human_bytes(facts.machine.disk_free)} free")
     if fields.get("aof_enabled") == "0" and "rdb_changes_since_last_save" in fields:
-        evidence += f". Changes that exist only in memory: {fields['rdb_changes_since_last_save']}"
+        evidence.append(
+            f"changes that exist only in memory: {fields['rdb_changes_since_last_save']}"
+        )
     return fail_result(
-        evidence,
-        join_steps("do not restart the server", _suggest_snapshot_fix(folder, facts)),
+        summary,
+        guard_steps(DO_NOT_RESTART, _suggest_snapshot_fix(folder, facts)),
+        evidence=evidence,
         problem=FAILED_SNAPSHOT_ADVICE.what,
         why="With stop-writes-on-bgsave-error, the server rejects writes until a snapshot "
         "succeeds.",
     )
 
 
-def _suggest_snapshot_fix(folder: str | None, facts: ServerFacts) -> str:
+def _suggest_snapshot_fix(folder: str | None, facts: ServerFacts) -> Steps:
     commands = facts.commands
     if explain_hidden_settings(facts):
-        return (
+        return collect_steps(
             f"free up disk space or memory {get_settings_location(facts)}. "
             "The server accepts writes "
             "again after the next successful snapshot"
         )
     allow_writes = commands.redis("config", "set", "stop-writes-on-bgsave-error", "no")
     move = commands.sturdis("migrate", "--copy", "--from", facts.address, "--to", "ADDRESS")
-    migration_steps = join_steps(
-        format_step(
+    migration_steps = keep_together(
+        make_step(
             "let the server accept writes again. They will not survive a restart", allow_writes
         ),
-        format_step("then move all jobs to a new server", move),
+        make_step("then move all jobs to a new server", move),
     )
     if folder == "":
-        return join_steps(
+        return keep_together(
             "the server cannot save to a deleted directory, even if you create it again",
             migration_steps,
         )
     if folder and SYSTEM_DIR_PATTERN.match(folder):
-        return join_steps(
-            (
+        return guard_steps(
+            Precaution(
                 f"do NOT make {folder} writable. Attackers point Redis at this directory to take "
                 "over the machine"
             ),
@@ -274,16 +291,16 @@ def _suggest_snapshot_fix(folder: str | None, facts: ServerFacts) -> str:
         if has_aof
         else "A restart loses them until a snapshot succeeds"
     )
-    return join_steps(
+    return collect_steps(
         (
             "check the server's log for the cause: a full disk, a data directory that is not "
             "writable, or not enough memory to fork"
         ),
-        format_step(
+        make_step(
             "fix the cause, then take a snapshot so that the server accepts writes again",
             commands.redis("bgsave"),
         ),
-        format_step(
+        make_step(
             f"or, as a stopgap, let the server accept writes right away. {caveat}", allow_writes
         ),
     )
@@ -293,10 +310,10 @@ def diagnose_write_pause(facts: ServerFacts) -> CheckResult:
     """Return a failed result for writes paused by CLIENT PAUSE or FAILOVER."""
     redis = facts.commands.redis
     state = facts.info_or_empty.get("master_failover_state", "no-failover")
-    evidence = "the server answers reads, but holds back write commands"
-    advice = join_steps(
+    summary = "the server answers reads, but holds back write commands"
+    advice = collect_steps(
         "wait for the pause to expire",
-        format_step(
+        make_step(
             (
                 "or end the pause now, but not during a failover, upgrade or migration, because "
                 "new writes could then be lost"
@@ -305,17 +322,17 @@ def diagnose_write_pause(facts: ServerFacts) -> CheckResult:
         ),
     )
     if state != "no-failover":
-        evidence += f". A FAILOVER is in progress ({state})"
-        advice = join_steps(
+        summary += f", because a FAILOVER is in progress ({state})"
+        advice = collect_steps(
             "wait for the replica to catch up",
-            format_step(
+            make_step(
                 "or abort the failover, so that this server stays the master",
                 redis("failover", "abort"),
             ),
             "after an abort, check that the replica has not also become a master",
         )
     return fail_result(
-        evidence,
+        summary,
         advice,
         problem="writes are paused",
         why="During CLIENT PAUSE, producers and workers hang without an error, and locks expire.",
@@ -329,12 +346,12 @@ def diagnose_replica(spec: Spec, facts: ServerFacts, master: Address) -> CheckRe
         InconclusiveCheckError: The replication link status is unknown.
     """
     link = get_info_field(facts, "master_link_status")
-    evidence = f"replica of {master}, link {link}"
+    summary = f"replica of {master}, link {link}"
     is_syncing = facts.info_or_empty.get("master_sync_in_progress") == "1"
     if link == "up" or is_syncing:
         return fail_result(
-            evidence + (", full resync in progress" if is_syncing else ""),
-            format_step(
+            summary + (", full resync in progress" if is_syncing else ""),
+            make_step(
                 (
                     "connect your clients to the master, or to the primary endpoint of a "
                     "managed service. To check the master"
@@ -343,17 +360,17 @@ def diagnose_replica(spec: Spec, facts: ServerFacts, master: Address) -> CheckRe
             ),
         )
     if (down_seconds := facts.info_or_empty.get("master_link_down_since_seconds", "")).isdecimal():
-        evidence += f" for {format_duration(get_info_int(facts, 'master_link_down_since_seconds'))}"
+        summary += f" for {format_duration(get_info_int(facts, 'master_link_down_since_seconds'))}"
     elif down_seconds:
-        evidence += ". The link has never been up"
+        summary += ", and the link has never been up"
     problem = "writes are refused: the server is a replica and cannot reach its master"
-    return fail_result(evidence, _suggest_failover(spec, facts), problem=problem)
+    return fail_result(summary, _suggest_failover(spec, facts), problem=problem)
 
 
-def _suggest_failover(spec: Spec, facts: ServerFacts) -> str:
+def _suggest_failover(spec: Spec, facts: ServerFacts) -> Steps:
     uses_sentinel = facts.has_spec and spec.topology == "sentinel"
     if facts.is_watched or facts.sentinels is not None or uses_sentinel:
-        return join_steps(
+        return collect_steps(
             (
                 "connect your clients through the sentinels. Sentinel manages this server, so "
                 "do not promote it manually"
@@ -361,19 +378,19 @@ def _suggest_failover(spec: Spec, facts: ServerFacts) -> str:
             "if no failover happens, run this command again with the address of a sentinel",
         )
     if facts.is_watched is None:
-        return join_steps(
+        return collect_steps(
             "connect your clients to the master",
             (
                 "if the master is gone, let the provider, operator or Sentinel that manages "
                 "this server promote it. Sturdis cannot see whether the server is managed"
             ),
         )
-    return join_steps(
+    return collect_steps(
         "on a managed service, start a failover in the provider's console"
         if explain_hidden_settings(facts)
         else "",
         "if the master is still running, connect your clients to it",
-        format_step(
+        make_step(
             (
                 "only if the master is gone permanently, and no Sentinel or operator manages "
                 "this server, promote this server. If the old master is still running, you get "
@@ -412,13 +429,13 @@ def link_to_causes(findings: Sequence[Finding]) -> tuple[Finding, ...]:
     for finding in findings:
         is_refused = finding.check in failing and finding.check in _COMMAND_CHECK_IDS
         error = (
-            _ERROR_CODE_PATTERN.search(finding.seen)
+            _ERROR_CODE_PATTERN.search(finding.explanation.observations)
             if is_refused or finding.verdict is Verdict.UNKNOWN
             else None
         )
         candidates = [*CAUSE_CHECKS_BY_ERROR[error[1]]] if error else []
         if finding.check.startswith("bullmq.") and (
-            is_refused or finding.seen == SKIPPED_DURING_PAUSE.reason
+            is_refused or finding.variant == PAUSED_VARIANT
         ):
             # BullMQ's client drops the error code, so use the cause of the plain write test.
             candidates.append(causes.get("roundtrip", "roundtrip"))
@@ -426,15 +443,11 @@ def link_to_causes(findings: Sequence[Finding]) -> tuple[Finding, ...]:
         if cause != finding.check:
             causes[finding.check] = cause
     return tuple(
-        replace(finding, do=f"see {causes[finding.check]}", cause=causes[finding.check])
+        replace(finding, cause=causes[finding.check]).revise(steps=f"see {causes[finding.check]}")
         if finding.check in causes
         else finding
         for finding in findings
     )
-
-
-SKIPPED_DURING_PAUSE = Unavailable("not tested, because writes are paused")
-"""The result of a write test that was skipped because it would hang during a pause."""
 
 
 def is_secondary(finding: Finding) -> bool:

@@ -6,8 +6,8 @@ from msgspec import Struct
 
 from sturdis.health.verify.checks.advice import (
     AUTO_RESTORE_ADVICE,
-    format_step,
-    join_steps,
+    guard_steps,
+    make_risky_step,
     suggest_config_get,
 )
 from sturdis.health.verify.checks.check import (
@@ -23,9 +23,17 @@ from sturdis.health.verify.checks.check import (
 from sturdis.model import replies
 from sturdis.model.commands import shell_command
 from sturdis.model.facts import ColocatedServer, HostFacts, NotVisible, ServerFacts, Unavailable
-from sturdis.model.precautions import mark_data_loss_risk
 from sturdis.model.providers import RedisProvider
 from sturdis.model.spec import MAXMEMORY_PERCENT
+from sturdis.model.steps import (
+    Precaution,
+    Step,
+    Steps,
+    StepsLike,
+    collect_steps,
+    keep_together,
+    make_step,
+)
 from sturdis.text.invocation import sturdis
 from sturdis.text.units import human_bytes
 
@@ -116,9 +124,14 @@ def _get_from_info(facts: ServerFacts, name: str) -> str | None:
 
 
 def check_setting(
-    facts: ServerFacts, name: str, wanted: str, *, accept: Callable[[str], bool]
+    facts: ServerFacts,
+    name: str,
+    wanted: str,
+    *,
+    accept: Callable[[str], bool],
+    consequence: str = "",
 ) -> CheckResult:
-    """Check a setting's value. A failed result includes advice on changing it.
+    """Check a setting's value. A failed result has the `consequence` and a fix.
 
     Raises:
         InconclusiveCheckError: The setting's value is unknown.
@@ -126,10 +139,11 @@ def check_setting(
     value = get_setting(facts, name)
     if accept(value):
         return pass_result(f"{name} {value}")
-    return fail_result(f"{name} {value}", suggest_setting_change(facts, {name: wanted}))
+    summary = f"with {name} {value}, {consequence}" if consequence else f"{name} {value}"
+    return fail_result(summary, suggest_setting_change(facts, {name: wanted}))
 
 
-def suggest_setting_change(facts: ServerFacts, values: Mapping[str, str]) -> str:
+def suggest_setting_change(facts: ServerFacts, values: Mapping[str, str]) -> Steps:
     """Return advice on changing settings, both at run time and permanently."""
     if facts.provider is not None and not facts.provider.is_container:
         return _suggest_provider_change(facts.provider, values)
@@ -138,7 +152,7 @@ def suggest_setting_change(facts: ServerFacts, values: Mapping[str, str]) -> str
     if is_dragonfly(facts):
         return _suggest_dragonfly_flags(facts, values)
     if facts.slots is not None:
-        return join_steps(
+        return keep_together(
             _suggest_config_set(facts, values), "then do the same on this master's replicas"
         )
     return _suggest_config_set(facts, values)
@@ -152,35 +166,34 @@ DRAGONFLY_FLAGS = {
 """Maps the checked Redis settings to their Dragonfly command-line flags."""
 
 
-def _suggest_dragonfly_flags(facts: ServerFacts, values: Mapping[str, str]) -> str:
+def _suggest_dragonfly_flags(facts: ServerFacts, values: Mapping[str, str]) -> Steps:
     flags = " ".join(
         DRAGONFLY_FLAGS.get(name, name).format(value) for name, value in values.items()
     )
-    return join_steps(
-        f"restart Dragonfly with {flags}",
-        SAVE_FIRST_ADVICE.format(save=facts.commands.redis("save")),
-    )
+    return save_dragonfly_first(facts, f"restart Dragonfly with {flags}")
 
 
-SAVE_FIRST_ADVICE = format_step(
-    (
-        "Dragonfly has no append-only file, so take a snapshot before you restart it. The reply "
-        "must be OK"
-    ),
-    "{save}",
+def save_dragonfly_first(facts: ServerFacts, *steps: StepsLike) -> Steps:
+    """Add a snapshot as the precaution of steps that restart Dragonfly."""
+    return guard_steps(Precaution(SAVE_FIRST_ADVICE, (facts.commands.redis("save"),)), *steps)
+
+
+SAVE_FIRST_ADVICE = (
+    "Dragonfly has no append-only file, so take a snapshot before you restart it. The reply "
+    "must be OK"
 )
 """Advice before restarting Dragonfly, which loses all writes since its last snapshot."""
 
 
-def _suggest_config_set(facts: ServerFacts, values: Mapping[str, str]) -> str:
+def _suggest_config_set(facts: ServerFacts, values: Mapping[str, str]) -> Steps:
     """Return advice on changing settings on this server only."""
     command = _build_config_set(facts, values)
-    set_now = format_step(f"set {' and '.join(values)} on the running server", command)
+    set_now = make_step(f"set {' and '.join(values)} on the running server", command)
     if is_sturdis_managed(facts):
-        return set_now
+        return collect_steps(set_now)
     if "appendonly" in values:
         if shares_files(facts):
-            return (
+            return collect_steps(
                 "give this server its own data directory first (see persistence.folder). "
                 "Turning on the append-only file now would overwrite files that another server "
                 "uses"
@@ -189,12 +202,12 @@ def _suggest_config_set(facts: ServerFacts, values: Mapping[str, str]) -> str:
             other.name for other in get_colocated_servers(facts) if other.shares_only_aof
         ]:
             migrate = facts.commands.sturdis("migrate", "--from", facts.address, "--to", "ADDRESS")
-            return join_steps(
-                (
+            return guard_steps(
+                Precaution(
                     "do not turn it on for this server, because that would overwrite the "
                     f"append-only file of {owners[0]}"
                 ),
-                format_step(
+                make_step(
                     (
                         "start a new server with `appendonly yes` and its own data directory, "
                         "then move all jobs there"
@@ -205,10 +218,13 @@ def _suggest_config_set(facts: ServerFacts, values: Mapping[str, str]) -> str:
         if not _is_data_dir_local(facts):
             return _suggest_manual_aof_setup(facts, command)
         enable_command = facts.commands.sturdis("doctor", "--append-only")
-        return format_step(
-            "turn it on without a restart. This backs up any old data files first", enable_command
+        return (
+            make_step(
+                "turn it on without a restart. This backs up any old data files first",
+                enable_command,
+            ),
         )
-    return join_steps(set_now, suggest_persisting_settings(facts, values))
+    return keep_together(set_now, suggest_persisting_settings(facts, values))
 
 
 def _is_data_dir_local(facts: ServerFacts) -> bool:
@@ -216,11 +232,11 @@ def _is_data_dir_local(facts: ServerFacts) -> bool:
     return isinstance(machine, HostFacts) and not isinstance(machine.disk_free, NotVisible)
 
 
-def _suggest_manual_aof_setup(facts: ServerFacts, command: str) -> str:
+def _suggest_manual_aof_setup(facts: ServerFacts, command: str) -> Steps:
     """Return the manual steps for `doctor --append-only` on a remote or container server."""
     config = facts.config if isinstance(facts.config, Mapping) else {}
     if config.get("dir") == "":
-        return (
+        return collect_steps(
             f"move the jobs to a new server with `{sturdis()} migrate`, because this server's "
             "data directory was deleted"
         )
@@ -230,20 +246,20 @@ def _suggest_manual_aof_setup(facts: ServerFacts, command: str) -> str:
         f"{shell_command('cd', config.get('dir', 'DIR'))} && for f in {names}; do "
         'test ! -e "$f" || test -e "$f.copy" || cp -a "$f" "$f.copy"; done'
     )
-    return join_steps(
-        format_step(
+    return keep_together(
+        make_step(
             (
                 "turn it on without a restart. First back up any old data files, on the "
                 "server's machine or in its container (docker exec -it NAME sh)"
             ),
             backup_command,
         ),
-        format_step(
+        make_step(
             "take a snapshot, in case the server crashes during the next step",
             facts.commands.redis("bgsave"),
         ),
-        format_step("turn on the append-only file", command),
-        format_step(
+        make_step("turn on the append-only file", command),
+        make_step(
             (
                 "do not restart the server yet. Run the checks again to see how to make the "
                 "change permanent"
@@ -253,18 +269,18 @@ def _suggest_manual_aof_setup(facts: ServerFacts, command: str) -> str:
     )
 
 
-def suggest_restart(facts: ServerFacts) -> str:
+def suggest_restart(facts: ServerFacts) -> Step:
     """Suggest restarting the server, with a warning if data could be lost."""
     return add_restart_warning(facts, "restart the server")
 
 
-def add_restart_warning(facts: ServerFacts, step: str) -> str:
+def add_restart_warning(facts: ServerFacts, step: str) -> Step:
     """Add a data loss warning to a restart step if the server could restart empty.
 
     Only a self-hosted server that started with its AOF on is known to keep its data.
     """
     is_managed = facts.provider is not None or bool(explain_hidden_settings(facts))
-    return step if is_aof_on_since_startup(facts) and not is_managed else mark_data_loss_risk(step)
+    return make_step(step, may_lose_data=is_managed or not is_aof_on_since_startup(facts))
 
 
 def _build_config_set(facts: ServerFacts, values: Mapping[str, str]) -> str:
@@ -287,43 +303,44 @@ def get_settings_location(facts: ServerFacts) -> str:
     return facts.provider.settings if facts.provider else DEFAULT_SETTINGS_LOCATION
 
 
-def suggest_larger_plan(facts: ServerFacts, otherwise: str) -> str:
+def suggest_larger_plan(facts: ServerFacts, otherwise: StepsLike) -> Steps:
     """Return the provider's plan upgrade advice, or `otherwise` if not applicable."""
     if facts.provider is None or facts.provider.is_container:
-        return otherwise
-    return facts.provider.upgrade_advice
+        return collect_steps(otherwise)
+    return collect_steps(facts.provider.upgrade_step)
 
 
-def _suggest_provider_change(provider: RedisProvider, values: Mapping[str, str]) -> str:
-    advice_by_setting = {
-        "appendonly": provider.persistence_advice,
-        "maxclients": provider.upgrade_advice,
-        "maxmemory": provider.upgrade_advice,
-        "maxmemory-policy": provider.no_eviction,
+def _suggest_provider_change(provider: RedisProvider, values: Mapping[str, str]) -> Steps:
+    advice_by_setting: dict[str, Step | Steps] = {
+        "appendonly": provider.persistence_step,
+        "maxclients": provider.upgrade_step,
+        "maxmemory": provider.upgrade_step,
+        "maxmemory-policy": provider.eviction_steps,
     }
     fixes = [advice_by_setting[name] for name in values if name in advice_by_setting]
     if others := {name: value for name, value in values.items() if name not in advice_by_setting}:
         fixes.append(
-            mark_data_loss_risk(
+            make_risky_step(
                 f"set {_format_settings(others)} {provider.settings}, if your plan allows it"
             )
         )
-    return join_steps(*dict.fromkeys(fixes))
+    return collect_steps(*dict.fromkeys(fixes))
 
 
-def _suggest_external_change(values: Mapping[str, str]) -> str:
+def _suggest_external_change(values: Mapping[str, str]) -> Steps:
     if "appendonly" in values:
-        return join_steps(
-            mark_data_loss_risk(
+        return collect_steps(
+            make_risky_step(
                 "turn on persistence where the server is managed, such as in the provider's console"
             ),
-            (
+            make_step(
                 "if you host the server yourself, allow the CONFIG command first. Do not just "
-                "add `appendonly yes` to redis.conf, because the server would start empty"
+                "add `appendonly yes` to redis.conf, because the server would start empty",
+                continues_previous=True,
             ),
             AUTO_RESTORE_ADVICE,
         )
-    return mark_data_loss_risk(f"set {_format_settings(values)} {DEFAULT_SETTINGS_LOCATION}")
+    return (make_risky_step(f"set {_format_settings(values)} {DEFAULT_SETTINGS_LOCATION}"),)
 
 
 def _format_settings(values: Mapping[str, str], prefix: str = "") -> str:
@@ -373,17 +390,20 @@ def shares_files(facts: ServerFacts) -> bool:
     return bool(find_conflicting_servers(facts))
 
 
-def suggest_persisting_settings(facts: ServerFacts, values: Mapping[str, str]) -> str:
+def suggest_persisting_settings(facts: ServerFacts, values: Mapping[str, str]) -> Steps:
     """Return advice on making CONFIG SET changes survive a restart."""
     lines = _format_settings(values)
     info = facts.info_or_empty
     file = info.get("config_file", "")
     if chart := CHARTS_BY_CONFIG_PATH.get(file):
-        return add_restart_warning(
-            facts,
-            (
-                f"before the next restart, also set {lines} in the Helm values ({chart.where} in "
-                f"the {chart.name} chart), or in the file mounted at {file}"
+        return (
+            add_restart_warning(
+                facts,
+                (
+                    "before the next restart, also set "
+                    f"{lines} in the Helm values ({chart.where} in "
+                    f"the {chart.name} chart), or in the file mounted at {file}"
+                ),
             ),
         )
     warning = STALE_AOF_WARNING if "appendonly" in values else ""
@@ -394,14 +414,16 @@ def suggest_persisting_settings(facts: ServerFacts, values: Mapping[str, str]) -
         )
         if "appendonly" in values:
             persist_step += f", and keep the data directory on a {provider.name} volume"
-        return join_steps(mark_data_loss_risk(persist_step), warning)
+        return keep_together(make_risky_step(persist_step), warning)
     if not file:
         is_container = info.get("process_id") == "1"
-        return join_steps(_suggest_startup_flags(facts, values, is_container=is_container), warning)
+        return keep_together(
+            _suggest_startup_flags(facts, values, is_container=is_container), warning
+        )
     if others := [
         neighbour.name for neighbour in get_colocated_servers(facts) if neighbour.reads_config
     ]:
-        return (
+        return collect_steps(
             f"give this server its own configuration file, with {lines}. Another server "
             f"({others[0]}) also reads {file}, and would start empty with `appendonly yes`"
         )
@@ -409,8 +431,8 @@ def suggest_persisting_settings(facts: ServerFacts, values: Mapping[str, str]) -
         f"before the next restart, also set {lines} in {file}, or in whatever generates that file"
     )
     if "appendonly" not in values:
-        return persist_step
-    return join_steps(
+        return collect_steps(persist_step)
+    return keep_together(
         persist_step,
         (
             "do not do this if another server reads the same file, even if that server is "
@@ -422,7 +444,7 @@ def suggest_persisting_settings(facts: ServerFacts, values: Mapping[str, str]) -
 
 def _suggest_startup_flags(
     facts: ServerFacts, values: Mapping[str, str], *, is_container: bool
-) -> str:
+) -> Steps:
     where = "the command that starts the server"
     if is_container:
         where = "the container's command (`command` in Compose, `commonConfiguration` in Bitnami)"
@@ -432,10 +454,12 @@ def _suggest_startup_flags(
         "any other settings you changed"
     )
     if not is_container:
-        return persist_step
+        return collect_steps(persist_step)
     if "appendonly" in values:
         persist_step += ", and keep the data directory on a volume"
-    return add_restart_warning(facts, persist_step)  # changing the command recreates the container
+    return (
+        add_restart_warning(facts, persist_step),
+    )  # changing the command recreates the container
 
 
 def has_written_snapshot(info: Mapping[str, str]) -> bool:
@@ -494,7 +518,7 @@ def get_usable_memory(facts: ServerFacts) -> int:
     return limit if isinstance(limit, int) else 0
 
 
-def suggest_maxmemory(facts: ServerFacts, wanted: int) -> str:
+def suggest_maxmemory(facts: ServerFacts, wanted: int) -> Steps:
     """Return advice on setting maxmemory to `wanted` (0 if unknown), if the data fits.
 
     Without a config file or a cgroup limit, the user is asked to choose a size, because the machine
@@ -513,7 +537,7 @@ def suggest_maxmemory(facts: ServerFacts, wanted: int) -> str:
         host_memory = replies.get_int_field(facts.info_or_empty, "total_system_memory")
         if facts.has_spec or 0 < get_usable_memory(facts) < host_memory:
             return suggest_setting_change(facts, {"maxmemory": str(wanted)} | policy)
-        return join_steps(
+        return keep_together(
             (
                 "choose a SIZE, such as 512mb or 2gb. It should be well above the "
                 f"{human_bytes(used)} in use, so that your largest backlog fits, and at most "
@@ -521,10 +545,9 @@ def suggest_maxmemory(facts: ServerFacts, wanted: int) -> str:
             ),
             suggest_setting_change(facts, {"maxmemory": "SIZE"} | policy),
         )
-    return join_steps(
-        (
-            "first delete data that you no longer need, or "
-            f"{add_restart_warning(facts, 'give the server more memory')}"
+    return keep_together(
+        add_restart_warning(
+            facts, "first delete data that you no longer need, or give the server more memory"
         ),
         (
             f"the server uses {human_bytes(used)}, which is too much for a maxmemory of "

@@ -1,6 +1,9 @@
 """Hash slot checks for servers that require a queue's keys to share a slot."""
 
-from sturdis.health.verify.checks.advice import format_step, join_steps, suggest_acl_check
+from sturdis.health.verify.checks.advice import (
+    introduce_steps,
+    suggest_acl_check,
+)
 from sturdis.health.verify.checks.check import (
     Check,
     CheckResult,
@@ -16,14 +19,15 @@ from sturdis.model.facts import ServerFacts
 from sturdis.model.report import Severity
 from sturdis.model.slots import SLOT_COUNT
 from sturdis.model.spec import Spec
+from sturdis.model.steps import Step, Steps, collect_steps, keep_together, make_step
 from sturdis.text.units import format_list, join_with_semicolons, pluralize
 
 MAX_NAMES_SHOWN = 5
 """Maximum number of nodes or queues to list in a message. The rest are shown as a count."""
 
 
-def _suggest_listing_nodes(facts: ServerFacts) -> str:
-    return format_step("list the cluster's nodes", facts.commands.redis("cluster", "nodes"))
+def _suggest_listing_nodes(facts: ServerFacts) -> Step:
+    return make_step("list the cluster's nodes", facts.commands.redis("cluster", "nodes"))
 
 
 def _check_slot_coverage(_spec: Spec, facts: ServerFacts) -> CheckResult:
@@ -38,41 +42,44 @@ def _check_slot_coverage(_spec: Spec, facts: ServerFacts) -> CheckResult:
             ),
             _suggest_slot_fix(facts, slot_map),
         )
-    evidence = f"all hash slots are covered by {pluralize(len(slot_map.masters), 'master')}"
+    summary = f"all hash slots are covered by {pluralize(len(slot_map.masters), 'master')}"
     if not slot_map.masters_without_replicas:
-        return pass_result(evidence)
+        return pass_result(summary)
     unreplicated_masters = format_list(
         [node.address for node in slot_map.masters_without_replicas], MAX_NAMES_SHOWN
     )
     return warn_result(
-        f"{evidence}. Masters without a replica: {unreplicated_masters}",
-        format_step(
+        f"masters without a replica: {unreplicated_masters}",
+        make_step(
             (
                 "give each master a replica on another machine. Start an empty server at "
                 "NEW:PORT, and add it to the cluster"
             ),
             "redis-cli --cluster add-node NEW:PORT OLD:PORT --cluster-slave",
         ),
+        evidence=(summary,),
     )
 
 
-def _suggest_slot_fix(facts: ServerFacts, slot_map: slots.SlotMap) -> str:
+def _suggest_slot_fix(facts: ServerFacts, slot_map: slots.SlotMap) -> Steps:
     """Return advice on fixing CLUSTERDOWN without replacing a master that may recover."""
     nodes = facts.commands.redis("cluster", "nodes")
     if any(node.is_failed for node in slot_map.nodes):
-        return format_step(
-            "restart the failed masters with their existing data. To see which are down", nodes
+        return (
+            make_step(
+                "restart the failed masters with their existing data. To see which are down", nodes
+            ),
         )
     standalone_advice = add_restart_warning(facts, "restart it without `cluster-enabled yes`")
-    return join_steps(
-        format_step(
+    return collect_steps(
+        make_step(
             (
                 "assign the slots. No node is down, so they were never assigned, or were "
                 "removed. This does not bring back the keys of a removed node"
             ),
             "redis-cli --cluster fix HOST:PORT",
         ),
-        f"if this server is not meant to be part of a cluster, {standalone_advice}",
+        introduce_steps("if this server is not meant to be part of a cluster,", standalone_advice),
     )
 
 
@@ -87,7 +94,7 @@ def _check_masters_reachable(_spec: Spec, facts: ServerFacts) -> CheckResult:
         join_with_semicolons(
             (f"{name}: {why}" for name, why in facts.unreached.items()), MAX_NAMES_SHOWN
         ),
-        format_step(
+        make_step(
             (
                 "start the masters that are down, or run this command where your application "
                 "runs. To list the addresses that clients are redirected to"
@@ -107,7 +114,7 @@ def _check_hash_tags(_spec: Spec, facts: ServerFacts) -> CheckResult:
     first = untagged[0]
     return fail_result(
         f"no hash tag: {join_with_semicolons(map(str, untagged), MAX_NAMES_SHOWN)}",
-        join_steps(
+        keep_together(
             (
                 f"set the prefix {{{first.prefix}}} in the options of each Queue, Worker, "
                 "QueueEvents and FlowProducer, or put the queue's name in braces"
