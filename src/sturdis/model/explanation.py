@@ -47,14 +47,17 @@ def rank_causes(likely: str, others: Iterable[str] = ()) -> tuple[Cause, ...]:
     return Cause(likely, Likelihood.LIKELY), *(Cause(text, Likelihood.UNLIKELY) for text in others)
 
 
+def group_causes(causes: Sequence[Cause]) -> Iterator[tuple[str, list[str]]]:
+    """Yield a label, such as "Possible causes", and the causes for each likelihood."""
+    for likelihood, label in _CAUSE_LABELS.items():
+        if texts := [cause.text for cause in causes if cause.likelihood is likelihood]:
+            yield f"{label}s" if len(texts) > 1 else label, texts
+
+
 def iter_cause_lists(causes: Sequence[Cause]) -> Iterator[tuple[str, list[str]]]:
     """Yield a heading and its items for each likelihood. A single cause is part of the heading."""
-    for likelihood, label in _CAUSE_LABELS.items():
-        texts = [cause.text for cause in causes if cause.likelihood is likelihood]
-        if len(texts) == 1:
-            yield f"{label}: {texts[0]}.", []
-        elif texts:
-            yield f"{label}s:", texts
+    for label, texts in group_causes(causes):
+        yield (f"{label}:", texts) if len(texts) > 1 else (f"{label}: {texts[0]}.", [])
 
 
 class ExplanationParts(TypedDict, total=False):

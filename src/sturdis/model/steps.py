@@ -10,7 +10,7 @@ from typing import Literal, TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.text.pasteable import COMMAND_INDENT
+from sturdis.text.pasteable import COMMAND_INDENT, ensure_period
 from sturdis.text.units import capitalize
 
 DATA_LOSS_MARKER = "(this may empty the server)"
@@ -80,12 +80,12 @@ def collect_steps(*parts: StepsLike) -> Steps:
     indented line is a command of the step above it.
     """
     steps: list[Step] = []
-    for part in filter(None, parts):
+    for part in parts:
         if isinstance(part, Step):
             steps.append(part)
         elif isinstance(part, str):
             steps += _read_advice(part)
-        else:
+        elif part is not None:
             steps += collect_steps(*part)
     return tuple(steps)
 
@@ -153,6 +153,14 @@ def iter_instructions(steps: Sequence[Step]) -> Iterator[tuple[str, tuple[str, .
         for precaution in step.precautions:
             if precaution.when == "after" and precaution not in later:
                 yield precaution.text, precaution.commands
+
+
+def iter_step_lines(steps: Sequence[Step], label: str = "") -> Iterator[tuple[str, bool]]:
+    """Yield (line, is_command) pairs for display. `label`, such as "Fix:", starts the first."""
+    for index, (text, commands) in enumerate(iter_instructions(steps)):
+        sentence = f"{label} {text}" if label and not index else capitalize(text)
+        yield f"{sentence}:" if commands else ensure_period(sentence), False
+        yield from ((command, True) for command in commands)
 
 
 def render_steps(*parts: StepsLike) -> str:

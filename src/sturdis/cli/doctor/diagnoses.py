@@ -83,6 +83,8 @@ def finding_to_dict(diagnosis: Diagnosis) -> dict[str, object]:
         "db": diagnosis.db,
         "since": diagnosis.since,
         "caused_by": diagnosis.caused_by or None,
+        "title": diagnosis.title,
+        **diagnosis.explanation.to_dict(),
     }
 
 

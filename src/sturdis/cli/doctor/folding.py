@@ -1,19 +1,19 @@
-"""Format doctor findings and notes, merging duplicates across queues."""
+"""Format doctor findings in full or in brief, merging duplicates across queues."""
 
-import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
 
 from sturdis.cli.doctor.report_summary import ReportSummary
 from sturdis.cli.shared import screen
+from sturdis.cli.shared.finding_screen import format_details, format_finding, format_sentence
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.problems import DiagnosedProblem, FindingGroup
-from sturdis.health.doctor.rules.advice import join_steps
+from sturdis.model.explanation import Explanation, Likelihood
 from sturdis.model.precautions import (
-    EXPORT_FIRST_MESSAGE,
-    RESTORE_AFTER_MESSAGE,
-    RESTORE_FIRST_MESSAGE,
+    RESTORE_FIRST,
 )
-from sturdis.text.pasteable import COMMAND_INDENT, neutralize_commands, split_advice_steps
+from sturdis.model.steps import Step, Steps, merge_steps, select_first_step
 from sturdis.text.units import capitalize, format_list, pluralize
 
 MAX_DETAILED_QUEUES = 10
@@ -24,26 +24,55 @@ MAX_NAMES_SHOWN = 30
 
 def format_problem(problem: DiagnosedProblem, answer: ReportSummary, *, verbose: bool) -> str:
     """Format a problem followed by its related findings, omitting repeated fix steps."""
-    main = list(_format_entries(problem.main, answer, set(), verbose=verbose))
+    main = list(_format_entries(problem.main, answer, verbose=verbose))
     if not problem.related:
         return screen.join_sections(*main)
-    # Never deduplicate the export and restore steps around a step that may empty the server.
-    main_steps = split_advice_steps(problem.first.summarize().do)
-    printed_steps = {
-        step.lower()
-        for step in main_steps
-        if not step.startswith((EXPORT_FIRST_MESSAGE, RESTORE_AFTER_MESSAGE))
-    }
-    if problem.first.losses:
-        printed_steps.add(RESTORE_FIRST_MESSAGE.lower())
-    indent = 2 * screen.INDENT
     related = (
         entry
         for fold in problem.related
-        for entry in _format_entries(fold, answer, printed_steps, verbose=verbose, indent=indent)
+        for entry in _format_entries(fold, answer, verbose=verbose, parent=problem.first)
     )
     heading = screen.wrap_paragraph("Part of the same problem:", screen.INDENT)
     return screen.join_sections(*main, screen.join_lines(heading, screen.join_sections(*related)))
+
+
+def format_brief(warning: DiagnosedProblem, answer: ReportSummary) -> str:
+    """Format the title and summary of each finding in a warning."""
+    rows: list[str] = []
+    inner = 2 * screen.INDENT
+    for fold in (warning.main, *warning.related):
+        detailed, others = _split_fold(fold)
+        summaries = [finding.revise(evidence=(), listing=()) for finding in detailed]
+        evidence = _merge_evidence(summaries, answer)
+        title = format_title(fold, answer)
+        line = (
+            f"{title if fold[0].queue else capitalize(title)}. {format_sentence(evidence.summary)}"
+        )
+        rows += (
+            screen.format_labeled_title("", fold[0].id, line.rstrip(), screen.INDENT),
+            screen.format_bullets(evidence.listing, inner),
+            _format_remaining_queues(others, answer, inner),
+        )
+    return screen.join_lines(*rows)
+
+
+def format_conclusion(answer: ReportSummary) -> str:
+    """Repeat the worst problem and its first step, because a terminal shows the last lines."""
+    fold = answer.problems[0].main
+    explanation = fold[0].explanation
+    label = "Most urgent problem" if answer.problems[1:] else "Problem"
+    summary = format_sentence(explanation.summary)
+    if len(_get_queue_names(fold, answer)) > 1:
+        summary = format_sentence(f"in {answer.name(fold[0].place)}, {explanation.summary}")
+    details = Explanation(
+        causes=explanation.get_causes(Likelihood.LIKELY), steps=select_first_step(explanation.steps)
+    )
+    heading = f"{label}{' in' if fold[0].queue else ':'} {format_title(fold, answer)}"
+    return screen.join_lines(
+        screen.format_headline(heading),
+        screen.wrap_paragraph(summary, screen.INDENT),
+        format_details(details, screen.INDENT, "First step:"),
+    )
 
 
 def format_title(fold: FindingGroup, answer: ReportSummary) -> str:
@@ -60,77 +89,72 @@ def format_title(fold: FindingGroup, answer: ReportSummary) -> str:
     )
 
 
+def _split_fold(fold: FindingGroup) -> tuple[FindingGroup, FindingGroup]:
+    """Return the findings to describe, and those whose queues are only listed."""
+    # Server-level findings are few and have no queue name to list, so show them all.
+    count = MAX_DETAILED_QUEUES if fold[0].queue else len(fold)
+    return fold[:count], fold[count:]
+
+
 def _format_entries(
-    fold: FindingGroup,
-    answer: ReportSummary,
-    printed_steps: set[str],
-    *,
-    verbose: bool,
-    indent: str = "",
+    fold: FindingGroup, answer: ReportSummary, *, verbose: bool, parent: Diagnosis | None = None
 ) -> Iterator[str]:
     """Yield one formatted entry per distinct explanation in a group of findings."""
-    by_why: dict[str, list[Diagnosis]] = {}
-    # Server-level findings are few and have no queue name to list, so show them all.
-    detail_count = len(fold) if not fold[0].queue else MAX_DETAILED_QUEUES
-    for finding in fold[:detail_count]:
-        finding = finding if verbose else finding.summarize()  # noqa: PLW2901
-        by_why.setdefault(finding.why, []).append(finding)
-    for why, findings in by_why.items():
-        yield screen.format_finding(
-            findings[0].severity.value,
-            findings[0].id,
-            format_title(fold if len(by_why) == 1 else findings, answer),
-            seen=_format_evidence(findings, answer),
-            why=why,
-            fix=_merge_steps((finding.do for finding in findings), printed_steps),
-            indent=indent,
+    indent = 2 * screen.INDENT if parent else ""
+    detailed, others = (fold, ()) if verbose else _split_fold(fold)
+    by_causes: dict[object, list[Diagnosis]] = {}
+    for finding in detailed if verbose else map(Diagnosis.summarize, detailed):
+        key = (finding.explanation.impact, finding.explanation.causes)
+        by_causes.setdefault(key, []).append(finding)
+    for findings in by_causes.values():
+        first = findings[0]
+        steps = merge_steps(finding.steps for finding in findings)
+        explanation = _merge_evidence(findings, answer).revise(
+            impact=first.explanation.impact,
+            causes=first.explanation.causes,
+            steps=_drop_printed_steps(steps, parent) if parent else steps,
         )
-    if others := _get_queue_names(fold[detail_count:], answer):
-        yield _format_remaining_queues(others, answer, indent + screen.INDENT)
+        title = format_title(fold if len(by_causes) == 1 else findings, answer)
+        yield format_finding(first.severity.value, first.id, title, explanation, indent=indent)
+    yield _format_remaining_queues(others, answer, indent + screen.INDENT)
+
+
+def _drop_printed_steps(steps: Steps, parent: Diagnosis) -> Iterator[Step]:
+    """Omit the steps that were already printed for the problem's main finding."""
+    printed = {(step.text, step.commands) for step in parent.summarize().steps}
+    # The restore command above makes the general advice to restore redundant.
+    redundant = (RESTORE_FIRST,) if parent.losses else ()
+    printed.update((precaution.text, precaution.commands) for precaution in redundant)
+    for step in steps:
+        if (step.text, step.commands) not in printed:
+            precautions = tuple(item for item in step.precautions if item not in redundant)
+            yield replace(step, precautions=precautions)
 
 
 def _get_queue_names(fold: FindingGroup, answer: ReportSummary) -> list[str]:
     return list(dict.fromkeys(answer.name(finding.place) for finding in fold if finding.queue))
 
 
-def _format_evidence(findings: Sequence[Diagnosis], answer: ReportSummary) -> str:
-    observed = [(finding, finding.seen.removeprefix(f"{finding.place}: ")) for finding in findings]
-    if len(_get_queue_names(findings, answer)) <= 1:
-        return "\n".join(dict.fromkeys(evidence for _finding, evidence in observed))
-    by_queue = (f"{answer.name(finding.place)}: {evidence}" for finding, evidence in observed)
-    return "\n".join(("", *dict.fromkeys(by_queue)))
+def _merge_evidence(findings: Sequence[Diagnosis], answer: ReportSummary) -> Explanation:
+    """Return the evidence that the findings share, or else a list item for each finding."""
+    distinct = {
+        finding.explanation.revise(subject="", impact="", causes=(), steps=())
+        for finding in findings
+    }
+    if len(distinct) == 1:
+        return distinct.pop()
+    has_several_queues = len(_get_queue_names(findings, answer)) > 1
+    items = []
+    for finding in findings:
+        subject = answer.name(finding.place) if has_several_queues else ""
+        items.append(finding.explanation.revise(subject=subject).seen)
+    return Explanation(listing=tuple(dict.fromkeys(items)))
 
 
-def _merge_steps(advices: Iterable[str], printed_steps: set[str]) -> str:
-    """Combine the fix steps of several queues, merging steps that differ only in the command."""
-    advices = list(dict.fromkeys(advices))
-    split = [
-        [step.partition(f"\n{COMMAND_INDENT}") for step in split_advice_steps(advice)]
-        for advice in advices
-    ]
-    prose = [[line for line, _break, _commands in queue_steps] for queue_steps in split]
-    if all(lines == prose[0] for lines in prose):
-        merged = [
-            f"\n{COMMAND_INDENT}".join(
-                (variants[0][0], *dict.fromkeys(filter(None, (step[2] for step in variants))))
-            )
-            for variants in zip(*split, strict=True)
-        ]
-    else:
-        # A step with a command stays below the line that it belongs to, such as an error's text.
-        merged = []
-        seen = set()
-        for step in (step for advice in advices for step in split_advice_steps(advice)):
-            if step.lower() not in seen:
-                merged.append(step)
-            seen.add(step.lower())
-    remaining = [step for step in merged if step.lower() not in printed_steps]
-    if remaining[:1] != merged[:1] and remaining:  # it now follows "Fix:"
-        remaining[0] = re.sub(r"^[A-Z](?=[a-z]+\b)", lambda letter: letter[0].lower(), remaining[0])
-    return join_steps(*remaining)
-
-
-def _format_remaining_queues(names: Sequence[str], answer: ReportSummary, indent: str) -> str:
+def _format_remaining_queues(fold: FindingGroup, answer: ReportSummary, indent: str) -> str:
+    names = _get_queue_names(fold, answer)
+    if not names:
+        return ""
     purpose = (
         f"The same applies to {pluralize(len(names), 'more queue')}: "
         f"{format_list(names, MAX_NAMES_SHOWN)}. "
@@ -138,35 +162,3 @@ def _format_remaining_queues(names: Sequence[str], answer: ReportSummary, indent
     )
     command = answer.result.commands.sturdis("doctor", "--queue", "QUEUE")
     return screen.format_suggestion(purpose, command, indent=indent)
-
-
-def format_notes(notes: Iterable[tuple[str, str]], answer: ReportSummary) -> str:
-    """Format (queue, note) pairs as a list, grouped by queue."""
-    by_shape: dict[str, dict[str, list[str]]] = {}
-    for queue_name, note in dict.fromkeys(notes):
-        # Notes of one kind differ in their numbers, and in the names and ids that follow.
-        shape = " ".join(re.sub(r"\S*\d\S*", "", note).split()[:6]) if queue_name else note
-        by_shape.setdefault(shape, {}).setdefault(note, []).append(
-            neutralize_commands(answer.name(queue_name))
-        )
-    items: list[tuple[str, str]] = []
-    for by_text in by_shape.values():
-        entries = list(by_text.items())
-        items += (
-            (format_list(names, MAX_NAMES_SHOWN), note)
-            for note, names in entries[:MAX_DETAILED_QUEUES]
-        )
-        if others := [name for _note, names in entries[MAX_DETAILED_QUEUES:] for name in names]:
-            command = answer.result.commands.sturdis("doctor", "--queue", "QUEUE")
-            message = f"these {len(others):,} queues have a note like the one on {entries[0][1][0]}"
-            items.append(
-                (format_list(others, MAX_NAMES_SHOWN), f"{message}. To see it, run:\n  {command}")
-            )
-    order = {names: rank for rank, names in enumerate(dict.fromkeys(names for names, _ in items))}
-    items.sort(key=lambda item: (not item[0], order[item[0]]))
-    return screen.join_lines(
-        *(
-            screen.format_list_item(f"{names}: {note}" if names else capitalize(note))
-            for names, note in items
-        )
-    )

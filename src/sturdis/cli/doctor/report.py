@@ -1,40 +1,40 @@
 """Format the doctor report: headline, queue table, problems, then warnings and notes.
 
-Nothing is left out to save space. `--verbose` adds passed checks, less likely causes, and the
-whole timeline.
+Every fact appears, but only the most urgent findings are explained in full. The amount of detail
+depends on a finding's role, never on a line count. `--verbose` prints everything.
 """
 
 from collections.abc import Iterable, Iterator
 
 from sturdis.cli.doctor import folding
+from sturdis.cli.doctor.note_list import format_notes
 from sturdis.cli.doctor.report_summary import ReportSummary
+from sturdis.cli.doctor.timeline import format_timeline
 from sturdis.cli.shared import screen
+from sturdis.cli.shared.finding_screen import format_finding
 from sturdis.health.doctor import problems
 from sturdis.health.doctor.diagnosis import (
     OTHER_ERRORS_ID,
     UNKNOWN_ERRORS_ID,
     Diagnoses,
-    TimelineEntry,
     get_ignore_ids,
 )
 from sturdis.model.facts import Unavailable
 from sturdis.model.ignore import UNAVAILABLE_ID_PREFIX
-from sturdis.text.units import capitalize, format_duration
-
-MAX_TIMELINE_QUEUES = 3
-"""Maximum number of affected queues in the timeline, most severe first."""
+from sturdis.text.units import capitalize
 
 
 def format_report(result: Diagnoses, *, verbose: bool) -> str:
     """Format the full doctor report."""
     summary = ReportSummary(result)
-    current, warnings = (
-        [folding.format_problem(problem, summary, verbose=verbose) for problem in group]
-        for group in (summary.problems, summary.warnings)
-    )
+    current = [
+        folding.format_problem(problem, summary, verbose=verbose) for problem in summary.problems
+    ]
     log_gaps = [gap for gap in result.unseen if {OTHER_ERRORS_ID, UNKNOWN_ERRORS_ID} & set(gap.ids)]
     gaps = [gap for gap in result.unseen if gap not in log_gaps]
-    queue_notes, other_notes = _partition_notes(result)
+    notes = result.all_notes
+    queue_notes = format_notes((note for note in notes if note.place), summary, verbose=verbose)
+    other_notes = format_notes((note for note in notes if not note.place), summary, verbose=verbose)
     # After a loss, the restore command must not scroll away below a table of empty queues.
     is_loss = bool(summary.problems and summary.problems[0].first.losses)
     opening = (
@@ -43,8 +43,8 @@ def format_report(result: Diagnoses, *, verbose: bool) -> str:
         else [summary.format_table(), *current[:1]]
     )
     minor_sections = [
-        screen.join_sections(screen.format_headline("Warnings"), *warnings) if warnings else "",
-        _format_section("Notes", folding.format_notes(other_notes, summary)),
+        _format_warnings(summary, verbose=verbose),
+        _format_section("Notes", other_notes),
     ]
     # With a server-level concern, a note explains the headline, so notes come first.
     has_server_concern = any(not concern.place for concern in result.concerns)
@@ -53,8 +53,8 @@ def format_report(result: Diagnoses, *, verbose: bool) -> str:
         *opening,
         *current[1:],
         _format_section("Other errors in the log", _format_unavailable_checks(log_gaps)),
-        _format_section("Queue notes", folding.format_notes(queue_notes, summary)),
-        _format_timeline(summary, verbose=verbose),
+        _format_section("Queue notes", queue_notes),
+        _format_section("Timeline", format_timeline(summary, verbose=verbose)),
         *(reversed(minor_sections) if has_server_concern else minor_sections),
         _format_section("Could not be checked", _format_unavailable_checks(gaps)),
         _format_section("Ignored", screen.join_lines(*_format_ignored_findings(summary))),
@@ -62,30 +62,47 @@ def format_report(result: Diagnoses, *, verbose: bool) -> str:
             "Passed checks", screen.join_lines(*_format_passed_checks(result)) if verbose else ""
         ),
         _format_next_steps(summary),
+        _format_conclusion(summary),
         summary.format_footer(),
     )
+
+
+def _format_warnings(summary: ReportSummary, *, verbose: bool) -> str:
+    sections = []
+    if explained := summary.warnings if verbose else summary.explained_warnings:
+        sections.append(screen.format_headline("Warnings"))
+        sections += (
+            folding.format_problem(warning, summary, verbose=verbose) for warning in explained
+        )
+    else:
+        rows = (folding.format_brief(warning, summary) for warning in summary.other_warnings)
+        sections.append(_format_section("Warnings (add --verbose for the fixes)", "\n".join(rows)))
+    if summary.setting_warnings and not verbose:
+        rows = (folding.format_brief(warning, summary) for warning in summary.setting_warnings)
+        verify = summary.result.commands.sturdis("verify")
+        pointer = screen.format_suggestion("For the fixes, run:", verify, indent=screen.INDENT)
+        sections.append(
+            _format_section("Configuration warnings", screen.join_lines(*rows, pointer))
+        )
+    return screen.join_sections(*sections)
+
+
+def _format_conclusion(summary: ReportSummary) -> str:
+    if summary.problems:
+        return folding.format_conclusion(summary)
+    needs_attention = summary.other_warnings or summary.statuses or summary.result.concerns
+    return summary.format_headline() if needs_attention else ""
 
 
 def _format_section(title: str, body: str) -> str:
     return screen.join_lines(screen.format_headline(title), body) if body else ""
 
 
-def _partition_notes(result: Diagnoses) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
-    """Split facts and notes into queue-specific and general lists of (queue, text) pairs."""
-    queue_names = {str(queue) for queue in result.queues}
-    notes = list(result.facts)
-    for note in result.notes:
-        queue_name, _colon, rest = note.partition(": ")
-        notes.append((queue_name, rest) if queue_name in queue_names else ("", note))
-    return [note for note in notes if note[0]], [note for note in notes if not note[0]]
-
-
 def _format_unavailable_checks(gaps: Iterable[Unavailable]) -> str:
     items = []
     for gap in gaps:
-        reason, line_break, details = gap.reason.partition("\n")
         ids = ", ".join(get_unavailable_check_ids([gap]))
-        items.append(f"{capitalize(reason)} [{ids}]{line_break}{details}")
+        items.append(f"[{ids}] {capitalize(gap.reason)}")
     return screen.format_bullets(items)
 
 
@@ -104,47 +121,8 @@ def _format_ignored_findings(summary: ReportSummary) -> Iterator[str]:
 
 def _format_passed_checks(result: Diagnoses) -> Iterator[str]:
     for check in result.passed:
-        yield screen.format_finding(
-            "pass", check.check, check.promise, seen=check.seen, indent=screen.INDENT
-        )
-
-
-def _format_timeline(summary: ReportSummary, *, verbose: bool) -> str:
-    events = list(summary.result.timeline) if verbose else _select_timeline_events(summary)
-    if len(events) < 2:  # noqa: PLR2004  one event has no order
-        return ""
-    now = summary.result.examined_at
-    rows = (
-        (
-            summary.format_time(event.at),
-            format_duration(max(0, now - event.at)) if now else "",
-            f"{summary.name(event.place)}: {event.event}" if event.place else event.event,
-        )
-        for event in sorted(events, key=lambda event: event.at)
-    )
-    headers = ("time (UTC)", "ago", "event")
-    return _format_section(
-        "Timeline", screen.format_table(headers, rows, right=["ago"], indent=screen.INDENT)
-    )
-
-
-def _select_timeline_events(summary: ReportSummary) -> list[TimelineEntry]:
-    """Return the relevant queue, log and server events if there is anything to report."""
-    result = summary.result
-    if not (summary.problems or summary.statuses or result.concerns or result.has_logs):
-        return []
-    queue_names = list(summary.statuses)[:MAX_TIMELINE_QUEUES]
-    if not queue_names:  # a server problem is most visible in the most recently active queue
-        queue_events = (event for event in result.timeline if event.place)
-        queue_names = [
-            event.place for event in sorted(queue_events, key=lambda event: -event.at)[:1]
-        ]
-    events = [event for event in result.timeline if event.place in ("", *queue_names)]
-    losses = (loss for finding in result.found for loss in finding.losses)
-    events += (
-        TimelineEntry(loss.at, f"jobs were lost ({loss.kind or 'deletion'})") for loss in losses
-    )
-    return events
+        evidence = check.explanation.revise(impact="", causes=(), steps=())
+        yield format_finding("pass", check.check, check.promise, evidence, indent=screen.INDENT)
 
 
 def format_logs_hint(result: Diagnoses) -> str:

@@ -1,13 +1,17 @@
 """Format the headline, queue table and footer of the doctor report from shared counts."""
 
-import math
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.terminal import colorize
 from sturdis.health.doctor import problems
-from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
+from sturdis.health.doctor.catalog import (
+    FindingTrait,
+    get_entry,
+    get_ids_with_trait,
+    is_verified_setting,
+)
 from sturdis.health.doctor.diagnosis import (
     OTHER_ERRORS_ID,
     UNKNOWN_ERRORS_ID,
@@ -16,6 +20,7 @@ from sturdis.health.doctor.diagnosis import (
     Diagnosis,
     QueueTableRow,
 )
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.problems import DiagnosedProblem
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.report import Severity
@@ -32,30 +37,15 @@ RECENT_COMPLETION_SECONDS = 300
 RUNNING_WINDOW_SECONDS = 5
 """During a server problem, a queue counts as running if a job completed this recently."""
 
-UNSAFE_SETTINGS = frozenset(
-    {"persistence.appendfsync", "persistence.appendonly", "persistence.lasting"}
-    | {"cluster.claim", "memory.maxmemory", "memory.policy", "memory.room"}
-)
+UNSAFE_SETTINGS = get_ids_with_trait(FindingTrait.UNSAFE_SETTING)
 
 _CONFIG_FINDING_IDS = (
     get_ids_with_trait(FindingTrait.SETTING)
     | get_ids_with_trait(FindingTrait.RISK)
-    | {"keys.leaked"}
+    | get_ids_with_trait(FindingTrait.HOUSEKEEPING)
 )
 """IDs of findings that do not reflect the current state of a queue's jobs."""
 
-_STATUS_LABELS = {
-    "jobs.aborted": "failing", "jobs.failed": "failing", "jobs.failing": "failing",
-    "jobs.ignored": "adds ignored", "jobs.locked": "locked", "jobs.looping": "looping",
-    "jobs.overlong": "long jobs", "jobs.retrying": "retrying", "jobs.stalled": "stalled",
-    "jobs.stalling": "stalling", "jobs.starved": "starved", "deduplication.stale": "adds ignored",
-    "flows.stuck": "stuck flows", "queue.backlog": "backlog", "queue.concurrency": "limited",
-    "queue.limited": "limited", "queue.paused": "paused", "schedulers.dead": "off schedule",
-    "schedulers.duplicate": "off schedule", "schedulers.overdue": "off schedule",
-    "workers.busy": "long jobs", "workers.crashing": "crashing", "workers.none": "no workers",
-}  # fmt: skip
-
-_STUCK_FINDING_IDS = get_ids_with_trait(FindingTrait.NO_FETCH)
 
 _LOSS_CAUSES = {
     "flush": "a flush",
@@ -75,6 +65,12 @@ class ReportSummary:
         all_problems = problems.group_by_cause(result.found)
         self.problems = [problem for problem in all_problems if problem.is_wrong_now]
         self.warnings = [problem for problem in all_problems if not problem.is_wrong_now]
+        self.setting_warnings = [warning for warning in self.warnings if _is_only_setting(warning)]
+        self.other_warnings = [
+            warning for warning in self.warnings if not _is_only_setting(warning)
+        ]
+        self.explained_warnings = [] if self.problems else self.other_warnings
+        """Without a current problem, these warnings are the likeliest reason for the run."""
         self.statuses = _collect_queue_statuses(result)
         """The status of each queue that has a problem or needs attention, worst first."""
         self._problem_queues = {
@@ -87,6 +83,10 @@ class ReportSummary:
     def name(self, place: str) -> str:
         """Return a queue's display name, omitting the default prefix if unambiguous."""
         return self._short_names.get(place, place)
+
+    def needs_details(self, note: Note) -> bool:
+        """Return whether a note's causes and steps are shown without `--verbose`."""
+        return note.is_urgent or (bool(note.place) and not self.problems)
 
     def format_headline(self) -> str:
         """Format the first line of the report."""
@@ -126,7 +126,7 @@ class ReportSummary:
 
     def _summarize_server_problem(self, problem: DiagnosedProblem) -> str:
         current = [finding for finding in self.result.found if finding.is_active_problem]
-        is_completing = (self.result.last_completion or math.inf) < RUNNING_WINDOW_SECONDS
+        is_completing = _is_running(self.result.last_completion)
         if is_completing and all(finding.id.startswith("logs.") for finding in current):
             return f"Jobs are completing, but the log shows a problem: {problem.first.what}"
         # "Writes are refused" is more informative than its cause, full memory.
@@ -286,12 +286,16 @@ class ReportSummary:
         has_server_problem = any(not problem.first.queue for problem in self.problems)
         has_server_concern = any(not concern.place for concern in self.result.concerns)
         if has_server_problem or has_server_concern:
-            return (
-                "running"
-                if (state.last_completion or math.inf) < RUNNING_WINDOW_SECONDS
-                else "unknown"
-            )
+            return "running" if _is_running(state.last_completion) else "unknown"
         return "ok"
+
+
+def _is_running(completion_age: float | None) -> bool:
+    return completion_age is not None and completion_age < RUNNING_WINDOW_SECONDS
+
+
+def _is_only_setting(warning: DiagnosedProblem) -> bool:
+    return all(is_verified_setting(finding.id) for finding in warning.findings)
 
 
 def _summarize_warnings(warnings: Sequence[DiagnosedProblem]) -> str:
@@ -316,8 +320,7 @@ def _collect_queue_statuses(result: Diagnoses) -> dict[str, str]:
         )
         if finding.queue and is_relevant:
             fallback = "problem" if finding.is_active_problem else "warning"
-            fallback = "stuck" if finding.id in _STUCK_FINDING_IDS else fallback
-            statuses.setdefault(finding.place, _STATUS_LABELS.get(finding.id, fallback))
+            statuses.setdefault(finding.place, get_entry(finding.id).status or fallback)
     for queue_name in result.doubtful:
         statuses.setdefault(queue_name, "may be stuck")
     ignored = {finding.place for finding in result.accepted if finding.is_active_problem}

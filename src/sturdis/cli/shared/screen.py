@@ -45,7 +45,7 @@ def format_headline(text: str, color: str = "bold") -> str:
 
 def wrap_paragraph(text: str, indent: str = "") -> str:
     """Wrap and indent a paragraph, preserving existing line breaks."""
-    return "\n".join(_wrap(text, indent, indent))
+    return "\n".join(_wrap(text, indent, indent)) if text else ""
 
 
 def format_bullets(items: Iterable[str], indent: str = INDENT) -> str:
@@ -151,6 +151,12 @@ def format_finding(
     if fix:
         rows.append(format_advice(fix, "Fix:", inner))
     return "\n".join(rows)
+
+
+def format_labeled_title(label: str, code: str, title: str, indent: str = "") -> str:
+    """Format a line such as `critical[workers.none] no worker is connected`."""
+    head = colorize(f"{label}[{code}]", _LABEL_COLORS.get(label, "yellow"))
+    return "\n".join(_wrap(title, f"{indent}{head} ", indent + INDENT))
 
 
 def format_list_item(text: str) -> str:

@@ -2,7 +2,6 @@
 
 import dataclasses
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -19,31 +18,29 @@ from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.stores.opening import is_bucket
 from sturdis.data.archive.stream.primary import diagnose_master_link
 from sturdis.errors import ArchiveError, SturdisError
-from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnoses, Diagnosis
-from sturdis.health.doctor.rules.advice import join_steps
+from sturdis.health.doctor.backup_losses import diagnose_losses
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.health.doctor.notes import Note
+from sturdis.health.doctor.rules.advice import advise_restoring_first
 from sturdis.model import replies
 from sturdis.model.bullmq import expectations
 from sturdis.model.bullmq.expectations import Expectations
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import Manifest
-from sturdis.model.precautions import (
-    RESTORE_BEFORE_RESTART_HINT,
-    RESTORE_FIRST_MESSAGE,
-    prepend_restore_advice,
-)
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
 from sturdis.model.spec.rules import get_enable_backup_advice
+from sturdis.model.steps import (
+    Step,
+    make_step,
+)
 from sturdis.text import units
 
 if TYPE_CHECKING:
     from sturdis.access.kubernetes.api import Cluster
 
 NO_BACKUP_MESSAGE = "there is no backup from which deleted jobs could be restored"
-
-MAX_LOSSES_SHOWN = 3
-"""Maximum number of recent losses to describe. `restore` lists all of them."""
 
 
 def add_backup_findings(
@@ -89,14 +86,12 @@ def add_backup_pod_findings(
     from sturdis.data.archive import deployed
 
     if not spec.archive.store:
-        deploy_step = _format_deploy_step(cluster.commands, stateful_set)
+        steps = (
+            f"to start one, {get_enable_backup_advice(spec)}",
+            _suggest_deploying(cluster.commands, stateful_set),
+        )
         return found.with_findings(
-            notes=[
-                (
-                    f"{NO_BACKUP_MESSAGE}. To start one, "
-                    f"{get_enable_backup_advice(spec)}\n{deploy_step}"
-                )
-            ]
+            notes=[Note.create("no_backup", summary=NO_BACKUP_MESSAGE, steps=steps)]
         )
     if not archiver or not any(state.get("ready") for state in container_statuses(archiver)):
         return found  # Reported separately as `pod.archiver`.
@@ -109,7 +104,7 @@ def add_backup_pod_findings(
     return add_status_findings(found, result)
 
 
-def _format_deploy_step(commands: Commands, stateful_set: Manifest | None) -> str:
+def _suggest_deploying(commands: Commands, stateful_set: Manifest | None) -> Step:
     """Return instructions for deploying a config change.
 
     `apply` cannot be used on a deployment that another tool manages.
@@ -120,10 +115,12 @@ def _format_deploy_step(commands: Commands, stateful_set: Manifest | None) -> st
     render_commands = dataclasses.replace(commands, environment=None)
     if stateful_set and owners.get_helm_release(stateful_set):
         render = render_commands.sturdis("render", "--helm")
-        return f"Then render the chart, and upgrade the Helm release:\n  {render}"
+        return make_step("then render the chart, and upgrade the Helm release", render)
     if stateful_set and owners.detect_gitops_tool(stateful_set, ()):
-        return f"Then render the manifests, commit and push:\n  {render_commands.sturdis('render')}"
-    return f"Then apply the change:\n  {commands.sturdis('apply')}"
+        return make_step(
+            "then render the manifests, commit and push", render_commands.sturdis("render")
+        )
+    return make_step("then apply the change", commands.sturdis("apply"))
 
 
 def _check_backup_location(
@@ -161,9 +158,9 @@ def _is_expected_loss(loss: OpenLoss, expected: Expectations) -> bool:
 def add_status_findings(found: Diagnoses, result: BackupStatus) -> Diagnoses:
     """Add the findings and notes from a backup status check."""
     if confirmed_losses := [loss for loss in result.losses if loss.is_certain]:
-        others = [replace(other, do=prepend_restore_advice(other.do)) for other in found.found]
+        others = [advise_restoring_first(other) for other in found.found]
         found = replace(found, found=others).with_findings(
-            _prepend_eviction_fix(_diagnose_losses(confirmed_losses, result.advice), others)
+            diagnose_losses(confirmed_losses, result.advice, others)
         )
     if result.faults:
         found = found.with_findings(_diagnose_backup_faults(result.faults, result.advice))
@@ -172,9 +169,13 @@ def add_status_findings(found: Diagnoses, result: BackupStatus) -> Diagnoses:
         command = build_list_losses_command(result.advice) or result.advice.build_archive_command(
             "status"
         )
-        found = found.with_findings(
-            notes=[f"jobs may have been lost: {newest.description}\nFor details, run:\n  {command}"]
+        suspicion = Note.create(
+            "possible_loss",
+            summary=f"jobs may have been lost: {newest.description}",
+            steps=make_step("for details, run", command),
+            is_urgent=True,
         )
+        found = found.with_findings(notes=[suspicion])
     recent_restores = (
         record for record in result.auto_restores if record.is_recent(clock.now_ms())
     )
@@ -192,7 +193,7 @@ def _check_backup_from_info(
 ) -> Diagnoses:
     advice = BackupCommandBuilder.from_server("STORE", server)
     if server.kind == "cluster":  # Clusters use export mode, which INFO cannot show.
-        return diagnoses.with_findings(notes=[_format_no_backup_note(server, advice)])
+        return diagnoses.with_findings(notes=[_build_no_backup_note(server, advice)])
     with RedisConnection(server.address) as conn:
         problems = _check_server(conn)
         if problems:
@@ -201,87 +202,48 @@ def _check_backup_from_info(
         if repeats:  # `watch` ignores notes.
             return diagnoses
         if problems is None and not status.count_archivers(conn):
-            return diagnoses.with_findings(notes=[_format_no_backup_note(server, advice)])
-    note = (
-        "a backup process is connected, but the backup itself was not checked. To check it, run:\n"
-        f"  {advice.build_archive_command('status')}"
+            return diagnoses.with_findings(notes=[_build_no_backup_note(server, advice)])
+    note = Note.create(
+        "unchecked_backup",
+        summary="a backup process is connected, but the backup itself was not checked",
+        evidence=("to check it, pass --archive STORE",),
+        steps=make_step("or run", advice.build_archive_command("status")),
     )
     return diagnoses.with_findings(notes=[note])
 
 
-def _format_no_backup_note(server: ConnectedServer, advice: BackupCommandBuilder) -> str:
+def _build_no_backup_note(server: ConnectedServer, advice: BackupCommandBuilder) -> Note:
     if server.running:
-        return f"{NO_BACKUP_MESSAGE}. To start one, pass --archive STORE to `up`"
-    return (
-        "no backup was detected. A backup in export mode is not visible on the server, so if you "
-        "have one, pass its location with --archive STORE. To start a backup, run:\n"
-        f"  {advice.build_archive_command('run')}"
-    )
-
-
-def _diagnose_losses(losses: Sequence[OpenLoss], advice: BackupCommandBuilder) -> Diagnosis:
-    newest_first = losses[::-1]
-    command = build_list_losses_command(advice)
-    command_hint = f". This command shows a plan, and asks first:\n  {command}" if command else ""
-    fix = [f"restore the jobs{command_hint}"]
-    for loss in newest_first[:MAX_LOSSES_SHOWN]:
-        time = datetime.fromtimestamp(loss.time_ms / 1000, UTC)
-        fix.append(f"To restore only the loss at {time:%Y-%m-%d %H:%M:%S} UTC:\n{loss.advice}")
-    descriptions = [loss.description for loss in newest_first[:MAX_LOSSES_SHOWN]]
-    if older := newest_first[MAX_LOSSES_SHOWN:]:
-        descriptions.append(f"and {units.pluralize(len(older), 'earlier loss', 'earlier losses')}")
-    tracked_losses = tuple(map(_to_backed_up_loss, newest_first))
-    return Diagnosis(
-        id="archive",
-        severity=Severity.SERIOUS,
-        what="the server has lost data that the backup holds",
-        seen="\n".join(descriptions),
-        why="The backup keeps the lost jobs until you restore them or acknowledge the loss. "
-        f"{units.capitalize(RESTORE_BEFORE_RESTART_HINT)}.",
-        do="\n".join(fix),
-        now=True,
-        subjects=tuple(loss.subject for loss in tracked_losses),
-        losses=tracked_losses,
-    )
-
-
-def _prepend_eviction_fix(diagnosis: Diagnosis, others: Sequence[Diagnosis]) -> Diagnosis:
-    """Advise stopping any ongoing eviction first, since it would delete the restored jobs."""
-    evictions = (
-        other for other in others if other.id == "keys.evicted" and other.is_active_problem
-    )
-    if (eviction := next(evictions, None)) is None:
-        return diagnosis
-    eviction_fix = eviction.do.partition(f"\n{units.capitalize(RESTORE_FIRST_MESSAGE)}")[0]
-    return replace(diagnosis, do=join_steps(eviction_fix, f"then {diagnosis.do}"))
-
-
-def _to_backed_up_loss(loss: OpenLoss) -> BackedUpLoss:
-    queue_names = [str(queue) for queue in loss.queues]
-    if loss.kind in ("flush", "restart", "rollback"):
-        queue_names.append("")
-    return BackedUpLoss(
-        subject=f"the loss at {loss.id}",
-        at=loss.time_ms / 1000,
-        places=tuple(queue_names),
-        kind=loss.kind,
-        jobs=loss.jobs,
+        return Note.create(
+            "no_backup",
+            summary=NO_BACKUP_MESSAGE,
+            evidence=("to start one, pass --archive STORE to `up`",),
+        )
+    return Note.create(
+        "no_backup",
+        summary="no backup was detected",
+        evidence=("if you have one, pass its location with --archive STORE",),
+        impact="A backup in export mode is not visible on the server.",
+        steps=make_step("to start a backup, run", advice.build_archive_command("run")),
     )
 
 
 def _diagnose_backup_faults(
     faults: Sequence[BackupFault], advice: BackupCommandBuilder
 ) -> Diagnosis:
-    return Diagnosis(
+    finding = Diagnosis.create(
         id="archive",
         severity=Severity.SERIOUS,
-        what="the backup is not current, or not restorable",
-        seen="\n".join(fault.message for fault in faults),
-        why="If the server's data were lost now, a restore would not bring all of it back.",
-        do="read the log of the backup process, "
-        f"then check the backup:\n  {advice.build_archive_command('status')}",
-        faults=tuple(fault.code for fault in faults),
+        title="the backup is not current, or not restorable",
+        summary=faults[0].message,
+        listing=(fault.message for fault in faults[1:]),
+        impact="If the server's data were lost now, a restore would not bring all of it back.",
+        steps=make_step(
+            "read the log of the backup process, then check the backup",
+            advice.build_archive_command("status"),
+        ),
     )
+    return replace(finding, faults=tuple(fault.code for fault in faults))
 
 
 def _mark_backup_unavailable(diagnoses: Diagnoses, reason: str) -> Diagnoses:

@@ -1,7 +1,7 @@
 """Catalog of the finding IDs that `doctor` and `watch` can report, and their traits.
 
 Rules decide whether a finding applies and write its message. All other behavior that depends on the
-ID, such as ranking and when the finding counts as resolved, derives from the traits declared here.
+ID, such as ranking and when the finding counts as resolved, is declared here.
 """
 
 from collections.abc import Mapping
@@ -37,14 +37,77 @@ class FindingTrait(Enum):
     """Ruling out the finding requires a full key scan rather than a sample."""
     NEEDS_WHOLE_LISTS = auto()
     """The finding can only be ruled out by reading the queue's lists in full."""
+    UNSAFE_SETTING = auto()
+    """The setting can make the server lose jobs."""
+    HOUSEKEEPING = auto()
+    """The finding says nothing about the current state of a queue's jobs."""
+    OFTEN_HARMLESS = auto()
+    """`watch` puts the finding in the digest, unless jobs also wait too long."""
+    REQUEUES_JOBS = auto()
+    """Jobs start, but return to the queue instead of finishing."""
+    FOLLOWS_BACKLOG = auto()
+    """`watch` omits the finding while the queue has an alert for waiting jobs."""
+    LIBRARY_ERROR = auto()
+    """BullMQ or Bull failed the jobs, rather than the processor."""
+    ABOUT_WATCHER = auto()
+    """The finding is about the watcher itself, so `doctor` has no details."""
+    DELETES_KEYS = auto()
+    """The deleted jobs are still missing when the finding ends."""
+
+
+_DEFAULT_WORDING = {
+    FindingTrait.LOST_JOBS: ("data loss", ""),
+    FindingTrait.FAILS_JOBS: ("failing", "jobs are succeeding again"),
+    FindingTrait.HOLDS_JOBS: ("stuck", "jobs are no longer held up"),
+    FindingTrait.NO_FETCH: ("stuck", "jobs are being picked up again"),
+}
+"""The `status` and `recovery` of the findings that have a trait and no wording of their own."""
 
 
 class CatalogEntry:
-    """A finding's traits and the ID it had in older versions."""
+    """Everything that depends on a finding's ID.
 
-    def __init__(self, *traits: FindingTrait, formerly: str = "") -> None:
+    Args:
+        traits: The finding's traits.
+        formerly: The ID that the finding had in older versions.
+        status: The affected queue's label in doctor's table and on the dashboard.
+        recovery: The headline of a resolved alert. Notifications append "in QUEUE".
+        related: The findings on the same queue or server that are part of the same problem.
+        supersedes: A symptom that is not reported together with this finding.
+    """
+
+    def __init__(
+        self,
+        *traits: FindingTrait,
+        formerly: str = "",
+        status: str = "",
+        recovery: str = "",
+        related: tuple[str, ...] = (),
+        supersedes: str = "",
+    ) -> None:
+        defaults = (wording for trait, wording in _DEFAULT_WORDING.items() if trait in traits)
+        default_status, default_recovery = next(defaults, ("", ""))
         self.traits = frozenset(traits)
         self.former_ids = (formerly,) if formerly else ()
+        self.status = status or default_status
+        self.recovery = recovery or default_recovery
+        self.related = related
+        self.supersedes = supersedes
+
+
+QUEUE_DAMAGE_IDS = (
+    "deduplication.stale",
+    "flows.orphaned",
+    "flows.stuck",
+    "ids.behind",
+    "jobs.missing",
+    "jobs.orphaned",
+    "jobs.stalled",
+    "jobs.twice",
+    "keys.leaked",
+    "schedulers.dead",
+)
+"""The findings that result from deleting some of a queue's keys."""
 
 
 _DOCTOR_FINDINGS = {
@@ -56,36 +119,82 @@ _DOCTOR_FINDINGS = {
     "aof.wrong_byte": CatalogEntry(),
     "archive": CatalogEntry(FindingTrait.RISK),
     "claim.pending": CatalogEntry(),
-    "clients.churn": CatalogEntry(),
+    "clients.churn": CatalogEntry(recovery="clients have stopped reconnecting"),
     "clients.clock": CatalogEntry(),
     "clients.contract": CatalogEntry(FindingTrait.SETTING),
-    "clients.denied": CatalogEntry(),
-    "clients.hung": CatalogEntry(FindingTrait.NO_FETCH),
+    "clients.denied": CatalogEntry(recovery="Redis has stopped denying access to clients"),
+    "clients.hung": CatalogEntry(FindingTrait.NO_FETCH, recovery="no hung client is detected"),
     "clients.leak": CatalogEntry(),
-    "clients.slow": CatalogEntry(FindingTrait.RISK),
-    "disk.slow": CatalogEntry(FindingTrait.RISK),
+    "clients.slow": CatalogEntry(
+        FindingTrait.RISK, recovery="all clients are keeping up with their replies again"
+    ),
+    "disk.slow": CatalogEntry(
+        FindingTrait.RISK, recovery="the disk is keeping up again", supersedes="persistence.fsync"
+    ),
     "disk.unsynced": CatalogEntry(FindingTrait.RISK),
-    "errors.rising": CatalogEntry(),
+    "errors.rising": CatalogEntry(recovery="the server's error count has stopped rising"),
     "groups.idle": CatalogEntry(),
-    "jobs.aborted": CatalogEntry(FindingTrait.EXPLAINS_FAILURES, FindingTrait.FAILS_JOBS),
-    "jobs.absent": CatalogEntry(),
+    "jobs.aborted": CatalogEntry(
+        FindingTrait.EXPLAINS_FAILURES, FindingTrait.FAILS_JOBS, FindingTrait.LIBRARY_ERROR
+    ),
+    "jobs.absent": CatalogEntry(
+        FindingTrait.FOLLOWS_BACKLOG, recovery="jobs are running as often as expected again"
+    ),
     "jobs.expiring": CatalogEntry(FindingTrait.RISK, FindingTrait.SETTING),
     "jobs.failed": CatalogEntry(FindingTrait.FAILS_JOBS),
     "jobs.failing": CatalogEntry(FindingTrait.EXPLAINS_FAILURES, FindingTrait.FAILS_JOBS),
-    "jobs.ignored": CatalogEntry(),
-    "jobs.locked": CatalogEntry(FindingTrait.HOLDS_JOBS),
-    "jobs.looping": CatalogEntry(FindingTrait.FAILS_JOBS),
-    "jobs.moved": CatalogEntry(FindingTrait.FAILS_JOBS),
-    "jobs.overlong": CatalogEntry(FindingTrait.BLAMES_WORKERS, FindingTrait.HOLDS_JOBS),
-    "jobs.postponed": CatalogEntry(),
-    "jobs.retrying": CatalogEntry(FindingTrait.FAILS_JOBS),
-    "jobs.stalled": CatalogEntry(FindingTrait.BLAMES_WORKERS, FindingTrait.HOLDS_JOBS),
-    "jobs.stalling": CatalogEntry(FindingTrait.EXPLAINS_FAILURES, FindingTrait.FAILS_JOBS),
-    "jobs.starved": CatalogEntry(
-        FindingTrait.BLAMES_WORKERS, FindingTrait.ONLY_DELAYS, FindingTrait.HOLDS_JOBS
+    "jobs.ignored": CatalogEntry(status="adds ignored"),
+    "jobs.locked": CatalogEntry(FindingTrait.HOLDS_JOBS, status="locked"),
+    "jobs.looping": CatalogEntry(
+        FindingTrait.FAILS_JOBS, FindingTrait.REQUEUES_JOBS, status="looping"
     ),
-    "keys.evicted": CatalogEntry(FindingTrait.LOST_JOBS),
-    "keys.flushed": CatalogEntry(FindingTrait.LOST_JOBS),
+    "jobs.moved": CatalogEntry(FindingTrait.FAILS_JOBS),
+    "jobs.overlong": CatalogEntry(
+        FindingTrait.BLAMES_WORKERS,
+        FindingTrait.HOLDS_JOBS,
+        FindingTrait.OFTEN_HARMLESS,
+        status="long jobs",
+    ),
+    "jobs.postponed": CatalogEntry(recovery="no job with a delay of decades is detected"),
+    "jobs.retrying": CatalogEntry(
+        FindingTrait.FAILS_JOBS, FindingTrait.REQUEUES_JOBS, status="retrying"
+    ),
+    "jobs.stalled": CatalogEntry(
+        FindingTrait.BLAMES_WORKERS, FindingTrait.HOLDS_JOBS, status="stalled"
+    ),
+    "jobs.stalling": CatalogEntry(
+        FindingTrait.EXPLAINS_FAILURES,
+        FindingTrait.FAILS_JOBS,
+        FindingTrait.REQUEUES_JOBS,
+        FindingTrait.LIBRARY_ERROR,
+        status="stalling",
+    ),
+    "jobs.starved": CatalogEntry(
+        FindingTrait.BLAMES_WORKERS,
+        FindingTrait.ONLY_DELAYS,
+        FindingTrait.HOLDS_JOBS,
+        FindingTrait.OFTEN_HARMLESS,
+        status="starved",
+    ),
+    "keys.evicted": CatalogEntry(
+        FindingTrait.LOST_JOBS,
+        FindingTrait.DELETES_KEYS,
+        recovery="Redis has stopped evicting keys",
+        related=(
+            "jobs.stalling",
+            "logs.eviction",
+            "logs.job_missing",
+            "logs.lock_lost",
+            "memory.policy",
+            "memory.used",
+            *QUEUE_DAMAGE_IDS,
+        ),
+    ),
+    "keys.flushed": CatalogEntry(
+        FindingTrait.LOST_JOBS,
+        FindingTrait.DELETES_KEYS,
+        recovery="no further database has been flushed",
+    ),
     "load.costly": CatalogEntry(),
     "load.polling": CatalogEntry(),
     "member.damaged": CatalogEntry(),
@@ -114,46 +223,74 @@ _DOCTOR_FINDINGS = {
     "pod.volumes": CatalogEntry(),
     "pod.waiting": CatalogEntry(),
     "probe.liveness": CatalogEntry(),
-    "probe.startup": CatalogEntry(),
+    "probe.startup": CatalogEntry(supersedes="pod.crash"),
     "queue.backlog": CatalogEntry(
-        FindingTrait.BLAMES_WORKERS, FindingTrait.ONLY_DELAYS, FindingTrait.HOLDS_JOBS
+        FindingTrait.BLAMES_WORKERS,
+        FindingTrait.ONLY_DELAYS,
+        FindingTrait.HOLDS_JOBS,
+        status="backlog",
+        recovery="waiting times are back to normal",
     ),
     "queue.concurrency": CatalogEntry(
-        FindingTrait.BLAMES_WORKERS, FindingTrait.ONLY_DELAYS, FindingTrait.NO_FETCH
+        FindingTrait.BLAMES_WORKERS,
+        FindingTrait.ONLY_DELAYS,
+        FindingTrait.NO_FETCH,
+        status="limited",
+        related=("jobs.overlong",),
     ),
-    "queue.limited": CatalogEntry(FindingTrait.ONLY_DELAYS, FindingTrait.NO_FETCH),
-    "queue.paused": CatalogEntry(FindingTrait.HOLDS_JOBS),
+    "queue.limited": CatalogEntry(
+        FindingTrait.ONLY_DELAYS, FindingTrait.NO_FETCH, status="rate limited"
+    ),
+    "queue.paused": CatalogEntry(
+        FindingTrait.HOLDS_JOBS, status="paused", recovery="the pause has been lifted"
+    ),
     "queues.abandoned": CatalogEntry(
         FindingTrait.RISK, FindingTrait.SETTING, FindingTrait.NEEDS_ALL_QUEUES
     ),
     "repeat.legacy": CatalogEntry(FindingTrait.SETTING),
     "restore.undone": CatalogEntry(FindingTrait.NEEDS_ALL_QUEUES),
-    "scripts.failing": CatalogEntry(),
-    "server.emptied": CatalogEntry(FindingTrait.LOST_JOBS),
+    "scripts.failing": CatalogEntry(recovery="Lua scripts have stopped failing"),
+    "server.emptied": CatalogEntry(FindingTrait.LOST_JOBS, related=("persistence.appendonly",)),
     "set.missing": CatalogEntry(),
     "set.scaled_down": CatalogEntry(),
     "volume.filling": CatalogEntry(FindingTrait.RISK),
     "workers.busy": CatalogEntry(
-        FindingTrait.BLAMES_WORKERS, FindingTrait.ONLY_DELAYS, FindingTrait.NO_FETCH
+        FindingTrait.BLAMES_WORKERS,
+        FindingTrait.ONLY_DELAYS,
+        FindingTrait.NO_FETCH,
+        status="long jobs",
+        related=("jobs.overlong", "jobs.stalled"),
     ),
     "workers.clock": CatalogEntry(FindingTrait.BLAMES_WORKERS, FindingTrait.NO_FETCH),
-    "workers.crashing": CatalogEntry(FindingTrait.FAILS_JOBS),
+    "workers.crashing": CatalogEntry(
+        FindingTrait.FAILS_JOBS,
+        status="crashing",
+        recovery="workers have stopped crashing",
+        related=("jobs.locked", "jobs.stalling", "schedulers.overdue"),
+    ),
     "workers.idle": CatalogEntry(FindingTrait.BLAMES_WORKERS, FindingTrait.NO_FETCH),
-    "workers.none": CatalogEntry(FindingTrait.NO_FETCH),
+    "workers.none": CatalogEntry(
+        FindingTrait.NO_FETCH,
+        status="no workers",
+        recovery="workers are back",
+        related=("jobs.locked", "jobs.stalled", "schedulers.overdue"),
+    ),
     "workers.prefix": CatalogEntry(FindingTrait.BLAMES_WORKERS, FindingTrait.NO_FETCH),
     "workers.refused": CatalogEntry(FindingTrait.NO_FETCH),
     "workers.release": CatalogEntry(FindingTrait.BLAMES_WORKERS, FindingTrait.NO_FETCH),
     "workers.replica": CatalogEntry(FindingTrait.BLAMES_WORKERS, FindingTrait.NO_FETCH),
     "workers.scheduler": CatalogEntry(FindingTrait.BLAMES_WORKERS, FindingTrait.NO_FETCH),
     "workers.timeout": CatalogEntry(),
-    "writes.paused": CatalogEntry(FindingTrait.STOPS_WRITES),
+    "writes.paused": CatalogEntry(
+        FindingTrait.STOPS_WRITES, recovery="writes are no longer paused"
+    ),
 }
 """Findings produced by the rules in `health/doctor/`."""
 
 _QUEUE_CHECK_FINDINGS = {
-    "deduplication.stale": CatalogEntry(FindingTrait.NEEDS_ALL_KEYS),
+    "deduplication.stale": CatalogEntry(FindingTrait.NEEDS_ALL_KEYS, status="adds ignored"),
     "flows.orphaned": CatalogEntry(),
-    "flows.stuck": CatalogEntry(),
+    "flows.stuck": CatalogEntry(status="stuck flows", recovery="no stuck parent job is detected"),
     "ids.behind": CatalogEntry(FindingTrait.LOST_JOBS),
     "jobs.conflict": CatalogEntry(),
     "jobs.displaced": CatalogEntry(),
@@ -162,11 +299,15 @@ _QUEUE_CHECK_FINDINGS = {
     "jobs.orphaned": CatalogEntry(FindingTrait.NEEDS_ALL_KEYS, FindingTrait.NEEDS_WHOLE_LISTS),
     "jobs.stranded": CatalogEntry(),
     "jobs.twice": CatalogEntry(FindingTrait.NEEDS_WHOLE_LISTS),
-    "keys.leaked": CatalogEntry(FindingTrait.NEEDS_ALL_KEYS),
-    "keys.type": CatalogEntry(),
-    "schedulers.dead": CatalogEntry(),
-    "schedulers.duplicate": CatalogEntry(),
-    "schedulers.overdue": CatalogEntry(),
+    "keys.leaked": CatalogEntry(FindingTrait.NEEDS_ALL_KEYS, FindingTrait.HOUSEKEEPING),
+    "keys.type": CatalogEntry(related=("scripts.failing",)),
+    "schedulers.dead": CatalogEntry(
+        status="off schedule", recovery="the job schedulers have a next run again"
+    ),
+    "schedulers.duplicate": CatalogEntry(status="off schedule"),
+    "schedulers.overdue": CatalogEntry(
+        FindingTrait.FOLLOWS_BACKLOG, status="off schedule", recovery="no scheduled job is overdue"
+    ),
 }
 """Key inconsistencies that `queues check` also reports."""
 
@@ -175,9 +316,12 @@ _VERIFY_FINDINGS = {
     "bullmq.formats": CatalogEntry(FindingTrait.RISK, FindingTrait.SETTING, formerly="jobs.older"),
     "bullmq.release": CatalogEntry(FindingTrait.RISK, FindingTrait.SETTING),
     "bullmq.retention": CatalogEntry(FindingTrait.SETTING, formerly="jobs.kept"),
-    "clients": CatalogEntry(formerly="clients.limit"),
+    "clients": CatalogEntry(formerly="clients.limit", recovery="Redis has free connections again"),
     "cluster.claim": CatalogEntry(
-        FindingTrait.RISK, FindingTrait.SETTING, formerly="claim.differs"
+        FindingTrait.RISK,
+        FindingTrait.SETTING,
+        FindingTrait.UNSAFE_SETTING,
+        formerly="claim.differs",
     ),
     "cluster.drift": CatalogEntry(FindingTrait.SETTING, formerly="drift"),
     "cluster.image": CatalogEntry(FindingTrait.SETTING, formerly="image.other"),
@@ -188,27 +332,45 @@ _VERIFY_FINDINGS = {
     "configuration": CatalogEntry(FindingTrait.SETTING, formerly="settings.changed"),
     "keys.expiry": CatalogEntry(formerly="keys.stray"),
     "memory.maxmemory": CatalogEntry(
-        FindingTrait.RISK, FindingTrait.SETTING, formerly="maxmemory.unset"
+        FindingTrait.RISK,
+        FindingTrait.SETTING,
+        FindingTrait.UNSAFE_SETTING,
+        formerly="maxmemory.unset",
     ),
     "memory.overcommit": CatalogEntry(FindingTrait.SETTING, formerly="memory.fork"),
     "memory.policy": CatalogEntry(
-        FindingTrait.RISK, FindingTrait.SETTING, formerly="policy.changed"
+        FindingTrait.RISK,
+        FindingTrait.SETTING,
+        FindingTrait.UNSAFE_SETTING,
+        formerly="policy.changed",
     ),
-    "memory.room": CatalogEntry(FindingTrait.RISK, FindingTrait.SETTING),
+    "memory.room": CatalogEntry(
+        FindingTrait.RISK, FindingTrait.SETTING, FindingTrait.UNSAFE_SETTING
+    ),
     "memory.used": CatalogEntry(
-        FindingTrait.RISK, FindingTrait.NEEDS_ALL_QUEUES, formerly="memory.full"
+        FindingTrait.RISK,
+        FindingTrait.NEEDS_ALL_QUEUES,
+        formerly="memory.full",
+        recovery="memory use is below the alert threshold again",
+        related=("workers.refused",),
     ),
     "metrics": CatalogEntry(FindingTrait.SETTING, formerly="exporter.silent"),
     "persistence.appendfsync": CatalogEntry(
-        FindingTrait.RISK, FindingTrait.SETTING, formerly="aof.fsync"
+        FindingTrait.RISK, FindingTrait.SETTING, FindingTrait.UNSAFE_SETTING, formerly="aof.fsync"
     ),
     "persistence.appendonly": CatalogEntry(
-        FindingTrait.RISK, FindingTrait.SETTING, formerly="aof.off"
+        FindingTrait.RISK, FindingTrait.SETTING, FindingTrait.UNSAFE_SETTING, formerly="aof.off"
     ),
     "persistence.disk": CatalogEntry(FindingTrait.RISK, formerly="disk.room"),
-    "persistence.folder": CatalogEntry(),
-    "persistence.fsync": CatalogEntry(FindingTrait.RISK, formerly="aof.slow_disk"),
-    "persistence.lasting": CatalogEntry(FindingTrait.RISK, FindingTrait.SETTING),
+    "persistence.folder": CatalogEntry(
+        related=("ping", "persistence.rewrite", "persistence.write")
+    ),
+    "persistence.fsync": CatalogEntry(
+        FindingTrait.RISK, formerly="aof.slow_disk", recovery="the disk is keeping up again"
+    ),
+    "persistence.lasting": CatalogEntry(
+        FindingTrait.RISK, FindingTrait.SETTING, FindingTrait.UNSAFE_SETTING
+    ),
     "persistence.loaded": CatalogEntry(),
     "persistence.rewrite": CatalogEntry(FindingTrait.RISK, formerly="aof.rewrite"),
     "persistence.snapshots": CatalogEntry(),
@@ -228,23 +390,29 @@ _VERIFY_FINDINGS = {
 """`verify` checks that can fail. `doctor` reports them under the same IDs."""
 
 _WATCH_FINDINGS = {
-    "archiver.lost": CatalogEntry(),
-    "jobs.delayed_pileup": CatalogEntry(),
+    "archiver.lost": CatalogEntry(recovery="the backup process is connected again"),
+    "jobs.delayed_pileup": CatalogEntry(
+        status="piling up", recovery="the number of delayed jobs is back to normal"
+    ),
     "jobs.lost": CatalogEntry(),
     "jobs.name_failing": CatalogEntry(FindingTrait.FAILS_JOBS),
     "jobs.not_restored": CatalogEntry(),
     "jobs.restored": CatalogEntry(),
-    "jobs.slow": CatalogEntry(),
-    "producer.stopped": CatalogEntry(),
-    "replica.lost": CatalogEntry(),
-    "schedulers.gone": CatalogEntry(),
+    "jobs.slow": CatalogEntry(status="slow"),
+    "producer.stopped": CatalogEntry(status="no new jobs"),
+    "replica.lost": CatalogEntry(recovery="all replicas are connected again"),
+    "schedulers.gone": CatalogEntry(status="off schedule", recovery="the job schedulers are back"),
     "server.failover": CatalogEntry(),
     "server.flushed": CatalogEntry(),
     "server.restarted": CatalogEntry(),
-    "server.unreachable": CatalogEntry(),
+    "server.unreachable": CatalogEntry(recovery="Redis is reachable again"),
     "watch.digest": CatalogEntry(),
-    "watch.heartbeat": CatalogEntry(),
-    "watch.spec": CatalogEntry(),
+    "watch.heartbeat": CatalogEntry(
+        FindingTrait.ABOUT_WATCHER, recovery="heartbeat pings have stopped failing"
+    ),
+    "watch.spec": CatalogEntry(
+        FindingTrait.ABOUT_WATCHER, recovery="all alert rules are valid now"
+    ),
 }
 """The findings and events that only `watch` reports, since they need history."""
 
@@ -271,3 +439,8 @@ def get_entry(finding_id: str) -> CatalogEntry:
 def has_trait(finding_id: str, trait: FindingTrait) -> bool:
     """Return whether a finding has the given trait."""
     return trait in get_entry(finding_id).traits
+
+
+def is_verified_setting(finding_id: str) -> bool:
+    """Return whether a finding is about a setting whose fix `sturdis verify` explains."""
+    return finding_id in _VERIFY_FINDINGS and has_trait(finding_id, FindingTrait.SETTING)

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Unpack
+from typing import Literal, Unpack
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -72,6 +72,11 @@ class BackedUpLoss(Struct, frozen=True):
     """The deletion type, such as `flush`, or an empty string if unknown."""
     jobs: int | None = None
     """The number of lost jobs, or None if unknown."""
+    command: str = ""
+    """The Redis command that caused the loss, if a flush was recorded."""
+    queues: tuple[Queue, ...] = ()
+    steps: Steps = ()
+    """The steps that restore or acknowledge the loss."""
 
 
 class Diagnosis(Struct, frozen=True):
@@ -124,7 +129,7 @@ class Diagnosis(Struct, frozen=True):
     """None if the finding was built from text or stored by an older version. See `explanation`."""
 
     @classmethod
-    def create(  # noqa: PLR0913  all are keywords
+    def create(
         cls,
         *,
         id: str,  # noqa: A002  the field's name
@@ -190,6 +195,11 @@ class Diagnosis(Struct, frozen=True):
     def revise(self, **parts: Unpack[ExplanationParts]) -> "Diagnosis":
         """Return a copy in which the given parts of the explanation are replaced."""
         return self.with_explanation(self.explanation.revise(**parts))
+
+    def with_causes_of(self, other: "Diagnosis") -> "Diagnosis":
+        """Return a copy that has its own evidence, and another finding's causes and fix."""
+        source = other.explanation
+        return self.revise(impact=source.impact, causes=source.causes, steps=source.steps)
 
     def extend(
         self, *, evidence: Iterable[str] = (), listing: Iterable[str] = (), steps: StepsLike = ()
@@ -286,6 +296,8 @@ class TimelineEntry(Struct, frozen=True):
     event: str
     place: str = ""
     """The queue's display name (see `Diagnosis.place`). Empty for server and log events."""
+    kind: Literal["start", "completion", ""] = ""
+    """Marks the start of Redis or a worker, and the queue's last completed job."""
 
 
 class Diagnoses(Struct, frozen=True):

@@ -4,44 +4,17 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
+from sturdis.health.doctor.catalog import QUEUE_DAMAGE_IDS, get_entry
 from sturdis.health.doctor.diagnosis import Diagnosis
 
-_QUEUE_DAMAGE_FINDINGS = (
-    "deduplication.stale", "flows.orphaned", "flows.stuck", "ids.behind", "jobs.missing",
-    "jobs.orphaned", "jobs.stalled", "jobs.twice", "keys.leaked", "schedulers.dead",
-)  # fmt: skip
-
-RELATED_FINDINGS: Mapping[str, tuple[str, ...]] = {
-    "keys.evicted": (
-        "jobs.stalling",
-        "logs.eviction",
-        "logs.job_missing",
-        "logs.lock_lost",
-        "memory.policy",
-        "memory.used",
-        *_QUEUE_DAMAGE_FINDINGS,
-    ),
-    "keys.type": ("scripts.failing",),
-    "logs.process_restarts": ("jobs.locked", "jobs.stalled", "jobs.stalling"),
-    "memory.used": ("workers.refused",),
-    "persistence.folder": ("ping", "persistence.rewrite", "persistence.write"),
-    "queue.concurrency": ("jobs.overlong",),
-    "server.emptied": ("persistence.appendonly",),
-    "workers.busy": ("jobs.overlong", "jobs.stalled"),
-    "workers.crashing": ("jobs.locked", "jobs.stalling", "schedulers.overdue"),
-    "workers.none": ("jobs.locked", "jobs.stalled", "schedulers.overdue"),
-}
-"""Maps each active problem to the findings on the same queue or server that are grouped under it.
-"""
-
 FINDINGS_BY_LOSS_KIND: Mapping[str, tuple[str, ...]] = {
-    "flush": ("keys.flushed", *_QUEUE_DAMAGE_FINDINGS),
+    "flush": ("keys.flushed", *QUEUE_DAMAGE_IDS),
     "restart": ("server.emptied", "persistence.appendonly", "persistence.loaded"),
-    "rollback": ("persistence.appendonly", *_QUEUE_DAMAGE_FINDINGS),
+    "rollback": ("persistence.appendonly", *QUEUE_DAMAGE_IDS),
 }
 """Related findings for each kind of data loss recorded in the backup."""
 
-_DELETION_FINDINGS = ("keys.evicted", *_QUEUE_DAMAGE_FINDINGS)
+_DELETION_FINDINGS = ("keys.evicted", *QUEUE_DAMAGE_IDS)
 """Related findings for all other kinds of data loss. In the replication stream, an eviction looks
 like a DEL."""
 
@@ -131,4 +104,4 @@ def _is_cause_of(cause: Diagnosis, effect: Diagnosis) -> bool:
         for loss in cause.losses
         for name in FINDINGS_BY_LOSS_KIND.get(loss.kind, _DELETION_FINDINGS)
     )
-    return effect.id in (*RELATED_FINDINGS.get(cause.id, ()), *loss_related_ids)
+    return effect.id in (*get_entry(cause.id).related, *loss_related_ids)

@@ -17,6 +17,7 @@ from sturdis.access.local import data_folder
 from sturdis.access.redis.histograms import NearlyFullError
 from sturdis.errors import TargetError, UsageError
 from sturdis.health.doctor import explain, masters, members, unreadable
+from sturdis.health.doctor.catalog import CATALOG
 from sturdis.health.doctor.diagnosis import (
     Diagnoses,
     Diagnosis,
@@ -59,7 +60,7 @@ if TYPE_CHECKING:
 
 logger = Logger(__name__)
 
-SYMPTOM_BY_CAUSE = {"probe.startup": "pod.crash", "disk.slow": "persistence.fsync"}
+SYMPTOM_BY_CAUSE = {name: entry.supersedes for name, entry in CATALOG.items() if entry.supersedes}
 """Maps cause IDs to symptom IDs. The symptom is dropped if both are found."""
 
 FILES_IN_POD = NotVisible("the files are in the pod")

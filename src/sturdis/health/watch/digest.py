@@ -16,6 +16,7 @@ from sturdis.health.watch.stats.event_counts import MAX_NAMES
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
+from sturdis.model.steps import make_step
 from sturdis.text.units import format_list, make_printable
 
 DIGEST_ID = "watch.digest"
@@ -52,9 +53,11 @@ class Digest(Struct):
         self.since = self.since or round_.began
         for finding in unusual:
             if len(self.unusual) < MAX_UNUSUAL_FINDINGS or get_finding_key(finding) in self.unusual:
-                fact = finding.seen.removeprefix(f"{finding.place}: ")
-                dated_fact = f"at {datetime.fromtimestamp(round_.at, UTC):%H:%M} UTC: {fact}"
-                entry = replace(finding, severity=Severity.MINOR, seen=dated_fact)
+                time = f"{datetime.fromtimestamp(round_.at, UTC):%H:%M} UTC"
+                dated = finding.revise(
+                    subject="", summary=f"at {time}: {finding.explanation.summary}"
+                )
+                entry = replace(dated, severity=Severity.MINOR)
                 self.unusual[get_finding_key(finding)] = entry
         for queue_name, activity in round_.activity.items():
             counts = (
@@ -94,13 +97,14 @@ class Digest(Struct):
                 counts += f" ({format_list(names, MAX_NAMES_SHOWN)})"
             if outcomes.retried:
                 counts += f". Retried since: {outcomes.retried:,}"
-            entry = Diagnosis(
+            entry = Diagnosis.create(
                 id="jobs.failed",
                 severity=Severity.MINOR,
-                what="jobs failed after all attempts",
-                seen=f"{outcomes.queue}: {counts}",
-                why="A job that fails again after a manual retry is counted twice.",
-                do=f"list the errors:\n  {queue_command(commands, 'show', outcomes.queue)}",
+                title="jobs failed after all attempts",
+                subject=str(outcomes.queue),
+                summary=counts,
+                impact="A job that fails again after a manual retry is counted twice.",
+                steps=make_step("list the errors", queue_command(commands, "show", outcomes.queue)),
                 since=self.since,
             )
             entries.append(entry.with_queue(outcomes.queue))

@@ -6,12 +6,21 @@ from datetime import UTC, datetime
 from typing import Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
+from sturdis.health.doctor.catalog import (
+    FindingTrait,
+    get_ids_with_trait,
+    has_trait,
+    is_verified_setting,
+)
 from sturdis.health.doctor.diagnosis import RISK_IDS, SEVERITY_ORDER, Diagnosis
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
-from sturdis.text.pasteable import COMMAND_INDENT, split_advice_steps
+from sturdis.model.steps import (
+    collect_steps,
+)
 
 NoticeKind = Literal["event", "problem", "reminder", "resolved", "risk", "test", "digest"]
 
@@ -113,6 +122,10 @@ class Notice(Struct, frozen=True):
     """The recovery message of a resolved notice, such as `Redis is reachable again`."""
     queue_state: str = ""
     """A sentence with the queue's current job counts, for resolved notices."""
+    merged_into: str = ""
+    """The ID of the notice that describes this one in the message's text, if any."""
+    details_command: str = ""
+    """The command that shows the finding in full."""
 
     @property
     def resolution_headline(self) -> str:
@@ -162,16 +175,29 @@ class Notice(Struct, frozen=True):
             "outcome": self.effective_outcome or None,
             "retry": _format_retry_field(self.retry) or None,
             "recovery": self.recovery or None,
+            "merged_into": self.merged_into or None,
+            "title": finding.title,
+            **finding.explanation.to_dict(),
         }
 
 
 def _format_retry_field(advice: str) -> str:
     """Format advice for the JSON `retry` field, with each command before its description."""
     lines = []
-    for step in split_advice_steps(advice):
-        purpose, *commands = step.split(f"\n{COMMAND_INDENT}")
-        lines += [f"{command}    {purpose.removesuffix(':')}" for command in commands] or [step]
+    for step in collect_steps(advice):
+        lines += [f"{command}    {step.text}" for command in step.commands] or [step.text]
     return "\n".join(lines)
+
+
+def add_details_command(notice: Notice, commands: Commands, store: str | None = None) -> Notice:
+    """Add the command that explains an alert, since a message has only its first step."""
+    finding_id = notice.finding.id
+    if notice.kind in ("resolved", "digest") or has_trait(finding_id, FindingTrait.ABOUT_WATCHER):
+        return notice
+    if notice.kind == "risk" and is_verified_setting(finding_id):
+        return replace(notice, details_command=commands.sturdis("verify"))
+    options = ("--archive", store) if store else ()
+    return replace(notice, details_command=commands.sturdis("doctor", *options))
 
 
 def is_problem(finding: Diagnosis) -> bool:

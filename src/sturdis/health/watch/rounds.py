@@ -92,11 +92,15 @@ class CheckRound(Struct, frozen=True, dict=True):
             for fact in unavailable
             if not (fact.ids and ESTIMATED_CHECK_IDS.issuperset(fact.ids))
         )
-        # Mask numbers so that the same reason compares equal across checks.
-        spots = {re.sub(r"\d[\d,.]*", "N", fact.reason) for fact in unavailable}
+        spots = set(map(_to_blind_spot, unavailable))
         if any(master.after.get("role") == "slave" for master in self.masters):
             spots.add("a replica has no workers")
         return frozenset(spots)
+
+    @cached_property
+    def _backup_blind_spots(self) -> frozenset[str]:
+        unavailable = (*self.diagnoses.unseen, *self.diagnoses.accepted_unseen)
+        return frozenset(_to_blind_spot(fact) for fact in unavailable if fact.ids == ("archive",))
 
     @cached_property
     def is_stopped(self) -> bool:
@@ -114,7 +118,7 @@ class CheckRound(Struct, frozen=True, dict=True):
         """Return the reasons why this check could have missed a finding."""
         spots = set(self._blind_spots)
         if not finding.id.startswith("archive"):
-            spots = {spot for spot in spots if not spot.startswith("the archive")}
+            spots -= self._backup_blind_spots
         if not self.masters:
             spots.add("no server was sampled")
         return frozenset(spots | self._get_queue_blind_spots(finding) if finding.queue else spots)
@@ -163,3 +167,8 @@ class CheckRound(Struct, frozen=True, dict=True):
         if not finding.node and any(result.check == finding.id for result in self.diagnoses.passed):
             return True
         return self.get_blind_spots(finding) <= known_spots
+
+
+def _to_blind_spot(fact: Unavailable) -> str:
+    """Mask the numbers in a reason, so that it compares equal across checks."""
+    return re.sub(r"\d[\d,.]*", "N", fact.reason)

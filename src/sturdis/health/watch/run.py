@@ -24,6 +24,7 @@ from sturdis.health.watch import digest
 from sturdis.health.watch.activity import QueueActivity
 from sturdis.health.watch.alerting import (
     auto_restores,
+    backed_up_losses,
     counters,
     events,
     ids,
@@ -40,7 +41,7 @@ from sturdis.health.watch.history import (
     compute_queue_metrics,
     get_memory_reading,
 )
-from sturdis.health.watch.notices import Notice, get_urgency, should_alert
+from sturdis.health.watch.notices import Notice, add_details_command, get_urgency, should_alert
 from sturdis.health.watch.notify.delivery import AlertDestination, Webhook
 from sturdis.health.watch.notify.dispatch import DeploymentLabels, Dispatcher
 from sturdis.health.watch.observe import backup
@@ -221,6 +222,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         )
         self._critical_findings: list[Diagnosis] = []
         """Critical `doctor` findings, before the alert rules are applied."""
+        self._is_looping = False
         self.view = WatchView(name, self._interval, deployment=deployment)
 
     @property
@@ -240,6 +242,7 @@ class Watcher(AbstractContextManager["Watcher"]):
 
         Raises the same errors as a single check.
         """
+        self._is_looping = True
         while not stop.is_set():
             end = time.monotonic() + self._interval
             done(self.run_check())
@@ -262,7 +265,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         all_events, notices = self._evaluate_round(round_)
         notices += self._update_digest(round_, queue_stats)
         self._plan_full_check(round_)
-        queued = self._dispatcher.enqueue(notices, round_)
+        queued = self._dispatcher.enqueue(self._prepare_message(notices, round_.at), round_)
         try:
             self.history.record(
                 round_.at, queue_stats, memory, [*dict.fromkeys(all_events + notices)]
@@ -344,25 +347,8 @@ class Watcher(AbstractContextManager["Watcher"]):
         commands = self._target.commands
         state.baseline, changes, emptied = events.detect_events(state.baseline, round_, commands)
         changes = [change for change in changes if not self._is_intended(change)]
-        findings = [change.finding for change in changes]
-        if self._backup_advice:
-            with suggest_key_options(self._target.key_files):
-                findings = backup.add_restore_advice(
-                    changes, self._backup_advice, self._target.key_files, round_.diagnoses.found
-                )
-        all_events = []
-        notices = []
-        for event, change in zip(findings, changes, strict=True):
-            notice = events.throttle_event(event, round_.at, state.events, change.jobs)
-            all_events.append(notice or Notice("event", round_.at, event))
-            notices += [notice] if notice else []
-        records = round_.diagnoses.auto_restores
-        for notice in auto_restores.iter_unsent_notices(records, state.events, round_.at, commands):
-            if not self._is_ignored(notice.finding):
-                all_events.append(notice)
-                notices.append(notice)
-        state.events = [*state.events, *notices][-MAX_STORED_EVENTS:]
-        has_sent_flush = any(sent.finding.id == events.FLUSHED_ID for sent in state.events)
+        notified = {subject for old in state.findings.values() for subject in old.notified_subjects}
+        all_events, notices = self._report_events(changes, round_, notified)
         state.sight, visibility_findings, round_ = visibility.compare_visibility(
             state.sight, round_, commands, has_store=bool(self._backup_advice)
         )
@@ -373,11 +359,10 @@ class Watcher(AbstractContextManager["Watcher"]):
                 _log_not_sent(finding, "an ignore rule matches")
             elif not should_alert(finding):
                 _log_not_sent(finding, "it belongs in the digest")
-            elif finding.id == "keys.flushed" and has_sent_flush:
-                _log_not_sent(finding, "the flush was already reported")
+            elif events.is_covered_by_event(finding, state.events):
+                _log_not_sent(finding, "its event was already reported")
             else:
                 current.append(outages.add_last_job_counts(finding, state.baseline))
-        notified = {subject for old in state.findings.values() for subject in old.notified_subjects}
         tracked = state.findings.items()
         active_findings = {key: old for key, old in tracked if not self._is_ignored(old.finding)}
         state.findings, updates = tracking.update_tracked_findings(
@@ -395,6 +380,61 @@ class Watcher(AbstractContextManager["Watcher"]):
             else:
                 notices.append(update)
         return all_events, notices
+
+    def _report_events(
+        self, changes: Sequence[events.DetectedEvent], round_: CheckRound, notified: set[str]
+    ) -> tuple[list[Notice], list[Notice]]:
+        """Add the backup's facts to the events, and return (all events, events to send)."""
+        state = self._state
+        current = round_.diagnoses.found
+        reported = {loss.subject for sent in state.events for loss in sent.finding.losses}
+        changes = backed_up_losses.apply_backup_losses(changes, current, notified | reported)
+        findings = [change.finding for change in changes]
+        if advice := self._backup_advice:
+            with suggest_key_options(self._target.key_files):
+                findings = backup.add_restore_advice(
+                    changes, advice, self._target.key_files, current
+                )
+        all_events = []
+        notices = []
+        for event, change in zip(findings, changes, strict=True):
+            notice = events.throttle_event(event, round_.at, state.events, change.jobs)
+            all_events.append(notice or Notice("event", round_.at, event))
+            notices += [notice] if notice else []
+        for notice in auto_restores.iter_unsent_notices(
+            round_.diagnoses.auto_restores,
+            state.events,
+            round_.at,
+            self._target.commands,
+            restore_steps=next((finding.steps for finding in current if finding.losses), ()),
+        ):
+            if not self._is_ignored(notice.finding):
+                all_events.append(notice)
+                notices.append(notice)
+        state.events = [*state.events, *notices][-MAX_STORED_EVENTS:]
+        return all_events, notices
+
+    def _prepare_message(self, notices: Sequence[Notice], at: float) -> list[Notice]:
+        """Return the notices to send now. A restart briefly waits for its automatic restore."""
+        advice = self._backup_advice
+        store = advice.store if advice and self._settings.archive else None
+        notices = [
+            *self._state.awaiting_restore,
+            *(add_details_command(notice, self._target.commands, store) for notice in notices),
+        ]
+        waiting = auto_restores.select_waiting_notices(notices, at)
+        is_next_check_soon = self._is_looping and self._interval <= DEFAULT_INTERVAL_SECONDS
+        if not (
+            waiting
+            and is_next_check_soon
+            and advice
+            and backup.may_restore_automatically(advice, self._target.key_files)
+        ):
+            waiting = []
+        self._state.awaiting_restore = waiting
+        return auto_restores.merge_with_restarts(
+            [notice for notice in notices if notice not in waiting]
+        )
 
     def _update_digest(
         self, round_: CheckRound, queue_stats: Mapping[str, RoundMetrics]
@@ -534,13 +574,11 @@ def send_test(settings: WatchSettings, target: str) -> dict[str, str]:
     Raises:
         UsageError: A URL is invalid (`usage`).
     """
-    finding = Diagnosis(
+    finding = Diagnosis.create(
         id="test",
         severity=Severity.MINOR,
-        what="alerts from Sturdis will arrive here",
-        seen="this notification was sent with the --test option",
-        why="No server was checked.",
-        do="",
+        title="alerts from Sturdis will arrive here",
+        summary="this notification was sent with the --test option, and no server was checked",
     )
     message = settings.deployment.build_message(target, [Notice("test", time.time(), finding)])
     destinations = settings.create_destinations()

@@ -47,6 +47,8 @@ class WatchState(Struct):
     """Number of checks remaining until another full key check is allowed."""
     digest: Digest = field(default_factory=Digest)
     rises: CounterStates = {}
+    awaiting_restore: list[Notice] = []
+    """The notices of a restart, held back to be sent with the result of its automatic restore."""
 
 
 def default_state_dir(target: str) -> Path:

@@ -25,13 +25,19 @@ def iter_timeline_entries(activity: ServerActivity) -> Iterator[TimelineEntry]:
     if (now := get_server_time(activity)) is None:
         return
     if "uptime_in_seconds" in activity.after:
-        yield TimelineEntry(now - activity.get_info_number("uptime_in_seconds"), "Redis started")
+        yield TimelineEntry(
+            now - activity.get_info_number("uptime_in_seconds"), "Redis started", kind="start"
+        )
     for queue in activity.visible_queues:
         read_at = queue.history.read_ms / 1000 if queue.history and queue.history.read_ms else now
         yield from (
-            TimelineEntry(now - age, event, queue.name)
+            TimelineEntry(now - age, event, queue.name, kind="start")
             for age, event in _iter_worker_events(queue, activity)
         )
+        if queue.history and (ages := queue.history.completions):
+            yield TimelineEntry(
+                read_at - min(ages), "a job last completed", queue.name, kind="completion"
+            )
         yield from (
             TimelineEntry(read_at - age, event, queue.name)
             for age, event in _iter_job_events(queue)
@@ -52,8 +58,6 @@ def _iter_worker_events(
 
 def _iter_job_events(queue: QueueSamples) -> Iterator[tuple[float, str]]:
     history = queue.history or RecentQueueHistory()
-    if completions := history.completions:
-        yield min(completions), "a job last completed"
     yield from _iter_first_and_last([failure.age for failure in history.failures], "failure")
     yield from _iter_first_and_last(list(history.stalls.values()), "stall")
     if start_ages := [job.started for job in history.active if job.started is not None]:

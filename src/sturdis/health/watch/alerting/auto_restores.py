@@ -1,13 +1,19 @@
-"""Reports the actions of `archive run --auto-restore` as events."""
+"""Reports the actions of `archive run --auto-restore`, in one message with their restart."""
 
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
 from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch.alerting.events import SERVER_CHANGE_IDS
+from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN
 from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
-from sturdis.text.units import capitalize
+from sturdis.model.steps import Steps, make_step
+from sturdis.text.units import format_list, pluralize
 
 RESTORED_ID = "jobs.restored"
 
@@ -16,44 +22,115 @@ NOT_RESTORED_ID = "jobs.not_restored"
 MAX_AGE_SECONDS = 3600
 """Older records are skipped, so that a new watcher does not report old restores."""
 
+MAX_HOLD_SECONDS = 50
+"""How long the alert for a restart waits for the restore: one check at the default interval."""
+
 
 def iter_unsent_notices(
-    records: Sequence[AutoRestore], sent: Sequence[Notice], at: float, commands: Commands
+    records: Sequence[AutoRestore],
+    sent: Sequence[Notice],
+    at: float,
+    commands: Commands,
+    restore_steps: Steps = (),
 ) -> Iterator[Notice]:
-    """Yield a notice for each recent restore or skipped restore not yet reported."""
-    sent_times = {
-        notice.finding.since
-        for notice in sent
-        if notice.finding.id in (RESTORED_ID, NOT_RESTORED_ID)
-    }
+    """Yield a notice for each recent restore or skipped restore not yet reported.
+
+    `restore_steps` restore the jobs that are still missing.
+    """
+    sent_times = {notice.finding.since for notice in sent if _is_restore(notice)}
     for record in records:
         since = record.time_ms / 1000
-        if record.state != "started" and since not in sent_times and at - since <= MAX_AGE_SECONDS:
-            yield Notice("event", at, _build_finding(record, commands))
+        if record.state == "started" or since in sent_times or at - since > MAX_AGE_SECONDS:
+            continue
+        if record.needs_manual_action:
+            yield Notice("event", at, _describe_missing_jobs(record, restore_steps))
+        else:
+            yield Notice("event", at, _describe_restore(record, commands))
 
 
-def _build_finding(record: AutoRestore, commands: Commands) -> Diagnosis:
-    evidence = f"the backup process {record.summary}"
-    since = record.time_ms / 1000
-    if record.may_have_run:
-        evidence = " ".join((f"{capitalize(evidence)}.", *record.details))
-    if record.needs_manual_action:
-        return Diagnosis(
-            id=NOT_RESTORED_ID,
-            severity=Severity.CRITICAL,
-            what="lost jobs were not restored automatically",
-            seen=evidence,
-            why="The backup still has the jobs.",
-            do="check the reason, then restore them with the command that `archive status` shows",
-            since=since,
+def _is_restore(notice: Notice) -> bool:
+    return notice.finding.id in (RESTORED_ID, NOT_RESTORED_ID)
+
+
+def _describe_cause(record: AutoRestore) -> str:
+    return "Redis restarted" if record.cause == "restart" else "Redis failed over"
+
+
+def _describe_missing_jobs(record: AutoRestore, restore_steps: Steps) -> Diagnosis:
+    summary = f"the backup process {record.summary}"
+    if record.state == "restored":
+        summary += (
+            f", but not {pluralize(record.may_have_run, 'other job')}, because {record.reason}"
         )
-    return Diagnosis(
+    return Diagnosis.create(
+        id=NOT_RESTORED_ID,
+        severity=Severity.CRITICAL,
+        title=f"{_describe_cause(record)}, and lost jobs were not restored automatically",
+        summary=summary,
+        listing=record.details if record.may_have_run else (),
+        impact="The backup still has the jobs.",
+        steps=restore_steps
+        or "check the reason, then restore them with the command that `archive status` shows",
+        since=record.time_ms / 1000,
+    )
+
+
+def _describe_restore(record: AutoRestore, commands: Commands) -> Diagnosis:
+    jobs = "the lost data was"
+    if record.jobs and not record.is_resumed:  # a resumed restore counts only its own part
+        jobs = pluralize(record.jobs, "lost job was", "lost jobs were")
+    caveats = [f"jobs added in the last second before the {record.cause} may be missing"]
+    if record.were_active:
+        caveats.append(
+            f"{pluralize(record.were_active, 'active job runs', 'active jobs run')} again"
+        )
+    if record.is_older:
+        caveats.append("Redis came back with older data, so finished jobs may run again")
+    if paused := [queue.short_name for queue in record.paused]:
+        caveats.append(f"these queues stay paused: {format_list(paused, MAX_NAMES_SHOWN)}")
+    return Diagnosis.create(
         id=RESTORED_ID,
         severity=Severity.SERIOUS,
-        what="lost jobs were restored automatically",
-        seen=" ".join((f"{capitalize(evidence)}.", *record.details)),
-        why=f"Jobs that were added in the last second before the {record.cause} may be missing.",
-        do="no restore is needed. To see why the server lost the jobs, run:\n"
-        f"  {commands.sturdis('verify')}",
-        since=since,
+        title=f"{_describe_cause(record)}, and {jobs} restored",
+        summary=", and ".join(caveats),
+        evidence=(f"the backup process {record.summary}",),
+        listing=record.details,
+        steps=make_step(
+            "no restore is needed. To see why the server lost the jobs, run",
+            commands.sturdis("verify"),
+        ),
+        since=record.time_ms / 1000,
     )
+
+
+def merge_with_restarts(notices: Sequence[Notice]) -> list[Notice]:
+    """Mark each restart that the notice of its automatic restore already describes."""
+    restores = [notice for notice in notices if _is_restore(notice)]
+    restarts = [notice for notice in notices if notice.finding.id in SERVER_CHANGE_IDS]
+    # With several of either, it is not known which restore belongs to which restart.
+    if len(restores) != 1 or len(restarts) != 1:
+        return list(notices)
+    (restore,) = restores
+    (restart,) = restarts
+    is_earlier = (restore.finding.since or 0) < (restart.finding.since or 0)
+    is_still_missing = restart.at == restore.at and bool(restart.finding.losses)
+    if is_earlier or (is_still_missing and restore.finding.id == RESTORED_ID):
+        return list(notices)
+    # A silence only keeps the events that lost jobs, so both notices need the count.
+    merged = {
+        restart: replace(restart, merged_into=restore.finding.id),
+        restore: replace(restore, lost_jobs=restart.lost_jobs),
+    }
+    return [merged.get(notice, notice) for notice in notices]
+
+
+def select_waiting_notices(notices: Sequence[Notice], at: float) -> list[Notice]:
+    """Return the notices of a restart that lost jobs, if its restore may still follow."""
+    restarts = [notice for notice in notices if notice.finding.id in SERVER_CHANGE_IDS]
+    if len(restarts) != 1 or any(map(_is_restore, notices)):
+        return []
+    if not restarts[0].lost_jobs or not 0 <= at - restarts[0].at < MAX_HOLD_SECONDS:
+        return []
+    # On its own, "Redis is reachable again" would read as an all-clear.
+    outages = [notice for notice in notices if notice.finding.id == UNREACHABLE_FINDING_ID]
+    return [*restarts, *outages] if all(notice.kind == "resolved" for notice in outages) else []

@@ -10,16 +10,14 @@ from sturdis.health.doctor.history import DAY, MIN_PATTERN_JOBS
 from sturdis.health.doctor.rules import queue_rules
 from sturdis.health.doctor.rules.advice import (
     format_jobs_with_verb,
-    format_possible_causes,
-    join_sentences,
-    join_steps,
     queue_command,
 )
-from sturdis.health.verify.checks.advice import format_step
 from sturdis.health.watch.alerting.queue_context import INCIDENT_EXPIRY_SECONDS, QueueContext
 from sturdis.health.watch.stats.delay_baseline import DelayPileup
 from sturdis.health.watch.stats.traffic_baseline import MIN_PRODUCER_JOBS
+from sturdis.model.explanation import list_possible_causes
 from sturdis.model.report import Severity
+from sturdis.model.steps import make_step
 from sturdis.text.logs import Logger
 from sturdis.text.units import format_duration, pluralize
 
@@ -120,17 +118,21 @@ def _build_finding(context: QueueContext, backlog: DelayPileup, delayed: int) ->
     if context.queue.after.is_bull:
         causes.append("the queue's rate limit is too low")
     find = queue_command(context.commands, "find", queue, "--state", "delayed")
-    return Diagnosis(
+    return Diagnosis.create(
         id=DELAYED_PILEUP_ID,
         severity=Severity.SERIOUS,
-        what="delayed jobs are piling up",
-        seen=f"{queue}: {join_sentences(*evidence)}",
-        why=format_possible_causes(causes),
-        do=join_steps(
-            format_step("list the delayed jobs, and check where they come from", find),
+        title="delayed jobs are piling up",
+        subject=str(queue),
+        summary=evidence[0],
+        evidence=evidence[1:],
+        causes=list_possible_causes(causes),
+        steps=(
+            make_step("list the delayed jobs, and check where they come from", find),
             "to see when a job is due, pass its ID to `queues show`",
-            "existing jobs keep their delay after you fix the cause. To run them now, select them "
-            "with `queues promote`",
+            (
+                "existing jobs keep their delay after you fix the cause. To run them now, select them "
+                "with `queues promote`"
+            ),
             (
                 "if this is intended, pass "
                 f"{queue_rules.format_ignore_option(queue, DELAYED_PILEUP_ID)}"

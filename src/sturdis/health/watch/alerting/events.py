@@ -17,10 +17,17 @@ from sturdis.health.watch.rounds import CheckRound
 from sturdis.model import replies, servers
 from sturdis.model.bullmq.queues import Queue, count_unfinished
 from sturdis.model.commands import Commands
-from sturdis.model.precautions import RESTORE_BEFORE_RESTART_HINT, RESTORE_FIRST_MESSAGE
+from sturdis.model.precautions import (
+    RESTORE_BEFORE_RESTART,
+)
 from sturdis.model.report import Severity
+from sturdis.model.steps import (
+    Step,
+    keep_together,
+    make_step,
+)
 from sturdis.text.logs import Logger
-from sturdis.text.units import capitalize, format_duration, format_list
+from sturdis.text.units import format_duration, format_list
 
 logger = Logger(__name__)
 
@@ -28,6 +35,8 @@ RESTARTED_ID = "server.restarted"
 FAILOVER_ID = "server.failover"
 FLUSHED_ID = "server.flushed"
 JOBS_LOST_ID = "jobs.lost"
+
+SERVER_CHANGE_IDS = (RESTARTED_ID, FAILOVER_ID)
 
 MIN_LOST_JOBS = 10
 MIN_LOST_PERCENT = 25
@@ -43,6 +52,8 @@ MAX_DETECTION_LAG_SECONDS = 30
 
 MAX_SIMILAR_EVENTS_PER_HOUR = 3
 """Rate limit for repeated notifications, for example from a crash-looping server."""
+
+SCHEDULER_ADVICE = "if you use job schedulers, have your application add them again"
 
 THROTTLE_MESSAGE = (
     "This is the third such alert in an hour. More are sent only for a much larger loss."
@@ -101,8 +112,8 @@ class DetectedEvent(Struct, frozen=True):
     """The queues that lost jobs."""
     jobs: int = 0
     """The number of lost jobs."""
-    prevention: str = ""
-    """Preventive advice that applies even if there is a backup."""
+    cause: Diagnosis | None = None
+    """The restart, failover or flush, without any job counts."""
 
 
 def detect_events(
@@ -122,7 +133,7 @@ def detect_events(
     if losses:
         logger.debug("unfinished jobs that are gone without an event: %s", losses)
     events = [
-        DetectedEvent(cause if losses else _add_job_counts(cause, before, round_))
+        DetectedEvent(cause if losses else _add_job_counts(cause, before, round_), cause=cause)
         for cause in causes
     ]
     if causes and losses:
@@ -130,17 +141,13 @@ def detect_events(
         affected = [before.queues[name].queue for name in losses]
         finding = _add_losses(causes[0], losses, commands)
         total = sum(losses.values())
-        events[0] = DetectedEvent(
-            finding, affected, total, f"{RESTORE_BEFORE_RESTART_HINT}\n{causes[0].do}"
-        )
+        events[0] = DetectedEvent(finding, affected, total, causes[0])
     else:
         for name, jobs in losses.items():
             counters = before.queues[name]
             if jobs >= MIN_LOST_JOBS and 100 * jobs >= MIN_LOST_PERCENT * counters.unfinished:
                 finding = _build_loss_finding(counters, jobs, round_, commands)
-                events.append(
-                    DetectedEvent(finding, [counters.queue], jobs, RESTORE_BEFORE_RESTART_HINT)
-                )
+                events.append(DetectedEvent(finding, [counters.queue], jobs))
             else:
                 logger.debug(
                     "%s: %d of %d jobs are gone, too few to report", name, jobs, counters.unfinished
@@ -210,16 +217,16 @@ def _compare_same_process(
     run_id: str, old: NodeCheckpoint, new: NodeCheckpoint, commands: Commands
 ) -> Iterator[Diagnosis]:
     if new.flushes > old.flushes and new.syncs is not None and new.syncs == old.syncs:
-        yield Diagnosis(
+        yield Diagnosis.create(
             id=FLUSHED_ID,
             severity=Severity.SERIOUS,
-            what="a client flushed a database",
-            seen="the number of FLUSHALL and FLUSHDB calls rose from "
+            title="a client flushed a database",
+            summary="the number of FLUSHALL and FLUSHDB calls rose from "
             f"{old.flushes} to {new.flushes}",
-            why="A flush deletes all jobs and schedulers in the database. "
+            impact="A flush deletes all jobs and schedulers in the database. "
             "Cache libraries often flush "
             "in clear(), and so does a restore with --replace.",
-            do="give your cache its own Redis server, or deny its user FLUSHALL and FLUSHDB",
+            steps="give your cache its own Redis server, or deny its user FLUSHALL and FLUSHDB",
             since=old.at,
         )
     if new.uptime < old.uptime and not run_id:  # some providers hide the run ID
@@ -231,15 +238,17 @@ def _compare_same_process(
 def _build_restart_finding(
     old: NodeCheckpoint, new: NodeCheckpoint, commands: Commands
 ) -> Diagnosis:
-    return Diagnosis(
+    return Diagnosis.create(
         id=RESTARTED_ID,
         severity=Severity.SERIOUS,
-        what="Redis restarted",
-        seen=f"the uptime is {format_duration(new.uptime)}, "
+        title="Redis restarted",
+        summary=f"the uptime is {format_duration(new.uptime)}, "
         f"and was {format_duration(old.uptime)} at the previous check",
-        why="Writes that were not yet on disk are lost, and jobs that were active may run twice.",
-        do="check the Redis log to see why it stopped\n"
-        f"Check whether a restart can lose jobs:\n  {commands.sturdis('verify')}",
+        impact="Writes that were not yet on disk are lost, and active jobs may run twice.",
+        steps=(
+            "check the Redis log to see why it stopped",
+            make_step("check whether a restart can lose jobs", commands.sturdis("verify")),
+        ),
         since=old.at,
     )
 
@@ -248,13 +257,14 @@ def _build_failover_finding(
     old: NodeCheckpoint, new: NodeCheckpoint, commands: Commands
 ) -> Diagnosis:
     role = "a replica" if new.role == "slave" else "the master"
-    return Diagnosis(
+    return Diagnosis.create(
         id=FAILOVER_ID,
         severity=Severity.SERIOUS,
-        what="Redis failed over",
-        seen=f"a server that has been up for {format_duration(new.uptime)} now answers as {role}",
-        why="Writes that had not reached the replica are lost, and active jobs may run twice.",
-        do=f"check that the workers have reconnected:\n  {commands.sturdis('doctor')}",
+        title="Redis failed over",
+        summary=f"a server that has been up for {format_duration(new.uptime)} "
+        f"now answers as {role}",
+        impact="Writes that had not reached the replica are lost, and active jobs may run twice.",
+        steps=make_step("check that the workers have reconnected", commands.sturdis("doctor")),
         since=old.at,
     )
 
@@ -314,19 +324,18 @@ def _add_job_counts(cause: Diagnosis, before: CounterBaseline, round_: CheckRoun
         return cause
     jobs = sum(count_unfinished(queue.after.counts) for queue in round_.queues.values())
     counts = f"Unfinished jobs: {before.unfinished:,} at the previous check, {jobs:,} now"
-    return replace(cause, seen=f"{cause.seen}. {counts}")
+    return cause.revise(summary=f"{cause.explanation.summary}. {counts}")
 
 
 def _add_losses(cause: Diagnosis, losses: Mapping[str, int], commands: Commands) -> Diagnosis:
     by_loss = sorted(losses, key=lambda name: -losses[name])
     names = format_list([f"{losses[name]:,} in {name}" for name in by_loss], 10)
-    return replace(
-        cause,
-        severity=Severity.CRITICAL,
-        what=f"{cause.what}, and jobs were lost",
-        seen=f"{cause.seen}. Unfinished jobs lost since the previous check: {names}",
-        do=f"{_suggest_manual_restore(commands)}\n{cause.do}",
+    finding = cause.revise(
+        summary=f"unfinished jobs lost since the previous check: at least {names}",
+        evidence=[cause.explanation.summary],
+        steps=(keep_together(_suggest_manual_restore(commands), SCHEDULER_ADVICE), cause.steps),
     )
+    return replace(finding, severity=Severity.CRITICAL, what=f"{cause.title}, and jobs were lost")
 
 
 def _build_loss_finding(
@@ -334,30 +343,39 @@ def _build_loss_finding(
 ) -> Diagnosis:
     name = str(counters.queue)
     detail = (
-        "No event shows that they finished" if name in round_.queues else "The queue is gone too"
+        "no event shows that they finished" if name in round_.queues else "the queue is gone too"
     )
     fields = (field for master in round_.masters for field in master.after)
     flush = "" if any(field.startswith("cmdstat_") for field in fields) else "FLUSHALL, "
-    return Diagnosis(
+    return Diagnosis.create(
         id=JOBS_LOST_ID,
         severity=Severity.CRITICAL,
-        what="jobs were lost",
-        seen=f"{name}: {'' if jobs == counters.unfinished else 'at least '}{jobs:,} of the "
-        f"{counters.unfinished:,} jobs that were unfinished at the previous check are gone. "
-        f"{detail}",
-        why="Jobs disappear like this after obliterate(), drain(), clean(), "
+        title="jobs were lost",
+        subject=name,
+        summary=f"{'' if jobs == counters.unfinished else 'at least '}{jobs:,} of the "
+        f"{counters.unfinished:,} jobs that were unfinished at the previous check are gone",
+        evidence=[detail],
+        impact="Jobs disappear like this after obliterate(), drain(), clean(), "
         f"{flush}a manual DEL, or "
         "eviction.",
-        do=_suggest_manual_restore(commands),
+        steps=_suggest_manual_restore(commands),
         since=counters.at,
     ).with_queue(counters.queue)
 
 
-def _suggest_manual_restore(commands: Commands) -> str:
-    return (
-        "restore the jobs from a backup, or add them again. To see what is left, run:\n"
-        f"  {commands.sturdis('queues')}\n{capitalize(RESTORE_FIRST_MESSAGE)}"
-    )
+def _suggest_manual_restore(commands: Commands) -> Step:
+    purpose = "restore the jobs from a backup, or add them again. To see what is left, run"
+    return make_step(purpose, commands.sturdis("queues")).with_precautions(RESTORE_BEFORE_RESTART)
+
+
+def is_covered_by_event(finding: Diagnosis, sent: Sequence[Notice]) -> bool:
+    """Return whether a finding only shows the traces of a flush or loss that was reported."""
+    if finding.id == "keys.flushed":
+        return any(notice.finding.id == FLUSHED_ID for notice in sent)
+    if finding.id == "server.emptied":
+        restarts = [notice for notice in sent if notice.finding.id == RESTARTED_ID]
+        return bool(restarts and restarts[-1].lost_jobs)
+    return False
 
 
 def is_already_reported(
@@ -390,8 +408,7 @@ def throttle_event(
     earlier_losses = [
         earlier.lost_jobs
         for earlier in sent
-        if at - earlier.at < HOUR
-        and (earlier.finding.what, earlier.finding.place) == (event.what, event.place)
+        if at - earlier.at < HOUR and _get_event_type(earlier.finding) == _get_event_type(event)
     ]
     if len(earlier_losses) >= MAX_SIMILAR_EVENTS_PER_HOUR and lost_jobs <= 2 * max(earlier_losses):
         logger.debug("%s: not sent, because it was sent too often in the last hour", event.id)
@@ -401,3 +418,7 @@ def throttle_event(
     )
     note = THROTTLE_MESSAGE if len(earlier_losses) == MAX_SIMILAR_EVENTS_PER_HOUR - 1 else ""
     return Notice(kind="event", at=at, finding=event, note=note, lost_jobs=lost_jobs)
+
+
+def _get_event_type(event: Diagnosis) -> tuple[str, Severity, str]:
+    return event.id, event.severity, event.place

@@ -12,10 +12,11 @@ from statistics import multimode
 
 from msgspec.structs import replace
 
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.history import HOUR, MIN_PATTERN_JOBS
 from sturdis.health.doctor.rules import outcomes, queue_rules
-from sturdis.health.doctor.rules.advice import format_jobs_with_verb, format_possible_causes
+from sturdis.health.doctor.rules.advice import format_jobs_with_verb
 from sturdis.health.doctor.rules.outcomes import STALLED_ERROR
 from sturdis.health.watch.activity import ANY_ERROR, UNNAMED, AffectedJobs
 from sturdis.health.watch.alerting import reruns, retrying
@@ -39,6 +40,7 @@ from sturdis.health.watch.stats.failure_baseline import (
 )
 from sturdis.health.watch.stats.record import QueueStatsRecord
 from sturdis.model.bullmq.signature import signature_id
+from sturdis.model.explanation import list_possible_causes
 from sturdis.model.report import Severity
 from sturdis.text.logs import Logger
 from sturdis.text.units import format_duration
@@ -57,7 +59,7 @@ MIN_PER_TENANT_SCHEDULERS = 5
 """With this many schedulers for one job, they are assumed to be per customer, and a few failures
 are tolerated."""
 
-REQUEUE_FINDING_IDS = ("jobs.retrying", "jobs.looping", "jobs.stalling")
+REQUEUE_FINDING_IDS = get_ids_with_trait(FindingTrait.REQUEUES_JOBS)
 """Findings for jobs that are repeatedly requeued without finishing."""
 
 
@@ -341,9 +343,7 @@ def _diagnose_from_samples(
         return finding
     if finding.id == retrying.RETRYING_ID:
         if jobs := context.activity.retrying:
-            finding = replace(
-                finding, seen=f"{finding.seen}\n{format_jobs_with_verb(jobs)} in backoff"
-            )
+            finding = finding.extend(evidence=[f"{format_jobs_with_verb(jobs)} in backoff"])
         # Doctor's sample may not include the earliest affected job.
         since = min(finding.since or context.now, context.record.first_put_back or context.now)
         finding = replace(finding, since=since)
@@ -436,18 +436,22 @@ def _diagnose_crashing_workers(context: QueueContext) -> Diagnosis | None:
         "a failing health check restarts the workers",
     )
     counts = context.queue.after.counts
-    finding = Diagnosis(
+    finding = Diagnosis.create(
         id=WORKERS_CRASHING_ID,
         severity=Severity.CRITICAL,
-        what="workers keep crashing",
-        seen=f"{context.queue.name}: for {format_duration(context.now - record.stalls[0])}, "
-        "new workers have "
-        "been exiting in the middle of jobs. "
-        f"{format_jobs_with_verb(context.queue.after.waiting)} waiting, "
-        f"{counts.get('active', 0):,} active and {context.queue.failed_jobs:,} failed",
-        why="Their jobs stall, and fail once they exceed "
-        f"maxStalledCount.\n{format_possible_causes(causes)}",
-        do="check the log and the exit code of a crashed worker. Adding workers will not help",
+        title="workers keep crashing",
+        subject=context.queue.name,
+        summary=f"for {format_duration(context.now - record.stalls[0])}, "
+        "new workers have been exiting in the middle of jobs",
+        evidence=[
+            (
+                f"{format_jobs_with_verb(context.queue.after.waiting)} waiting, "
+                f"{counts.get('active', 0):,} active and {context.queue.failed_jobs:,} failed"
+            )
+        ],
+        impact="Their jobs stall, and fail once they exceed maxStalledCount.",
+        causes=list_possible_causes(causes),
+        steps="check the log and the exit code of a crashed worker. Adding workers will not help",
         since=record.stalls[0],
         subjects=(WHOLE_QUEUE_SUBJECT,),
     )

@@ -1,13 +1,14 @@
 """Builds the text of job failure alerts."""
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from sturdis.health.doctor.catalog import FindingTrait, has_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.history import REDACTED_ERROR_TEXT
 from sturdis.health.doctor.rules import outcomes, queue_rules
-from sturdis.health.doctor.rules.advice import join_sentences, join_steps
 from sturdis.health.watch.activity import AffectedJobs
 from sturdis.health.watch.alerting import reruns, retrying
 from sturdis.health.watch.alerting.queue_context import (
@@ -26,6 +27,11 @@ from sturdis.model.bullmq.failures import group_failures
 from sturdis.model.report import Severity
 from sturdis.text.units import format_list, make_printable, pluralize, truncate
 
+if TYPE_CHECKING:
+    from sturdis.model.steps import (
+        StepsLike,
+    )
+
 LIST_FAILED_ADVICE = "list the failed jobs with their errors, and fix the cause"
 
 FailingSubjects = dict[str, tuple[str, RunStats]]
@@ -42,13 +48,13 @@ def build_failure_alert(
     if not all(map(reruns.to_name_filter, names)):
         names = []
 
-    evidence = []
-    for subject, (_name, runs) in subjects.items():
-        evidence.append(
-            _format_counts(runs)
-            if subject == WHOLE_QUEUE_SUBJECT
-            else f"{subject}: {_format_counts(runs)}"
-        )
+    counts = [
+        _format_counts(runs)
+        if subject == WHOLE_QUEUE_SUBJECT
+        else f"{subject}: {_format_counts(runs)}"
+        for subject, (_name, runs) in subjects.items()
+    ]
+    evidence = counts[MAX_NAMES_SHOWN:]
     if WHOLE_QUEUE_SUBJECT in subjects:
         affected = [
             make_printable(name)
@@ -56,7 +62,7 @@ def build_failure_alert(
             if name and (runs.last_failed or 0) >= since
         ]
         if affected:
-            evidence.insert(1, f"job names: {format_list(affected, MAX_NAMES_SHOWN)}")
+            evidence.append(f"job names: {format_list(affected, MAX_NAMES_SHOWN)}")
 
     if every_job_fails:
         what = "all jobs are failing"
@@ -68,7 +74,7 @@ def build_failure_alert(
     else:
         what = "several kinds of jobs are failing"
 
-    advice = queue_rules.format_failure_advice(context.queue, context.commands)
+    advice: StepsLike = queue_rules.format_failure_advice(context.queue, context.commands)
     if context.queue.failed_jobs:
         jobs = AffectedJobs(since, name=names[0] if len(names) == 1 else "")
         advice = reruns.build_find_step(
@@ -82,13 +88,15 @@ def build_failure_alert(
     is_critical = every_job_fails or any(
         _is_main_job_failing(record, *jobs) for jobs in subjects.values()
     )
-    return Diagnosis(
+    return Diagnosis.create(
         id="jobs.failing" if every_job_fails else "jobs.name_failing",
         severity=Severity.CRITICAL if is_critical else Severity.SERIOUS,
-        what=what,
-        seen=f"{context.queue.name}: {join_sentences(*evidence)}",
-        why="A job that has used all its attempts is not retried automatically.",
-        do=advice,
+        title=what,
+        subject=context.queue.name,
+        summary="; ".join(counts[:MAX_NAMES_SHOWN]),
+        evidence=evidence,
+        impact="A job that has used all its attempts is not retried automatically.",
+        steps=advice,
         since=since,
         subjects=tuple(subjects),
         job_names=tuple(names),
@@ -111,7 +119,7 @@ def _format_counts(runs: RunStats) -> str:
         jobs = f"{incident.failed:,} jobs in a row"
     else:
         jobs = "1 job"
-    facts = [f"{jobs} failed after all attempts"]
+    facts = []
     if runs.usual_runs >= MIN_BASELINE_RUNS:
         percent = round(100 * runs.usual_failures / runs.usual_runs, 1)
         facts.append(f"the usual failure rate is {percent:g}%")
@@ -119,7 +127,8 @@ def _format_counts(runs: RunStats) -> str:
         facts.append(
             f"{pluralize(incident.completed_in_a_row, 'job has', 'jobs have')} completed since"
         )
-    return join_sentences(*facts)
+    remarks = f" ({', and '.join(facts)})" if facts else ""
+    return f"{jobs} failed after all attempts{remarks}"
 
 
 def add_error_details(
@@ -134,13 +143,12 @@ def add_error_details(
         return finding
     error = group_failures(failures)[0].reason
     if error and error != REDACTED_ERROR_TEXT:
-        finding = replace(
-            finding, seen=f"{finding.seen}. Most frequent error: {make_printable(error)}"
-        )
+        counts = finding.explanation.summary
+        finding = finding.revise(summary=f"{counts}. Most frequent error: {make_printable(error)}")
     if error.startswith(outcomes.get_recent_error_prefixes(failures)):
         for cause in from_doctor:
-            if cause.id in ("jobs.aborted", "jobs.stalling"):
-                return replace(finding, id=cause.id, what=cause.what, why=cause.why, do=cause.do)
+            if has_trait(cause.id, FindingTrait.LIBRARY_ERROR):
+                return replace(finding.with_causes_of(cause), id=cause.id, what=cause.title)
     return finding
 
 
@@ -152,7 +160,7 @@ def add_retry_advice(
     queue = context.queue
     # More jobs will fail before somebody runs the command.
     ongoing = [replace(jobs, until=None) for jobs in affected]
-    rerun = ""
+    rerun = None
     if finding.id == retrying.RETRYING_ID:
         rerun = reruns.build_promote_step(
             retrying.PROMOTE_ADVICE, queue.queue, context.commands, ongoing
@@ -160,4 +168,4 @@ def add_retry_advice(
     elif queue.failed_jobs:
         purpose = "then retry the jobs that failed in this incident"
         rerun = reruns.build_retry_step(purpose, queue.queue, context.commands, ongoing)
-    return replace(finding, do=join_steps(finding.do, rerun))
+    return finding.extend(steps=rerun)

@@ -65,15 +65,19 @@ def check_rule_queues(rules: Iterable[str], queues: Collection[Queue]) -> Iterat
 
 def diagnose_invalid_rules(*mistakes: str) -> list[Diagnosis]:
     """Report invalid rules as a finding, since a log warning would likely go unnoticed."""
-    finding = Diagnosis(
+    messages = [redact_passwords(mistake) for mistake in mistakes if mistake]
+    if not messages:
+        return []
+    finding = Diagnosis.create(
         id="watch.spec",
         severity=Severity.SERIOUS,
-        what="some alert rules are invalid",
-        seen=redact_passwords("\n".join(filter(None, mistakes))),
-        why="Invalid entries in expect and ignore are skipped. The valid entries still apply.",
-        do="correct the rules, and restart the watcher",
+        title="some alert rules are invalid",
+        summary=messages[0],
+        listing=messages[1:],
+        impact="Invalid entries in expect and ignore are skipped. The valid entries still apply.",
+        steps="correct the rules, and restart the watcher",
     )
-    return [finding] if finding.seen else []
+    return [finding]
 
 
 def _suggest_spelling(word: str, names: Collection[str]) -> str:

@@ -1,7 +1,5 @@
 """Builds alerts for server outages that affect all queues."""
 
-from msgspec.structs import replace
-
 from sturdis.errors import AccessError, SturdisError
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.alerting.events import CounterBaseline
@@ -9,6 +7,7 @@ from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN
 from sturdis.health.watch.alerting.visibility import COMMAND_REJECTION_IDS
 from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID
 from sturdis.model.report import Severity
+from sturdis.model.steps import collect_steps, keep_together
 from sturdis.text.redaction import redact_passwords
 from sturdis.text.units import format_list, pluralize
 
@@ -17,21 +16,21 @@ SERVER_WIDE_FINDING_IDS = COMMAND_REJECTION_IDS | {UNREACHABLE_FINDING_ID, "memo
 
 def diagnose_unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosis:
     """Return the finding for a check that could not examine the server."""
-    advice = error.do
+    steps = collect_steps(redact_passwords(error.do, keep_users=True))
     if has_answered and error.code == "target.unreachable":  # the address is known to be right
-        advice = (
-            "check that Redis is running, and that the network allows connections to it\n"
-            "If Redis has stopped, read its log, and start it again with the same data directory"
+        steps = keep_together(
+            "check that Redis is running, and that the network allows connections to it",
+            "if Redis has stopped, read its log, and start it again with the same data directory",
         )
-    return Diagnosis(
+    return Diagnosis.create(
         id=UNREACHABLE_FINDING_ID,
         severity=Severity.CRITICAL,
-        what="the watcher was denied access"
+        title="the watcher was denied access"
         if isinstance(error, AccessError)
         else "Redis is unreachable",
-        seen=redact_passwords(f"{error.what}: {error.why}"),
-        why="If your application cannot connect either, no jobs are being added or processed.",
-        do=redact_passwords(advice, keep_users=True),
+        summary=redact_passwords(f"{error.what}: {error.why}"),
+        impact="If your application cannot connect either, no jobs are being added or processed.",
+        steps=steps,
     )
 
 
@@ -42,7 +41,7 @@ def add_last_job_counts(finding: Diagnosis, baseline: CounterBaseline) -> Diagno
     fullest_first = sorted(baseline.queues.values(), key=lambda counters: -counters.unfinished)
     names = format_list([counters.queue.short_name for counters in fullest_first], MAX_NAMES_SHOWN)
     counts = (
-        f"At the last count, the server had {pluralize(baseline.unfinished, 'unfinished job')} in "
+        f"at the last count, the server had {pluralize(baseline.unfinished, 'unfinished job')} in "
         f"{pluralize(len(fullest_first), 'queue')} ({names})"
     )
-    return replace(finding, seen=f"{finding.seen}\n{counts}")
+    return finding.extend(evidence=[counts])

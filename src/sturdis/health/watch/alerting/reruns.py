@@ -9,11 +9,11 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 
 from sturdis.health.doctor.rules.advice import queue_command
-from sturdis.health.verify.checks.advice import format_step
 from sturdis.health.watch.activity import ANY_ERROR, AffectedJobs
 from sturdis.health.watch.notices import format_time_seconds
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
+from sturdis.model.steps import Step, make_step
 
 CLOCK_SKEW_SECONDS = 1
 """Margin added to time ranges, because events use the server's clock and jobs use the worker's."""
@@ -31,16 +31,16 @@ def to_name_filter(name: str) -> str:
 
 def build_find_step(
     purpose: str, queue: Queue, commands: Commands, jobs: AffectedJobs, state: str
-) -> str:
+) -> Step:
     """Return a read-only step that lists the jobs in a time range with their errors."""
     filters = _build_filter_args(jobs.name, ANY_ERROR, jobs.since, jobs.until)
-    return format_step(purpose, queue_command(commands, "find", queue, "--state", state, *filters))
+    return make_step(purpose, queue_command(commands, "find", queue, "--state", state, *filters))
 
 
 def build_retry_step(
     purpose: str, queue: Queue, commands: Commands, affected: Iterable[AffectedJobs]
-) -> str:
-    """Return a step that retries the affected jobs, or "" if they cannot be identified."""
+) -> Step | None:
+    """Return a step that retries the affected jobs, or None if they cannot be identified."""
     identified = [jobs for jobs in affected if jobs.signatures]
     retries = [
         queue_command(commands, "retry", queue, *filters)
@@ -48,19 +48,19 @@ def build_retry_step(
     ]
     if any(jobs.has_usual_error for jobs in identified):
         purpose = CAUTIOUS_RETRY_ADVICE
-    return format_step(purpose, *retries) if retries else ""
+    return make_step(purpose, *retries) if retries else None
 
 
 def build_promote_step(
     purpose: str, queue: Queue, commands: Commands, affected: Sequence[AffectedJobs]
-) -> str:
+) -> Step:
     """Return a step that promotes the affected jobs, skipping their backoff.
 
     The error does not have to be known, since these jobs would be retried anyway.
     """
     identified = [jobs for jobs in affected if jobs.signatures]
     selections = _iter_filter_args(identified or affected)
-    return format_step(
+    return make_step(
         purpose, *(queue_command(commands, "promote", queue, *filters) for filters in selections)
     )
 

@@ -8,8 +8,7 @@ from msgspec.structs import replace
 from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples
-from sturdis.health.doctor.rules.advice import format_jobs_with_verb, join_steps, queue_command
-from sturdis.health.verify.checks.advice import format_step
+from sturdis.health.doctor.rules.advice import format_jobs_with_verb, queue_command
 from sturdis.health.watch.activity import AffectedJobs, QueueActivity
 from sturdis.health.watch.alerting import reruns
 from sturdis.health.watch.notices import (
@@ -22,6 +21,7 @@ from sturdis.health.watch.notices import (
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
+from sturdis.model.steps import Steps, collect_steps, make_step, render_steps
 from sturdis.text.units import pluralize
 
 FAILURE_FINDING_IDS = get_ids_with_trait(FindingTrait.FAILS_JOBS)
@@ -96,7 +96,7 @@ def add_incident_summary(
     failed = max(counts.failed, counts.most_kept - counts.kept_before)
     sentences = []
     outcome = ""
-    retry = ""
+    retry: Steps = ()
     unretried = max(failed - counts.retried, stored_failures - counts.kept_before, 0)
     period = _select_incident_period(counts, finding, round_.at)
     affected = [replace(jobs, until=jobs.until or round_.at) for jobs in counts.affected]
@@ -117,7 +117,7 @@ def add_incident_summary(
             "skip the backoff of the jobs that failed an attempt in this incident. Any others, "
             "such as earlier ones, keep their schedule"
         )
-        retry = join_steps(
+        retry = collect_steps(
             retry, reruns.build_promote_step(purpose, queue.queue, commands, attempts)
         )
         outcome = outcome or OUTCOME_IN_BACKOFF
@@ -131,7 +131,9 @@ def add_incident_summary(
             outcome = outcome or OUTCOME_JOBS_REMOVED
     note = " ".join(filter(None, (end.note, *sentences)))
     state = _describe_queue_state(queue, round_) if queue else ""
-    return replace(end, note=note, outcome=end.outcome or outcome, retry=retry, queue_state=state)
+    return replace(
+        end, note=note, outcome=end.outcome or outcome, retry=render_steps(retry), queue_state=state
+    )
 
 
 def _describe_queue_state(queue: QueueSamples, round_: CheckRound) -> str:
@@ -168,17 +170,17 @@ def _select_incident_period(counts: IncidentCounts, finding: Diagnosis, end: flo
 
 def _suggest_retry(
     queue: Queue, commands: Commands, affected: Sequence[AffectedJobs], period: AffectedJobs
-) -> str:
+) -> Steps:
     purpose = "retry the jobs that failed with this incident's error"
     if retry := reruns.build_retry_step(purpose, queue, commands, affected):
         other_errors_hint = (
             "jobs that failed earlier or with other errors are not included. List all errors"
         )
-        return join_steps(
-            retry, format_step(other_errors_hint, queue_command(commands, "show", queue))
+        return collect_steps(
+            retry, make_step(other_errors_hint, queue_command(commands, "show", queue))
         )
     purpose = "list the jobs that failed during the incident, and decide which ones to retry"
-    return reruns.build_find_step(purpose, queue, commands, jobs=period, state="failed")
+    return (reruns.build_find_step(purpose, queue, commands, jobs=period, state="failed"),)
 
 
 def _describe_dropped_jobs(counts: IncidentCounts, failed: int, stored_failures: int) -> str:

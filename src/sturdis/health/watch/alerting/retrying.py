@@ -7,7 +7,6 @@ may have been succeeding all along.
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.rules.advice import join_sentences, join_steps
 from sturdis.health.watch.activity import AffectedJobs
 from sturdis.health.watch.alerting import reruns
 from sturdis.health.watch.alerting.queue_context import (
@@ -65,19 +64,17 @@ def build_retry_alert(context: QueueContext, name: str, backoff: BackoffStats) -
     queue = context.queue.queue
     affected = _select_affected_jobs(name, backoff)
     noun = "job" if name == OVERFLOW_JOB_NAME else f"{make_printable(name)} job"
-    evidence = join_sentences(
-        f"{pluralize(backoff.jobs, noun)} failed an attempt in the last "
-        f"{format_duration(context.now - backoff.since)}, and none has completed",
-        f"the queue has {pluralize(context.activity.retrying or 0, 'job')} in backoff",
-    )
     inspect = "list the jobs with their errors, and fix the cause"
-    finding = Diagnosis(
+    finding = Diagnosis.create(
         id=RETRYING_ID,
         severity=Severity.CRITICAL if context.record.is_main_name(name) else Severity.SERIOUS,
-        what=f"{noun}s are failing every attempt",
-        seen=f"{queue}: {evidence}",
-        why="Until a job has used all its attempts, BullMQ counts it as delayed, not as failed.",
-        do=join_steps(
+        title=f"{noun}s are failing every attempt",
+        subject=str(queue),
+        summary=f"{pluralize(backoff.jobs, noun)} failed an attempt in the last "
+        f"{format_duration(context.now - backoff.since)}, and none has completed",
+        evidence=[f"the queue has {pluralize(context.activity.retrying or 0, 'job')} in backoff"],
+        impact="Until a job has used all its attempts, BullMQ counts it as delayed, not as failed.",
+        steps=(
             reruns.build_find_step(
                 purpose=inspect,
                 queue=queue,

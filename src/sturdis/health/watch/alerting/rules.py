@@ -10,10 +10,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis, rank_diagnoses
 from sturdis.health.doctor.history import DAY, HOUR
 from sturdis.health.doctor.rules import queue_rules
-from sturdis.health.doctor.rules.advice import format_possible_causes
 from sturdis.health.watch.alerting import delayed, failing, safety_net, waiting
 from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN, QueueContext
 from sturdis.health.watch.notices import FAILING_SYMPTOM, WAITING_SYMPTOM, get_symptom
@@ -22,7 +22,9 @@ from sturdis.health.watch.stats.event_counts import QueueEventCounter, normalize
 from sturdis.health.watch.stats.record import SchedulerRecord
 from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.model.commands import Commands
+from sturdis.model.explanation import list_possible_causes
 from sturdis.model.report import Severity
+from sturdis.model.steps import keep_together
 from sturdis.text.logs import Logger
 from sturdis.text.units import format_duration, format_list
 
@@ -31,7 +33,7 @@ logger = Logger(__name__)
 SCHEDULER_GONE_ID = "schedulers.gone"
 PRODUCER_STOPPED_ID = "producer.stopped"
 
-BACKLOG_SYMPTOM_IDS = {"jobs.absent", "schedulers.overdue"}
+BACKLOG_SYMPTOM_IDS = get_ids_with_trait(FindingTrait.FOLLOWS_BACKLOG)
 """Findings that are redundant while the queue already has an alert for waiting jobs."""
 
 SCHEDULER_EXPIRY_SECONDS = 7 * DAY
@@ -271,16 +273,20 @@ def _build_scheduler_finding(
         "the application removed the scheduler",
         "Redis lost it, and the application has not added it again",
     )
-    return Diagnosis(
+    return Diagnosis.create(
         id=SCHEDULER_GONE_ID,
         severity=Severity.SERIOUS,
-        what="a job scheduler is missing" if len(titles) == 1 else "job schedulers are missing",
-        seen=f"{context.queue.name}: {format_list(titles, MAX_NAMES_SHOWN)}, last seen "
+        title="a job scheduler is missing" if len(titles) == 1 else "job schedulers are missing",
+        subject=context.queue.name,
+        summary=f"missing: {format_list(titles, MAX_NAMES_SHOWN)}, last seen "
         f"{format_duration(context.now - schedules[0].last_seen)} ago",
-        why=f"The scheduled jobs no longer run.\n{format_possible_causes(causes)}",
-        do="add the scheduler again, with upsertJobScheduler() or the repeat option of add()\n"
-        "If it was removed on purpose, "
-        f"pass {queue_rules.format_ignore_option(context.queue.queue, SCHEDULER_GONE_ID)}",
+        impact="The scheduled jobs no longer run.",
+        causes=list_possible_causes(causes),
+        steps=keep_together(
+            "add the scheduler again, with upsertJobScheduler() or the repeat option of add()",
+            "if it was removed on purpose, "
+            f"pass {queue_rules.format_ignore_option(context.queue.queue, SCHEDULER_GONE_ID)}",
+        ),
         since=schedules[-1].last_seen,
         subjects=tuple(f"scheduler {title}" for title in titles),
     )
@@ -296,16 +302,19 @@ def _record_idle_producer(context: QueueContext) -> None:
     if context.queue.expected.runs_every or not arrivals.is_quiet(context.now, context.every):
         return
     hint = queue_rules.format_expect_option(context.queue.queue, "runsEvery=1h")
-    finding = Diagnosis(
+    finding = Diagnosis.create(
         id=PRODUCER_STOPPED_ID,
         severity=Severity.MINOR,
-        what="no new jobs are being added",
-        seen=f"{context.queue.name}: no job was added for "
-        f"{format_duration(context.now - arrivals.last)}",
-        why=format_possible_causes(
+        title="no new jobs are being added",
+        subject=context.queue.name,
+        summary=f"no job was added for {format_duration(context.now - arrivals.last)}",
+        causes=list_possible_causes(
             ("there is no work", "the producer has stopped", "the producer uses another queue")
         ),
-        do=f"check the log of the application that adds these jobs\nTo get an alert, pass {hint}",
+        steps=(
+            "check the log of the application that adds these jobs",
+            f"to get an alert, pass {hint}",
+        ),
         since=arrivals.last,
     )
     context.unusual.append(finding)

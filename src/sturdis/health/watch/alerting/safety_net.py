@@ -11,12 +11,12 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.history import MIN_PATTERN_JOBS
 from sturdis.health.doctor.rules.advice import format_jobs_with_verb, queue_command
 from sturdis.health.doctor.rules.outcomes import MAX_FAILURE_AGE_SECONDS, MIN_RECOVERY_COMPLETIONS
-from sturdis.health.verify.checks.advice import format_step
 from sturdis.health.watch.alerting.queue_context import QueueContext
 from sturdis.health.watch.notices import get_symptom
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.health.watch.stats.record import OUTCOME_WINDOW_SIZE
 from sturdis.model.report import Severity
+from sturdis.model.steps import make_step
 
 CRITICAL_FAILURE_RATIO = 0.4
 """Failure ratio that is considered critical. Lower than the `doctor` threshold because `doctor`
@@ -27,13 +27,14 @@ def diagnose_from_counts(context: QueueContext) -> Iterator[Diagnosis]:
     """Yield critical findings based on job counts alone, without running `doctor`."""
     queue = context.queue
     if context.lacks_workers and not queue.after.is_paused:
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="workers.none",
             severity=Severity.CRITICAL,
-            what="jobs are waiting, but no worker is connected",
-            seen=f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting",
-            why="A deployment may be replacing the workers. An alert follows if they stay away.",
-            do="if no deployment is running, start the workers",
+            title="jobs are waiting, but no worker is connected",
+            subject=queue.name,
+            summary=f"{format_jobs_with_verb(queue.after.waiting)} waiting",
+            impact="A deployment may be replacing the workers. An alert follows if they stay away.",
+            steps="if no deployment is running, start the workers",
         )
 
     record = context.record
@@ -46,13 +47,16 @@ def diagnose_from_counts(context: QueueContext) -> Iterator[Diagnosis]:
         and not has_recovered
         and not is_old
     ):
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="jobs.failing",
             severity=Severity.CRITICAL,
-            what="many jobs are failing",
-            seen=f"{queue.name}: {failed} of the last {finished} jobs failed after all attempts",
-            why="This rate is usual for the queue, or too few jobs have failed for an alert.",
-            do=format_step("list the errors", queue_command(context.commands, "show", queue.queue)),
+            title="many jobs are failing",
+            subject=queue.name,
+            summary=f"{failed} of the last {finished} jobs failed after all attempts",
+            impact="This rate is usual for the queue, or too few jobs have failed for an alert.",
+            steps=make_step(
+                "list the errors", queue_command(context.commands, "show", queue.queue)
+            ),
         )
 
 

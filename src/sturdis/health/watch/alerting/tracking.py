@@ -11,11 +11,11 @@ from collections.abc import Collection, Iterable, Mapping
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait, has_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples
 from sturdis.health.doctor.history import RecentQueueHistory
-from sturdis.health.watch import advice, notices
+from sturdis.health.watch import notices
 from sturdis.health.watch.activity import QueueActivity
 from sturdis.health.watch.alerting import recovery, resolution
 from sturdis.health.watch.alerting.queue_context import WHOLE_QUEUE_SUBJECT
@@ -32,6 +32,7 @@ from sturdis.health.watch.notices import (
 from sturdis.health.watch.rounds import SAMPLING_BLIND_SPOTS, UNREACHABLE_FINDING_ID, CheckRound
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.report import Severity
+from sturdis.model.steps import merge_steps
 from sturdis.text.logs import Logger
 from sturdis.text.units import format_list
 
@@ -223,10 +224,13 @@ def _merge_findings(first: Diagnosis, other: Diagnosis) -> Diagnosis:
     if set(other.subjects) <= set(first.subjects):
         return first
     has_job_names = first.job_names and other.job_names
+    addition = other.explanation
+    merged = first.extend(evidence=addition.evidence, listing=addition.listing).revise(
+        summary=f"{first.explanation.summary}; {addition.summary}",
+        steps=merge_steps((first.steps, other.steps)),
+    )
     return replace(
-        first,
-        seen=f"{first.seen}\n{other.seen.removeprefix(f'{other.place}: ')}",
-        do=advice.merge_advice((first.do, other.do)),
+        merged,
         subjects=(*first.subjects, *other.subjects),
         job_names=(*first.job_names, *other.job_names) if has_job_names else (),
     )
@@ -286,7 +290,7 @@ def _get_resolution_note(tracked: TrackedFinding) -> str:
         return notices.EXPIRED_NOTE
     if tracked.finding.id == "archive" and tracked.finding.now:
         return notices.LOSS_CLEARED_NOTE
-    if tracked.finding.id in ("keys.evicted", "keys.flushed"):
+    if has_trait(tracked.finding.id, FindingTrait.DELETES_KEYS):
         return notices.STILL_MISSING_NOTE
     return "" if tracked.is_cured else UNCONFIRMED_FIX_NOTES.get(tracked.finding.id, "")
 

@@ -12,6 +12,7 @@ from sturdis.model import replies
 from sturdis.model.commands import Commands
 from sturdis.model.ignore import UNAVAILABLE_ID_PREFIX
 from sturdis.model.report import Severity
+from sturdis.model.steps import make_step
 from sturdis.text.units import pluralize
 
 SUBJECT_DESCRIPTIONS = {
@@ -119,14 +120,16 @@ def _diagnose_blind_spots(
             reasons[other] for other in reasons.keys() - {SERVER_CHECKS_ID}
         ):
             continue
-        yield Diagnosis(
+        yield Diagnosis.create(
             id=f"{UNAVAILABLE_ID_PREFIX}{name}",
             severity=Severity.SERIOUS,
-            what=f"{SUBJECT_DESCRIPTIONS.get(name, 'parts of the server')} could not be checked",
-            seen=reason,
-            why="Until this is fixed, problems in this area raise no alert.",
-            do="check the credentials and permissions that the watcher uses\n"
-            f"Run the same checks from your machine:\n  {commands.sturdis('doctor')}",
+            title=f"{SUBJECT_DESCRIPTIONS.get(name, 'parts of the server')} could not be checked",
+            summary=reason,
+            impact="Until this is fixed, problems in this area raise no alert.",
+            steps=(
+                "check the credentials and permissions that the watcher uses",
+                make_step("run the same checks from your machine", commands.sturdis("doctor")),
+            ),
         )
 
 
@@ -178,15 +181,15 @@ def _diagnose_lost_follower(
         evidence = "the backup process is no longer connected to the server"
         why = "Jobs that are added now are not backed up."
     advice = (
-        "check its log, and restart it if it has stopped\n"
-        f"Then check that it has reconnected:\n  {commands.redis('info', 'replication')}"
+        "check its log, and restart it if it has stopped",
+        make_step("then check that it has reconnected", commands.redis("info", "replication")),
     )
-    yield Diagnosis(
+    yield Diagnosis.create(
         id=name,
         severity=Severity.SERIOUS,
-        what=what,
-        seen=evidence,
-        why=why,
-        do=advice,
+        title=what,
+        summary=evidence,
+        impact=why,
+        steps=advice,
         since=group.missed_since,
     )

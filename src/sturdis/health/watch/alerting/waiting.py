@@ -16,8 +16,6 @@ from sturdis.health.doctor.history import HOUR, MIN_PATTERN_JOBS
 from sturdis.health.doctor.rules import queue_rules
 from sturdis.health.doctor.rules.advice import (
     format_jobs_with_verb,
-    format_possible_causes,
-    join_sentences,
     queue_command,
 )
 from sturdis.health.doctor.rules.waiting import (
@@ -31,7 +29,12 @@ from sturdis.health.watch.notices import WAITING_SYMPTOM
 from sturdis.health.watch.stats.event_counts import OVERFLOW_JOB_NAME
 from sturdis.health.watch.stats.failure_baseline import RunStats
 from sturdis.health.watch.stats.traffic_baseline import Backlog
+from sturdis.model.explanation import Cause, list_possible_causes
 from sturdis.model.report import Severity
+from sturdis.model.steps import (
+    StepsLike,
+    make_step,
+)
 from sturdis.text.logs import Logger
 from sturdis.text.units import format_duration, format_precise_duration, make_printable
 
@@ -47,7 +50,7 @@ STARTUP_SECONDS = 2
 MAX_RATE_LIMITED_SECONDS = HOUR
 """Maximum time a queue is expected to stay rate limited. Hourly quotas are common."""
 
-DIGEST_FINDING_IDS = {"jobs.overlong", "jobs.starved"}
+DIGEST_FINDING_IDS = get_ids_with_trait(FindingTrait.OFTEN_HARMLESS)
 DELAY_FINDING_IDS = get_ids_with_trait(FindingTrait.ONLY_DELAYS) | DIGEST_FINDING_IDS
 """Doctor findings that can explain a long wait but also occur in healthy queues."""
 
@@ -70,7 +73,7 @@ SLOW_JOBS_HOLD_FACTOR = 18
 """How long slow jobs keep an alert open after the backlog drains, as a multiple of `late_seconds`.
 """
 
-SLOW_JOBS_CAUSES = format_possible_causes(
+SLOW_JOBS_CAUSES = list_possible_causes(
     ("a service that the jobs call is slow", "a deployment made them slower")
 )
 SLOW_JOBS_ADVICE = (
@@ -131,16 +134,13 @@ def _extend_slow_jobs_alert(context: QueueContext) -> Diagnosis | None:
     slowdowns = _describe_slow_jobs(context, notified.since or 0)
     if not slowdowns or not context.record.total.slow_duration:
         return None
-    evidence = join_sentences(
-        f"{format_jobs_with_verb(context.queue.after.waiting)} waiting", *slowdowns
-    )
-    what = "jobs are still taking longer than usual"
-    return replace(
-        notified,
-        what=what,
-        seen=f"{context.queue.name}: {evidence}",
-        why=SLOW_JOBS_CAUSES,
-        do=SLOW_JOBS_ADVICE,
+    return replace(notified, what="jobs are still taking longer than usual").revise(
+        summary=f"{format_jobs_with_verb(context.queue.after.waiting)} waiting, and {slowdowns[0]}",
+        evidence=slowdowns[1:],
+        listing=(),
+        impact="",
+        causes=SLOW_JOBS_CAUSES,
+        steps=SLOW_JOBS_ADVICE,
     )
 
 
@@ -284,7 +284,7 @@ def _explain_backlog(
             return replace(cause, severity=Severity.SERIOUS)
         # Doctor's explanation is better, unless the history shows that jobs became slower.
         if not _describe_slow_jobs(context, backlog.counted_since):
-            return replace(finding, why=cause.why, do=cause.do)
+            return finding.with_causes_of(cause)
     return finding
 
 
@@ -310,18 +310,17 @@ def _record_slowdown(context: QueueContext) -> None:
         if runs.last_run > context.now - context.every
     ]
     if slowdowns:
-        evidence = f"{context.queue.name}: {join_sentences(*slowdowns)}"
-        what = "jobs have become slower"
-        context.unusual.append(
-            Diagnosis(
-                id="jobs.slow",
-                severity=Severity.MINOR,
-                what=what,
-                seen=evidence,
-                why=SLOW_JOBS_CAUSES,
-                do=SLOW_JOBS_ADVICE,
-            )
+        finding = Diagnosis.create(
+            id="jobs.slow",
+            severity=Severity.MINOR,
+            title="jobs have become slower",
+            subject=context.queue.name,
+            summary=slowdowns[0],
+            evidence=slowdowns[1:],
+            causes=SLOW_JOBS_CAUSES,
+            steps=SLOW_JOBS_ADVICE,
         )
+        context.unusual.append(finding)
 
 
 def _format_slowdown(name: str, runs: RunStats, duration: float) -> str:
@@ -342,43 +341,49 @@ def _build_backlog_finding(context: QueueContext, backlog: Backlog) -> Diagnosis
     queue = context.queue
     waits = context.record.waits
     wait = format_duration(context.activity.wait)
-    evidence = (
-        f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting, the oldest for {wait}"
-    )
+    summary = f"{format_jobs_with_verb(queue.after.waiting)} waiting, the oldest for {wait}"
     if waits.usual is not None:
-        evidence += f" (usually {format_precise_duration(waits.usual)})"
-    what = "jobs are waiting too long"
-    advice = "run more workers, or move bulk jobs to their own queue"
-    why = format_possible_causes(
-        ("more jobs are being added than usual", "fewer workers are running")
-    )
+        summary += f" (usually {format_precise_duration(waits.usual)})"
+    title = "jobs are waiting too long"
+    fix: StepsLike = "run more workers, or move bulk jobs to their own queue"
+    impact = ""
+    causes: Sequence[Cause] = ()
     if slowdowns := _describe_slow_jobs(context, backlog.counted_since):
-        what = "jobs are taking longer than usual, and a backlog has built up"
-        evidence = join_sentences(evidence, *slowdowns)
-        why = SLOW_JOBS_CAUSES
-        advice = SLOW_JOBS_ADVICE
+        title = "jobs are taking longer than usual, and a backlog has built up"
+        summary += f", and {slowdowns[0]}"
+        causes = SLOW_JOBS_CAUSES
+        fix = SLOW_JOBS_ADVICE
     elif queue.after.is_limited:
-        why = "The queue has a rate limit. If the limit is reached, more workers will not help."
-        advice = (
+        impact = "The queue has a rate limit. If the limit is reached, more workers will not help."
+        fix = (
             "check the rate limit, which your application sets with "
             f"{describe_rate_limit_source(queue)}"
         )
     elif context.now - waits.last_fetch >= STUCK_WAIT_FACTOR * context.late_seconds:
-        what = "jobs are waiting, but none is being picked up"
-        why = f"If the active jobs are not expected to take this long, {HANG_CAUSES_MESSAGE}."
-        advice = STUCK_JOBS_ADVICE
+        title = "jobs are waiting, but none is being picked up"
+        impact = f"If the active jobs are not expected to take this long, {HANG_CAUSES_MESSAGE}."
+        fix = STUCK_JOBS_ADVICE
     elif backlog.is_explained and queue.after.waiting < backlog.most_jobs:
-        what = "the workers are catching up after an outage"
-        why = "Jobs are being processed again, and the backlog is shrinking."
+        title = "the workers are catching up after an outage"
+        impact = "Jobs are being processed again, and the backlog is shrinking."
+    else:
+        causes = list_possible_causes(
+            ("more jobs are being added than usual", "fewer workers are running")
+        )
     show_command = queue_command(context.commands, "show", queue.queue)
-    advice += f"\nCheck whether the backlog is shrinking:\n  {show_command}"
-    advice += f"\n{queue_rules.format_wait_hint(queue.queue, context.activity.wait)}"
-    return Diagnosis(
+    return Diagnosis.create(
         id=BACKLOG_FINDING_ID,
         severity=Severity.SERIOUS,
-        what=what,
-        seen=evidence,
-        why=why,
-        do=advice,
+        title=title,
+        subject=queue.name,
+        summary=summary,
+        evidence=slowdowns[1:],
+        impact=impact,
+        causes=causes,
+        steps=(
+            fix,
+            make_step("check whether the backlog is shrinking", show_command),
+            queue_rules.format_wait_hint(queue.queue, context.activity.wait),
+        ),
         since=backlog.since,
     )

@@ -20,6 +20,7 @@ from sturdis.health.watch.notify.message import AlertMessage
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.health.watch.state import StateFolder, WatchState
 from sturdis.model.report import Severity
+from sturdis.model.steps import make_step
 from sturdis.text.invocation import sturdis
 from sturdis.text.logs import Logger
 
@@ -88,15 +89,15 @@ class Dispatcher:
 
     def findings(self) -> list[Diagnosis]:
         """Return a finding if the last heartbeat failed."""
-        finding = Diagnosis(
+        finding = Diagnosis.create(
             id="watch.heartbeat",
             severity=Severity.SERIOUS,
-            what="heartbeat pings are failing",
-            seen=self._state.heartbeat_failure,
-            why="If the watcher stops, you may not be notified.",
-            do=f"check the heartbeat URL, then test it:\n  {sturdis()} watch --test",
+            title="heartbeat pings are failing",
+            summary=self._state.heartbeat_failure,
+            impact="If the watcher stops, you may not be notified.",
+            steps=make_step("check the heartbeat URL, then test it", f"{sturdis()} watch --test"),
         )
-        return [finding] if self._heartbeat and finding.seen else []
+        return [finding] if self._heartbeat and self._state.heartbeat_failure else []
 
     def enqueue(self, notices: Sequence[Notice], round_: CheckRound) -> Sequence[Notice]:
         """Queue notices, save the state, and return the notices that are not silenced."""

@@ -37,6 +37,8 @@ def _format_incident_name(finding: Diagnosis, level: int) -> str:
 
 def get_incident_name(notice: Notice) -> str:
     """Return the incident name for a notice, or an empty string if it should not page."""
+    if notice.merged_into:
+        return ""
     if notice.kind in ("event", "test"):
         return f"{notice.kind} {get_finding_key(notice.finding)} {notice.at}"
     if notice.kind in ("resolved", "digest"):

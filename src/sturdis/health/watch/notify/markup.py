@@ -4,7 +4,7 @@ import re
 import textwrap
 from collections.abc import Callable
 
-from sturdis.text.pasteable import split_commands
+from sturdis.text.pasteable import COMMAND_INDENT
 
 _MENTION_PATTERN = re.compile(
     r"@(?=(?:everyone|here|channel|all|room)\b)|<(?=[!@#]|/?at>|users/|https?:)|\](?=\()",
@@ -17,16 +17,17 @@ _MARKUP_PATTERN = re.compile(r"[*~|\\<>`]|\b_|_\b|^#|\]\(")
 
 
 def render_markdown(text: str) -> str:
-    """Render text as Markdown, formatting commands as code and escaping markup in names."""
-    parts = []
-    for prose, command in split_commands(text):
-        parts.append(_CODE_OR_WORD_PATTERN.sub(_escape_word, re.sub(" {3,}", " ", prose)))
-        if "`" in command:
-            fence = "`" * max(3, 1 + max(map(len, re.findall("`+", command))))
-            parts.append(f"\n{fence}\n{command}\n{fence}\n")
-        elif command:
-            parts.append(f"`{command}`")
-    return "".join(parts)
+    """Render text as Markdown, with a code block for each command, and no markup in names."""
+    return "\n".join(map(_render_line, text.split("\n")))
+
+
+def _render_line(line: str) -> str:
+    if not line.startswith(COMMAND_INDENT):
+        return _CODE_OR_WORD_PATTERN.sub(_escape_word, line)
+    # Slack and Discord end a block at three backticks, and have no longer fence. A backtick is
+    # always inside a single-quoted argument, which an empty pair of quotes does not change.
+    command = re.sub("``(?=`)", "``''", line.removeprefix(COMMAND_INDENT))
+    return f"```\n{command}\n```"
 
 
 def render_adaptive_card(text: str) -> str:
@@ -63,7 +64,7 @@ def split_posts(text: str, limit: int, render: Callable[[str], str]) -> list[str
     for line in text.split("\n"):
         if fits(line):
             lines.append(line)
-        elif any(command for _prose, command in split_commands(line)):
+        elif line.startswith(COMMAND_INDENT):
             # A truncated command could lose some filters and affect more jobs than intended.
             lines.append("This command is too long for a post. See the watcher's output.")
         else:

@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from functools import cached_property
 from math import inf
@@ -22,12 +22,12 @@ from sturdis.health.watch.notify.paragraphs import (
 )
 from sturdis.model import formats
 from sturdis.model.report import Severity
+from sturdis.text.pasteable import COMMAND_INDENT
 from sturdis.text.units import escape_controls, format_list, truncate
 
-MAX_MOBILE_LENGTH = 1000
-"""Messages longer than this include possible causes only for their first item."""
-
 MAX_TITLE_LENGTH = 200
+
+_URGENT_KINDS = ("event", "problem", "reminder")
 
 TRUNCATION_NOTE = "This message was shortened. The watcher's output has the full text."
 
@@ -49,15 +49,23 @@ class AlertMessage(Struct, frozen=True, dict=True):
     """The dashboard URL, or an empty string if there is none."""
 
     @cached_property
+    def _described_notices(self) -> list[Notice]:
+        """The notices in the text. The webhook payload also has those that were merged."""
+        ids = {notice.finding.id for notice in self.notices}
+        return [notice for notice in self.notices if notice.merged_into not in ids]
+
+    @cached_property
     def groups(self) -> list[NoticeGroup]:
         """Grouped notices, with the most urgent first and superseded notices last."""
         groups: dict[tuple[object, ...], list[Notice]] = {}
-        for notice in self.notices:
+        for notice in self._described_notices:
             finding = notice.finding
             # A group shows only its first queue's note, so the note is part of the key.
             note = notice.resolution_headline if notice.effective_outcome else notice.note
             key = notice.at, notice.kind, finding.id, finding.what, finding.severity, note
-            groups.setdefault(key[:2] if notice.kind == "digest" else key, []).append(notice)
+            groups.setdefault(key[:2] if notice.kind in ("digest", "risk") else key, []).append(
+                notice
+            )
         latest = {notice.key: notice.at for notice in self.notices if notice.kind != "digest"}
 
         def rank(group: NoticeGroup) -> tuple[float, ...]:
@@ -72,7 +80,9 @@ class AlertMessage(Struct, frozen=True, dict=True):
     @property
     def priority(self) -> Priority:
         """The highest priority, considering only the latest notice for each finding."""
-        latest = {(notice.key, notice.kind == "digest"): notice for notice in self.notices}
+        latest = {
+            (notice.key, notice.kind == "digest"): notice for notice in self._described_notices
+        }
         return max(map(_get_priority, latest.values()))
 
     @property
@@ -87,10 +97,17 @@ class AlertMessage(Struct, frozen=True, dict=True):
     @property
     def title(self) -> str:
         """A one-line title with the deployment, queue and most urgent notice."""
-        locations = (
-            format_short_location(group[0].finding) or group[0].finding.id for group in self.groups
+        first, *later = (group[0] for group in self.groups)
+        labels = (
+            format_short_location(notice.finding) or notice.finding.title
+            for notice in later
+            if notice.finding.queue or (notice.kind in _URGENT_KINDS and notice.key != first.key)
         )
-        _first, *others = dict.fromkeys(locations)
+        others = [
+            label
+            for label in dict.fromkeys(labels)
+            if label != format_short_location(first.finding)
+        ]
         suffix = f" (also: {truncate(format_list(others, 2), 80)})" if others else ""
         return truncate(self._first_line, MAX_TITLE_LENGTH - len(suffix)) + suffix
 
@@ -110,42 +127,52 @@ class AlertMessage(Struct, frozen=True, dict=True):
     def summary(self, limit: float = inf) -> str:
         """Return the short body of the message, without its title and link.
 
-        Every item keeps its facts and advice unless the result exceeds `limit`, the service's size
-        limit in bytes. Commands that restore or retry jobs are the last advice to be dropped.
+        Every item has its summary and first step unless the result exceeds `limit`, the service's
+        size limit in bytes. Commands that restore or retry jobs are the last steps to be dropped.
         """
-        details = [DetailLevel.CAUSES] * len(self.groups)
+        details = [DetailLevel.ALERT] * len(self.groups)
         sizes = [
-            _get_encoded_size(format_paragraph(group, DetailLevel.CAUSES) + "\n")
+            _get_encoded_size(format_paragraph(group, DetailLevel.ALERT) + "\n")
             for group in self.groups
         ]
         recovery_indexes = {
             n for n, group in enumerate(self.groups) if any(map(has_recovery_commands, group))
         }
-        available_bytes = limit - _get_encoded_size(TRUNCATION_NOTE)
-        steps: list[tuple[DetailLevel, float, set[int]]] = [
-            (DetailLevel.ALL_STEPS, min(available_bytes, MAX_MOBILE_LENGTH), {0}),
-            (DetailLevel.ALL_STEPS, available_bytes, set()),
-            (DetailLevel.ALL_FACTS, available_bytes, recovery_indexes),
-            (DetailLevel.FIRST_STEP, available_bytes, set()),
-            (DetailLevel.FIRST_FACTS, available_bytes, recovery_indexes),
-            (DetailLevel.FIRST_FACTS, available_bytes, set()),
-            (DetailLevel.HEADLINE, available_bytes, set()),
+        pointers = list(self._iter_pointers())
+        max_bytes = limit - _get_encoded_size("\n".join((*pointers, TRUNCATION_NOTE)))
+        reductions: list[tuple[DetailLevel, set[int]]] = [
+            (DetailLevel.SHORT_WITH_STEP, set()),
+            (DetailLevel.SHORT_SUMMARY, recovery_indexes),
+            (DetailLevel.SHORT_SUMMARY, set()),
+            (DetailLevel.HEADLINE, set()),
         ]
-        for detail, max_bytes, exempt_indexes in steps:
+        for detail, exempt_indexes in reductions:
             for index in reversed(range(len(details))):
                 if sum(sizes) > max_bytes and index not in exempt_indexes:
                     details[index] = min(detail, details[index])
                     sizes[index] = _get_encoded_size(
                         format_paragraph(self.groups[index], details[index]) + "\n"
                     )
-        lines = self._render_text(details).split("\n")
-        if min(details) < DetailLevel.CAUSES:
+        lines = [*self._render_text(details).split("\n"), *pointers]
+        if min(details) < DetailLevel.ALERT:
             lines.append(TRUNCATION_NOTE)
         while (
             lines[1:] and _get_encoded_size("\n".join(lines)) > limit
         ):  # only whole lines are dropped
             del lines[-2]
         return "\n".join(lines)
+
+    def _iter_pointers(self) -> Iterator[str]:
+        """Yield the commands that show the details, unless the message links to the dashboard."""
+        commands = dict.fromkeys(notice.details_command for notice in self._described_notices)
+        for command in () if self.page else filter(None, commands):
+            is_for_warnings = all(
+                notice.kind == "risk"
+                for notice in self.notices
+                if notice.details_command == command
+            )
+            label = "For the configuration fixes, run:" if is_for_warnings else "For details, run:"
+            yield f"{label}\n{COMMAND_INDENT}{escape_controls(command)}"
 
     def _render_text(self, details: Sequence[DetailLevel]) -> str:
         first, *others = map(format_paragraph, self.groups, details)
@@ -174,7 +201,7 @@ def _get_encoded_size(text: str) -> int:
 
 
 def _get_priority(notice: Notice) -> Priority:
-    if notice.kind in ("event", "problem", "reminder"):
+    if notice.kind in _URGENT_KINDS:
         by_severity = {Severity.CRITICAL: Priority.URGENT, Severity.SERIOUS: Priority.HIGH}
         return by_severity.get(notice.finding.severity, Priority.NORMAL)
     return Priority.NORMAL if notice.needs_attention or notice.kind == "test" else Priority.LOW

@@ -5,19 +5,23 @@ from datetime import UTC, datetime
 from enum import IntEnum
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.advice import drop_repeated_steps, merge_advice
 from sturdis.health.watch.notices import Notice, format_short_location, format_time_seconds
-from sturdis.model.precautions import DATA_LOSS_MARKER
+from sturdis.model.explanation import Explanation, Likelihood
+from sturdis.model.steps import (
+    Steps,
+    collect_steps,
+    iter_step_lines,
+    merge_steps,
+    select_first_step,
+)
 from sturdis.text.pasteable import (
     COMMAND_INDENT,
     ensure_period,
-    format_advice_lines,
-    split_advice_steps,
 )
 from sturdis.text.units import capitalize, format_duration, format_list, pluralize, truncate
 
 MAX_EVIDENCE_LENGTH = 220
-"""Maximum characters of evidence per queue when a message has to be shortened."""
+"""Maximum characters of a summary when a message has to be shortened."""
 
 MAX_HEADLINE_QUEUES = 3
 """Maximum number of queues listed in a headline."""
@@ -26,20 +30,19 @@ MAX_QUEUES_SHOWN = 10
 """Maximum number of queues that are shown in detail under one headline."""
 
 NoticeGroup = Sequence[Notice]
-"""Notices that differ only in their queue."""
+"""Notices that differ only in their queue, or all entries of a digest or a list of warnings."""
 
 
 class DetailLevel(IntEnum):
     """Verbosity of a message item. Each level includes the previous levels."""
 
     HEADLINE = 0
-    FIRST_FACTS = 1
-    FIRST_STEP = 2
-    ALL_FACTS = 3
-    ALL_STEPS = 4
-    CAUSES = 5
-    FULL = 6
-    """Adds the less likely causes and exact times. Used for the watcher's own output."""
+    SHORT_SUMMARY = 1
+    SHORT_WITH_STEP = 2
+    ALERT = 3
+    """The summary, the likely cause and the first step. Lower levels only meet a size limit."""
+    FULL = 4
+    """All evidence, causes and steps, with exact times. Used for the watcher's own output."""
 
 
 def has_recovery_commands(notice: Notice) -> bool:
@@ -52,10 +55,9 @@ def format_headline(group: NoticeGroup) -> str:
     first = group[0]
     if first.kind == "digest":
         return "Daily digest"
-    locations = (format_short_location(notice.finding) for notice in group)
-    names = format_list(
-        [truncate(location) for location in locations if location], MAX_HEADLINE_QUEUES
-    )
+    if first.kind == "risk" and (count := len(_split_by_finding(group))) > 1:
+        return f"{count} configuration warnings"
+    names = _format_locations(group)
     if first.kind == "resolved":
         line = " in ".join(filter(None, (first.resolution_headline, names)))
     else:
@@ -71,31 +73,40 @@ def format_paragraph(group: NoticeGroup, detail: DetailLevel) -> str:
         return f"{format_headline(group)} [{first.finding.id}]"
     if first.kind == "digest":
         return "\n".join((format_headline(group), *_iter_digest_lines(group, detail)))
+    if first.kind == "risk" and len(warnings := _split_by_finding(group)) > 1:
+        if detail is DetailLevel.FULL:
+            paragraphs = "\n\n".join(format_paragraph(warning, detail) for warning in warnings)
+            return f"{format_headline(group)}\n{paragraphs}"
+        items = (_format_warning(warning, detail) for warning in warnings)
+        return "\n".join((format_headline(group), *items))
 
     detailed_notices = sorted(group, key=lambda notice: not notice.retry)[:MAX_QUEUES_SHOWN]
     lines = [format_headline(group)]
-    for notice in detailed_notices:
-        facts = _format_facts(notice, detail)
-        location = format_short_location(notice.finding)
-        lines.append(
-            f"{location}: {facts}" if facts and location and group[1:] else capitalize(facts)
-        )
+    facts = {notice: _format_facts(notice, detail) for notice in detailed_notices}
+    if len(set(facts.values())) == 1:
+        lines.append(capitalize(facts[detailed_notices[0]]))
+        locations = [format_short_location(notice.finding) for notice in detailed_notices]
+        if locations[MAX_HEADLINE_QUEUES:]:
+            lines.append(f"Also affected: {', '.join(locations[MAX_HEADLINE_QUEUES:])}")
+    else:
+        for notice, text in facts.items():
+            location = format_short_location(notice.finding)
+            lines.append(f"{location}: {text}" if text and location else capitalize(text))
     if omitted_count := len(group) - len(detailed_notices):
         lines.append(
             f"See the dashboard or the --json output for {pluralize(omitted_count, 'more queue')}."
         )
     if first.kind != "resolved":
         lines.append(first.note)
-        if detail >= DetailLevel.CAUSES:
-            lines.append(_apply_detail_level(first.finding, detail).why)
-    if detail >= DetailLevel.FIRST_STEP:
-        lines += _iter_advice_lines(detailed_notices, detail)
+        lines.append(_format_causes(detailed_notices, detail))
+    if detail >= DetailLevel.SHORT_WITH_STEP:
+        steps = merge_steps(_select_steps(notice, detail) for notice in detailed_notices)
+        for line, is_command in iter_step_lines(
+            steps, "Next:" if first.kind == "resolved" else "Fix:"
+        ):
+            lines.append(COMMAND_INDENT + line if is_command else line)
     lines.append(_format_status(group, detail))
     return "\n".join(filter(None, lines))
-
-
-def _apply_detail_level(finding: Diagnosis, detail: DetailLevel) -> Diagnosis:
-    return finding if detail is DetailLevel.FULL else finding.summarize()
 
 
 def _format_facts(notice: Notice, detail: DetailLevel) -> str:
@@ -103,43 +114,55 @@ def _format_facts(notice: Notice, detail: DetailLevel) -> str:
         # Without a recovery, the headline has only the finding's ID.
         original = "" if notice.recovery else f"The original alert was: {notice.finding.what}."
         return " ".join(filter(None, (original, notice.note, notice.queue_state)))
-    evidence = notice.finding.seen.removeprefix(f"{notice.finding.place}: ")
-    if detail < DetailLevel.ALL_FACTS:
-        evidence = _truncate_evidence(evidence)
-    return "\n".join(map(ensure_period, evidence.split("\n")))
+    return ensure_period(_format_evidence(notice.finding, detail))
 
 
-def _truncate_evidence(evidence: str) -> str:
-    """Truncate evidence to `MAX_EVIDENCE_LENGTH`, preferably at a sentence boundary."""
-    if len(evidence) <= MAX_EVIDENCE_LENGTH:
-        return evidence
-    end = max(
-        evidence.rfind(mark, MAX_EVIDENCE_LENGTH // 4, MAX_EVIDENCE_LENGTH)
-        for mark in (". ", "; ", "\n")
-    )
-    return f"{evidence[:end]} …" if end > 0 else truncate(evidence, MAX_EVIDENCE_LENGTH)
+def _format_evidence(finding: Diagnosis, detail: DetailLevel) -> str:
+    explanation = finding.explanation
+    if detail is DetailLevel.FULL:
+        return explanation.revise(subject="").seen
+    if detail is DetailLevel.ALERT:
+        return explanation.summary
+    return truncate(explanation.summary, MAX_EVIDENCE_LENGTH)
 
 
-def _iter_advice_lines(group: NoticeGroup, detail: DetailLevel) -> Iterator[str]:
-    """Yield the advice for each queue, with one command per line."""
-    is_resolved = group[0].kind == "resolved"
-    remedies = []
+def _format_causes(group: NoticeGroup, detail: DetailLevel) -> str:
+    if detail is DetailLevel.FULL:
+        return group[0].finding.explanation.why
+    # One queue's cause must not be claimed for the others.
+    likely = {notice.finding.explanation.get_causes(Likelihood.LIKELY) for notice in group}
+    if detail is DetailLevel.ALERT and len(likely) == 1:
+        return Explanation(causes=likely.pop()).why
+    return ""
+
+
+def _select_steps(notice: Notice, detail: DetailLevel) -> Steps:
+    if notice.kind == "resolved":
+        return collect_steps(notice.retry)
+    if detail is DetailLevel.FULL:
+        return notice.finding.steps
+    return () if notice.kind == "risk" else select_first_step(notice.finding.steps)
+
+
+def _split_by_finding(group: NoticeGroup) -> list[NoticeGroup]:
+    """Split a list of configuration warnings into groups that differ only in their queue."""
+    groups: dict[tuple[str, str], list[Notice]] = {}
     for notice in group:
-        remedy = notice.retry if is_resolved else _apply_detail_level(notice.finding, detail).do
-        # A restore, or a step that may empty the server, is only safe with the steps around it.
-        if (
-            detail < DetailLevel.ALL_STEPS
-            and not notice.lost_jobs
-            and DATA_LOSS_MARKER not in remedy
-        ):
-            remedy = "".join(split_advice_steps(remedy)[:1])
-        remedies.append(remedy)
-    # Steps common to several losses, such as a warning, come after all restore commands.
-    if group[0].kind == "event":
-        remedies = [*drop_repeated_steps(remedies)]
-    if advice := merge_advice(remedies):
-        for line, is_command in format_advice_lines(advice, "Next:" if is_resolved else "Fix:"):
-            yield COMMAND_INDENT + line if is_command else line
+        groups.setdefault((notice.finding.id, notice.finding.title), []).append(notice)
+    return list(groups.values())
+
+
+def _format_warning(group: NoticeGroup, detail: DetailLevel) -> str:
+    finding = group[0].finding
+    names = _format_locations(group)
+    title = f"{names}: {finding.title}" if names else capitalize(finding.title)
+    summary = "" if group[1:] else capitalize(_format_facts(group[0], detail))
+    return " ".join(filter(None, (f"- {title}.", summary, f"[{finding.id}]")))
+
+
+def _format_locations(group: NoticeGroup) -> str:
+    locations = filter(None, (format_short_location(notice.finding) for notice in group))
+    return format_list([truncate(location) for location in locations], MAX_HEADLINE_QUEUES)
 
 
 def _iter_digest_lines(entries: NoticeGroup, detail: DetailLevel) -> Iterator[str]:
@@ -149,9 +172,7 @@ def _iter_digest_lines(entries: NoticeGroup, detail: DetailLevel) -> Iterator[st
     for name, findings in by_id.items():
         detailed_findings = findings if detail is DetailLevel.FULL else findings[:MAX_QUEUES_SHOWN]
         for finding in detailed_findings:
-            fact = finding.seen.removeprefix(f"{finding.place}: ")
-            if detail < DetailLevel.ALL_FACTS:
-                fact = _truncate_evidence(fact)
+            fact = _format_evidence(finding, detail)
             yield ": ".join(
                 filter(None, (format_short_location(finding), finding.what, f"{fact} [{name}]"))
             )

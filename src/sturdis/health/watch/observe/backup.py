@@ -6,7 +6,7 @@ from contextlib import suppress
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.data.archive import layout, lease, losses
+from sturdis.data.archive import layout, lease, losses, restores
 from sturdis.data.archive.advice import BackupCommandBuilder, build_list_losses_command
 from sturdis.data.archive.interface import DeletionSearchResult, OpenLoss
 from sturdis.data.archive.kinds import open_backup
@@ -20,6 +20,12 @@ from sturdis.model import address
 from sturdis.model.bullmq.expectations import Expectations
 from sturdis.model.bullmq.queues import Queue, queue_from_base
 from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.precautions import RESTORE_BEFORE_RESTART
+from sturdis.model.steps import (
+    Step,
+    keep_together,
+    make_step,
+)
 from sturdis.text.units import pluralize
 
 SEARCH_TIMEOUT_SECONDS = 10.0
@@ -129,38 +135,49 @@ def add_restore_advice(
 
     `findings` must come from the same check and is used to detect a stopped backup process.
     """
-    is_stopped = any("no_archiver" in finding.faults for finding in findings)
-    since = min((item.finding.since or 0 for item in detected if item.lost), default=None)
-    if since is None:
-        return [item.finding for item in detected]
+    # If the backup has recorded a loss, the event already has its restore command.
+    unrecorded = [event for event in detected if event.lost and not event.finding.losses]
+    since = min((event.finding.since or 0 for event in unrecorded), default=0)
     deleted = DeletionSearchResult()
     # `doctor` already reports an unreadable backup. In that case, suggest restoring to the time of
     # the previous check.
     with suppress(SturdisError):
-        deleted = open_backup(advice.store, key_files).deletions(
-            int(1000 * since), SEARCH_TIMEOUT_SECONDS
-        )
+        if unrecorded:
+            backup = open_backup(advice.store, key_files)
+            deleted = backup.deletions(int(1000 * since), SEARCH_TIMEOUT_SECONDS)
     result = []
-    last_loss = [event for event in detected if event.lost][-1]
     for event in detected:
         finding = event.finding
-        if event.lost:
-            undo = [*_iter_restore_steps(event, deleted, advice, finding.since or since)]
-            # after a restart, the replication backlog has nothing to catch up from
-            if is_stopped and finding.id != events.RESTARTED_ID:
-                undo.insert(0, START_ARCHIVER_ADVICE)
-            if event is last_loss and (
-                command := build_list_losses_command(advice)
-            ):  # only once per message
-                undo.append(f"or choose from all the data losses in the backup:\n  {command}")
-            finding = replace(finding, do="\n".join((*undo, event.prevention)))
+        if event in unrecorded:
+            restore_steps = _iter_restore_steps(event, deleted, advice, finding.since or since)
+            steps = keep_together(
+                step.with_precautions(RESTORE_BEFORE_RESTART) for step in restore_steps
+            )
+            if command := build_list_losses_command(advice):
+                steps += (make_step("or choose from all the data losses in the backup", command),)
+            finding = finding.revise(steps=(steps, event.cause.steps if event.cause else ()))
+        # After a restart, the replication backlog has nothing to catch up from.
+        if event.lost and _is_backup_stopped(findings) and finding.id != events.RESTARTED_ID:
+            first, *others = finding.steps
+            finding = finding.revise(steps=(keep_together(START_ARCHIVER_ADVICE, first), others))
         result.append(finding)
     return result
 
 
+def _is_backup_stopped(findings: Sequence[Diagnosis]) -> bool:
+    return any("no_archiver" in finding.faults for finding in findings)
+
+
+def may_restore_automatically(advice: BackupCommandBuilder, key_files: Sequence[str]) -> bool:
+    """Return whether the backup has been running with `--auto-restore`, which stores a timeline."""
+    with suppress(SturdisError):  # already reported by `doctor`
+        return restores.load_timeline(open_backup(advice.store, key_files).store) is not None
+    return False
+
+
 def _iter_restore_steps(
     event: DetectedEvent, deleted: DeletionSearchResult, advice: BackupCommandBuilder, since: float
-) -> Iterator[str]:
+) -> Iterator[Step]:
     """Yield a restore command for each deletion that may explain the loss, likeliest first."""
     candidates = [
         deletion for deletion in deleted.events if _may_affect_queues(deletion, event.lost)
@@ -169,25 +186,27 @@ def _iter_restore_steps(
     whole_server = replace(advice, target=address.widen_url_to_databases(advice.target))
     if event.finding.id == events.RESTARTED_ID:
         point = deleted.range_end or last_round
-        yield f"restore the jobs:\n  {_build_restore_command(whole_server, (), point, '--only')}"
+        yield make_step(
+            "restore the jobs", _build_restore_command(whole_server, (), point, "--only")
+        )
     elif not candidates and event.finding.queue:
         # Not --only: the first deletion after that time may be a routine clean.
-        yield f"restore the jobs:\n  {_build_restore_command(advice, event.lost, last_round)}"
+        yield make_step("restore the jobs", _build_restore_command(advice, event.lost, last_round))
     elif not candidates:
         yield (
-            f"restore the jobs:\n  {_build_restore_command(whole_server, (), last_round, '--only')}"
+            make_step(
+                "restore the jobs", _build_restore_command(whole_server, (), last_round, "--only")
+            )
         )
     # List these last, since most cleans delete finished jobs and a FLUSHDB may target a cache.
     candidates.sort(
         key=lambda deletion: (deletion.kind == "clean", deletion.kind == "flushdb", -deletion.jobs)
     )
     for deletion in candidates[:MAX_UNDO_COMMANDS]:
-        has_count = deletion.jobs and deletion.is_counted
-        jobs = f" of {pluralize(deletion.jobs, 'job')}" if has_count else ""
-        yield f"undo the {deletion.kind}{jobs}:\n  {_build_undo_command(deletion, advice)}"
+        yield make_step(f"undo the {deletion.kind}", _build_undo_command(deletion, advice))
     if omitted_count := len(candidates[MAX_UNDO_COMMANDS:]):
         listing = DEFAULT_COMMANDS.sturdis("archive", "log", advice.store, "--accidents")
-        yield f"list {pluralize(omitted_count, 'more deletion')}:\n  {listing}"
+        yield make_step(f"list {pluralize(omitted_count, 'more deletion')}", listing)
 
 
 def _may_affect_queues(deletion: deletions.DeletionEvent, queues: Sequence[Queue]) -> bool:

@@ -4,13 +4,19 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
 
-from sturdis.health.doctor.diagnosis import LESS_LIKELY_HEADING, POSSIBLE_CAUSE_LABEL, Diagnosis
+from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.notices import Notice, get_finding_key
 from sturdis.health.watch.observe.backup import ArchiveView
 from sturdis.health.watch.page import markup
 from sturdis.health.watch.page.charts import format_datetime
 from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.explanation import (
+    group_causes,
+)
 from sturdis.model.report import Severity
+from sturdis.model.steps import (
+    iter_step_lines,
+)
 from sturdis.text import pages
 from sturdis.text.pages import escape_text
 from sturdis.text.pasteable import COMMAND_INDENT, split_commands
@@ -22,9 +28,6 @@ MAX_BACKUP_ROWS = 10
 MAX_VISIBLE_ROWS = 3
 """Number of rows shown before a list is collapsed, to keep the queues above the fold."""
 
-_CAUSE_HEADING_PATTERN = re.compile(
-    rf"(Likely cause:|{POSSIBLE_CAUSE_LABEL}s?:|{LESS_LIKELY_HEADING})"
-)
 
 NoteFormatter = Callable[[Diagnosis], str]
 """Returns the text at the end of a finding's row, such as its age."""
@@ -145,13 +148,17 @@ def _render_summary(tag: str, subject: str, what: str, note: str) -> str:
 
 
 def _iter_finding_details(finding: Diagnosis) -> Iterator[tuple[str, str]]:
-    yield "Evidence", escape_text(finding.seen)
-    # Only label text as a cause if the rule explicitly marks it as one.
-    introduction, *causes = _CAUSE_HEADING_PATTERN.split(finding.why)
-    yield "Explanation", _render_prose(introduction.strip())
-    for heading, cause in zip(causes[::2], causes[1::2], strict=True):
-        yield heading.removesuffix(":"), _render_prose(capitalize(cause.strip()))
-    yield "Fix", render_advice(capitalize(finding.do))
+    explanation = finding.explanation
+    yield "Evidence", escape_text(explanation.seen)
+    yield "Explanation", escape_text(explanation.impact)
+    for label, causes in group_causes(explanation.causes):
+        text = "\n".join(f"- {cause}" for cause in causes) if causes[1:] else f"{causes[0]}."
+        yield label, escape_text(capitalize(text))
+    lines = (
+        _render_command(line) if is_command else escape_text(line)
+        for line, is_command in iter_step_lines(explanation.steps)
+    )
+    yield "Fix", "\n".join(lines)
     yield "Finding ID", escape_text(finding.id)
 
 

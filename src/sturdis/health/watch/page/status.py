@@ -6,7 +6,7 @@ A status is only green if a recent check confirmed that there are no problems.
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
+from sturdis.health.doctor.catalog import FindingTrait, get_entry, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.notices import get_finding_key, get_urgency, is_problem
 from sturdis.health.watch.page.charts import format_datetime
@@ -20,40 +20,6 @@ UNCONFIRMED_NOTE = "not confirmed by the last check"
 NO_ALERT_NOTE = "no open alert"
 
 _WRITE_BLOCKING_IDS = get_ids_with_trait(FindingTrait.STOPS_WRITES)
-
-_STATUS_LABELS = {
-    **dict.fromkeys(
-        get_ids_with_trait(FindingTrait.HOLDS_JOBS) | get_ids_with_trait(FindingTrait.NO_FETCH),
-        "stuck",
-    ),
-    **dict.fromkeys(get_ids_with_trait(FindingTrait.FAILS_JOBS), "failing"),
-    **dict.fromkeys(get_ids_with_trait(FindingTrait.LOST_JOBS), "data loss"),
-    "deduplication.stale": "adds ignored",
-    "flows.stuck": "stuck flows",
-    "jobs.delayed_pileup": "piling up",
-    "jobs.ignored": "adds ignored",
-    "jobs.locked": "locked",
-    "jobs.looping": "looping",
-    "jobs.overlong": "long jobs",
-    "jobs.retrying": "retrying",
-    "jobs.slow": "slow",
-    "jobs.stalled": "stalled",
-    "jobs.stalling": "stalling",
-    "jobs.starved": "starved",
-    "producer.stopped": "no new jobs",
-    "queue.backlog": "backlog",
-    "queue.concurrency": "limited",
-    "queue.limited": "rate limited",
-    "queue.paused": "paused",
-    "schedulers.dead": "off schedule",
-    "schedulers.duplicate": "off schedule",
-    "schedulers.gone": "off schedule",
-    "schedulers.overdue": "off schedule",
-    "workers.busy": "long jobs",
-    "workers.crashing": "crashing",
-    "workers.none": "no workers",
-}
-"""The status label for each finding ID. Specific IDs override the label for their trait."""
 
 
 class DashboardStatus(NamedTuple):
@@ -183,7 +149,7 @@ class HealthSummary:
         return DashboardStatus("well", "ok")
 
     def _get_problem_status(self, problem: Diagnosis, others: int) -> DashboardStatus:
-        label = _STATUS_LABELS.get(problem.id, "problem")
+        label = get_entry(problem.id).status or "problem"
         if others:
             label += f" +{others}"
         if problem in self._view.unconfirmed:

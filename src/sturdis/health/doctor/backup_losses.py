@@ -1,0 +1,104 @@
+"""Builds the finding for jobs that the server has lost and the backup still has."""
+
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+
+from msgspec.structs import replace
+
+from sturdis.data.archive.advice import BackupCommandBuilder, build_list_losses_command
+from sturdis.data.archive.interface import OpenLoss
+from sturdis.data.archive.losses import accept_command, build_target_address, loss_command
+from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnosis
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.precautions import RESTORE_BEFORE_RESTART
+from sturdis.model.report import Severity
+from sturdis.model.steps import Step, Steps, keep_together, make_step, select_first_step
+from sturdis.text.units import pluralize
+
+MAX_LOSSES_SHOWN = 3
+"""Maximum number of recent losses to describe. `restore` lists all of them."""
+
+
+def diagnose_losses(
+    losses: Sequence[OpenLoss], advice: BackupCommandBuilder, others: Sequence[Diagnosis]
+) -> Diagnosis:
+    """Return one finding for all losses, which are given oldest first."""
+    newest_first = losses[::-1]
+    # An ongoing eviction would delete the restored jobs too.
+    evictions = (
+        other for other in others if other.id == "keys.evicted" and other.is_active_problem
+    )
+    preparation = next((select_first_step(eviction.steps) for eviction in evictions), ())
+    tracked = tuple(_to_backed_up_loss(loss, advice, preparation) for loss in newest_first)
+    summary, *earlier = (loss.description for loss in newest_first[:MAX_LOSSES_SHOWN])
+    if older := newest_first[MAX_LOSSES_SHOWN:]:
+        earlier.append(f"and {pluralize(len(older), 'earlier loss', 'earlier losses')}")
+    steps = tracked[0].steps
+    if earlier:
+        summary += f", after {pluralize(len(losses) - 1, 'earlier loss', 'earlier losses')}"
+        first, *rest = _iter_steps_for_several(newest_first, advice)
+        steps = (*keep_together(preparation, first.with_precautions(RESTORE_BEFORE_RESTART)), *rest)
+    finding = Diagnosis.create(
+        id="archive",
+        severity=Severity.SERIOUS,
+        title="the server has lost data that the backup holds",
+        summary=summary,
+        listing=earlier,
+        impact="The backup keeps the lost jobs until you restore them or acknowledge the loss.",
+        steps=steps,
+        now=True,
+        subjects=tuple(loss.subject for loss in tracked),
+    )
+    return replace(finding, losses=tracked)
+
+
+def _iter_steps_for_several(
+    losses: Sequence[OpenLoss], advice: BackupCommandBuilder
+) -> Iterator[Step]:
+    if command := build_list_losses_command(advice):
+        yield make_step("restore the jobs. This command shows a plan, and asks first", command)
+    for loss in losses[:MAX_LOSSES_SHOWN]:
+        time = datetime.fromtimestamp(loss.time_ms / 1000, UTC)
+        purpose = f"to restore only the loss at {time:%Y-%m-%d %H:%M:%S} UTC"
+        yield replace(_suggest_restore(loss, advice), text=purpose)
+        yield from _suggest_acknowledging(loss, advice)
+
+
+def _suggest_restore(loss: OpenLoss, advice: BackupCommandBuilder) -> Step:
+    if advice.target and not loss.queues:  # only the number of keys is known to have dropped
+        preview = DEFAULT_COMMANDS.sturdis("restore", advice.store, "--to", loss.point, "--dry-run")
+        return make_step("see which jobs the backup can restore", preview)
+    into = (build_target_address(advice.target, loss.queues), *advice.options)
+    return make_step(
+        "restore the jobs. This command shows a plan, and asks first",
+        loss_command(advice.store, loss.point, loss.named_queues, into),
+    )
+
+
+def _suggest_acknowledging(loss: OpenLoss, advice: BackupCommandBuilder) -> Steps:
+    if not loss.is_recorded:
+        return ()
+    if advice.target:
+        command = accept_command(advice.store, loss.point, loss.named_queues, advice.target)
+    else:  # this machine may not have access to a deployment's backup location
+        command = DEFAULT_COMMANDS.sturdis("archive", "accept", *advice.options, "--to", loss.point)
+    return (make_step("or, if the loss is intended", command),)
+
+
+def _to_backed_up_loss(
+    loss: OpenLoss, advice: BackupCommandBuilder, preparation: Steps
+) -> BackedUpLoss:
+    queue_names = [str(queue) for queue in loss.queues]
+    if loss.kind in ("flush", "restart", "rollback"):
+        queue_names.append("")
+    restore = _suggest_restore(loss, advice).with_precautions(RESTORE_BEFORE_RESTART)
+    return BackedUpLoss(
+        subject=f"the loss at {loss.id}",
+        at=loss.time_ms / 1000,
+        places=tuple(queue_names),
+        kind=loss.kind,
+        jobs=loss.jobs,
+        command=loss.command,
+        queues=loss.queues,
+        steps=(*keep_together(preparation, restore), *_suggest_acknowledging(loss, advice)),
+    )

@@ -1,0 +1,77 @@
+"""Describes a loss of jobs with the backup's count and restore command.
+
+The watcher only compares two checks, so it misses the jobs that were added between them. Once the
+backup has recorded a loss, its count replaces the watcher's.
+"""
+
+from collections.abc import Collection, Sequence
+
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnosis
+from sturdis.health.watch.alerting import events
+from sturdis.health.watch.alerting.events import DetectedEvent
+from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN
+from sturdis.model.report import Severity
+from sturdis.model.steps import keep_together, select_first_step
+from sturdis.text.units import format_list, pluralize
+
+_RESTART_KINDS = ("restart", "rollback")
+
+
+def apply_backup_losses(
+    detected: Sequence[DetectedEvent], findings: Sequence[Diagnosis], reported: Collection[str]
+) -> list[DetectedEvent]:
+    """Match events with the losses in the backup, except those whose subject is in `reported`."""
+    new_losses = [
+        loss
+        for finding in findings
+        for loss in finding.losses
+        if loss.jobs and loss.subject not in reported
+    ]
+    result = []
+    for event in detected:
+        losses = [loss for loss in new_losses if _is_same_loss(event, loss)]
+        result.append(_describe_losses(event, losses) if losses else event)
+        if not event.finding.queue:  # a restart and a flush must not both count one loss
+            new_losses = [loss for loss in new_losses if loss not in losses]
+    return result
+
+
+def _is_same_loss(event: DetectedEvent, loss: BackedUpLoss) -> bool:
+    # A restart's loss is dated by the last write before it, which can be much earlier.
+    if event.finding.id in events.SERVER_CHANGE_IDS and loss.kind in _RESTART_KINDS:
+        return True
+    if loss.at < (event.finding.since or 0) - events.MAX_DETECTION_LAG_SECONDS:
+        return False
+    if event.finding.id == events.FLUSHED_ID and loss.kind == "flush":
+        return True
+    return any(str(queue) in loss.places for queue in event.lost)
+
+
+def _describe_losses(event: DetectedEvent, losses: Sequence[BackedUpLoss]) -> DetectedEvent:
+    jobs = sum(loss.jobs or 0 for loss in losses)
+    queues = list(dict.fromkeys(queue for loss in losses for queue in loss.queues))
+    names = format_list([queue.short_name for queue in queues], MAX_NAMES_SHOWN)
+    title = f"{pluralize(jobs, 'unfinished job was', 'unfinished jobs were')} lost"
+    cause = event.cause
+    if cause and len(losses) == 1 and losses[0].command:
+        title = f"{losses[0].command} deleted {pluralize(jobs, 'unfinished job')}"
+    elif cause:
+        title = f"{cause.title}, and {title}"
+
+    summary = f"the backup has the lost jobs from {names}"
+    backed_up = {str(queue) for queue in queues}
+    if others := [queue.short_name for queue in event.lost if str(queue) not in backed_up]:
+        summary += f", but has not recorded the loss in {format_list(others, MAX_NAMES_SHOWN)}"
+    oldest_first = sorted(losses, key=lambda loss: loss.at)
+    restores = dict.fromkeys(
+        step for loss in oldest_first for step in select_first_step(loss.steps)
+    )
+    finding = event.finding.revise(
+        summary=summary,
+        evidence=(cause.explanation.summary,) if cause else (),
+        steps=(keep_together(restores), cause.steps if cause else ()),
+    )
+    finding = replace(finding, what=title, severity=Severity.CRITICAL, losses=tuple(losses))
+    return replace(event, finding=finding, lost=event.lost or queues, jobs=jobs)
