@@ -39,7 +39,7 @@ def test_restores_after_an_empty_restart_and_reports_it(backup_env):
         assert not backup_env.server.call("HEXISTS", "bull:mails:meta", "paused")
         backup_env.await_current()
         output = sturdis("archive", "status", backup_env.url, backup_env.address).stdout
-        assert f"{JOBS} jobs of mails automatically" in " ".join(output.split())
+        assert f"{JOBS} jobs in mails automatically" in " ".join(output.split())
 
         with hook() as receiver:
             args = (
