@@ -1,7 +1,11 @@
 """How `apply` diagnoses the backup process from its pod and log."""
 
+import random
+from functools import partial
+
 import pytest
 
+from sturdis.access.kubernetes.pod_problems import DeploymentState, diagnose_stopped_archiver
 from sturdis.cli.archive.notices import make_notice_printer
 from sturdis.cli.shared.output import Output
 from sturdis.data.archive.notices import BackupInterrupted, BackupRecovered, SnapshotStarted
@@ -20,8 +24,8 @@ REFUSED = unavailable_error("s3://jobs/redis", "NoSuchBucket: it does not exist"
 def format_log(capsys):
     """Return a function that gives what an archiver prints of some notices."""
 
-    def text(*notices):
-        tell = make_notice_printer(Output())
+    def text(*notices, health_events=True):
+        tell = make_notice_printer(Output(), health_events=health_events)
         for notice in notices:
             tell(notice)
         return capsys.readouterr().err
@@ -29,8 +33,10 @@ def format_log(capsys):
     return text
 
 
-def test_reports_rejected_store_until_it_works(format_log):
-    behind = BackupInterrupted(REFUSED.what, REFUSED.why)
+@pytest.mark.parametrize("health_events", [True, False], ids=["current image", "older image"])
+def test_reports_rejected_store_until_it_works(format_log, health_events):
+    format_log = partial(format_log, health_events=health_events)
+    behind = BackupInterrupted(REFUSED.what, REFUSED.why, REFUSED.code)
     assert not evaluate_archiver(SPEC, make_pod(SPEC), "", COMMANDS).is_known
     of_older_image = f"archive: falls behind, and tries again: {REFUSED.what}\n   why: denied\n"
     assert evaluate_archiver(SPEC, make_pod(SPEC), of_older_image, COMMANDS).trouble.why == "denied"
@@ -57,3 +63,39 @@ def test_reports_missing_secret():
     trouble = evaluate_archiver(SPEC, unready_pod, "", COMMANDS).trouble
     assert trouble
     assert "Secret bucket" in trouble.do
+
+
+def test_health_does_not_depend_on_wording(format_log):
+    rng = random.Random(91)  # noqa: S311
+    phrases = ("the backup at x", "up to date again", "Reason:", "\n", '"', "é", "failed")
+    for _ in range(200):
+        notices, expected = [], None
+        for code in rng.choices(("archive.store", "target.unreachable", None), k=3):
+            what, why = (" ".join(rng.choices(phrases, k=3)) for _ in range(2))
+            notices.append(BackupInterrupted(what, why, code) if code else BackupRecovered(1.0))
+            if code != "target.unreachable":
+                expected = code and (what, why)
+        problem = evaluate_archiver(SPEC, make_pod(SPEC), format_log(*notices), COMMANDS).trouble
+        assert (problem and (problem.what, problem.why)) == expected
+
+
+@pytest.mark.parametrize(
+    ("reason", "message", "secret_name"),
+    [
+        ("ErrImagePull", 'failed to pull "ghcr.io/secretary/x"', ""),
+        ("RunContainerError", "cannot mount /var/run/secrets/kubernetes.io", ""),
+        ("CreateContainerConfigError", 'configmap "secretary" not found', ""),
+        ("CreateContainerConfigError", 'secret "bucket" not found', "bucket"),
+        ("CreateContainerConfigError", "couldn't find key a in Secret jobs/logins", "logins"),
+    ],
+)
+def test_only_a_secret_problem_gets_secret_advice(reason, message, secret_name):
+    pod = make_pod(SPEC, ready=False)
+    state = {"waiting": {"reason": reason, "message": message}}
+    pod["status"]["containerStatuses"] = [{"name": "archive", "image": "s:1", "state": state}]
+    for problem in (
+        evaluate_archiver(SPEC, pod, "", COMMANDS).trouble,
+        diagnose_stopped_archiver(DeploymentState(archiver=pod), COMMANDS),
+    ):
+        assert problem.secret_name == secret_name
+        assert (" Secret " in problem.do) == bool(secret_name)

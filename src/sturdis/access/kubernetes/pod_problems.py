@@ -170,6 +170,9 @@ CONTAINER_CREATE_ERRORS = (
 See images/types.go and container/sync_result.go in the kubelet's source.
 """
 
+_SECRET_PATTERN = re.compile(r'(?:\bsecrets? "|in Secret (?:[\w-]+/)?)(?P<name>[\w.-]+)')
+"""Matches `secret "NAME" not found` and `couldn't find key KEY in Secret NAMESPACE/NAME`."""
+
 SIGKILL_EXIT_CODE = 137
 """128 + SIGKILL, sent by the kernel or the kubelet."""
 
@@ -200,6 +203,8 @@ class DeploymentProblem(Struct, frozen=True):
     why: str
     """The evidence for the problem."""
     do: str
+    secret_name: str = ""
+    """The Secret that the pod cannot use, if that is the problem."""
 
 
 def find_problems(state: DeploymentState, commands: Commands) -> tuple[DeploymentProblem, ...]:
@@ -437,7 +442,11 @@ def _diagnose_volumes(
             "If that node is powered off, add the out-of-service taint to it"
         )
     yield DeploymentProblem(
-        "volumes", "the pod's volumes or network are not ready", event["message"], advice
+        "volumes",
+        "the pod's volumes or network are not ready",
+        event["message"],
+        advice,
+        secret_name=_parse_secret_name(event["message"], pod),
     )
 
 
@@ -482,7 +491,7 @@ def diagnose_stopped_archiver(
             "credentials to pod.pullSecrets"
         )
         return replace(cause, do=advice)
-    if "secret" in cause.why.lower():
+    if cause.secret_name:
         secrets = commands.kubectl("get", "secret")
         return replace(
             cause,
@@ -512,11 +521,14 @@ def _diagnose_container(
             ),
         )
     elif reason in CONTAINER_CREATE_ERRORS:
+        is_config_error = reason == "CreateContainerConfigError"
+        secret_name = _parse_secret_name(message, pod) if is_config_error else ""
         yield DeploymentProblem(
             f"container {name}",
             f"cannot create container {name}",
             message,
-            _container_advice(message, commands),
+            _container_advice(message, secret_name, commands),
+            secret_name=secret_name,
         )
     elif termination := _last_termination(status):
         yield _diagnose_crash(state, pod, status, termination=termination, commands=commands)
@@ -524,8 +536,19 @@ def _diagnose_container(
         yield from _diagnose_failed_probe(state, pod, name, commands)
 
 
-def _container_advice(message: str, commands: Commands) -> str:
-    if "secret" in message.lower():
+def _parse_secret_name(message: str, pod: Manifest) -> str:
+    """Return the Secret that a kubelet message blames, or an empty string."""
+    if match := _SECRET_PATTERN.search(message):
+        return match["name"]
+    for volume in pod.get("spec", {}).get("volumes") or ():
+        # For a missing key, the kubelet names only the volume.
+        if "secret" in volume and f'SetUp failed for volume "{volume["name"]}"' in message:
+            return str(volume["secret"]["secretName"])
+    return ""
+
+
+def _container_advice(message: str, secret_name: str, commands: Commands) -> str:
+    if secret_name:
         secrets = commands.kubectl("get", "secret")
         return (
             "create the Secret in access.passwordSecret with the required keys. To list the "

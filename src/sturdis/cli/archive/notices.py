@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from msgspec import structs, to_builtins
@@ -12,6 +13,7 @@ from sturdis.cli.shared.terminal import colorize
 from sturdis.data.archive import notices
 from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.notices import Notice
+from sturdis.errors import OutputError
 from sturdis.text import units
 
 if TYPE_CHECKING:
@@ -45,7 +47,7 @@ EVENT_NAMES: Mapping[type[Notice], str] = {
 
 
 def make_notice_printer(
-    output: Output, *, segments: bool = False, err: bool = False
+    output: Output, *, segments: bool = False, err: bool = False, health_events: bool = False
 ) -> Callable[[Notice], None]:
     """Return a function that prints notices.
 
@@ -53,6 +55,8 @@ def make_notice_printer(
         output: The output writer.
         segments: Whether to emit a JSON event for each segment.
         err: Whether to write JSON to stderr. Text always goes to stderr.
+        health_events: Whether to follow the text of an interruption or a recovery with its JSON
+            event, which `apply` reads from the backup pod's log.
     """
 
     def show(notice: Notice) -> None:
@@ -61,11 +65,20 @@ def make_notice_printer(
                 position = structs.asdict(notice.position)
                 output.print_json({"event": EVENT_NAMES[type(notice)]} | position, err=err)
         elif output.json:
-            output.print_json({"event": EVENT_NAMES[type(notice)]} | to_builtins(notice), err=err)
+            output.print_json(_notice_to_dict(notice), err=err)
         else:
             output.info(f"archive: {_format_notice(notice)}")
+            if health_events and isinstance(
+                notice, notices.BackupInterrupted | notices.BackupRecovered
+            ):
+                with suppress(OutputError):  # a lost log line must not stop the backup
+                    output.print_json(_notice_to_dict(notice), err=True)
 
     return show
+
+
+def _notice_to_dict(notice: Notice) -> dict[str, object]:
+    return {"event": EVENT_NAMES[type(notice)], **to_builtins(notice)}
 
 
 def cost_to_dict(estimate: "BackupLoadEstimate") -> dict[str, object]:
@@ -103,7 +116,7 @@ def _format_requests(requests: "StorageRequestCounts") -> str:
 
 
 def _format_with_reason(what: str, why: str) -> str:
-    """Return a log entry that is never wrapped, because deploy/apply/archiver.py parses it."""
+    """Return a log entry that is never wrapped, because `apply` of older releases parses it."""
     return f"{what}\n  Reason: " + why.replace("\n", "\n    ")
 
 

@@ -295,7 +295,7 @@ def _run_replication_mode(
     stop = threading.Event()
     request = source.server(output, "run")
     store = source.store
-    notify = _make_stream_printer(output, every, listener)
+    notify = _make_stream_printer(output, every, listener, health_events=serve is not None)
     with signals.stop_on_signal(stop):
         if serve is None:
             run.run(
@@ -331,14 +331,14 @@ def _run_replication_mode(
 
 
 def _make_stream_printer(
-    output: Output, every: float, listener: Callable[[object], None]
+    output: Output, every: float, listener: Callable[[object], None], *, health_events: bool
 ) -> "Callable[[Notice], None]":
     """Return a callback that prints notices, plus a cost estimate when replication starts."""
     from sturdis.cli.archive.notices import cost_to_dict, format_cost, make_notice_printer
     from sturdis.data.archive import cost
     from sturdis.data.archive.notices import InSync
 
-    show = make_notice_printer(output, segments=True)
+    show = make_notice_printer(output, segments=True, health_events=health_events)
     has_started = False
 
     def notify(notice: "Notice") -> None:

@@ -57,6 +57,8 @@ class BackupInterrupted(Struct, frozen=True):
 
     what: str
     why: str
+    code: str = ""
+    """The error code of the cause, or empty if it has none."""
 
 
 class BackupRecovered(Struct, frozen=True):

@@ -3,8 +3,9 @@
 import re
 import threading
 import time
+from contextlib import suppress
 
-from msgspec import Struct
+from msgspec import DecodeError, Struct, json
 from msgspec.structs import replace
 
 from sturdis.access.kubernetes import pod as kubernetes_pod
@@ -32,9 +33,32 @@ FALLING_BEHIND_PATTERN = re.compile(
     r"(?P<what>.*the (?:archive|backup) at .*)\n +(?:Reason|why): +(?P<why>.*)"
 )
 UP_TO_DATE_MESSAGE = "up to date again"
-"""Patterns for the archiver's log messages, which cli/archive/notices.py writes.
+"""The log messages of older images, which log no JSON events."""
 
-The alternatives in `FALLING_BEHIND_PATTERN` also match the wording used by older images."""
+_STORE_ERROR_CODES = frozenset(
+    {
+        "archive.store",
+        "archive.key",
+        "archive.foreign",
+        "archive.not_ours",
+        "archive.behind",
+        "format.newer",
+    }
+)
+"""Failures of the backup location. Others, such as an unreachable server, occur in any rollout."""
+
+
+class _Interrupted(Struct, tag_field="event", tag="archive-interrupted"):
+    what: str
+    why: str
+    code: str = ""
+
+
+class _Recovered(Struct, tag_field="event", tag="archive-recovered"):
+    pass
+
+
+_EVENT_DECODER = json.Decoder(_Interrupted | _Recovered)
 
 
 class ArchiverHealth(Struct, frozen=True):
@@ -82,23 +106,13 @@ def evaluate_archiver(spec: Spec, pod: Manifest, log: str, commands: Commands) -
     pod_problems = find_problems(DeploymentState(pod=pod, logs={archive.COMPONENT: log}), commands)
     if pod_problems:
         first = pod_problems[0]
-        if "secret" in first.why.lower():
-            names = (
-                spec.archive.ca_secret,
-                spec.archive.key_secret,
-                spec.archive.secret,
-                spec.access.password_secret,
+        if first.secret_name:
+            first = replace(
+                first, do=f"create the Secret {first.secret_name} with the required keys"
             )
-            mentioned_names = [name for name in names if name and f'"{name}"' in first.why]
-            name = (
-                mentioned_names[0]
-                if mentioned_names
-                else spec.archive.secret or spec.access.password_secret
-            )
-            first = replace(first, do=f"create the Secret {name} with the required keys")
         return ArchiverHealth(is_known=True, trouble=first)
-    failures = list(FALLING_BEHIND_PATTERN.finditer(log))
-    if not failures or UP_TO_DATE_MESSAGE in log[failures[-1].end() :]:
+    failure = _find_store_failure(log)
+    if failure is None:
         return ArchiverHealth(is_known=bool(log))
     logs = commands.kubectl("logs", f"deployment/{pod_scripts.archive_name(spec)}")
     advice = (
@@ -106,8 +120,31 @@ def evaluate_archiver(spec: Spec, pod: Manifest, log: str, commands: Commands) -
         "pod's log:\n"
         f"  {logs}"
     )
-    problem = DeploymentProblem("archive", failures[-1]["what"], failures[-1]["why"], advice)
+    problem = DeploymentProblem("archive", failure.what, failure.why, advice)
     return ArchiverHealth(is_known=True, trouble=problem)
+
+
+def _find_store_failure(log: str) -> _Interrupted | None:
+    """Return the last failure of the backup location, unless the backup has recovered since."""
+    events: list[_Interrupted | _Recovered] = []
+    for line in log.split("\n"):
+        with suppress(DecodeError):  # most lines are text
+            events.append(_EVENT_DECODER.decode(line))
+    if not events:
+        return _find_legacy_store_failure(log)
+    for event in reversed(events):
+        if isinstance(event, _Recovered):
+            break
+        if event.code in _STORE_ERROR_CODES:
+            return event
+    return None
+
+
+def _find_legacy_store_failure(log: str) -> _Interrupted | None:
+    failures = list(FALLING_BEHIND_PATTERN.finditer(log))
+    if not failures or UP_TO_DATE_MESSAGE in log[failures[-1].end() :]:
+        return None
+    return _Interrupted(failures[-1]["what"], failures[-1]["why"])
 
 
 def wait_for_image(cluster: Cluster, spec: Spec) -> None:

@@ -213,7 +213,7 @@ class ContinuousExporter:
                     self._lease.record_failure(f"{error.what}: {error.why}")
                 logger.debug("retrying the export after %s", error)
                 self._failing_since = self._failing_since or started_at
-                self._notify(notices.BackupInterrupted(error.what, error.why))
+                self._notify(notices.BackupInterrupted(error.what, error.why, error.code))
                 stop.wait(
                     max(min(self._interval, RETRY_EXPORT_SECONDS), time.monotonic() - started_at)
                 )

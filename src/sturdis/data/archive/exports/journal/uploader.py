@@ -136,7 +136,7 @@ class SegmentUploader:
                 logger.debug("retrying %s in %.0fs after %s", name, RETRY_SECONDS, error)
                 if not self.is_failing:
                     self.is_failing = True  # first, so that the metrics agree with the notice
-                    self._notify(notices.BackupInterrupted(error.what, error.why))
+                    self._notify(notices.BackupInterrupted(error.what, error.why, error.code))
                 with self._changed:
                     self._changed.notify_all()
                     if self._changed.wait_for(lambda: self._is_closing, RETRY_SECONDS):

@@ -118,7 +118,7 @@ class Archiver(ArchiverState):
         if position is not None and (
             known_damage := damage.read_damage_record(self.store, chains[-1])
         ):
-            self.report_delay(known_damage.what, known_damage.why)
+            self.report_delay(known_damage.what, known_damage.why, "archive.damaged")
             position = None
         if position is not None and not has_new_keys:
             self.chain_watch = ChainMonitor(
@@ -175,7 +175,7 @@ class Archiver(ArchiverState):
             return pause
         if is_urgent or error.code == "archive.damaged":
             self._failures = max(self._failures, FAILURES_BEFORE_ALERT - 1)  # report at once
-        self.record_failure(error.what, error.why)
+        self.record_failure(error.what, error.why, error.code)
         return RETRY_SECONDS[0] if error.code == "target.unreachable" else pause
 
     def _report_low_memory(self, error: SturdisError) -> None:
@@ -183,7 +183,9 @@ class Archiver(ArchiverState):
         if LOW_MEMORY_REPORT_KEY not in self._reported:
             self._reported.add(LOW_MEMORY_REPORT_KEY)
             self._failures = FAILURES_BEFORE_ALERT - 1
-        self.record_failure(error.what, f"{error.why}. To resume the backup, {error.do}")
+        self.record_failure(
+            error.what, f"{error.why}. To resume the backup, {error.do}", error.code
+        )
 
 
 @contextmanager

@@ -142,18 +142,18 @@ class ArchiverState:
         """Return Unix time in milliseconds, strictly increasing even if the clock goes back."""
         return self.stamps.next().time_ms
 
-    def record_failure(self, what: str, why: str) -> None:
+    def record_failure(self, what: str, why: str, code: str = "") -> None:
         """Count a failure, and report it after `FAILURES_BEFORE_ALERT` consecutive failures."""
         self._failures += 1
         self._failing_since = self._failing_since or time.monotonic()
         if self._failures == FAILURES_BEFORE_ALERT:
-            self.tell(BackupInterrupted(what, why))
+            self.tell(BackupInterrupted(what, why, code))
 
-    def report_delay(self, what: str, why: str) -> None:
+    def report_delay(self, what: str, why: str, code: str = "") -> None:
         """Report immediately that the backup is lagging, unless already reported."""
         if self._failures < FAILURES_BEFORE_ALERT:
             self._failures = FAILURES_BEFORE_ALERT - 1
-            self.record_failure(what, why)
+            self.record_failure(what, why, code)
 
     def report_progress(self, notice: Notice) -> None:
         """Report progress, plus a recovery notice if a failure was previously reported."""

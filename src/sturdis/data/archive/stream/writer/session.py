@@ -424,7 +424,9 @@ class ReplicationSession:
         now = time.monotonic()
         if upload is not None and now - upload.since > SLOW_UPLOAD_SECONDS + self._archiver.every:
             why = f"a write has waited {now - upload.since:.0f}s for its upload"
-            self._archiver.report_delay(f"the backup at {self._archiver.store} is slow", why)
+            self._archiver.report_delay(
+                f"the backup at {self._archiver.store} is slow", why, "archive.behind"
+            )
         if upload is None or not upload.attempt.done() or now < upload.retry_at:
             return
         if upload.retry_at:
@@ -442,7 +444,7 @@ class ReplicationSession:
         except ArchiveError as error:
             if error.code == "archive.damaged":
                 raise
-            self._archiver.record_failure(error.what, error.why)
+            self._archiver.record_failure(error.what, error.why, error.code)
             logger.debug("retrying %s in %.0fs after %s", upload.name, upload.pause, error)
             upload.retry_at = time.monotonic() + upload.pause
             max_pause = min(RETRY_SECONDS[1], self._archiver.most_behind)  # writes may be refused
