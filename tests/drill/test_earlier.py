@@ -50,7 +50,7 @@ def test_each_step_of_an_earlier_journal_can_be_undone():
 def test_pass_shows_its_loss_and_omits_expected_figures():
     stored = run.report_drill(str(EARLIER / "run")).run
     (met,) = evaluate_metrics({"kills": 1}, {"kills": MetricExpectation(at_least=1)})
-    stored = replace(stored, reasons=(*stored.reasons, StoredReason(*met)))
+    stored = replace(stored, reasons=(*stored.reasons, StoredReason(*met, is_metric=True)))
     _head, *reasons = (line.strip() for line in format_run(stored).splitlines())
     assert reasons == [
         "Lost 1 of 27 jobs, which is within what this drill allows:",

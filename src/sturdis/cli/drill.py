@@ -312,8 +312,6 @@ def _make_progress_callback(output: Output) -> "Callable[[DrillProgressEvent], N
 
 def format_run(run: "StoredRun") -> str:
     """Format a run's verdict and the first few reasons for it."""
-    from sturdis.drill.scenario import AS_EXPECTED_MARKER
-
     verdict = colorize(run.verdict.value, VERDICT_COLORS[run.verdict])
     seconds = (run.ended - run.began) / 1000
     facts = (
@@ -325,7 +323,7 @@ def format_run(run: "StoredRun") -> str:
     reasons = [
         reason.what if reason.verdict is run.verdict else f"{reason.verdict.value}: {reason.what}"
         for reason in run.reasons
-        if AS_EXPECTED_MARKER not in reason.what  # `drill report` lists those
+        if not (reason.is_metric and reason.verdict is Verdict.PASS)  # `drill report` lists those
     ] or [reason.what for reason in run.reasons]
     summary = ""
     if run.verdict is Verdict.PASS and (lost := run.figures.get("lost")):

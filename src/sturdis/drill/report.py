@@ -39,6 +39,8 @@ class StoredReason(msgspec.Struct, frozen=True):
 
     verdict: Verdict
     what: str
+    is_metric: bool = False
+    """Whether this reason compares a metric with its limits."""
 
 
 class DrillOptions(msgspec.Struct, frozen=True):

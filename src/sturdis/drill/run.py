@@ -285,7 +285,10 @@ def _build_stored_run(run: "DrillRun", outcome: DrillOutcome, **known: Any) -> S
         undo=scenario.undo,
         seed=run.seed,
         rounds=run.rounds,
-        reasons=tuple(StoredReason(verdict, what) for verdict, what in outcome.found),
+        reasons=tuple(
+            StoredReason(*finding, is_metric=finding in outcome.metric_findings)
+            for finding in outcome.found
+        ),
         figures=outcome.figures,
         longest_fsync=outcome.timing.longest_fsync,
         lock_duration=scenario.load.lock_duration if scenario.load else 0,

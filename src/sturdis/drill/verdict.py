@@ -114,6 +114,8 @@ class DrillOutcome:
     account: JobLedger | None = None
     """The job ledger, or None if there was no load or no final scan."""
     timing: DrillTiming = DEFAULT_TIMING
+    metric_findings: Findings = field(default=(), kw_only=True)
+    """The entries of `found` that compare a metric with its limits."""
 
     @property
     def verdict(self) -> Verdict:
@@ -140,11 +142,18 @@ def evaluate_run(scenario: Scenario, events: Sequence[Event], ran: RunResult) ->
     if job_ledger and ran.survey:
         findings += evaluate_ledger(job_ledger, ran.survey.at, timing)
         findings += _check_allowed_loss(job_ledger, scenario.expect, findings)
-    if not ran.ended_by:  # An aborted run has incomplete metrics.
-        findings += evaluate_metrics(metrics, scenario.expect.figures)
+    # An aborted run has incomplete metrics.
+    metric_findings = [] if ran.ended_by else evaluate_metrics(metrics, scenario.expect.figures)
+    findings += metric_findings
     if not findings:
         findings = [(Verdict.UNKNOWN, "the drill has no expectations and saw no jobs")]
-    return DrillOutcome(sort_by_severity(findings), metrics, job_ledger, timing)
+    return DrillOutcome(
+        sort_by_severity(findings),
+        metrics,
+        job_ledger,
+        timing,
+        metric_findings=tuple(metric_findings),
+    )
 
 
 def sort_by_severity(found: Iterable[tuple[Verdict, str]]) -> Findings:

@@ -13,7 +13,7 @@ from sturdis.model.bullmq.queues import PAUSE_FIELD, PauseRecord, Queue, QueueSn
 from sturdis.model.replies import ErrorReply
 
 RESTORE_REASON_PREFIX = "restored from "
-"""The prefix of the pause reason that a restore records."""
+"""Identifies a restore to releases without `PauseRecord.by_restore`, so it must not change."""
 
 IN_PLACE_PAUSE_VERSION = 6
 """The first BullMQ major version that keeps a paused queue's jobs in `wait`."""
@@ -41,7 +41,11 @@ def resume(link: RedisConnection, queue: Queue, release: int) -> bool:
 def is_paused_by_restore(queue: QueueSnapshot) -> bool:
     """Return whether a queue's current pause was set by a restore."""
     note = parse_pause(queue.pause_note)
-    return note is not None and note.why.startswith(RESTORE_REASON_PREFIX)
+    if note is None:
+        return False
+    if note.by_restore is None:
+        return note.why.startswith(RESTORE_REASON_PREFIX)
+    return note.by_restore
 
 
 def build_pause_commands(queue: QueueSnapshot, note: PauseRecord) -> Iterator[tuple[bytes, ...]]:
@@ -65,7 +69,10 @@ def build_pause_commands(queue: QueueSnapshot, note: PauseRecord) -> Iterator[tu
 
 
 def _encode_note(note: PauseRecord) -> bytes:
-    return json.encode(structs.asdict(note) | {"format": formats.FIRST_VERSION})
+    return json.encode(
+        structs.asdict(note)
+        | {"by_restore": bool(note.by_restore), "format": formats.FIRST_VERSION}
+    )
 
 
 def _run_pause_script(link: RedisConnection, queue: Queue, release: int, *note: bytes) -> bool:

@@ -33,6 +33,7 @@ def prepare_queue(queue: QueueSnapshot, db: int, *, pause: bool) -> Iterator[Cor
             log.get_username(),
             f"{pausing.RESTORE_REASON_PREFIX}an earlier point; {PAUSE_REASON}",
             log.format_current_time(),
+            by_restore=True,
         )
         yield from (
             CorrectiveCommand(db, args, PAUSE_REASON)

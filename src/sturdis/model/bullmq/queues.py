@@ -220,6 +220,8 @@ class PauseRecord(Struct, frozen=True):
     """Date and time in UTC."""
     after: str = ""
     """The ID of the queue's last event before the pause, or empty if unknown."""
+    by_restore: bool | None = None
+    """Whether a restore paused the queue. None in the notes of releases without this field."""
 
     @property
     def first_event(self) -> str:

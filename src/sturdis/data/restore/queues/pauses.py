@@ -62,7 +62,7 @@ def pause_queues(link: RedisConnection, outcomes: Sequence[QueueRestoreOutcome])
 
     Raises the same errors as `pausing.pause`.
     """
-    note = PauseRecord(log.get_username(), PAUSE_REASON, log.format_current_time())
+    note = PauseRecord(log.get_username(), PAUSE_REASON, log.format_current_time(), by_restore=True)
     with Masters(link) as masters:
         for outcome in outcomes:
             if outcome.pause_as:
