@@ -1,7 +1,7 @@
 """Error codes and exception classes."""
 
 from collections.abc import Collection, Mapping
-from typing import ClassVar, Self
+from typing import ClassVar, Protocol, Self
 
 OK = 0
 CHECK_FAILED = 1
@@ -147,6 +147,13 @@ CODES: Mapping[str, str] = {
 """Maps error codes to descriptions. The prefix before the dot determines the exit code."""
 
 
+class _Address(Protocol):
+    """The part of `model.address.Address` that errors expose. That module imports this one."""
+
+    @property
+    def path(self) -> str: ...
+
+
 class SturdisError(Exception):
     """Base class for user-facing errors.
 
@@ -155,11 +162,22 @@ class SturdisError(Exception):
         what: What happened, in one line.
         why: The cause, with the evidence.
         do: What to type next.
+        server_text: The server's own error reply or log, for code that must tell causes apart.
+        address: The address that `what` names, if a connection to it failed.
     """
 
     exit_status: ClassVar[int] = BUG
 
-    def __init__(self, code: str, what: str, *, why: str, do: str) -> None:
+    def __init__(
+        self,
+        code: str,
+        what: str,
+        *,
+        why: str,
+        do: str,
+        server_text: str = "",
+        address: _Address | None = None,
+    ) -> None:
         if code not in CODES or not isinstance(self, FAMILIES[code.partition(".")[0]]):
             raise ValueError(f"not an error code of {type(self).__name__}: {code}")
         super().__init__(what)
@@ -167,6 +185,8 @@ class SturdisError(Exception):
         self.what = what
         self.why = why
         self.do = do
+        self.server_text = server_text
+        self.address = address
 
 
 class UsageError(SturdisError):

@@ -118,7 +118,7 @@ def test_counts_undamaged_units_lost_to_truncation():
 
 
 @pytest.mark.parametrize(
-    ("code", "why", "speaks"),
+    ("code", "log", "speaks"),
     [
         ("data.corrupt", "", True),
         ("data.not_writable", "no space is left", False),
@@ -126,9 +126,9 @@ def test_counts_undamaged_units_lost_to_truncation():
         ("drill.not_served", "not within 30s", False),
     ],
 )
-def test_only_errors_about_damage_count_as_reported(code, why, speaks):
+def test_only_errors_about_damage_count_as_reported(code, log, speaks):
     kind = DataError if code.startswith("data") else DrillError
-    assert files.is_corruption_error(kind(code, "x", why=why, do="x")) is speaks
+    assert files.is_corruption_error(kind(code, "x", why="x", do="x", server_text=log)) is speaks
 
 
 @pytest.mark.slow

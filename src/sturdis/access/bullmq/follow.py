@@ -217,7 +217,9 @@ class EventFollower(AbstractContextManager["EventFollower"]):
             elif "permissions to access" in reply.text:
                 self.unread[group[0]] = f"the server rejected XREAD: {reply.text}"
             elif not reply.text.startswith("WRONGTYPE"):
-                raise RefusedError(f"the server rejected XREAD: {reply.text}")
+                raise RefusedError(
+                    f"the server rejected XREAD: {reply.text}", server_text=reply.text
+                )
         return entries | self._xread(link, one_by_one, cursors, limit) if one_by_one else entries
 
     def _read_in_pages(self, link: RedisConnection, queue: Queue, limit: int) -> EventBatch:
@@ -346,7 +348,9 @@ class Subscription:
         while isinstance(reply := self.link.receive(), tuple) and reply[0] == b"pmessage":
             self._pending_messages.append(reply)
         if isinstance(reply, ErrorReply):
-            raise RefusedError(f"the server rejected PSUBSCRIBE: {reply.text}")
+            raise RefusedError(
+                f"the server rejected PSUBSCRIBE: {reply.text}", server_text=reply.text
+            )
         self._queues[pattern].append(queue)
 
     def receive(self) -> Iterator[tuple[Queue, Event]]:

@@ -156,7 +156,7 @@ def snapshot_queues(
     try:
         existing = execute_pipeline(link, (("EXISTS", *map(name.key, parts)) for name in names))
     except RefusedError as error:
-        if "TRYAGAIN" not in str(error):
+        if "TRYAGAIN" not in error.server_text:
             raise
         existing = [1] * len(names)  # a migrating slot only accepts single-key commands
     names = [name for name, keys in zip(names, existing, strict=True) if keys or jobs.get(name)]

@@ -115,4 +115,5 @@ class PodConnection:
             error.what.replace(str(socket), str(self)),
             why=error.why,
             do=f"check the pod's log:\n  {logs}",
+            server_text=error.server_text,
         )

@@ -159,6 +159,7 @@ def _master_unreachable_error(sentinel: str, master: Fields, error: TargetError)
     return TargetError(
         error.code,
         f"{error.what} (the master reported by sentinel {sentinel})",
+        server_text=error.server_text,
         why=f"{error.why}. The sentinel reports these flags for it: "
         f"{master.get('flags', 'unknown')}",
         do=advice,

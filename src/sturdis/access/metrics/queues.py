@@ -91,7 +91,7 @@ def _fetch_stats_lines(
     try:
         return _run(link, SCRIPT, batches, now_ms)
     except RefusedError as error:
-        if "Error compiling script" not in str(error):
+        if "Error compiling script" not in error.server_text:
             raise
     return _run(link, SCRIPT_WITHOUT_FLAGS, batches, now_ms)
 

@@ -45,6 +45,7 @@ def unexpected_sentinel_error(address: Address, commands: Commands) -> TargetErr
     return TargetError(
         "target.sentinel",
         f"{address} is a Sentinel, not a data server",
+        address=address,
         why="INFO reports that it runs in sentinel mode",
         do="look up the master's IP address and port, and use that address instead:\n"
         f"  {commands.redis('sentinel', 'masters')}",
@@ -454,7 +455,9 @@ def resolve_credentials(address: Address) -> Address:
     try:
         RedisConnection(address, life_seconds=REPLY_TIMEOUT_SECONDS).close()
     except AccessError as error:
-        if not (address.password_offered and "without any password configured" in error.why):
+        if not (
+            address.password_offered and "without any password configured" in error.server_text
+        ):
             raise
         address = replace(address, password=None, password_offered=False)
         RedisConnection(address, life_seconds=REPLY_TIMEOUT_SECONDS).close()
@@ -487,6 +490,11 @@ MAX_PIPELINE_COMMANDS = 1_000
 
 class RefusedError(Exception):
     """The server refused a command. The message contains its error reply."""
+
+    def __init__(self, *args: object, server_text: str = "") -> None:
+        super().__init__(*args)
+        self.server_text = server_text
+        """The error reply alone, or empty if there was none."""
 
 
 class ReplyTooLargeError(RefusedError):
@@ -543,7 +551,9 @@ def check_reply(command: Command, reply: Reply) -> Reply:
     if isinstance(reply, ErrorReply) and not _is_foreign(command, reply):
         if reply is budget.REPLY_TOO_LARGE:
             raise ReplyTooLargeError(command)
-        raise RefusedError(f"the server rejected {command[0]!s}: {reply.text}")
+        raise RefusedError(
+            f"the server rejected {command[0]!s}: {reply.text}", server_text=reply.text
+        )
     return reply
 
 

@@ -26,6 +26,7 @@ def unreachable_error(address: Address, error: OSError) -> TargetError:
     return TargetError(
         "target.unreachable",
         f"cannot connect to {address}",
+        address=address,
         why=reason,
         do=f"check {address_hint}, and make sure that the server is running",
     )
@@ -37,9 +38,18 @@ def auth_failed_error(address: Address, reply: ErrorReply) -> AccessError:
     return AccessError(
         "access.denied",
         f"authentication failed for {address}",
+        address=address,
         why=reply.text + _password_hint(address.password or ""),
-        do="pass the password in REDISCLI_AUTH or with --password-file FILE.\n"
-        f"If you use an ACL user, add it to the URL: {user}",
+        server_text=reply.text,
+        do=format_login_advice(user),
+    )
+
+
+def format_login_advice(example_url: str) -> str:
+    """Return advice on passing credentials. `example_url` shows where the username goes."""
+    return (
+        "pass the password in REDISCLI_AUTH or with --password-file FILE.\n"
+        f"If you use an ACL user, add it to the URL: {example_url}"
     )
 
 
@@ -58,7 +68,9 @@ def setup_rejected_error(address: Address, reply: ErrorReply) -> TargetError:
     return TargetError(
         "target.refused",
         f"{address} rejected the connection setup",
+        address=address,
         why=reply.text,
+        server_text=reply.text,
         do=f"stop the script that is blocking the server. For instructions, run `{sturdis()} "
         "doctor` with the same URL, but without the database number"
         if reply.text.startswith("BUSY")
@@ -71,7 +83,9 @@ def quota_exceeded_error(address: Address, reply: ErrorReply) -> TargetError:
     return TargetError(
         "target.quota",
         f"{address} is rejecting commands: your plan's quota is used up",
+        address=address,
         why=reply.text,
+        server_text=reply.text,
         do=providers.RAISE_QUOTA_ADVICE,
     )
 
@@ -81,6 +95,7 @@ def unresponsive_error(address: Address, why: str) -> TargetError:
     return TargetError(
         "target.silent",
         f"{address} accepts connections but does not respond like a Redis server",
+        address=address,
         why=why,
         do="check that this is a Redis port, and that the server is not suspended.\n"
         "If a slow command or CLIENT PAUSE ALL is blocking the server, wait for it to "
@@ -94,7 +109,9 @@ def connection_lost_error(address: Address, why: str) -> TargetError:
         return TargetError(
             "target.lost",
             f"{address} has reached its connection limit (maxclients)",
+            address=address,
             why=why,
+            server_text=why,
             do="restart the application with the most connections, not the server.\n"
             f"Then run `{sturdis()} doctor` to see which clients hold the remaining "
             "connections",
@@ -103,6 +120,7 @@ def connection_lost_error(address: Address, why: str) -> TargetError:
         return TargetError(
             "target.lost",
             f"{address} does not accept clients from other machines",
+            address=address,
             why="DENIED: the server runs in protected mode because it has no password",
             do="set a password, and add it to the server's config file and to every client. Run "
             "this on the server's machine or in its container:\n"
@@ -111,6 +129,7 @@ def connection_lost_error(address: Address, why: str) -> TargetError:
     return TargetError(
         "target.lost",
         f"lost the connection to {address}",
+        address=address,
         why=why,
         do=f"try again. If the error persists, check the server with `{sturdis()} verify`",
     )

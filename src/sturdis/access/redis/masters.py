@@ -149,7 +149,8 @@ class Masters(AbstractContextManager["Masters"]):
         except (AccessError, RefusedError, TargetError) as error:
             if len(self.links) == 1:
                 if isinstance(error, RefusedError) and self.failures:  # the cause of CLUSTERDOWN
-                    raise RefusedError("; ".join((str(error), *self.failures.values()))) from error
+                    message = "; ".join((str(error), *self.failures.values()))
+                    raise RefusedError(message, server_text=error.server_text) from error
                 raise
             self.failures[name] = _format_failure(name, error)
             del self.links[name]

@@ -76,6 +76,7 @@ def handshake_error(address: Address, error: BaseException | None) -> TargetErro
     return TargetError(
         "target.tls",
         f"cannot establish a TLS connection to {address}",
+        address=address,
         why=f"the TLS handshake failed: {getattr(error, 'reason', None) or error}",
         do="check that this is the server's TLS port",
     )
@@ -102,6 +103,7 @@ def _untrusted_cert_error(address: Address, error: ssl.SSLCertVerificationError)
     return TargetError(
         "target.tls",
         f"the TLS certificate of {address} is not trusted",
+        address=address,
         why=error.verify_message,
         do=advice,
     )
@@ -118,6 +120,7 @@ def client_cert_error(address: Address, why: str) -> TargetError:
     return TargetError(
         "target.tls",
         f"{address} closed the connection while checking the client certificate",
+        address=address,
         why=f"{why}. {cert_note}",
         do="pass a client certificate with --tls-cert FILE and --tls-key FILE. It must be "
         "signed by a CA that the server trusts",
@@ -135,6 +138,7 @@ def _wrong_scheme_error(address: Address, what: str, scheme: str) -> TargetError
     return TargetError(
         "target.tls",
         f"{address} {what}",
+        address=address,
         why="the server's first reply does not match the URL's scheme",
         do=f"start the URL with {scheme} instead",
     )

@@ -5,7 +5,6 @@ to both through port forwards. They replicate directly, using DNS names that sta
 is replaced.
 """
 
-import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -14,7 +13,7 @@ from sturdis.access.connect import sentinel_pods
 from sturdis.access.kubernetes import pod as kubernetes_pod
 from sturdis.access.kubernetes.api import Cluster, connect
 from sturdis.access.kubernetes.port_forward import PortForward
-from sturdis.access.redis import client
+from sturdis.access.redis import client, connection_errors
 from sturdis.data.migrate.cluster_environment import ClusterEnvironment
 from sturdis.data.migrate.old_pod import OldServer, get_pod_ref
 from sturdis.data.migrate.plan import ON_NEW_SERVER_HINT, ON_OLD_SERVER_HINT
@@ -223,12 +222,14 @@ def _translate_forward_errors(
     try:
         yield
     except (TargetError, AccessError) as error:
-        if socket.path not in error.what:
+        if error.address is None or error.address.path != socket.path:
             raise
         if socket.refusal is not None:
             raise socket.refusal from error
-        error.do = error.do.replace("unix://USER@/PATH", "redis://USER@HOST")
-        error.what = re.sub(rf"unix://\S*{re.escape(socket.path)}\S*", str(server), error.what)
+        if error.code == "access.denied":
+            error.do = connection_errors.format_login_advice("redis://USER@HOST")
+        error.what = error.what.replace(str(error.address), str(server))
+        error.address = None
         raise
 
 

@@ -107,7 +107,9 @@ def find_difference(
             )
         for reply in (digests, other_digests):
             if isinstance(reply, ErrorReply):
-                raise RefusedError(f"the server rejected EVAL_RO: {reply.text}")
+                raise RefusedError(
+                    f"the server rejected EVAL_RO: {reply.text}", server_text=reply.text
+                )
         if digests != other_digests:
             return _describe_first_difference(
                 query.queues, decode_strings(digests), decode_strings(other_digests)

@@ -267,11 +267,11 @@ def check_storage_class(spec: Spec, claim: Manifest) -> Iterator[ClusterError]:
         )
 
 
-def claim_too_large_error(spec: Spec, has: int) -> ClusterError:
+def claim_too_large_error(spec: Spec, has: int, claim_name: str = "") -> ClusterError:
     """Build the error for a PVC of `has` bytes that is larger than the configured size."""
     return ClusterError(
         "cluster.claim",
-        _format_size_mismatch(spec, has),
+        _format_size_mismatch(spec, has, claim_name),
         why="a volume cannot shrink",
         do=f"set storage.size: {units.canonical_bytes(has)} in sturdis.yaml",
     )
@@ -289,9 +289,9 @@ def _claim_too_small_error(spec: Spec, facts: ApplyFacts, requested: int) -> Clu
     )
 
 
-def _format_size_mismatch(spec: Spec, requested: int) -> str:
+def _format_size_mismatch(spec: Spec, requested: int, claim_name: str = "") -> str:
     desired = units.canonical_bytes(specs.storage_size(spec))
-    name = metadata.claim_name(spec)
+    name = claim_name or metadata.claim_name(spec)
     return f"PVC {name} requests {units.canonical_bytes(requested)}, but storage.size is {desired}"
 
 

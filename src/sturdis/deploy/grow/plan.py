@@ -547,9 +547,9 @@ def _iter_preflight_errors(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterErr
 
 def _check_pvc(spec: Spec, facts: ApplyFacts, claim: Manifest) -> Iterator[ClusterError]:
     if get_requested_bytes(claim) > specs.storage_size(spec):
-        error = preflight.claim_too_large_error(spec, get_requested_bytes(claim))
-        what = error.what.replace(metadata.claim_name(spec), claim["metadata"]["name"])
-        yield ClusterError(error.code, what, why=error.why, do=error.do)
+        yield preflight.claim_too_large_error(
+            spec, get_requested_bytes(claim), claim["metadata"]["name"]
+        )
     if is_expanded(claim, facts.pod, specs.storage_size(spec)):
         return
     yield from _check_pvc_bound(facts, claim)

@@ -166,7 +166,7 @@ CORRUPT_AOF_MESSAGE = "reading the append only file"
 
 def is_corruption_error(error: SturdisError) -> bool:
     """Return whether startup failed because of corrupt data rather than another cause."""
-    return error.code in CORRUPTION_ERROR_CODES or CORRUPT_AOF_MESSAGE in error.why
+    return error.code in CORRUPTION_ERROR_CODES or CORRUPT_AOF_MESSAGE in error.server_text
 
 
 class BitFlipFault(AofCorruptionFault):

@@ -213,9 +213,9 @@ class TrialServer:
             lambda: self._is_responding() or self._has_exited(), STARTUP_TIMEOUT_SECONDS
         )
         if not finished or self._has_exited():
-            log_text = " ".join(self.log.read_text(errors="replace").split())
+            log_tail = " ".join(self.log.read_text(errors="replace").split())[-MAX_LOG_CHARS:]
             raise server_unavailable_error(
-                log_text[-MAX_LOG_CHARS:], "a server failed to start on a copy of the data"
+                log_tail, "a server failed to start on a copy of the data", log_tail=log_tail
             )
 
     def _is_responding(self) -> bool:

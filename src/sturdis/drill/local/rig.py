@@ -191,12 +191,14 @@ class ServerRig(AbstractContextManager["ServerRig"]):
         deadline = time.monotonic() + seconds
         while not self._is_ready():
             if time.monotonic() > deadline:
+                log_tail = self.read_log_tail()
                 raise server_unavailable_error(
-                    f"it did not respond within {seconds:.0f}s: {self.read_log_tail()}"
+                    f"it did not respond within {seconds:.0f}s: {log_tail}", log_tail=log_tail
                 )
             if (status := self._wait_for_exit(POLL_SECONDS)) is not None:
+                log_tail = self.read_log_tail()
                 raise server_unavailable_error(
-                    f"it exited with code {status}: {self.read_log_tail()}"
+                    f"it exited with code {status}: {log_tail}", log_tail=log_tail
                 )
         ready_at = CLOCK.now()
         self._folder.save_record(binaries.build_server_record(self.server))
@@ -420,12 +422,13 @@ def missing_capability_error(what: str, why: str) -> DrillError:
 
 
 def server_unavailable_error(
-    why: str, what: str = "the drill's server is not available"
+    why: str, what: str = "the drill's server is not available", *, log_tail: str = ""
 ) -> DrillError:
     """Return the error for a server that is not in the state the drill requires."""
     return DrillError(
         "drill.not_served",
         what,
         why=why,
+        server_text=log_tail,
         do="check the server's log, rig/data/server.log, in the run's directory",
     )

@@ -16,7 +16,7 @@ def diagnose_refusal(target: ResolvedTarget, error: TargetError) -> Diagnoses | 
     if error.code == "target.quota":
         problem = diagnose_quota(error.why)
         resource = "commands"
-    elif client_errors.TOO_MANY_CLIENTS in error.why:
+    elif client_errors.TOO_MANY_CLIENTS in error.server_text:
         problem = client_errors.diagnose_max_clients(error.why, target.commands)
         resource = "a connection"
     else:

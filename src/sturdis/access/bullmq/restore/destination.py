@@ -220,7 +220,7 @@ class DestinationQueue(Struct, frozen=True):
             error = scripts.script_rejected_error(
                 self.link, f"restore jobs into {self.queue}", self.queue, reply
             )
-            if "OOM" in error.why:  # the usual advice, to clean, might delete restored jobs
+            if "OOM" in reply.text:  # the usual advice, to clean, might delete restored jobs
                 error.do = (
                     "increase maxmemory, then run the command again to continue where it stopped"
                 )
