@@ -51,6 +51,8 @@ class FindingTrait(Enum):
     """BullMQ or Bull failed the jobs, rather than the processor."""
     ABOUT_WATCHER = auto()
     """The finding is about the watcher itself, so `doctor` has no details."""
+    CRASH_SYMPTOM = auto()
+    """Suppressed in a crash loop, where the advice to start or restart workers does not help."""
     DELETES_KEYS = auto()
     """The deleted jobs are still missing when the finding ends."""
 
@@ -160,7 +162,10 @@ _DOCTOR_FINDINGS = {
         FindingTrait.FAILS_JOBS, FindingTrait.REQUEUES_JOBS, status="retrying"
     ),
     "jobs.stalled": CatalogEntry(
-        FindingTrait.BLAMES_WORKERS, FindingTrait.HOLDS_JOBS, status="stalled"
+        FindingTrait.CRASH_SYMPTOM,
+        FindingTrait.BLAMES_WORKERS,
+        FindingTrait.HOLDS_JOBS,
+        status="stalled",
     ),
     "jobs.stalling": CatalogEntry(
         FindingTrait.EXPLAINS_FAILURES,
@@ -255,6 +260,7 @@ _DOCTOR_FINDINGS = {
     "set.scaled_down": CatalogEntry(),
     "volume.filling": CatalogEntry(FindingTrait.RISK),
     "workers.busy": CatalogEntry(
+        FindingTrait.CRASH_SYMPTOM,
         FindingTrait.BLAMES_WORKERS,
         FindingTrait.ONLY_DELAYS,
         FindingTrait.NO_FETCH,
@@ -268,8 +274,11 @@ _DOCTOR_FINDINGS = {
         recovery="workers have stopped crashing",
         related=("jobs.locked", "jobs.stalling", "schedulers.overdue"),
     ),
-    "workers.idle": CatalogEntry(FindingTrait.BLAMES_WORKERS, FindingTrait.NO_FETCH),
+    "workers.idle": CatalogEntry(
+        FindingTrait.CRASH_SYMPTOM, FindingTrait.BLAMES_WORKERS, FindingTrait.NO_FETCH
+    ),
     "workers.none": CatalogEntry(
+        FindingTrait.CRASH_SYMPTOM,
         FindingTrait.NO_FETCH,
         status="no workers",
         recovery="workers are back",

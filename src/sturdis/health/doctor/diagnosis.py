@@ -360,10 +360,17 @@ class Diagnoses(Struct, frozen=True):
         )
 
     @property
+    def structured_notes(self) -> list[Note]:
+        """The entries of `notes`. An entry that was added as plain text has only a summary."""
+        return self._look_up_notes(("", text) for text in self.notes)
+
+    @property
     def all_notes(self) -> list[Note]:
-        """The facts and notes. An entry that was added as plain text has only a summary."""
+        """The entries of `facts` and `notes`."""
+        return [*self._look_up_notes(self.facts), *self.structured_notes]
+
+    def _look_up_notes(self, entries: Iterable[tuple[str, str]]) -> list[Note]:
         structures = {str(note): note for note in self.note_structures}
-        entries = (*self.facts, *(("", text) for text in self.notes))
         plain_notes = (Note.create(text, subject=place, summary=text) for place, text in entries)
         return [structures.get(str(note), note) for note in plain_notes]
 

@@ -11,6 +11,7 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.errors import AccessError, DataError, TargetError
 from sturdis.health.doctor.diagnosis import Diagnoses, QueueTableRow, rank_diagnoses
 from sturdis.health.doctor.facts import ServerActivity
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.observe import server as observe_server
 from sturdis.health.doctor.observe.routine import DoctorSession
 from sturdis.health.doctor.rules.server import InspectedServer
@@ -111,11 +112,15 @@ def merge_diagnoses(
             for name, why in unreached.items()
         ),
     )
+    notes = [
+        _label_note(note, name) for name, node in named_nodes for note in node.structured_notes
+    ]
     return Diagnoses(
         target,
         rank_diagnoses([*cluster_findings.values(), *per_node]),
         unavailable,
-        tuple(f"{name}: {note}" for name, node in named_nodes for note in node.notes),
+        tuple(map(str, notes)),
+        note_structures=(*notes, *(note for node in nodes for note in node.note_structures)),
         coverage=sum_coverage(
             {node.target: node.coverage or SearchCoverage() for node in nodes}, unreached
         ),
@@ -132,6 +137,14 @@ def merge_diagnoses(
         doubtful=[place for node in nodes for place in node.doubtful],
         last_completion=min(filter(None, (node.last_completion for node in nodes)), default=None),
     )
+
+
+def _label_note(note: Note, master: str) -> Note:
+    """Start a server note with its master. A queue is on one master only, so it needs no label."""
+    if note.place:
+        return note
+    explanation = note.explanation.revise(summary=f"{master}: {note.explanation.summary}")
+    return structs.replace(note, explanation=explanation)
 
 
 def _merge_queue_states(states: Iterable[QueueTableRow]) -> list[QueueTableRow]:

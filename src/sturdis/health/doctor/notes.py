@@ -15,7 +15,7 @@ class Note(Struct, frozen=True):
     """Identifies the rule, so that the same note on many queues can be listed once."""
     explanation: Explanation
     is_urgent: bool = False
-    """Whether the steps are always shown, because data is at risk."""
+    """Whether the steps are always shown: data is at risk, or a problem may have been missed."""
 
     @classmethod
     def create(

@@ -84,7 +84,9 @@ def diagnose_deployment(spec: Spec, deployment: DeploymentFacts) -> Diagnoses:
     )
     diagnoses = _rank_findings(tuple(_iter_findings(spec, deployment)))
     notes = doctor_server.collect_activity_notes(deployment.activity, deployment.commands)
-    result = Diagnoses(deployment.target, diagnoses, _deduplicate_reasons(unavailable), notes)
+    result = Diagnoses(
+        deployment.target, diagnoses, _deduplicate_reasons(unavailable)
+    ).with_findings(notes=notes)
     return _add_queue_activity(result, deployment.server, activity, deployment.commands)
 
 
@@ -107,8 +109,8 @@ def diagnose_server(spec: Spec, deployment: InspectedServer) -> Diagnoses:
         *doctor_server.collect_activity_notes(activity, facts.commands),
     )
     result = Diagnoses(
-        deployment.target, _rank_findings(diagnoses), _deduplicate_reasons(unavailable), notes
-    )
+        deployment.target, _rank_findings(diagnoses), _deduplicate_reasons(unavailable)
+    ).with_findings(notes=notes)
     return _add_queue_activity(result, facts, activity, facts.commands)
 
 
@@ -131,10 +133,9 @@ def _add_queue_activity(
     affected_queues = {diagnosis.place for diagnosis in result.found if diagnosis.is_active_problem}
     failing = {diagnosis.place for diagnosis in result.found if diagnosis.id == "jobs.failing"}
     return replace(
-        result,
+        result.with_findings(facts=vitals.iter_unusual_facts(activity, affected_queues, failing)),
         queues=[samples.queue for samples in activity.visible_queues],
         states=tuple(vitals.iter_queue_rows(activity)),
-        facts=tuple(vitals.iter_unusual_facts(activity, affected_queues, failing)),
         concerns=(*restarts.iter_restart_concerns(activity), *vitals.iter_queue_concerns(activity)),
         doubtful=tuple(vitals.find_possibly_stuck_queues(activity)),
         last_completion=vitals.get_last_completion_age(activity.visible_queues),
@@ -154,8 +155,7 @@ def diagnose_files(target: str, files: DataFiles | NotVisible | Unavailable) -> 
         target,
         _rank_findings(doctor_server.diagnose_files(files, DEFAULT_COMMANDS)),
         reasons,
-        notes,
-    )
+    ).with_findings(notes=notes)
 
 
 def _rank_findings(diagnoses: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:

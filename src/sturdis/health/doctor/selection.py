@@ -28,7 +28,7 @@ def filter_by_queues(result: Diagnoses, names: Sequence[str]) -> Diagnoses:
     def filter_findings(findings: Sequence[Diagnosis]) -> list[Diagnosis]:
         return [finding for finding in findings if finding.place not in excluded]
 
-    notes = [note for note in result.notes if note.partition(": ")[0] not in excluded]
+    notes = [str(note) for note in result.structured_notes if note.place not in excluded]
     has_search_failed = not queues and result.coverage is not None and result.coverage.failures
     if not has_search_failed:
         notes += (f"no queue named {make_printable(name)} was found" for name in missing)

@@ -141,7 +141,7 @@ JOB_GONE_SUFFIX = "is gone"
 """The evidence suffix for a stale deduplication key whose job no longer exists."""
 _REMOVE_SCHEDULER_FIX = (
     "",
-    f"remove the unwanted schedulers with queue.removeRepeatableByKey(key){BULLMQ_ONLY_HINT}",
+    "remove the unwanted schedulers with queue.removeRepeatableByKey(key){bullmq_only}",
 )
 
 DESCRIPTIONS: Mapping[ProblemKind, ProblemDescription] = {
@@ -477,6 +477,11 @@ class QueueProblem(Struct, frozen=True):
     @property
     def fixes(self) -> tuple[SuggestedFix, ...]:
         """The suggested fixes, with queue names and job IDs filled in."""
+        return self.list_fixes()
+
+    def list_fixes(self, *, is_bull: bool = False) -> tuple[SuggestedFix, ...]:
+        """Return `fixes`, without the calls that only BullMQ has if `is_bull` is set."""
+        hint = "" if is_bull else BULLMQ_ONLY_HINT
         values = {
             "{queue}": [format_queue_argument(self.queue)],
             "{related}": [format_queue_argument(self.related or self.queue)],
@@ -488,7 +493,9 @@ class QueueProblem(Struct, frozen=True):
             args = ["queues"] if command else []
             for word in command.split():
                 args += values.get(word, [word])
-            fixes.append(SuggestedFix(tuple(args), note.format(prefix=self.queue.prefix)))
+            fixes.append(
+                SuggestedFix(tuple(args), note.format(prefix=self.queue.prefix, bullmq_only=hint))
+            )
         return tuple(fixes)
 
 

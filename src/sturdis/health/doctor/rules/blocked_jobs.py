@@ -7,13 +7,13 @@ from sturdis.health.doctor.clients import ClientLibrary, detect_library
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ClientConnection, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import RecentQueueHistory, SampledJob
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules import memory, timeline
 from sturdis.health.doctor.rules.advice import (
     age_to_timestamp,
     format_ids,
     format_jobs_with_verb,
     format_key_command,
-    format_possible_causes,
     queue_command,
 )
 from sturdis.health.doctor.rules.workers import (
@@ -23,9 +23,11 @@ from sturdis.health.doctor.rules.workers import (
     STALLED_INTERVAL_SECONDS,
 )
 from sturdis.model.commands import Commands
+from sturdis.model.explanation import list_possible_causes
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
-from sturdis.text.units import capitalize, format_duration, make_printable, pluralize
+from sturdis.model.steps import StepsLike, keep_together, make_step
+from sturdis.text.units import format_duration, make_printable, pluralize
 
 LONG_LOCK_SECONDS = 120
 """Locks with a longer TTL are reported, because they delay job recovery."""
@@ -39,7 +41,7 @@ MAX_PLAUSIBLE_DELAY_SECONDS = 10 * 365 * 86_400
 
 def diagnose(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Iterator[Diagnosis | str]:
+) -> Iterator[Diagnosis | Note]:
     """Yield findings for stalled, locked, postponed or expiring jobs, and for clock skew."""
     history = queue.history or RecentQueueHistory()
     yield from _diagnose_stalled_jobs(queue, activity, commands)
@@ -56,32 +58,35 @@ def _diagnose_stalled_jobs(
 ) -> Iterator[Diagnosis]:
     if not (ids := queue.before.unlocked & queue.after.unlocked):
         return
-    evidence = (
-        f"{queue.name}: no lock on {len(ids)} of "
+    summary = (
+        f"no lock on {len(ids)} of "
         f"{pluralize(len(queue.after.active or ()), 'active job')} (IDs: {format_ids(ids)})"
     )
     severity, why, advice = _evaluate_stall_recovery(queue, activity, commands)
     causes = ["the worker stopped", "the worker lost its connection"]
-    if timeline.has_steady_completions(queue, activity):
-        evidence += ". The only worker kept completing other jobs"
+    is_steady = timeline.has_steady_completions(queue, activity)
+    if is_steady:
         causes = [
             "the worker got an error when it stored the job's result or failure",
             "the processor moves its own job, or the lock is not being renewed",
         ]
     elif activity.get_workers(queue.queue) or activity.has_unnamed_clients:
         causes.append("the worker's event loop is blocked")
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="jobs.stalled",
         severity=severity,
-        what="active jobs have lost their lock",
-        seen=evidence,
-        why=f"{why}\n{format_possible_causes(causes)}",
-        do=FREE_MEMORY_FIRST_ADVICE if memory.is_full(activity) else advice,
+        title="active jobs have lost their lock",
+        subject=queue.name,
+        summary=summary,
+        evidence=["the only worker kept completing other jobs" if is_steady else ""],
+        impact=why,
+        causes=list_possible_causes(causes),
+        steps=FREE_MEMORY_FIRST_ADVICE if memory.is_full(activity) else advice,
         now=True,
     )
 
 
-def _report_jobs_without_worker(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+def _report_jobs_without_worker(queue: QueueSamples, activity: ServerActivity) -> Iterator[Note]:
     """Yield a note about active jobs that are still locked but have no connected worker."""
     if isinstance(activity.clients, Unavailable) or activity.after.get("role") == "slave":
         return
@@ -89,18 +94,20 @@ def _report_jobs_without_worker(queue: QueueSamples, activity: ServerActivity) -
         return
     active = set(queue.before.active or ()) & set(queue.after.active or ())
     if locked := active - queue.after.unlocked:
-        yield (
-            f"{queue.name}: {format_jobs_with_verb(len(locked))} active, "
-            "but no worker was found for this "
-            "queue. If the worker was killed, start a new one. Active jobs stall when their "
-            "locks expire. They then run again or fail, depending on maxStalledCount (in n8n, "
-            "they fail)"
+        yield Note.create(
+            "no_worker",
+            subject=queue.name,
+            summary=f"{format_jobs_with_verb(len(locked))} active, but no worker was found for "
+            "this queue",
+            steps="if the worker was killed, start a new one. Active jobs stall when their "
+            "locks expire. They then run again or fail, depending on maxStalledCount (in "
+            "n8n, they fail)",
         )
 
 
 def _evaluate_stall_recovery(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> tuple[Severity, str, str]:
+) -> tuple[Severity, str, StepsLike]:
     """Check whether stalled jobs will be recovered, and return (severity, reason, advice)."""
     workers = activity.get_workers(queue.queue)
     check_ttl = queue.standstill.checked
@@ -116,9 +123,12 @@ def _evaluate_stall_recovery(
         )
         delete_command = format_key_command(commands, queue.queue, "del", "stalled-check")
         option_advice = library.format_option_advice("stalled_interval")
-        advice = (
-            f"delete the key to allow the next check:\n  {delete_command}\n"
-            f"Then restart the workers\n{capitalize(option_advice)}"
+        advice: StepsLike = (
+            keep_together(
+                make_step("delete the key to allow the next check", delete_command),
+                "then restart the workers",
+            ),
+            option_advice,
         )
         return Severity.SERIOUS, why, advice
     if workers and all(worker.is_blocked for worker in workers) and queue.is_stalled_check_missing:
@@ -127,7 +137,9 @@ def _evaluate_stall_recovery(
             oldest <= STALLED_INTERVAL_SECONDS
         ):  # A previous worker's key may have blocked the check.
             why = f"The workers have just started and may still recover these jobs. {why}"
-            advice = f"wait a minute. If the jobs still have no lock, {advice}"
+            advice = keep_together(
+                "wait a minute, and continue only if the jobs still have no lock", advice
+            )
         return Severity.SERIOUS, why, advice
     last_work_age = queue.history.last_activity_age if queue.history else None
     has_fetched = (
@@ -149,7 +161,7 @@ def _evaluate_stall_recovery(
             "removeOnFail, those failed jobs are deleted."
         )
         show = queue_command(commands, "show", queue.queue)
-        return Severity.MINOR, why, f"wait a minute, then check the queue again:\n  {show}"
+        return Severity.MINOR, why, make_step("wait a minute, then check the queue again", show)
     why = "Only a worker can recover stalled jobs, and no worker is connected to this queue."
     return (
         Severity.CRITICAL,
@@ -158,7 +170,7 @@ def _evaluate_stall_recovery(
     )
 
 
-def _explain_disabled_checks(queue: QueueSamples, library: ClientLibrary) -> tuple[str, str]:
+def _explain_disabled_checks(queue: QueueSamples, library: ClientLibrary) -> tuple[str, StepsLike]:
     """Return the cause and the advice for idle workers that never check for stalled jobs."""
     why = "Workers are connected, but they are not checking for stalled jobs"
     if library.client == "python":
@@ -190,7 +202,7 @@ def _compute_fetch_lead(
 
 def _diagnose_stale_locks(
     queue: QueueSamples, history: RecentQueueHistory, activity: ServerActivity, commands: Commands
-) -> Iterator[Diagnosis | str]:
+) -> Iterator[Diagnosis | Note]:
     """Yield a diagnosis for long-lived locks that predate every worker connection."""
     long_locked_jobs = [job for job in history.active if (job.lock or 0) > LONG_LOCK_SECONDS]
     if not long_locked_jobs or isinstance(activity.clients, Unavailable):
@@ -210,34 +222,49 @@ def _diagnose_stale_locks(
     expiry = (
         "with no expiry" if longest == math.inf else f"for up to another {format_duration(longest)}"
     )
-    evidence = (
-        f"{queue.name}: {format_jobs_with_verb(len(jobs))} locked {expiry} "
-        f"({format_ids(job.id for job in jobs)})"
+    summary = (
+        f"{format_jobs_with_verb(len(jobs))} locked {expiry} ({format_ids(job.id for job in jobs)})"
     )
     locks = (queue.queue.key(f"{job.id}:lock") for job in jobs)
     unlock = commands.redis("del", *locks, db=queue.queue.db)
     if not is_certain:
-        yield (
-            f"{evidence}. No worker connection is older than these locks, so the worker that "
-            "picked up the jobs may have been replaced. Only if that worker is gone, delete the "
-            "locks so that the jobs can run again (otherwise they will run twice):\n"
-            f"  {unlock}"
+        yield Note.create(
+            "old_locks",
+            subject=queue.name,
+            summary=summary,
+            evidence=[
+                (
+                    "no worker connection is older than these locks, so the worker that picked up "
+                    "the jobs may have been replaced"
+                )
+            ],
+            steps=make_step(
+                "only if that worker is gone, delete the locks so that the jobs can run again "
+                "(otherwise they will run twice)",
+                unlock,
+            ),
         )
         return
     option_advice = detect_library(queue, activity).format_option_advice("shorter_lock")
-    worker_note = "Every current worker connected after these jobs were picked up"
-    yield Diagnosis(
+    worker_note = "every current worker connected after these jobs were picked up"
+    yield Diagnosis.create(
         id="jobs.locked",
         severity=Severity.SERIOUS,
-        what="active jobs are locked by a worker that appears to be gone",
-        seen=f"{evidence}. {worker_note if named_workers else 'No worker is connected'}",
-        why="A job is not considered stalled until its lock expires, so a long lockDuration delays "
-        "recovery after a crash or restart. Sturdis cannot tell a replaced worker from a "
-        "worker that only reconnected.",
-        do="only if the original worker is gone, delete the locks so that another worker can run "
-        "the jobs (otherwise they will run twice):\n"
-        f"  {unlock}\n"
-        f"{capitalize(option_advice)}",
+        title="active jobs are locked by a worker that appears to be gone",
+        subject=queue.name,
+        summary=summary,
+        evidence=[worker_note if named_workers else "no worker is connected"],
+        impact="A job is not considered stalled until its lock expires, so a long lockDuration "
+        "delays recovery after a crash or restart. Sturdis cannot tell a replaced worker from "
+        "a worker that only reconnected.",
+        steps=(
+            make_step(
+                "only if the original worker is gone, delete the locks so that another "
+                "worker can run the jobs (otherwise they will run twice)",
+                unlock,
+            ),
+            option_advice,
+        ),
         since=age_to_timestamp(activity, max(job.started or 0 for job in jobs) or None),
     )
 
@@ -260,17 +287,18 @@ def _diagnose_excessive_delays(
             "pass `delay: time - Date.now()` when you add a job, and call job.changeDelay() on "
             "the existing jobs"
         )
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="jobs.postponed",
         severity=Severity.SERIOUS,
-        what="delayed jobs are due decades from now",
-        seen=f"{queue.name}: {len(jobs)} of "
-        f"{pluralize(len(history.delayed), 'sampled delayed job')} "
-        f"will not run for at least {years:.0f} years ({format_ids(job.id for job in jobs)})",
-        why="The delay option is a number of milliseconds from now. Passing a timestamp instead "
-        "delays the job by the time elapsed since 1970. This is not a problem if you use a "
-        "very long delay on purpose, to hold jobs until you promote them.",
-        do=f"{fix}\nTo run the first of these jobs now, promote it:\n  {promote}",
+        title="delayed jobs are due decades from now",
+        subject=queue.name,
+        summary=f"{len(jobs)} of {pluralize(len(history.delayed), 'sampled delayed job')} "
+        f"will not run for at least {years:.0f} years "
+        f"({format_ids(job.id for job in jobs)})",
+        impact="The delay option is a number of milliseconds from now. Passing a timestamp "
+        "instead delays the job by the time elapsed since 1970. This is not a problem if you "
+        "use a very long delay on purpose, to hold jobs until you promote them.",
+        steps=(fix, make_step("to run the first of these jobs now, promote it", promote)),
         since=age_to_timestamp(activity, max(job.added or 0 for job in jobs) or None),
     )
 
@@ -292,16 +320,17 @@ def _diagnose_clock_skew(
     ):
         skew = -min((age for age in ages if age is not None), default=0)
         if skew > MIN_CLOCK_SKEW_SECONDS:
-            yield Diagnosis(
+            yield Diagnosis.create(
                 id="clients.clock",
                 severity=Severity.MINOR,
-                what=f"a {role}'s clock is ahead of the server's",
-                seen=f"{queue.name}: a {role} wrote a timestamp that is "
-                f"{format_duration(skew)} in the future",
-                why=f"{effect}, unless the server's clock is wrong instead.",
-                do="synchronize the clocks of your producers, workers and Redis server with NTP\n"
-                "Check the server's clock:\n"
-                f"  {commands.redis('time')}",
+                title=f"a {role}'s clock is ahead of the server's",
+                subject=queue.name,
+                summary=f"a {role} wrote a timestamp that is {format_duration(skew)} in the future",
+                impact=f"{effect}, unless the server's clock is wrong instead.",
+                steps=(
+                    "synchronize the clocks of your producers, workers and Redis server with NTP",
+                    make_step("check the server's clock", commands.redis("time")),
+                ),
                 now=True,
             )
 
@@ -313,17 +342,22 @@ def _diagnose_expiring_jobs(
     if not jobs:
         return
     first = min(jobs, key=lambda job: job.expiry or 0)
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="jobs.expiring",
         severity=Severity.SERIOUS,
-        what="unfinished jobs have a TTL and will lose their data",
-        seen=f"{queue.name}: a TTL is set on {len(jobs)} of "
-        f"{pluralize(len(history.pending), 'sampled job')}. "
-        f"Job {make_printable(first.id)} expires in "
-        f"{format_duration(first.expiry or 0)}",
-        why="BullMQ never sets a TTL on jobs, so another client set it. When the key expires, the "
-        "job's data is deleted but its ID stays in the queue.",
-        do="remove the TTL to keep this job:\n"
-        f"  {format_key_command(commands, queue.queue, 'persist', first.id)}\n"
-        "Use removeOnComplete and removeOnFail instead of EXPIRE",
+        title="unfinished jobs have a TTL and will lose their data",
+        subject=queue.name,
+        summary=f"a TTL is set on {len(jobs)} of {pluralize(len(history.pending), 'sampled job')}",
+        evidence=[
+            (f"job {make_printable(first.id)} expires in {format_duration(first.expiry or 0)}")
+        ],
+        impact="BullMQ never sets a TTL on jobs, so another client set it. When the key expires, "
+        "the job's data is deleted but its ID stays in the queue.",
+        steps=(
+            make_step(
+                "remove the TTL to keep this job",
+                format_key_command(commands, queue.queue, "persist", first.id),
+            ),
+            "use removeOnComplete and removeOnFail instead of EXPIRE",
+        ),
     )

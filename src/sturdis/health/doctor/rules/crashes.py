@@ -10,14 +10,13 @@ from sturdis.health.doctor.rules.advice import (
     age_to_timestamp,
     format_ids,
     format_jobs_with_verb,
-    format_possible_causes,
-    join_sentences,
-    join_steps,
     queue_command,
 )
 from sturdis.model.commands import Commands
+from sturdis.model.explanation import list_possible_causes
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
+from sturdis.model.steps import make_step
 from sturdis.text.units import format_duration, format_precise_duration, pluralize
 
 CRASH_POLL_SECONDS = 6
@@ -53,24 +52,27 @@ def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
     if unlocked := queue.after.unlocked:
         evidence.append(f"{pluralize(len(unlocked), 'active job has', 'active jobs have')} no lock")
     causes = ["the process runs out of memory", "the process is killed after a failed health check"]
-    inspect_step = ""
+    inspect_step = None
     if history.active:
         causes.insert(0, "a job crashes the process, for example with an unhandled rejection")
         show = queue_command(commands, "show", queue.queue, history.active[0].id)
-        inspect_step = f"inspect a job that a worker left unfinished:\n  {show}"
+        inspect_step = make_step("inspect a job that a worker left unfinished", show)
     else:
         causes.insert(0, "the application fails right after it starts the worker")
     ages = [job.started for job in history.active if job.started]
-    return Diagnosis(
+    return Diagnosis.create(
         id="workers.crashing",
         severity=Severity.CRITICAL,
-        what="workers keep exiting and restarting",
-        seen=f"{queue.name}: {join_sentences(*evidence)}",
-        why="Starting more workers will not help until the crash is fixed. "
-        "Interrupted jobs stall, and "
-        f"fail once they exceed maxStalledCount.\n{format_possible_causes(causes)}",
-        do=join_steps(CRASH_LOG_ADVICE, inspect_step),
+        title="workers keep exiting and restarting",
+        subject=queue.name,
+        summary=evidence[0],
+        evidence=evidence[1:],
+        impact="Starting more workers will not help until the crash is fixed. Interrupted "
+        "jobs stall, and fail once they exceed maxStalledCount.",
+        causes=list_possible_causes(causes),
+        steps=(CRASH_LOG_ADVICE, inspect_step),
         since=age_to_timestamp(activity, max(ages, default=None)),
+        depends_on_order=True,
     )
 
 

@@ -2,14 +2,16 @@
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN_MESSAGE
+from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN_MESSAGE, OUTCOMES_UNKNOWN_NOTE
 from sturdis.health.doctor.facts import QueueSamples
 from sturdis.health.doctor.history import DAY, HOUR, RecentQueueHistory
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules import outcomes
 from sturdis.health.doctor.rules.advice import MAX_IDS_SHOWN, format_ids, queue_command
 from sturdis.model.bullmq.failures import FailureGroup, group_failures
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
+from sturdis.model.steps import make_step
 from sturdis.text.units import format_duration, format_list, pluralize
 
 MAX_QUEUES_SHOWN = 3
@@ -20,7 +22,7 @@ MAX_GROUPS_SHOWN = 3
 
 def iter_failure_notes(
     queues: Sequence[QueueSamples], findings: Mapping[Queue, Collection[str]], commands: Commands
-) -> Iterator[str]:
+) -> Iterator[Note]:
     """Yield notes about failed jobs and unknown outcomes.
 
     `findings` contains the finding IDs already reported for each queue.
@@ -33,13 +35,17 @@ def iter_failure_notes(
     ]
     failing.sort(key=lambda pair: _sort_key(pair[1]))
     for queue, groups in failing[:MAX_QUEUES_SHOWN]:
-        yield _format_note(queue, groups, commands)
+        yield _build_note(queue, groups, commands)
     if others := [queue for queue, _groups in failing[MAX_QUEUES_SHOWN:]]:
         show = queue_command(commands, "show", others[0].queue)
         names = format_list([queue.name for queue in others], MAX_IDS_SHOWN)
-        yield f"jobs have also failed in {names}. To see a queue's errors, run:\n  {show}"
+        yield Note.create(
+            "other_failures",
+            summary=f"jobs have also failed in {names}",
+            steps=make_step("to see a queue's errors, run", show),
+        )
     if hidden := [queue for queue in queues if _has_unknown_outcomes(queue)]:
-        yield _format_unknown_outcomes(hidden)
+        yield _describe_unknown_outcomes(hidden)
 
 
 def _sort_key(groups: Sequence[FailureGroup]) -> tuple[int, int]:
@@ -63,7 +69,7 @@ def _find_unreported_failures(queue: QueueSamples) -> list[FailureGroup]:
     ]
 
 
-def _format_note(queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands) -> str:
+def _build_note(queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands) -> Note:
     if queue.failed_jobs:
         headline = f"{pluralize(queue.failed_jobs, 'failed job')} will not run again unless retried"
     else:
@@ -72,10 +78,13 @@ def _format_note(queue: QueueSamples, groups: Sequence[FailureGroup], commands: 
             "add them again"
         )
     stats = outcomes.compute_failure_stats(queue)
+    evidence = []
     if stats and stats.last < HOUR:
-        headline += f". {stats.failed:,} of the last {pluralize(stats.finished, 'job')} failed"
-    lines = outcomes.format_failure_groups(queue, groups, commands, MAX_GROUPS_SHOWN)
-    return "\n".join((f"{queue.name}: {headline}", *lines))
+        evidence.append(f"{stats.failed:,} of the last {pluralize(stats.finished, 'job')} failed")
+    errors = outcomes.describe_failure_groups(queue, groups, commands, MAX_GROUPS_SHOWN)
+    return Note(
+        "failed_jobs", errors.revise(subject=queue.name, summary=headline, evidence=evidence)
+    )
 
 
 def _has_unknown_outcomes(queue: QueueSamples) -> bool:
@@ -93,18 +102,25 @@ def _has_unknown_outcomes(queue: QueueSamples) -> bool:
     return has_removed_jobs and not (jobs or after.counts.get("failed"))
 
 
-def _format_unknown_outcomes(queues: Sequence[QueueSamples]) -> str:
-    note = (
-        f"{OUTCOMES_UNKNOWN_MESSAGE} {format_ids(queue.name for queue in queues)}. "
-        "There is no event stream, and "
-        "failed jobs may have been removed, for example by removeOnFail"
-    )
+def _describe_unknown_outcomes(queues: Sequence[QueueSamples]) -> Note:
+    evidence = []
     if samples := [queue.published for queue in queues if queue.published]:
         failed = sum(len(sample.failures) for sample in samples)
         completed = sum(sample.completed for sample in samples)
-        note += (
-            f". During a {format_duration(samples[0].seconds)} sample, "
+        evidence.append(
+            f"during a {format_duration(samples[0].seconds)} sample, "
             f"{pluralize(completed, 'job')} "
             f"completed and {failed:,} failed"
         )
-    return f"{note}. Check the logs of your workers or producers for earlier failures"
+    return Note.create(
+        OUTCOMES_UNKNOWN_NOTE,
+        summary=f"{OUTCOMES_UNKNOWN_MESSAGE} {format_ids(queue.name for queue in queues)}",
+        evidence=(
+            (
+                "there is no event stream, and failed jobs may have been removed, for example by "
+                "removeOnFail"
+            ),
+            *evidence,
+        ),
+        steps="check the logs of your workers or producers for earlier failures",
+    )

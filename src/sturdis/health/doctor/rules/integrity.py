@@ -4,22 +4,24 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.health.doctor.diagnosis import FALLBACK_STEPS_HEADING, Diagnosis
+from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import KeyCheck, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import is_scheduled
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules.advice import (
     MAX_IDS_SHOWN,
     age_to_timestamp,
     format_db_command,
     format_ids,
-    format_possible_causes,
     queue_command,
 )
 from sturdis.model.bullmq import bullmq_versions
-from sturdis.model.bullmq.problems import BULLMQ_ONLY_HINT, FINDING_IDS, ProblemKind, QueueProblem
+from sturdis.model.bullmq.problems import FINDING_IDS, ProblemKind, QueueProblem
 from sturdis.model.commands import Commands
+from sturdis.model.explanation import Explanation, list_possible_causes
 from sturdis.model.report import Severity
-from sturdis.text.units import capitalize, format_list, human_bytes, pluralize
+from sturdis.model.steps import Precaution, keep_together, make_step, mark_fallback
+from sturdis.text.units import format_list, human_bytes, pluralize
 
 CRITICAL, SERIOUS, MINOR = Severity
 
@@ -48,39 +50,37 @@ DIAGNOSES_BY_KIND: Mapping[ProblemKind, tuple[str, Severity, str]] = {
 """Finding ID, severity and headline for each problem kind. Unlisted kinds are reported as notes."""
 
 
-def report(problem: QueueProblem, commands: Commands) -> Diagnosis | str:
+def report(problem: QueueProblem, commands: Commands, *, is_bull: bool = False) -> Diagnosis | Note:
     """Convert a problem to a diagnosis, or to a note if it may be intentional."""
-    evidence = _format_evidence(problem)
-    steps = [
-        f"{note}:\n  {format_db_command(commands, problem.queue.db, ' '.join(args[:2]), *args[2:])}"
-        if args
-        else note
-        for args, note in problem.fixes
-    ]
-    if problem.kind not in DIAGNOSES_BY_KIND:
-        return "\n".join((f"{evidence}. {problem.effect}", *map(capitalize, steps[:1])))
-    name, severity, what = DIAGNOSES_BY_KIND[problem.kind]
-    advice = "\n".join((*steps[:1], *map(capitalize, steps[1:])))
-    return Diagnosis(
-        id=name,
-        severity=severity,
-        what=what,
-        seen=evidence,
-        why=problem.effect,
-        do=advice,
-        kind=problem.kind.value,
+    steps = []
+    for args, text in problem.list_fixes(is_bull=is_bull):
+        if args:
+            command = format_db_command(commands, problem.queue.db, " ".join(args[:2]), *args[2:])
+            steps.append(make_step(text, command))
+        else:
+            steps.append(make_step(text))
+    explanation = Explanation().revise(
+        summary=_format_summary(problem),
+        evidence=[_format_details(problem)],
+        impact=problem.effect,
+        steps=steps,
     )
+    if problem.kind not in DIAGNOSES_BY_KIND:
+        return Note(
+            problem.kind.value, explanation.revise(subject=str(problem.queue), steps=steps[:1])
+        )
+    name, severity, title = DIAGNOSES_BY_KIND[problem.kind]
+    finding = Diagnosis.create(id=name, severity=severity, title=title, kind=problem.kind.value)
+    return finding.with_explanation(explanation)
 
 
 def diagnose_with_causes(
     problem: QueueProblem, queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Diagnosis | str:
+) -> Diagnosis | Note:
     """Like `report`, but use the queue's samples to refine the causes and advice."""
-    finding = report(problem, commands)
-    inapplicable = BULLMQ_ONLY_HINT if queue.after.is_bull else ""
-    if isinstance(finding, str):
-        return finding.replace(inapplicable, "")
-    finding = replace(finding, do=finding.do.replace(inapplicable, ""))
+    finding = report(problem, commands, is_bull=queue.after.is_bull)
+    if isinstance(finding, Note):
+        return finding
     is_scheduler_problem = problem.kind in (
         ProblemKind.SCHEDULER_DEAD,
         ProblemKind.SCHEDULER_OVERDUE,
@@ -103,7 +103,7 @@ def diagnose_with_causes(
                 "versions"
             ),
         )
-        return replace(finding, why=f"{finding.why}\n{format_possible_causes(stray_causes)}")
+        return finding.revise(causes=list_possible_causes(stray_causes))
     if problem.kind is not ProblemKind.JOB_LOST:
         return finding
     may_bounce_back = queue.after.is_bull and (queue.before.is_limited or queue.after.is_limited)
@@ -122,11 +122,14 @@ def diagnose_with_causes(
         (activity.get_info_number("evicted_keys") > 0, "Redis evicted one of the queue's lists"),
         (True, "a client deleted one of the queue's lists, or entries in it"),
     )
-    why = f"{finding.why}\n{format_possible_causes(cause for applies, cause in causes if applies)}"
-    advice = finding.do
     if may_bounce_back:  # Bull would drop the repaired jobs again
-        advice = f"if the limiter has the bounceBack option, remove it first\n{capitalize(advice)}"
-    return replace(finding, why=why, do=advice)
+        precaution = Precaution("if the limiter has the bounceBack option, remove it first")
+        finding = finding.revise(
+            steps=(step.with_precautions(precaution) for step in finding.steps)
+        )
+    return finding.revise(
+        causes=list_possible_causes(cause for applies, cause in causes if applies)
+    )
 
 
 def diagnose_blocked_schedulers(
@@ -154,17 +157,18 @@ def diagnose_blocked_schedulers(
     others = list(problems)
     if len(names) == stopped.count:
         others.remove(stopped)
-    advice = (
+    free_id = make_step(
         "first requeue or delete the unfinished jobs that are not in any state (see the "
         "jobs.orphaned finding)"
     )
     if len(jobs) == lost.count:  # otherwise a drop would delete other jobs too
         others.remove(lost)
         drop = queue_command(commands, "repair", queue.queue, "--lost-jobs", "drop")
-        advice = f"delete the orphaned job to free its ID:\n  {drop}"
-    advice += (
-        "\nThen upsert the scheduler again, for example by restarting one instance of your "
-        "application"
+        free_id = make_step("delete the orphaned job to free its ID", drop)
+    advice = keep_together(
+        free_id,
+        "then upsert the scheduler again, for example by restarting one instance of your "
+        "application",
     )
     why = (
         "A scheduler cannot add its next job while a job with the same ID exists. Running the "
@@ -175,18 +179,20 @@ def diagnose_blocked_schedulers(
         version, bullmq_versions.Symptom.UNLISTED_NEXT_JOB
     ):
         why += f" BullMQ {version} has a known bug: {bug.what} ({bug.reference})."
-        advice += f"\nUpgrade BullMQ to {bug.better} or later, or this may happen again"
-    evidence = f"{queue.queue}: no next job for {format_list(sorted(names), MAX_IDS_SHOWN)}"
-    evidence += f". Unfinished jobs that are not in any state: {format_list(jobs, MAX_IDS_SHOWN)}"
+        advice += (make_step(f"upgrade BullMQ to {bug.better} or later, or this may happen again"),)
     name, severity, what = DIAGNOSES_BY_KIND[ProblemKind.SCHEDULER_DEAD]
     return [
-        Diagnosis(
+        Diagnosis.create(
             id=name,
             severity=severity,
-            what=what,
-            seen=evidence,
-            why=why,
-            do=advice,
+            title=what,
+            subject=queue.name,
+            summary=f"no next job for {format_list(sorted(names), MAX_IDS_SHOWN)}",
+            evidence=[
+                f"unfinished jobs that are not in any state: {format_list(jobs, MAX_IDS_SHOWN)}"
+            ],
+            impact=why,
+            steps=advice,
             kind=stopped.kind.value,
         )
     ], others
@@ -195,29 +201,30 @@ def diagnose_blocked_schedulers(
 def _explain_dead_scheduler(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
     dedup_events = queue.history.filter_events("deduplicated", "debounced") if queue.history else ()
     if jobs := {event.job for event in dedup_events if is_scheduled(event.job)}:
-        finding = replace(
-            finding,
-            seen=f"{finding.seen}. A new job was dropped as a duplicate of {format_ids(jobs)}",
-            why=f"{finding.why} A scheduler adds its next job while the previous job is still "
-            "running, so the next job is dropped if it has a deduplication ID.",
-            do=f"{finding.do}\n"
-            "Remove deduplication from the scheduler's job options and upsert the scheduler "
+        finding = finding.extend(
+            evidence=[f"a new job was dropped as a duplicate of {format_ids(jobs)}"],
+            steps="remove deduplication from the scheduler's job options and upsert the scheduler "
             "again. Otherwise it will stop again",
+        ).revise(
+            impact=f"{finding.explanation.impact} A scheduler adds its next job while the "
+            "previous job is still running, so the next job is dropped if it has a "
+            "deduplication ID."
         )
     if queue.after.legacy:
         # A repair needs the scheduler's last job, which has usually been removed.
         restart_step = "restart the application, so that it adds its repeatable jobs again"
-        return replace(
-            finding, do=f"{restart_step}\n{FALLBACK_STEPS_HEADING}\n{capitalize(finding.do)}"
-        )
+        return finding.revise(steps=(restart_step, mark_fallback(finding.steps)))
     return finding
 
 
-def _format_evidence(problem: QueueProblem) -> str:
+def _format_summary(problem: QueueProblem) -> str:
     size = f" ({human_bytes(problem.size)})" if problem.size else ""
     examples = f": {format_list(problem.examples, MAX_IDS_SHOWN)}" if problem.examples else ""
-    evidence = f". Details: {problem.evidence}" if problem.evidence else ""
-    return f"{problem.summary}{size}{examples}{evidence}"
+    return f"{problem.summary}{size}{examples}"
+
+
+def _format_details(problem: QueueProblem) -> str:
+    return f"details: {problem.evidence}" if problem.evidence else ""
 
 
 def diagnose_idle_groups(
@@ -231,32 +238,38 @@ def diagnose_idle_groups(
     has_workers = bool(activity.get_workers(queue.queue)) or queue.after.is_checked
     if has_workers and not maxed:
         return
-    evidence = f"{_format_evidence(problem)}. No job is active"
+    evidence = [_format_details(problem), "no job is active"]
     causes = []
     if not has_workers:
-        evidence += ". No worker is connected"
+        evidence.append("no worker is connected")
         causes.append("the queue's workers have stopped")
     if maxed:
-        evidence += f". {pluralize(maxed, 'group is', 'groups are')} marked as maxed"
+        evidence.append(f"{pluralize(maxed, 'group is', 'groups are')} marked as maxed")
         causes.append("a group's active job count was not decremented when a job finished")
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="groups.idle",
         severity=SERIOUS,
-        what="jobs are waiting in BullMQ Pro groups",
-        seen=evidence,
-        why=f"{problem.effect}\n{format_possible_causes(causes)}",
-        do="make sure that a worker is running, and call queue.getGroups() to see the status of "
-        "each group\n"
-        "Count the jobs in groups:\n"
-        f"  {queue_command(commands, 'check', queue.queue)}",
+        title="jobs are waiting in BullMQ Pro groups",
+        summary=_format_summary(problem),
+        evidence=evidence,
+        impact=problem.effect,
+        causes=list_possible_causes(causes),
+        steps=(
+            (
+                "make sure that a worker is running, and call queue.getGroups() to see the "
+                "status of each group"
+            ),
+            make_step("count the jobs in groups", queue_command(commands, "check", queue.queue)),
+        ),
     )
 
 
-def report_partial_coverage(check: KeyCheck, commands: Commands) -> Iterator[str]:
+def report_partial_coverage(check: KeyCheck, commands: Commands) -> Iterator[Note]:
     """Yield a note if only a sample of the keys was checked."""
     if check.gaps:
-        yield (
-            f"only a sample of the queues' keys was checked ({', '.join(check.gaps)}). To check "
-            "every key, run:\n"
-            f"  {commands.sturdis('queues check')}"
+        yield Note.create(
+            "sampled_keys",
+            summary=f"only a sample of the queues' keys was checked ({', '.join(check.gaps)})",
+            steps=make_step("to check every key, run", commands.sturdis("queues check")),
+            is_urgent=True,
         )

@@ -4,9 +4,11 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
+from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.clients import detect_library
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import KeyCheck, QueueSamples, ServerActivity
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules import (
     abandoned,
     blocked_jobs,
@@ -28,9 +30,6 @@ from sturdis.health.doctor.rules.advice import (
     MAX_IDS_SHOWN,
     format_ids,
     format_key_command,
-    format_possible_causes,
-    join_sentences,
-    join_steps,
     queue_command,
 )
 from sturdis.health.doctor.rules.outcomes import CRITICAL_FAILURE_PERCENT, MAX_FAILURE_AGE_SECONDS
@@ -38,9 +37,11 @@ from sturdis.model import replies
 from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN, Queue
 from sturdis.model.commands import Commands
+from sturdis.model.explanation import list_possible_causes
 from sturdis.model.facts import Unavailable
-from sturdis.model.precautions import RESTORE_FIRST_MESSAGE
+from sturdis.model.precautions import RESTORE_FIRST, RESTORE_FIRST_MESSAGE
 from sturdis.model.report import Severity
+from sturdis.model.steps import make_step, render_steps
 from sturdis.text.logs import Logger
 from sturdis.text.units import make_printable, pluralize
 
@@ -54,8 +55,7 @@ __all__ = [
     "diagnose_queues",
 ]
 
-CRASH_SYMPTOMS = ("workers.none", "workers.idle", "workers.busy", "jobs.stalled")
-"""Findings whose advice is to start or restart workers, which does not help in a crash loop."""
+CRASH_SYMPTOMS = get_ids_with_trait(FindingTrait.CRASH_SYMPTOM)
 
 
 def diagnose_queues(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
@@ -83,19 +83,22 @@ def suggest_next_steps(
         and not activity.queues
     ):
         return ("check that your application uses the same address, including its database",)
-    return (
-        f"list the workers of a queue:\n  {commands.sturdis('queues show', 'QUEUE')}",
-        f"find out where one job is, and why:\n  {commands.sturdis('queues show', 'QUEUE', 'JOB')}",
+    steps = (
+        make_step("list the workers of a queue", commands.sturdis("queues show", "QUEUE")),
+        make_step(
+            "find out where one job is, and why", commands.sturdis("queues show", "QUEUE", "JOB")
+        ),
     )
+    return tuple(map(render_steps, steps))
 
 
-def collect_queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]:
+def collect_queue_notes(activity: ServerActivity, commands: Commands) -> tuple[Note, ...]:
     """Return notes about unusual but possibly intentional queue behavior."""
     queues = activity.visible_queues
-    notes: list[str] = []
+    notes: list[Note] = []
     finding_ids: dict[Queue, set[str]] = {}
     for queue, finding in _iter_findings(activity, commands):
-        if isinstance(finding, str):
+        if isinstance(finding, Note):
             notes.append(finding)
         else:
             finding_ids.setdefault(queue, set()).add(finding.id)
@@ -112,10 +115,12 @@ def collect_queue_notes(activity: ServerActivity, commands: Commands) -> tuple[s
             flush_note = (
                 f"this server has no queues, and a client has run {_format_flush_calls(activity)}"
             )
-            notes.append(join_sentences(flush_note, RESTORE_FIRST_MESSAGE))
+            notes.append(
+                Note.create("flushed", summary=flush_note, evidence=[RESTORE_FIRST_MESSAGE])
+            )
     elif not restarts.is_unused(activity):
         notes += connections.report_missing_producers(activity)
-    notes += (finding for finding in load.diagnose(activity, commands) if isinstance(finding, str))
+    notes += (finding for finding in load.diagnose(activity, commands) if isinstance(finding, Note))
     if isinstance(activity.check, KeyCheck) and queues:
         notes += integrity.report_partial_coverage(activity.check, commands)
     return tuple(notes)
@@ -132,7 +137,7 @@ def is_only_paused(activity: ServerActivity) -> bool:
 
 def _iter_findings(
     activity: ServerActivity, commands: Commands
-) -> Iterator[tuple[Queue, Diagnosis | str]]:
+) -> Iterator[tuple[Queue, Diagnosis | Note]]:
     """Yield the diagnoses and notes of all queues."""
     problems: dict[Queue, list[QueueProblem]] = {}
     unused_queues = {queue.queue for queue in abandoned.find_unused_queues(activity)}
@@ -158,7 +163,7 @@ def _diagnose_queue(
     problems: Sequence[QueueProblem],
     activity: ServerActivity,
     commands: Commands,
-) -> Iterator[Diagnosis | str]:
+) -> Iterator[Diagnosis | Note]:
     kinds = {problem.kind for problem in problems}
     is_displaced = not kinds.isdisjoint((ProblemKind.JOB_DISPLACED, ProblemKind.JOB_CONFLICT))
     # Workers only connect to the master. With keyPrefix, their names and lock keys differ.
@@ -177,7 +182,7 @@ def _diagnose_queue(
     yield from misuse.diagnose(queue, activity)
     yield from connections.report_outlier_workers(queue, activity)
     blocked, problems = integrity.diagnose_blocked_schedulers(problems, queue, commands)
-    key_findings: list[Diagnosis | str] = [*blocked]
+    key_findings: list[Diagnosis | Note] = [*blocked]
     for problem in problems:
         if problem.kind is ProblemKind.JOB_GROUPED and can_see_workers:
             idle = list(integrity.diagnose_idle_groups(problem, queue, activity, commands))
@@ -201,8 +206,8 @@ def _diagnose_queue(
 
 
 def _drop_redundant_stall(
-    findings: list[Diagnosis | str], outcome_findings: list[Diagnosis | str]
-) -> list[Diagnosis | str]:
+    findings: list[Diagnosis | Note], outcome_findings: list[Diagnosis | Note]
+) -> list[Diagnosis | Note]:
     """Drop a minor `jobs.stalled` finding if `jobs.stalling` already covers the queue."""
     active_ids = {
         item.id
@@ -211,26 +216,23 @@ def _drop_redundant_stall(
     }
     symptom = ("jobs.stalled", Severity.MINOR) if "jobs.stalling" in active_ids else None
     return [
-        item for item in findings if isinstance(item, str) or (item.id, item.severity) != symptom
+        item for item in findings if isinstance(item, Note) or (item.id, item.severity) != symptom
     ]
 
 
-def _attribute_to_wrong_type(finding: Diagnosis | str) -> Diagnosis | str:
-    if isinstance(finding, str) or finding.id not in ("workers.none", "workers.idle"):
+def _attribute_to_wrong_type(finding: Diagnosis | Note) -> Diagnosis | Note:
+    if isinstance(finding, Note) or finding.id not in ("workers.none", "workers.idle"):
         return finding
-    return replace(
-        finding,
-        why=f"A script that fails on the key with the wrong type can stop a worker.\n{finding.why}",
-        do=join_steps(
-            "fix the key with the wrong type first (see the keys.type finding)", finding.do
-        ),
-        caused_by="keys.type",
+    impact = "A script that fails on the key with the wrong type can stop a worker."
+    return replace(finding, caused_by="keys.type").revise(
+        impact=f"{impact} {finding.explanation.impact}".rstrip(),
+        steps=("fix the key with the wrong type first (see the keys.type finding)", finding.steps),
     )
 
 
 def _diagnose_throughput(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Iterator[Diagnosis | str]:
+) -> Iterator[Diagnosis | Note]:
     """Explain why a queue is stuck or slow, reporting root causes instead of symptoms."""
     blocked_findings = list(blocked_jobs.diagnose(queue, activity, commands))
     why = waiting.diagnose_waiting_jobs(queue, activity, commands)
@@ -278,18 +280,19 @@ def _diagnose_failing_scripts(activity: ServerActivity, commands: Commands) -> I
     has_wrong_key = any(problem.kind is ProblemKind.KEY_TYPE for problem in problems)
     if not has_wrong_key:
         causes.append("the scripts belong to another application")
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="scripts.failing",
         severity=Severity.SERIOUS if after > before else Severity.MINOR,
-        what="Lua scripts are failing on the server"
+        title="Lua scripts are failing on the server"
         if after > before
         else "Lua scripts failed earlier",
-        seen=f"{pluralize(after, 'script call')} failed since the server started, "
+        summary=f"{pluralize(after, 'script call')} failed since the server started, "
         f"{max(0, after - before):,} of them during a {activity.seconds:.1f}s sample",
-        why="When a script fails, its job is not added, picked up or finished, and the worker may "
-        f"exit.\n{format_possible_causes(causes)}",
-        do=join_steps(
-            f"look for keys with the wrong type:\n  {commands.sturdis('queues check')}",
+        impact="When a script fails, its job is not added, picked up or finished, and the "
+        "worker may exit.",
+        causes=list_possible_causes(causes),
+        steps=(
+            make_step("look for keys with the wrong type", commands.sturdis("queues check")),
             "look for the error message in the logs of your workers and producers",
             "use the same version of BullMQ everywhere",
         ),
@@ -323,11 +326,10 @@ def _format_flush_calls(activity: ServerActivity) -> str:
 def _diagnose_flush(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     if not activity.flushes or not _has_had_queues(activity):
         return
-    evidence = (
+    summary = (
         f"clients ran {_format_flush_calls(activity)} since the server's statistics were last reset"
     )
-    if not activity.queues and activity.coverage.is_complete:
-        evidence += ". The server had queues before, and none is left"
+    is_empty = not activity.queues and activity.coverage.is_complete
     queues = activity.visible_queues
     has_bullmq = any(not queue.after.is_bull for queue in queues)
     has_bull = bool(queues) or "cmdstat_publish" in activity.after
@@ -335,22 +337,27 @@ def _diagnose_flush(activity: ServerActivity, commands: Commands) -> Iterator[Di
     schedules = (
         "repeatable jobs" if is_bull else "job schedulers (upsertJobScheduler) or repeatable jobs"
     )
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="keys.flushed",
         severity=Severity.SERIOUS,
-        what="a client emptied a database",
-        seen=evidence,
-        why="A flush deletes all jobs and schedulers. "
+        title="a client emptied a database",
+        summary=summary,
+        evidence=["the server had queues before, and none is left" if is_empty else ""],
+        impact="A flush deletes all jobs and schedulers. "
         "The server does not record when it happened, or "
         "in which database. The reset() or clear() method of a cache library often does this. So "
         "does a restore with --replace, in which case nothing is wrong.",
-        do=join_steps(
+        steps=(
+            make_step(
+                f"restart the application that adds your {schedules}. No scheduled job runs "
+                "until it adds them again"
+            ).with_precautions(RESTORE_FIRST),
             "move caches to another server, or deny FLUSHALL and FLUSHDB to their user",
-            f"restart the application that adds your {schedules}. No scheduled job runs until it "
-            "adds them again",
             "" if is_bull else "if you use a global concurrency or rate limit, set it again too",
-            f"if the flush was intended, clear this finding:\n  "
-            f"{commands.redis('config', 'resetstat')}",
+            make_step(
+                "if the flush was intended, clear this finding",
+                commands.redis("config", "resetstat"),
+            ),
         ),
     )
 
@@ -367,16 +374,16 @@ def _diagnose_id_counter(queue: QueueSamples, commands: Commands) -> Iterator[Di
     advance = format_key_command(
         commands, queue.queue, "incrby", "id", str(lag + ID_COUNTER_MARGIN)
     )
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="ids.behind",
         severity=Severity.CRITICAL,
-        what="new jobs will overwrite existing jobs",
-        seen=f"{queue.name}: the ID counter is at {queue.after.counter}, "
-        f"but a job has the ID {highest}",
-        why="The counter will assign IDs that are already in use, "
-        "and each new job will replace the "
-        f"data of an existing job.\n{format_possible_causes(causes)}",
-        do=f"advance the counter:\n  {advance}",
+        title="new jobs will overwrite existing jobs",
+        subject=queue.name,
+        summary=f"the ID counter is at {queue.after.counter}, but a job has the ID {highest}",
+        impact="The counter will assign IDs that are already in use, and each new job will "
+        "replace the data of an existing job.",
+        causes=list_possible_causes(causes),
+        steps=make_step("advance the counter", advance),
         kind=ProblemKind.COUNTER_BEHIND.value,
     )
 
@@ -386,33 +393,34 @@ def _diagnose_list_entries(
 ) -> Iterator[Diagnosis]:
     """Yield missing and duplicate jobs at the ends of the lists, which a key sample may miss."""
     check = queue_command(commands, "check", queue.queue)
-    fix = f"find all affected jobs, and the command that repairs them:\n  {check}"
+    fix = make_step("find all affected jobs, and the command that repairs them", check)
     if ids := queue.before.missing & queue.after.missing:
         causes = ["the job's hash was deleted or evicted, or it expired"]
         if detect_library(queue, activity).may_be_ioredis:
             causes.append("the ioredis keyPrefix option stored the hash under another key")
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="jobs.missing",
             severity=Severity.SERIOUS,
-            what="queued jobs have no data",
-            seen=f"{queue.name}: {pluralize(len(ids), 'ID has', 'IDs have')} no job hash: "
-            f"{format_ids(ids)}",
-            why="A worker that picks up such a job cannot finish "
-            f"it.\n{format_possible_causes(causes)}",
-            do=fix,
+            title="queued jobs have no data",
+            subject=queue.name,
+            summary=f"{pluralize(len(ids), 'ID has', 'IDs have')} no job hash: {format_ids(ids)}",
+            impact="A worker that picks up such a job cannot finish it.",
+            causes=list_possible_causes(causes),
+            steps=fix,
             kind=ProblemKind.JOB_MISSING.value,
         )
     if ids := queue.before.twice & queue.after.twice:
         causes = ["the ID counter was set back", "the job's data was lost, and its ID added again"]
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="jobs.twice",
             severity=Severity.SERIOUS,
-            what="jobs are listed twice",
-            seen=f"{queue.name}: {pluralize(len(ids), 'ID is', 'IDs are')} in the "
-            "waiting or active list "
+            title="jobs are listed twice",
+            subject=queue.name,
+            summary=f"{pluralize(len(ids), 'ID is', 'IDs are')} in the waiting or active list "
             f"more than once: {format_ids(ids)}",
-            why=f"Such a job runs twice.\n{format_possible_causes(causes)}",
-            do=fix,
+            impact="Such a job runs twice.",
+            causes=list_possible_causes(causes),
+            steps=fix,
             kind=ProblemKind.JOB_TWICE.value,
         )
 
@@ -421,13 +429,13 @@ def _diagnose_legacy_repeatables(queue: QueueSamples) -> Iterator[Diagnosis]:
     if not queue.after.legacy or queue.after.is_bull:
         return
     examples = ", ".join(map(make_printable, queue.after.legacy[:2]))
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="repeat.legacy",
         severity=Severity.MINOR,
-        what="repeatable jobs use the format of an older BullMQ version",
-        seen=f"{queue.name}: {pluralize(len(queue.after.legacy), 'repeatable job')}, "
-        f"such as {examples}",
-        why='BullMQ 6 rejects them with "Legacy repeatable job metadata is not supported".',
-        do="before you upgrade to BullMQ 6, use BullMQ 5.16 or later to call "
+        title="repeatable jobs use the format of an older BullMQ version",
+        subject=queue.name,
+        summary=f"{pluralize(len(queue.after.legacy), 'repeatable job')}, such as {examples}",
+        impact='BullMQ 6 rejects them with "Legacy repeatable job metadata is not supported".',
+        steps="before you upgrade to BullMQ 6, use BullMQ 5.16 or later to call "
         "queue.upsertJobScheduler() for each of them, and then queue.removeRepeatableByKey()",
     )

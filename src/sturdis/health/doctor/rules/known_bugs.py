@@ -2,8 +2,6 @@
 
 from collections.abc import Iterator
 
-from msgspec.structs import replace
-
 from sturdis.health.doctor.clients import detect_library
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import KeyCheck, QueueSamples, ServerActivity
@@ -44,12 +42,13 @@ def add_known_bugs(found: Diagnosis, queue: QueueSamples, activity: ServerActivi
         (bug.better for bug in matching_bugs),
         key=lambda bug: bullmq_versions.parse_version(bug) or (),
     )
-    return replace(
-        found,
-        why=f"The queue was last opened by BullMQ {version}, which can cause this problem. "
-        f"{bugs}\n"
-        f"{found.why}",
-        do=f"{found.do}\nUpgrade BullMQ to {fixed_version} or later, or this may happen again",
+    origin = f"The queue was last opened by BullMQ {version}, which can cause this problem."
+    return found.revise(
+        impact=f"{origin} {bugs}\n{found.explanation.impact}".rstrip(),
+        steps=(
+            found.steps,
+            f"upgrade BullMQ to {fixed_version} or later, or this may happen again",
+        ),
     )
 
 

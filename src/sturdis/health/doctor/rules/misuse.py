@@ -5,16 +5,18 @@ from difflib import get_close_matches
 from itertools import islice
 
 from sturdis.health.doctor.clients import detect_library
-from sturdis.health.doctor.diagnosis import FALLBACK_STEPS_HEADING, Diagnosis
+from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
 from sturdis.health.doctor.history import RecentQueueHistory, SampledJob
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules.advice import (
     MAX_IDS_SHOWN,
     age_to_timestamp,
     format_ids,
-    format_possible_causes,
 )
+from sturdis.model.explanation import list_possible_causes
 from sturdis.model.report import Severity
+from sturdis.model.steps import mark_fallback
 from sturdis.text.units import capitalize, make_printable, pluralize
 
 CHECKED_JOB_OPTIONS = (
@@ -41,7 +43,7 @@ MANUAL_MOVE_CAUSE = (
 
 def diagnose(
     queue: QueueSamples, activity: ServerActivity | None = None
-) -> Iterator[Diagnosis | str]:
+) -> Iterator[Diagnosis | Note]:
     """Yield findings for wrong job options, swallowed errors, duplicate adds and lock errors."""
     history = queue.history or RecentQueueHistory()
     jobs = history.jobs
@@ -55,7 +57,9 @@ def diagnose(
             f"job {make_printable(job)} {what}"
             for what, job in islice(mistakes.items(), MAX_IDS_SHOWN)
         )
-        yield "\n".join((f"{queue.name}: {first}", *map(capitalize, others)))
+        yield Note.create(
+            "job_options", subject=queue.name, summary=first, listing=map(capitalize, others)
+        )
     yield from _report_swallowed_errors(queue, history)
     yield from _report_duplicate_jobs(queue)
     lock_error_jobs = [job for job in jobs if _is_recent_lock_error(job)]
@@ -101,30 +105,39 @@ def _suggest_option(name: str) -> str | None:
     return by_lower[matches[0]] if matches else FOREIGN_OPTION_NAMES.get(name)
 
 
-def _report_swallowed_errors(queue: QueueSamples, history: RecentQueueHistory) -> Iterator[str]:
+def _report_swallowed_errors(queue: QueueSamples, history: RecentQueueHistory) -> Iterator[Note]:
     completed = [
         event for event in history.filter_events("completed") if event.age < RECENT_SECONDS
     ]
     if jobs := [event.job for event in completed if event.returns_error]:
-        yield (
-            f"{queue.name}: {len(jobs)} of the last {pluralize(len(completed), 'completed job')} "
-            f"returned a value that looks like an error ({format_ids(set(jobs))}). "
-            "A job fails and is "
-            "retried only if the processor throws"
+        yield Note.create(
+            "swallowed_errors",
+            subject=queue.name,
+            summary=f"{len(jobs)} of the last {pluralize(len(completed), 'completed job')} "
+            f"returned a value that looks like an error ({format_ids(set(jobs))})",
+            evidence=["a job fails and is retried only if the processor throws"],
         )
 
 
-def _report_duplicate_jobs(queue: QueueSamples) -> Iterator[str]:
+def _report_duplicate_jobs(queue: QueueSamples) -> Iterator[Note]:
     if not (groups := queue.twins.sets):
         return
     extra = sum(len(copies) - 1 for copies in groups)
     example = " and ".join(make_printable(add.job) for add in groups[0][:2])
-    yield (
-        f"{queue.name}: possible duplicate jobs. In {extra:,} of the last "
-        f"{queue.twins.compared:,} jobs, the name and data match a job that was added just "
-        f"before, for example jobs {example} ({make_printable(groups[0][0].name)}).\n"
-        "If this is not intended, several instances may be running the same timer, or a caller "
-        "may be retrying. To prevent duplicates, set a jobId that is derived from the job's data"
+    yield Note.create(
+        "duplicate_jobs",
+        subject=queue.name,
+        summary="possible duplicate jobs",
+        evidence=[
+            (
+                f"in {extra:,} of the last {queue.twins.compared:,} jobs, the name and data "
+                f"match a job that was added just before, for example jobs {example} "
+                f"({make_printable(groups[0][0].name)})"
+            )
+        ],
+        steps="if this is not intended, several instances may be running the same timer, "
+        "or a caller may be retrying. To prevent duplicates, set a jobId that is "
+        "derived from the job's data",
     )
 
 
@@ -150,18 +163,21 @@ def _diagnose_lock_errors(
         "the lock expired because the event loop was blocked for longer than lockDuration"
     )
     library = detect_library(queue, None)
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="jobs.moved",
         severity=Severity.MINOR,
-        what="workers cannot finish jobs because they no longer hold the lock",
-        seen=f"{queue.name}: {pluralize(len(jobs), 'sampled job has', 'sampled jobs have')} a lock "
-        f"error ({format_ids(job.id for job in jobs)}). Example: {make_printable(jobs[0].error)}",
-        why="A worker needs a job's lock to mark the job as completed or failed when the processor "
-        "returns.\n"
-        f"{format_possible_causes(causes)}",
-        do=f"{library.format_option_advice('own_moves')}\n"
-        f"{FALLBACK_STEPS_HEADING}\n"
-        f"{capitalize(library.format_option_advice('lock_duration'))}",
+        title="workers cannot finish jobs because they no longer hold the lock",
+        subject=queue.name,
+        summary=f"{pluralize(len(jobs), 'sampled job has', 'sampled jobs have')} a lock "
+        f"error ({format_ids(job.id for job in jobs)})",
+        evidence=[f"example: {make_printable(jobs[0].error)}"],
+        impact="A worker needs a job's lock to mark the job as completed or failed when the "
+        "processor returns.",
+        causes=list_possible_causes(causes),
+        steps=(
+            library.format_option_advice("own_moves"),
+            mark_fallback(library.format_option_advice("lock_duration")),
+        ),
         since=started_at,
         now=True,
     )

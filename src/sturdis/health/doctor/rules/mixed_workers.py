@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 from sturdis.health.doctor.facts import ClientConnection, QueueSamples, ServerActivity
+from sturdis.health.doctor.notes import Note
 from sturdis.text.units import format_duration, pluralize
 
 # A worker may be left from an old deployment if it is older than `MIN_STALE_AGE_SECONDS`, and
@@ -15,14 +16,15 @@ MIN_START_GAP_SECONDS = 4
 """Minimum gap between connection times for workers to be considered started separately."""
 
 
-def report_outdated_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+def report_outdated_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[Note]:
     """Yield a note about workers from a different version or an earlier deployment."""
     workers = _list_workers_by_age(queue, activity)
     reads = {worker.command for worker in workers if worker.has_fetched}
     if "bzpopmin" in reads and len(reads) > 1:
-        yield (
-            f"{queue.name}: some workers use BullMQ 5 or later, and others use an older version or "
-            "Bull"
+        yield Note.create(
+            "mixed_versions",
+            subject=queue.name,
+            summary="some workers use BullMQ 5 or later, and others use an older version or Bull",
         )
     elif stale_workers := _find_stale_workers(workers):
         suffix = (
@@ -31,18 +33,20 @@ def report_outdated_workers(queue: QueueSamples, activity: ServerActivity) -> It
             if stale_workers[1:]
             else ""
         )
-        yield (
-            f"{queue.name}: the worker at {stale_workers[0].address} has been connected for "
-            f"{format_duration(stale_workers[0].age or 0)}{suffix}, and the others for at most "
-            f"{format_duration(workers[len(stale_workers)].age or 0)}. "
-            "If it is left over from an earlier "
-            "deployment, it still takes a share of the jobs"
+        yield Note.create(
+            "stale_worker",
+            subject=queue.name,
+            summary=f"the worker at {stale_workers[0].address} has been connected for "
+            f"{format_duration(stale_workers[0].age or 0)}{suffix}, and the others for "
+            f"at most {format_duration(workers[len(stale_workers)].age or 0)}",
+            impact="If it is left over from an earlier deployment, it still takes a share of "
+            "the jobs.",
         )
 
 
 def report_duplicate_workers(
     queues: Sequence[QueueSamples], activity: ServerActivity
-) -> Iterator[str]:
+) -> Iterator[Note]:
     """Yield a note about queues with two workers on one host, often a forgotten process."""
     pairs = {
         queue.name: workers
@@ -53,13 +57,19 @@ def report_duplicate_workers(
     if pairs:
         name = min(pairs)
         old, new = pairs[name]
-        suffix = f" and {pluralize(len(pairs) - 1, 'other queue')}" if len(pairs) > 1 else ""
-        yield (
-            f"{name}{suffix}: two workers on one host share the jobs. One has been connected for "
-            f"{format_duration(old.age or 0)} ({old.address}), "
-            f"and the other for {format_duration(new.age or 0)}. "
-            "If jobs complete without reaching your code, stop the worker that should not be "
-            "running"
+        suffix = f", as in {pluralize(len(pairs) - 1, 'other queue')}" if len(pairs) > 1 else ""
+        yield Note.create(
+            "duplicate_workers",
+            subject=name,
+            summary=f"two workers on one host share the jobs{suffix}",
+            evidence=[
+                (
+                    f"one has been connected for {format_duration(old.age or 0)} ({old.address}), "
+                    f"and the other for {format_duration(new.age or 0)}"
+                )
+            ],
+            steps="if jobs complete without reaching your code, stop the worker that should not "
+            "be running",
         )
 
 

@@ -18,13 +18,12 @@ from sturdis.health.doctor.history import (
 )
 from sturdis.health.doctor.logs import kinds
 from sturdis.health.doctor.logs.evidence import find_likely_causes, format_causes
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules import crashes, dropped_jobs, timeline
 from sturdis.health.doctor.rules.advice import (
     age_to_timestamp,
     format_jobs_with_verb,
-    format_possible_causes,
     join_sentences,
-    join_steps,
     mark_resolved,
     queue_command,
 )
@@ -39,7 +38,9 @@ from sturdis.model.bullmq.failures import (
 )
 from sturdis.model.bullmq.signature import extract_headline
 from sturdis.model.commands import Commands
+from sturdis.model.explanation import Explanation, list_possible_causes
 from sturdis.model.report import Severity
+from sturdis.model.steps import Step, Steps, collect_steps, make_step
 from sturdis.text.units import capitalize, format_duration, make_printable, pluralize
 
 CRITICAL_FAILURE_PERCENT = 50
@@ -130,7 +131,7 @@ MIN_RECOVERY_SECONDS = 600
 
 def diagnose(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Iterator[Diagnosis | str]:
+) -> Iterator[Diagnosis | Note]:
     """Yield diagnoses and notes about the outcomes of a queue's recent jobs."""
     history = queue.history or RecentQueueHistory()
     failures = get_recent_failures(queue)
@@ -226,27 +227,27 @@ def _filter_recent_failures(failures: Sequence[Failure], prefix: str) -> list[Fa
     )
 
 
-def format_retry_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
+def format_retry_advice(queue: QueueSamples, commands: Commands, *filters: str) -> Steps:
     """Return instructions for retrying a queue's failed jobs."""
     if not queue.failed_jobs:
-        return (
+        return collect_steps(
             "the failed jobs were removed, for example by removeOnFail, so their producer must add "
             "them again. If `queues clean` removed them, restore its file instead"
         )
     if queue.is_watched:
-        return RESERVED_JOB_ID_NOTE if _has_custom_ids(queue) else ""
-    retry = (
-        f"then retry the failed jobs:\n  {queue_command(commands, 'retry', queue.queue, *filters)}"
+        return collect_steps(RESERVED_JOB_ID_NOTE if _has_custom_ids(queue) else "")
+    retry = make_step(
+        "then retry the failed jobs", queue_command(commands, "retry", queue.queue, *filters)
     )
-    return join_steps(retry, RESERVED_JOB_ID_NOTE if _has_custom_ids(queue) else "")
+    return collect_steps(retry, RESERVED_JOB_ID_NOTE if _has_custom_ids(queue) else "")
 
 
-def format_promote_advice(queue: QueueSamples, commands: Commands, signature: str) -> str:
+def format_promote_advice(queue: QueueSamples, commands: Commands, signature: str) -> Step | None:
     """Return instructions for promoting only the delayed jobs that have the given error."""
     if queue.is_watched:
-        return ""
+        return None
     promote = queue_command(commands, "promote", queue.queue, "--signature", signature)
-    return f"then skip the backoff of the jobs that failed with this error:\n  {promote}"
+    return make_step("then skip the backoff of the jobs that failed with this error", promote)
 
 
 RESERVED_JOB_ID_NOTE = (
@@ -258,40 +259,54 @@ def _has_custom_ids(queue: QueueSamples) -> bool:
     return queue.history is not None and any(job.has_custom_id for job in queue.history.failed)
 
 
-def format_failure_groups(
+def describe_failure_groups(
     queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands, shown: int = 1
-) -> Iterator[str]:
-    """Yield lines for the first error groups, their retry commands, and the number omitted."""
+) -> Explanation:
+    """Return a listing of the first error groups, and the steps that retry their jobs."""
     stored_counts = {group.signature: group.jobs for group in get_stored_failure_groups(queue)}
-    for group in groups[:shown]:
-        # Error text comes from the application, so never put it on the same line as a command.
-        yield str(group)
+    described = groups[: min(shown, MAX_GROUPS_SHOWN)]
+    listing = [str(group) for group in described]
+    steps = []
+    # Error text comes from the application, so a step refers to it by its position in the list.
+    for group, ordinal in zip(described, ("first", "second", "third"), strict=False):
+        error = f"the {ordinal} error" if described[1:] else "this error"
         if group.signature in stored_counts:
             retry = queue_command(commands, "retry", queue.queue, "--signature", group.signature)
-            yield f"After you fix this error, retry these jobs:\n  {retry}"
+            steps.append(make_step(f"after you fix {error}, retry these jobs", retry))
         elif stored_counts:
-            yield "These jobs were removed, so their producer must add them again"
-    if others := groups[shown:]:
-        yield capitalize(describe_omitted_groups(others))
+            steps.append(
+                make_step(
+                    f"the jobs with {error} were removed, so their producer must add them again"
+                )
+            )
+    if others := groups[len(described) :]:
+        listing.append(capitalize(describe_omitted_groups(others)))
         if stored_counts:
-            yield f"List all errors:\n  {queue_command(commands, 'show', queue.queue)}"
+            steps.append(make_step("list all errors", queue_command(commands, "show", queue.queue)))
     if (unread := queue.failed_jobs - sum(stored_counts.values())) > 0:
-        yield describe_unread_jobs(unread)
+        listing.append(describe_unread_jobs(unread))
+    return Explanation(listing=tuple(listing), steps=tuple(steps))
 
 
-def _format_group_retry_advice(queue: QueueSamples, share: FailureStats, commands: Commands) -> str:
+def _describe_stored_failures(
+    queue: QueueSamples, share: FailureStats, commands: Commands
+) -> Explanation:
     """Advise retrying only the jobs with recent errors. Other failures may be intentional."""
     # An old failure group may be larger than the current one.
     groups = sorted(
         get_stored_failure_groups(queue), key=lambda group: group.seconds > share.last + HOUR
     )
     if not groups:
-        return format_retry_advice(queue, commands)
+        return Explanation(steps=format_retry_advice(queue, commands))
     if queue.failed_groups is None:  # A sample identifies the error but not the job count.
-        return format_retry_advice(queue, commands, "--signature", groups[0].signature)
+        return Explanation(
+            steps=format_retry_advice(queue, commands, "--signature", groups[0].signature)
+        )
     current = sum(group.seconds <= share.last + HOUR for group in groups[:MAX_GROUPS_SHOWN])
-    lines = format_failure_groups(queue, groups, commands, max(1, current))
-    return join_steps(*lines, RESERVED_JOB_ID_NOTE if _has_custom_ids(queue) else "")
+    errors = describe_failure_groups(queue, groups, commands, max(1, current))
+    return errors.revise(
+        steps=(errors.steps, RESERVED_JOB_ID_NOTE if _has_custom_ids(queue) else "")
+    )
 
 
 INCIDENT_WINDOW_SECONDS = 90
@@ -304,7 +319,7 @@ def _diagnose_stalls(
     failures: Sequence[Failure],
     activity: ServerActivity,
     commands: Commands,
-) -> Iterator[Diagnosis | str]:
+) -> Iterator[Diagnosis | Note]:
     stall_failed_ids = _find_stall_failures(history)
     failed = [
         failure for failure in failures if failure.job in stall_failed_ids and failure.age < HOUR
@@ -315,13 +330,12 @@ def _diagnose_stalls(
         return
     newest = min(stalls.values())
     workers = activity.get_workers(queue.queue)
-    evidence = f"{queue.name}: " + join_sentences(
-        f"{pluralize(len(stalls), 'recent job')} stalled"
-        + (f", and {len(failed):,} failed as a result" if failed else ""),
-        (
-            f"the latest stall was {format_duration(newest)} ago, "
-            f"and {describe_later_completions(history, newest)}"
-        ),
+    summary = f"{pluralize(len(stalls), 'recent job')} stalled"
+    if failed:
+        summary += f", and {len(failed):,} failed as a result"
+    latest = (
+        f"the latest stall was {format_duration(newest)} ago, "
+        f"and {describe_later_completions(history, newest)}"
     )
     lead = (
         min((worker.age or 0 for worker in workers), default=-HOUR)
@@ -337,12 +351,17 @@ def _diagnose_stalls(
     library = detect_library(queue, activity)
     if not (failed or is_repeated) and (len(stalls) < MIN_PATTERN_JOBS or is_one_incident):
         may_block = not timeline.has_steady_completions(queue, activity)
-        yield join_steps(
-            f"{evidence}. Stalled jobs may run twice",
-            "if no worker restarted at that time, a job may be blocking the event loop"
-            if may_block
-            else "",
-            library.format_option_advice("lock_duration") if may_block else "",
+        steps = (
+            "if no worker restarted at that time, a job may be blocking the event loop",
+            library.format_option_advice("lock_duration"),
+        )
+        yield Note.create(
+            "stalls",
+            subject=queue.name,
+            summary=summary,
+            evidence=[latest],
+            impact="Stalled jobs may run twice.",
+            steps=steps if may_block else (),
         )
         return
     facts = _collect_stall_facts(
@@ -351,13 +370,17 @@ def _diagnose_stalls(
     if workers and max(worker.age or HOUR for worker in workers) < newest - AGE_TOLERANCE_SECONDS:
         facts = facts or ["replaced"]
     causes, key_evidence = find_likely_causes(kinds.load_kinds()["stalled"], facts)
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="jobs.stalling",
         severity=Severity.SERIOUS if failed or is_repeated else Severity.MINOR,
-        what="jobs fail because they stall" if failed else "jobs stall and run again",
-        seen=join_sentences(evidence, *key_evidence),
-        why=f"{STALL_EXPLANATION}\n{format_causes(causes, facts)}",
-        do=library.format_advice(
+        title="jobs fail because they stall" if failed else "jobs stall and run again",
+        subject=queue.name,
+        summary=summary,
+        evidence=[latest, *key_evidence],
+        depends_on_order=not {"restarted", "survived", "replaced", "crash_loop"}.isdisjoint(facts),
+        impact=STALL_EXPLANATION,
+        causes=format_causes(causes, facts),
+        steps=library.format_advice(
             causes, *([_format_stall_retry_advice(queue, failed, commands)] if failed else ())
         ),
         since=age_to_timestamp(activity, max(stalls.values())),
@@ -387,13 +410,13 @@ def _collect_stall_facts(
 
 def _format_stall_retry_advice(
     queue: QueueSamples, failed: Sequence[Failure], commands: Commands
-) -> str:
+) -> Steps:
     """Return advice for retrying jobs that failed by stalling, for each recorded error."""
     prefixes = (STALLED_ERROR, *LOCK_ERROR_PREFIXES)
     matching_prefixes = (
         prefix for prefix in prefixes if any(failure.error.startswith(prefix) for failure in failed)
     )
-    return join_steps(
+    return collect_steps(
         *(
             format_retry_advice(queue, commands, "--reason", prefix.strip())
             for prefix in matching_prefixes
@@ -437,16 +460,18 @@ def _diagnose_library_errors(
             detail = (
                 _explain_missing_handler(queue, matches[0])
                 if known_error.sign == NO_HANDLER_ERROR
-                else ""
+                else Explanation()
             )
-            yield Diagnosis(
+            yield Diagnosis.create(
                 id="jobs.aborted",
                 severity=Severity.SERIOUS,
-                what="BullMQ or Bull marks jobs as failed",
-                seen=f"{queue.name}: {pluralize(len(matches), 'recent job')} failed, most recently "
+                title="BullMQ or Bull marks jobs as failed",
+                subject=queue.name,
+                summary=f"{pluralize(len(matches), 'recent job')} failed, most recently "
                 f"{format_duration(matches[0].age)} ago: {make_printable(matches[0].error)}",
-                why=known_error.why + detail,
-                do=join_steps(
+                impact=f"{known_error.why} {detail.impact}".rstrip(),
+                causes=detail.causes,
+                steps=(
                     known_error.do,
                     format_retry_advice(queue, commands, "--reason", known_error.sign),
                 ),
@@ -454,15 +479,15 @@ def _diagnose_library_errors(
             )
 
 
-def _explain_missing_handler(queue: QueueSamples, failure: Failure) -> str:
+def _explain_missing_handler(queue: QueueSamples, failure: Failure) -> Explanation:
     """Explain why Bull found no handler, based on other jobs with the same name."""
     name = failure.error.removeprefix(NO_HANDLER_ERROR).strip()
     completed = queue.history.completed if queue.history else ()
     ages = [job.finished for job in completed if job.name == name and job.finished is not None]
     if ages and abs(min(ages) - failure.age) < HOUR:
-        return (
-            " Other jobs with that name completed, so one process has the handler and another "
-            "does not."
+        return Explanation(
+            impact="Other jobs with that name completed, so one process has the handler and "
+            "another does not."
         )
     if name == "__default__":
         causes = (
@@ -472,8 +497,8 @@ def _explain_missing_handler(queue: QueueSamples, failure: Failure) -> str:
                 "Bull takes it for a name"
             ),
         )
-        return f"\n{format_possible_causes(causes)}"
-    return " A handler without a name only processes jobs without a name."
+        return Explanation(causes=list_possible_causes(causes))
+    return Explanation(impact="A handler without a name only processes jobs without a name.")
 
 
 def compute_failure_stats(queue: QueueSamples) -> FailureStats | None:
@@ -518,28 +543,27 @@ def _diagnose_failure_rate(
     groups = group_failures(failures)
     error = groups[0].reason if groups else extract_headline(stats.reason)
     last = failures[0].age if failures else stats.last
-    evidence = f"{queue.name}: " + join_sentences(
+    summary = join_sentences(
         f"{stats.failed:,} of the last {stats.finished:,} jobs failed after all attempts",
-        f"the latest failure was {format_duration(last)} ago, and "
-        + describe_later_completions(queue.history or RecentQueueHistory(), last),
         f"most frequent error: {make_printable(error)}" if error else "",
     )
+    completions = describe_later_completions(queue.history or RecentQueueHistory(), last)
     if queue.failed_jobs:
-        advice = join_steps(FIX_CAUSE_ADVICE, _format_group_retry_advice(queue, stats, commands))
+        errors = _describe_stored_failures(queue, stats, commands)
     else:
-        errors = (
-            format_failure_groups(queue, groups, commands, MAX_GROUPS_SHOWN)
-            if len(groups) > 1
-            else ()
-        )
-        advice = join_steps(FIX_CAUSE_ADVICE, format_retry_advice(queue, commands), *errors)
-    finding = Diagnosis(
+        errors = describe_failure_groups(
+            queue, groups if groups[1:] else (), commands, MAX_GROUPS_SHOWN
+        ).revise(steps=format_retry_advice(queue, commands))
+    finding = Diagnosis.create(
         id="jobs.failing",
         severity=Severity.CRITICAL if is_critical else Severity.SERIOUS,
-        what="most jobs are failing" if is_critical else "many jobs are failing",
-        seen=evidence,
-        why="A job that has used all its attempts is not retried automatically.",
-        do=advice,
+        title="most jobs are failing" if is_critical else "many jobs are failing",
+        subject=queue.name,
+        summary=summary,
+        evidence=[f"the latest failure was {format_duration(last)} ago, and {completions}"],
+        listing=errors.listing,
+        impact="A job that has used all its attempts is not retried automatically.",
+        steps=(FIX_CAUSE_ADVICE, errors.steps),
         since=age_to_timestamp(activity, failures[-1].age if failures else None),
     )
     yield mark_resolved(finding, RECOVERED_MESSAGE) if is_over else finding
@@ -565,23 +589,24 @@ def _diagnose_repeated_retries(
     if not all_fail and worst.attempts < EXCESSIVE_ATTEMPTS and (worst.due or 0) < DAY:
         return
     evidence = (
-        f"{queue.name}: {len(jobs)} of {pluralize(len(history.pending), 'sampled unfinished job')} "
+        f"{len(jobs)} of {pluralize(len(history.pending), 'sampled unfinished job')} "
         f"failed at least once. Job {make_printable(worst.id)} failed "
         f"{pluralize(worst.attempts, 'time')}"
     )
     if worst.due is not None and worst.due > 0:
         evidence += f", and its next attempt is in {format_duration(worst.due)}"
     show = queue_command(commands, "show", queue.queue, worst.id)
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="jobs.retrying",
         severity=Severity.SERIOUS if all_fail else Severity.MINOR,
-        what="jobs keep failing and being retried",
-        seen=f"{evidence}: {make_printable(worst.error)}",
-        why="Until a job has used all its attempts, "
+        title="jobs keep failing and being retried",
+        subject=queue.name,
+        summary=f"{evidence}: {make_printable(worst.error)}",
+        impact="Until a job has used all its attempts, "
         "it counts as delayed or waiting, not as failed. An "
         "exponential backoff doubles the delay after each attempt.",
-        do=join_steps(
-            f"inspect the job, and fix the cause of its error:\n  {show}",
+        steps=(
+            make_step("inspect the job, and fix the cause of its error", show),
             "" if worst.due is None else format_promote_advice(queue, commands, worst.signature),
         ),
         since=age_to_timestamp(activity, oldest or None),
@@ -591,7 +616,7 @@ def _diagnose_repeated_retries(
 
 def _diagnose_requeue_loop(
     queue: QueueSamples, history: RecentQueueHistory, activity: ServerActivity, commands: Commands
-) -> Iterator[Diagnosis | str]:
+) -> Iterator[Diagnosis | Note]:
     """Yield a diagnosis if one job is requeued repeatedly while no other job completes."""
     finished_ids = {
         event.job for event in history.filter_events("completed", "failed", "removed", "stalled")
@@ -605,24 +630,26 @@ def _diagnose_requeue_loop(
             return
         first = next(event.age for event in fetch_events if event.job == job)
         evidence = (
-            f"{queue.name}: job {make_printable(job)} was picked up and moved back "
+            f"job {make_printable(job)} was picked up and moved back "
             f"to the queue {times} "
             f"times in {format_duration(first)}"
         )
         if queue.after.waiting <= 1 or any(
             event.age < first for event in history.filter_events("completed")
         ):
-            yield evidence
+            yield Note.create("requeued", subject=queue.name, summary=evidence)
             return
         show = queue_command(commands, "show", queue.queue, job)
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="jobs.looping",
             severity=Severity.SERIOUS,
-            what="one job keeps returning to the queue, and no other job completes",
-            seen=f"{evidence}. {format_jobs_with_verb(queue.after.waiting)} waiting",
-            why="RateLimitError, DelayedError and moveToWait() do not use up an attempt, and a "
+            title="one job keeps returning to the queue, and no other job completes",
+            subject=queue.name,
+            summary=evidence,
+            evidence=[f"{format_jobs_with_verb(queue.after.waiting)} waiting"],
+            impact="RateLimitError, DelayedError and moveToWait() do not use up an attempt, and a "
             "rate-limited job returns to the front of the queue.",
-            do=join_steps(_suggest_start_limit(queue, activity), f"inspect the job:\n  {show}"),
+            steps=(_suggest_start_limit(queue, activity), make_step("inspect the job", show)),
             since=age_to_timestamp(activity, first),
         )
 

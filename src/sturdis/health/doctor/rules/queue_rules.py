@@ -9,21 +9,22 @@ from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
 from sturdis.health.doctor.history import HOUR, RecentQueueHistory
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules.advice import (
     age_to_timestamp,
     format_jobs_with_verb,
-    format_possible_causes,
-    join_steps,
     queue_command,
 )
 from sturdis.health.doctor.rules.outcomes import format_retry_advice, get_recent_failures
 from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands, shell_command
+from sturdis.model.explanation import list_possible_causes
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
+from sturdis.model.steps import Steps, collect_steps, make_step
 from sturdis.text.logs import Logger
-from sturdis.text.units import capitalize, format_duration, make_printable, pluralize
+from sturdis.text.units import format_duration, make_printable, pluralize
 
 logger = Logger(__name__)
 
@@ -62,25 +63,26 @@ def _format_queue_name(queue: Queue) -> str:
 
 
 def apply_queue_rules(
-    findings: Iterable[Diagnosis | str],
+    findings: Iterable[Diagnosis | Note],
     queue: QueueSamples,
     activity: ServerActivity,
     commands: Commands,
-) -> Iterator[Diagnosis | str]:
+) -> Iterator[Diagnosis | Note]:
     """Downgrade findings that a per-queue rule allows to notes, and report rule violations."""
     wait = get_longest_wait(queue)
     ids = set()
     for finding in findings:
-        if isinstance(finding, str):
+        if isinstance(finding, Note):
             yield finding
         elif _is_expected(finding, queue, wait, activity):
             logger.debug(
                 "%s on %s: not reported, because a per-queue rule allows it", finding.id, queue.name
             )
-            yield (
-                f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting, "
-                "which the queue's "
-                "--expect rule allows"
+            yield Note.create(
+                "expected_wait",
+                subject=queue.name,
+                summary=f"{format_jobs_with_verb(queue.after.waiting)} waiting, which the queue's "
+                "--expect rule allows",
             )
         else:
             ids.add(finding.id)
@@ -135,45 +137,47 @@ def _append_rule_hint(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
         on_demand = format_expect_option(queue.queue, "workers=on-demand")
         if queue.history is not None and queue.history.last_activity_age is not None:
             hint = (
-                f"If the workers of {make_printable(queue.queue.name)} start on demand, "
+                f"if the workers of {make_printable(queue.queue.name)} start on demand, "
                 f"pass {on_demand}"
             )
         else:
             no_workers = format_expect_option(queue.queue, "workers=none")
             hint = (
-                f"If {make_printable(queue.queue.name)} is not meant to have workers, "
+                f"if {make_printable(queue.queue.name)} is not meant to have workers, "
                 f"pass {no_workers} (or "
                 f"{on_demand} if they start on demand)"
             )
     elif finding.id in DELAY_ONLY_IDS and queue.expected.max_wait is None:
         hint = format_wait_hint(queue.queue, get_longest_wait(queue))
-    return replace(finding, do=f"{finding.do}\n{hint}") if hint else finding
+    return finding.extend(steps=hint) if hint else finding
 
 
 def format_wait_hint(queue: Queue, wait: float) -> str:
     """Suggest a `maxWait` rule that comfortably covers a wait of `wait` seconds."""
     hours = int(2 * wait // HOUR) + 1
-    return f"If this delay is acceptable, pass {format_expect_option(queue, f'maxWait={hours}h')}"
+    return f"if this delay is acceptable, pass {format_expect_option(queue, f'maxWait={hours}h')}"
 
 
 def _diagnose_long_wait(
     queue: QueueSamples, wait: float, max_wait: float, activity: ServerActivity, commands: Commands
 ) -> Diagnosis:
-    return Diagnosis(
+    return Diagnosis.create(
         id="queue.backlog",
         severity=Severity.SERIOUS,
-        what="jobs are waiting longer than expected",
-        seen=f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting, "
-        f"the oldest for {format_duration(wait)}. "
-        f"The queue's rule allows {format_duration(max_wait)}",
-        why=format_possible_causes(
+        title="jobs are waiting longer than expected",
+        subject=queue.name,
+        summary=f"{format_jobs_with_verb(queue.after.waiting)} waiting, the oldest for "
+        f"{format_duration(wait)}",
+        evidence=[f"the queue's rule allows {format_duration(max_wait)}"],
+        causes=list_possible_causes(
             (
                 "there are too few workers, or they are too slow",
                 "a rate limit or concurrency limit is holding jobs back",
             )
         ),
-        do="check the queue's workers and limits:\n  "
-        f"{queue_command(commands, 'show', queue.queue)}",
+        steps=make_step(
+            "check the queue's workers and limits", queue_command(commands, "show", queue.queue)
+        ),
         since=age_to_timestamp(activity, wait - max_wait),
     )
 
@@ -182,33 +186,33 @@ def diagnose_any_failure(
     queue: QueueSamples, jobs: int, age: float, began: float | None, commands: Commands
 ) -> Diagnosis:
     """Report failures in a queue that allows none. `age` is the age of the latest failure."""
-    return Diagnosis(
+    return Diagnosis.create(
         id="jobs.failed",
         severity=Severity.SERIOUS,
-        what="a job failed after all attempts",
-        seen=f"{queue.name}: {pluralize(jobs, 'job')} failed, "
-        f"most recently {format_duration(age)} ago",
-        why="The queue's rule does not allow any failed jobs. A job that has used all its attempts "
-        "is not retried automatically.",
-        do=format_failure_advice(queue, commands),
+        title="a job failed after all attempts",
+        subject=queue.name,
+        summary=f"{pluralize(jobs, 'job')} failed, most recently {format_duration(age)} ago",
+        impact="The queue's rule does not allow any failed jobs. A job that has used all its "
+        "attempts is not retried automatically.",
+        steps=format_failure_advice(queue, commands),
         since=began,
     )
 
 
-def format_failure_advice(queue: QueueSamples, commands: Commands) -> str:
+def format_failure_advice(queue: QueueSamples, commands: Commands) -> Steps:
     """Return instructions for listing and retrying a queue's failed jobs."""
-    retry = capitalize(format_retry_advice(queue, commands))
+    retry = format_retry_advice(queue, commands)
     if not queue.failed_jobs:
-        return f"look for the errors in the workers' logs\n{retry}"
+        return collect_steps("look for the errors in the workers' logs", retry)
     find = queue_command(commands, "find", queue.queue, "--state", "failed")
-    return join_steps(
-        f"list the failed jobs with their errors, and fix the cause:\n  {find}", retry
+    return collect_steps(
+        make_step("list the failed jobs with their errors, and fix the cause", find), retry
     )
 
 
 def _check_run_intervals(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Iterator[Diagnosis | str]:
+) -> Iterator[Diagnosis | Note]:
     for name, interval in queue.expected.runs_every.items():
         elapsed, is_exact = _get_last_completion_age(queue.history or RecentQueueHistory(), name)
         if elapsed > interval:
@@ -223,12 +227,12 @@ def _check_run_intervals(
                 finding, name, _collect_job_names(queue.history or RecentQueueHistory())
             )
         elif not is_exact:
-            yield (
-                f"{queue.name}: could not check whether a {describe_job(name)} "
-                "completed in the last "
-                f"{format_duration(interval)}. "
-                "The queue's events and retained jobs do not have enough "
-                "information"
+            yield Note.create(
+                "unknown_run",
+                subject=queue.name,
+                summary=f"could not check whether a {describe_job(name)} completed in the last "
+                f"{format_duration(interval)}",
+                evidence=["the queue's events and retained jobs do not have enough information"],
             )
 
 
@@ -244,9 +248,7 @@ def add_spelling_hint(finding: Diagnosis, name: str, job_names: Collection[str])
         return finding
     hint = f'check the job name. No job named "{make_printable(name)}" was found. '
     hint += f'Did you mean "{make_printable(suggestion)}"?'
-    if hint in finding.do:
-        return finding
-    return replace(finding, do=f"{hint}\n{capitalize(finding.do)}")
+    return finding.revise(steps=dict.fromkeys(collect_steps(hint, finding.steps)))
 
 
 def _get_last_completion_age(history: RecentQueueHistory, name: str) -> tuple[float, bool]:
@@ -284,16 +286,22 @@ def diagnose_missed_run(
         "the job is failing, or is still waiting",
         "the job was renamed",
     )
-    return Diagnosis(
+    return Diagnosis.create(
         id="jobs.absent",
         severity=Severity.SERIOUS,
-        what="a job has not run as often as expected",
-        seen=f"{queue.name}: no {describe_job(name)} has completed for "
-        f"{format_duration(silence)}. The queue's "
-        f"rule expects a run every {format_duration(queue.expected.runs_every[name])}",
-        why=format_possible_causes(causes),
-        do="check the queue's schedulers and jobs:\n  "
-        f"{queue_command(commands, 'show', queue.queue)}",
+        title="a job has not run as often as expected",
+        subject=queue.name,
+        summary=f"no {describe_job(name)} has completed for {format_duration(silence)}",
+        evidence=[
+            (
+                "the queue's rule expects a run every "
+                f"{format_duration(queue.expected.runs_every[name])}"
+            )
+        ],
+        causes=list_possible_causes(causes),
+        steps=make_step(
+            "check the queue's schedulers and jobs", queue_command(commands, "show", queue.queue)
+        ),
         since=began,
         subjects=(describe_job(name),),
     )

@@ -7,6 +7,7 @@ from statistics import median
 from sturdis.health.doctor.diagnosis import Concern, QueueTableRow
 from sturdis.health.doctor.facts import MIN_BACKLOG_JOBS, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import DAY, HOUR, MIN_PATTERN_JOBS, RecentQueueHistory
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules import client_errors, outcomes, trends
 from sturdis.health.doctor.rules.advice import format_jobs_with_verb, join_sentences
 from sturdis.model.bullmq import bullmq_versions
@@ -34,7 +35,7 @@ MIN_NOTABLE_FAILURE_PERCENT = 5
 
 def iter_unusual_facts(
     activity: ServerActivity, troubled: Collection[str] = (), failing: Collection[str] = ()
-) -> Iterator[tuple[str, str]]:
+) -> Iterator[Note]:
     """Yield unusual observations about a server and its queues, for `Diagnoses.facts`.
 
     Some facts are omitted for queues in `troubled` or `failing`, because their findings already
@@ -44,23 +45,40 @@ def iter_unusual_facts(
         fact = f"the server answered other clients with {errors}"
         if code == "ERR" and activity.get_counter_delta("total_connections_received"):
             fact += ". Before Redis 7.2, each new connection gets a harmless ERR for CLIENT SETINFO"
-        yield "", fact
+        yield Note.create("errors", summary=fact)
     for queue in activity.visible_queues:
-        facts = iter_queue_facts(
+        facts = _iter_facts_by_kind(
             queue, has_finding=queue.name in troubled, is_failing=queue.name in failing
         )
-        yield from ((queue.name, fact) for fact, is_unusual in facts if is_unusual)
+        yield from (
+            Note.create(kind, subject=queue.name, summary=fact)
+            for kind, fact, is_unusual in facts
+            if is_unusual
+        )
         if queue.name not in troubled and _is_growing(queue):
             before = queue.before.waiting
             after = queue.after.waiting
-            yield queue.name, f"waiting jobs went from {before:,} to {after:,} during the sample"
-        yield from ((queue.name, bug) for bug in _find_matching_bugs(queue))
+            growth = f"waiting jobs went from {before:,} to {after:,} during the sample"
+            yield Note.create("growth", subject=queue.name, summary=growth)
+        yield from (
+            Note.create("bug", subject=queue.name, summary=bug)
+            for bug in _find_matching_bugs(queue)
+        )
 
 
 def iter_queue_facts(
     queue: QueueSamples, *, has_finding: bool = False, is_failing: bool = False
 ) -> Iterator[tuple[str, bool]]:
     """Yield (observation, is_unusual) pairs for a queue."""
+    for _kind, fact, is_unusual in _iter_facts_by_kind(
+        queue, has_finding=has_finding, is_failing=is_failing
+    ):
+        yield fact, is_unusual
+
+
+def _iter_facts_by_kind(
+    queue: QueueSamples, *, has_finding: bool, is_failing: bool
+) -> Iterator[tuple[str, str, bool]]:
     history = queue.history or RecentQueueHistory()
     if queue.is_stuck and not has_finding:  # A finding would already include this.
         waiting = max(queue.after.waiting, queue.after.held)
@@ -71,6 +89,7 @@ def iter_queue_facts(
             else f"the newest active job has run for {format_duration(active_seconds)}"
         )
         yield (
+            "standstill",
             join_sentences(
                 f"{format_jobs_with_verb(waiting)} waiting, and none was picked up", running
             ),
@@ -80,7 +99,7 @@ def iter_queue_facts(
     if job and (job.starts or job.stalls):
         starts = f"was started {pluralize(job.starts, 'time')} and " if job.starts else ""
         fact = f"job {make_printable(job.id)} {starts}stalled {pluralize(job.stalls, 'time')}"
-        yield fact, job.stalls > 0 and (job.started or 0) < DAY
+        yield "starts", fact, job.stalls > 0 and (job.started or 0) < DAY
     if failures := outcomes.get_recent_failures(queue):
         age = failures[0].age
         failed_count = queue.failed_jobs
@@ -91,13 +110,13 @@ def iter_queue_facts(
             f"the latest failure was {format_duration(age)} ago",
             outcomes.describe_later_completions(history, age),
         )
-        yield fact, age < DAY and not is_failing
+        yield "last_failure", fact, age < DAY and not is_failing
     if queue.largest:
         size, field, job_id = queue.largest
         fact = f"the largest field is {field} of job {make_printable(job_id)} ({human_bytes(size)})"
-        yield fact, size >= LARGE_FIELD_BYTES
+        yield "largest_field", fact, size >= LARGE_FIELD_BYTES
     for scheduler, prefix in queue.schedulers:
-        yield _describe_scheduler(scheduler, prefix, history)
+        yield "scheduler", *_describe_scheduler(scheduler, prefix, history)
 
 
 def _describe_scheduler(

@@ -5,6 +5,7 @@ import math
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
 from sturdis.health.doctor.history import QueueLimits
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules import memory, workers
 from sturdis.health.doctor.rules.advice import (
     age_to_timestamp,
@@ -20,6 +21,7 @@ from sturdis.health.doctor.rules.workers import (
 )
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
+from sturdis.model.steps import collect_steps, make_step
 from sturdis.text.units import format_duration, pluralize
 
 __all__ = [
@@ -37,7 +39,7 @@ LONG_WAIT_SECONDS = 600
 
 def diagnose_waiting_jobs(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Diagnosis | str | None:
+) -> Diagnosis | Note | None:
     """Explain why a queue's jobs are not being picked up.
 
     Returns:
@@ -96,7 +98,7 @@ def _is_busy(queue: QueueSamples, activity: ServerActivity) -> bool:
 
 
 PAUSE_ON_SHUTDOWN_WARNING = (
-    "If a shutdown handler calls queue.pause(), the next deployment will pause all workers again"
+    "if a shutdown handler calls queue.pause(), the next deployment will pause all workers again"
 )
 
 
@@ -105,7 +107,7 @@ def _diagnose_paused_queue(
 ) -> Diagnosis:
     waited = queue.standstill.waited
     stuck_seconds = workers.get_stuck_seconds(queue)
-    oldest = f". The next job in line was added {format_duration(waited)} ago" if waited else ""
+    oldest = f", and the next job in line was added {format_duration(waited)} ago" if waited else ""
     # The pause event may be missing: Bull records no events, and BullMQ trims them.
     pauses = queue.history.filter_events("paused") if queue.history else []
     paused_seconds = (
@@ -123,31 +125,37 @@ def _diagnose_paused_queue(
         if paused_by
         else "A user or an application paused the queue"
     )
-    return Diagnosis(
+    return Diagnosis.create(
         id="queue.paused",
         severity=Severity.CRITICAL if (stuck_seconds or 0) >= LONG_WAIT_SECONDS else Severity.MINOR,
-        what="jobs are waiting in a paused queue",
-        seen=f"{queue.name}: {format_jobs_with_verb(queue.after.held)} waiting{oldest}",
-        why=f"{cause}. It stays paused until you resume it, "
+        title="jobs are waiting in a paused queue",
+        subject=queue.name,
+        summary=f"{format_jobs_with_verb(queue.after.held)} waiting{oldest}",
+        impact=f"{cause}. It stays paused until you resume it, "
         "even if the workers or the server restart.",
-        do="if the pause is no longer needed, resume the queue:\n"
-        f"  {queue_command(commands, 'resume', queue.queue)}"
-        + ("" if paused_by else f"\n{PAUSE_ON_SHUTDOWN_WARNING}. {close_advice}"),
+        steps=(
+            make_step(
+                "if the pause is no longer needed, resume the queue",
+                queue_command(commands, "resume", queue.queue),
+            ),
+            "" if paused_by else f"{PAUSE_ON_SHUTDOWN_WARNING}. {close_advice}",
+        ),
         since=age_to_timestamp(activity, paused_seconds),
         now=True,
     )
 
 
 def _diagnose_memory_full(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
-    return Diagnosis(
+    return Diagnosis.create(
         id="workers.refused",
         severity=Severity.CRITICAL,
-        what="workers cannot pick up jobs because memory is full",
-        seen=f"{workers.describe_stuck_queue(queue, activity)}. Memory in use: "
-        f"{memory.format_usage(activity)}",
-        why="Picking up a job requires a write, "
+        title="workers cannot pick up jobs because memory is full",
+        **workers.describe_stuck_queue(
+            queue, activity, f"memory in use: {memory.format_usage(activity)}"
+        ),
+        impact="Picking up a job requires a write, "
         "and Redis refuses writes when it reaches maxmemory.",
-        do=FREE_MEMORY_FIRST_ADVICE,
+        steps=FREE_MEMORY_FIRST_ADVICE,
         since=age_to_timestamp(activity, workers.get_stuck_seconds(queue)),
     )
 
@@ -162,46 +170,52 @@ FREE_SLOTS_HINT = (
     "stuck and need a restart"
 )
 
-STUCK_JOBS_ADVICE = (
-    "If the jobs are stuck, restart the workers. The jobs will stall and then run again, unless "
-    "they exceed maxStalledCount (1 by default, 0 in n8n)\n"
-    "Add a timeout to the processor, so that a job cannot hang forever"
+STUCK_JOBS_ADVICE = collect_steps(
+    "if the jobs are stuck, restart the workers. The jobs will stall and then run again, unless "
+    "they exceed maxStalledCount (1 by default, 0 in n8n)",
+    "add a timeout to the processor, so that a job cannot hang forever",
 )
 """Advice about active jobs that never finish."""
 
 
 def _diagnose_concurrency_limit(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Diagnosis | str:
+) -> Diagnosis | Note:
     worker_clients = activity.get_workers(queue.queue)
     limit = queue.history.limits.concurrency if queue.history else 0
     active_seconds = queue.standstill.busy
-    evidence = (
-        f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting because the "
+    summary = (
+        f"{format_jobs_with_verb(queue.after.waiting)} waiting because the "
         "queue has reached its "
         f"global concurrency limit of {limit}"
     )
+    evidence = []
     if active_seconds is not None:
-        evidence += (
-            f". The most recent active job was picked up {format_duration(active_seconds)} ago"
+        evidence.append(
+            f"the most recent active job was picked up {format_duration(active_seconds)} ago"
         )
     if free_workers := sum(worker.is_blocked for worker in worker_clients):
-        evidence += f". Workers with free slots: {free_workers} of {len(worker_clients)}"
+        evidence.append(f"workers with free slots: {free_workers} of {len(worker_clients)}")
     if active_seconds is None or active_seconds < LONG_WAIT_SECONDS:
-        return evidence
-    return Diagnosis(
+        return Note.create("concurrency", subject=queue.name, summary=summary, evidence=evidence)
+    return Diagnosis.create(
         id="queue.concurrency",
         severity=Severity.SERIOUS,
-        what="jobs are blocked by the queue's global concurrency limit",
-        seen=evidence,
-        why="queue.setGlobalConcurrency() limits the number of active jobs across all workers, so "
-        "adding workers does not help. The limit is stored in Redis, and stays in effect after "
-        "you remove the call from your code.",
-        do="list the active jobs:\n"
-        f"  {_format_find_active_command(queue, commands)}\n"
-        f"{STUCK_JOBS_ADVICE}\n"
-        "If the jobs are expected to take this long, increase the limit or call "
-        "queue.removeGlobalConcurrency()",
+        title="jobs are blocked by the queue's global concurrency limit",
+        subject=queue.name,
+        summary=summary,
+        evidence=evidence,
+        impact="queue.setGlobalConcurrency() limits the number of active jobs across all workers, "
+        "so adding workers does not help. The limit is stored in Redis, and stays in effect "
+        "after you remove the call from your code.",
+        steps=(
+            make_step("list the active jobs", _format_find_active_command(queue, commands)),
+            STUCK_JOBS_ADVICE,
+            (
+                "if the jobs are expected to take this long, increase the limit or call "
+                "queue.removeGlobalConcurrency()"
+            ),
+        ),
         since=age_to_timestamp(
             activity, min(active_seconds, queue.standstill.waited or active_seconds)
         ),
@@ -213,7 +227,7 @@ def _format_find_active_command(queue: QueueSamples, commands: Commands) -> str:
 
 
 CALL_DONE_ADVICE = (
-    "No completed job was found. If the processor takes a second parameter, Bull waits for "
+    "no completed job was found. If the processor takes a second parameter, Bull waits for "
     "done() to be called, even in an async function. Call done(), or remove that parameter"
 )
 
@@ -225,40 +239,47 @@ def _may_be_missing_done_call(queue: QueueSamples) -> bool:
 
 def _diagnose_busy_workers(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Diagnosis | str | None:
+) -> Diagnosis | Note | None:
     worker_clients = activity.get_workers(queue.queue)
     times = queue.standstill
     active = queue.after.counts.get("active", 0)
     if times.busy is None:
         return None
-    evidence = (
-        f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting while the "
+    summary = (
+        f"{format_jobs_with_verb(queue.after.waiting)} waiting while the "
         "workers are busy with "
-        f"{pluralize(active, 'active job')}. The most recent active job was picked up "
+        f"{pluralize(active, 'active job')}, and the most recent active job was picked up "
         f"{format_duration(times.busy)} ago"
     )
+    evidence = []
     if not worker_clients:
-        evidence += (
-            ". No connection is identified as a worker, so the workers may have just stopped"
+        evidence.append(
+            "no connection is identified as a worker, so the workers may have just stopped"
         )
-    done_advice = f"{CALL_DONE_ADVICE}\n" if _may_be_missing_done_call(queue) else ""
+    done_advice = CALL_DONE_ADVICE if _may_be_missing_done_call(queue) else ""
     hang_causes = (
         f"{HANG_CAUSES_MESSAGE}. The processor may also never call done()"
         if queue.after.is_bull
         else HANG_CAUSES_MESSAGE
     )
     if times.busy < LONG_WAIT_SECONDS:
-        return (
-            f"{evidence}.\n"
-            f"{done_advice}If the active jobs should have finished by now, "
-            f"{hang_causes}. {FREE_SLOTS_HINT}"
+        return Note.create(
+            "busy",
+            subject=queue.name,
+            summary=summary,
+            evidence=evidence,
+            impact=f"If the active jobs should have finished by now, {hang_causes}. "
+            f"{FREE_SLOTS_HINT}.",
+            steps=done_advice,
         )
-    return Diagnosis(
+    return Diagnosis.create(
         id="workers.busy",
         severity=Severity.SERIOUS,
-        what="jobs are waiting because all workers are busy with long-running jobs",
-        seen=evidence,
-        why=(
+        title="jobs are waiting because all workers are busy with long-running jobs",
+        subject=queue.name,
+        summary=summary,
+        evidence=evidence,
+        impact=(
             "The active jobs still hold their locks. If they are not expected to take this long, "
             f"{hang_causes}. {FREE_SLOTS_HINT}."
         )
@@ -267,11 +288,15 @@ def _diagnose_busy_workers(
             "The locks on the active jobs have expired, although the workers are connected. The "
             "workers are either blocked by CPU-intensive code or stuck."
         ),
-        do="list the active jobs:\n"
-        f"  {_format_find_active_command(queue, commands)}\n"
-        f"{done_advice}{STUCK_JOBS_ADVICE}\n"
-        "If the jobs are expected to take this long, run more workers or increase their "
-        "concurrency",
+        steps=(
+            make_step("list the active jobs", _format_find_active_command(queue, commands)),
+            done_advice,
+            STUCK_JOBS_ADVICE,
+            (
+                "if the jobs are expected to take this long, run more workers or increase "
+                "their concurrency"
+            ),
+        ),
         since=age_to_timestamp(activity, min(times.busy, times.waited or times.busy)),
     )
 
@@ -289,36 +314,40 @@ def describe_rate_limit_source(queue: QueueSamples) -> str:
 
 def _diagnose_rate_limit(
     queue: QueueSamples, seconds: float, activity: ServerActivity, commands: Commands
-) -> Diagnosis | str:
+) -> Diagnosis | Note:
     limits = queue.history.limits if queue.history else QueueLimits()
-    evidence = (
-        f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting for the rate limit, "
+    summary = (
+        f"{format_jobs_with_verb(queue.after.waiting)} waiting for the rate limit, "
         "which expires "
         f"in {format_duration(seconds)}"
     )
     why = "The queue has processed as many jobs as its limiter allows in the current time window."
     if limits.is_manual:
-        evidence += " (set by rateLimit())"
+        summary += " (set by rateLimit())"
         why = (
             "The application called rateLimit(). Its argument is a duration in milliseconds, not "
             "a timestamp."
         )
     elif limits.used:
-        evidence += f" ({pluralize(limits.used, 'job')} in the current window)"
+        summary += f" ({pluralize(limits.used, 'job')} in the current window)"
     if seconds < LONG_WAIT_SECONDS:
-        return evidence
+        return Note.create("rate_limit", subject=queue.name, summary=summary)
     clear_command = format_key_command(commands, queue.queue, "del", "limiter")
-    return Diagnosis(
+    return Diagnosis.create(
         id="queue.limited",
         severity=Severity.MINOR,
-        what="jobs are blocked by a rate limit",
-        seen=evidence,
-        why=why,
-        do="if this is not intended, clear the current limit:\n"
-        f"  {clear_command}\n"
-        "Then restart the workers that remain idle\n"
-        f"Your application sets the limit with {describe_rate_limit_source(queue)}, "
-        "so change it there too",
+        title="jobs are blocked by a rate limit",
+        subject=queue.name,
+        summary=summary,
+        impact=why,
+        steps=(
+            make_step("if this is not intended, clear the current limit", clear_command),
+            "then restart the workers that remain idle",
+            (
+                f"your application sets the limit with {describe_rate_limit_source(queue)}, "
+                "so change it there too"
+            ),
+        ),
         since=age_to_timestamp(activity, workers.get_stuck_seconds(queue)),
         now=True,
     )

@@ -1,29 +1,29 @@
 """Diagnose waiting jobs caused by missing, misconfigured or idle workers."""
 
 from collections.abc import Iterator, Sequence
+from typing import TypedDict
 
 from msgspec.structs import replace
 
 from sturdis.health.doctor.clients import ClientLibrary, detect_common_client, detect_library
-from sturdis.health.doctor.diagnosis import FALLBACK_STEPS_HEADING, Diagnosis
+from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ClientConnection, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import RecentQueueHistory
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules import connections, crashes, memory
 from sturdis.health.doctor.rules.advice import (
     MAX_IDS_SHOWN,
     age_to_timestamp,
     format_ids,
     format_jobs_with_verb,
-    format_likely_cause,
-    format_possible_causes,
-    join_sentences,
-    join_steps,
 )
-from sturdis.health.doctor.rules.connections import MAX_BLOCKING_READ_SECONDS
 from sturdis.model.bullmq import bullmq_versions, suggest
 from sturdis.model.commands import Commands
+from sturdis.model.explanation import list_possible_causes, rank_causes
 from sturdis.model.facts import Unavailable
+from sturdis.model.ranked_causes import list_possible_causes, rank_causes
 from sturdis.model.report import Severity
+from sturdis.model.steps import StepsLike, collect_steps, make_step, mark_fallback
 from sturdis.text.units import format_duration, pluralize
 
 STALLED_INTERVAL_SECONDS = 30
@@ -60,7 +60,17 @@ FREE_MEMORY_FIRST_ADVICE = (
 """Advice for worker problems when the server is out of memory."""
 
 
-def describe_stuck_queue(queue: QueueSamples, activity: ServerActivity) -> str:
+class StuckQueueEvidence(TypedDict):
+    """The parts of an explanation that all findings about unfetched jobs share."""
+
+    subject: str
+    summary: str
+    evidence: Sequence[str]
+
+
+def describe_stuck_queue(
+    queue: QueueSamples, activity: ServerActivity, *more_evidence: str
+) -> StuckQueueEvidence:
     """Describe the evidence that jobs are waiting but not being fetched."""
     waiting = f"{format_jobs_with_verb(queue.after.waiting)} waiting"
     finished = _get_last_finish_age(queue)
@@ -70,11 +80,12 @@ def describe_stuck_queue(queue: QueueSamples, activity: ServerActivity) -> str:
         waiting += (
             f", and the next in line was added {format_duration(queue.standstill.waited)} ago"
         )
-    return f"{queue.name}: " + join_sentences(
-        waiting,
+    evidence = (
         f"no job was picked up during a {activity.seconds:.1f}s sample",
         "" if finished is None else f"the last job finished {format_duration(finished)} ago",
+        *more_evidence,
     )
+    return StuckQueueEvidence(subject=queue.name, summary=waiting, evidence=evidence)
 
 
 def _get_last_finish_age(queue: QueueSamples) -> float | None:
@@ -94,10 +105,10 @@ def _get_last_finish_age(queue: QueueSamples) -> float | None:
 
 def diagnose_workers(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Diagnosis | str:
+) -> Diagnosis | Note:
     """Return a diagnosis or note explaining why workers are not fetching ready jobs."""
     finding = _diagnose_workers(queue, activity, commands)
-    if isinstance(finding, str):
+    if isinstance(finding, Note):
         return finding
     return replace(finding, since=age_to_timestamp(activity, get_stuck_seconds(queue)))
 
@@ -115,7 +126,7 @@ def get_stuck_seconds(queue: QueueSamples) -> float | None:
 
 def _diagnose_workers(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Diagnosis | str:
+) -> Diagnosis | Note:
     workers = activity.get_workers(queue.queue)
     if _is_scheduler_missing(queue, activity):
         return _diagnose_missing_scheduler(queue, activity)
@@ -134,7 +145,7 @@ def _diagnose_workers(
 
 def _diagnose_disconnected(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Diagnosis | str:
+) -> Diagnosis | Note:
     """Diagnose waiting jobs when CLIENT LIST shows no workers for the queue."""
     uptime = activity.get_info_number("uptime_in_seconds")
     is_ignored = _is_ignoring_jobs(queue)
@@ -142,149 +153,21 @@ def _diagnose_disconnected(
         is_ignored and _find_known_bugs(queue, activity)
     )
     if queue.standstill.checked is not None and may_reconnect:
-        return (
-            f"{queue.name}: {format_jobs_with_verb(queue.after.waiting)} waiting. "
-            "The server restarted "
-            f"{uptime}s ago, and workers can take {MAX_RECONNECT_SECONDS}s to reconnect"
+        return Note.create(
+            "reconnecting",
+            subject=queue.name,
+            summary=f"{format_jobs_with_verb(queue.after.waiting)} waiting",
+            impact="Workers use their own clock to decide whether a delayed job is due. Unless "
+            "stalledInterval is that long, this worker's clock is behind the server's.",
+            steps=(
+                "synchronize the clocks of your workers and the Redis server with NTP",
+                make_step("check the server's clock", commands.redis("time")),
+            ),
+        ).extend(
+            evidence=[
+                f"a worker's current check for stalled jobs is dated {format_duration(check_age)} ago"
+            ]
         )
-    if is_ignored:
-        return _diagnose_idle_workers(queue, activity, commands)
-    return _diagnose_queue_mismatch(queue, activity) or _diagnose_no_workers(
-        queue, activity, commands
-    )
-
-
-def _is_ignoring_jobs(queue: QueueSamples) -> bool:
-    """Return whether a worker ran a stalled check while jobs waited, but fetched none.
-
-    The `stalled-check` key alone is not proof, because it outlives a killed worker by up to 30s.
-    """
-    history = queue.history
-    times = queue.standstill
-    if history is None or history.checked is None or times.checked is None:
-        return False
-    waited = max(times.waited, history.overdue_seconds)
-    last_work_age = history.last_activity_age
-    return history.checked + 2 < waited and (
-        last_work_age is None or last_work_age > history.checked + 2
-    )
-
-
-def _has_only_overdue_jobs(queue: QueueSamples) -> bool:
-    return queue.after.waiting == queue.after.due
-
-
-def _is_scheduler_missing(queue: QueueSamples, activity: ServerActivity) -> bool:
-    if (
-        queue.history is None
-        or not queue.history.needs_scheduler
-        or not _has_only_overdue_jobs(queue)
-    ):
-        return False
-    names = (f"{name}:qs" for name in queue.queue.worker_names)
-    return bool(activity.get_workers(queue.queue)) and not any(map(activity.workers.get, names))
-
-
-def _diagnose_missing_scheduler(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
-    return Diagnosis(
-        id="workers.scheduler",
-        severity=Severity.CRITICAL,
-        what="delayed jobs are overdue, and no QueueScheduler is connected",
-        seen=join_sentences(
-            describe_stuck_queue(queue, activity), "the queue has the delay stream of BullMQ 1"
-        ),
-        why="In BullMQ 1, only a QueueScheduler promotes delayed, repeatable, "
-        "rate-limited and retried "
-        "jobs, and recovers stalled jobs. Since BullMQ 2, workers do that themselves.",
-        do="run `new QueueScheduler(name, {connection})` for the queue, or upgrade BullMQ",
-    )
-
-
-def _diagnose_missed_wakeup(
-    queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Diagnosis | str | None:
-    """Diagnose workers that stay blocked despite waiting jobs, or return None if unclear."""
-    history = queue.history
-    counts = queue.after.counts
-    if history is None:
-        return None
-    blocked = [worker for worker in activity.get_workers(queue.queue) if worker.is_blocked]
-    is_blocked_on_list = all(worker.command != "bzpopmin" for worker in blocked)
-    evidence = join_sentences(describe_stuck_queue(queue, activity), _describe_connections(blocked))
-    if _has_only_overdue_jobs(queue):
-        return _diagnose_slow_clock(queue, evidence, commands)
-    if counts.get("waiting") if is_blocked_on_list else history.has_marker:
-        return _diagnose_key_prefix(evidence, detect_library(queue, activity))
-    min_idle = min(worker.idle for worker in blocked)
-    if max(min_idle, queue.standstill.waited) < MAX_BLOCKING_READ_SECONDS:
-        return (
-            f"{evidence}. Nothing woke the workers, so they will pick up jobs after their "
-            "drainDelay (5s by default)"
-        )
-    if is_blocked_on_list:
-        why = (
-            "The jobs have a priority, so they are in the prioritized set that BullMQ 4 "
-            "introduced. The workers wait only on the waiting list, like workers of Bull and of "
-            "BullMQ 1 to 3, and never see these jobs."
-        )
-    elif min_idle >= MAX_BLOCKING_READ_SECONDS:
-        why = (
-            "The producer did not set the marker that wakes workers, so they sleep until their "
-            "drainDelay is over. Bull and BullMQ 1 to 4 do not set that marker."
-        )
-    else:
-        return None
-    return Diagnosis(
-        id="workers.release",
-        severity=Severity.CRITICAL,
-        what="producers and workers use different major versions",
-        seen=evidence,
-        why=why,
-        do="use the same major version of BullMQ in producers and workers. "
-        "The waiting jobs are not "
-        "affected",
-    )
-
-
-def _diagnose_key_prefix(evidence: str, library: ClientLibrary) -> Diagnosis:
-    option = "the ioredis keyPrefix option" if library.may_be_ioredis else "the client's key prefix"
-    return Diagnosis(
-        id="workers.prefix",
-        severity=Severity.CRITICAL,
-        what="workers use the queue's name, but wait on different keys",
-        seen=evidence,
-        why="The key that wakes this queue's workers is not empty, "
-        "so a worker that read it would not "
-        f"be blocked. With {option}, a worker has the same name but uses other keys.",
-        do=f"remove {option} from the workers' connection, and give workers and producers the "
-        "same prefix option. The waiting jobs are not affected",
-    )
-
-
-def _diagnose_slow_clock(
-    queue: QueueSamples, evidence: str, commands: Commands
-) -> Diagnosis | None:
-    """Diagnose a slow worker clock from a fresh `stalled-check` key with an old timestamp."""
-    check_age = queue.history.checked if queue.history else None
-    check_ttl = queue.standstill.checked
-    if (
-        check_age is None
-        or check_ttl is None
-        or check_ttl > STALLED_INTERVAL_SECONDS
-        or check_age < MIN_CLOCK_SKEW_SECONDS
-    ):
-        return None
-    return Diagnosis(
-        id="workers.clock",
-        severity=Severity.SERIOUS,
-        what="delayed jobs are overdue, and a worker's clock seems to be behind",
-        seen=f"{evidence}. A worker's current check for stalled jobs is dated "
-        f"{format_duration(check_age)} ago",
-        why="Workers use their own clock to decide whether a delayed job is due. Unless "
-        "stalledInterval is that long, this worker's clock is behind the server's.",
-        do="synchronize the clocks of your workers and the Redis server with NTP\n"
-        f"Check the server's clock:\n  {commands.redis('time')}",
-    )
 
 
 def _find_known_bugs(
@@ -305,7 +188,7 @@ def _format_upgrade_advice(queue: QueueSamples, activity: ServerActivity) -> str
     return f"upgrade BullMQ to {bugs[0].better} or later" if bugs else ""
 
 
-def _format_failover_advice(library: ClientLibrary) -> str:
+def _suggest_following_failover(library: ClientLibrary) -> StepsLike:
     """Return advice on making workers follow the new master after a failover."""
     disconnect = "after a failover, you can also run CLIENT KILL TYPE normal on the former master"
     return library.format_option_advice("follow_failover") or disconnect
@@ -314,22 +197,25 @@ def _format_failover_advice(library: ClientLibrary) -> str:
 def _diagnose_missed_failover(
     queue: QueueSamples, activity: ServerActivity, replica: str
 ) -> Diagnosis:
-    return Diagnosis(
+    return Diagnosis.create(
         id="workers.replica",
+        depends_on_order=True,
         severity=Severity.CRITICAL,
-        what="jobs are waiting, and workers seem to write to the former master",
-        seen=join_sentences(
-            describe_stuck_queue(queue, activity),
+        title="jobs are waiting, and workers seem to write to the former master",
+        **describe_stuck_queue(
+            queue,
+            activity,
             _describe_connections(activity.get_workers(queue.queue)),
             "no worker checks for stalled jobs on this server",
             replica,
         ),
-        why="A failover ends a worker's blocking read, "
+        impact="A failover ends a worker's blocking read, "
         "so that connection moves to the new master. The "
         "worker's other connection stays open to the former master, which answers READONLY. If the "
         "workers' log has no such error, they are paused or suspended instead.",
-        do=join_steps(
-            RESTART_WORKERS_ADVICE, _format_failover_advice(detect_library(queue, activity))
+        steps=(
+            RESTART_WORKERS_ADVICE,
+            _suggest_following_failover(detect_library(queue, activity)),
         ),
     )
 
@@ -347,29 +233,34 @@ def _diagnose_silent_workers(queue: QueueSamples, activity: ServerActivity) -> D
     if not queue.after.is_bull:  # Bull still checks for stalled jobs while paused.
         causes.append("worker.pause(true) was called")
     causes += _iter_bug_causes(queue, activity)
-    return Diagnosis(
+    return Diagnosis.create(
         id="workers.idle",
         severity=Severity.CRITICAL,
-        what="jobs are waiting, and the workers' connections have gone silent",
-        seen=join_sentences(
-            describe_stuck_queue(queue, activity),
+        title="jobs are waiting, and the workers' connections have gone silent",
+        **describe_stuck_queue(
+            queue,
+            activity,
             _describe_connections(activity.get_workers(queue.queue)),
             (
                 "no worker has asked for a job or checked for stalled jobs for "
                 f"{format_duration(seconds)}"
             ),
         ),
-        why="The server has answered the workers' last read, and an idle worker would read again "
-        f"immediately. {SILENT_FAILURE_MESSAGE}\n{format_possible_causes(causes)}",
-        do=join_steps(
-            "check whether the worker process still logs anything, or answers requests. If it "
-            "does, the connection was dropped or the worker is paused",
+        impact="The server has answered the workers' last read, and an idle worker would "
+        f"read again immediately. {SILENT_FAILURE_MESSAGE}",
+        causes=list_possible_causes(causes),
+        steps=(
+            (
+                "check whether the worker process still logs anything, or answers requests. If it "
+                "does, the connection was dropped or the worker is paused"
+            ),
             RESTART_WORKERS_ADVICE,
             detect_library(queue, activity).format_option_advice("dead_connections"),
             _format_upgrade_advice(queue, activity),
-            FALLBACK_STEPS_HEADING,
-            "on a serverless platform, move the workers to a process that always runs",
-            KEEPALIVE_ADVICE,
+            mark_fallback(
+                "on a serverless platform, move the workers to a process that always runs",
+                KEEPALIVE_ADVICE,
+            ),
         ),
     )
 
@@ -419,9 +310,10 @@ def _diagnose_idle_workers(
         restart += ", or start them if they are not running"
     elif not is_bull:
         restart += ", unless your application paused them and will call worker.resume()"
+    reconnect = None
     if blocked := [worker for worker in workers[:MAX_WORKERS_SHOWN] if worker.is_blocked]:
         kills = (commands.redis("client", "kill", "addr", worker.address) for worker in blocked)
-        restart += "\nOr only make them reconnect:\n  " + "\n  ".join(kills)
+        reconnect = make_step("or only make them reconnect", *kills)
     # If it has not run a stalled check either, the worker was probably never started.
     is_unstarted = _has_never_run(queue, workers) and queue.is_stalled_check_missing
     run_advice = (
@@ -431,21 +323,22 @@ def _diagnose_idle_workers(
         "a worker checked for stalled jobs while these jobs waited, but it is not connected"
     )
     if is_unstarted:
-        explanation = format_likely_cause(causes[0], causes[1:])
+        ranked_causes = rank_causes(causes[0], causes[1:])
     else:
-        explanation = format_possible_causes(causes)
-    return Diagnosis(
+        ranked_causes = list_possible_causes(causes)
+    return Diagnosis.create(
         id="workers.idle",
         severity=Severity.CRITICAL,
-        what="jobs are waiting, but the running workers do not pick them up",
-        seen=join_sentences(
-            describe_stuck_queue(queue, activity),
-            _describe_connections(workers) if workers else disconnected_note,
+        title="jobs are waiting, but the running workers do not pick them up",
+        **describe_stuck_queue(
+            queue, activity, _describe_connections(workers) if workers else disconnected_note
         ),
-        why=f"{SILENT_FAILURE_MESSAGE}\n{explanation}",
-        do=join_steps(
+        impact=SILENT_FAILURE_MESSAGE,
+        causes=ranked_causes,
+        steps=(
             run_advice,
             f"otherwise, {restart}" if run_advice else restart,
+            reconnect,
             _format_upgrade_advice(queue, activity),
             "remove lazyConnect, and give bclient its own connection" if is_bull else "",
         ),
@@ -489,25 +382,26 @@ def _diagnose_queue_mismatch(queue: QueueSamples, activity: ServerActivity) -> D
             detect_common_client(activity.get_named_clients(worker_queue))
         ).may_be_ioredis:
             advice += ", and do not set keyPrefix on any connection"
-    return Diagnosis(
+    return Diagnosis.create(
         id="workers.none",
         severity=Severity.CRITICAL,
-        what=f"jobs are waiting, but the workers use another {mismatch}",
-        seen=join_sentences(
-            describe_stuck_queue(queue, activity),
+        title=f"jobs are waiting, but the workers use another {mismatch}",
+        **describe_stuck_queue(
+            queue,
+            activity,
             "no worker is connected to this queue",
             f"workers are waiting on {location}, to which no job was ever added",
         ),
-        why="A worker only sees jobs with exactly the same database, "
+        impact="A worker only sees jobs with exactly the same database, "
         "prefix and queue name, including "
         "case and braces.",
-        do=_adjust_for_full_memory(
-            join_steps(advice, "otherwise, start the workers of this queue"), activity
+        steps=_adjust_for_full_memory(
+            collect_steps(advice, "otherwise, start the workers of this queue"), activity
         ),
     )
 
 
-def _adjust_for_full_memory(advice: str, activity: ServerActivity) -> str:
+def _adjust_for_full_memory(advice: StepsLike, activity: ServerActivity) -> StepsLike:
     return FREE_MEMORY_FIRST_ADVICE if memory.is_full(activity) else advice
 
 
@@ -530,7 +424,7 @@ def _diagnose_no_workers(
         + (", database, prefix or queue name" if may_be_connected else ""),
         *([CRASH_LOOP_CAUSE, *_iter_bug_causes(queue, activity)] if had_workers else ()),
     ]
-    fix = [
+    fix: list[StepsLike] = [
         "check whether the worker process is running, stopped, or in a crash loop",
         (
             "if it is stopped, start the workers. Otherwise, check its log for crashes and "
@@ -548,26 +442,27 @@ def _diagnose_no_workers(
     if replicas := ", ".join(connections.get_replica_addresses(activity)):
         causes.append(f"the workers are connected to a replica ({replicas}), which gives no jobs")
         fix.append("make sure that the workers' address leads only to the master")
-    fix.append(f"list the connected clients:\n  {commands.redis('client', 'list')}")
-    why = format_possible_causes(causes)
+    fix.append(make_step("list the connected clients", commands.redis("client", "list")))
+    ranked_causes = list_possible_causes(causes)
     if best_guess := _find_likely_cause(queue, activity):
-        why = format_likely_cause(
+        ranked_causes = rank_causes(
             best_guess[0], (cause for cause in causes if cause != best_guess[0])
         )
-        fix = [best_guess[1], FALLBACK_STEPS_HEADING, *fix]
-    return Diagnosis(
+        fix = [best_guess[1], mark_fallback(fix)]
+    return Diagnosis.create(
         id="workers.none",
         severity=Severity.CRITICAL,
-        what=NO_WORKER_MESSAGE,
-        seen=join_sentences(
-            describe_stuck_queue(queue, activity), *_iter_no_worker_evidence(queue, activity)
-        ),
-        why=why,
-        do=_adjust_for_full_memory(join_steps(*fix), activity),
+        title=NO_WORKER_MESSAGE,
+        **describe_stuck_queue(queue, activity, *_iter_no_worker_evidence(queue, activity)),
+        causes=ranked_causes,
+        steps=_adjust_for_full_memory(fix, activity),
+        variant="disconnected",
     )
 
 
-def _find_likely_cause(queue: QueueSamples, activity: ServerActivity) -> tuple[str, str] | None:
+def _find_likely_cause(
+    queue: QueueSamples, activity: ServerActivity
+) -> tuple[str, StepsLike] | None:
     """Return the likely cause and fix for missing workers, or None if inconclusive."""
     if queue.queue in activity.producer_only_queues:
         return (
@@ -580,16 +475,16 @@ def _find_likely_cause(queue: QueueSamples, activity: ServerActivity) -> tuple[s
                 f"the workers are still connected to the former master, which answers READONLY: "
                 f"{replica}"
             ),
-            join_steps(
+            collect_steps(
                 "restart the workers, or start them",
-                _format_failover_advice(detect_library(queue, activity)),
+                _suggest_following_failover(detect_library(queue, activity)),
             ),
         )
     if (
         crashes.count_stall_episodes(queue.history or RecentQueueHistory()) > 1
         and queue.after.active
     ):
-        return CRASH_LOOP_CAUSE, join_steps(
+        return CRASH_LOOP_CAUSE, collect_steps(
             crashes.CRASH_LOG_ADVICE, "if you stopped the workers, start them"
         )
     return None

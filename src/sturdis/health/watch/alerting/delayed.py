@@ -130,8 +130,8 @@ def _build_finding(context: QueueContext, backlog: DelayPileup, delayed: int) ->
             make_step("list the delayed jobs, and check where they come from", find),
             "to see when a job is due, pass its ID to `queues show`",
             (
-                "existing jobs keep their delay after you fix the cause. To run them now, select them "
-                "with `queues promote`"
+                "existing jobs keep their delay after you fix the cause. To run them now, "
+                "select them with `queues promote`"
             ),
             (
                 "if this is intended, pass "
