@@ -20,6 +20,7 @@ from sturdis.model.bullmq.signature import compute_signature, extract_headline, 
 from sturdis.queues import changes, data_filter, lookup
 from sturdis.queues.changes import Action
 from sturdis.queues.data_filter import DataFilter, FilterEvaluationError
+from sturdis.queues.reason_filter import matches_reason
 from sturdis.queues.undo_file import UndoFile
 from sturdis.queues.where import Condition
 
@@ -39,7 +40,7 @@ class JobSearch(Struct, frozen=True):
     """The states to search, by their names in `STATES`."""
     where: Condition | None = None
     reason: str = ""
-    """A case-insensitive substring of the job's error."""
+    """A case-insensitive substring of the job's error, as stored or as displayed."""
     name: str = ""
     since: float | None = None
     """Maximum age in seconds, measured from the finish time (creation time if unfinished)."""
@@ -131,8 +132,7 @@ class JobSearch(Struct, frozen=True):
         return self.failed_before is None or int(time_ms) <= 1000 * self.failed_before
 
     def _matches_error(self, job: RawJob) -> bool:
-        reason = job.fields.get(b"failedReason", b"").decode(errors="replace")
-        if self.reason.casefold() not in reason.casefold():
+        if not matches_reason(self.reason, job.fields.get(b"failedReason", b"")):
             return False
         return not self.signature or self.signature == signature_id(get_failed_reason(job))
 

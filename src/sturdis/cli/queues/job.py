@@ -12,13 +12,12 @@ from sturdis.model.bullmq.text import escape_unprintable, to_text
 from sturdis.queues import undo_file
 from sturdis.queues.data_filter import FilterEvaluationError, loads
 from sturdis.queues.lookup import JobDetail
+from sturdis.queues.reason_filter import MAX_VALUE_LENGTH
 from sturdis.text.units import make_printable, pluralize
 
 MAX_LINES_SHOWN = 20
 """Maximum number of log lines, children or stack trace lines printed in text mode."""
 
-MAX_VALUE_LENGTH = 4_000
-"""Maximum number of characters shown for a value."""
 
 LABEL_WIDTH = 10
 """Label column width. Job data is always indented so it cannot spoof our own output."""

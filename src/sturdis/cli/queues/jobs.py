@@ -405,10 +405,13 @@ def _serialize_reasons(reasons: Mapping[bytes, str]) -> list[dict[str, str]]:
 
 def _format_row(match: "JobMatch") -> tuple[str, ...]:
     from sturdis.model.bullmq.signature import extract_headline
+    from sturdis.queues.reason_filter import PREVIEW_LENGTH
 
     get = match.job.fields.get
     detail = get(b"failedReason") or get(b"data", b"")
-    preview = truncate(escape_unprintable(extract_headline(detail.decode(errors="replace"))), 45)
+    preview = truncate(
+        escape_unprintable(extract_headline(detail.decode(errors="replace"))), PREVIEW_LENGTH
+    )
     name = truncate(escape_unprintable(get(b"name", b"").decode(errors="replace")), 12)
     job = escape_unprintable(
         match.job.id.decode(errors="replace")
