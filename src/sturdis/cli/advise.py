@@ -97,7 +97,6 @@ def _format_advice(advice: "CapacityReport", *, verbose: bool) -> str:
         if advice.verdict.stay is False
         else ()
     )
-    headline, _period, next_step = advice.verdict.text.partition(". ")
     color = {True: "green", False: "red", None: "yellow"}[advice.verdict.stay]
     capacity_rows = (
         (
@@ -109,8 +108,8 @@ def _format_advice(advice: "CapacityReport", *, verbose: bool) -> str:
     )
     return screen.join_sections(
         screen.join_lines(
-            screen.format_headline(headline.removesuffix("."), color),
-            screen.wrap_paragraph(next_step),
+            screen.format_headline(advice.verdict.headline, color),
+            screen.wrap_paragraph(advice.verdict.next_step),
         ),
         screen.format_fields(_iter_load_fields(advice)),
         screen.format_table(("resource", "capacity", "details"), capacity_rows, right={"capacity"}),

@@ -106,3 +106,11 @@ def test_restart_between_samples_gives_no_load_figures(tmp_path):
 
         with pytest.raises(TargetError, match="restarted during the measurement"):
             observe.observe(Address(LOOPBACK, server.port), restart)
+
+
+@pytest.mark.tier("embedded")
+def test_advises_starting_the_missing_workers(tmp_path):
+    with start_server(tmp_path) as server:
+        asyncio.run(add(server, 3))
+        result = sturdis("advise", get_url(server), "--seconds", "1")
+    assert "jobs are waiting in mails, but no worker is processing them" in result.stdout

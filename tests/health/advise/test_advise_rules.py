@@ -7,7 +7,13 @@ from msgspec.structs import replace
 
 from sturdis.health.advise import resource_headroom, scaling, tuning
 from sturdis.health.advise.resource_headroom import Benchmark
-from sturdis.health.advise.workload import QueueSize, Workload, WorkloadSample, compute_workload
+from sturdis.health.advise.workload import (
+    QueueSize,
+    Workload,
+    WorkloadSample,
+    compute_workload,
+    find_unserved_queues,
+)
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.facts import NotVisible
 from sturdis.model.spec import Spec
@@ -188,3 +194,33 @@ def test_every_limit_has_a_remedy():
     }
     names |= set(compute_headroom(latest_fork_usec=1000))
     assert names == frozenset().union(*(move.helps for move in scaling.SCALING_OPTIONS))
+
+
+@pytest.mark.parametrize(
+    "load", [LOAD, replace(LOAD, processor=0.5), replace(LOAD, added=0, finished=0)]
+)
+def test_verdict_text_consists_of_its_fields(load):
+    verdict = evaluate_load(load)
+    assert verdict.text == f"{verdict.headline}. {verdict.next_step}"
+
+
+@pytest.mark.parametrize(
+    ("has_workers", "active", "finished", "advice"),
+    [
+        (False, 0, 0, "start the workers"),
+        (False, 1, 0, "start the workers"),
+        (None, 0, 0, "start the workers"),
+        (None, 1, 0, "concurrency"),
+        (True, 1, 0, "concurrency"),
+        (False, 1, 50, "concurrency"),
+    ],
+)
+def test_more_concurrency_is_advised_only_if_there_are_workers(
+    has_workers, active, finished, advice
+):
+    first = make_sample(0, 0, {"active": active})
+    size = QueueSize(100, {"waiting": 100 - finished, "active": active}, has_workers=has_workers)
+    last = WorkloadSample(10, INFO, {MAILS: size})
+    load = replace(compute_workload(first, last), processor=0.1)
+    (tip,) = tuning.collect_tips(Spec(), HEALTHY, load, find_unserved_queues(first, last))
+    assert advice in tip.do

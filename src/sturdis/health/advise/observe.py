@@ -6,9 +6,15 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
+from sturdis.access.bullmq.queues import list_worker_connections
 from sturdis.access.bullmq.search import search_queues
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline
+from sturdis.access.redis.client import (
+    RedisConnection,
+    RefusedError,
+    execute_batches,
+    execute_pipeline,
+)
 from sturdis.errors import TargetError
 from sturdis.health.advise.workload import QueueSize, WorkloadSample
 from sturdis.model.address import Address
@@ -90,9 +96,26 @@ def _group_by_database(
         yield db, tuple(group)
 
 
+def _list_worker_names(conn: RedisConnection) -> set[tuple[str, int]] | None:
+    """Return each worker connection's name and database, or None if they cannot be listed."""
+    try:
+        return {(worker.name, worker.db) for worker in list_worker_connections(conn)}
+    except RefusedError:
+        return None
+
+
+def _has_workers(queue: Queue, db: int, workers: set[tuple[str, int]] | None) -> bool | None:
+    if workers is None:
+        return None
+    if any((name, db) in workers for name in queue.worker_names):
+        return True
+    return None if ("", db) in workers else False  # An unnamed worker may serve any queue.
+
+
 def _read_queue_sizes(
     conn: RedisConnection, snapshots: Sequence[QueueSnapshot]
 ) -> dict[Queue, QueueSize]:
+    workers = _list_worker_names(conn)
     sizes = {}
     for db, db_snapshots in _group_by_database(snapshots):
         with keyspace.using_database(conn, db):
@@ -103,8 +126,9 @@ def _read_queue_sizes(
             replies = execute_batches(conn, commands)
         for snapshot, (counter, *counts) in zip(db_snapshots, replies, strict=True):
             is_held = snapshot.is_paused or snapshot.is_limited
+            has_workers = _has_workers(snapshot.queue, conn.db if db is None else db, workers)
             sizes[snapshot.queue] = QueueSize(
-                as_int(counter), queues.parse_job_counts(counts)[0], is_held
+                as_int(counter), queues.parse_job_counts(counts)[0], is_held, has_workers
             )
     return sizes
 

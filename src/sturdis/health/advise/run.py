@@ -16,7 +16,7 @@ from sturdis.health.advise.observe import WorkloadSamples
 from sturdis.health.advise.resource_headroom import DEFAULT_DOWNTIME_SECONDS, Benchmark, Headroom
 from sturdis.health.advise.scaling import ScalingVerdict
 from sturdis.health.advise.tuning import TuningTip
-from sturdis.health.advise.workload import Workload, compute_workload
+from sturdis.health.advise.workload import Workload, compute_workload, find_unserved_queues
 from sturdis.health.verify.redis_target import RedisTarget
 from sturdis.model.address import Address
 from sturdis.model.bullmq.coverage import SearchCoverage, merge_node_coverage
@@ -91,7 +91,10 @@ def advise(
         headroom_by_master[_format_address(master)] = resource_headroom.estimate_headroom(
             facts[master], workload, downtime, benchmark
         )
-        tips[_format_address(master)] = tuning.collect_tips(spec or Spec(), facts[master], workload)
+        unserved = find_unserved_queues(observation.first, observation.last)
+        tips[_format_address(master)] = tuning.collect_tips(
+            spec or Spec(), facts[master], workload, unserved
+        )
     if connected_server.kind == "cluster":
         load = cluster.combine_workloads(loads)
         headroom = cluster.find_lowest_headroom(headroom_by_master)

@@ -107,6 +107,15 @@ class ScalingVerdict(Struct, frozen=True):
     stay: bool | None
     """True if the server is sufficient, False if it needs scaling, or None if unknown."""
     text: str
+    """The headline and the next step, as one paragraph."""
+    headline: str = ""
+    next_step: str = ""
+
+
+def _build_verdict(
+    headline: str, next_step: str = "", *, stay: bool | None = None
+) -> ScalingVerdict:
+    return ScalingVerdict(stay, f"{headline}. {next_step}".rstrip(), headline, next_step)
 
 
 ADD_MASTERS_OPTION = ScalingOption(
@@ -144,47 +153,39 @@ def evaluate_capacity(
     """Decide whether the server has enough headroom, and suggest a first step if not."""
     bottleneck = resource_headroom.find_bottleneck(found)
     if is_replica:
-        return ScalingVerdict(
-            None, "Cannot estimate capacity: this server is a replica. Measure its master instead."
+        return _build_verdict(
+            "Cannot estimate capacity: this server is a replica", "Measure its master instead."
         )
     if bottleneck is None or bottleneck.times is None:
-        return ScalingVerdict(
-            None,
-            "Cannot estimate capacity: the server does not report any of the required metrics.",
+        return _build_verdict(
+            "Cannot estimate capacity: the server does not report any of the required metrics"
         )
     if coverage.has_missing_nodes and bottleneck.times >= MIN_SAFE_HEADROOM:
-        return ScalingVerdict(
-            None,
-            (
-                "Cannot estimate capacity: the masters that responded have spare capacity, but "
-                "the others could not be measured."
-            ),
+        return _build_verdict(
+            "Cannot estimate capacity: the masters that responded have spare capacity, but "
+            "the others could not be measured"
         )
     if not load.added and not load.finished:
         scope = "" if coverage.is_complete else " in the queues that were found"
-        return ScalingVerdict(
-            None,
-            (
-                "Cannot estimate capacity: no jobs were added or finished in "
-                f"{load.seconds:.0f}s{scope}. Run the command during a busy period, or measure for "
-                "longer with --seconds."
-            ),
+        return _build_verdict(
+            "Cannot estimate capacity: no jobs were added or finished in "
+            f"{load.seconds:.0f}s{scope}",
+            "Run the command during a busy period, or measure for longer with --seconds.",
         )
     options = find_scaling_options(found, is_cluster=coverage.nodes > 1)
     multiple = format_headroom(bottleneck.times)
+    capacity = f"{multiple} the current load (limiting resource: {bottleneck.name})"
     names = ", or ".join(option.to for option in options)
     if bottleneck.times >= MIN_SAFE_HEADROOM:
-        return ScalingVerdict(
+        return _build_verdict(
+            f"No need to scale: capacity is {capacity}",
+            f"When capacity drops below {MIN_SAFE_HEADROOM:.0f}x, switch to {names}.",
             stay=True,
-            text=f"No need to scale: capacity is {multiple} the current load (limiting resource: "
-            f"{bottleneck.name}). When capacity drops below {MIN_SAFE_HEADROOM:.0f}x, switch to "
-            f"{names}.",
         )
-    return ScalingVerdict(
+    return _build_verdict(
+        f"Time to scale up, because capacity is only {capacity}",
+        f"Apply any tuning tips first. If that is not enough, switch to {names}.",
         stay=False,
-        text=f"Time to scale up, because capacity is only {multiple} the current load (limiting "
-        f"resource: {bottleneck.name}). Apply any tuning tips first. If that is not enough, "
-        f"switch to {names}.",
     )
 
 

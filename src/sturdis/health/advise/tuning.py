@@ -1,18 +1,20 @@
 """Tuning tips that add headroom without a migration."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from sturdis.health.advise.workload import SCRIPT_COMMANDS, Workload
 from sturdis.health.verify import checks
 from sturdis.health.verify.checks.settings import add_restart_warning
 from sturdis.model import servers
+from sturdis.model.bullmq.queues import Queue
 from sturdis.model.facts import ServerFacts
 from sturdis.model.precautions import add_backup_steps
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Spec
-from sturdis.text.units import pluralize
+from sturdis.text.units import format_list, make_printable, pluralize
 
 MEMORY_USAGE_CHECKS = ("bullmq.retention", "bullmq.events", "keys.expiry")
 """The `verify` checks that detect wasted memory."""
@@ -42,8 +44,14 @@ class TuningTip(Struct, frozen=True):
     do: str
 
 
-def collect_tips(spec: Spec, facts: ServerFacts, load: Workload) -> tuple[TuningTip, ...]:
-    """Return tuning tips, ordered from least to most useful."""
+def collect_tips(
+    spec: Spec, facts: ServerFacts, load: Workload, unserved: Mapping[Queue, float] | None = None
+) -> tuple[TuningTip, ...]:
+    """Return tuning tips, ordered from least to most useful.
+
+    `unserved` is the result of `workload.find_unserved_queues`.
+    """
+    unserved = unserved or {}
     findings = checks.check(spec, facts).findings
     memory_tips = (
         TuningTip(finding.check, finding.seen, finding.do)
@@ -56,8 +64,18 @@ def collect_tips(spec: Spec, facts: ServerFacts, load: Workload) -> tuple[Tuning
         *_check_slow_commands(facts, load),
         *memory_tips,
         *_check_cpu_starvation(load),
-        *_check_worker_capacity(load),
+        *_check_worker_capacity(replace(load, added=load.added - sum(unserved.values()))),
+        *_check_unserved_queues(unserved),
     )
+
+
+def _check_unserved_queues(unserved: Mapping[Queue, float]) -> Iterator[TuningTip]:
+    if names := [make_printable(queue.short_name) for queue in unserved]:
+        yield TuningTip(
+            "workers",
+            f"jobs are waiting in {format_list(names, 3)}, but no worker is processing them",
+            "start the workers, or check that they use the same server, queue name and prefix",
+        )
 
 
 def _check_cpu_starvation(load: Workload) -> Iterator[TuningTip]:

@@ -17,6 +17,9 @@ SCRIPT_COMMANDS = frozenset({"eval", "evalsha", "fcall"})
 MIN_BACKLOG_GROWTH = 0.1
 """Fraction of added jobs that must remain unfinished to count as a growing backlog."""
 
+MIN_UNSERVED_SHARE = 0.95
+"""Fraction of added jobs left unfinished without a worker. Counts are not read atomically."""
+
 
 class QueueSize(Struct, frozen=True):
     """A snapshot of a queue's job counts."""
@@ -27,6 +30,8 @@ class QueueSize(Struct, frozen=True):
     """Job counts by state."""
     is_held: bool = False
     """Whether the queue is paused or currently rate-limited."""
+    has_workers: bool | None = None
+    """Whether a worker is connected, or None if unknown."""
 
 
 class WorkloadSample(Struct, frozen=True):
@@ -133,6 +138,22 @@ def compute_workload(first: WorkloadSample, last: WorkloadSample) -> Workload:
         threads=max(1, replies.get_int_field(last.info, "thread_count")) if is_dragonfly else 1,
         counts_waiting=is_dragonfly,
     )
+
+
+def find_unserved_queues(first: WorkloadSample, last: WorkloadSample) -> dict[Queue, float]:
+    """Return the queues that have waiting jobs but no worker, with their growth per second."""
+    seconds = max(last.at - first.at, 0.001)
+    growth_rates = {}
+    for queue, after in last.queues.items():
+        before = first.queues[queue]
+        # A worker that crashed leaves its jobs active, so they count only as a fallback.
+        is_served = after.counts.get("active") if after.has_workers is None else after.has_workers
+        if _count_runnable(after) and not is_served:
+            growth = queues.count_unfinished(after.counts) - queues.count_unfinished(before.counts)
+            # A proxy can hide the workers' connections, so also check that hardly any job finished.
+            if growth >= MIN_UNSERVED_SHARE * (after.counter - before.counter):
+                growth_rates[queue] = growth / seconds
+    return growth_rates
 
 
 def _parse_info_float(info: Mapping[str, str], name: str) -> float:
