@@ -21,7 +21,7 @@ function droppedByYarn(typed, name, { always = false, layers = 1 } = {}) {
   const retyped = [...typed.slice(0, start), ...Array(layers).fill("--"), ...typed.slice(start)];
   return {
     what: `Yarn 1 has dropped ${options.map((option) => option.split("=")[0]).join(", ")}`,
-    why: "it passes on only the options that follow the first `--`, so Sturdis would do something else than you typed",
+    why: "it forwards only the options that follow the first `--`, so Sturdis would run a different command from the one you typed",
     next: `yarn ${retyped.map(quoted).join(" ")}`,
   };
 }
@@ -48,7 +48,7 @@ function checkNpm(env, words) {
   if (!env.npm_config_ephemeral || words[0] !== "up" || words.includes("--ephemeral")) return null;
   return {
     what: "npm has dropped --ephemeral",
-    why: "it passes on only the options that follow the first `--`, so the server would use your lasting data",
+    why: "it forwards only the options that follow the first `--`, so the server would use your persistent data",
     next: `npm ${env.npm_command === "exec" ? "exec -- sturdis up" : `run ${env.npm_lifecycle_event} --`} --ephemeral -- COMMAND`,
   };
 }

@@ -1,5 +1,5 @@
 #!/usr/bin/env node
-// Starts the Python that the package of this platform holds: docs/decisions/program.md#the-npm-package
+// Starts the Python bundled in this platform's package: docs/decisions/program.md#the-npm-package
 "use strict";
 
 const { spawn } = require("node:child_process");
@@ -18,11 +18,11 @@ const platform = `${process.platform}-${process.arch}`;
 const platformPackage = `sturdis-${platform}`;
 
 function fail(what, why, next, code = "install") {
-  console.error(`error[${code}]: ${what}\nwhy: ${why}\ndo:  ${next}`);
+  console.error(`error[${code}]: ${what}\n  Reason: ${why}.\n  Fix: ${next}`);
   process.exit(USAGE);
 }
 
-// Asked only after something went wrong, because Node's report is slow.
+// Called only after a failure, because Node's report is slow.
 function requireSupportedPlatform() {
   const isMusl = process.platform === "linux" && !process.report.getReport().header.glibcVersionRuntime;
   if (isMusl || !PLATFORMS.includes(platform)) {
@@ -35,10 +35,10 @@ function requireSupportedPlatform() {
 }
 
 function findPackage() {
-  // Only the launcher that is published names the platforms' packages.
+  // Only the published launcher lists the platform packages.
   const install = optionalDependencies
-    ? "npm install --include=optional"
-    : `npm install --save-dev ./vendor/${platformPackage}-${version}.tgz    after you copied that file from dist/npm/vendor; for production, --save-prod`;
+    ? "install the optional dependencies:\n    npm install --include=optional"
+    : `copy the package from dist/npm/vendor, and install it (for production, use --save-prod):\n    npm install --save-dev ./vendor/${platformPackage}-${version}.tgz`;
   let manifest;
   try {
     manifest = require.resolve(`${platformPackage}/package.json`);
@@ -48,7 +48,7 @@ function findPackage() {
       `the package ${platformPackage} is missing`,
       optionalDependencies
         ? "it is an optional dependency, so --omit=optional or a node_modules from another system leaves it out"
-        : "Sturdis was installed from files, and the one for this platform was not among them",
+        : "Sturdis was installed from files, and the file for this platform was not included",
       install,
     );
   }
@@ -67,7 +67,7 @@ function realPath(file) {
   }
 }
 
-// What runs this installation from the user's shell. Advice is printed with it.
+// Returns the shell command that runs this installation, for use in suggested commands.
 function commandToType() {
   // npx and `npm run` add node_modules/.bin to PATH, which the user's shell does not have.
   const folders = (process.env.PATH ?? "").split(path.delimiter).filter((one) => path.basename(one) !== ".bin");
@@ -89,7 +89,7 @@ function commandToType() {
 }
 
 const dropped = droppedOptions(process.env, process.argv.slice(2));
-if (dropped) fail(dropped.what, dropped.why, dropped.next, "usage");
+if (dropped) fail(dropped.what, dropped.why, `run this command instead:\n    ${dropped.next}`, "usage");
 
 const python = path.join(findPackage(), isWindows ? "python/python.exe" : "python/bin/python3");
 // A terminal sends Ctrl-C to both processes, and a copy from here would count as a second one.
@@ -98,19 +98,19 @@ const sharesTerminal = isWindows || [0, 1, 2].some((descriptor) => tty.isatty(de
 const child = spawn(python, [path.join(__dirname, "start.py"), ...process.argv.slice(2)], {
   detached: !sharesTerminal,
   env: { ...process.env, STURDIS_COMMAND: commandToType(), STURDIS_NOHUP: !isWindows && isUnderNohup() ? "1" : "" },
-  // The pipe closes when this process is killed. On Windows, Node ends its children by itself.
+  // The pipe closes when this process is killed. On Windows, Node kills its children automatically.
   stdio: ["inherit", "inherit", "inherit", ...(isWindows ? [] : ["pipe"])],
 });
 const endWatch = isWindows ? () => {} : watchRunners(() => child.kill("SIGTERM"));
 for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) {
   process.on(signal, () => {
-    // npm may end of the same signal, which is no second request to stop.
+    // npm may exit on the same signal, which must not count as a second request to stop.
     endWatch();
     if (signal !== "SIGINT" || !sharesTerminal) child.kill(signal);
   });
 }
 child.on("error", (error) => {
   requireSupportedPlatform();
-  fail(`${python} does not start`, `${error.code}; on Linux it needs glibc 2.28 or newer`, "npm ci    installs it again");
+  fail(`cannot start ${python}`, `${error.code}. On Linux, it requires glibc 2.28 or newer`, "reinstall it:\n    npm ci");
 });
 child.on("exit", (status, signal) => process.exit(signal ? 128 + os.constants.signals[signal] : status));

@@ -104,7 +104,7 @@ def project(tmp_path):
 
 def extract_advice(done):
     """Return the command that an error of the launcher, or of Sturdis itself, suggests."""
-    return re.search(r"(?m)^(?:do: +|  Fix:.*\n    )(.*)", done.stderr)[1]
+    return re.search(r"(?m)^  Fix:.*\n    (.*)", done.stderr)[1]
 
 
 @pytest.mark.slow

@@ -69,7 +69,7 @@ def test_release_in_another_namespace_works_with_a_note(tmp_path):
     text = "namespace: queues"
     write(chart.render_chart(specfile.read(text, source="sturdis.yaml")), tmp_path)
     args = ("any", tmp_path / "charts/redis", "--set", "environment=stage", "-n")
-    warning = "WARNING: redis is installed into the spec's namespace queues, not into"
+    warning = "WARNING: redis is installed into the configured namespace queues, not into"
     for namespace in ("staging", "queues", "default"):
         result = helm("template", *args, namespace)
         assert (result.returncode, warning in result.stdout) == (0, namespace == "staging")

@@ -115,4 +115,4 @@ def test_named_queues_are_drawn_too():
         for spec in (Spec(), SPEC)
     ]
     assert "Waiting jobs" in titles[0]
-    assert titles[1] == [*titles[0], "Waiting jobs of named queues"]
+    assert titles[1] == [*titles[0], "Waiting jobs in configured queues"]

@@ -227,14 +227,14 @@ def _iter_queue_panels(spec: Spec) -> Iterator[Panel]:
         )
 
     yield queue_panel("Waiting jobs", "waiting", "RedisQueueBehind", "CPU")
-    yield queue_panel("Jobs that nobody takes", "untaken", "RedisQueueNotServed", "Connections")
+    yield queue_panel("Jobs without a worker", "untaken", "RedisQueueNotServed", "Connections")
     yield queue_panel(
-        "Failed jobs, where most fail", "failing", "RedisQueueFailing", "Errors per second"
+        "Failed jobs in failing queues", "failing", "RedisQueueFailing", "Errors per second"
     )
     yield queue_panel("Overdue delayed jobs", "overdue", "RedisDelayedJobsOverdue", "Connections")
     if spec.monitoring.queues:
         waiting_query = ("{{queue}}", monitoring.build_waiting_jobs_query(spec))
-        title, queue = "Waiting jobs of named queues", f"bull%3A{QUEUE_VARIABLE}"
+        title, queue = "Waiting jobs in configured queues", f"bull%3A{QUEUE_VARIABLE}"
         yield Panel(
             title=title,
             unit="short",
@@ -253,13 +253,11 @@ def _iter_backup_panels(spec: Spec) -> Iterator[Panel]:
     lag_query = f"max by (namespace) ({master_offset}) - max by (namespace) ({stored})"
     write_rate = f"clamp_min(max by (namespace) (rate({master_offset}{RATE_INTERVAL})), 1)"
     alert = "RedisArchiveBehind"
-    yield Panel("Not archived yet", "bytes", (("behind", lag_query),), alert)
-    yield Panel(
-        "Seconds not archived yet", "s", (("behind", f"({lag_query}) / {write_rate}"),), alert
-    )
+    yield Panel("Backup lag in bytes", "bytes", (("behind", lag_query),), alert)
+    yield Panel("Backup lag in seconds", "s", (("behind", f"({lag_query}) / {write_rate}"),), alert)
     if spec.archive.prove:
         age_query = ("proven", monitoring.build_restore_test_age_query(spec))
-        yield Panel("Since the archive was proven", "s", (age_query,), "RedisArchiveUnproven")
+        yield Panel("Time since the last restore test", "s", (age_query,), "RedisArchiveUnproven")
 
 
 def _build_rate_query(spec: Spec, counter: str, legend: str) -> tuple[str, str]:

@@ -204,7 +204,7 @@ def _build_sentinel_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         summary=f"{deployment_name} lacks a replica",
         description=f"Replicas: {{{{ $value }}}} of {expected_replicas}. Without any, "
         "the master refuses new jobs, and "
-        "nobody replaces it when it fails.",
+        "no failover is possible.",
     )
     up_with_node = metric_selector(spec, "redis_up", 'node!=""')
     yield Alert(
@@ -227,8 +227,8 @@ def _build_restart_loop_alert(spec: Spec, deployment_name: str) -> Alert:
         minutes=0,
         severity="critical",
         summary=f"{deployment_name} keeps restarting",
-        description=f"Runs of the server within {RESTART_WINDOW}: {{{{ $value }}}}. "
-        "The cause will not go away by itself.",
+        description=f"Server starts within {RESTART_WINDOW}: {{{{ $value }}}}. "
+        "Check the server log for the cause.",
     )
 
 
@@ -263,7 +263,7 @@ def _build_aof_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         minutes=1,
         severity="critical",
         summary=f"the append-only file of {deployment_name} is off",
-        description="Somebody switched appendonly off: a restart loses every write since.",
+        description="appendonly was turned off. A restart loses all writes made since then.",
     )
     yield Alert(
         name="RedisAofWriteFailing",
@@ -290,10 +290,10 @@ def _build_aof_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         minutes=0,
         severity="warning",
         summary=f"{deployment_name} is waiting for its disk",
-        description="Writes delayed by an fsync of more than 2 s: "
+        description="Writes delayed by an fsync of more than 2s: "
         "about {{ $value | humanize }} within "
-        f"{COUNTER_WINDOW}. A crash at such a moment loses up to 2 s, "
-        "or the longest fsync plus 1 s.",
+        f"{COUNTER_WINDOW}. A crash at such a moment loses up to 2s, "
+        "or the longest fsync plus 1s.",
     )
 
 
@@ -306,10 +306,10 @@ def _build_memory_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         expr=f"{used} / ({limit} > 0) > {percent / 100}",
         minutes=5,
         severity="warning",
-        summary=f"{deployment_name} uses more than {percent} % of maxmemory",
+        summary=f"{deployment_name} uses more than {percent}% of maxmemory",
         description="Used: {{ $value | humanizePercentage }} of maxmemory, which is "
-        f"{units.format_quantity(specs.maxmemory(spec))} in the spec. At 100 % every new job is "
-        "refused.",
+        f"{units.format_quantity(specs.maxmemory(spec))} in sturdis.yaml. At 100%, new jobs are "
+        "rejected.",
     )
     yield Alert(
         name="RedisMaxmemoryUnset",
@@ -351,7 +351,7 @@ def _build_write_error_alerts(spec: Spec, deployment_name: str) -> Iterator[Aler
         severity="critical",
         summary=f"{deployment_name} refuses writes: it is a replica",
         description="READONLY errors: about {{ $value | humanize }}. "
-        "Somebody made it follow another server.",
+        "The server was configured to replicate from another server.",
     )
 
 
@@ -368,7 +368,7 @@ def _build_volume_alert(spec: Spec, deployment_name: str) -> Alert:
         expr=f"{free} / {size} < {MIN_FREE_PERCENT / 100}",
         minutes=5,
         severity="warning",
-        summary=f"the volume of {deployment_name} has less than {MIN_FREE_PERCENT} % free",
+        summary=f"the volume of {deployment_name} has less than {MIN_FREE_PERCENT}% free",
         description="Free: {{ $value | humanizePercentage }} of the claim "
         f"{claim}. When it is full, writes are refused.",
     )
@@ -392,10 +392,9 @@ def _build_backup_lag_alert(spec: Spec, deployment_name: str) -> Alert:
         expr=f"({now} < {before}) or ({expected} unless {now})",
         minutes=3,
         severity="warning",
-        summary=f"the archive of {deployment_name} does not get what the server writes",
-        description="For 3 minutes the archiver has been more than a minute behind, "
-        "or gone. What was written "
-        "since is only on the server.",
+        summary=f"the backup of {deployment_name} is falling behind",
+        description="For 3 minutes the backup process has been more than a minute behind, "
+        "or disconnected. Recent writes are not backed up.",
     )
 
 
@@ -417,11 +416,10 @@ def _build_restore_test_alert(spec: Spec, deployment_name: str) -> Alert:
         expr=f"{build_restore_test_age_query(spec)} > {MAX_RESTORE_TEST_AGE_DAYS * 86_400}",
         minutes=5,
         severity="warning",
-        summary=f"no restore of {deployment_name} has been proven for "
+        summary=f"no restore test of {deployment_name} has passed for "
         f"{MAX_RESTORE_TEST_AGE_DAYS} days",
-        description="Last proven {{ $value | humanizeDuration }} ago. "
-        "Whether the archive could be restored is "
-        "not known.",
+        description="The last restore test passed {{ $value | humanizeDuration }} ago. "
+        "The backup may not be restorable.",
     )
 
 
@@ -431,10 +429,10 @@ def _build_queue_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         expr=f"{build_job_count_query(spec, 'untaken')} > 0",
         minutes=5,
         severity="critical",
-        summary=f"jobs are waiting in a queue of {deployment_name}, and nobody takes them",
+        summary=f"jobs are waiting in a queue of {deployment_name}, but no worker takes them",
         description="Jobs waiting in {{ $labels.queue }}: {{ $value }}. "
         "For 5 minutes no job of the queue was "
-        "active: its workers are gone, or run without fetching.",
+        "active: its workers are disconnected, or are not fetching jobs.",
     )
     yield Alert(
         name="RedisQueueBehind",
@@ -452,7 +450,7 @@ def _build_queue_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         minutes=5,
         severity="warning",
         summary=f"most jobs in a queue of {deployment_name} fail",
-        description="Jobs of {{ $labels.queue }} that failed for good within 10 minutes: "
+        description="Jobs in {{ $labels.queue }} that failed permanently within 10 minutes: "
         "{{ $value }}, more "
         "than were completed.",
     )
@@ -462,9 +460,9 @@ def _build_queue_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]:
         minutes=5,
         severity="warning",
         summary=f"delayed jobs in a queue of {deployment_name} are overdue",
-        description="Delayed jobs of {{ $labels.queue }} that were due over a minute ago: "
+        description="Delayed jobs in {{ $labels.queue }} that were due over a minute ago: "
         "{{ $value }}. Only "
-        "its workers move them on.",
+        "a running worker promotes delayed jobs.",
     )
 
 
@@ -485,7 +483,7 @@ def _build_stuck_job_alerts(spec: Spec, deployment_name: str) -> Iterator[Alert]
         minutes=5,
         severity="warning",
         summary=f"a job scheduler in a queue of {deployment_name} has stopped",
-        description="Schedulers of {{ $labels.queue }} that are overdue and have no next job: "
+        description="Schedulers in {{ $labels.queue }} that are overdue and have no next job: "
         "{{ $value }}.",
     )
 
@@ -497,9 +495,9 @@ def _build_queue_coverage_alerts(spec: Spec, deployment_name: str) -> Iterator[A
         expr=f"max by (namespace, job) ({unsearched}) > 0",
         minutes=5,
         severity="warning",
-        summary=f"{deployment_name} has too many keys or queues to look at all of them",
-        description="Not looked at: {{ $value }}. The alerts on every queue may not fire; that on "
-        "monitoring.queues does.",
+        summary=f"{deployment_name} has too many keys or queues to check them all",
+        description="Not checked: {{ $value }}. Queue alerts may not fire, except for the alert on "
+        "monitoring.queues.",
     )
     yield Alert(
         name="RedisQueueDepthUnknown",

@@ -1,4 +1,4 @@
-{{- /* The spec's rules on the values, and the changes that an upgrade cannot make. */ -}}
+{{- /* Validates the values, and rejects the changes that an upgrade cannot make. */ -}}
 
 {{- define "sturdis.checkSizes" -}}
   {{- $f := .fields -}}
@@ -61,12 +61,12 @@
     {{- with or (dig "spec" "template" "" $set) (lookup "v1" "Pod" $d.namespace $d.pod) -}}
       {{- range (first .spec.containers).env -}}
         {{- with dig "valueFrom" "secretKeyRef" "name" "" . -}}
-          {{- fail (printf "access.passwordSecret: this would remove the server's password. Use --set access.passwordSecret=%s, or set access.open: true in the spec" .) -}}
+          {{- fail (printf "access.passwordSecret: this would remove the server's password. Use --set access.passwordSecret=%s, or set access.open: true in sturdis.yaml" .) -}}
         {{- end -}}
       {{- end -}}
     {{- else -}}
       {{- if lookup "v1" "PersistentVolumeClaim" $d.namespace $d.volume -}}
-        {{- fail (printf "access.passwordSecret: the claim %s exists, and without a password every pod could read and delete the jobs on it. Use --set access.passwordSecret=NAME (kubectl -n %s get secret lists the names), or set access.open: true in the spec" $d.volume $d.namespace) -}}
+        {{- fail (printf "access.passwordSecret: the claim %s exists, and without a password every pod could read and delete the jobs on it. Use --set access.passwordSecret=NAME (kubectl -n %s get secret lists the names), or set access.open: true in sturdis.yaml" $d.volume $d.namespace) -}}
       {{- end -}}
     {{- end -}}
   {{- end -}}
@@ -75,7 +75,7 @@
 {{- /* Kubernetes would refuse a changed claim template only after other objects were changed. */ -}}
 {{- define "sturdis.checkVolume" -}}
   {{- $d := .deployment -}}
-  {{- $grow := printf "set storage.size: %s in the spec, and run: sturdis grow%s" .fields.size $d.options -}}
+  {{- $grow := printf "set storage.size: %s in sturdis.yaml, and run: sturdis grow%s" .fields.size $d.options -}}
   {{- with lookup "apps/v1" "StatefulSet" $d.namespace $d.name -}}
     {{- range .spec.volumeClaimTemplates -}}
       {{- $size := .spec.resources.requests.storage -}}

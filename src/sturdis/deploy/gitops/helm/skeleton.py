@@ -54,7 +54,7 @@ NUMBER_PLACEHOLDERS = {
     CPU_MARKER: "<<value:cpu>>",
     CPU_LIMIT_MARKER: "<<value:cpuLimit>>",
     f"{THRESHOLD_MARKERS.connections}": "<<value:connections>>",
-    f"{THRESHOLD_MARKERS.memory_percent} %": "<<value:memoryPercent>> %",
+    f"{THRESHOLD_MARKERS.memory_percent}%": "<<value:memoryPercent>>%",
     f"> {THRESHOLD_MARKERS.memory_percent / 100}": "> <<value:memoryShare>>",
     f"{THRESHOLD_MARKERS.waiting_jobs}": "<<value:waitingJobs>>",
     f"{sentinel_conf.compute_down_after_ms(SCRIPT_TIMEOUT_MARKER)}": "<<value:downAfter>>",

@@ -50,7 +50,10 @@ def build_schema() -> Schema:
         _inline_refs(full_schema["$defs"]["Spec"], full_schema["$defs"]), ""
     )
     root["properties"] |= {
-        "environment": {"type": ["string", "integer"], "description": "Environment of the spec."},
+        "environment": {
+            "type": ["string", "integer"],
+            "description": "An environment defined in sturdis.yaml.",
+        },
         "global": {"type": "object", "description": "Helm passes it to every subchart; unused."},
         "enabled": {"type": "boolean", "description": "For `condition` in a parent chart."},
     }

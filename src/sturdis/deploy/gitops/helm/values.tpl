@@ -2,9 +2,9 @@
 Each of these templates takes one dictionary, and may add to it:
   Values      the chart's values
   deployment  the environment's entry in deployments.yaml
-  constants   the numbers and names that the spec's rules use
+  constants   the numbers and names that the validation rules use
   given       the values that were given, by dotted key
-  settings    all values by dotted key: the given one, else that of the spec
+  settings    all values by dotted key: the Helm value, or the default from sturdis.yaml
   fields      what the template of the objects prints
 */ -}}
 
