@@ -152,3 +152,11 @@ def test_all_queues_of_a_cluster_node_are_in_the_table(program, tmp_path):
         for name in ("orders", "reports", "mails"):
             conn.call("HSET", f"{{{name}}}:{name}:meta", "opts.maxLenEvents", 10_000)
         assert list_queues(url(server)).keys() == {"orders", "reports", "mails"}
+
+
+def test_column_gaps_shrink_before_a_name_is_shortened(tmp_path):
+    name = "customer-notifications"
+    with start_server(tmp_path) as server:
+        server.call("HSET", f"bull:{name}:meta", "version", "bullmq:6.7.0")
+        _status, written = run_in_terminal([*STURDIS, "queues", url(server)], columns=80)
+    assert name in written

@@ -1,5 +1,6 @@
 """Print the results of the `archive` commands common to both backup modes."""
 
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import msgspec
@@ -11,7 +12,7 @@ from sturdis.cli.archive import loss_screen, status_screen
 from sturdis.cli.shared import progress, screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copy_progress, spinner
-from sturdis.cli.shared.terminal import colorize
+from sturdis.cli.shared.terminal import colorize, is_terminal, strip_styles
 from sturdis.data.archive import restores
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.interface import AcknowledgedLosses, Backup, RestorePointInfo
@@ -101,7 +102,15 @@ def _format_points_table(points: Sequence[RestorePointInfo], *, with_result: boo
             row.insert(
                 0, colorize("damaged", "red") if point.is_damaged else colorize("ok", "green")
             )
-    return screen.format_table(headers, rows, right=_NUMERIC_COLUMNS)
+    table = screen.format_table(headers, rows, right=_NUMERIC_COLUMNS)
+    words = {word for point in readable for cell in point.columns.values() for word in cell.split()}
+    if not is_terminal(sys.stdout) or words <= set(strip_styles(table).split()):
+        return table
+    # The terminal is too narrow, and a timestamp that is split cannot be copied into --to.
+    labels = [units.capitalize(header) for header in headers]
+    return screen.join_sections(
+        *(screen.format_fields(zip(labels, row, strict=True)) for row in rows)
+    )
 
 
 def _format_problems(points: Iterable[RestorePointInfo]) -> Iterator[str]:

@@ -136,7 +136,7 @@ def _format_table(rows: Sequence[QueueRow], max_rows: int | None) -> str:
             row.running < table.BEHIND_THRESHOLD_SECONDS for row in visible_rows
         ):
             columns.remove("running")
-        if get_name_width() < MIN_NAME_COLUMN_WIDTH:
+        if get_name_width() < max([MIN_NAME_COLUMN_WIDTH, *map(len, names[:max_rows])]):
             gap = 1
         names = table.abbreviate_names(names, max(MIN_NAME_LENGTH, get_name_width()))
     # `screen.format_table` has a fixed column gap, so render directly. The names are already
