@@ -169,7 +169,7 @@ def test_a_running_archiver_reports_a_drain_and_its_undo(backup_env):
     with backup_env.backed_up():
         backup_env.app(add_unfinished_jobs("mails") + drain("mails"))
         notice = backup_env.archiver.next(DataLossDetected)
-        assert "the server has lost 6 jobs of mails in a drain" in notice.what
+        assert "the server has lost 6 jobs in mails in a drain" in notice.what
         assert not backup_env.archiver.is_healthy
         result = sturdis("archive", "missing", backup_env.url, backup_env.address)
         rows = " ".join(result.stdout.split())

@@ -101,7 +101,7 @@ def test_status_from_a_pod_gets_commands_for_the_deployment(backup_env):
         output = sturdis("archive", "status", "--json", backup_env.url, backup_env.address).stdout
     status = deployed.parse_status(output.encode(), advice)
     (finding,) = add_status_findings(Diagnoses("prod", (), ()), status).found
-    assert "30 jobs of orders" in finding.seen
+    assert "30 jobs in orders" in finding.seen
     for command in advised_commands(finding.do):
         assert "--context prod" in command
     assert "--all-queues" in advised_commands(finding.do)[0]

@@ -39,7 +39,7 @@ def test_restores_after_an_empty_restart_and_reports_it(backup_env):
         assert not backup_env.server.call("HEXISTS", "bull:mails:meta", "paused")
         backup_env.await_current()
         output = sturdis("archive", "status", backup_env.url, backup_env.address).stdout
-        assert f"{JOBS} jobs of mails automatically" in " ".join(output.split())
+        assert f"{JOBS} jobs in mails automatically" in " ".join(output.split())
 
         with hook() as receiver:
             args = (
@@ -155,7 +155,7 @@ def test_reports_a_deletion_that_is_still_in_the_backlog_after_a_restart(backup_
     restart_with_data_and_delete_queue(backup_env)
     with backup_env.backup("--auto-restore"):
         wait_until(
-            lambda: f"lost {JOBS} jobs of mails in a DEL" in backup_env.logs[-1].read_text(),
+            lambda: f"lost {JOBS} jobs in mails in a DEL" in backup_env.logs[-1].read_text(),
             "the deletion is reported",
         )
         assert backup_env.status()["problems"]

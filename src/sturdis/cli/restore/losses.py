@@ -105,6 +105,12 @@ class LossListView:
             return
         if offer.losses:
             advice = screen.wrap_paragraph("To restore a loss, run its command without --dry-run.")
+        elif error.code in {"target.in_use", "archive.foreign"}:
+            # These only rule out a full restore, which a server without losses does not need.
+            advice = screen.join_lines(
+                screen.wrap_paragraph("Without --dry-run, nothing would be restored either."),
+                _format_steps(error),
+            )
         else:
             advice = _format_error_as_prose(error, "without --dry-run, this command fails: ")
         output.text(
@@ -179,10 +185,13 @@ def _format_overview(
 def _format_error_as_prose(error: SturdisError, prefix: str = "") -> str:
     """Format an error as plain sentences, with passwords redacted."""
     reason = redact_passwords(f"{prefix}{error.what}: {error.why}")
-    steps = units.capitalize(redact_passwords(error.do, keep_users=True))
     return screen.join_lines(
-        screen.wrap_paragraph(loss_screen.format_sentence(reason)), screen.format_advice(steps)
+        screen.wrap_paragraph(loss_screen.format_sentence(reason)), _format_steps(error)
     )
+
+
+def _format_steps(error: SturdisError) -> str:
+    return screen.format_advice(units.capitalize(redact_passwords(error.do, keep_users=True)))
 
 
 def parse_choice(answer: str, count: int) -> list[int]:

@@ -103,7 +103,7 @@ def mistyped_command_error(word: str, known: list[str]) -> UsageError | None:
     hint = next((hint for words, hint in HINTS.items() if word in words), "")
     hint = hint.replace("  sturdis ", f"  {sturdis()} ")
     if not hint and word in QUEUE_SUBCOMMANDS:
-        hint = did_you_mean(f"{sturdis()} queues", word)
+        hint = did_you_mean(sturdis(), f"queues {word}")
     if not hint and (similar := closest(word, known)):
         hint = did_you_mean(sturdis(), similar)
     if not hint:

@@ -126,6 +126,9 @@ def _format_notice_lines(notice: Notice) -> Iterator[str]:
         case supervisor.MemberFailed(what=what, why=why):
             yield f"{colorize('cannot start', 'red', sys.stderr)}, continuing without it: {what}"
             yield from why.splitlines()
+            if notice.code in {"port.taken", "port.lost"}:
+                yield "if another Redis server took the port, clients may be adding jobs to it"
+                yield "restart your clients, and check that server for jobs before you stop it"
         case supervisor.ScriptTimedOut(seconds=seconds):
             yield f"killed the server because it did not respond for over {seconds}s"
             yield "if a script or command takes that long, increase failover.longestScriptSeconds"

@@ -395,7 +395,7 @@ def test_last_export_before_an_empty_restart_outlives_retention(backup_env):
     backup_env.export()
     good = backup_env.export()
     backup_env.server.call("FLUSHALL")
-    assert "has lost 20 jobs of mails" in backup_env.archive("status", status=1)["problems"][0]
+    assert "has lost 20 jobs in mails" in backup_env.archive("status", status=1)["problems"][0]
 
     with run_exporter(backup_env, maintenance=MaintenancePolicy(keep=0.001, every=0.001)) as (
         exporter,

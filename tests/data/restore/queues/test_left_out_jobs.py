@@ -133,7 +133,7 @@ def test_archiver_advises_with_its_login_and_a_proof_names_the_loss(tmp_path, st
     warning = next(event for event in events if event["event"] == "archive-shrunk")
     assert f"--into {url} --password-file {password} --loss " in warning["do"]
     proof = sturdis("archive", "prove", backup_env.url, backup_env.address)
-    assert "has lost 20 jobs of mails" in proof.stderr
+    assert "has lost 20 jobs in mails" in proof.stderr
 
 
 @pytest.mark.slow

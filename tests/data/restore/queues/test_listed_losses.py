@@ -152,13 +152,14 @@ def test_dry_run_has_the_json_fields_of_the_losses_and_of_the_point(backup_env, 
 
 @pytest.mark.slow
 @embedded
-def test_dry_run_without_losses_succeeds_and_says_that_a_restore_would_fail(backup_env):
+def test_dry_run_without_losses_succeeds_and_says_that_nothing_would_be_restored(backup_env):
     with backup_env.backed_up():
         backup_env.plant("newer", 2)
     result = restore(backup_env, "--dry-run")
     assert result.returncode == 0, result.stderr
     assert "No lost jobs found" in result.stdout
-    assert "Without --dry-run, this command fails" in result.stdout
+    assert "Without --dry-run, nothing would be restored" in result.stdout
+    assert "fails" not in result.stdout
     assert restore(backup_env).returncode != 0
 
 

@@ -327,7 +327,7 @@ def test_restores_all_queues_after_server_and_archiver_crash(newest, tmp_path):
         backup.catch_up()
     newest.restart_empty()
     newest.run(build_add_script(4))
-    assert "Lost jobs that ran in one run again" in backup.restore("--all-queues").stderr
+    assert "finished during a gap will run again" in backup.restore("--all-queues").stderr
     assert list_waiting(newest.live, f"bull:mails{newest.number}") == [1, 2, 4]
     assert list_waiting(newest.live, f"bull:reports{newest.number}") == [3]
 

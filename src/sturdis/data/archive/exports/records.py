@@ -129,7 +129,7 @@ class RecordedLoss(Struct, frozen=True):
             f", probably by {_DELETION_LABELS[self.kind]}" if self.kind in _DELETION_LABELS else ""
         )
         when = layout.format_time_ms(self.noticed_ms)
-        return f"the server {verb} {jobs} of {names}{cause}, noticed at {when}"
+        return f"the server {verb} {jobs} in {names}{cause}, noticed at {when}"
 
 
 _DELETION_LABELS = {

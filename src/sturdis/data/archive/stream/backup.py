@@ -155,7 +155,7 @@ class StreamBackup:
             jobs=jobs,
             is_certain=True,
             is_of_all_queues=affects_all_queues,
-            description=f"the server has lost {units.pluralize(jobs, 'job')} of {names} since the "
+            description=f"the server has lost {units.pluralize(jobs, 'job')} in {names} since the "
             f"backup's last write at {format_time_ms(chain.end_ms)}. Some of them may have run",
             advice=lost_jobs.loss_command(
                 advice.store, point, () if affects_all_queues else queues, into

@@ -150,7 +150,7 @@ class ExportsSource:
         if bull_queues and found.exports:
             since = times.format_utc_and_local(max(found.exports))
             yield (
-                "It is unknown which jobs of "
+                "It is unknown which jobs in "
                 f"{units.format_list(bull_queues, MAX_ITEMS_SHOWN)} were removed since "
                 f"{since}."
             )

@@ -225,7 +225,10 @@ class StreamSource:
                 f"{times.format_utc_and_local(gap.until_ms)}"
             )
         if found.gaps:
-            yield "Jobs added during a gap are not backed up. Lost jobs that ran in one run again."
+            yield (
+                "Jobs added during a gap are not backed up. "
+                "Jobs that finished during a gap will run again if they are restored."
+            )
         if found.since_ms is not None and found.since_ms < found.start_ms:
             yield f"The backup starts at {times.format_utc_and_local(found.start_ms)}."
         yield f"The backup ends at {times.format_utc_and_local(found.end_ms)}."

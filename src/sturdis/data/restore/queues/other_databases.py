@@ -23,7 +23,7 @@ class OtherDatabaseLoss(Struct, frozen=True):
 
     def __str__(self) -> str:
         names = [str(Queue(queue.prefix, queue.name, queue.db or 0)) for queue in self.queues]
-        return f"the lost jobs of {units.format_list(names, MAX_ITEMS_SHOWN)}"
+        return f"the lost jobs in {units.format_list(names, MAX_ITEMS_SHOWN)}"
 
     def to_dict(self) -> dict[str, object]:
         """Return the JSON fields."""

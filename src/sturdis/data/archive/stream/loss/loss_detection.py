@@ -92,7 +92,7 @@ class DetectedLoss(Struct, frozen=True):
             return f"the server may have lost jobs in {event}: {self.unknown}"
         count = sum(missing.jobs for missing in self.queues)
         names = units.format_list([missing.name.short_name for missing in self.queues], 5)
-        jobs = f"{units.pluralize(count, 'job')} of {names}"
+        jobs = f"{units.pluralize(count, 'job')} in {names}"
         if self.unknown:
             return f"the server may have lost {jobs} in {event}: {self.unknown}"
         return f"the server has lost {jobs} in {event}"
