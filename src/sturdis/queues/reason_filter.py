@@ -64,10 +64,7 @@ def _compile_reason(reason: str) -> re.Pattern[str]:
     start = r"(?<!\S)" if reason[0].isspace() else ""
     end = r"(?!\S)" if reason[-1].isspace() else ""
     is_long = len(" ".join(reason.split())) >= MIN_TRUNCATED_LENGTH
-    if words.endswith(r"\s+…"):  # An alert omitted the remaining sentences.
-        words = words.removesuffix(r"\s+…")
-        end = r"[.;]?\s" if is_long else r"(?:\s+…|[.;]\s)"
-    elif words.endswith("…") and is_long:
+    if words.endswith("…") and is_long:
         words = words.removesuffix("…")
         end = "."
     return re.compile(start + words + end)

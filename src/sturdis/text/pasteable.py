@@ -28,6 +28,8 @@ def neutralize_commands(line: str) -> str:
         rf"[;&|<>`]|\$\(|(?<!\S)(?:{_TOOL_NAME_PATTERN}|{FILE_TOOL_PATTERN})(?: |$)", line
     )
     if is_unsafe or re.search(r"""(?<!\w)'|\"""", re.sub(QUOTED_TEXT_PATTERN, " ", line)):
+        if "'" not in line and re.search(r'["\\$`]', line):
+            return f"'{line}'"  # Single quotes need no backslashes.
         return '"' + re.sub(r'["\\$`]', r"\\\g<0>", line) + '"'
     return line
 

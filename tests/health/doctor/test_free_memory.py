@@ -27,7 +27,7 @@ def test_cleans_completed_jobs_of_all_queues_when_needed(tmp_path):
         planned = sturdis("doctor", address, "--free-memory", "--dry-run", "-y", "--json")
         (plan,) = json.loads(planned.stdout)["plans"]
         assert planned.returncode == 0
-        assert "completed jobs of bull:mails" in plan
+        assert "completed jobs in bull:mails" in plan
         assert server.call("ZCARD", "bull:reports:completed") == JOBS
         result = sturdis("doctor", address, "--free-memory", "--yes", "--json")
         assert result.returncode == 1, result.stderr  # it is still full

@@ -174,7 +174,7 @@ def _measurement_error(
 ) -> TargetError:
     if isinstance(error, TargetError):
         return error
-    if error is None or "CLUSTERDOWN" in str(error):
+    if error is None or "CLUSTERDOWN" in error.server_text:
         why = "; ".join(failures) or str(error)
         advice = f"run `{sturdis()} doctor` on the same server to find the missing master"
         return TargetError(

@@ -189,7 +189,7 @@ def _to_memory_share(part: PlannedDeletion) -> MemoryShare:
         what = f"events of {part.queue}"
         count = part.count + queues.TRIMMED_STREAM_LENGTH
     else:
-        what = f"{part.kind} jobs of {part.queue}"
+        what = f"{part.kind} jobs in {part.queue}"
         count = part.count
     return MemoryShare(
         what=what,

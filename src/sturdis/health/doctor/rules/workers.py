@@ -17,11 +17,11 @@ from sturdis.health.doctor.rules.advice import (
     format_ids,
     format_jobs_with_verb,
 )
+from sturdis.health.doctor.rules.connections import MAX_BLOCKING_READ_SECONDS
 from sturdis.model.bullmq import bullmq_versions, suggest
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import list_possible_causes, rank_causes
 from sturdis.model.facts import Unavailable
-from sturdis.model.ranked_causes import list_possible_causes, rank_causes
 from sturdis.model.report import Severity
 from sturdis.model.steps import StepsLike, collect_steps, make_step, mark_fallback
 from sturdis.text.units import format_duration, pluralize
@@ -157,17 +157,153 @@ def _diagnose_disconnected(
             "reconnecting",
             subject=queue.name,
             summary=f"{format_jobs_with_verb(queue.after.waiting)} waiting",
-            impact="Workers use their own clock to decide whether a delayed job is due. Unless "
-            "stalledInterval is that long, this worker's clock is behind the server's.",
-            steps=(
-                "synchronize the clocks of your workers and the Redis server with NTP",
-                make_step("check the server's clock", commands.redis("time")),
-            ),
-        ).extend(
             evidence=[
-                f"a worker's current check for stalled jobs is dated {format_duration(check_age)} ago"
-            ]
+                (
+                    f"the server restarted {uptime}s ago, and workers can take "
+                    f"{MAX_RECONNECT_SECONDS}s to reconnect"
+                )
+            ],
         )
+    if is_ignored:
+        return _diagnose_idle_workers(queue, activity, commands)
+    return _diagnose_queue_mismatch(queue, activity) or _diagnose_no_workers(
+        queue, activity, commands
+    )
+
+
+def _is_ignoring_jobs(queue: QueueSamples) -> bool:
+    """Return whether a worker ran a stalled check while jobs waited, but fetched none.
+
+    The `stalled-check` key alone is not proof, because it outlives a killed worker by up to 30s.
+    """
+    history = queue.history
+    times = queue.standstill
+    if history is None or history.checked is None or times.checked is None:
+        return False
+    waited = max(times.waited, history.overdue_seconds)
+    last_work_age = history.last_activity_age
+    return history.checked + 2 < waited and (
+        last_work_age is None or last_work_age > history.checked + 2
+    )
+
+
+def _has_only_overdue_jobs(queue: QueueSamples) -> bool:
+    return queue.after.waiting == queue.after.due
+
+
+def _is_scheduler_missing(queue: QueueSamples, activity: ServerActivity) -> bool:
+    if (
+        queue.history is None
+        or not queue.history.needs_scheduler
+        or not _has_only_overdue_jobs(queue)
+    ):
+        return False
+    names = (f"{name}:qs" for name in queue.queue.worker_names)
+    return bool(activity.get_workers(queue.queue)) and not any(map(activity.workers.get, names))
+
+
+def _diagnose_missing_scheduler(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
+    return Diagnosis.create(
+        id="workers.scheduler",
+        severity=Severity.CRITICAL,
+        title="delayed jobs are overdue, and no QueueScheduler is connected",
+        **describe_stuck_queue(queue, activity, "the queue has the delay stream of BullMQ 1"),
+        impact="In BullMQ 1, only a QueueScheduler promotes delayed, repeatable, "
+        "rate-limited and retried "
+        "jobs, and recovers stalled jobs. Since BullMQ 2, workers do that themselves.",
+        steps="run `new QueueScheduler(name, {connection})` for the queue, or upgrade BullMQ",
+    )
+
+
+def _diagnose_missed_wakeup(
+    queue: QueueSamples, activity: ServerActivity, commands: Commands
+) -> Diagnosis | Note | None:
+    """Diagnose workers that stay blocked despite waiting jobs, or return None if unclear."""
+    history = queue.history
+    counts = queue.after.counts
+    if history is None:
+        return None
+    blocked = [worker for worker in activity.get_workers(queue.queue) if worker.is_blocked]
+    is_blocked_on_list = all(worker.command != "bzpopmin" for worker in blocked)
+    evidence = describe_stuck_queue(queue, activity, _describe_connections(blocked))
+    if _has_only_overdue_jobs(queue):
+        return _diagnose_slow_clock(queue, evidence, commands)
+    if counts.get("waiting") if is_blocked_on_list else history.has_marker:
+        return _diagnose_key_prefix(evidence, detect_library(queue, activity))
+    min_idle = min(worker.idle for worker in blocked)
+    if max(min_idle, queue.standstill.waited) < MAX_BLOCKING_READ_SECONDS:
+        return Note.create(
+            "not_woken",
+            **evidence,
+            impact="Nothing woke the workers, so they will pick up jobs after their drainDelay "
+            "(5s by default).",
+        )
+    if is_blocked_on_list:
+        why = (
+            "The jobs have a priority, so they are in the prioritized set that BullMQ 4 "
+            "introduced. The workers wait only on the waiting list, like workers of Bull and of "
+            "BullMQ 1 to 3, and never see these jobs."
+        )
+    elif min_idle >= MAX_BLOCKING_READ_SECONDS:
+        why = (
+            "The producer did not set the marker that wakes workers, so they sleep until their "
+            "drainDelay is over. Bull and BullMQ 1 to 4 do not set that marker."
+        )
+    else:
+        return None
+    return Diagnosis.create(
+        id="workers.release",
+        severity=Severity.CRITICAL,
+        title="producers and workers use different major versions",
+        **evidence,
+        impact=why,
+        steps="use the same major version of BullMQ in producers and workers. "
+        "The waiting jobs are not "
+        "affected",
+    )
+
+
+def _diagnose_key_prefix(evidence: StuckQueueEvidence, library: ClientLibrary) -> Diagnosis:
+    option = "the ioredis keyPrefix option" if library.may_be_ioredis else "the client's key prefix"
+    return Diagnosis.create(
+        id="workers.prefix",
+        severity=Severity.CRITICAL,
+        title="workers use the queue's name, but wait on different keys",
+        **evidence,
+        impact="The key that wakes this queue's workers is not empty, "
+        "so a worker that read it would not "
+        f"be blocked. With {option}, a worker has the same name but uses other keys.",
+        steps=f"remove {option} from the workers' connection, and give workers and producers the "
+        "same prefix option. The waiting jobs are not affected",
+    )
+
+
+def _diagnose_slow_clock(
+    queue: QueueSamples, evidence: StuckQueueEvidence, commands: Commands
+) -> Diagnosis | None:
+    """Diagnose a slow worker clock from a fresh `stalled-check` key with an old timestamp."""
+    check_age = queue.history.checked if queue.history else None
+    check_ttl = queue.standstill.checked
+    if (
+        check_age is None
+        or check_ttl is None
+        or check_ttl > STALLED_INTERVAL_SECONDS
+        or check_age < MIN_CLOCK_SKEW_SECONDS
+    ):
+        return None
+    skew = f"a worker's current check for stalled jobs is dated {format_duration(check_age)} ago"
+    return Diagnosis.create(
+        id="workers.clock",
+        severity=Severity.SERIOUS,
+        title="delayed jobs are overdue, and a worker's clock seems to be behind",
+        **evidence,
+        impact="Workers use their own clock to decide whether a delayed job is due. Unless "
+        "stalledInterval is that long, this worker's clock is behind the server's.",
+        steps=(
+            "synchronize the clocks of your workers and the Redis server with NTP",
+            make_step("check the server's clock", commands.redis("time")),
+        ),
+    ).extend(evidence=[skew])
 
 
 def _find_known_bugs(
