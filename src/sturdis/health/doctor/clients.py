@@ -9,10 +9,9 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
-from sturdis.health.doctor.diagnosis import FALLBACK_STEPS_HEADING
 from sturdis.health.doctor.facts import ClientConnection, QueueSamples, ServerActivity
 from sturdis.health.doctor.logs.kinds import Remedy
-from sturdis.health.doctor.rules import advice
+from sturdis.model.steps import Steps, StepsLike, collect_steps, mark_fallback
 
 UNKNOWN_CLIENT = "unknown"
 OTHER_CLIENT = "other"
@@ -123,18 +122,16 @@ class ClientLibrary(NamedTuple):
             steps.append(remedy.code if self.client != "n8n" else "")
         return list(dict.fromkeys(filter(None, steps)))
 
-    def format_option_advice(self, *names: str) -> str:
-        """Return the advice for the named options in `options.toml`."""
-        return advice.join_steps(*self.steps(Remedy(options=names)))
+    def format_option_advice(self, *names: str) -> Steps:
+        """Return the steps for the named options in `options.toml`."""
+        return collect_steps(self.steps(Remedy(options=names)))
 
-    def format_advice(self, causes: Sequence[Remedy], *then: str) -> str:
+    def format_advice(self, causes: Sequence[Remedy], *then: StepsLike) -> Steps:
         """Return the first available fix, then the extra steps, then the remaining fixes."""
         fix = next(filter(None, map(self.steps, causes)), [])
-        main_steps = dict.fromkeys((*fix, *then))
-        fallback_steps = [step for step in self.steps(*causes) if step not in main_steps]
-        return advice.join_steps(
-            *main_steps, *([FALLBACK_STEPS_HEADING, *fallback_steps] if fallback_steps else ())
-        )
+        main_steps = dict.fromkeys(collect_steps(fix, then))
+        others = (step for step in collect_steps(self.steps(*causes)) if step not in main_steps)
+        return *main_steps, *mark_fallback(others)
 
     def _build_option_steps(self, option: ClientOptionAdvice) -> list[str]:
         steps = [self._select_text(option.environment)]

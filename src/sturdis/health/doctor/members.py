@@ -5,11 +5,14 @@ from pathlib import Path
 
 from sturdis.access.local import data_folder, members, replication_position
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.health.doctor.notes import Note
+from sturdis.health.verify.checks.advice import introduce_steps
 from sturdis.model.aof import election
 from sturdis.model.aof.election import MemberDataState
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
+from sturdis.model.steps import Precaution, keep_together, make_step
 
 RECOVER_JOBS_DOC = "docs/repair.md#jobs-that-only-a-copy-has"
 
@@ -35,14 +38,15 @@ def add_runtime_findings(
 ) -> Diagnoses:
     """Add findings for stopped members and deleted AOFs, and notes about pre-sync backups."""
     stopped = [
-        Diagnosis(
+        Diagnosis.create(
             id="member.stopped",
             severity=Severity.SERIOUS,
-            what=f"{name} is not running",
-            seen=f"no process is using {group / name}",
-            why="The other members are still running, "
+            title=f"{name} is not running",
+            summary=f"no process is using {group / name}",
+            impact="The other members are still running, "
             "but one more failure takes the deployment down.",
-            do="fix the error that the local server printed. It restarts the member automatically",
+            steps="fix the error that the local server printed. It restarts the member "
+            "automatically",
         )
         for name in members.list_stopped(group)
     ]
@@ -61,14 +65,16 @@ def _diagnose_deleted_aofs(group: Path) -> Iterator[Diagnosis]:
             rewrite_command = DEFAULT_COMMANDS.sturdis(
                 "cli", "--target", f"redis://127.0.0.1:{port}", "bgrewriteaof"
             )
-            yield Diagnosis(
+            yield Diagnosis.create(
                 id="member.unsaved",
                 severity=Severity.SERIOUS,
-                what=f"{name} is running, but its append-only file was deleted",
-                seen=f"{deleted_path} is missing",
-                why="This server's data exists only in memory, and is lost when the server stops.",
-                do="do not stop the server. Rewrite its append-only file from "
-                f"memory:\n  {rewrite_command}",
+                title=f"{name} is running, but its append-only file was deleted",
+                summary=f"{deleted_path} is missing",
+                impact="This server's data exists only in memory, and is lost when the server "
+                "stops.",
+                steps=make_step(
+                    "rewrite its append-only file from memory", rewrite_command
+                ).with_precautions(Precaution("do not stop the server")),
             )
 
 
@@ -82,49 +88,52 @@ def _is_running(group: Path) -> bool:
 def _diagnose_stopped_group(
     group: Path, contents: Sequence[MemberDataState]
 ) -> Iterator[Diagnosis]:
-    evidence = members.describe(contents)
+    listing = members.describe(contents).splitlines()
     if election.elect(contents, None) is None:
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="member.undecided",
             severity=Severity.CRITICAL,
-            what="cannot determine which server has the newest data",
-            seen=evidence,
-            why=(
+            title="cannot determine which server has the newest data",
+            summary=summarize_members(contents),
+            listing=listing,
+            impact=(
                 "A server whose files are damaged or unreadable may have had newer data than the "
                 "others."
             ),
-            do=members.ambiguous_master_error(group, contents).do,
+            steps=keep_together(members.ambiguous_master_error(group, contents).do),
         )
         return
-    yield from _diagnose_missing_data(group, contents, evidence)
+    yield from _diagnose_missing_data(group, contents, listing)
     for name, member_data in zip(members.SERVERS, contents, strict=True):
         if member_data.state == "damaged":
-            yield Diagnosis(
+            yield Diagnosis.create(
                 id="member.damaged",
                 severity=Severity.SERIOUS,
-                what=f"the files of {name} are damaged",
-                seen=evidence,
-                why=(
+                title=f"the files of {name} are damaged",
+                summary=summarize_members(contents),
+                listing=listing,
+                impact=(
                     "You do not need to repair them. Another server becomes the master, and the "
                     "damaged files are kept."
                 ),
-                do=data_folder.sentinel_start_advice(group),
+                steps=data_folder.sentinel_start_advice(group),
             )
 
 
 def _diagnose_missing_data(
-    group: Path, contents: Sequence[MemberDataState], evidence: str
+    group: Path, contents: Sequence[MemberDataState], listing: Sequence[str]
 ) -> Iterator[Diagnosis]:
     """Yield a diagnosis for each member that has none of a stopped deployment's data."""
     start = data_folder.sentinel_start_advice(group)
     for number in election.find_foreign_members(contents):
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="member.foreign",
             severity=Severity.SERIOUS,
-            what=f"{members.SERVERS[number]} has data from a different deployment",
-            seen=evidence,
-            why="One of the other two servers becomes the master. This server's files are kept.",
-            do=start,
+            title=f"{members.SERVERS[number]} has data from a different deployment",
+            summary=summarize_members(contents),
+            listing=listing,
+            impact="One of the other two servers becomes the master. This server's files are kept.",
+            steps=start,
         )
     empty = [
         name
@@ -132,31 +141,46 @@ def _diagnose_missing_data(
         if member_data.state == "empty"
     ]
     if 0 < len(empty) < len(contents):
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="member.empty",
             severity=Severity.SERIOUS,
-            what=f"there is no data in {' and '.join(empty)}",
-            seen=evidence,
-            why=(
+            title=f"there is no data in {' and '.join(empty)}",
+            summary=summarize_members(contents),
+            listing=listing,
+            impact=(
                 "At the next start, the remaining data is copied to the empty servers. Any newer "
                 "writes that were only in the missing files are then lost."
             ),
-            do=f"if the files were moved or are not mounted, put them back first\nThen {start}",
+            steps=keep_together(
+                "if the files were moved or are not mounted, put them back first",
+                introduce_steps("then", start),
+            ),
         )
 
 
 def _describe_saved_copies(
     group: Path, commands: Commands, *, is_running: bool = True
-) -> Iterator[str]:
+) -> Iterator[Note]:
     copies = members.list_backups(group)
-    yield from map(describe_copy, copies)
     if copies:
         first = "list" if is_running else "start the local server. Then list"
-        yield (
-            f"{first} the jobs that only the saved copies have. The command also offers to delete "
-            "copies that are no longer needed:\n"
-            f"  {commands.sturdis('doctor', '--copies', str(group))}"
+        yield Note.create(
+            "saved_copies",
+            summary=describe_copy(copies[0]),
+            listing=map(describe_copy, copies[1:]),
+            steps=make_step(
+                f"{first} the jobs that only the saved copies have. The command also offers to "
+                "delete copies that are no longer needed",
+                commands.sturdis("doctor", "--copies", str(group)),
+            ),
+            is_urgent=True,
         )
+
+
+def summarize_members(contents: Sequence[MemberDataState]) -> str:
+    """Describe how many servers have data that can be loaded."""
+    count = sum(member.state in ("whole", "repaired") for member in contents)
+    return f"readable data was found on {count} of {len(contents)} servers"
 
 
 def describe_copy(path: str) -> str:

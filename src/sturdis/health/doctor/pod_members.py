@@ -7,13 +7,15 @@ from sturdis.access.kubernetes import streams
 from sturdis.access.kubernetes.api import Cluster
 from sturdis.errors import ClusterError, UsageError
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
-from sturdis.health.doctor.members import describe_copy
+from sturdis.health.doctor.members import describe_copy, summarize_members
+from sturdis.health.doctor.notes import Note
 from sturdis.model.aof import election
 from sturdis.model.aof.election import MemberDataState
 from sturdis.model.commands import Commands
 from sturdis.model.render import metadata, objects, pod_scripts
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
+from sturdis.model.steps import keep_together, make_step
 
 EXEC_TIMEOUT_SECONDS = 15.0
 """Timeout for the pod inspection script."""
@@ -70,8 +72,15 @@ def add_member_findings(
             fetch = commands.kubectl("cp", "-c", pod.container, f"{name}:{path}", folder)
             compare = commands.sturdis("doctor", "--copies", folder)
             copies.append(
-                f"{describe_copy(f'{name}:{path}')}. To list those jobs, download the copy and "
-                f"compare it with the master:\n  {fetch} && {compare}"
+                Note.create(
+                    f"saved_copy {name}:{path}",
+                    summary=describe_copy(f"{name}:{path}"),
+                    steps=make_step(
+                        "to list those jobs, download the copy and compare it with the master",
+                        f"{fetch} && {compare}",
+                    ),
+                    is_urgent=True,
+                )
             )
     candidates = _find_promotable_pods(pods)
     if not candidates or any(pod.role == "master" for pod in pods.values()):
@@ -80,20 +89,23 @@ def add_member_findings(
     why = "The pods are electing a master, which takes up to a minute."
     if election.elect([pod.holding for pod in pods.values()], None) is None:
         why = "A server that is missing or damaged may have had newer data than the others."
-    advice = (
-        "wait for the election, or bring the missing pods back\n"
-        f"Alternatively, choose a master yourself, such as {best}. The other pods' data is kept:\n"
-        f"  {commands.sturdis('doctor', '--promote', best)}"
+    advice = keep_together(
+        "wait for the election, or bring the missing pods back",
+        make_step(
+            f"alternatively, choose a master yourself, such as {best}. The other pods' "
+            "data is kept",
+            commands.sturdis("doctor", "--promote", best),
+        ),
     )
     what = "no server is the master"
-    evidence = _describe(pods)
-    finding = Diagnosis(
+    finding = Diagnosis.create(
         id="member.undecided",
         severity=Severity.CRITICAL,
-        what=what,
-        seen=evidence,
-        why=why,
-        do=advice,
+        title=what,
+        summary=summarize_members([pod.holding for pod in pods.values()]),
+        listing=_describe(pods).splitlines(),
+        impact=why,
+        steps=advice,
     )
     return found.with_findings(finding, notes=copies)
 

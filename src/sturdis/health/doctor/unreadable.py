@@ -22,7 +22,13 @@ def diagnose_refusal(target: ResolvedTarget, error: TargetError) -> Diagnoses | 
     else:
         return None
     gap = Unavailable(f"nothing else could be checked without {resource}", ("connection",))
-    return Diagnoses(str(target.address), (problem,), (gap,), coverage=failed_search_coverage(gap))
+    return Diagnoses(
+        str(target.address),
+        (problem,),
+        (gap,),
+        coverage=failed_search_coverage(gap),
+        commands=target.commands,
+    )
 
 
 def diagnose_info(target: ResolvedTarget, error: NearlyFullError) -> Diagnoses:

@@ -188,11 +188,10 @@ def test_merges_log_and_server_findings(tmp_path):
 
 def test_merge_table_names_existing_findings():
     documented = (SUPPORT.parents[1] / "docs/findings.md").read_text()
-    assert findings.SERVER_FINDINGS_BY_KIND.keys() <= kinds.load_kinds().keys()
     names = {
         name.split()[0]
-        for server_ids in findings.SERVER_FINDINGS_BY_KIND.values()
-        for name in server_ids
+        for kind in kinds.load_kinds().values()
+        for name in (*kind.same_as, *kind.explains, *kind.evidence_for, *kind.follows_findings)
     }
     assert [name for name in names if f"`{name}`" not in documented] == []
 

@@ -11,6 +11,7 @@ from sturdis.health.doctor.logs import confirm, evidence, findings, kinds, timel
 from sturdis.health.doctor.logs.scan import scan_log
 from sturdis.health.verify.checks.server_errors import ADVICE_BY_ERROR
 from sturdis.model import providers, servers
+from sturdis.model.steps import render_steps
 from tests.documents import ROOT
 from tests.support.answers import build_log_entry
 
@@ -119,5 +120,5 @@ def test_other_clients_get_no_options_of_ioredis(client):
     for kind in kinds.load_kinds().values():
         if kind.id not in only_with_ioredis:
             assert not ioredis_pattern.search(
-                clients.ClientLibrary(client).format_advice([*kind.causes, kind])
+                render_steps(clients.ClientLibrary(client).format_advice([*kind.causes, kind]))
             ), kind.id

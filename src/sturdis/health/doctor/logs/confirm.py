@@ -8,6 +8,7 @@ from sturdis.health.doctor.logs.lines import ErrorOccurrences
 from sturdis.model import replies
 from sturdis.model.commands import Commands
 from sturdis.model.providers import RedisProvider
+from sturdis.model.steps import Steps
 from sturdis.text.units import format_duration, human_bytes, pluralize
 
 RESTART_WINDOW_SECONDS = 60
@@ -61,7 +62,7 @@ class ErrorConfirmation(Struct, frozen=True):
     """Evidence from the live server about a logged error."""
 
     seen: str
-    do: str = ""
+    do: Steps = ()
     """Optional override for the error's default advice in `table/`."""
     is_over: bool = False
     """Whether the condition has been resolved on the server."""
@@ -119,7 +120,7 @@ def _check_eviction_policy(server: CurrentServerState) -> ErrorConfirmation | No
         return None
     evicted = replies.get_int_field(server.info, "evicted_keys")
     evidence = f"the server's policy is {policy}, and it has evicted {pluralize(evicted, 'key')}"
-    return ErrorConfirmation(evidence, do=server.provider.no_eviction if server.provider else "")
+    return ErrorConfirmation(evidence, do=server.provider.eviction_steps if server.provider else ())
 
 
 def _describe_uptime(server: CurrentServerState) -> str:

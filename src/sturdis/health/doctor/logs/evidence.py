@@ -10,8 +10,8 @@ from sturdis.health.doctor.logs.confirm import CurrentServerState
 from sturdis.health.doctor.logs.kinds import LogErrorCause, LogErrorKind
 from sturdis.health.doctor.logs.lines import ErrorOccurrences
 from sturdis.health.doctor.logs.timeline import RETRY_SECONDS, UPTIME_TOLERANCE_SECONDS, get_min_age
-from sturdis.health.doctor.rules.advice import format_likely_cause, format_possible_causes
 from sturdis.model import replies
+from sturdis.model.explanation import Cause, list_possible_causes, rank_causes
 
 FACT_DESCRIPTIONS = {
     "restarted": "the server started at that time",
@@ -106,14 +106,14 @@ def find_likely_causes(
     ]
 
 
-def format_causes(causes: Sequence[LogErrorCause], known: Collection[str]) -> str:
-    """Format the result of `find_likely_causes`.
+def format_causes(causes: Sequence[LogErrorCause], known: Collection[str]) -> tuple[Cause, ...]:
+    """Rank the result of `find_likely_causes`.
 
     A cause is only described as likely if it is the only one that the facts support.
     """
     if len(causes) == 1 and set(causes[0].shown_by).intersection(known):
-        return format_likely_cause(causes[0].why)
-    return format_possible_causes(cause.why for cause in causes) if causes else ""
+        return rank_causes(causes[0].why)
+    return list_possible_causes(cause.why for cause in causes)
 
 
 def _iter_history_facts(tally: ErrorOccurrences, server: CurrentServerState) -> Iterator[str]:

@@ -17,16 +17,18 @@ from sturdis.health.doctor.diagnosis import (
 )
 from sturdis.health.doctor.logs import error_attribution, evidence, kinds, restarts, timeline
 from sturdis.health.doctor.logs.confirm import SERVER_CHECKS, CurrentServerState, ErrorConfirmation
-from sturdis.health.doctor.logs.kinds import CONNECTION_ERROR_KINDS, LogErrorKind
+from sturdis.health.doctor.logs.kinds import CONNECTION_ERROR_KINDS, LogErrorCause, LogErrorKind
 from sturdis.health.doctor.logs.lines import ErrorOccurrences
-from sturdis.health.doctor.logs.merging import SERVER_FINDINGS_BY_KIND
+from sturdis.health.doctor.logs.merging import find_server_cause
 from sturdis.health.doctor.logs.scan import LogScan
-from sturdis.health.doctor.rules.advice import join_sentences, join_steps
+from sturdis.health.doctor.rules.advice import join_sentences
 from sturdis.health.verify.checks.server_errors import ADVICE_BY_ERROR, FAILED_SNAPSHOT_ADVICE
 from sturdis.model import precautions, providers
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
+from sturdis.model.explanation import rank_causes
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
+from sturdis.model.steps import Step, Steps, collect_steps
 from sturdis.text.invocation import sturdis
 from sturdis.text.units import format_duration, format_list, pluralize
 
@@ -70,9 +72,18 @@ _SERVER_ERRORS = {**ADVICE_BY_ERROR, "MISCONF RDB": FAILED_SNAPSHOT_ADVICE}
 
 
 def diagnose_logs(
-    name: str, scan: LogScan, server: CurrentServerState | None = None, now: float | None = None
+    name: str,
+    scan: LogScan,
+    server: CurrentServerState | None = None,
+    now: float | None = None,
+    *,
+    server_findings: Sequence[Diagnosis] = (),
+    commands: Commands | None = None,
 ) -> Diagnoses:
-    """Diagnose logged errors, using the server state and current time if provided."""
+    """Diagnose logged errors, using the server state and current time if provided.
+
+    `server_findings` and `commands` are available even if the server refused the connection.
+    """
     table = kinds.load_kinds()
     assumed = {
         id_: occurrences
@@ -97,6 +108,9 @@ def diagnose_logs(
             continue
         if kind.severity:
             occurrences = present[kind.id]
+            # The server's current state does not explain an error that ended long ago.
+            age = timeline.get_min_age(occurrences.last, now) if now else None
+            is_recent = kind.id in current and (age or 0) < timeline.QUIET_SECONDS
             diagnosis = _build_diagnosis(
                 kind,
                 occurrences,
@@ -104,6 +118,8 @@ def diagnose_logs(
                 other_kinds=other_kinds,
                 scan=scan,
                 server=server,
+                server_cause=find_server_cause(kind, server_findings) if is_recent else None,
+                commands=server.commands if server else commands,
             )
             diagnoses.append(_add_age_note(diagnosis, occurrences, now))
             moments += _iter_timeline_events(
@@ -127,6 +143,7 @@ def diagnose_logs(
         timeline=moments,
         examined_at=now,
         has_logs=True,
+        commands=commands or DEFAULT_COMMANDS,
     )
 
 
@@ -177,21 +194,17 @@ def _is_likely_redis_error(occurrences: ErrorOccurrences, scan: LogScan) -> bool
 def _should_report(
     kind: LogErrorKind, other_kinds: list[str], present: Mapping[str, ErrorOccurrences]
 ) -> bool:
-    if _expand_kind_ids(kind.echoes).intersection(other_kinds):
+    if kinds.expand_kind_ids(kind.echoes).intersection(other_kinds):
         return False
     return not kind.only_with or any(other in present for other in kind.only_with)
 
 
 def _find_causing_kinds(kind: LogErrorKind, current: list[str]) -> list[str]:
     is_outage = kind.id in timeline.OUTAGE_KINDS or kind.id == "reset"
-    causes = _expand_kind_ids(kind.follows) | (
+    causes = kinds.expand_kind_ids(kind.follows) | (
         {restarts.SERVER_RESTART_KIND} if is_outage else set()
     )
     return [id_ for id_ in current if id_ in causes]
-
-
-def _expand_kind_ids(ids: Sequence[str]) -> set[str]:
-    return {*ids, *(CONNECTION_ERROR_KINDS if "connection" in ids else ())}
 
 
 def _compare_with_server(
@@ -202,7 +215,7 @@ def _compare_with_server(
 ) -> ErrorConfirmation:
     compare = SERVER_CHECKS.get(kind.id)
     comparison = compare(server) if compare and server else None
-    is_confirmed = comparison and not comparison.is_over and kind.id in SERVER_FINDINGS_BY_KIND
+    is_confirmed = comparison and not comparison.is_over and (kind.same_as or kind.explains)
     if not is_confirmed and (
         recovery_evidence := timeline.find_recovery_evidence(kind, occurrences, scan, server)
     ):
@@ -222,46 +235,108 @@ def _build_diagnosis(
     scan: LogScan,
     *,
     server: CurrentServerState | None,
+    server_cause: Diagnosis | None,
+    commands: Commands | None,
 ) -> Diagnosis:
     """Build the diagnosis for one error kind. `other_kinds` lists its possible causes."""
-    commands = server.commands if server else DEFAULT_COMMANDS
     facts = evidence.collect_facts(occurrences, server, is_over=comparison.is_over)
     facts |= {f"logs.{id_}" for id_ in other_kinds}
     causes, deciding_facts = evidence.find_likely_causes(kind, facts)
     refusal = _SERVER_ERRORS.get(kind.refusal)
-    what = kind.what or (refusal.what if refusal else "")
-    if refusal and not kind.do:
-        advice_text = refusal.do(commands)
-    else:
-        library = clients.ClientLibrary(_detect_client(occurrences, scan, server))
-        fallback_advice = (
-            "update n8n, or report the error there"
-            if library.client == "n8n"
-            else RUN_DOCTOR_ADVICE
-        )
-        if kind.id in _CRASH_LABELS:  # the general step identifies the cause, so list it first
-            advice = join_steps(*library.steps(kind, *causes))
-        else:
-            advice = library.format_advice(causes, *library.steps(kind))
-        advice_text = _fill_placeholders(advice or fallback_advice, commands)
-    advice_text = precautions.add_backup_steps(
-        comparison.do or advice_text, commands if server else PLACEHOLDER_COMMANDS
+    title = kind.what or (refusal.what if refusal else "")
+    library = clients.ClientLibrary(_detect_client(occurrences, scan, server))
+    steps = precautions.protect_steps(
+        comparison.do
+        or _suggest_steps(kind, causes, library, server_cause, commands or DEFAULT_COMMANDS),
+        commands or PLACEHOLDER_COMMANDS,
     )
     earlier_kinds = _find_causing_kinds(kind, other_kinds)
     is_assumed = kind.id not in scan.certain
-    why = join_steps(
+    impact = (
         UNATTRIBUTED_NOTE if is_assumed else "",
-        SECONDARY_ERROR_NOTE if earlier_kinds else "",
+        SECONDARY_ERROR_NOTE if earlier_kinds and not server_cause else "",
         kind.why,
-        evidence.format_causes(causes, facts),
     )
     severity = kind.severity or Severity.MINOR
     if comparison.is_over:
         severity = Severity.MINOR
-        what = RESOLVED_PREFIX + what
-        advice_text = join_steps(RESOLVED_ADVICE, advice_text)
-    elif severity is Severity.CRITICAL and (earlier_kinds or is_assumed):
+        title = RESOLVED_PREFIX + title
+        steps = collect_steps(
+            RESOLVED_ADVICE, replace(steps[0], continues_previous=True), steps[1:]
+        )
+    elif severity is Severity.CRITICAL and (earlier_kinds or server_cause or is_assumed):
         severity = Severity.SERIOUS
+    summary, *quotes = _quote_errors(kind, occurrences, scan)
+    first_time = occurrences.first.time
+    during_restarts = _find_causing_kinds(
+        kind, [restarts.SERVER_RESTART_KIND] if restarts.SERVER_RESTART_KIND in scan.certain else []
+    )
+    log_cause = next((f"logs.{id_}" for id_ in (*earlier_kinds, *during_restarts)), "")
+    order_facts = facts & {"restarted", "was_up"}
+    return Diagnosis.create(
+        id=f"logs.{kind.id}",
+        severity=severity,
+        title=title,
+        summary=summary,
+        listing=(*quotes, comparison.seen, join_sentences(*deciding_facts)),
+        impact="\n".join(filter(None, impact)),
+        causes=rank_causes(server_cause.title, (cause.why for cause in causes))
+        if server_cause
+        else evidence.format_causes(causes, facts),
+        steps=steps,
+        since=first_time.epoch if first_time else None,
+        now=False if kind.is_risk else None,
+        is_over=comparison.is_over,
+        caused_by=server_cause.id if server_cause else log_cause,
+        depends_on_order=kind.id in _CRASH_LABELS
+        or any(order_facts & {*cause.shown_by, *cause.ruled_out_by} for cause in kind.causes),
+    )
+
+
+def _suggest_steps(
+    kind: LogErrorKind,
+    causes: Sequence[LogErrorCause],
+    library: clients.ClientLibrary,
+    server_cause: Diagnosis | None,
+    commands: Commands,
+) -> Steps:
+    if kind.refusal and not kind.do:
+        steps = collect_steps(_SERVER_ERRORS[kind.refusal].do(commands))
+    else:
+        if server_cause:
+            first = f"fix the cause first (see the {server_cause.id} finding)"
+            templates = library.format_advice(
+                (kinds.Remedy(do=first), *causes), library.steps(kind)
+            )
+        elif kind.id in _CRASH_LABELS:  # the general step identifies the cause, so list it first
+            templates = collect_steps(library.steps(kind, *causes))
+        else:
+            templates = library.format_advice(causes, library.steps(kind))
+        default = (
+            "update n8n, or report the error there"
+            if library.client == "n8n"
+            else RUN_DOCTOR_ADVICE
+        )
+        steps = collect_steps(
+            _expand_step(template, commands) for template in templates or collect_steps(default)
+        )
+    return tuple(step.with_precautions(*kind.precautions) for step in steps)
+
+
+def _expand_step(template: Step, commands: Commands) -> Iterator[Step]:
+    """Fill in a step from the table. `{may_empty}` and `{restore_first}` set its fields."""
+    text = re.sub(r" \{(?:may_empty|restore_first)\}", "", template.text)
+    for line in _fill_placeholders(text, commands).split("\n"):  # `{raise_quota}` has two steps
+        yield replace(
+            template,
+            text=line,
+            commands=tuple(_fill_placeholders(command, commands) for command in template.commands),
+            may_lose_data="{may_empty}" in template.text,
+            precautions=(precautions.RESTORE_FIRST,) if "{restore_first}" in template.text else (),
+        )
+
+
+def _quote_errors(kind: LogErrorKind, occurrences: ErrorOccurrences, scan: LogScan) -> list[str]:
     quotes = [_format_examples(occurrences, scan)] if occurrences.examples else []
     if kind.id in _CRASH_LABELS:
         quotes = [
@@ -272,22 +347,7 @@ def _build_diagnosis(
         ]
     if kind.id == "thrown":
         quotes += _format_signatures(scan.of_bullmq, scan)
-    first_time = occurrences.first.time
-    during_restarts = _find_causing_kinds(
-        kind, [restarts.SERVER_RESTART_KIND] if restarts.SERVER_RESTART_KIND in scan.certain else []
-    )
-    return Diagnosis(
-        id=f"logs.{kind.id}",
-        severity=severity,
-        what=what,
-        seen="\n".join(filter(None, (*quotes, comparison.seen, join_sentences(*deciding_facts)))),
-        why=why,
-        do=advice_text,
-        since=first_time.epoch if first_time else None,
-        now=False if kind.is_risk else None,
-        is_over=comparison.is_over,
-        caused_by=next((f"logs.{id_}" for id_ in (*earlier_kinds, *during_restarts)), ""),
-    )
+    return quotes or [occurrences.format_summary(with_names=scan.has_several_logs)]
 
 
 def _add_age_note(
@@ -297,9 +357,7 @@ def _add_age_note(
     if age is None or age < timeline.QUIET_SECONDS:
         return diagnosis
     caveat = ", and nothing shows whether it is over" if diagnosis.is_active_problem else ""
-    return replace(
-        diagnosis, seen=f"{diagnosis.seen}\nlast logged at least {format_duration(age)} ago{caveat}"
-    )
+    return diagnosis.extend(listing=[f"last logged at least {format_duration(age)} ago{caveat}"])
 
 
 def _detect_client(
@@ -332,13 +390,12 @@ def _fill_placeholders(advice_text: str, commands: Commands) -> str:
         "check": commands.sturdis("queues check"),
         "clean": commands.sturdis("queues clean"),
         "doctor": commands.sturdis("doctor"),
+        "doctor_logs": commands.sturdis("doctor", "--logs", "FILE"),
         "free_memory": commands.sturdis("doctor", "--free-memory"),
         "acl_users": commands.redis("acl", "users"),
         "no_timeout": commands.redis("config", "set", "timeout", "0"),
         "replication": commands.redis("info", "replication"),
-        "may_empty": precautions.DATA_LOSS_MARKER,
         "raise_quota": providers.RAISE_QUOTA_ADVICE,
-        "restore_first": precautions.RESTORE_FIRST_MESSAGE,
         "sturdis": sturdis(),
         "verify": commands.sturdis("verify"),
     }

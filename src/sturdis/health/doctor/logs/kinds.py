@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from sturdis.health.doctor.logs.text import extract_stems
 from sturdis.model.report import Severity
+from sturdis.model.steps import Precaution
 
 MessagesBySource = Mapping[str, Sequence[str]]
 
@@ -75,7 +76,24 @@ class LogErrorKind(Remedy, frozen=True):
     command matches `where`."""
     where: str = ""
     follows: Sequence[str] = ()
-    """Error kinds that can cause this one. `connection` expands to `CONNECTION_ERROR_KINDS`."""
+    """Error kinds that can cause this one. `connection` expands to `CONNECTION_ERROR_KINDS`.
+
+    A cause may be in the log, or be an active server finding that is equivalent to that kind."""
+    follows_findings: Sequence[str] = ()
+    """Further server findings that can cause this error. Here and below, a finding is named by its
+    ID, optionally followed by a space and its variant."""
+    same_as: Sequence[str] = ()
+    """Equivalent server findings, in addition to those whose variant is `refusal`."""
+    explains: Sequence[str] = ()
+    """Server findings that this error is merged into, because it is one of their causes."""
+    evidence_for: Sequence[str] = ()
+    """Server findings that this error is merged into only while they are active."""
+    adds_advice: Literal["before", "after", ""] = ""
+    """Where this error's steps go when it is merged into a server finding. Empty omits them."""
+    superseded_by: str = ""
+    """The ID of a server finding that makes this error's advice irrelevant."""
+    precautions: Sequence[Precaution] = ()
+    """Warnings that apply to every step."""
     echoes: Sequence[str] = ()
     """Error kinds that describe the same problem better, and suppress this one if present."""
     only_with: Sequence[str] = ()
@@ -220,3 +238,8 @@ def refine_kind(kind: LogErrorKind, value: str) -> LogErrorKind:
         if narrower.narrows == kind.id and re.search(narrower.where, value):
             return narrower
     return kind
+
+
+def expand_kind_ids(ids: Sequence[str]) -> set[str]:
+    """Replace `connection` with the kinds that it stands for."""
+    return {*ids, *(CONNECTION_ERROR_KINDS if "connection" in ids else ())} - {"connection"}

@@ -3,59 +3,13 @@
 Log findings only add evidence and fix steps. They never remove or replace server findings.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import SEVERITY_ORDER, Diagnosis, rank_diagnoses
 from sturdis.health.doctor.logs import restarts, timeline
-from sturdis.health.doctor.rules.advice import join_steps
-
-_SAVE_FAILURE_FINDINGS = ("persistence.snapshots", "persistence.write", "ping MISCONF:")
-
-SERVER_FINDINGS_BY_KIND: Mapping[str, tuple[str, ...]] = {
-    "aof_failed": ("persistence.write",),
-    "busy": ("ping BUSY",),
-    "clusterdown": ("slots.served",),
-    "data_denied": _SAVE_FAILURE_FINDINGS,
-    "disk_full": _SAVE_FAILURE_FINDINGS,
-    "eviction": ("memory.policy",),
-    "loading": ("ping LOADING",),
-    "masterdown": ("role",),
-    "max_clients": ("clients",),
-    "noreplicas": ("replicas",),
-    "oom": ("memory.used",),
-    "overcommit": ("memory.overcommit",),
-    "quota": ("quota",),
-    "readonly": ("role",),
-    "save_failed": _SAVE_FAILURE_FINDINGS,
-    "slow_disk": ("persistence.fsync", "disk.slow"),
-    "snapshot_failed": ("persistence.snapshots",),
-    "wrong_password": ("clients.denied WRONGPASS:",),
-}
-"""Maps each log error kind to the equivalent server findings. Each entry is an ID, optionally
-followed by the first word of its evidence. Findings with the same headline also match."""
-
-_STALL_FINDINGS = ("jobs.stalling", "jobs.stalled", "jobs.moved")
-
-QUEUE_FINDINGS_BY_KIND: Mapping[str, tuple[str, ...]] = {
-    "job_missing": ("jobs.displaced", "jobs.missing", "keys.evicted"),
-    "job_state": _STALL_FINDINGS,
-    "lock_lost": _STALL_FINDINGS,
-    "moved": ("errors.rising",),
-    "no_handler": ("jobs.aborted",),
-    "process_restarts": ("workers.crashing",),
-    "sandbox": ("jobs.aborted",),
-    "stalled": _STALL_FINDINGS,
-}
-"""Maps each error kind to the active server findings that it only adds evidence to."""
-
-_KINDS_WITH_EXTRA_ADVICE = ("data_denied", "disk_full", "max_clients", "readonly")
-"""Error kinds that provide a cause or a client-side fix that the server finding lacks."""
-
-_SUPERSEDING_FINDINGS = {"data_denied": "persistence.folder"}
-"""Maps log error kinds to server findings that make their advice irrelevant. For example, changing
-permissions cannot fix a deleted directory."""
+from sturdis.health.doctor.logs.kinds import LogErrorKind, expand_kind_ids, load_kinds
 
 _WORKER_BLOCKING_IDS = {
     f"logs.{kind}" for kind in (*timeline.BLOCKING_KINDS, restarts.PROCESS_RESTART_KIND)
@@ -71,19 +25,19 @@ def merge_findings(
     id_map = {}
     server_ids = {finding.id for finding in of_server}
     for log_finding in of_log:
-        kind = log_finding.id.removeprefix("logs.")
-        is_refuted = _SUPERSEDING_FINDINGS.get(kind) in server_ids
+        kind = load_kinds()[log_finding.id.removeprefix("logs.")]
+        is_refuted = kind.superseded_by in server_ids
         duplicate = next(
             (other for other in combined if _is_same_problem(kind, log_finding, other)), None
         )
         if is_refuted and duplicate is None:
-            duplicate = next(other for other in combined if other.id == _SUPERSEDING_FINDINGS[kind])
+            duplicate = next(other for other in combined if other.id == kind.superseded_by)
         if duplicate is None:
             log_only_findings.append(log_finding)
             continue
         id_map[log_finding.id] = duplicate.id
         combined[combined.index(duplicate)] = _add_log_evidence(
-            duplicate, log_finding, "" if is_refuted else kind
+            duplicate, log_finding, "" if is_refuted else kind.adds_advice
         )
     log_only_findings = [
         replace(log_finding, caused_by=id_map.get(log_finding.caused_by, log_finding.caused_by))
@@ -94,33 +48,56 @@ def merge_findings(
     )
 
 
-def _is_same_problem(kind: str, log_finding: Diagnosis, server_finding: Diagnosis) -> bool:
-    names = {server_finding.id, f"{server_finding.id} {server_finding.seen.partition(' ')[0]}"}
-    matching_ids = {
-        *SERVER_FINDINGS_BY_KIND.get(kind, ()),
-        *(QUEUE_FINDINGS_BY_KIND.get(kind, ()) if server_finding.is_active_problem else ()),
-    }
-    return log_finding.what == server_finding.what or (
-        not log_finding.is_over and bool(names & matching_ids)
+def find_server_cause(kind: LogErrorKind, of_server: Sequence[Diagnosis]) -> Diagnosis | None:
+    """Return the first active server finding that can cause a kind of error."""
+    earlier_kinds = [load_kinds()[name] for name in expand_kind_ids(kind.follows)]
+    for finding in of_server:
+        if finding.is_active_problem and (
+            _is_listed(finding, kind.follows_findings)
+            or any(_is_equivalent(earlier, finding) for earlier in earlier_kinds)
+        ):
+            return finding
+    return None
+
+
+def _is_listed(finding: Diagnosis, names: Sequence[str]) -> bool:
+    return finding.id in names or f"{finding.id} {finding.variant}" in names
+
+
+def _is_equivalent(kind: LogErrorKind, finding: Diagnosis) -> bool:
+    has_same_code = bool(kind.refusal) and finding.variant == kind.refusal
+    return has_same_code or _is_listed(finding, kind.same_as)
+
+
+def _is_same_problem(kind: LogErrorKind, log_finding: Diagnosis, server_finding: Diagnosis) -> bool:
+    return not log_finding.is_over and (
+        _is_equivalent(kind, server_finding)
+        or _is_listed(server_finding, kind.explains)
+        or (server_finding.is_active_problem and _is_listed(server_finding, kind.evidence_for))
     )
 
 
-def _add_log_evidence(finding: Diagnosis, log_finding: Diagnosis, kind: str) -> Diagnosis:
-    why = finding.why
-    advice = finding.do
-    if kind == "wrong_password":  # only the log shows which client is refused
-        why = f"{why}\n{log_finding.why}"
-        advice = join_steps(log_finding.do, advice)
-    elif kind in _KINDS_WITH_EXTRA_ADVICE:
-        why = f"{why}\nThe log also shows that {log_finding.what}."
-        advice = join_steps(advice, log_finding.do)
+def _add_log_evidence(finding: Diagnosis, log_finding: Diagnosis, adds_advice: str) -> Diagnosis:
+    current = finding.explanation
+    logged = log_finding.explanation
+    impact, causes, steps = "", current.causes, current.steps
+    if adds_advice == "before":
+        impact = logged.impact
+        causes += logged.causes
+        steps = logged.steps + steps
+    elif adds_advice == "after":
+        impact = f"The log also shows that {log_finding.title}."
+        steps += logged.steps
+    ordered_steps = sorted(steps, key=lambda step: step.is_fallback)
     return replace(
         finding,
         severity=min(finding.severity, log_finding.severity, key=SEVERITY_ORDER.index),
-        seen=f"{finding.seen}\nin the log: {log_finding.seen.splitlines()[0]}",
-        why=why,
-        do=advice,
         since=finding.since or log_finding.since,
+    ).revise(
+        listing=(*current.listing, f"in the log: {logged.summary}"),
+        impact="\n".join(filter(None, (current.impact, impact))),
+        causes=causes,
+        steps=ordered_steps,
     )
 
 

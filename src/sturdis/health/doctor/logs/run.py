@@ -46,11 +46,13 @@ def examine_logs(
         UsageError: `usage` if a log is unreadable, or an address or rule is invalid.
     """
     rules = ignoring.parse(ignore).with_rules(spec.ignore if spec else ())
-    address = None
+    address = commands = None
     has_target = True
     if not isinstance(target, ClusterRequest):
         try:
-            address = _get_explicit_address(locate(target, reads_only=True))
+            resolved_target = locate(target, reads_only=True)
+            address = _get_explicit_address(resolved_target)
+            commands = resolved_target.commands if address else None
         except TargetError as error:
             if error.code not in NO_TARGET_ERROR_CODES or store is not None:
                 raise
@@ -65,7 +67,7 @@ def examine_logs(
     try:
         server_report = apply_ignore_rules(doctor(target, spec, store=store, expect=expect), rules)
     except (TargetError, AccessError, ClusterError) as error:
-        log_only_report = findings.diagnose_logs(title, scan, now=time.time())
+        log_only_report = findings.diagnose_logs(title, scan, now=time.time(), commands=commands)
         return apply_ignore_rules(
             replace(
                 log_only_report, unseen=(*log_only_report.unseen, _report_unchecked_server(error))
@@ -74,8 +76,16 @@ def examine_logs(
         )
     is_explicit = address is not None or isinstance(target, ClusterRequest)
     server = observe.read_server_state(target, spec, server_report) if is_explicit else None
+    log_report = findings.diagnose_logs(
+        title,
+        scan,
+        server,
+        time.time(),
+        server_findings=server_report.found if is_explicit else (),
+        commands=server_report.commands if is_explicit else None,
+    )
     # Apply the rules before merging, so ignoring a server finding does not hide the log finding.
-    log_report = apply_ignore_rules(findings.diagnose_logs(title, scan, server, time.time()), rules)
+    log_report = apply_ignore_rules(log_report, rules)
     return _combine_reports(log_report, server_report, is_explicit=is_explicit)
 
 

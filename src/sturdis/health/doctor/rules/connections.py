@@ -18,6 +18,7 @@ from sturdis.health.doctor.facts import (
     ServerActivity,
 )
 from sturdis.health.doctor.history import MIN_PATTERN_JOBS, RecentQueueHistory, SampledJob
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules.advice import format_ids
 from sturdis.model import replies
 from sturdis.model.bullmq.queues import (
@@ -113,37 +114,40 @@ def _diagnose_socket_timeout(
     queue: Queue, workers: Sequence[ClientConnection], seconds: float
 ) -> Diagnosis:
     library = ClientLibrary(detect_common_client(workers))
-    return Diagnosis(
+    return Diagnosis.create(
         id="workers.timeout",
         severity=Severity.SERIOUS,
-        what="workers are disconnected during every blocking read",
-        seen=f"{queue}: the blocking connection of {pluralize(len(workers), 'worker')} (at "
-        f"{format_ids({worker.host for worker in workers})}) was closed during its first read, and "
-        f"reopened {format_duration(seconds)} after the previous connection was opened. "
-        "The workers' "
-        "other connections stayed open",
-        why=f"{BLOCKING_READ_MESSAGE} If the client or a proxy has a shorter read timeout, "
+        title="workers are disconnected during every blocking read",
+        subject=str(queue),
+        summary=f"the blocking connection of {pluralize(len(workers), 'worker')} (at "
+        f"{format_ids({worker.host for worker in workers})}) was closed during its "
+        f"first read, and reopened {format_duration(seconds)} after the previous "
+        "connection was opened",
+        evidence=["the workers' other connections stayed open"],
+        impact=f"{BLOCKING_READ_MESSAGE} If the client or a proxy has a shorter read timeout, "
         "it treats the "
         "connection as dead. The worker logs an error each time, and may pick up jobs late.",
-        do=f"{library.format_option_advice('socket_timeout')}\nIf you use a proxy, "
-        "increase its timeout too",
+        steps=(
+            library.format_option_advice("socket_timeout"),
+            "if you use a proxy, increase its timeout too",
+        ),
     )
 
 
 def _diagnose_command_timeout(queue: Queue, workers: Sequence[ClientConnection]) -> Diagnosis:
     library = ClientLibrary(detect_common_client(workers))
-    return Diagnosis(
+    return Diagnosis.create(
         id="workers.timeout",
         severity=Severity.SERIOUS,
-        what="workers time out on their blocking read before the server replies",
-        seen=f"{queue}: {pluralize(len(workers), 'worker')} (at "
-        f"{format_ids({worker.host for worker in workers})}) sent more commands "
-        "while a blocking read "
-        "was still pending",
-        why=f"{BLOCKING_READ_MESSAGE} With a shorter command timeout, "
+        title="workers time out on their blocking read before the server replies",
+        subject=str(queue),
+        summary=f"{pluralize(len(workers), 'worker')} (at "
+        f"{format_ids({worker.host for worker in workers})}) sent more commands while "
+        "a blocking read was still pending",
+        impact=f"{BLOCKING_READ_MESSAGE} With a shorter command timeout, "
         "the worker logs an error and starts a new "
         "read. The abandoned read consumes the signal for the next job, so that job starts late.",
-        do=library.format_option_advice("command_timeout"),
+        steps=library.format_option_advice("command_timeout"),
     )
 
 
@@ -210,7 +214,7 @@ def has_no_blocking_reads(activity: ServerActivity) -> bool:
     )
 
 
-def report_missing_producers(activity: ServerActivity) -> Iterator[str]:
+def report_missing_producers(activity: ServerActivity) -> Iterator[Note]:
     """Yield a note if workers are idle and no producer seems to be connected."""
     queues = activity.visible_queues
     clients = activity.visible_clients
@@ -234,14 +238,18 @@ def report_missing_producers(activity: ServerActivity) -> Iterator[str]:
     ]
     if ages and min(ages) < SETTLE_SECONDS:
         return
-    last_job_note = f" The last job was added {format_duration(min(ages))} ago." if ages else ""
-    yield (
-        f"workers are waiting for jobs in {format_ids(queue.name for queue in worker_queues)}, "
-        "but no separate "
-        f"producer connection was found.{last_job_note}\n"
-        "If your application is adding jobs right now, they are going to a different server. "
-        "Check that the Redis hostname resolves to the same address for your producers and your "
-        "workers"
+    last_job_note = f"the last job was added {format_duration(min(ages))} ago" if ages else ""
+    yield Note.create(
+        "no_producers",
+        summary="workers are waiting for jobs in "
+        f"{format_ids(queue.name for queue in worker_queues)}, but no separate "
+        "producer connection was found",
+        evidence=[
+            last_job_note,
+            ("if your application is adding jobs right now, they are going to a different server"),
+        ],
+        steps="check that the Redis hostname resolves to the same address for your producers and "
+        "your workers",
     )
 
 
@@ -259,7 +267,7 @@ MIN_WORK_SECONDS = 0.2
 RECENT_SECONDS = 3600
 
 
-def report_outlier_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+def report_outlier_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[Note]:
     """Yield a note if one worker fails all its jobs, or completes them suspiciously fast."""
     history = queue.history
     hosts = [worker.host for worker in activity.get_workers(queue.queue) if worker.has_fetched]
@@ -277,11 +285,13 @@ def report_outlier_workers(queue: QueueSamples, activity: ServerActivity) -> Ite
             and len(completed) >= MIN_PATTERN_JOBS
             and worker not in healthy_workers
         ):
-            yield (
-                f"{queue.name}: {_format_worker_names({worker})} failed {count} recent "
-                "jobs and completed none, "
-                f"while {_format_worker_names(healthy_workers)} completed jobs. "
-                "Compare the workers' code and settings"
+            yield Note.create(
+                "failing_worker",
+                subject=queue.name,
+                summary=f"{_format_worker_names({worker})} failed {count} recent jobs and "
+                "completed "
+                f"none, while {_format_worker_names(healthy_workers)} completed jobs",
+                steps="compare the workers' code and settings",
             )
     instant_jobs, normal_jobs = _split_by_duration(completed)
     is_identified = {job.worker for job in instant_jobs}.isdisjoint(
@@ -296,14 +306,19 @@ def report_outlier_workers(queue: QueueSamples, activity: ServerActivity) -> Ite
         if is_identified
         else "one of the workers"
     )
-    yield (
-        f"{queue.name}: {len(instant_jobs)} recent jobs named "
-        f"{make_printable(instant_jobs[0].name)} completed "
-        f"instantly, while {len(normal_jobs)} others took about "
-        f"{1000 * median(map(_get_duration, normal_jobs)):.0f}ms. "
-        "If jobs are completing without doing "
-        f"their work, {suspect} is running an empty or outdated processor. Worker hosts: "
-        f"{format_ids(set(hosts)) or 'none connected'}"
+    yield Note.create(
+        "instant_jobs",
+        subject=queue.name,
+        summary=f"{len(instant_jobs)} recent jobs named {make_printable(instant_jobs[0].name)} "
+        f"completed instantly, while {len(normal_jobs)} others took about "
+        f"{1000 * median(map(_get_duration, normal_jobs)):.0f}ms",
+        evidence=[
+            (
+                f"if jobs are completing without doing their work, {suspect} is running an "
+                "empty or outdated processor"
+            ),
+            f"worker hosts: {format_ids(set(hosts)) or 'none connected'}",
+        ],
     )
 
 

@@ -9,12 +9,14 @@ from collections.abc import Collection, Iterator, Sequence
 from msgspec import Struct
 
 from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.verify.checks.advice import introduce_steps
 from sturdis.model.aof import guard, legacy_formats
 from sturdis.model.aof.legacy_formats import FolderScan
 from sturdis.model.aof.scan import AofScanResult, TailKind
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands, shell_command
 from sturdis.model.facts import OldSnapshot
 from sturdis.model.report import Severity
+from sturdis.model.steps import Steps, keep_together, make_step
 from sturdis.text.invocation import sturdis
 from sturdis.text.units import capitalize, human_bytes, pluralize
 
@@ -143,15 +145,15 @@ def diagnose(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
 
 
 def _diagnose_unsaved_data(contents: FolderScan) -> Diagnosis:
-    return Diagnosis(
+    return Diagnosis.create(
         id="persistence.appendonly",
         severity=Severity.SERIOUS,
-        what="do not stop the server that uses this directory: "
+        title="do not stop the server that uses this directory: "
         "it has data that exists only in memory",
-        seen=legacy_formats.describe_server(contents),
-        why="The server does not write an append-only file. Any data that has not been saved to a "
-        "file is lost when the server stops.",
-        do=legacy_formats.build_persist_advice(contents),
+        summary=legacy_formats.describe_server(contents),
+        impact="The server does not write an append-only file. Any data that has not been saved "
+        "to a file is lost when the server stops.",
+        steps=keep_together(legacy_formats.build_persist_advice(contents)),
         now=True,
     )
 
@@ -164,20 +166,26 @@ def _diagnose_ignored_snapshot(contents: FolderScan) -> Iterator[Diagnosis]:
     precondition = "no server is using the directory"
     if contents.server:
         precondition = f"process {contents.server.pid} has exited"
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="persistence.appendonly",
         severity=Severity.SERIOUS,
-        what="a server started empty and ignored an existing snapshot",
-        seen=f"{path} has {snapshot.keys} keys, "
-        f"but {guard.AOF_DIRNAME} was created later with no keys",
-        why="With appendonly yes, the server does not load snapshots. "
+        title="a server started empty and ignored an existing snapshot",
+        summary=f"{path} has {snapshot.keys} keys, but {guard.AOF_DIRNAME} was created later "
+        "with no keys",
+        impact="With appendonly yes, the server does not load snapshots. "
         "If it has save rules, its next "
         "snapshot will overwrite this file.",
-        do="keep a copy of the snapshot now:\n"
-        f"  {OldSnapshot(path, contents.find_unused_copy_path(snapshot.name)).backup_command}\n"
-        f"To go back to the snapshot, make sure that {precondition}, then run:\n"
-        f"  {legacy_formats.build_use_snapshot_command(contents, snapshot)}\n"
-        f"Data that was written after the snapshot is then kept in {contents.copy}",
+        steps=(
+            make_step(
+                "keep a copy of the snapshot now",
+                OldSnapshot(path, contents.find_unused_copy_path(snapshot.name)).backup_command,
+            ),
+            make_step(
+                f"to go back to the snapshot, make sure that {precondition}, then run",
+                legacy_formats.build_use_snapshot_command(contents, snapshot),
+            ),
+            f"data that was written after the snapshot is then kept in {contents.copy}",
+        ),
         now=True,
     )
 
@@ -188,84 +196,100 @@ def _diagnose_damaged_aof(
     repair = DEFAULT_COMMANDS.sturdis("repair", files.folder, "--dry-run")
     if files.conversion:
         repair = f"{files.conversion} && {repair}"
-    evidence = f"{problem.what}. {capitalize(problem.why)} ({problem.code})"
+    evidence = [f"{problem.why} ({problem.code})"]
     if files.is_live:
-        return Diagnosis(
+        return Diagnosis.create(
             id="aof.damaged",
             severity=Severity.SERIOUS,
-            what="do not restart: the running server's append-only file is damaged",
-            seen=evidence,
-            why="The server does not read this file while it runs, "
+            title="do not restart: the running server's append-only file is damaged",
+            summary=problem.what,
+            evidence=evidence,
+            impact="The server does not read this file while it runs, "
             "so the data in memory is intact. "
             "But the next start would fail, and later writes would exist only in the part of the "
             "file after the damage. Zero bytes in the middle of the file are typical of a disk "
             "that filled up and then had space again.",
-            do="rewrite the append-only file from memory now, "
-            "before any restart. No data is lost:\n"
-            f"  {commands.redis('bgrewriteaof')}\n"
-            f"If the server has already stopped, see what can be recovered:\n  {repair}",
+            steps=(
+                make_step(
+                    "rewrite the append-only file from memory now, before any restart. No data is "
+                    "lost",
+                    commands.redis("bgrewriteaof"),
+                ),
+                make_step("if the server has already stopped, see what can be recovered", repair),
+            ),
         )
-    return Diagnosis(
+    return Diagnosis.create(
         id="aof.damaged",
         severity=Severity.CRITICAL,
-        what="the append-only file is damaged",
-        seen=evidence,
-        why="A server will either refuse to load this file, or start and lose data. Running "
+        title="the append-only file is damaged",
+        summary=problem.what,
+        evidence=evidence,
+        impact="A server will either refuse to load this file, or start and lose data. Running "
         "redis-check-aof --fix would discard everything after the damage.",
-        do=f"see what can be recovered and what is lost:\n  {repair}",
+        steps=make_step("see what can be recovered and what is lost", repair),
     )
 
 
 def _diagnose_torn_write(files: DataFiles) -> Iterator[Diagnosis]:
     if files.torn:
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="aof.torn",
             severity=Severity.MINOR,
-            what="the append-only file ends in the middle of a write",
-            seen=files.torn,
-            why="The server was killed or lost power during a write. "
+            title="the append-only file ends in the middle of a write",
+            summary=files.torn,
+            impact="The server was killed or lost power during a write. "
             "The incomplete write was never "
             "fully acknowledged. The next start truncates it and saves the removed bytes in cut/.",
-            do="start the server, which truncates the incomplete write:\n"
-            f"  {DEFAULT_COMMANDS.sturdis('up', '--data', files.folder)}",
+            steps=make_step(
+                "start the server, which truncates the incomplete write",
+                DEFAULT_COMMANDS.sturdis("up", "--data", files.folder),
+            ),
         )
 
 
 def _diagnose_corrupt_bytes(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
     if files.wrong_bytes:
-        rewrite = f"rewrite the append-only file:\n  {commands.redis('bgrewriteaof')}"
+        rewrite = make_step("rewrite the append-only file", commands.redis("bgrewriteaof"))
+        steps: Steps = (rewrite,)
         if not files.is_live:
             start = DEFAULT_COMMANDS.sturdis("up", "--data", files.folder)
-            rewrite = f"start the server:\n  {start}\nThen, in another terminal, {rewrite}"
-        yield Diagnosis(
+            steps = keep_together(
+                make_step("start the server", start),
+                introduce_steps("then, in another terminal,", rewrite),
+            )
+        yield Diagnosis.create(
             id="aof.wrong_byte",
             severity=Severity.MINOR,
-            what="the append-only file has a corrupt byte between two values",
-            seen=", ".join(files.wrong_bytes),
-            why="Servers skip this byte and load all the data. "
+            title="the append-only file has a corrupt byte between two values",
+            summary=", ".join(files.wrong_bytes),
+            impact="Servers skip this byte and load all the data. "
             "But the corruption points to a faulty "
             "disk, cable or memory, and a corrupt byte inside a value would not be detected.",
-            do=f"{rewrite}\nCheck the machine's system log for disk errors",
+            steps=(steps, "check the machine's system log for disk errors"),
         )
 
 
 def _diagnose_stale_files(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
     if files.stale:
         paths = files.stale[:3]
-        advice = "the next start removes these files. To remove them now, "
+        remove = shell_command("rm", *paths)
+        steps: Steps = (make_step("run", remove),)
         if files.is_live:
-            advice += (
-                "first check that no rewrite is in progress:\n"
-                f"  {commands.redis('info', 'persistence')}\nThen "
+            steps = keep_together(
+                make_step(
+                    "first check that no rewrite is in progress",
+                    commands.redis("info", "persistence"),
+                ),
+                make_step("then run", remove),
             )
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="aof.stale",
             severity=Severity.MINOR,
-            what="interrupted rewrites left temporary files behind",
-            seen=f"{pluralize(len(files.stale), 'file')} ({human_bytes(files.stale_bytes)}): "
+            title="interrupted rewrites left temporary files behind",
+            summary=f"{pluralize(len(files.stale), 'file')} ({human_bytes(files.stale_bytes)}): "
             + ", ".join(paths),
-            why="Redis does not remove these files, "
+            impact="Redis does not remove these files, "
             "and they take up disk space that the next rewrite "
             "needs.",
-            do=f"{advice}run:\n  {shell_command('rm', *paths)}",
+            steps=introduce_steps("the next start removes these files. To remove them now,", steps),
         )

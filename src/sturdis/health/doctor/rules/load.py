@@ -9,19 +9,21 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from sturdis.health.doctor.diagnosis import FALLBACK_STEPS_HEADING, Diagnosis
+from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity, ServerLoadSample, SlowCommand
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules.advice import (
     age_to_timestamp,
     format_ids,
-    format_possible_causes,
     mark_resolved,
     queue_command,
 )
 from sturdis.model import replies
 from sturdis.model.bullmq.queues import WORKER_BLOCKING_COMMANDS, Queue, iter_candidate_queues
 from sturdis.model.commands import Commands
+from sturdis.model.explanation import Explanation, list_possible_causes
 from sturdis.model.report import Severity
+from sturdis.model.steps import StepsLike, make_step, mark_fallback
 from sturdis.text.units import format_duration, make_printable, pluralize
 
 
@@ -171,7 +173,7 @@ def compute_cpu_share(load: ServerLoadSample) -> float:
     return max(0.0, after - before) / load.seconds
 
 
-def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis | str]:
+def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis | Note]:
     """Yield a diagnosis for wasteful load, and a note for load that may be legitimate."""
     load = activity.load
     if (
@@ -204,7 +206,7 @@ def _is_limiter_delaying_jobs(queue: QueueSamples) -> bool:
 
 def _diagnose_limiter_load(
     load: ServerLoadSample, costs: Mapping[str, CommandLoad], activity: ServerActivity
-) -> Diagnosis | str | None:
+) -> Diagnosis | Note | None:
     """Diagnose jobs that are fetched only to be delayed. Return a note if CPU usage is low."""
     limited_queues = [
         queue for queue in activity.visible_queues if _is_limiter_delaying_jobs(queue)
@@ -219,24 +221,37 @@ def _diagnose_limiter_load(
         return None
     queue = max(limited_queues, key=lambda queue: queue.before.waiting - queue.after.waiting)
     rate = sum(command.calls for command in costs.values()) / load.seconds
-    evidence = (
-        f"{queue.name}: the rate limiter is moving {deferred / load.seconds:,.0f} jobs per second "
-        f"to the delayed state. The server used {compute_cpu_share(load):.0%} of a CPU core for "
-        f"{rate:,.0f} commands per second"
+    note = Note.create(
+        "limiter_load",
+        subject=queue.name,
+        summary=f"the rate limiter is moving {deferred / load.seconds:,.0f} jobs per second to "
+        "the delayed state",
+        evidence=[
+            (
+                f"the server used {compute_cpu_share(load):.0%} of a CPU core for {rate:,.0f} "
+                "commands per second"
+            )
+        ],
     )
     if compute_cpu_share(load) < LIST_SCAN_CPU_SHARE:
-        return evidence
-    return Diagnosis(
+        return note
+    return Diagnosis.create(
         id="load.costly",
         severity=Severity.SERIOUS,
-        what="a rate limiter is causing high server load",
-        seen=evidence,
-        why="This limiter does not pause the workers. "
+        title="a rate limiter is causing high server load",
+        subject=queue.name,
+        summary=note.explanation.summary,
+        evidence=note.explanation.evidence,
+        impact="This limiter does not pause the workers. "
         "They pick up every waiting job as fast as they "
         "can, only to delay it, and every worker is notified of each delayed job.",
-        do="add jobs in smaller batches, or upgrade to BullMQ 3 or later, where rate-limited jobs "
-        "stay in the waiting state\n"
-        "Run only as many workers as the allowed rate needs. Extra workers only add load",
+        steps=(
+            (
+                "add jobs in smaller batches, or upgrade to BullMQ 3 or later, where "
+                "rate-limited jobs stay in the waiting state"
+            ),
+            ("run only as many workers as the allowed rate needs. Extra workers only add load"),
+        ),
     ).with_queue(queue.queue)
 
 
@@ -280,20 +295,27 @@ def _diagnose_busy_polling(
         "the application calls getNextJob() in a loop",
         "a worker's clock is ahead, or incompatible library versions share the queue",
     )
-    diagnosis = Diagnosis(
+    diagnosis = Diagnosis.create(
         id="load.polling",
         severity=Severity.SERIOUS if compute_cpu_share(load) >= BUSY_CPU_SHARE else Severity.MINOR,
-        what="workers are polling for jobs in a tight loop",
-        seen=f"{rate:.0f} requests per second found no job, "
-        f"and the server used {compute_cpu_share(load):.0%} "
-        "of a CPU core. The workers of "
-        f"{format_ids(map(str, polling_queues)) or 'at least one queue'} wait "
-        "less than a second between requests",
-        why="An idle worker normally polls every 5s, because a new job wakes it immediately.\n"
-        f"{format_possible_causes(causes)}",
-        do="remove the drainDelay option, or set it to 5 or more\n"
-        f"{FALLBACK_STEPS_HEADING}\n"
-        "Synchronize the workers' clocks, and run the same library version everywhere",
+        title="workers are polling for jobs in a tight loop",
+        summary=f"{rate:.0f} requests per second found no job, and the server used "
+        f"{compute_cpu_share(load):.0%} of a CPU core",
+        evidence=[
+            (
+                "the workers of "
+                f"{format_ids(map(str, polling_queues)) or 'at least one queue'} wait less "
+                "than a second between requests"
+            )
+        ],
+        impact="An idle worker normally polls every 5s, because a new job wakes it immediately.",
+        causes=list_possible_causes(causes),
+        steps=(
+            "remove the drainDelay option, or set it to 5 or more",
+            mark_fallback(
+                "synchronize the workers' clocks, and run the same library version everywhere"
+            ),
+        ),
     )
     return diagnosis.with_queue(polling_queues[0]) if len(polling_queues) == 1 else diagnosis
 
@@ -324,11 +346,12 @@ def _diagnose_expensive_command(
         is_cause = share >= BUSY_CPU_SHARE and seconds >= cpu_seconds / 2
     if not is_cause or calls < MIN_SLOW_CALLS or seconds / calls < MIN_COSTLY_CALL_SECONDS:
         return None
-    evidence = (
-        f"the server used {share:.0%} of a CPU core. {name.upper()} ran "
-        f"{calls / load.seconds:.0f} times per second, taking {1000 * seconds / calls:.1f}ms per "
-        "call"
-    )
+    evidence = [
+        (
+            f"{name.upper()} ran {calls / load.seconds:.0f} times per second, taking "
+            f"{1000 * seconds / calls:.1f}ms per call"
+        )
+    ]
     slow_entries = [
         entry
         for entry in load.slow
@@ -338,17 +361,19 @@ def _diagnose_expensive_command(
         filter(None, (_find_queue_for_entry(entry, activity) for entry in slow_entries)), None
     )
     if queue is not None:
-        evidence += f". The slow log shows calls on keys of {queue}"
+        evidence.append(f"the slow log shows calls on keys of {queue}")
     elif longest_queue:
         queue = longest_queue.queue
-        evidence += (
-            f". The calls are probably for {queue}, "
+        evidence.append(
+            f"the calls are probably for {queue}, "
             f"which has {_count_affected_jobs(feature, longest_queue):,} jobs to "
             "search"
         )
     return _build_diagnosis(
         what="expensive commands are causing high server load",
-        evidence=evidence,
+        observed=Explanation(
+            summary=f"the server used {share:.0%} of a CPU core", evidence=tuple(evidence)
+        ),
         feature=feature,
         queue=queue,
         commands=commands,
@@ -377,25 +402,27 @@ def _find_queue_for_entry(entry: SlowCommand, activity: ServerActivity) -> Queue
 
 
 def _build_diagnosis(
-    what: str, evidence: str, feature: ExpensiveFeature, queue: Queue | None, commands: Commands
+    what: str,
+    observed: Explanation,
+    feature: ExpensiveFeature,
+    queue: Queue | None,
+    commands: Commands,
 ) -> Diagnosis:
     why = (
         f"{feature.why} While these commands run, all other clients are blocked, and job locks "
         "may expire."
     )
-    advice = feature.do
+    steps: list[StepsLike] = [feature.do]
     if "waiting" in feature.states and feature is not SLOW_SCRIPT_FEATURE:
-        advice += (
-            "\nRun more workers until the backlog is small, because the cost grows with the backlog"
+        steps.append(
+            "run more workers until the backlog is small, because the cost grows with the backlog"
         )
     if queue is not None:
-        advice += (
-            "\nCheck how many jobs the queue has in each state:\n"
-            f"  {queue_command(commands, 'show', queue)}"
-        )
-    diagnosis = Diagnosis(
-        id="load.costly", severity=Severity.SERIOUS, what=what, seen=evidence, why=why, do=advice
-    )
+        show = queue_command(commands, "show", queue)
+        steps.append(make_step("check how many jobs the queue has in each state", show))
+    diagnosis = Diagnosis.create(
+        id="load.costly", severity=Severity.SERIOUS, title=what
+    ).with_explanation(observed.revise(impact=why, steps=steps))
     return diagnosis if queue is None else diagnosis.with_queue(queue)
 
 
@@ -427,16 +454,19 @@ def _diagnose_blocking_commands(
             (feature for feature in EXPENSIVE_FEATURES if names.intersection(feature.commands)),
             SLOW_SCRIPT_FEATURE,
         )
-        evidence = (
-            f"{f'{queue}: ' if queue else ''}{pluralize(len(entries), 'slow command')}, most "
-            f"recently {format_duration(entries[0].age)} ago. The slowest was "
-            f"{make_printable(worst.command.upper())} from "
-            f"{make_printable(worst.host) or 'a script'}, "
-            f"which took {worst.seconds:.1f}s"
+        slowest = (
+            f"the slowest was {make_printable(worst.command.upper())} from "
+            f"{make_printable(worst.host) or 'a script'}, which took {worst.seconds:.1f}s"
+        )
+        observed = Explanation(
+            subject=str(queue or ""),
+            summary=f"{pluralize(len(entries), 'slow command')}, most recently "
+            f"{format_duration(entries[0].age)} ago",
+            evidence=(slowest,),
         )
         diagnosis = _build_diagnosis(
             what="slow commands are blocking the server",
-            evidence=evidence,
+            observed=observed,
             feature=feature,
             queue=queue,
             commands=commands,
@@ -449,7 +479,7 @@ def _diagnose_blocking_commands(
 
 def _describe_normal_load(
     load: ServerLoadSample, costs: Mapping[str, CommandLoad], activity: ServerActivity
-) -> Iterator[str]:
+) -> Iterator[Note]:
     """Yield a note about possibly intentional load from jobs, polling or idle workers."""
     share = compute_cpu_share(load)
     info_calls = _count_calls(costs, "info")
@@ -460,7 +490,7 @@ def _describe_normal_load(
         top_commands = sorted(
             costs.keys() - set(SLOW_SCRIPT_FEATURE.commands), key=lambda name: -costs[name].seconds
         )
-        evidence = f"the server used {share:.0%} of a CPU core for {rate:,.0f} commands per second"
+        summary = f"the server used {share:.0%} of a CPU core for {rate:,.0f} commands per second"
         added_by_queue = {
             queue.name: queue.after.counter - queue.before.counter
             for queue in activity.visible_queues
@@ -468,46 +498,62 @@ def _describe_normal_load(
         added = sum(max(0, jobs) for jobs in added_by_queue.values())
         if 100 * _count_job_transitions(costs) < rate * load.seconds:
             top = ", ".join(name.upper() for name in top_commands[:3])
-            yield (
-                f"{evidence} (mostly {make_printable(top)}), but few jobs were added or finished. "
-                "Either a client is polling with calls such as getJobCounts(), getJobs() or "
-                "getState(), or another application is using the server"
+            yield Note.create(
+                "polling_load",
+                summary=f"{summary} (mostly {make_printable(top)}), but few jobs were added or "
+                "finished",
+                impact="Either a client is polling with calls such as getJobCounts(), getJobs() or "
+                "getState(), or another application is using the server.",
             )
         elif added:
             name = max(added_by_queue, key=added_by_queue.__getitem__)
-            yield (
-                f"{evidence}. {added_by_queue[name] / added:.0%} of the new "
-                f"jobs were added to {name}"
+            yield Note.create(
+                "job_load",
+                summary=summary,
+                evidence=[
+                    f"{added_by_queue[name] / added:.0%} of the new jobs were added to {name}"
+                ],
             )
         elif busy_queues := [
             queue.name for queue in activity.visible_queues if queue.after.counts.get("active")
         ]:
-            yield f"{evidence}. Workers are processing jobs in {format_ids(busy_queues)}"
+            yield Note.create(
+                "job_load",
+                summary=summary,
+                evidence=[f"workers are processing jobs in {format_ids(busy_queues)}"],
+            )
     elif is_polling and rate >= MIN_IDLE_COMMAND_RATE and not _count_job_transitions(costs):
-        yield _format_idle_note(
+        yield _build_idle_note(
             rate, _count_calls(costs, *WORKER_BLOCKING_COMMANDS) / load.seconds, activity
         )
 
 
-def _format_idle_note(commands: float, reads: float, activity: ServerActivity) -> str:
+def _build_idle_note(commands: float, reads: float, activity: ServerActivity) -> Note:
     """Describe the cost of idle workers, given commands and blocking reads per second."""
     daily = round(commands * 86_400, -5)
-    evidence = (
+    summary = (
         "no jobs were added or finished during the sample, but idle workers generate about "
         f"{daily:,.0f} commands per day"
     )
     if reads > 2 * _count_readers(activity) and (
         polling_queues := _find_fast_polling_queues(activity)
     ):
-        return (
-            f"{evidence}. The workers of {format_ids(map(str, polling_queues))} poll "
-            f"{reads:.0f} times per "
-            "second.\n"
-            "Set their drainDelay to 5 or more (the unit is seconds). This does not delay jobs, "
-            "because a new job wakes a worker immediately"
+        return Note.create(
+            "idle_load",
+            summary=summary,
+            evidence=[
+                (
+                    f"the workers of {format_ids(map(str, polling_queues))} poll {reads:.0f} times "
+                    "per second"
+                )
+            ],
+            steps="set their drainDelay to 5 or more (the unit is seconds). This does not delay "
+            "jobs, because a new job wakes a worker immediately",
         )
-    return (
-        f"{evidence}. Every Worker instance adds to this number.\n"
-        "To reduce it, increase drainDelay and stalledInterval, or run fewer workers with a "
-        "higher concurrency"
+    return Note.create(
+        "idle_load",
+        summary=summary,
+        evidence=["every Worker instance adds to this number"],
+        steps="to reduce it, increase drainDelay and stalledInterval, or run fewer workers with a "
+        "higher concurrency",
     )

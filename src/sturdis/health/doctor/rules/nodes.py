@@ -14,13 +14,15 @@ from sturdis.health.doctor.clients import detect_library
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import DeploymentFacts, QueueSamples, ServerActivity
 from sturdis.health.doctor.outline import PlanSummary
-from sturdis.health.doctor.rules.advice import format_ids, format_possible_causes
+from sturdis.health.doctor.rules.advice import format_ids, join_sentences
 from sturdis.health.doctor.rules.workers import MAX_RECONNECT_SECONDS
 from sturdis.model.commands import Commands
+from sturdis.model.explanation import list_possible_causes
 from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import NODE, POD, STATEFUL_SET, Manifest, get_ready_condition, is_ready
 from sturdis.model.report import Severity
-from sturdis.text.units import capitalize, format_duration, pluralize
+from sturdis.model.steps import keep_together, make_step
+from sturdis.text.units import format_duration, pluralize
 
 OUT_OF_SERVICE_KEY = "node.kubernetes.io/out-of-service"
 """Taint key that marks a node as powered off (non-graceful node shutdown).
@@ -135,29 +137,30 @@ def _build_hung_diagnosis(
     node: str, down_seconds: float, queues: Sequence[QueueSamples], activity: ServerActivity
 ) -> Diagnosis:
     names = format_ids(queue.name for queue in queues)
-    evidence = (
-        f"jobs in {names} were being processed until {node} stopped responding "
-        f"{format_duration(down_seconds)} "
-        "ago. No worker is waiting for jobs or checking for stalled jobs now"
-    )
+    evidence = ["no worker is waiting for jobs or checking for stalled jobs now"]
     severity = Severity.CRITICAL
     advice = "restart the workers and the producers. The jobs are intact"
     if (uptime := activity.get_info_number("uptime_in_seconds")) <= MAX_RECONNECT_SECONDS:
-        evidence += f". The server started {uptime}s ago"
+        evidence.append(f"the server started {uptime}s ago")
         severity = Severity.SERIOUS
         advice = f"if they have not reconnected within {MAX_RECONNECT_SECONDS}s, {advice}"
-    return Diagnosis(
+    return Diagnosis.create(
         id="clients.hung",
         severity=severity,
-        what=f"workers have not reconnected since node {node} went down",
-        seen=evidence,
-        why=(
+        title=f"workers have not reconnected since node {node} went down",
+        summary=f"jobs in {names} were being processed until {node} stopped responding "
+        f"{format_duration(down_seconds)} ago",
+        evidence=evidence,
+        impact=(
             "Unless the workers were running on that node, they are still waiting on their old "
             "connections to it. A crashed node does not close its connections, so workers and "
             "producers hang for up to 15 minutes without logging an error."
         ),
-        do=f"{advice}\nTo prevent this in the future, set proxy.everyNode: true in sturdis.yaml\n"
-        + detect_library(queues[0], activity).format_option_advice("dead_connections"),
+        steps=(
+            advice,
+            "to prevent this in the future, set proxy.everyNode: true in sturdis.yaml",
+            detect_library(queues[0], activity).format_option_advice("dead_connections"),
+        ),
     )
 
 
@@ -174,30 +177,31 @@ def _diagnose_unresponsive_node(deployment: DeploymentFacts, node: Manifest) -> 
     name = node["metadata"]["name"]
     pod = _pod_name(deployment)
     if deployment.answers is True:
-        return Diagnosis(
+        return Diagnosis.create(
             id="node.kubelet",
             severity=Severity.SERIOUS,
-            what=f"node {name} has stopped reporting, but pod {pod} on it still responds",
-            seen=f"{describe_node_outage(deployment, node)}. "
-            "The pod responds through the API server",
-            why=(
+            title=f"node {name} has stopped reporting, but pod {pod} on it still responds",
+            summary=describe_node_outage(deployment, node),
+            evidence=["the pod responds through the API server"],
+            impact=(
                 "The machine is running, but its kubelet is down or cannot reach the API server. "
                 "If the pod exits, it will not be restarted. The Service may also have stopped "
                 "routing traffic to the pod."
             ),
-            do=f"restart the kubelet on {name}. Do not mark the node as powered off",
+            steps=f"restart the kubelet on {name}. Do not mark the node as powered off",
         )
     what = f"node {name} has stopped reporting, and pod {pod} is stuck on it"
     move_command = deployment.commands.sturdis("doctor", "--node-is-off", name)
-    evidence = _format_evidence(deployment, node)
+    summary, *evidence = _list_evidence(deployment, node)
     if is_out_of_service(node):
-        return Diagnosis(
+        return Diagnosis.create(
             id="node.silent",
             severity=Severity.CRITICAL,
-            what=what,
-            seen=f"{evidence}. The node is marked as powered off",
-            why="The node has the out-of-service taint, but the pod has not been moved yet.",
-            do=f"finish moving the pod, and wait until it is ready:\n  {move_command}",
+            title=what,
+            summary=summary,
+            evidence=(*evidence, "the node is marked as powered off"),
+            impact="The node has the out-of-service taint, but the pod has not been moved yet.",
+            steps=make_step("finish moving the pod, and wait until it is ready", move_command),
         )
     why = "Kubernetes does not move the pod automatically."
     if deployment.state.pod and deployment.state.pod["metadata"].get("deletionTimestamp"):
@@ -206,19 +210,25 @@ def _diagnose_unresponsive_node(deployment: DeploymentFacts, node: Manifest) -> 
             "replaces it within a minute if its "
             f"{longhorn.POLICY_SETTING_NAME} setting allows that."
         )
-    return Diagnosis(
+    return Diagnosis.create(
         id="node.silent",
         severity=Severity.CRITICAL,
-        what=what,
-        seen=evidence,
-        why=f"{why} {SPLIT_BRAIN_WARNING}",
-        do=f"{CHECK_POWER_ADVICE}\nOnly if it is powered off, "
-        f"move the pod to another node:\n  {move_command}\n"
-        "If the machine is running, fix its network instead. The pod then continues on that node",
+        title=what,
+        summary=summary,
+        evidence=evidence,
+        impact=f"{why} {SPLIT_BRAIN_WARNING}",
+        steps=keep_together(
+            CHECK_POWER_ADVICE,
+            make_step("only if it is powered off, move the pod to another node", move_command),
+            (
+                "if the machine is running, fix its network instead. The pod then continues "
+                "on that node"
+            ),
+        ),
     )
 
 
-def _format_evidence(deployment: DeploymentFacts, node: Manifest) -> str:
+def _list_evidence(deployment: DeploymentFacts, node: Manifest) -> list[str]:
     details = [
         describe_node_outage(deployment, node),
         describe_stuck_pod(deployment),
@@ -228,7 +238,7 @@ def _format_evidence(deployment: DeploymentFacts, node: Manifest) -> str:
         details.append(
             f"could not check whether the pod still responds: {deployment.answers.reason}"
         )
-    return ". ".join((details[0], *map(capitalize, details[1:])))
+    return details
 
 
 def _diagnose_unreachable_node(deployment: DeploymentFacts, name: str) -> Diagnosis:
@@ -236,45 +246,53 @@ def _diagnose_unreachable_node(deployment: DeploymentFacts, name: str) -> Diagno
         "the node has just crashed, which Kubernetes takes 40 to 50s to notice",
         "only the node's kubelet is down or unreachable, and the server is still running",
     )
-    return Diagnosis(
+    return Diagnosis.create(
         id="node.unreachable",
         severity=Severity.SERIOUS,
-        what=f"node {name} is not responding, so pod {_pod_name(deployment)} cannot be checked",
-        seen="the API server responds, but cannot reach the node's kubelet: "
+        title=f"node {name} is not responding, so pod {_pod_name(deployment)} cannot be checked",
+        summary="the API server responds, but cannot reach the node's kubelet: "
         f"{deployment.kubelet_error}",
-        why=format_possible_causes(causes),
-        do=f"{CHECK_POWER_ADVICE}\nCheck again in a minute. "
-        "If the node has stopped reporting by then, "
-        f"this shows how to move the pod:\n  {deployment.commands.sturdis('doctor')}\n"
-        "If the node is still reporting, allow traffic from the API server to its kubelet "
-        "(port 10250)",
+        causes=list_possible_causes(causes),
+        steps=keep_together(
+            CHECK_POWER_ADVICE,
+            make_step(
+                "check again in a minute. If the node has stopped reporting by then, this "
+                "shows how to move the pod",
+                deployment.commands.sturdis("doctor"),
+            ),
+            (
+                "if the node is still reporting, allow traffic from the API server to its "
+                "kubelet (port 10250)"
+            ),
+        ),
     )
 
 
 def _diagnose_unhealthy_node(node: Manifest) -> Diagnosis:
     name = node["metadata"]["name"]
     condition = get_ready_condition(node)
-    return Diagnosis(
+    return Diagnosis.create(
         id="node.unwell",
         severity=Severity.SERIOUS,
-        what=f"node {name} reports that it is not ready",
-        seen=(
-            f"not ready since {condition.get('lastTransitionTime')} ({condition.get('reason')}): "
-            f"{condition.get('message')}"
-        ),
-        why="The kubelet is still reporting, so the machine is up. Its pods may still be running.",
-        do=f"fix the problem that {name} reports. Check its container runtime, disk and network",
+        title=f"node {name} reports that it is not ready",
+        summary=f"not ready since {condition.get('lastTransitionTime')} "
+        f"({condition.get('reason')}): {condition.get('message')}",
+        impact="The kubelet is still reporting, so the machine is up. Its pods may still be "
+        "running.",
+        steps=f"fix the problem that {name} reports. Check its container runtime, disk and network",
     )
 
 
 def _diagnose_leftover_taint(deployment: DeploymentFacts, name: str) -> Diagnosis:
-    return Diagnosis(
+    return Diagnosis.create(
         id="node.returned",
         severity=Severity.MINOR,
-        what=f"node {name} is back online, but is still marked as powered off",
-        seen=f"the node is Ready, and has the taint {OUT_OF_SERVICE_KEY}",
-        why="No pods can run on the node until the taint is removed.",
-        do=f"remove the taint:\n  {deployment.commands.sturdis('doctor', '--node-returned', name)}",
+        title=f"node {name} is back online, but is still marked as powered off",
+        summary=f"the node is Ready, and has the taint {OUT_OF_SERVICE_KEY}",
+        impact="No pods can run on the node until the taint is removed.",
+        steps=make_step(
+            "remove the taint", deployment.commands.sturdis("doctor", "--node-returned", name)
+        ),
     )
 
 
@@ -425,7 +443,7 @@ def plan_node_off(
         is_declared=is_out_of_service(node),
         pod_name=_pod_name(deployment),
         pod_uid=pod["metadata"]["uid"] if pod and is_pod_on_node else None,
-        evidence=_format_evidence(deployment, node),
+        evidence=join_sentences(*_list_evidence(deployment, node)),
         pods=named.pods,
         seconds=seconds,
         commands=deployment.commands,

@@ -5,11 +5,12 @@ from collections.abc import Iterator, Sequence
 
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ClientConnection, ServerActivity
-from sturdis.health.doctor.rules.advice import format_possible_causes, join_steps
 from sturdis.model import replies
 from sturdis.model.commands import Commands
+from sturdis.model.explanation import list_possible_causes
 from sturdis.model.render.haproxy_conf import CONNECTIONS_PER_ROLE
 from sturdis.model.report import Severity
+from sturdis.model.steps import make_step
 from sturdis.text.units import human_bytes, make_printable, pluralize
 
 REUSE_QUEUE_ADVICE = "create each Queue once, and reuse it"
@@ -62,15 +63,17 @@ def _diagnose_connection_churn(activity: ServerActivity, commands: Commands) -> 
         "a health check runs without a pause",
         "workers keep losing their connection",
     )
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="clients.churn",
         severity=Severity.MINOR,
-        what="clients reconnect constantly",
-        seen=f"{reconnects:,} connections were closed and reopened in {activity.seconds:.1f}s",
-        why="Each connection costs a handshake, "
-        f"which is expensive with TLS.\n{format_possible_causes(causes)}",
-        do=join_steps(
-            f"find the new connections, which have age=0:\n  {commands.redis('client', 'list')}",
+        title="clients reconnect constantly",
+        summary=f"{reconnects:,} connections were closed and reopened in {activity.seconds:.1f}s",
+        impact="Each connection costs a handshake, which is expensive with TLS.",
+        causes=list_possible_causes(causes),
+        steps=(
+            make_step(
+                "find the new connections, which have age=0", commands.redis("client", "list")
+            ),
             REUSE_QUEUE_ADVICE,
         ),
     )
@@ -96,19 +99,20 @@ def _diagnose_connection_leak(clients: Sequence[ClientConnection]) -> Iterator[D
     for host, count in Counter(client.host for client in idle).most_common(1):
         if count < MIN_LEAKED_CONNECTIONS:
             return
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="clients.leak",
             severity=Severity.MINOR,
-            what="one host holds many idle connections",
-            seen=f"{count:,} of {len(clients):,} connections are from {host}, "
-            "have no name, and have "
-            f"been idle for at least {MIN_IDLE_SECONDS}s",
-            why="BullMQ uses one connection for a Queue and two for a Worker. If the number keeps "
-            "growing, an application creates a Queue for each request and never closes it.",
-            do=join_steps(
+            title="one host holds many idle connections",
+            summary=f"{count:,} of {len(clients):,} connections are from {host}, have no name, and "
+            f"have been idle for at least {MIN_IDLE_SECONDS}s",
+            impact="BullMQ uses one connection for a Queue and two for a Worker. If the number "
+            "keeps growing, an application creates a Queue for each request and never closes it.",
+            steps=(
                 REUSE_QUEUE_ADVICE,
-                "until then, restart that application. Do not use the server's `timeout` setting, "
-                "because it would disconnect workers too",
+                (
+                    "until then, restart that application. Do not use the server's `timeout` "
+                    "setting, because it would disconnect workers too"
+                ),
             ),
         )
 
@@ -126,14 +130,16 @@ def _diagnose_unread_replies(
     worst = max(slow_clients, key=lambda client: client.pending)
     behavior = "is running MONITOR" if MONITOR_FLAG in worst.flags else "is not reading its replies"
     name = f" ({make_printable(worst.name)})" if worst.name else ""
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="clients.slow",
         severity=Severity.SERIOUS if worst.pending >= MIN_UNREAD_BYTES else Severity.MINOR,
-        what="a client makes the server buffer replies",
-        seen=f"the client at {worst.address}{name} {behavior}. The server has buffered "
-        f"{human_bytes(worst.pending)} for it",
-        why="Unread replies stay in the server's memory, which leaves less room for jobs.",
-        do=f"disconnect the client:\n  {commands.redis('client', 'kill', 'addr', worst.address)}",
+        title="a client makes the server buffer replies",
+        summary=f"the client at {worst.address}{name} {behavior}",
+        evidence=[f"the server has buffered {human_bytes(worst.pending)} for it"],
+        impact="Unread replies stay in the server's memory, which leaves less room for jobs.",
+        steps=make_step(
+            "disconnect the client", commands.redis("client", "kill", "addr", worst.address)
+        ),
     )
 
 
@@ -147,17 +153,17 @@ def _diagnose_unnamed_workers(
         f"{client.command} by {client.library or 'an unknown library'}"
         for client in unnamed_workers
     )
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="clients.contract",
         severity=Severity.MINOR,
-        what="worker connections have no name",
-        seen=f"{pluralize(len(unnamed_workers), 'unnamed connection')}: "
+        title="worker connections have no name",
+        summary=f"{pluralize(len(unnamed_workers), 'unnamed connection')}: "
         + ", ".join(f"{count} in {kind}" for kind, count in kinds.most_common(2)),
-        why="BullMQ names its workers' connections, so that they can be counted for each queue. "
+        impact="BullMQ names its workers' connections, so that they can be counted for each queue. "
         "Without names, no tool can see whether a queue has workers. Connections are unnamed with "
         "Bull 3, with a client that does not send CLIENT SETNAME, or if an ACL denies it.",
-        do=join_steps(
-            f"find out where the connections come from:\n  {commands.redis('client', 'list')}",
+        steps=(
+            make_step("find out where the connections come from", commands.redis("client", "list")),
             "if an ACL applies to them, allow +client|setname",
             "let the library open its own connections",
         ),

@@ -9,13 +9,14 @@ from sturdis.access.kubernetes import pod_problems, progress
 from sturdis.access.kubernetes.pod_problems import DeploymentProblem, container_statuses
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import DeploymentFacts
-from sturdis.health.doctor.rules.advice import format_possible_causes
 from sturdis.model import replies
+from sturdis.model.explanation import list_possible_causes
 from sturdis.model.facts import ServerFacts
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import metadata, workload
 from sturdis.model.render.objects import SERVER_CONTAINER_NAME
 from sturdis.model.report import Severity
+from sturdis.model.steps import keep_together, make_step
 from sturdis.text.units import human_bytes, pluralize
 
 MAX_KILL_AGE = timedelta(hours=1)
@@ -57,14 +58,16 @@ def diagnose_not_ready(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
         yield from map(_diagnose_pod_problem, problems)
     elif owner is not None and not progress.is_serving(state):
         watch_command = deployment.commands.kubectl("get", "pods,events", "-w")
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="pod.waiting",
             severity=Severity.CRITICAL,
-            what=f"the server is not ready yet: {progress.describe_stage(state)}",
-            seen=_format_conditions(state.pod),
-            why="The pod is starting or stopping, or a new revision is being rolled out.",
-            do=f"wait a moment, then check again:\n  {deployment.commands.sturdis('doctor')}\n"
-            f"To watch the progress, run:\n  {watch_command}",
+            title=f"the server is not ready yet: {progress.describe_stage(state)}",
+            summary=_format_conditions(state.pod),
+            impact="The pod is starting or stopping, or a new revision is being rolled out.",
+            steps=(
+                make_step("wait a moment, then check again", deployment.commands.sturdis("doctor")),
+                make_step("to watch the progress, run", watch_command),
+            ),
         )
 
 
@@ -75,13 +78,15 @@ def diagnose_stopped_archiver(deployment: DeploymentFacts) -> Iterator[Diagnosis
         return
     if cause := pod_problems.diagnose_stopped_archiver(state, deployment.commands):
         name, effect = DIAGNOSES_BY_KIND["archiver"]
-        yield Diagnosis(
+        summary, *listing = cause.why.split("\n")
+        yield Diagnosis.create(
             id=name,
             severity=Severity.SERIOUS,
-            what=f"the backup process is not running: {cause.what}",
-            seen=cause.why,
-            why=f"New data is not being backed up. {effect}",
-            do=cause.do,
+            title=f"the backup process is not running: {cause.what}",
+            summary=summary,
+            listing=listing,
+            impact=f"New data is not being backed up. {effect}",
+            steps=keep_together(cause.do),
         )
 
 
@@ -89,20 +94,30 @@ def _diagnose_pod_problem(problem: DeploymentProblem) -> Diagnosis:
     kind, _, container = problem.about.partition(" ")
     name, cause = DIAGNOSES_BY_KIND[kind]
     severity = Severity.CRITICAL if container in {"", SERVER_CONTAINER_NAME} else Severity.MINOR
-    return Diagnosis(
-        id=name, severity=severity, what=problem.what, seen=problem.why, why=cause, do=problem.do
+    summary, *listing = problem.why.split("\n")
+    return Diagnosis.create(
+        id=name,
+        severity=severity,
+        title=problem.what,
+        summary=summary,
+        listing=listing,
+        impact=cause,
+        steps=keep_together(problem.do),
     )
 
 
 def _diagnose_no_stateful_set(deployment: DeploymentFacts) -> Diagnosis:
-    return Diagnosis(
+    return Diagnosis.create(
         id="set.missing",
         severity=Severity.CRITICAL,
-        what="the StatefulSet does not exist",
-        seen="its pod still exists" if deployment.state.pod else "its pod does not exist either",
-        why="Without the StatefulSet, Kubernetes does not recreate the pod.",
-        do="if Argo CD or Flux manages the deployment, sync it again. Otherwise, recreate the "
-        f"StatefulSet:\n  {deployment.commands.sturdis('apply')}",
+        title="the StatefulSet does not exist",
+        summary="its pod still exists" if deployment.state.pod else "its pod does not exist either",
+        impact="Without the StatefulSet, Kubernetes does not recreate the pod.",
+        steps=make_step(
+            "if Argo CD or Flux manages the deployment, sync it again. Otherwise, "
+            "recreate the StatefulSet",
+            deployment.commands.sturdis("apply"),
+        ),
     )
 
 
@@ -114,13 +129,13 @@ def _diagnose_scaled_down(deployment: DeploymentFacts, owner: Manifest) -> Diagn
     )
     replicas = metadata.SENTINEL_POD_COUNT if has_sentinels else 1
     scale = deployment.commands.kubectl("scale", "statefulset", name, "--replicas", f"{replicas}")
-    return Diagnosis(
+    return Diagnosis.create(
         id="set.scaled_down",
         severity=Severity.CRITICAL,
-        what=f"statefulset/{name} has no replicas",
-        seen="spec.replicas is 0",
-        why="Someone scaled the StatefulSet down, possibly to do maintenance on its volume.",
-        do=f"if no one is working on the volume, scale the StatefulSet back up:\n  {scale}",
+        title=f"statefulset/{name} has no replicas",
+        summary="spec.replicas is 0",
+        impact="Someone scaled the StatefulSet down, possibly to do maintenance on its volume.",
+        steps=make_step("if no one is working on the volume, scale the StatefulSet back up", scale),
     )
 
 
@@ -154,11 +169,10 @@ def _downgrade_for_sidecar(
     """Downgrade the diagnosis of a killed container, since a sidecar holds no jobs."""
     pod = deployment.state.pod["metadata"]["name"] if deployment.state.pod else ""
     logs = deployment.commands.kubectl("logs", pod, "-c", container, "--previous")
-    return replace(
-        kill,
-        severity=Severity.MINOR,
-        why="This container is a sidecar, so it does not store any jobs.",
-        do=f"read its log from before the restart:\n  {logs}",
+    return replace(kill, severity=Severity.MINOR).revise(
+        causes=(),
+        impact="This container is a sidecar, so it does not store any jobs.",
+        steps=make_step("read its log from before the restart", logs),
     )
 
 
@@ -167,18 +181,20 @@ def _diagnose_oom_kill(deployment: DeploymentFacts, status: Manifest) -> Iterato
     if last.get("reason") != "OOMKilled" or not _is_recent(deployment, last.get("finishedAt")):
         return
     name = status["name"]
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="memory.killed",
         severity=Severity.SERIOUS,
-        what=f"container {name} was killed because it ran out of memory",
-        seen=f"OOMKilled at {last['finishedAt']} "
-        f"({pluralize(status.get('restartCount', 0), 'restart')} "
-        f"so far). {_describe_memory_limits(deployment, name)}",
-        why=f"{OOM_KILL_MESSAGE} Writes that had not reached the disk were lost. "
+        title=f"container {name} was killed because it ran out of memory",
+        summary=f"OOMKilled at {last['finishedAt']} "
+        f"({pluralize(status.get('restartCount', 0), 'restart')} so far)",
+        evidence=[_describe_memory_limits(deployment, name)],
+        impact=f"{OOM_KILL_MESSAGE} Writes that had not reached the disk were lost. "
         "This is likely to happen again.",
-        do="increase memory.limit in sturdis.yaml, "
-        "and leave memory.maxmemory unset. Then apply the "
-        f"change:\n  {deployment.commands.sturdis('apply')}",
+        steps=make_step(
+            "increase memory.limit in sturdis.yaml, and leave memory.maxmemory unset. "
+            "Then apply the change",
+            deployment.commands.sturdis("apply"),
+        ),
     )
 
 
@@ -190,7 +206,7 @@ def _describe_memory_limits(deployment: DeploymentFacts, container: str) -> str:
         if item["name"] == container
     ]
     info = deployment.server.info if isinstance(deployment.server, ServerFacts) else None
-    text = f"The container's memory limit is {', '.join(limits) or 'not set'}"
+    text = f"the container's memory limit is {', '.join(limits) or 'not set'}"
     if (
         container != SERVER_CONTAINER_NAME
         or not isinstance(info, Mapping)
@@ -206,36 +222,44 @@ def _diagnose_probe_kills(deployment: DeploymentFacts, status: Manifest) -> Iter
     redis = deployment.commands.redis
     if kills := _find_probe_kill_events(deployment, name, "liveness"):
         causes = ("a slow command blocked the server", "the disk hung", "the node was overloaded")
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="probe.liveness",
             severity=Severity.SERIOUS,
-            what=f"container {name} was killed by its liveness probe",
-            seen=_summarize_kills(kills),
-            why="The server did not respond to the probe for 30s. "
-            "Jobs that were interrupted will run "
-            f"again. {format_possible_causes(causes)}",
-            do=f"look for slow commands:\n  {redis('slowlog', 'get', '5')}\n"
-            f"Check for delayed or failed disk writes:\n  {redis('info', 'persistence')}",
+            title=f"container {name} was killed by its liveness probe",
+            summary=_summarize_kills(kills),
+            impact="The server did not respond to the probe for 30s. Jobs that were interrupted "
+            "will run again.",
+            causes=list_possible_causes(causes),
+            steps=(
+                make_step("look for slow commands", redis("slowlog", "get", "5")),
+                make_step("check for delayed or failed disk writes", redis("info", "persistence")),
+            ),
         )
     if kills := _find_probe_kill_events(deployment, name, "startup"):
         owner = deployment.state.stateful_set or {"metadata": {}}
         budget = (owner["metadata"].get("annotations") or {}).get(
             workload.STARTUP_BUDGET_ANNOTATION
         )
-        yield Diagnosis(
+        yield Diagnosis.create(
             id="probe.startup",
             severity=Severity.CRITICAL,
-            what=f"container {name} was killed by its startup probe",
-            seen=_summarize_kills(kills)
-            + (f". The startup time limit is {budget}" if budget else ""),
-            why="The server keeps restarting, "
+            title=f"container {name} was killed by its startup probe",
+            summary=_summarize_kills(kills),
+            evidence=[f"the startup time limit is {budget}" if budget else ""],
+            impact="The server keeps restarting, "
             "because its data takes longer to load than the startup "
             "probe allows. That time limit is calculated from maxmemory.",
-            do="increase memory.limit in sturdis.yaml, "
-            "which also extends the time limit. Then apply "
-            f"the change:\n  {deployment.commands.sturdis('apply')}\n"
-            "For an immediate workaround, increase the startupProbe's failureThreshold:\n"
-            f"  {deployment.commands.kubectl('edit', 'statefulset')}",
+            steps=(
+                make_step(
+                    "increase memory.limit in sturdis.yaml, which also extends the time limit. "
+                    "Then apply the change",
+                    deployment.commands.sturdis("apply"),
+                ),
+                make_step(
+                    "for an immediate workaround, increase the startupProbe's failureThreshold",
+                    deployment.commands.kubectl("edit", "statefulset"),
+                ),
+            ),
         )
 
 

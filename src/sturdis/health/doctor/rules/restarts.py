@@ -5,17 +5,18 @@ from collections.abc import Iterator
 from sturdis.health.doctor.diagnosis import Concern, Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
 from sturdis.health.doctor.history import DAY, HOUR, RecentQueueHistory
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules.advice import (
     age_to_timestamp,
     format_ids,
-    format_possible_causes,
-    join_steps,
 )
 from sturdis.health.doctor.rules.workers import MAX_RECONNECT_SECONDS
 from sturdis.model import replies
 from sturdis.model.commands import Commands
-from sturdis.model.precautions import RESTORE_FIRST_MESSAGE
+from sturdis.model.explanation import list_possible_causes
+from sturdis.model.precautions import RESTORE_FIRST, RESTORE_FIRST_MESSAGE
 from sturdis.model.report import Severity
+from sturdis.model.steps import make_step
 from sturdis.text.units import format_duration
 
 TOLERANCE_SECONDS = 5
@@ -39,49 +40,68 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         "Redis restarted without persistence, or without its data volume",
         "this is a new server, and no producer has connected to it yet",
     )
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="server.emptied",
         severity=Severity.SERIOUS,
-        what="Redis started empty, and may have lost its jobs and schedulers",
-        seen=f"the server started {format_duration(uptime)} ago. Workers of "
-        f"{format_ids(map(str, activity.queues_with_workers))} connected right after that, "
-        "and have been idle "
-        "ever since. No job has been added",
-        why=f"Workers reconnect without an error after a restart, even if all data is gone.\n"
-        f"{format_possible_causes(causes)}",
-        do=join_steps(
-            RESTORE_FIRST_MESSAGE,
-            f"if the server had jobs before, {ADD_SCHEDULERS_ADVICE}",
-            f"check whether the server keeps its data across restarts:\n  "
-            f"{commands.sturdis('verify')}",
+        title="Redis started empty, and may have lost its jobs and schedulers",
+        summary=f"the server started {format_duration(uptime)} ago",
+        evidence=[
+            (
+                f"workers of {format_ids(map(str, activity.queues_with_workers))} connected "
+                "right after that, and have been idle ever since"
+            ),
+            "no job has been added",
+        ],
+        impact="Workers reconnect without an error after a restart, even if all data is gone.",
+        causes=list_possible_causes(causes),
+        steps=(
+            make_step(f"if the server had jobs before, {ADD_SCHEDULERS_ADVICE}").with_precautions(
+                RESTORE_FIRST
+            ),
+            make_step(
+                "check whether the server keeps its data across restarts",
+                commands.sturdis("verify"),
+            ),
         ),
+        depends_on_order=True,
         since=age_to_timestamp(activity, uptime),
     )
 
 
-def iter_restart_notes(activity: ServerActivity, commands: Commands) -> Iterator[str]:
+def iter_restart_notes(activity: ServerActivity, commands: Commands) -> Iterator[Note]:
     """Yield a note about a recent startup or workers that have never received a job."""
     uptime = activity.get_info_number("uptime_in_seconds")
     if _has_other_explanation(activity) or _is_empty_since_restart(activity):
         return
     if is_unused(activity):
-        yield _format_unused_note(activity)
+        yield _build_unused_note(activity)
     elif _is_likely_empty_restart(activity) and (uptime < HOUR or _has_lost_settings(activity)):
         message = f"Redis started {format_duration(uptime)} ago without any jobs"
         if any(queue.after.release for queue in activity.visible_queues):  # producers started since
-            yield f"{message}. If it had jobs before, they are gone"
+            yield Note.create(
+                "started_empty",
+                summary=message,
+                evidence=("if it had jobs before, they are gone", RESTORE_FIRST_MESSAGE),
+            )
         else:
-            yield join_steps(
-                f"{message}, and workers connected right after that. If it had jobs or schedulers "
-                "before, they are gone",
-                RESTORE_FIRST_MESSAGE,
-                f"in that case, also {ADD_SCHEDULERS_ADVICE}",
+            # The advice is evidence, which is always shown: a restart can make the loss permanent.
+            yield Note.create(
+                "started_empty",
+                summary=f"{message}, and workers connected right after that",
+                evidence=(
+                    "if it had jobs or schedulers before, they are gone",
+                    RESTORE_FIRST_MESSAGE,
+                    f"in that case, also {ADD_SCHEDULERS_ADVICE}",
+                ),
             )
     elif 0 < uptime < HOUR and _has_older_data(activity):
-        yield (
-            f"Redis restarted {format_duration(uptime)} ago. "
-            "If that was not planned, check its log for "
-            f"crashes:\n  {commands.sturdis('doctor', '--logs', 'redis.log')}"
+        yield Note.create(
+            "restarted",
+            summary=f"Redis restarted {format_duration(uptime)} ago",
+            steps=make_step(
+                "if that was not planned, check its log for crashes",
+                commands.sturdis("doctor", "--logs", "redis.log"),
+            ),
         )
 
 
@@ -108,7 +128,7 @@ def is_unused(activity: ServerActivity) -> bool:
     return bool(activity.never_used_queues) and activity.coverage.is_complete and not has_jobs
 
 
-def _format_unused_note(activity: ServerActivity) -> str:
+def _build_unused_note(activity: ServerActivity) -> Note:
     causes = [
         "producers have not added a job yet, or they use another server",
         "the server lost its data, including the schedulers that your application must add again",
@@ -116,10 +136,11 @@ def _format_unused_note(activity: ServerActivity) -> str:
     # Rejected writes would also explain the lack of jobs.
     if any(replies.get_error_count(activity.after, code) for code in WRITE_ERROR_CODES):
         causes.insert(0, "the server has refused writes")
-    return (
-        f"workers are waiting on {format_ids(map(str, activity.never_used_queues))}, "
-        "but no job was "
-        f"ever added to this server.\n{format_possible_causes(causes)}"
+    return Note.create(
+        "never_used",
+        summary=f"workers are waiting on {format_ids(map(str, activity.never_used_queues))}, "
+        "but no job was ever added to this server",
+        causes=list_possible_causes(causes),
     )
 
 

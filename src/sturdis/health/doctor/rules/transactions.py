@@ -14,8 +14,9 @@ from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
+from sturdis.model.steps import Steps, keep_together, make_step
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import format_list, pluralize
+from sturdis.text.units import capitalize, format_list, pluralize
 
 LAST_AFFECTED_VERSIONS = {"redis": (8, 4, 0), "valkey": (9, 1, 0)}
 """The last versions without the fixes for redis#14541 and valkey#3983.
@@ -36,7 +37,7 @@ CAUSE_MESSAGE = (
 )
 
 GRANT_ACCESS_ADVICE = (
-    "If the default user is `off`, add `~* &* +@all` to the end of its line in the server's "
+    "if the default user is `off`, add `~* &* +@all` to the end of its line in the server's "
     "configuration or ACL file. Nobody can log in as that user while it is off. If clients do "
     "use the default user, give them their own user first"
 )
@@ -119,33 +120,35 @@ def _diagnose_undone_restore(
 ) -> Diagnosis:
     jobs = sum(sum(queue.after.counts.values()) for queue in queues)
     names = format_list([queue.queue.base for queue in queues], MAX_NAMES_SHOWN)
-    evidence = (
-        f"database {db} has {pluralize(jobs, 'restored job')} from {names}, "
-        "but no client uses that "
-        "database"
-    )
     is_certain = "swapdb" in _get_skipped_names(activity)
-    if is_certain:
-        evidence += (
-            ". ACL LOG shows that SWAPDB was denied while the server loaded its append-only file"
-        )
-    return Diagnosis(
+    denial = "ACL LOG shows that SWAPDB was denied while the server loaded its append-only file"
+    return Diagnosis.create(
         id="restore.undone",
         severity=Severity.CRITICAL if is_certain else Severity.SERIOUS,
-        what="a restart has undone a restore"
+        title="a restart has undone a restore"
         if is_certain
         else "a restart may have undone a restore",
-        seen=evidence,
-        why="Sturdis 0.1 used a transaction to swap restored keys into place. "
+        summary=f"database {db} has {pluralize(jobs, 'restored job')} from {names}, but no "
+        "client uses that database",
+        evidence=[denial] if is_certain else [],
+        impact="Sturdis 0.1 used a transaction to swap restored keys into place. "
         f"{CAUSE_MESSAGE} The restored "
         "keys then stay in a spare database, and the keys that they replaced come back.",
-        do="first rewrite the append-only file, so that the next start loads the current data:\n"
-        f"  {commands.redis('bgrewriteaof')}\n"
-        f"{_format_merge_steps(db, _find_live_database(activity, queues), commands)}\n"
-        "Jobs that finished between the restore and the restart will run again, and paused queues "
-        "will stay paused\n"
-        f"Sturdis reports this problem until you empty database {db}. Check that database for "
-        "other keys before you do",
+        steps=keep_together(
+            make_step(
+                "first rewrite the append-only file, so that the next start loads the current data",
+                commands.redis("bgrewriteaof"),
+            ),
+            _suggest_merging(db, _find_live_database(activity, queues), commands),
+            (
+                "jobs that finished between the restore and the restart will run again, and "
+                "paused queues will stay paused"
+            ),
+            (
+                f"Sturdis reports this problem until you empty database {db}. Check that "
+                "database for other keys before you do"
+            ),
+        ),
     )
 
 
@@ -169,31 +172,33 @@ def _find_live_database(
     return next(iter((*worker_dbs, *key_dbs)), None)
 
 
-def _format_merge_steps(staging_db: int, live_db: int | None, commands: Commands) -> str:
-    """Return the commands that merge a staging database's jobs into the live database."""
+def _suggest_merging(staging_db: int, live_db: int | None, commands: Commands) -> Steps:
+    """Return the steps that merge a staging database's jobs into the live database."""
     file = f"database-{staging_db}.jobs"
     if commands.address is None:  # Only a URL can select a database to restore into.
         number = str(live_db or 0)
         restore_command = commands.sturdis(
             "queues restore", file, "--source-db", number, "--new-ids"
         )
-        return (
-            "Stop your producers and workers, then export the current jobs:\n"
-            f"  {commands.sturdis('queues export', '-o', file)}\n"
-            "Swap the restored keys into place:\n"
-            f"  {commands.redis('swapdb', number, str(staging_db))}\n"
-            f"If the export contains any jobs, add them back:\n  {restore_command}"
+        return keep_together(
+            make_step(
+                "stop your producers and workers, then export the current jobs",
+                commands.sturdis("queues export", "-o", file),
+            ),
+            make_step(
+                "swap the restored keys into place",
+                commands.redis("swapdb", number, str(staging_db)),
+            ),
+            make_step("if the export contains any jobs, add them back", restore_command),
         )
     db = address.parse(commands.address).db if live_db is None else live_db
     export = format_db_command(commands, staging_db, "queues export", "-o", file)
     restore_command = format_db_command(
         commands, db, "queues restore", file, "--source-db", str(staging_db), "--new-ids"
     )
-    return (
-        f"Export the restored jobs from database {staging_db}:\n"
-        f"  {export}\n"
-        f"Add them to the jobs in database {db}:\n"
-        f"  {restore_command}"
+    return keep_together(
+        make_step(f"export the restored jobs from database {staging_db}", export),
+        make_step(f"add them to the jobs in database {db}", restore_command),
     )
 
 
@@ -218,48 +223,67 @@ def _diagnose_skipped_writes(activity: ServerActivity, commands: Commands) -> Di
             "The file has been rewritten since then, so those writes can only be recovered from "
             "a backup."
         )
-        advice = (
-            f"fix the default user's permissions. {GRANT_ACCESS_ADVICE}\n"
-            "Then reset the ACL log to clear this finding:\n"
-            f"  {commands.redis('acl', 'log', 'reset')}"
+        advice = keep_together(
+            f"fix the default user's permissions. {capitalize(GRANT_ACCESS_ADVICE)}",
+            make_step(
+                "then reset the ACL log to clear this finding",
+                commands.redis("acl", "log", "reset"),
+            ),
         )
     else:
         effect = "The skipped writes are still in the file, but only until its next rewrite."
         stop = commands.redis("config", "set", "auto-aof-rewrite-percentage", "0")
-        advice = (
-            f"turn off automatic rewrites immediately:\n  {stop}\n"
-            "Stop your producers and workers, and copy the data directory\n"
-            "Export the jobs that the server has now:\n"
-            f"  {commands.sturdis('queues export', '-o', file)}\n"
-            f"{GRANT_ACCESS_ADVICE}\n"
-            "Restart the server, then add the exported jobs back:\n"
-            f"  {commands.sturdis('queues restore', file, '--new-ids')}\n"
-            "If job IDs were reused after the server skipped the writes, repair the queues:\n"
-            f"  {commands.sturdis('queues repair')}\n"
-            "The newer job keeps a reused ID. The older job then exists only in your copy of the "
-            "data directory"
+        advice = keep_together(
+            make_step("turn off automatic rewrites immediately", stop),
+            "stop your producers and workers, and copy the data directory",
+            make_step(
+                "export the jobs that the server has now",
+                commands.sturdis("queues export", "-o", file),
+            ),
+            GRANT_ACCESS_ADVICE,
+            make_step(
+                "restart the server, then add the exported jobs back",
+                commands.sturdis("queues restore", file, "--new-ids"),
+            ),
+            make_step(
+                "if job IDs were reused after the server skipped the writes, repair the queues",
+                commands.sturdis("queues repair"),
+            ),
+            (
+                "the newer job keeps a reused ID. The older job then exists only in your copy "
+                "of the data directory"
+            ),
         )
     why = (
         f"{CAUSE_MESSAGE} Nearly all BullMQ writes are stored in the file as transactions. {effect}"
     )
-    return Diagnosis(
-        id="aof.skipped", severity=Severity.CRITICAL, what=what, seen=evidence, why=why, do=advice
+    return Diagnosis.create(
+        id="aof.skipped",
+        severity=Severity.CRITICAL,
+        title=what,
+        summary=evidence,
+        impact=why,
+        steps=advice,
     )
 
 
 def _diagnose_restart_risk(activity: ServerActivity, commands: Commands) -> Diagnosis:
-    return Diagnosis(
+    return Diagnosis.create(
         id="aof.skipped",
         severity=Severity.CRITICAL,
-        what="do not restart: the server would skip writes in its append-only file",
-        seen="the default user is not allowed to run "
-        f"{format_list(activity.denied_to_default, MAX_NAMES_SHOWN)} on "
-        "the queues' keys",
-        why=f"{CAUSE_MESSAGE} Nearly all writes by BullMQ and `{sturdis()} queues` are "
+        title="do not restart: the server would skip writes in its append-only file",
+        summary="the default user is not allowed to run "
+        f"{format_list(activity.denied_to_default, MAX_NAMES_SHOWN)} on the queues' "
+        "keys",
+        impact=f"{CAUSE_MESSAGE} Nearly all writes by BullMQ and `{sturdis()} queues` are "
         "stored in the file as "
         "transactions, so a restart would lose their changes since the last rewrite.",
-        do="rewrite the append-only file to save the current data:\n"
-        f"  {commands.redis('bgrewriteaof')}\n"
-        f"{GRANT_ACCESS_ADVICE}\n"
-        "Apply the same rules to the running server with ACL SETUSER",
+        steps=keep_together(
+            make_step(
+                "rewrite the append-only file to save the current data",
+                commands.redis("bgrewriteaof"),
+            ),
+            GRANT_ACCESS_ADVICE,
+            "apply the same rules to the running server with ACL SETUSER",
+        ),
     )

@@ -7,19 +7,21 @@ from typing import NamedTuple
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import MIN_BACKLOG_JOBS, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules.advice import (
     age_to_timestamp,
     format_ids,
     format_jobs_with_verb,
-    format_possible_causes,
     queue_command,
 )
 from sturdis.health.doctor.rules.waiting import STUCK_JOBS_ADVICE, describe_rate_limit_source
 from sturdis.health.doctor.rules.workers import MIN_CLOCK_SKEW_SECONDS
 from sturdis.model.bullmq.queues import count_unfinished
 from sturdis.model.commands import Commands
+from sturdis.model.explanation import Explanation, list_possible_causes
 from sturdis.model.replies import get_effective_memory_usage
 from sturdis.model.report import Severity
+from sturdis.model.steps import collect_steps, keep_together, make_step
 from sturdis.text.units import format_duration, format_precise_duration, make_printable, pluralize
 
 MIN_BACKLOG_SECONDS = 15
@@ -99,7 +101,7 @@ def _count_per_interval(events: Sequence[HistoryEvent], window: float) -> list[i
 
 def diagnose_backlog(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
-) -> Diagnosis | str | None:
+) -> Diagnosis | Note | None:
     """Return a diagnosis for a growing or persistent backlog, or a note if it is draining."""
     waiting = queue.after.waiting
     throughput = compute_rates(queue)
@@ -111,95 +113,82 @@ def diagnose_backlog(
         or waiting / throughput.fetched < MIN_BACKLOG_SECONDS
     ):
         return None
-    cause, advice = _explain_bottleneck(queue, activity, throughput)
-    evidence = (
-        f"{queue.name}: {format_jobs_with_verb(waiting)} waiting. "
-        f"In the last {format_duration(throughput.seconds)}, "
-        f"jobs arrived at {_format_rate(throughput.arriving)} and were picked up at "
+    bottleneck = _explain_bottleneck(queue, activity, throughput).revise(
+        subject=queue.name, summary=f"{format_jobs_with_verb(waiting)} waiting"
+    )
+    rates = (
+        f"in the last {format_duration(throughput.seconds)}, jobs arrived at "
+        f"{_format_rate(throughput.arriving)} and were picked up at "
         f"{_format_rate(throughput.fetched)}"
     )
-    show = queue_command(commands, "show", queue.queue)
-    full_advice = f"{advice}\nCheck whether the backlog is shrinking:\n  {show}"
     history = queue.history or RecentQueueHistory()
     waits = [job.wait_seconds for job in history.waiting or history.prioritized]
     oldest = max(waits, default=None)
     was_burst = (oldest or 0) < MAX_BURST_SECONDS and waiting <= queue.before.waiting
-    started_at = age_to_timestamp(activity, oldest)
-    if throughput.is_growing and not was_burst:
-        evidence += f". A new job will wait about {format_duration(waiting / throughput.fetched)}"
-        if max(oldest or 0, waiting / throughput.fetched) < MAX_BURST_SECONDS:
-            return f"{evidence}. This may be only a short burst.\n{cause}"
-        evidence += _format_memory_forecast(
-            queue, activity, throughput.arriving - throughput.fetched
-        )
-        what = "the backlog is growing"
-        return Diagnosis(
-            id="queue.backlog",
-            severity=Severity.SERIOUS,
-            what=what,
-            seen=evidence,
-            why=cause,
-            do=full_advice,
-            since=started_at,
-        )
     drain_rate = throughput.fetched - throughput.arriving
-    evidence += (
-        f". The backlog will clear in about {format_duration(waiting / drain_rate)}"
-        if drain_rate > 0
-        else ". The backlog is not shrinking"
+    if throughput.is_growing and not was_burst:
+        severity, title = Severity.SERIOUS, "the backlog is growing"
+        is_note = max(oldest or 0, waiting / throughput.fetched) < MAX_BURST_SECONDS
+        outlook = [
+            f"a new job will wait about {format_duration(waiting / throughput.fetched)}",
+            "this may be only a short burst"
+            if is_note
+            else _format_memory_forecast(queue, activity, -drain_rate),
+        ]
+    else:
+        severity, title = Severity.MINOR, "the backlog is shrinking slowly"
+        is_note = drain_rate <= 0 or waiting / drain_rate < SLOW_DRAIN_SECONDS or queue.may_be_hung
+        outlook = [
+            f"the backlog will clear in about {format_duration(waiting / drain_rate)}"
+            if drain_rate > 0
+            else "the backlog is not shrinking"
+        ]
+    explanation = bottleneck.revise(evidence=(rates, *outlook))
+    if is_note:
+        return Note("backlog", explanation.revise(steps=()))
+    show = queue_command(commands, "show", queue.queue)
+    diagnosis = Diagnosis.create(
+        id="queue.backlog", severity=severity, title=title, since=age_to_timestamp(activity, oldest)
     )
-    if drain_rate <= 0 or waiting / drain_rate < SLOW_DRAIN_SECONDS or queue.may_be_hung:
-        return f"{evidence}.\n{cause}"
-    what = "the backlog is shrinking slowly"
-    return Diagnosis(
-        id="queue.backlog",
-        severity=Severity.MINOR,
-        what=what,
-        seen=evidence,
-        why=cause,
-        do=full_advice,
-        since=started_at,
+    return diagnosis.with_explanation(explanation).extend(
+        steps=make_step("check whether the backlog is shrinking", show)
     )
 
 
-def _diagnose_limiter_backlog(queue: QueueSamples, history: RecentQueueHistory) -> Diagnosis | str:
+def _diagnose_limiter_backlog(queue: QueueSamples, history: RecentQueueHistory) -> Diagnosis | Note:
     last = max((job.due or 0 for job in history.delayed), default=0)
-    evidence = (
-        f"{queue.name}: the rate limiter has moved {pluralize(history.limits.deferred, 'job')} to "
-        f"the delayed state. The last delayed job is due in {format_duration(last)}"
-    )
     added = queue.after.counter - queue.before.counter
     is_growing = added > 0 and count_unfinished(queue.after.counts) > count_unfinished(
         queue.before.counts
     )
-    if not added:
-        evidence += ". No job was added while Sturdis sampled the queue"
     advice = "increase the limiter's max option, or add fewer jobs. Adding workers will not help"
-    why = (
-        "The limiter delays each job that exceeds the rate individually, so a large batch also "
-        "keeps the server's CPU busy until every job has been moved."
+    explanation = Explanation().revise(
+        subject=queue.name,
+        summary=f"the rate limiter has moved {pluralize(history.limits.deferred, 'job')} to the "
+        "delayed state",
+        evidence=(
+            f"the last delayed job is due in {format_duration(last)}",
+            "" if added else "no job was added while Sturdis sampled the queue",
+        ),
+        impact="The limiter delays each job that exceeds the rate individually, so a large batch "
+        "also keeps the server's CPU busy until every job has been moved.",
+        steps=advice,
     )
     if is_growing and last >= MAX_BURST_SECONDS:
-        why = f"Jobs arrive faster than the limiter allows. {why}"
-        return Diagnosis(
-            id="queue.backlog",
-            severity=Severity.SERIOUS,
-            what="the backlog is growing",
-            seen=evidence,
-            why=why,
-            do=advice,
-        )
+        impact = f"Jobs arrive faster than the limiter allows. {explanation.impact}"
+        return Diagnosis.create(
+            id="queue.backlog", severity=Severity.SERIOUS, title="the backlog is growing"
+        ).with_explanation(explanation.revise(impact=impact))
     if last < SLOW_DRAIN_SECONDS:
-        return f"{evidence}. {why} If the rate is too low, {advice}"
-    return Diagnosis(
+        return Note(
+            "limiter_backlog", explanation.revise(steps=f"if the rate is too low, {advice}")
+        )
+    return Diagnosis.create(
         id="queue.backlog",
         severity=Severity.MINOR,
-        what="the backlog is shrinking slowly",
-        seen=evidence,
-        why=why,
-        do=advice,
+        title="the backlog is shrinking slowly",
         now=True,
-    )
+    ).with_explanation(explanation)
 
 
 def _format_rate(per_second: float) -> str:
@@ -211,7 +200,7 @@ def _format_rate(per_second: float) -> str:
 
 def _explain_bottleneck(
     queue: QueueSamples, activity: ServerActivity, throughput: ThroughputRates
-) -> tuple[str, str]:
+) -> Explanation:
     """Return a description of the throughput bottleneck and advice for fixing it."""
     history = queue.history or RecentQueueHistory()
     samples = (queue.before, queue.after)
@@ -226,33 +215,40 @@ def _explain_bottleneck(
         limit = (
             f" of {pluralize(limits.rate[0], 'job')} per {limits.rate[1]:g}s" if limits.rate else ""
         )
-        return (
-            (
+        return Explanation(
+            impact=(
                 f"The queue's rate limit{limit} is the bottleneck. Workers are idle while the "
                 "limit is in effect."
             ),
-            f"{raise_limit}, or add fewer jobs. Adding workers will not help",
+            steps=collect_steps(f"{raise_limit}, or add fewer jobs. Adding workers will not help"),
         )
     if queue.is_at_concurrency:
-        return (
-            f"The queue has reached its global concurrency limit of {limits.concurrency}.",
-            "increase the limit with queue.setGlobalConcurrency(). Adding workers will not help",
+        return Explanation(
+            impact=f"The queue has reached its global concurrency limit of {limits.concurrency}.",
+            steps=collect_steps(
+                "increase the limit with queue.setGlobalConcurrency(). Adding workers will not help"
+            ),
         )
     capacity = _describe_capacity(
         history, max(active), len(activity.get_workers(queue.queue)), throughput
     )
     if has_limiter:
-        causes = format_possible_causes(
+        causes = list_possible_causes(
             ("the queue has reached its rate limit", "there are too few workers")
         )
-        return (
-            f"{capacity}\n{causes}",
-            (
-                "compare the queue's rate limit with the rate at which jobs are picked up\n"
-                f"If they are about equal, {raise_limit}\nOtherwise, {more_workers}"
+        return Explanation(
+            impact=capacity,
+            causes=causes,
+            steps=keep_together(
+                "compare the queue's rate limit with the rate at which jobs are picked up",
+                f"if they are about equal, {raise_limit}",
+                f"otherwise, {more_workers}",
             ),
         )
-    return f"There are too few workers, or they are too slow. {capacity}", more_workers
+    return Explanation(
+        impact=f"There are too few workers, or they are too slow. {capacity}",
+        steps=collect_steps(more_workers),
+    )
 
 
 def _describe_capacity(
@@ -290,7 +286,7 @@ def _format_memory_forecast(queue: QueueSamples, activity: ServerActivity, growt
     if free_bytes <= 0 or not (size and jobs) or growth <= 0:
         return ""
     return (
-        ". At this rate, the server will reach maxmemory in "
+        "at this rate, the server will reach maxmemory in "
         f"{format_duration(free_bytes * jobs / size / growth)}"
     )
 
@@ -327,20 +323,29 @@ def diagnose_starved_jobs(
     ):
         return
     count = queue.after.counts.get("prioritized", 0)
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="jobs.starved",
         severity=Severity.SERIOUS,
-        what="prioritized jobs are being starved by newer jobs",
-        seen=f"{queue.name}: {pluralize(count, 'prioritized job is', 'prioritized jobs are')} "
-        f"waiting. Job {make_printable(last.id)} has waited {format_duration(wait_seconds)}. "
-        "Jobs that were "
-        f"picked up recently waited only about {format_precise_duration(max(0, median(waits)))}",
-        why="Jobs without a priority run before all prioritized jobs. Among prioritized jobs, "
+        title="prioritized jobs are being starved by newer jobs",
+        subject=queue.name,
+        summary=f"{pluralize(count, 'prioritized job is', 'prioritized jobs are')} waiting",
+        evidence=[
+            f"job {make_printable(last.id)} has waited {format_duration(wait_seconds)}",
+            (
+                "jobs that were picked up recently waited only about "
+                f"{format_precise_duration(max(0, median(waits)))}"
+            ),
+        ],
+        impact="Jobs without a priority run before all prioritized jobs. Among prioritized jobs, "
         "lower numbers run first. A job is picked up only when no job with a higher priority "
         "is waiting.",
-        do="give every job in the queue a priority, or move these jobs to a separate queue\n"
-        "List the prioritized jobs:\n"
-        f"  {queue_command(commands, 'find', queue.queue, '--state', 'prioritized')}",
+        steps=(
+            ("give every job in the queue a priority, or move these jobs to a separate queue"),
+            make_step(
+                "list the prioritized jobs",
+                queue_command(commands, "find", queue.queue, "--state", "prioritized"),
+            ),
+        ),
         since=age_to_timestamp(activity, wait_seconds) if activity else None,
     )
 
@@ -358,7 +363,7 @@ comparison."""
 
 def diagnose_long_running_jobs(
     queue: QueueSamples, commands: Commands, activity: ServerActivity | None = None
-) -> Iterator[Diagnosis | str]:
+) -> Iterator[Diagnosis | Note]:
     """Yield a diagnosis for locked jobs that have run far longer than is usual for their queue."""
     history = queue.history
     if history is None or abs(history.checked or 0) > MIN_CLOCK_SKEW_SECONDS:
@@ -367,9 +372,10 @@ def diagnose_long_running_jobs(
     durations = history.durations
     if len(durations) < MIN_DURATION_SAMPLES:
         if (oldest := max(ages.values(), default=0)) >= LONG_JOB_NOTE_SECONDS:
-            yield (
-                f"{queue.name}: the oldest active job has been running for "
-                f"{format_duration(oldest)}"
+            yield Note.create(
+                "long_job",
+                subject=queue.name,
+                summary=f"the oldest active job has been running for {format_duration(oldest)}",
             )
         return
     threshold = max(MIN_LONG_JOB_SECONDS, LONG_JOB_FACTOR * max(durations))
@@ -382,19 +388,24 @@ def diagnose_long_running_jobs(
     if queue.after.is_bull:
         causes.insert(1, "the processor never calls done()")
     show = queue_command(commands, "show", queue.queue, max(long_jobs, key=long_jobs.__getitem__))
-    yield Diagnosis(
+    yield Diagnosis.create(
         id="jobs.overlong",
         severity=Severity.SERIOUS if queue.is_stuck else Severity.MINOR,
-        what="active jobs are running much longer than usual",
-        seen=f"{queue.name}: {len(long_jobs)} of "
-        f"{pluralize(queue.after.counts.get('active', 0), 'active job')} ({format_ids(long_jobs)}) "
-        f"{'has' if len(long_jobs) == 1 else 'have'} been running for up to "
-        f"{format_duration(max(long_jobs.values()))}. "
-        f"The last {len(durations)} completed jobs took at most "
-        f"{format_precise_duration(max(durations))}",
-        why="Jobs have no timeout by default. A job keeps its lock and its worker slot until the "
-        "processor returns.\n"
-        f"{format_possible_causes(causes)}",
-        do=f"inspect the oldest job:\n  {show}\n{STUCK_JOBS_ADVICE}",
+        title="active jobs are running much longer than usual",
+        subject=queue.name,
+        summary=f"{len(long_jobs)} of "
+        f"{pluralize(queue.after.counts.get('active', 0), 'active job')} "
+        f"({format_ids(long_jobs)}) {'has' if len(long_jobs) == 1 else 'have'} been "
+        f"running for up to {format_duration(max(long_jobs.values()))}",
+        evidence=[
+            (
+                f"the last {len(durations)} completed jobs took at most "
+                f"{format_precise_duration(max(durations))}"
+            )
+        ],
+        impact="Jobs have no timeout by default. A job keeps its lock and its worker slot "
+        "until the processor returns.",
+        causes=list_possible_causes(causes),
+        steps=(make_step("inspect the oldest job", show), STUCK_JOBS_ADVICE),
         since=age_to_timestamp(activity, max(long_jobs.values())) if activity else None,
     )
