@@ -35,7 +35,7 @@ ILL = [
         "--keep-failed 1h",
     ),
     (
-        healthy.with_queue(events_bytes=11 << 20),
+        healthy.with_queue(events=10_000, events_bytes=11 << 20),
         "bullmq.events",
         Severity.MINOR,
         "sturdis cli xtrim bull:mails:events maxlen 1000",

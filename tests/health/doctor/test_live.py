@@ -61,7 +61,7 @@ def test_error_counts_only_while_increasing(word):
     field = f"errorstat_{word}"
     finding = get_only_diagnosis(make_running_server(**make_info_change(**{field: "count=20000"})))
     assert (finding.id, finding.severity) == ("errors.rising", Severity.CRITICAL)
-    assert "(10,000/s). Clients are retrying without a delay" in finding.seen
+    assert "(10,000/s), so clients are retrying without a delay" in finding.seen
     same = healthy.INFO | {field: "count=20000"}
     assert get_diagnosis_ids(make_running_server(before=same, after=same)) == []
     slowly = get_only_diagnosis(make_running_server(**make_info_change(**{field: "count=2"})))
@@ -373,6 +373,7 @@ def test_full_memory_shows_usage_and_what_can_be_deleted():
     assert advised_commands(finding.do) == [
         "sturdis doctor --free-memory",
         "sturdis cli config set maxmemory 768mb",
+        "sturdis queues clean bull:mails",
     ]
     assert "Do not delete the failed of bull:mails" in finding.do
     assert "children of flows (2)" in finding.do

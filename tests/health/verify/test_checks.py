@@ -18,6 +18,7 @@ from sturdis.model.facts import (
 )
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Memory, Persistence, Spec
+from sturdis.model.steps import render_steps
 from tests.support.healthy_facts import (
     CONFIG,
     GIB,
@@ -198,7 +199,7 @@ def test_advised_command_fixes_a_wrong_setting():
 def test_advice_at_most_doubles_a_foreign_servers_limit():
     full = {"maxmemory": str(GIB), "used_memory": str(GIB)}
     facts = replace(with_machine(memory_limit=64 * GIB), info=INFO | full, has_spec=False)
-    assert extract_commands(suggest_higher_limit(Spec(), facts)) == [
+    assert extract_commands(render_steps(suggest_higher_limit(Spec(), facts))) == [
         "sturdis cli config set maxmemory 2gb"
     ]
 
@@ -225,7 +226,10 @@ def test_advises_a_size_only_for_a_server_with_its_own_limit(machine, size):
 def test_full_host_gets_advice_to_add_memory():
     full = {"maxmemory": str(GIB), "used_memory": str(GIB)}
     facts = replace(with_machine(memory_limit=GIB), info=INFO | full, has_spec=False)
-    assert suggest_higher_limit(Spec(), facts) == "give the server more memory, and raise maxmemory"
+    assert (
+        render_steps(suggest_higher_limit(Spec(), facts))
+        == "give the server more memory, and raise maxmemory"
+    )
 
 
 def test_a_spec_that_asks_for_always_is_not_met_by_everysec():

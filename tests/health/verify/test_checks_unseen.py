@@ -161,7 +161,10 @@ def test_only_a_complete_search_shows_that_a_server_is_a_cache(change):
     )
     assert get_check_finding(cache, "memory.policy").do == CACHE_SERVER_ADVICE
     policy = get_check_finding(replace(cache, **change), "memory.policy")
-    assert policy.seen == "maxmemory-policy allkeys-lru"
+    assert (
+        policy.seen
+        == "with maxmemory-policy allkeys-lru, the server can delete keys when it reaches maxmemory"
+    )
     assert "noeviction" in policy.do
     assert CACHE_SERVER_ADVICE not in policy.do
 

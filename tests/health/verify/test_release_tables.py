@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.model import servers
-from sturdis.model.precautions import EXPORT_WARNING_MESSAGE
 from sturdis.model.report import Verdict
 from sturdis.model.servers import ServerVersion
 from sturdis.model.spec import DEFAULT_IMAGES
@@ -40,7 +39,7 @@ def get_advised_upgrades(release):
     )
     return {
         servers.parse_product_version(*named)
-        for named in re.findall(r"switch to (\w+) ([\d.]+)", advice)
+        for named in re.findall(r"[Ss]witch to (\w+) ([\d.]+)", advice)
     }
 
 
@@ -141,9 +140,10 @@ def test_defect_headline_matches_its_evidence(fields, guarded, harm):
 def test_cure_for_a_torn_write_comes_first_and_reads_the_data(version, cure, guarded_release):
     info = {name: value for name, value in INFO.items() if name != "valkey_version"}
     facts = replace(HEALTHY, info=info | {"redis_version": version}, guarded=False)
-    first, export, _bring_back, restore = get_check_finding(facts, "server.defects").do.split("\n")
-    assert first.startswith(cure)
-    assert f"`sturdis render` with {guarded_release}" in first
-    assert first.endswith(EXPORT_WARNING_MESSAGE)
-    assert export.startswith("  sturdis queues export")
-    assert restore.startswith("  sturdis queues restore")
+    (first,) = get_check_finding(facts, "server.defects").steps
+    assert first.text.startswith(cure)
+    assert f"`sturdis render` with {guarded_release}" in first.text
+    export, restore = first.precautions
+    assert (export.when, restore.when) == ("before", "after")
+    assert export.commands[0].startswith("sturdis queues export")
+    assert restore.commands[0].startswith("sturdis queues restore")

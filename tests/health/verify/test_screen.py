@@ -145,7 +145,7 @@ def test_an_ignored_queue_is_named_while_another_is_reported():
     reports = replace(mails, queue=replace(mails.queue, name="reports"))
     facts = replace(HEALTHY, queues=(mails, reports))
     text = "\n".join(render_lines(build_report(facts, "bullmq.retention:mails")))
-    assert "Observed: bull:reports: 20,000 completed jobs" in text
+    assert "Queue bull:reports keeps 20,000 completed jobs" in text
     assert "\nignored[bullmq.retention] mails: " in text
 
 

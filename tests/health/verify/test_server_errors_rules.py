@@ -10,6 +10,7 @@ from sturdis.health.verify.checks.server_errors import is_secondary
 from sturdis.health.verify.checks.settings import round_limit, suggest_setting_change
 from sturdis.model.facts import NotVisible, PingResult, RefusedAttempt, SentinelFacts, SentinelView
 from sturdis.model.spec import Spec
+from sturdis.model.steps import render_steps
 from tests.documents import ROOT
 from tests.support.healthy_facts import GIB, HEALTHY, get_check_finding, with_config, with_info
 from tests.support.running import extract_commands
@@ -95,9 +96,9 @@ def test_no_snapshot_is_written_to_a_hijacked_path(folder):
     ("size", "typed"), [(15164121907, "14gb"), (GIB * 6 // 10, "614mb"), (1_500_000, "1500000")]
 )
 def test_a_suggested_limit_is_a_round_number(size, typed):
-    assert suggest_setting_change(HEALTHY, {"maxmemory": str(round_limit(size))}).endswith(
-        f"maxmemory {typed}"
-    )
+    assert render_steps(
+        suggest_setting_change(HEALTHY, {"maxmemory": str(round_limit(size))})
+    ).endswith(f"maxmemory {typed}")
 
 
 def test_a_setting_that_a_check_declares_is_requested():

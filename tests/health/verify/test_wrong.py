@@ -333,4 +333,4 @@ def test_failover_is_not_a_settings_change(tmp_path):
             assert "role was changed" in output
             assert "were changed" not in output
             replica.call("CONFIG", "SET", "appendonly", "yes")
-            assert "settings were changed" in sturdis("verify", url_of(replica)).stdout
+            assert "Settings were changed" in sturdis("verify", url_of(replica)).stdout

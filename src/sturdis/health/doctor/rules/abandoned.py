@@ -75,8 +75,8 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         title="a large number of queues appear to be abandoned",
         summary=summary,
         evidence=evidence,
-        impact="A queue's keys stay in Redis after close(). An application that creates a queue for "
-        "each order, user or request eventually fills memory with them.",
+        impact="A queue's keys stay in Redis after close(). An application that creates a queue "
+        "for each order, user or request eventually fills memory with them.",
         steps=guard_steps(Precaution(NO_EXPIRY_ADVICE), cleanup, SINGLE_QUEUE_ADVICE),
     )
 

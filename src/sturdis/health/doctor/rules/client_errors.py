@@ -103,8 +103,8 @@ def diagnose_max_clients(reason: str, commands: Commands) -> Diagnosis:
                 "on the server's machine, find out where the connections come from", "ss -tn"
             ),
             (
-                "restart the application that has the most connections. Its jobs stay in Redis, so do "
-                "not restart Redis"
+                "restart the application that has the most connections. Its jobs stay in Redis, so "
+                "do not restart Redis"
             ),
             make_step(
                 "then run doctor again to see who holds the remaining connections and how to "

@@ -260,8 +260,8 @@ def _diagnose_fragmentation(
         title="memory fragmentation is high",
         summary=f"the process holds {human_bytes(resident)} of resident memory, but uses only "
         f"{human_bytes(used)}",
-        impact="The kernel counts resident memory, so the container may reach its memory limit before "
-        "Redis reaches maxmemory.",
+        impact="The kernel counts resident memory, so the container may reach its memory limit "
+        "before Redis reaches maxmemory.",
         steps=(make_step("release unused memory", commands.redis("memory", "purge")), defragment),
     )
 

@@ -323,8 +323,8 @@ def _diagnose_volume_usage(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
         if free_percent < FREE_FAIL_PERCENT
         else "the volume is filling up",
         summary=f"{human_bytes(disk.free)} of {human_bytes(disk.total)} free ({free_percent:.0f}%)",
-        impact="A full volume stops all writes. Rewriting the append-only file also needs enough free "
-        "space for a second copy of the data.",
+        impact="A full volume stops all writes. Rewriting the append-only file also needs enough "
+        "free space for a second copy of the data.",
         steps=steps,
     )
 

@@ -197,7 +197,7 @@ def _check_scrape_path(
     selection = check_monitor_selected(monitor, spec.namespace, cluster)
     if selection.verdict is Verdict.PASS:
         return ports.revise(evidence=(selection.explanation.summary,))
-    return selection.revise(evidence=(ports.explanation.summary,))
+    return selection
 
 
 def _check_monitored_ports(

@@ -81,7 +81,8 @@ def _check_appendonly(_spec: Spec, facts: ServerFacts) -> CheckResult:
 
 def describe_replicas_only(replicas: int) -> str:
     """Return the summary for a server that has replicas but no AOF."""
-    return f"with appendonly no, recent jobs are only protected by {units.pluralize(replicas, 'replica')}"
+    copies = units.pluralize(replicas, "replica")
+    return f"with appendonly no, recent jobs are only protected by {copies}"
 
 
 def _check_dragonfly_durability(facts: ServerFacts) -> CheckResult:
@@ -240,8 +241,8 @@ def _check_fsync_delays(_spec: Spec, facts: ServerFacts) -> CheckResult:
         ),
         evidence=[
             (
-                "a crash or power failure at such a time could have lost all writes made during that "
-                "fsync, plus 1s"
+                "a crash or power failure at such a time could have lost all writes made during "
+                "that fsync, plus 1s"
             )
         ],
     )
