@@ -86,7 +86,7 @@ async def capture_doctor_output(url: str) -> str:
 
 
 def draw_doctor() -> str:
-    """Return an SVG of the first part of `sturdis doctor`'s report on a queue without workers."""
+    """Return an SVG of `sturdis doctor`'s report on a queue without workers."""
     port = ports.free_port()
     command = [sys.executable, "-m", "sturdis", "up", "--ephemeral", "--port", str(port)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
@@ -97,9 +97,7 @@ def draw_doctor() -> str:
         finally:
             server.terminate()
             server.communicate()
-    # The picture ends with the fix, so that it fits on the README's first screen.
-    end = output.index("\n", output.index("Fix:"))
-    return render_svg("doctor", f"{output[:end]}\n  …", README_WIDTH)
+    return render_svg("doctor", output.replace(f":{port}", ":6379").rstrip(), README_WIDTH)
 
 
 def draw() -> str:

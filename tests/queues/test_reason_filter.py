@@ -8,7 +8,7 @@ import pytest
 from sturdis.access.bullmq.reader import RawJob
 from sturdis.cli.queues.job import _truncate_value
 from sturdis.cli.shared import tables
-from sturdis.health.watch.notify.paragraphs import _truncate_evidence
+from sturdis.health.watch.notify.paragraphs import MAX_EVIDENCE_LENGTH
 from sturdis.model.bullmq.failures import FailureGroup, build_failed_job, format_error_line
 from sturdis.model.bullmq.signature import extract_headline
 from sturdis.model.bullmq.text import escape_unprintable, to_bytes
@@ -55,7 +55,7 @@ def test_any_piece_of_a_displayed_error_matches(seed):
 @pytest.mark.parametrize("separator", [" ", ". ", "; "])
 def test_an_error_that_an_alert_shortened_matches(separator):
     error = separator.join(["The pool is exhausted"] * 9)
-    assert matches(_truncate_evidence("#" * 70 + error).lstrip("#"), error)
+    assert matches(truncate("#" * 70 + error, MAX_EVIDENCE_LENGTH).lstrip("#"), error)
 
 
 @pytest.mark.parametrize(

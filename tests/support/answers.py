@@ -2,6 +2,7 @@
 
 import random
 import re
+import textwrap
 from functools import cache, lru_cache
 
 from msgspec.structs import replace
@@ -10,12 +11,15 @@ from sturdis.cli.doctor import diagnoses, folding
 from sturdis.cli.shared.terminal import strip_styles
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.interface import BackupStatus, OpenLoss
+from sturdis.data.archive.losses import short_id
 from sturdis.health.doctor import archive, problems
+from sturdis.health.doctor.catalog import is_verified_setting
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.logs import findings, kinds, merging
 from sturdis.health.doctor.logs.scan import scan_log
+from sturdis.model.bullmq.queues import Queue
 from sturdis.model.precautions import RESTORE_FIRST_MESSAGE
-from sturdis.text.pasteable import format_advice_lines
+from sturdis.model.steps import iter_step_lines, select_first_step
 
 LOG_VALUES = {
     "{}": "x", "{n}": "12", "{address}": "10.0.0.1:6379", "{host}": "cache", "{command}": "eval",
@@ -24,7 +28,10 @@ LOG_VALUES = {
 
 GOOD_NEWS = ("Jobs are being processed", "No jobs are stuck")
 
-RESTORE = "sturdis restore backup --into redis://h:1"
+RESTORE = f"sturdis restore backup --into redis://h:1 --loss {short_id('1:2')}"
+
+TERMINAL_ROWS = 30
+TERMINAL_COLUMNS = 80
 
 
 def render_output(result: Diagnoses, *, verbose: bool = False) -> str:
@@ -34,25 +41,58 @@ def render_output(result: Diagnoses, *, verbose: bool = False) -> str:
 def require_properties(result: Diagnoses) -> None:
     require_nothing_hidden(result)
     require_true_first_line(result)
+    require_answer_in_last_rows(result)
     if result.coverage is not None:
         require_no_loss_from_evidence(result)
 
 
 def require_nothing_hidden(result: Diagnoses) -> None:
+    """Require every fact by default, and every detail with `--verbose`."""
     screen = render_output(result)
+    verbose = render_output(result, verbose=True)
     for finding in result.found:
         assert f"[{finding.id}]" in screen, (finding.id, screen)
+        _require_explanation(verbose, finding.explanation)
+    _require_findings(screen, _described(result))
     for finding in _described(result):
-        evidence = finding.seen.removeprefix(f"{finding.place}: ")
-        _require_text(screen, evidence, finding.summarize().why)
-        _require_steps(screen, finding)
-    notes = (*result.notes, *(f"{location}: {fact}" for location, fact in result.facts))
-    places = {"", *map(str, result.queues)}
-    for note in notes if len(places) <= folding.MAX_DETAILED_QUEUES else ():
-        location, _colon, rest = note.partition(": ")
-        _require_text(screen, rest if location in places else note)
+        if not result.has_active_problem and not is_verified_setting(finding.id):
+            _require_explanation(screen, finding.summarize().explanation)
+    for note in result.all_notes:
+        _require_explanation(verbose, note.explanation)
+        if len(result.queues) <= folding.MAX_DETAILED_QUEUES:
+            _require_text(screen, note.explanation.observations, *note.explanation.listing)
     _require_text(screen, *(gap.reason for gap in result.unseen))
-    assert "--verbose" not in screen
+
+
+def _require_findings(screen: str, findings: list[Diagnosis]) -> None:
+    """Require the title and summary of each finding, and the whole of each current problem."""
+    for finding in findings:
+        _require_text(screen, f"[{finding.id}]", finding.title, finding.explanation.summary)
+        if finding.is_active_problem:
+            _require_explanation(screen, finding.summarize().explanation)
+
+
+def _require_explanation(screen: str, explanation) -> None:
+    _require_text(screen, explanation.observations, *explanation.listing, explanation.why)
+    _require_steps(screen, explanation.steps)
+
+
+def require_answer_in_last_rows(result: Diagnoses) -> None:
+    """Require the worst problem and its first step in what a small terminal still shows."""
+    current = [problem for problem in problems.group_by_cause(result.found) if problem.is_wrong_now]
+    if not current:
+        return
+    visible = []
+    rows = 1  # the prompt
+    for line in reversed(render_output(result).split("\n")):
+        rows += len(textwrap.wrap(line, TERMINAL_COLUMNS, subsequent_indent="  ")) or 1
+        if rows > TERMINAL_ROWS:
+            break
+        visible.insert(0, line)
+    worst = current[0].first
+    assert worst.steps, worst
+    _require_text("\n".join(visible), worst.title, worst.explanation.summary)
+    _require_steps("\n".join(visible), select_first_step(worst.steps))
 
 
 def _described(result: Diagnoses) -> list[Diagnosis]:
@@ -72,9 +112,9 @@ def _normalize_text(text: str) -> str:
     return " ".join(re.findall(r"\w+", text.lower()))
 
 
-def _require_steps(screen: str, finding: Diagnosis) -> None:
+def _require_steps(screen: str, steps) -> None:
     lines = {line.strip() for line in screen.split("\n")}
-    for step, is_command in format_advice_lines(finding.summarize().do):
+    for step, is_command in iter_step_lines(steps):
         if is_command:
             assert step.strip() in lines, (step, screen)
         elif _normalize_text(step) != _normalize_text(
@@ -106,7 +146,7 @@ def require_true_first_line(result: Diagnoses) -> None:
 
 
 def require_no_loss_from_evidence(result: Diagnoses) -> None:
-    """Add logs and a backup, and require every finding and step that was there before."""
+    """Add logs and a backup, and require every finding and every step of a current problem."""
     logs = _findings_of_logs()
     rng = random.Random(len(result.found))  # noqa: S311
     with_more = [with_flush_in_backup(result)] + [
@@ -116,7 +156,9 @@ def require_no_loss_from_evidence(result: Diagnoses) -> None:
     for screen in map(render_output, with_more):
         for finding in _described(result):
             assert f"[{finding.id}]" in screen, (finding.id, screen)
-            _require_steps(screen, finding)
+            _require_text(screen, finding.explanation.summary)
+            if finding.is_active_problem:
+                _require_steps(screen, finding.summarize().steps)
 
 
 def build_log_entry(message: kinds.MessageTemplate) -> bytes:
@@ -139,12 +181,12 @@ def with_flush_in_backup(result: Diagnoses, kind: str = "flush") -> Diagnoses:
         time_ms=int(1000 * (result.examined_at or 1e9)) - 14_000,
         point="1:2",
         kind=kind,
-        queues=tuple(result.queues[:1]),
+        queues=tuple(result.queues[:1]) or (Queue("bull", "mails"),),
         jobs=18,
         is_certain=True,
         is_of_all_queues=True,
         description="a flush deleted 18 jobs",
-        advice=f"{RESTORE} --all-queues",
+        advice=RESTORE,
     )
     advice = BackupCommandBuilder("backup", "redis://h:1")
     status = BackupStatus(

@@ -59,7 +59,10 @@ def find_used_ids(module):
 
 
 def is_diagnosis(node):
-    return isinstance(node, ast.Call) and getattr(node.func, "id", "") == "Diagnosis"
+    return isinstance(node, ast.Call) and ast.unparse(node.func) in (
+        "Diagnosis",
+        "Diagnosis.create",
+    )
 
 
 @pytest.mark.slow

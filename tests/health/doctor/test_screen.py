@@ -9,23 +9,25 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.health.doctor import problems, run, selection
-from sturdis.health.doctor.catalog import CATALOG
+from sturdis.health.doctor.catalog import CATALOG, is_verified_setting
 from sturdis.health.doctor.diagnosis import (
-    FALLBACK_STEPS_HEADING,
     Concern,
     Diagnoses,
     Diagnosis,
     QueueTableRow,
+    TimelineEntry,
     rank_diagnoses,
 )
 from sturdis.health.doctor.facts import FailureStats, QueueSamples, StuckQueueTimes
 from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory, SampledJob
-from sturdis.health.doctor.rules.advice import format_likely_cause, format_possible_causes
+from sturdis.health.doctor.notes import Note
 from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.explanation import list_possible_causes, rank_causes
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
+from sturdis.model.steps import make_step, mark_fallback
 from tests.support import healthy_facts as healthy
 from tests.support.answers import (
     GOOD_NEWS,
@@ -48,37 +50,37 @@ def generate_report(seed):
     queues = [Queue("bull", f"q{number}") for number in range(rng.choice([1, 3, 9, 40]))]
     findings = []
     for number, name in enumerate(rng.sample(sorted(CATALOG), rng.choice([0, 1, 4, 15]))):
-        why = rng.choice(
+        causes = rng.choice(
             [
-                format_possible_causes(["first", "second"]),
-                format_likely_cause("first", ["hidden cause"]),
+                list_possible_causes(["first", "second"]),
+                rank_causes("first", ["hidden cause"]),
             ]
         )
-        base = Diagnosis(
+        base = Diagnosis.create(
             id=name,
             severity=rng.choice([*Severity]),
-            what=f"headline {number}",
-            seen="",
-            why=why,
-            do="",
+            title=f"headline {number}",
+            causes=causes,
             is_over=rng.random() < 0.15,
             caused_by=rng.choice(["", *CATALOG]),
         )
         places = rng.sample(queues, rng.randint(1, len(queues))) if number % 3 else [None]
         for queue in places:
-            log = "\n".join(f"line {line} of {number}" for line in range(rng.randint(1, 12)))
-            do = (
-                f"step {number}:\n  sturdis fix {number} "
-                f"{queue}\n{FALLBACK_STEPS_HEADING}\nLater step {number}"
+            finding = base.revise(
+                subject=str(queue or ""),
+                summary=f"summary {number} of {queue}",
+                listing=[f"line {line} of {number}" for line in range(rng.randint(0, 12))],
+                steps=(
+                    make_step(f"step {number}", f"sturdis fix {number} {queue}"),
+                    mark_fallback(f"later step {number}"),
+                ),
             )
-            finding = replace(base, seen=f"{queue}: {log}", do=do)
             findings.append(finding.with_queue(queue) if queue else finding)
     concerned = rng.sample(queues, rng.randrange(2))
     return Diagnoses(
         "redis://h:1",
         rank_diagnoses(findings),
         [Unavailable(f"gap {number}", ("clients.list",)) for number in range(rng.randrange(2))],
-        [f"{rng.choice(queues)}: note {number}" for number in range(rng.randrange(9))],
         coverage=SearchCoverage(),
         queues=queues,
         states=[QueueTableRow(queue, workers=1) for queue in queues],
@@ -86,6 +88,13 @@ def generate_report(seed):
         concerns=[Concern(str(queue), "failures") for queue in concerned],
         last_completion=rng.choice([None, 1, 5000]),
         examined_at=NOW,
+    ).with_findings(
+        notes=[
+            Note.create(
+                "kind", subject=str(rng.choice(queues)), summary=f"note {number}", steps="a hint"
+            )
+            for number in range(rng.randrange(9))
+        ]
     )
 
 
@@ -103,10 +112,44 @@ def test_generated_results_have_the_properties(seed):
 @pytest.mark.parametrize("seed", range(20))
 def test_verbose_only_adds(seed):
     result = generate_report(seed)
-    commands = re.findall(r"(?m)^ +(sturdis .*)", render_output(result))
+    commands = re.findall(r"(?m)^ +(sturdis fix .*)", render_output(result))
     verbose = render_output(result, verbose=True)
     assert all(command in verbose for command in commands)
     assert verbose.split("\n")[0] == render_output(result).split("\n")[0]
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_only_problems_are_explained_while_there_is_one(seed):
+    result = generate_report(seed)
+    screen = render_output(result)
+    for problem in problems.group_by_cause(result.found):
+        is_setting = all(is_verified_setting(finding.id) for finding in problem.findings)
+        is_explained = problem.is_wrong_now or not (is_setting or result.has_active_problem)
+        assert (f"{problem.first.steps[0].commands[0]}\n" in screen) == is_explained
+    assert not (result.has_active_problem and "A hint" in screen)
+
+
+@pytest.mark.parametrize(
+    ("completed", "started", "depends_on_order", "is_shown"),
+    [(70, 60, False, True), (5, 60, False, False), (9000, 8000, False, False), (5, 60, True, True)],
+)
+def test_timeline_appears_only_if_the_order_of_events_is_evidence(
+    completed, started, depends_on_order, is_shown
+):
+    finding = Diagnosis.create(
+        id="jobs.failing",
+        severity=Severity.CRITICAL,
+        title="failing",
+        since=NOW - 50,
+        depends_on_order=depends_on_order,
+    )
+    events = [
+        TimelineEntry(NOW - completed, "completed", str(MAILS), "completion"),
+        TimelineEntry(NOW - started, "connected", str(MAILS), "start"),
+    ]
+    result = Diagnoses("x", [finding.with_queue(MAILS)], (), timeline=events, examined_at=NOW)
+    assert ("Timeline" in render_output(result)) == is_shown
+    assert "Timeline" in render_output(result, verbose=True)
 
 
 @pytest.mark.slow
@@ -149,7 +192,16 @@ def diagnose_queues(*queues, clients=(WORKER,), **info):
     )
     result = run.diagnose_server(Spec(), seen)
     require_properties(result)
+    require_properties(run.diagnose_server(Spec(), with_stock_settings(seen)))
     return result
+
+
+def with_stock_settings(inspected):
+    """Return the same server with the settings of the official container image."""
+    server = inspected.server
+    info = {**server.info, "aof_enabled": "0", "maxmemory": "0", "process_id": "1"}
+    config = {**server.config, "appendonly": "no", "maxmemory": "0", "save": "3600 1 300 100"}
+    return replace(inspected, server=replace(server, info=info, config=config, has_spec=False))
 
 
 def make_active_queue(waiting=(0, 0), *, failed=0, **more):
@@ -296,13 +348,25 @@ def make_mixed_queue_report():
     return diagnose_queues(stuck, failing, make_active_queue(), clients=(WORKER, worker))
 
 
+def make_stock_server_report():
+    inspected = make_running_server(
+        queues=[UNWELL["a job hangs"]], clients=[WORKER], before=INFO, after=INFO
+    )
+    return run.diagnose_server(Spec(), with_stock_settings(inspected))
+
+
 def make_flush_report():
     seen = make_running_server(clients=[WORKER], flushes={"flushall": 1}, before=INFO, after=INFO)
     return with_flush_in_backup(replace(run.diagnose_server(Spec(), seen), queues=[MAILS]))
 
 
 @pytest.mark.parametrize(
-    ("name", "result"), [("queues", make_mixed_queue_report), ("flush", make_flush_report)]
+    ("name", "result"),
+    [
+        ("queues", make_mixed_queue_report),
+        ("flush", make_flush_report),
+        ("stock", make_stock_server_report),
+    ],
 )
 def test_screen_matches_its_snapshot(name, result):
     """After an intended change, `UPDATE_SCREENS=1` rewrites the snapshots."""

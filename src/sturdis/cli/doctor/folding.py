@@ -56,17 +56,19 @@ def format_brief(warning: DiagnosedProblem, answer: ReportSummary) -> str:
     return screen.join_lines(*rows)
 
 
-def format_conclusion(answer: ReportSummary) -> str:
+def format_conclusion(problem: DiagnosedProblem, answer: ReportSummary) -> str:
     """Repeat the worst problem and its first step, because a terminal shows the last lines."""
-    fold = answer.problems[0].main
+    fold = problem.main
     explanation = fold[0].explanation
-    label = "Most urgent problem" if answer.problems[1:] else "Problem"
     summary = format_sentence(explanation.summary)
     if len(_get_queue_names(fold, answer)) > 1:
         summary = format_sentence(f"in {answer.name(fold[0].place)}, {explanation.summary}")
     details = Explanation(
         causes=explanation.get_causes(Likelihood.LIKELY), steps=select_first_step(explanation.steps)
     )
+    label = "Problem" if problem.is_wrong_now else "Warning"
+    if len(answer.problems) > 1:
+        label = "Most urgent problem," if fold[0].queue else "Most urgent problem"
     heading = f"{label}{' in' if fold[0].queue else ':'} {format_title(fold, answer)}"
     return screen.join_lines(
         screen.format_headline(heading),

@@ -88,8 +88,8 @@ def _format_warnings(summary: ReportSummary, *, verbose: bool) -> str:
 
 
 def _format_conclusion(summary: ReportSummary) -> str:
-    if summary.problems:
-        return folding.format_conclusion(summary)
+    if summary.open_issues:
+        return folding.format_conclusion(summary.open_issues[0], summary)
     needs_attention = summary.other_warnings or summary.statuses or summary.result.concerns
     return summary.format_headline() if needs_attention else ""
 
@@ -136,8 +136,8 @@ def format_logs_hint(result: Diagnoses) -> str:
 def _format_next_steps(summary: ReportSummary) -> str:
     result = summary.result
     log_hint = format_logs_hint(summary.result)
-    if summary.problems:
-        findings = (finding for problem in summary.problems for finding in problem.findings)
+    if any(issue.is_wrong_now or issue.first.queue for issue in summary.open_issues):
+        findings = (finding for problem in summary.open_issues for finding in problem.findings)
         is_open = log_hint and any(finding.has_uncertain_cause for finding in findings)
         return screen.format_advice(f"To narrow down the cause, {log_hint}") if is_open else ""
     steps = [

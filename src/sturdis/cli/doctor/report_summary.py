@@ -84,6 +84,13 @@ class ReportSummary:
         """Return a queue's display name, omitting the default prefix if unambiguous."""
         return self._short_names.get(place, place)
 
+    @property
+    def open_issues(self) -> list[DiagnosedProblem]:
+        """The problems or warnings that are explained in full and are not over, worst first."""
+        return self.problems or [
+            warning for warning in self.explained_warnings if not warning.first.is_over
+        ]
+
     def needs_details(self, note: Note) -> bool:
         """Return whether a note's causes and steps are shown without `--verbose`."""
         return note.is_urgent or (bool(note.place) and not self.problems)
