@@ -18,14 +18,14 @@ from sturdis.model import precautions, providers
 from sturdis.model.commands import Commands
 from sturdis.model.facts import NotVisible, Unavailable
 from sturdis.model.precautions import (
-    DATA_LOSS_MARKER,
     EXPORT_FIRST_MESSAGE,
-    EXPORT_WARNING_MESSAGE,
     RESTORE_AFTER_MESSAGE,
     RESTORE_FIRST_MESSAGE,
 )
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Spec
+from sturdis.model.steps import DATA_LOSS_MARKER, make_step, render_steps
+from sturdis.text.units import capitalize
 from tests.support import healthy_facts
 from tests.support.faults import url_of
 from tests.support.providers import fake_provider
@@ -85,18 +85,13 @@ def iter_unhealthy_servers(provider):
 
 def assert_saves_first(do, export, restore, safe=None):
     lines = do.split("\n")
-    if lines[0].endswith(
-        EXPORT_WARNING_MESSAGE
-    ):  # the step is named on top, together with the precaution
-        assert lines[1:] == [export, RESTORE_AFTER_MESSAGE, restore], do
-        return
     for number, line in enumerate(lines):
         if DISRUPTIVE.search(line.replace(safe, "") if safe else line):
             assert export in lines[:number], do
             assert restore in lines[number:], do
     assert (
-        lines.count(EXPORT_FIRST_MESSAGE)
-        == lines.count(RESTORE_AFTER_MESSAGE)
+        do.lower().count(EXPORT_FIRST_MESSAGE.lower())
+        == do.lower().count(RESTORE_AFTER_MESSAGE)
         == (DATA_LOSS_MARKER in do)
     ), do
 
@@ -155,17 +150,18 @@ def test_restore_precedes_client_restarts_on_a_new_server(error):
 
 @pytest.mark.pure
 def test_added_steps_get_precautions_too():
-    first = precautions.add_backup_steps(f"look\nresize {DATA_LOSS_MARKER}", COMMANDS)
-    both = precautions.add_backup_steps(f"{first}\nrestart {DATA_LOSS_MARKER}\nverify", COMMANDS)
-    steps = [f"Resize {DATA_LOSS_MARKER}", f"restart {DATA_LOSS_MARKER}"]
+    resize, restart = (make_step(text, may_lose_data=True) for text in ("resize", "restart"))
+    first = precautions.protect_steps(("look", resize), COMMANDS)
+    both = render_steps(precautions.protect_steps((first, restart, "verify"), COMMANDS))
+    steps = [f"Resize {DATA_LOSS_MARKER}", f"Restart {DATA_LOSS_MARKER}"]
     assert both.split("\n") == [
         "look",
-        EXPORT_FIRST_MESSAGE,
+        f"{capitalize(EXPORT_FIRST_MESSAGE)}:",
         EXPORT,
         *steps,
-        RESTORE_AFTER_MESSAGE,
+        f"{capitalize(RESTORE_AFTER_MESSAGE)}:",
         RESTORE,
-        "verify",
+        "Verify",
     ]
 
 
@@ -219,5 +215,7 @@ def test_saves_jobs_to_a_new_file(tmp_path):
     (tmp_path / "saved-jobs-2.jsonl").symlink_to("nowhere")
     with chdir(tmp_path):
         commands = make_command_builder(None, None)
-    advice = precautions.add_backup_steps(f"resize {DATA_LOSS_MARKER}", commands)
+    advice = render_steps(
+        precautions.protect_steps(make_step("resize", may_lose_data=True), commands)
+    )
     assert re.findall(r"saved-jobs\S*", advice) == ["saved-jobs-3.jsonl"] * 2

@@ -95,9 +95,8 @@ def _format_ignored_finding(finding: Finding) -> str:
 
 
 def _format_passed_or_skipped(finding: Finding) -> str:
-    result = screen.format_finding(
-        finding.verdict.value, finding.check, finding.title, seen=finding.explanation.seen
-    )
+    evidence = finding.explanation.revise(impact="", steps=())
+    result = format_finding(finding.verdict.value, finding.check, finding.title, evidence)
     has_hint = finding.verdict is Verdict.NOT_APPLICABLE and finding.steps
     return screen.join_lines(
         result,

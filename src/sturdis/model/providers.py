@@ -12,7 +12,6 @@ from typing import Literal
 
 from sturdis.model.address import Address
 from sturdis.model.steps import (
-    DATA_LOSS_MARKER,
     Step,
     Steps,
     collect_steps,
@@ -33,7 +32,7 @@ class RedisProvider:
     settings: str
     """Where the provider lets users change settings, as a phrase to follow "set maxclients"."""
     no_eviction: str
-    """Instructions for disabling eviction, as text. Findings use `eviction_steps`."""
+    """Instructions for disabling eviction. `eviction_steps` adds any risk of data loss."""
     persistence: Literal["file", "replicas", "built in"]
     """How data survives a node failure: an optional AOF, replicas only, or built-in storage."""
     durability: str
@@ -54,12 +53,15 @@ class RedisProvider:
     """Whether CONFIG works for some settings despite being listed in `refuses`."""
     info_omits: tuple[str, ...] = ()
     """INFO fields that the checks read, but that the provider is known to omit."""
+    policy_change_keeps_data: bool = True
+    """False if changing the eviction policy may recreate the server."""
 
     @property
     def eviction_steps(self) -> Steps:
         """The steps that disable eviction."""
-        text, marker, _rest = self.no_eviction.partition(f" {DATA_LOSS_MARKER}")
-        return collect_steps(make_step(text, may_lose_data=True) if marker else text)
+        if self.policy_change_keeps_data:
+            return collect_steps(self.no_eviction)
+        return (make_step(self.no_eviction, may_lose_data=True),)
 
     @property
     def persistence_step(self) -> Step:
@@ -165,8 +167,8 @@ PROVIDERS = (
         hosts=r".+\.(redis|redisenterprise\.cache)\.azure\.net",
         refuses=_ADMIN_COMMANDS,
         settings="in the Azure portal, under Advanced settings",
-        no_eviction="set the eviction policy to No Eviction in the Azure portal "
-        f"{DATA_LOSS_MARKER}",
+        no_eviction="set the eviction policy to No Eviction in the Azure portal",
+        policy_change_keeps_data=False,
         persistence="file",
         durability="turn on high availability and AOF data persistence in the Azure portal",
     ),
@@ -212,8 +214,8 @@ PROVIDERS = (
         hosts=r"red-[a-z0-9]{20}|[\w-]+-(redis|keyvalue)\.render\.com",
         refuses=_ADMIN_COMMANDS,
         settings="in the Render Dashboard",
-        no_eviction="set the instance's Maxmemory Policy to noeviction in the Render Dashboard "
-        f"{DATA_LOSS_MARKER}",
+        no_eviction="set the instance's Maxmemory Policy to noeviction in the Render Dashboard",
+        policy_change_keeps_data=False,
         persistence="file",
         durability="use a paid instance with the persistence mode Journal + Snapshot, because free "
         "instances store nothing on disk",
@@ -223,8 +225,8 @@ PROVIDERS = (
         "Railway",
         hosts=r".+\.(railway\.internal|proxy\.rlwy\.net)",
         settings="in the start command of the Railway service",
-        no_eviction="add `--maxmemory-policy noeviction` to the service's start command "
-        f"{DATA_LOSS_MARKER}",
+        no_eviction="add `--maxmemory-policy noeviction` to the service's start command",
+        policy_change_keeps_data=False,
         persistence="file",
         durability="add `--appendonly yes` to the service's start command, which only enables "
         "snapshots by default, and keep the data directory on a Railway volume",

@@ -84,11 +84,6 @@ def format_advice_lines(advice: str, label: str = "") -> list[tuple[str, bool]]:
     ]
 
 
-def split_advice_steps(advice: str) -> list[str]:
-    """Split advice into steps, each consisting of a heading and its commands."""
-    return re.split(rf"(?<!:)\n(?!{COMMAND_INDENT})", advice) if advice else []
-
-
 def _punctuate(prose: str, *, before_command: bool) -> str:
     if before_command and not prose.endswith((":", ".")):
         return f"{prose.rstrip(',;')}:"

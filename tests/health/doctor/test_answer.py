@@ -193,7 +193,10 @@ def test_checks_are_accepted_per_queue_across_masters():
     ):
         half = report.apply_ignore_rules(ignore.parse(["bullmq.retention:audit"]))
         (left,) = (finding for finding in half.findings if finding.check == "bullmq.retention")
-        assert (left.seen, half.verdict) == ("bull:mails: 20,000 completed jobs", Verdict.WARN)
+        assert (left.seen, half.verdict) == (
+            "queue bull:mails keeps 20,000 completed jobs",
+            Verdict.WARN,
+        )
         assert "audit" not in left.do
         assert (
             report.apply_ignore_rules(ignore.parse(["*:audit", "*:mails"])).verdict is Verdict.PASS

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.facts import FailureStats, KeyCheck, StuckQueueTimes
 from sturdis.health.doctor.history import HistoryEvent, QueueLimits, RecentQueueHistory, SampledJob
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules import advice, integrity
 from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.bullmq.queues import MemoryShare, Queue
@@ -348,7 +349,7 @@ def test_partial_key_check_is_noted():
 @pytest.mark.parametrize("kind", ProblemKind)
 def test_every_problem_that_harms_jobs_or_memory_is_a_diagnosis(kind):
     problem = QueueProblem(kind, MAILS, 2, ("1",))
-    is_note = isinstance(integrity.report(problem, Commands()), str)
+    is_note = isinstance(integrity.report(problem, Commands()), Note)
     assert is_note == (problem.severity.value == "note")
 
 

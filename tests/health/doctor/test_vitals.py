@@ -96,7 +96,9 @@ def test_any_rising_error_is_a_fact_and_trouble_if_it_hits_queues(word, command)
         queues=queue(DRAINED), clients=[WORKER], load=ServerLoadSample(2, {}, after)
     )
     fact = f"the server answered other clients with 20 {word} errors in 2.0s"
-    assert [*vitals.iter_unusual_facts(server.activity)] == [("", fact)]
+    assert [(note.place, note.text) for note in vitals.iter_unusual_facts(server.activity)] == [
+        ("", fact)
+    ]
     present = [finding.id for finding in get_diagnoses(server) if word in finding.seen]
     assert present == (["errors.rising"] if command == "evalsha" else [])
 

@@ -22,6 +22,7 @@ from sturdis.model import providers
 from sturdis.model.address import Address, Tls
 from sturdis.model.report import Severity, Verdict
 from sturdis.model.spec import Spec
+from sturdis.model.steps import render_steps
 from tests.documents import ROOT
 from tests.support.providers import NO_QUOTA, fake_provider, rejecting_proxy
 from tests.support.running import error_code, sturdis
@@ -189,7 +190,10 @@ def test_advice_fits_the_provider(server, key):
         proxy.info |= {"maxmemory_policy": "volatile-lru", "aof_enabled": "0"}
         proxy.info |= {"connected_slaves": "0", "maxclients": "1"}
         findings = run_checks(proxy, key)
-    assert f"\n{provider.no_eviction}\n".lower() in f"\n{findings['memory.policy'].do}\n".lower()
+    assert (
+        f"\n{render_steps(provider.eviction_steps)}\n".lower()
+        in f"\n{findings['memory.policy'].do}\n".lower()
+    )
     assert findings["clients"].verdict is Verdict.FAIL
     durability = findings["persistence.appendonly"]
     if provider.persistence == "built in":

@@ -138,14 +138,14 @@ def _get_queue_names(fold: FindingGroup, answer: ReportSummary) -> list[str]:
 
 
 def _merge_evidence(findings: Sequence[Diagnosis], answer: ReportSummary) -> Explanation:
-    """Return the evidence that the findings share, or else a list item for each finding."""
+    """Return the evidence of a single finding, or else a list item for each finding."""
     distinct = {
         finding.explanation.revise(subject="", impact="", causes=(), steps=())
         for finding in findings
     }
-    if len(distinct) == 1:
-        return distinct.pop()
     has_several_queues = len(_get_queue_names(findings, answer)) > 1
+    if len(distinct) == 1 and not has_several_queues:
+        return distinct.pop()
     items = []
     for finding in findings:
         subject = answer.name(finding.place) if has_several_queues else ""

@@ -24,7 +24,6 @@ from sturdis.cli.shared.options import (
     load_explicit_spec,
     make_command_builder,
     spec_option,
-    verbose_option,
     yes_option,
 )
 from sturdis.cli.shared.output import Output
@@ -105,7 +104,12 @@ if TYPE_CHECKING:
 @yes_option
 @dry_run_option
 @connection_options
-@verbose_option
+@click.option(
+    "-v",
+    "--verbose",
+    is_flag=True,
+    help="Explain every finding and note in full, and show the timeline and the passed checks.",
+)
 @json_option
 @click.pass_obj
 def command(

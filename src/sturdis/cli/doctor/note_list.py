@@ -5,12 +5,12 @@ from collections.abc import Iterable
 from sturdis.cli.doctor.folding import MAX_DETAILED_QUEUES, MAX_NAMES_SHOWN
 from sturdis.cli.doctor.report_summary import ReportSummary
 from sturdis.cli.shared import screen
-from sturdis.cli.shared.finding_screen import format_details, format_sentence
+from sturdis.cli.shared.finding_screen import format_details
 from sturdis.health.doctor.notes import Note
 from sturdis.model.explanation import Explanation
 from sturdis.model.steps import make_step
-from sturdis.text.pasteable import ensure_period, neutralize_commands
-from sturdis.text.units import format_list
+from sturdis.text.pasteable import neutralize_commands
+from sturdis.text.units import capitalize, format_list
 
 
 def format_notes(notes: Iterable[Note], summary: ReportSummary, *, verbose: bool) -> str:
@@ -49,7 +49,6 @@ def format_notes(notes: Iterable[Note], summary: ReportSummary, *, verbose: bool
 
 def _format_note(queues: str, explanation: Explanation) -> str:
     text = explanation.observations
-    line = f"{queues}: {ensure_period(text)}" if queues else format_sentence(text)
-    return screen.join_lines(
-        screen.format_bullets([line]), format_details(explanation, 2 * screen.INDENT)
-    )
+    # A note from the backup's status is plain text in the advice format, and may have commands.
+    item = screen.format_list_item(f"{queues}: {text}" if queues else capitalize(text))
+    return screen.join_lines(item, format_details(explanation, 2 * screen.INDENT))

@@ -93,7 +93,7 @@ class ReportSummary:
 
     def needs_details(self, note: Note) -> bool:
         """Return whether a note's causes and steps are shown without `--verbose`."""
-        return note.is_urgent or (bool(note.place) and not self.problems)
+        return note.is_urgent or not (self.problems or note.is_routine)
 
     def format_headline(self) -> str:
         """Format the first line of the report."""

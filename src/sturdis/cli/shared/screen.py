@@ -116,43 +116,6 @@ def format_problem(
     return "\n".join(rows)
 
 
-def format_finding(
-    label: str,
-    code: str,
-    title: str,
-    *,
-    seen: str = "",
-    why: str = "",
-    fix: str = "",
-    indent: str = "",
-) -> str:
-    """Format a `doctor` finding or the result of a `verify` check.
-
-    Args:
-        label: The severity or verdict, such as "critical" or "warn".
-        code: The finding's ID.
-        title: A summary, prefixed with the queue name if applicable.
-        seen: The evidence. Multiple lines are treated as a list or log excerpt.
-        why: The cause and impact. Lines starting with "- " are list items.
-        fix: The suggested fix, in `pasteable.format_advice_lines` format.
-        indent: The prefix for each line.
-    """
-    head = colorize(f"{label}[{code}]", _LABEL_COLORS.get(label, "yellow"))
-    inner = indent + INDENT
-    rows = _wrap(title, f"{indent}{head} ", inner)
-    if seen:
-        evidence = seen if "\n" in seen else ensure_period(seen)
-        rows += _wrap(evidence, f"{inner}Observed: ", inner + INDENT)
-    for line in why.split("\n") if why else ():
-        if line.startswith(DASH):
-            rows.append(format_bullets([line.removeprefix(DASH)], inner + INDENT))
-        else:
-            rows.append(wrap_paragraph(line, inner))
-    if fix:
-        rows.append(format_advice(fix, "Fix:", inner))
-    return "\n".join(rows)
-
-
 def format_labeled_title(label: str, code: str, title: str, indent: str = "") -> str:
     """Format a line such as `critical[workers.none] no worker is connected`."""
     head = colorize(f"{label}[{code}]", _LABEL_COLORS.get(label, "yellow"))

@@ -17,6 +17,7 @@ from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import Unavailable
 from sturdis.model.providers import RedisProvider
 from sturdis.model.servers import DEFAULT_DATABASE_COUNT
+from sturdis.model.steps import render_steps
 from sturdis.text.invocation import sturdis
 from sturdis.text.units import format_list, human_bytes, pluralize
 
@@ -235,7 +236,7 @@ def _check_target(facts: PreflightFacts) -> Iterator[tuple[str, str]]:
                 "the new server would evict jobs when its memory is full (maxmemory-policy is "
                 f"{policy})"
             ),
-            provider.no_eviction
+            render_steps(provider.eviction_steps)
             if provider
             else "set `maxmemory-policy noeviction` in the new server's configuration",
         )

@@ -205,6 +205,7 @@ def _check_backup_from_info(
             return diagnoses.with_findings(notes=[_build_no_backup_note(server, advice)])
     note = Note.create(
         "unchecked_backup",
+        is_routine=True,
         summary="a backup process is connected, but the backup itself was not checked",
         evidence=("to check it, pass --archive STORE",),
         steps=make_step("or run", advice.build_archive_command("status")),
@@ -216,11 +217,13 @@ def _build_no_backup_note(server: ConnectedServer, advice: BackupCommandBuilder)
     if server.running:
         return Note.create(
             "no_backup",
+            is_routine=True,
             summary=NO_BACKUP_MESSAGE,
             evidence=("to start one, pass --archive STORE to `up`",),
         )
     return Note.create(
         "no_backup",
+        is_routine=True,
         summary="no backup was detected",
         evidence=("if you have one, pass its location with --archive STORE",),
         impact="A backup in export mode is not visible on the server.",

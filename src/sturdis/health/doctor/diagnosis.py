@@ -51,15 +51,6 @@ ESSENTIAL_CHECK_IDS = frozenset(
 )
 """IDs of the checks that are required to rule out stuck jobs."""
 
-POSSIBLE_CAUSE_LABEL = "Possible cause"
-"""Label in `Diagnosis.why` that introduces equally plausible causes."""
-
-LESS_LIKELY_HEADING = "Less likely causes:"
-"""Heading in `Diagnosis.why` that introduces the less likely causes."""
-
-FALLBACK_STEPS_HEADING = "If that does not help:"
-"""Heading in `Diagnosis.do` that introduces the fixes for the other causes."""
-
 
 class BackedUpLoss(Struct, frozen=True):
     """A loss recorded in the backup, which `watch` matches against the losses it observed."""

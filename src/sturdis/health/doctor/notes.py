@@ -16,13 +16,20 @@ class Note(Struct, frozen=True):
     explanation: Explanation
     is_urgent: bool = False
     """Whether the steps are always shown: data is at risk, or a problem may have been missed."""
+    is_routine: bool = False
+    """Whether healthy servers often get the note, so that its steps need `--verbose`."""
 
     @classmethod
     def create(
-        cls, kind: str, *, is_urgent: bool = False, **parts: Unpack[ExplanationParts]
+        cls,
+        kind: str,
+        *,
+        is_urgent: bool = False,
+        is_routine: bool = False,
+        **parts: Unpack[ExplanationParts],
     ) -> "Note":
         """Create a note. The `subject` is the queue, named as in `Diagnosis.place`."""
-        return cls(kind, Explanation().revise(**parts), is_urgent)
+        return cls(kind, Explanation().revise(**parts), is_urgent, is_routine)
 
     @property
     def place(self) -> str:

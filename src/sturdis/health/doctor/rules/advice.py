@@ -6,15 +6,14 @@ from dataclasses import replace
 from msgspec import structs
 
 from sturdis.health.doctor.catalog import FindingTrait, has_trait
-from sturdis.health.doctor.diagnosis import LESS_LIKELY_HEADING, POSSIBLE_CAUSE_LABEL, Diagnosis
+from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ServerActivity
-from sturdis.health.verify.checks.advice import join_steps as join_steps  # noqa: PLC0414  for all rules
 from sturdis.model import address, replies
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
 from sturdis.model.precautions import RESTORE_FIRST
 from sturdis.model.report import Severity
-from sturdis.text.units import format_list, make_printable, pluralize
+from sturdis.text.units import capitalize, format_list, make_printable, pluralize
 
 MAX_IDS_SHOWN = 5
 """Maximum number of IDs listed in a message."""
@@ -50,7 +49,8 @@ def age_to_timestamp(activity: ServerActivity, age: float | None) -> float | Non
 
 def join_sentences(*parts: str) -> str:
     """Join the non-empty parts as sentences, without a final period."""
-    return join_steps(*parts).replace("\n", ". ")
+    sentences = [part for part in parts if part]
+    return ". ".join((*sentences[:1], *map(capitalize, sentences[1:])))
 
 
 def format_ids(ids: Iterable[str]) -> str:
@@ -67,20 +67,6 @@ def format_jobs_with_verb(count: int) -> str:
 def mark_resolved(diagnosis: Diagnosis, headline: str) -> Diagnosis:
     """Return a copy of the diagnosis marked as resolved, which ranks below active problems."""
     return structs.replace(diagnosis, severity=Severity.MINOR, what=headline, is_over=True)
-
-
-def format_possible_causes(causes: Iterable[str]) -> str:
-    """Format a list of equally plausible causes, all of which are always shown."""
-    first, *others = causes
-    if not others:
-        return f"{POSSIBLE_CAUSE_LABEL}: {first}."
-    return "\n".join((f"{POSSIBLE_CAUSE_LABEL}s:", *(f"- {cause}" for cause in (first, *others))))
-
-
-def format_likely_cause(cause: str, others: Iterable[str] = ()) -> str:
-    """Format the most likely cause. The other causes are only shown with `--verbose`."""
-    rest = [f"- {other}" for other in others]
-    return "\n".join((f"Likely cause: {cause}.", *([LESS_LIKELY_HEADING, *rest] if rest else ())))
 
 
 def advise_restoring_first(diagnosis: Diagnosis) -> Diagnosis:

@@ -97,6 +97,7 @@ def iter_restart_notes(activity: ServerActivity, commands: Commands) -> Iterator
     elif 0 < uptime < HOUR and _has_older_data(activity):
         yield Note.create(
             "restarted",
+            is_routine=True,
             summary=f"Redis restarted {format_duration(uptime)} ago",
             steps=make_step(
                 "if that was not planned, check its log for crashes",

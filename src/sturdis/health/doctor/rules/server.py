@@ -461,6 +461,7 @@ def collect_file_notes(
     return (
         Note.create(
             "aof_unchecked",
+            is_routine=True,
             summary="the append-only file was not checked",
             steps=make_step(
                 "to check it, pass the server's data directory", f"{sturdis()} doctor --data DIR"

@@ -10,10 +10,7 @@ from sturdis.model.steps import (
     StepsLike,
     collect_steps,
     make_step,
-    render_steps,
 )
-from sturdis.text.pasteable import COMMAND_INDENT
-from sturdis.text.units import capitalize
 
 AUTO_RESTORE_ADVICE = (
     "if you cannot turn on persistence, run a backup with --auto-restore, which restores the jobs "
@@ -70,17 +67,6 @@ def suggest_cleaning(command: str) -> Step:
         "file first",
         command,
     )
-
-
-def format_step(purpose: str, *commands: str) -> str:
-    """Format a step as a description followed by indented commands."""
-    return "\n".join((f"{purpose}:", *(COMMAND_INDENT + command for command in commands)))
-
-
-def join_steps(*parts: StepsLike) -> str:
-    """Join the non-empty steps, capitalizing all but the first."""
-    present = [part if isinstance(part, str) else render_steps(part) for part in parts if part]
-    return "\n".join((*present[:1], *map(capitalize, present[1:])))
 
 
 def suggest_info(facts: ServerFacts, *section: str) -> Step:
