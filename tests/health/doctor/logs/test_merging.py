@@ -87,7 +87,8 @@ def test_an_old_error_is_not_attributed_to_the_current_state():
 def test_commands_have_the_address_without_a_connection():
     for name in MESSAGES:
         for line in diagnose_kind(name).do.split("\n"):
-            if re.match(r"  .*sturdis (cli|doctor|queues|verify)\b(?! --data)", line):
+            # `verify ADDRESS` runs on the machine of the application, with its own address.
+            if re.match(r"  .*sturdis (cli|doctor|queues|verify)\b(?! --data| ADDRESS)", line):
                 assert ADDRESS in line, name
 
 
