@@ -52,7 +52,7 @@ def test_restores_after_an_empty_restart_and_reports_it(backup_env):
             )
             state = ("--state", str(backup_env.folder / "watch"), "--once")
             sturdis(*args, *state)
-        assert "restored automatically" in str(receiver.notices)
+        assert f"Redis restarted, and {JOBS} lost jobs were restored" in str(receiver.notices)
 
 
 def test_restores_after_a_rollback(backup_env):

@@ -50,7 +50,9 @@ def fill(watcher: Watcher, address: str) -> None:
     ended = Notice("resolved", now - RESTARTED, replace(away, since=now - RESTARTED - 8 * step))
     watcher.history.record(now, {}, None, [ended])
     findings = [
-        replace(finding, since=now - STOPPED, do=finding.do.replace(address, "redis://redis:6379"))
+        replace(finding, since=now - STOPPED).revise(
+            steps=finding.do.replace(address, "redis://redis:6379")
+        )
         for finding in view.findings
     ]
     watcher.view = replace(

@@ -157,7 +157,7 @@ def test_failures_during_a_restart_are_told_once_with_their_end(link, tmp_path):
         notices = [notice for _round in range(3) for notice in watcher.run_check().told]
     problem, end = (notice for notice in notices if notice.finding.queue)
     assert problem.finding.seen.endswith(
-        "60 jobs in a row failed after all attempts. 9 jobs have completed since"
+        "60 jobs in a row failed after all attempts (9 jobs have completed since)"
     )
     assert (problem.kind, end.effective_outcome) == ("problem", "Over, but jobs may be lost")
 

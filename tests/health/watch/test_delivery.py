@@ -1,7 +1,10 @@
 """`watch --test`, and what happens to the URLs. Everything is sent to loopback."""
 
+import html
 import json
 import os
+import re
+import shlex
 import ssl
 from random import Random
 
@@ -13,6 +16,7 @@ from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.notify.delivery import MAX_POSTS, AlertDestination
 from sturdis.health.watch.notify.message import AlertMessage
 from sturdis.model.report import Severity
+from sturdis.model.steps import make_step
 from tests.support.running import error_code, sturdis
 from tests.support.tls_servers import Authority
 from tests.support.watching import hook
@@ -51,7 +55,13 @@ def test_rejects_invalid_url_without_printing_it(url):
     assert "s3cret" not in result.stdout + result.stderr
 
 
-STUCK = Diagnosis("workers.none", Severity.CRITICAL, "stuck", "seen " * 60, "why", "do this")
+STUCK = Diagnosis.create(
+    id="workers.none",
+    severity=Severity.CRITICAL,
+    title="stuck",
+    summary="seen " * 60,
+    steps="do this",
+)
 
 LOADS_APPRISE = pytest.mark.filterwarnings("ignore:.imghdr. is deprecated:DeprecationWarning")
 
@@ -60,15 +70,15 @@ LOADS_APPRISE = pytest.mark.filterwarnings("ignore:.imghdr. is deprecated:Deprec
 @LOADS_APPRISE
 def test_a_chat_gets_a_few_posts_with_the_commands_as_code():
     risks = [replace(STUCK, id="metrics", what=f"risk {n}") for n in range(20)]
-    stuck = replace(STUCK, do="sturdis queues resume a_b    ends it")
+    stuck = STUCK.revise(steps=make_step("resume it", "sturdis queues resume a_b"))
     notices = [*(Notice("risk", 1, risk) for risk in risks), Notice("problem", 2, stuck)]
     with hook() as mattermost:
         destination = AlertDestination(f"mmost://{mattermost.place}/token", "URL")
         assert not destination.send(AlertMessage("server", notices))
     posts = [json.loads(body)["text"] for body in mattermost.bodies]
     assert len(posts) <= MAX_POSTS
-    assert "Fix:\n  `sturdis queues resume a_b`\n" in posts[0]
-    assert "risk 19\n" in "".join(posts)
+    assert "Fix: resume it:\n```\nsturdis queues resume a_b\n```\n" in posts[0]
+    assert "\n- Risk 19." in "".join(posts)
 
 
 @LOADS_APPRISE
@@ -98,7 +108,8 @@ def test_ntfy_gets_a_priority_and_the_link(kind, severity, query, priority):
 @LOADS_APPRISE
 def test_ntfy_gets_no_more_bytes_than_it_takes():
     notices = [
-        Notice("problem", 2, replace(STUCK, id=f"id.{n}", seen="é" * 150)) for n in range(99)
+        Notice("problem", 2, replace(STUCK, id=f"id.{n}").revise(summary="é" * 150))
+        for n in range(99)
     ]
     with hook() as ntfy:
         destination = AlertDestination(f"ntfy://{ntfy.place}/topic?mode=private", "URL")
@@ -161,8 +172,8 @@ def test_ntfy_gets_its_message_if_apprise_makes_the_limit_read_only(fixed_limit)
 @LOADS_APPRISE
 @pytest.mark.filterwarnings("ignore::urllib3.exceptions.InsecureRequestWarning")
 def test_teams_gets_blank_lines_and_whole_commands_without_code_style(tmp_path):
-    do = f"sturdis restore /{'long' * 300} --name 'a*'    undoes it"
-    notice = Notice("event", 2, replace(STUCK, do=do), lost_jobs=1)
+    undo = make_step("undo it", f"sturdis restore /{'long' * 300} --name 'a*'")
+    notice = Notice("event", 2, STUCK.revise(steps=undo), lost_jobs=1)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(*Authority(tmp_path / "ca").certificate("teams", "127.0.0.1"))
     with hook(tls) as teams:
@@ -202,7 +213,9 @@ def test_no_post_to_discord_exceeds_its_limit_or_cuts_a_command(seed):
 
     command = f"sturdis queues retry mails --name {'n' * random.randint(1, 300)} --signature 1"
     findings = [
-        replace(STUCK, id=f"id.{n}", what=text(9), seen=text(90 << n % 4), do=f"run:\n  {command}")
+        replace(STUCK, id=f"id.{n}", what=text(9)).revise(
+            summary=text(90 << n % 4), steps=make_step("run", command)
+        )
         for n in range(random.randint(4, 20))
     ]
     notices = [Notice(("problem", "digest")[seed % 2], 2, finding) for finding in findings]
@@ -213,7 +226,85 @@ def test_no_post_to_discord_exceeds_its_limit_or_cuts_a_command(seed):
         assert not destination.send(
             AlertMessage("server", notices, "shop", "https://watch.example/")
         )
-    posts = [json.loads(body)["content"] for body in discord.bodies]
+    embeds = [embed for body in discord.bodies for embed in json.loads(body)["embeds"]]
+    assert max(len(embed["title"]) for embed in embeds) <= 256
+    posts = [embed["title"] + embed["description"] for embed in embeds]
     assert max(len(post.encode("utf-16-le")) // 2 for post in posts) <= 2000
     assert all(f"[{finding.id}]" in "".join(posts) for finding in findings)
     assert all(post.count("sturdis queues") == post.count(command) for post in posts)
+
+
+CHAT_URLS = {
+    "slack": "slack://T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ",
+    "discord": f"https://discord.com/api/webhooks/{'1' * 18}/{'t' * 64}",
+}
+
+
+def post_to_chat(service, notice, query=""):
+    """Send a notice to a stand-in for the service on loopback, and return the payload."""
+    with hook() as receiver:
+        receiver.answer = b"ok"
+        destination = AlertDestination(CHAT_URLS[service] + query, "URL")
+        plugin = destination._service[0]  # noqa: SLF001  no URL can name its host
+        plugin.webhook_url = plugin.notify_url = receiver.url
+        assert not destination.send(AlertMessage("server", [notice]))
+    (body,) = receiver.bodies
+    return json.loads(body)
+
+
+def read_card(payload):
+    """Return the color and the text of a Slack attachment or a Discord embed."""
+    if "embeds" in payload:
+        (embed,) = payload["embeds"]
+        return f"#{embed['color']:06X}", embed["description"]
+    (attachment,) = payload["attachments"]
+    return attachment["color"], html.unescape(attachment["text"])
+
+
+@LOADS_APPRISE
+@pytest.mark.parametrize("service", CHAT_URLS)
+@pytest.mark.parametrize(
+    ("kind", "severity", "color"),
+    [
+        ("problem", Severity.CRITICAL, "#A32037"),
+        ("problem", Severity.SERIOUS, "#CACF29"),
+        ("resolved", Severity.CRITICAL, "#3AA337"),
+        ("risk", Severity.SERIOUS, "#3AA3E3"),
+    ],
+)
+def test_a_chat_shows_the_severity_as_a_color(service, kind, severity, color):
+    notice = Notice(kind, 2, replace(STUCK, severity=severity))
+    assert read_card(post_to_chat(service, notice))[0] == color
+
+
+@LOADS_APPRISE
+@pytest.mark.parametrize("service", CHAT_URLS)
+@pytest.mark.parametrize("seed", range(10))
+def test_a_code_block_parses_to_the_arguments_of_its_command(service, seed):
+    random = Random(seed)  # noqa: S311  no secret
+    tokens = ["`", "``", "```", "'", " ", "*a*", "_", "\\", "&", ">", "# ", ":smile:", "u@h"]
+    arguments = ["sturdis", *("".join(random.choices(tokens, k=6)) for _argument in range(3))]
+    notice = Notice("problem", 2, STUCK.revise(steps=make_step("run", shlex.join(arguments))))
+    _before, block, _after = read_card(post_to_chat(service, notice))[1].split("```")
+    assert shlex.split(block) == arguments
+
+
+@LOADS_APPRISE
+@pytest.mark.parametrize("service", CHAT_URLS)
+@pytest.mark.parametrize(
+    "name", ["@everyone", "<!channel>", "<@123>", "[a](https://b.example)", "*a*", "~~a~~", "```"]
+)
+def test_a_chat_neither_styles_nor_pings_a_name(service, name):
+    finding = STUCK.revise(summary=f"job {name} of ann@example.com and @42 failed")
+    payload = post_to_chat(service, Notice("problem", 2, finding))
+    outside_code = re.sub("`[^`]+`", "", read_card(payload)[1])
+    assert name not in outside_code
+    assert "of ann@example.com and @42 failed" in outside_code
+    assert not {"content", "allow_mentions"} & payload.keys()
+
+
+@LOADS_APPRISE
+def test_the_options_in_a_discord_url_still_apply():
+    notice = Notice("problem", 2, STUCK)
+    assert "embeds" not in post_to_chat("discord", notice, "?format=text")
+    assert post_to_chat("discord", notice, "?ping=@here")["content"].endswith("@here")

@@ -1,6 +1,7 @@
 """Tests for the formatting of notifications."""
 
 from math import inf
+from random import Random
 
 import pytest
 from hypothesis import given
@@ -9,26 +10,27 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.catalog import CATALOG
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
-from sturdis.health.doctor.rules.advice import format_likely_cause, format_possible_causes
-from sturdis.health.watch import advice
 from sturdis.health.watch.alerting import recovery
-from sturdis.health.watch.notices import OUTCOMES_BY_NOTE, Notice
+from sturdis.health.watch.notices import OUTCOMES_BY_NOTE, Notice, add_details_command
 from sturdis.health.watch.notify import incidents
 from sturdis.health.watch.notify.markup import render_markdown
 from sturdis.health.watch.notify.message import TRUNCATION_NOTE, AlertMessage, Priority
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.precautions import mark_data_loss_risk
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.explanation import list_possible_causes, rank_causes
 from sturdis.model.report import Severity
+from sturdis.model.steps import DATA_LOSS_MARKER, Precaution, keep_together, make_step
 from tests.support.running import extract_commands
 
 pytestmark = pytest.mark.pure
 
-STUCK = Diagnosis("workers.none", Severity.CRITICAL, "stuck", "seen", "why", "do").with_queue(
-    Queue("bull", "mails")
-)
-RISK = Diagnosis("memory.maxmemory", Severity.MINOR, "no limit", "seen", "why", "do")
-WORDY = replace(STUCK, seen="a fact; " * 90, why="A cause. " * 90, do="Try this. " * 90)
+PARTS = {"summary": "seen", "impact": "why", "steps": "do"}
+STUCK = Diagnosis.create(
+    id="workers.none", severity=Severity.CRITICAL, title="stuck", **PARTS
+).with_queue(Queue("bull", "mails"))
+RISK = Diagnosis.create(id="memory.maxmemory", severity=Severity.MINOR, title="no limit", **PARTS)
+WORDY = STUCK.revise(summary="a fact; " * 90, impact="A cause. " * 90, steps="Try this. " * 90)
 
 
 def make_queue_finding(name, finding=STUCK):
@@ -36,14 +38,13 @@ def make_queue_finding(name, finding=STUCK):
 
 
 def test_message_starts_with_the_problem_and_ends_with_the_link():
-    finding = replace(STUCK, seen="bull:mails: 3 jobs wait", since=60)
+    finding = replace(STUCK, since=60).revise(subject="bull:mails", summary="3 jobs wait")
     message = AlertMessage(
         "redis://h:1", [Notice("problem", 120, finding)], "shop", "https://w.example"
     )
     assert message.to_dict()["text"].splitlines() == [
         "[shop] mails: stuck",
         "3 jobs wait.",
-        "why",
         "Fix: do.",
         "Critical since 00:01 UTC [workers.none]",
         "https://w.example?queue=bull%3Amails",
@@ -71,69 +72,146 @@ def test_note_applies_only_to_its_queue():
 @pytest.mark.parametrize("kind", ["event", "problem"])
 def test_ten_queues_get_their_own_commands_and_the_rest_is_counted(kind):
     findings = (
-        make_queue_finding(f"q{n}", replace(STUCK, do=f"run:\n  sturdis q{n}")) for n in range(11)
+        make_queue_finding(f"q{n}", STUCK.revise(steps=make_step("run", f"sturdis q{n}")))
+        for n in range(11)
     )
     summary = AlertMessage("server", [Notice(kind, 9, finding) for finding in findings]).summary()
     assert extract_commands(summary) == [f"sturdis q{n}" for n in range(10)]
     assert "for 1 more queue." in summary
 
 
-def test_steps_that_several_queues_share_are_given_once():
-    fixes = {"a": "undo:\n  all\nhurry", "b": "undo:\n  all\nor:\n  list\nhurry"}
-    fixes["c"] = "undo:\n  c\nhurry"
+def render_fixes(*fixes):
     notices = [
-        Notice("event", 9, make_queue_finding(name, replace(STUCK, do=fixes[name])))
-        for name in fixes
+        Notice("event", 9, make_queue_finding(f"q{n}", STUCK.revise(steps=fix)))
+        for n, fix in enumerate(fixes)
     ]
-    steps = (
-        AlertMessage("server", notices).to_dict()["text"].partition("Fix: ")[2].rpartition("\n")[0]
-    )
+    return AlertMessage("server", notices).summary().partition("Fix: ")[2].rpartition("\n")[0]
+
+
+def test_steps_that_several_queues_share_are_given_once():
+    hurry = Precaution("hurry", when="after")
+    undo_all, undo_c = (make_step("undo", name).with_precautions(hurry) for name in ("all", "c"))
+    steps = render_fixes(undo_all, keep_together(undo_all, make_step("or", "list")), undo_c)
     assert steps == "undo:\n  all\nOr:\n  list\nUndo:\n  c\nHurry."
 
 
 def test_combined_advice_keeps_each_step_with_all_its_commands():
-    first, second = (f"run both:\n  sturdis show {name}\n  sturdis doctor\nWait" for name in "ab")
-    assert list(advice.drop_repeated_steps([first, second])) == [
-        first.removesuffix("\nWait"),
-        second,
+    fixes = (keep_together(make_step("run", f"show {name}", "doctor"), "wait") for name in "ab")
+    assert render_fixes(*fixes) == "run:\n  show a\n  doctor\n  show b\n  doctor\nWait."
+
+
+def render_summary(limit=inf, **parts):
+    return AlertMessage("server", [Notice("problem", 9, STUCK.revise(**parts))]).summary(limit)
+
+
+@pytest.mark.parametrize("padding", range(8))
+def test_a_long_summary_is_clipped_only_for_a_service_and_never_within_a_number(padding):
+    summary = "x" * padding + " 123,456" * 90
+    assert render_summary(summary=summary).count("123,456") == 90
+    assert " 123,456 …\nFix:" in render_summary(600, summary=summary)
+
+
+def test_an_alert_has_only_the_likely_cause_and_the_full_text_has_everything():
+    assert render_summary(causes=list_possible_causes(["a crash", "a typo"])) == render_summary()
+    parts = {
+        "causes": rank_causes("a crash", ["a typo"]),
+        "evidence": ["3 more"],
+        "steps": ("do", "wait"),
+    }
+    assert render_summary(**parts).splitlines()[:-1] == [
+        "seen.",
+        "Likely cause: a crash.",
+        "Fix: do.",
     ]
-    assert advice.merge_advice([first, second]) == (
-        f"{first}\nRun both:\n  sturdis show b\n  sturdis doctor"
-    )
-
-
-def render_summary(limit=inf, **texts):
-    return AlertMessage("server", [Notice("problem", 9, replace(STUCK, **texts))]).summary(limit)
-
-
-@pytest.mark.parametrize("separator", [". ", "; ", "\n"])
-def test_long_evidence_is_clipped_only_for_a_service_and_after_a_whole_fact(separator):
-    evidence = f"12 jobs are waiting{separator}" * 90
-    assert render_summary(seen=evidence).count("12 jobs") == 90
-    assert "12 jobs are waiting …\nFix:" in render_summary(600, seen=evidence)
-
-
-@pytest.mark.parametrize("separator", [" ", "\n"])
-def test_a_long_explanation_keeps_all_but_its_less_likely_causes(separator):
-    effect = "Jobs wait. " * 90 + separator
-    causes = ("a crash", "a typo")
-    summary = render_summary(why=effect + format_possible_causes(causes))
-    assert f"{effect}Possible causes:\n- a crash\n- a typo\nFix: do" in summary
-    summary = render_summary(why=effect + format_likely_cause(causes[0], causes[1:]))
-    assert f"{effect}Likely cause: a crash.\nFix: do" in summary
+    body = AlertMessage("server", [Notice("problem", 9, STUCK.revise(**parts))]).body
+    assert all(text in body for text in ("3 more", "why", "a crash", "a typo", "Wait."))
 
 
 @pytest.mark.parametrize(
-    "step",
+    ("step", "ending"),
     [
-        "Only if it is off, move the pod:\n  sturdis doctor --node-is-off a",
-        "Run this:\n  docker stop a; docker start a",
-        mark_data_loss_risk("Then restart the server"),
+        (make_step("Only if it is off, move the pod", "sturdis a"), ":\n  sturdis a"),
+        (
+            make_step("Run this", "docker stop a; docker start a"),
+            ":\n  docker stop a; docker start a",
+        ),
+        (make_step("Then restart the server", may_lose_data=True), f" {DATA_LOSS_MARKER}"),
     ],
 )
-def test_a_long_step_keeps_its_condition_its_command_and_its_warning(step):
-    do = "Check this. " * 25 + step
-    assert f"Fix: {do}" in render_summary(do=do)
+def test_a_long_step_keeps_its_condition_its_command_and_its_warning(step, ending):
+    text = "Check this. " * 25 + step.text
+    assert f"Fix: {text}{ending}" in render_summary(steps=replace(step, text=text))
+
+
+def generate_notice(random, number):
+    """Return an alert whose texts are unique, except that a few precautions are shared."""
+
+    def generate_text(label):
+        return f"<{label}>" + " word" * random.randint(0, 60)
+
+    precautions = [
+        Precaution(f"<guard {n}>", (f"sturdis <export {n}>",), when)
+        for n, when in enumerate(("before", "before", "after", "after"))
+    ]
+    steps = [
+        make_step(
+            generate_text(f"step {number}.{n}"),
+            f"sturdis <run {number}.{n}>",
+            continues_previous=n == 1,
+        ).with_precautions(*random.sample(precautions, random.randint(0, 3)))
+        for n in range(random.randint(1, 4))
+    ]
+    group = random.randrange(4)
+    finding = Diagnosis.create(
+        id=f"id.{group}",
+        severity=Severity.CRITICAL,
+        title=f"<title {group}>",
+        summary=generate_text(f"summary {number}"),
+        steps=steps,
+    )
+    kind = random.choice(["event", "problem", "reminder"])
+    notice = Notice(
+        kind, 9, make_queue_finding(f"q{number}", finding), lost_jobs=random.randrange(2)
+    )
+    return add_details_command(notice, DEFAULT_COMMANDS)
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_an_alert_has_its_first_step_and_no_limit_separates_a_step_from_its_precautions(seed):
+    random = Random(seed)  # noqa: S311  no secret
+    notices = [generate_notice(random, number) for number in range(random.randint(1, 8))]
+    message = AlertMessage("server", notices)
+    text = message.to_dict()["text"]
+    for notice in notices:
+        assert notice.finding.title in text
+        assert notice.finding.explanation.summary in text
+        assert [step.text in text for step in notice.finding.steps] == [
+            n < 2 for n in range(len(notice.finding.steps))
+        ]
+    for limit in (inf, *random.sample(range(80, len(text) + 200), 20)):
+        shortened = message.summary(limit)
+        assert len(shortened.encode()) <= limit
+        for paragraph in shortened.split("\n\n"):
+            for notice in notices:
+                require_whole_procedure(paragraph, notice.finding.steps[:2])
+
+
+def require_whole_procedure(paragraph, steps):
+    is_shown = {text in paragraph for step in steps for text in (step.text, *step.commands)}
+    assert len(is_shown) == 1
+    for step in steps if is_shown.pop() else ():
+        before, _text, after = paragraph.partition(step.text)
+        for precaution in step.precautions:
+            expected = f"{precaution.text}:\n  {precaution.commands[0]}"
+            assert expected in (before if precaution.when == "before" else after)
+
+
+@pytest.mark.parametrize("store", [None, "/backup"])
+def test_the_command_for_details_does_not_repeat_the_fix(store):
+    doctor = DEFAULT_COMMANDS.sturdis("doctor")
+    notice = Notice("problem", 9, STUCK.revise(steps=make_step("run", doctor)))
+    message = AlertMessage("s", [add_details_command(notice, DEFAULT_COMMANDS, store)])
+    assert extract_commands(message.summary()) == [doctor]
 
 
 def test_a_thousand_queues_make_one_short_message():
@@ -149,7 +227,8 @@ def test_a_thousand_queues_make_one_short_message():
 def test_advice_is_dropped_before_any_fact_and_that_before_any_headline(problems, queues, limit):
     findings = [
         make_queue_finding(
-            f"q{n}-{queue}", replace(WORDY, id=f"id.{n}", seen=f"Fäct {n}-{queue}; {WORDY.seen}")
+            f"q{n}-{queue}",
+            replace(WORDY, id=f"id.{n}").revise(summary=f"Fäct {n}-{queue}; {WORDY.seen}"),
         )
         for n in range(problems)
         for queue in range(queues)
@@ -186,9 +265,14 @@ def test_a_digest_is_short_quiet_and_pages_nobody():
 
 def test_shortening_spares_commands_and_the_undo_of_a_loss():
     undo = f"sturdis restore /{'long' * 200} --only"
-    loss = Notice("event", 1, replace(WORDY, id="jobs.lost", do=undo), lost_jobs=30)
+    loss = Notice(
+        "event",
+        1,
+        replace(WORDY, id="jobs.lost").revise(steps=make_step("run", undo)),
+        lost_jobs=30,
+    )
     with_option = f"{WORDY.do}If it is meant, add --expect a:b"
-    problem = Notice("problem", 0, replace(WORDY, do=with_option))
+    problem = Notice("problem", 0, WORDY.revise(steps=with_option))
     assert (
         undo in AlertMessage("server", [problem, loss, replace(loss, at=2, finding=RISK)]).summary()
     )
@@ -199,7 +283,7 @@ def test_shortening_spares_commands_and_the_undo_of_a_loss():
     "name", ["@everyone", "<!channel>", "<@U1>", "<at>a</at>", "[a](b)", "\x1b["]
 )
 def test_a_name_stays_text(name):
-    finding = replace(make_queue_finding(name), seen=name)
+    finding = make_queue_finding(name).revise(summary=name)
     values = AlertMessage("server", [Notice("problem", 9, finding)], name).to_dict()
     assert name not in values["title"] + values["text"]
     assert values["notices"][0]["queue"] == name
@@ -208,10 +292,10 @@ def test_a_name_stays_text(name):
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("Do: sturdis a '*'    ends it", "Do: `sturdis a '*'` ends it"),
+        ("Fix:\n  sturdis a '*'", "Fix:\n```\nsturdis a '*'\n```"),
         ("_a_ and *b* wait in c_d", "`_a_` and `*b*` wait in c_d"),
-        ("a`b fails\nredis-cli ping", "`a'b` fails\n`redis-cli ping`"),
-        ("sturdis a 'b`c'", "\n```\nsturdis a 'b`c'\n```\n"),
+        ("a`b fails\n  redis-cli ping", "`a'b` fails\n```\nredis-cli ping\n```"),
+        ("  sturdis a 'b`c'", "```\nsturdis a 'b`c'\n```"),
     ],
 )
 def test_markdown_has_commands_as_code_and_styles_no_name(text, expected):
@@ -236,7 +320,10 @@ def test_a_shortened_message_points_to_no_page():
 def test_every_incident_of_a_message_gets_its_first_step(problems):
     findings = [
         make_queue_finding(
-            f"q{n}", replace(WORDY, id=f"id.{n}", do=f"run:\n  sturdis q{n}\n{WORDY.do}")
+            f"q{n}",
+            replace(WORDY, id=f"id.{n}").revise(
+                steps=(make_step("run", f"sturdis q{n}"), WORDY.steps)
+            ),
         )
         for n in range(problems)
     ]
@@ -259,3 +346,11 @@ def test_no_resolution_repeats_the_headline_of_its_problem():
             assert ("bad news" in message.body) is (not state)
             assert message.title.endswith(f": {state or f'{name} is no longer reported'} in mails")
             assert message.title.startswith("[s] Resolved: ") is (not doubt)
+
+
+@pytest.mark.parametrize("kind", ["problem", "risk", "digest"])
+def test_a_line_break_in_a_name_does_not_start_a_command(kind):
+    name = "a\n  sturdis queues drain b"
+    findings = [make_queue_finding(name).revise(summary=name), make_queue_finding("  c")]
+    summary = AlertMessage("s", [Notice(kind, 9, finding) for finding in findings]).summary()
+    assert "```" not in render_markdown(summary)

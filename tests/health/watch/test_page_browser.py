@@ -114,7 +114,9 @@ def test_a_row_that_moves_stays_open_focused_and_selected(chromium, watcher, url
         page.click("#problems summary")
         page.get_by_role("button", name="Copy").click()
         assert page.evaluate("navigator.clipboard.readText()") == COMMAND
-        changed = replace(make_problem(7), what="<b>worse</b>", seen="10 jobs are waiting")
+        changed = replace(make_problem(7), what="<b>worse</b>").revise(
+            summary="10 jobs are waiting"
+        )
         watcher.view = make_view(*map(make_problem, range(5)), changed)
         update_until(tab, "6 problems")
         assert page.get_by_text("10 jobs are waiting").is_visible()

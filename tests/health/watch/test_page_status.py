@@ -7,6 +7,8 @@ from sturdis.health.watch.history import HOUR, HistoryDatabase
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.page import content, scales
 from sturdis.health.watch.run import WatchView
+from sturdis.model.explanation import rank_causes
+from sturdis.model.steps import make_step
 from tests.health.watch.dashboard import (
     IDLE,
     NOW,
@@ -64,14 +66,18 @@ def test_totals_never_count_an_unknown_value_as_zero():
 
 
 def test_a_problem_expands_to_evidence_causes_and_fix():
-    why = "Jobs wait.\nLikely cause: a crash.\nLess likely causes:\n- a typo"
-    finding = replace(problem("a"), seen="3 jobs", why=why, do="Run:\n  sturdis doctor")
+    finding = problem("a").revise(
+        summary="3 jobs",
+        impact="Jobs wait.",
+        causes=rank_causes("a crash", ["a typo", "a firewall"]),
+        steps=make_step("run", "sturdis doctor"),
+    )
     row = render_page(replace(HEALTHY, findings=[finding])).find(".//details")
     assert dict(zip(texts(row, "dl/dt"), texts(row, "dl/dd"), strict=True)) == {
         "Evidence": "3 jobs",
         "Explanation": "Jobs wait.",
         "Likely cause": "A crash.",
-        "Less likely causes": "- a typo",
+        "Less likely causes": "- a typo\n- a firewall",
         "Fix": "Run:\nsturdis doctor",
         "Finding ID": "a.b",
     }

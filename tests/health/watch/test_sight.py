@@ -13,7 +13,7 @@ from sturdis.model.report import Severity
 
 pytestmark = pytest.mark.pure
 
-NO_KEY = Unavailable("the archive: access is denied", ("archive",))
+NO_KEY = Unavailable("backup: access is denied", ("archive",))
 LOADING = Diagnosis("ping", Severity.CRITICAL, "it is loading", "", "", "")
 
 
@@ -72,3 +72,16 @@ def test_long_absent_replica_is_dropped_and_not_resolved():
         5: "replica.lost",
         30: "No longer watched",
     }
+
+
+@pytest.mark.parametrize(("name", "resolves"), [("memory.used", True), ("archive", False)])
+def test_an_unreadable_backup_keeps_only_its_own_alerts_open(name, resolves):
+    finding = Diagnosis.create(id=name, severity=Severity.CRITICAL, title="trouble")
+    checks = [Diagnoses("", [finding], [])] * 2 + [Diagnoses("", [], [NO_KEY])] * 5
+    tracked = {}
+    kinds = []
+    for number, diagnoses in enumerate(checks, 1):
+        check = CheckRound(60.0 * number, 60.0 * number, diagnoses, [ServerActivity(2.0, {}, {})])
+        tracked, notices = update_tracked_findings(tracked, check, diagnoses.found, 1e9)
+        kinds += [notice.kind for notice in notices]
+    assert kinds == (["problem", "resolved"] if resolves else ["problem"])

@@ -18,6 +18,7 @@ from sturdis.data.restore.queues.from_stream import wait_for_archiver
 from sturdis.health.doctor.observe.queues import MAX_SMALL_SERVER_KEYS
 from sturdis.health.watch.history import HOUR
 from sturdis.health.watch.notify.message import AlertMessage
+from sturdis.health.watch.notify.silence import request_silence
 from sturdis.health.watch.run import Watcher, WatchSettings
 from sturdis.model.address import parse
 from sturdis.model.target import TargetRequest
@@ -80,14 +81,28 @@ def test_message_is_delivered_once_despite_refusal_and_restart(server, tmp_path)
 
 
 @pytest.mark.slow
-def test_short_alert_for_missing_workers_has_its_causes_and_commands(server, tmp_path):
+def test_short_alert_for_missing_workers_has_its_first_step_and_points_to_doctor(server, tmp_path):
     server.call_all(build_waiting_queue("mails", 3))
     with make_watcher(server, tmp_path) as watching:
         assert poll_notices(watching, 2) == [("problem", "workers.none", "mails")]
         (notice,) = (notice for notice in watching.view.told if notice.kind == "problem")
     summary = AlertMessage("server", [notice]).summary()
-    assert notice.finding.why.splitlines()[-1] in summary
-    assert extract_commands(summary) == extract_commands(notice.finding.do) != []
+    assert f"Fix: {notice.finding.steps[0].text}" in summary
+    assert extract_commands(summary) == [f"sturdis doctor {url_of(server)}"]
+    full_text = AlertMessage("server", [notice]).body
+    assert notice.finding.why in full_text
+    assert extract_commands(full_text) == extract_commands(notice.finding.do) != []
+
+
+@pytest.mark.slow
+def test_an_alert_after_a_silence_has_the_command_for_details(server, tmp_path):
+    server.call_all(build_waiting_queue("mails", 3))
+    with make_watcher(server, tmp_path) as watching:
+        request_silence(tmp_path / "state", clock.now_ms() / 1000 + HOUR)
+        assert poll_notices(watching, 2) == []
+        request_silence(tmp_path / "state", 0)
+        summary = AlertMessage("server", watching.run_check().told).summary()
+    assert f"sturdis doctor {url_of(server)}" in extract_commands(summary)
 
 
 @pytest.mark.slow
@@ -155,7 +170,7 @@ def test_the_command_in_the_message_undoes_an_accident(server, tmp_path, acciden
         assert poll_notices(watching) == [event]
         do = watching.view.told[0].finding.do
         assert watching.view.archive.chains
-        assert " /" in do.partition(" --")[0]
+        assert re.search("sturdis restore (file://)?/", do.partition(" --")[0])
         assert ("problem", "archive", "") not in poll_notices(watching, 2), "the loss is told once"
         assert event[2] or "archive" in {finding.id for finding in watching.view.findings}
         run_printed_command(do.splitlines()[1] + " --yes")
@@ -402,9 +417,7 @@ def test_message_commands_undo_every_deletion_of_a_round(server, tmp_path, by_ex
         store()
         poll_notices(watching)
         body = AlertMessage("", watching.view.told).summary()
-        *undos, listing = re.findall(r"sturdis restore .*", body)
-        assert listing == f"sturdis restore {backup_env.address} --into {backup_env.url}"
-        for command in undos:
+        for command in re.findall(r"sturdis restore .*", body):
             run_printed_command(f"{command} --yes")
     assert server.call("ZCARD", "bull:mails:delayed") == 75, body
     assert server.call("LLEN", "bull:other:wait") == 20, body

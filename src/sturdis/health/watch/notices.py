@@ -149,6 +149,11 @@ class Notice(Struct, frozen=True):
         return self.outcome or _LEGACY_OUTCOMES_BY_NOTE.get(self.note, OUTCOME_RESOLVED)
 
     @property
+    def is_over(self) -> bool:
+        """Whether this is a resolution, or an event that has already been repaired."""
+        return self.kind == "resolved" or (self.kind == "event" and self.finding.is_over)
+
+    @property
     def needs_attention(self) -> bool:
         """Whether this is a resolution that still needs action, such as retrying jobs."""
         return self.kind == "resolved" and self.effective_outcome != OUTCOME_RESOLVED
@@ -192,7 +197,11 @@ def _format_retry_field(advice: str) -> str:
 def add_details_command(notice: Notice, commands: Commands, store: str | None = None) -> Notice:
     """Add the command that explains an alert, since a message has only its first step."""
     finding_id = notice.finding.id
-    if notice.kind in ("resolved", "digest") or has_trait(finding_id, FindingTrait.ABOUT_WATCHER):
+    if (
+        notice.is_over
+        or notice.kind == "digest"
+        or has_trait(finding_id, FindingTrait.ABOUT_WATCHER)
+    ):
         return notice
     if notice.kind == "risk" and is_verified_setting(finding_id):
         return replace(notice, details_command=commands.sturdis("verify"))

@@ -265,7 +265,9 @@ class Watcher(AbstractContextManager["Watcher"]):
         all_events, notices = self._evaluate_round(round_)
         notices += self._update_digest(round_, queue_stats)
         self._plan_full_check(round_)
-        queued = self._dispatcher.enqueue(self._prepare_message(notices, round_.at), round_)
+        queued = self._dispatcher.enqueue(
+            self._prepare_message(notices, round_.at), round_, self._add_details
+        )
         try:
             self.history.record(
                 round_.at, queue_stats, memory, [*dict.fromkeys(all_events + notices)]
@@ -414,14 +416,15 @@ class Watcher(AbstractContextManager["Watcher"]):
         state.events = [*state.events, *notices][-MAX_STORED_EVENTS:]
         return all_events, notices
 
+    def _add_details(self, notice: Notice) -> Notice:
+        advice = self._backup_advice
+        store = advice.store if advice and self._settings.archive else None
+        return add_details_command(notice, self._target.commands, store)
+
     def _prepare_message(self, notices: Sequence[Notice], at: float) -> list[Notice]:
         """Return the notices to send now. A restart briefly waits for its automatic restore."""
         advice = self._backup_advice
-        store = advice.store if advice and self._settings.archive else None
-        notices = [
-            *self._state.awaiting_restore,
-            *(add_details_command(notice, self._target.commands, store) for notice in notices),
-        ]
+        notices = [*self._state.awaiting_restore, *notices]
         waiting = auto_restores.select_waiting_notices(notices, at)
         is_next_check_soon = self._is_looping and self._interval <= DEFAULT_INTERVAL_SECONDS
         if not (

@@ -95,10 +95,8 @@ def _describe_restore(record: AutoRestore, commands: Commands) -> Diagnosis:
         summary=", and ".join(caveats),
         evidence=(f"the backup process {record.summary}",),
         listing=record.details,
-        steps=make_step(
-            "no restore is needed. To see why the server lost the jobs, run",
-            commands.sturdis("verify"),
-        ),
+        steps=make_step("check why the server lost the jobs", commands.sturdis("verify")),
+        is_over=True,
         since=record.time_ms / 1000,
     )
 

@@ -32,7 +32,8 @@ def apply_backup_losses(
     result = []
     for event in detected:
         losses = [loss for loss in new_losses if _is_same_loss(event, loss)]
-        result.append(_describe_losses(event, losses) if losses else event)
+        is_explained = losses and not _has_unrecorded_deletions(event, losses)
+        result.append(_describe_losses(event, losses) if is_explained else event)
         if not event.finding.queue:  # a restart and a flush must not both count one loss
             new_losses = [loss for loss in new_losses if loss not in losses]
     return result
@@ -47,6 +48,13 @@ def _is_same_loss(event: DetectedEvent, loss: BackedUpLoss) -> bool:
     if event.finding.id == events.FLUSHED_ID and loss.kind == "flush":
         return True
     return any(str(queue) in loss.places for queue in event.lost)
+
+
+def _has_unrecorded_deletions(event: DetectedEvent, losses: Sequence[BackedUpLoss]) -> bool:
+    """Return whether more jobs are gone than the losses cover, for example after a clean()."""
+    # Other kinds of loss delete the events too, so the watcher may have counted finished jobs.
+    has_events = all(loss.kind == "drain" for loss in losses)
+    return has_events and event.jobs > sum(loss.jobs or 0 for loss in losses)
 
 
 def _describe_losses(event: DetectedEvent, losses: Sequence[BackedUpLoss]) -> DetectedEvent:

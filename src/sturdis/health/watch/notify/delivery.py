@@ -27,6 +27,7 @@ from sturdis.health.watch.notify.services import (
     add_previews,
     load_known_plugin,
     normalize_discord_url,
+    restrict_pings,
     set_body_limit,
 )
 from sturdis.model.address import LOOPBACK_HOSTS
@@ -177,6 +178,8 @@ def _create_apprise_client(url: str, name: str) -> "Apprise":
     service[0].overflow_mode = apprise.OverflowMode.SPLIT
     if type(service[0]).__name__ == "NotifySlack":
         add_previews(service[0])
+    elif type(service[0]).__name__ == "NotifyDiscord":
+        restrict_pings(service[0])
     return service
 
 

@@ -99,8 +99,16 @@ class Dispatcher:
         )
         return [finding] if self._heartbeat and self._state.heartbeat_failure else []
 
-    def enqueue(self, notices: Sequence[Notice], round_: CheckRound) -> Sequence[Notice]:
-        """Queue notices, save the state, and return the notices that are not silenced."""
+    def enqueue(
+        self,
+        notices: Sequence[Notice],
+        round_: CheckRound,
+        add_details: Callable[[Notice], Notice] = lambda notice: notice,
+    ) -> Sequence[Notice]:
+        """Queue notices, save the state, and return the notices that are not silenced.
+
+        `add_details` is applied here, because the end of a silence creates further notices.
+        """
         state = self._state
         self.silenced_until = silence.read_silence_end(self._folder.path, round_.at)
         if self.silenced_until:
@@ -114,6 +122,7 @@ class Dispatcher:
                 state.withheld + others, state.findings, round_.at
             )
             state.withheld = None
+        notices = [add_details(notice) for notice in notices]
         keys = (destination.key for destination in self._destinations)
         state.outbox = {
             key: [*state.outbox.get(key, ()), *notices][-MAX_UNDELIVERED:] for key in keys

@@ -18,6 +18,7 @@ from sturdis.health.watch.notify.paragraphs import (
     NoticeGroup,
     format_headline,
     format_paragraph,
+    has_details_in_fix,
     has_recovery_commands,
 )
 from sturdis.model import formats
@@ -164,7 +165,11 @@ class AlertMessage(Struct, frozen=True, dict=True):
 
     def _iter_pointers(self) -> Iterator[str]:
         """Yield the commands that show the details, unless the message links to the dashboard."""
-        commands = dict.fromkeys(notice.details_command for notice in self._described_notices)
+        commands = dict.fromkeys(
+            notice.details_command
+            for notice in self._described_notices
+            if not has_details_in_fix(notice)
+        )
         for command in () if self.page else filter(None, commands):
             is_for_warnings = all(
                 notice.kind == "risk"

@@ -1,5 +1,6 @@
 """Formats one item of a message: what happened, how many jobs it affects, and what to do."""
 
+import textwrap
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from enum import IntEnum
@@ -50,6 +51,15 @@ def has_recovery_commands(notice: Notice) -> bool:
     return bool(notice.lost_jobs or notice.retry)
 
 
+def has_details_in_fix(notice: Notice) -> bool:
+    """Return whether an alert's first step already runs the command that shows the details."""
+    return any(
+        f"{notice.details_command} ".startswith(f"{command} ")
+        for step in _select_steps(notice, DetailLevel.ALERT)
+        for command in step.commands
+    )
+
+
 def format_headline(group: NoticeGroup) -> str:
     """Return a one-line summary of what happened and which queues are affected."""
     first = group[0]
@@ -63,7 +73,7 @@ def format_headline(group: NoticeGroup) -> str:
     else:
         label = {"risk": "Configuration warning", "test": "Test"}.get(first.kind)
         line = ": ".join(filter(None, (label, names, first.finding.what)))
-    return line.replace("\n", " ")
+    return _to_single_line(line)
 
 
 def format_paragraph(group: NoticeGroup, detail: DetailLevel) -> str:
@@ -85,12 +95,12 @@ def format_paragraph(group: NoticeGroup, detail: DetailLevel) -> str:
     facts = {notice: _format_facts(notice, detail) for notice in detailed_notices}
     if len(set(facts.values())) == 1:
         lines.append(capitalize(facts[detailed_notices[0]]))
-        locations = [format_short_location(notice.finding) for notice in detailed_notices]
+        locations = [_format_location(notice.finding) for notice in detailed_notices]
         if locations[MAX_HEADLINE_QUEUES:]:
             lines.append(f"Also affected: {', '.join(locations[MAX_HEADLINE_QUEUES:])}")
     else:
         for notice, text in facts.items():
-            location = format_short_location(notice.finding)
+            location = _format_location(notice.finding)
             lines.append(f"{location}: {text}" if text and location else capitalize(text))
     if omitted_count := len(group) - len(detailed_notices):
         lines.append(
@@ -101,9 +111,7 @@ def format_paragraph(group: NoticeGroup, detail: DetailLevel) -> str:
         lines.append(_format_causes(detailed_notices, detail))
     if detail >= DetailLevel.SHORT_WITH_STEP:
         steps = merge_steps(_select_steps(notice, detail) for notice in detailed_notices)
-        for line, is_command in iter_step_lines(
-            steps, "Next:" if first.kind == "resolved" else "Fix:"
-        ):
+        for line, is_command in iter_step_lines(steps, "Next:" if first.is_over else "Fix:"):
             lines.append(COMMAND_INDENT + line if is_command else line)
     lines.append(_format_status(group, detail))
     return "\n".join(filter(None, lines))
@@ -114,7 +122,8 @@ def _format_facts(notice: Notice, detail: DetailLevel) -> str:
         # Without a recovery, the headline has only the finding's ID.
         original = "" if notice.recovery else f"The original alert was: {notice.finding.what}."
         return " ".join(filter(None, (original, notice.note, notice.queue_state)))
-    return ensure_period(_format_evidence(notice.finding, detail))
+    evidence = _format_evidence(notice.finding, detail)
+    return f"{evidence}." if evidence.endswith(")") else ensure_period(evidence)
 
 
 def _format_evidence(finding: Diagnosis, detail: DetailLevel) -> str:
@@ -122,8 +131,13 @@ def _format_evidence(finding: Diagnosis, detail: DetailLevel) -> str:
     if detail is DetailLevel.FULL:
         return explanation.revise(subject="").seen
     if detail is DetailLevel.ALERT:
-        return explanation.summary
-    return truncate(explanation.summary, MAX_EVIDENCE_LENGTH)
+        return _to_single_line(explanation.summary)
+    return textwrap.shorten(explanation.summary, MAX_EVIDENCE_LENGTH, placeholder=" …")
+
+
+def _to_single_line(text: str) -> str:
+    """Remove the line breaks and indentation that would make a user's text look like a command."""
+    return text.replace("\n", " ").lstrip()
 
 
 def _format_causes(group: NoticeGroup, detail: DetailLevel) -> str:
@@ -160,8 +174,12 @@ def _format_warning(group: NoticeGroup, detail: DetailLevel) -> str:
     return " ".join(filter(None, (f"- {title}.", summary, f"[{finding.id}]")))
 
 
+def _format_location(finding: Diagnosis) -> str:
+    return _to_single_line(format_short_location(finding))
+
+
 def _format_locations(group: NoticeGroup) -> str:
-    locations = filter(None, (format_short_location(notice.finding) for notice in group))
+    locations = filter(None, (_format_location(notice.finding) for notice in group))
     return format_list([truncate(location) for location in locations], MAX_HEADLINE_QUEUES)
 
 
@@ -174,11 +192,9 @@ def _iter_digest_lines(entries: NoticeGroup, detail: DetailLevel) -> Iterator[st
         for finding in detailed_findings:
             fact = _format_evidence(finding, detail)
             yield ": ".join(
-                filter(None, (format_short_location(finding), finding.what, f"{fact} [{name}]"))
+                filter(None, (_format_location(finding), finding.what, f"{fact} [{name}]"))
             )
-        if others := [
-            format_short_location(finding) for finding in findings[len(detailed_findings) :]
-        ]:
+        if others := [_format_location(finding) for finding in findings[len(detailed_findings) :]]:
             yield f"Also affected: {format_list(others, MAX_QUEUES_SHOWN)}"
 
 

@@ -35,6 +35,9 @@ def normalize_discord_url(url: str) -> str:
         url = "https://discord.com/api/webhooks/" + url[webhook.end() :]
     elif not url.lower().startswith("discord://"):
         return url
+    if not re.search(r"[?&]format=", url, re.IGNORECASE):
+        # Only with this format does Apprise send an embed, which has the severity's color.
+        url += f"{'&' if '?' in url else '?'}format=markdown&fields=no"
     # Apprise ignores Discord's own name for this parameter, and would post to the channel.
     return re.sub(r"(?<=[?&])thread_id=", "thread=", url)
 
@@ -81,6 +84,13 @@ def add_previews(slack: Any) -> None:
         return send(*arguments, **options)
 
     slack._send = send_with_preview  # noqa: SLF001  it has no other hook
+
+
+def restrict_pings(discord: Any) -> None:
+    """Ping only those in the URL's `ping` option. Apprise would add every `@word` of an embed."""
+    build_pings = getattr(discord, "ping_payload", None)
+    if callable(build_pings):
+        discord.ping_payload = lambda *_texts: build_pings(*getattr(discord, "ping", ()))
 
 
 def set_body_limit(plugin: Any, limit: int) -> int:

@@ -1,0 +1,135 @@
+"""One loss is one message with one count. These tests use a stock server and a real backup."""
+
+import json
+import re
+import signal
+import threading
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from sturdis.health.watch.alerting import auto_restores
+from tests.data.restore.auto_site import AutoRestoreEnv
+from tests.health.watch.test_watch import make_watcher
+from tests.support.running import extract_commands, run_printed_command
+from tests.support.servers import wait_until
+from tests.support.watching import hook
+
+pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded")]
+
+in_both_modes = pytest.mark.parametrize(
+    "mode", [(), ("--exports",)], ids=["replication", "exports"]
+)
+
+
+class WatchedEnv(AutoRestoreEnv):
+    """A server with 100 jobs, whose configuration warnings have already been sent."""
+
+    def __init__(self, folder, stack, mode):
+        super().__init__(folder, stack, mode)
+        self.plant("mails", 100)
+        self.receiver = stack.enter_context(hook())
+        # The time during which a test suspends the backup process counts as unobserved.
+        self.process = stack.enter_context(self.backup("--auto-restore", "--max-unobserved", "5m"))
+        self.await_current()
+        with self.open_watcher() as watcher:
+            self.run_checks(watcher, 2)
+
+    def open_watcher(self):
+        settings = {"archive": self.address, "notify": [self.receiver.url]}
+        return make_watcher(self.server, self.folder, ["workers.none"], **settings)
+
+    def run_checks(self, watcher, checks=1):
+        """Run checks through `Watcher.run`, without its pauses, and return the new messages."""
+        self.receiver.bodies.clear()
+        for _check in range(checks):
+            stop = threading.Event()
+            watcher.run(stop, lambda _view, stop=stop: stop.set())
+        return [json.loads(body) for body in self.receiver.bodies]
+
+    @contextmanager
+    def suspend_backup(self):
+        self.process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.process.send_signal(signal.SIGCONT)
+
+
+@pytest.fixture
+def mode():
+    return ()
+
+
+@pytest.fixture
+def site(tmp_path, mode):
+    with ExitStack() as stack:
+        yield WatchedEnv(tmp_path, stack, mode)
+
+
+@in_both_modes
+def test_a_flush_has_only_the_count_of_the_backup_and_its_command_restores_the_jobs(site):
+    site.plant("mails", 37)
+    site.await_current()
+    site.server.call("FLUSHALL")
+    site.plant("mails", 21)
+    wait_until(lambda: "137" in str(site.status()["problems"]), "the loss is recorded")
+    with site.open_watcher() as watcher:
+        (message,) = site.run_checks(watcher, 3)
+    assert re.findall(r"(?<!\S)\d+(?= )(?! --)", message["text"]) == ["137"], message["text"]
+    (restore,) = (line for line in extract_commands(message["text"]) if " restore " in line)
+    assert " --loss " in restore
+    run_printed_command(f"{restore} --yes")
+    assert site.unfinished("mails") == 137 + 21
+
+
+@in_both_modes
+@pytest.mark.parametrize("checks_before_restore", [0, 1])
+def test_a_repaired_restart_is_one_message(site, checks_before_restore):
+    with site.open_watcher() as watcher:
+        with site.suspend_backup():
+            site.come_back()
+            assert site.run_checks(watcher, checks_before_restore) == []
+        assert site.await_result()["state"] == "restored"
+        site.await_current()
+        (message,) = site.run_checks(watcher, 3)
+    assert message["title"].endswith("] Redis restarted, and 100 lost jobs were restored")
+    assert "sturdis restore" not in message["text"]
+    assert {notice["id"]: notice["merged_into"] for notice in message["notices"]} == {
+        "server.restarted": "jobs.restored",
+        "jobs.restored": None,
+    }
+
+
+@pytest.mark.parametrize("restarts_watcher", [False, True])
+def test_a_held_alert_is_sent_once_if_no_restore_follows(site, monkeypatch, restarts_watcher):
+    with site.suspend_backup(), ExitStack() as stack:
+        watcher = stack.enter_context(site.open_watcher())
+        site.come_back()
+        assert site.run_checks(watcher) == []
+        if restarts_watcher:
+            stack.close()
+            watcher = stack.enter_context(site.open_watcher())
+        monkeypatch.setattr(auto_restores, "MAX_HOLD_SECONDS", 0)
+        (message,) = site.run_checks(watcher)
+        assert "server.restarted" not in str(site.run_checks(watcher))
+    assert re.search(r"\] Redis restarted, and .*jobs were lost", message["title"])
+    assert message["priority"] == "urgent"
+    assert "sturdis restore" in message["text"]
+
+
+def test_a_new_watcher_merges_a_held_alert_with_its_restore(site):
+    with site.suspend_backup(), site.open_watcher() as watcher:
+        site.come_back()
+        assert site.run_checks(watcher) == []
+    site.await_result()
+    site.await_current()
+    with site.open_watcher() as watcher:
+        (message,) = site.run_checks(watcher, 2)
+    assert message["title"].endswith("] Redis restarted, and 100 lost jobs were restored")
+
+
+def test_a_single_check_holds_nothing_back(site):
+    with site.suspend_backup(), site.open_watcher() as watcher:
+        site.come_back()
+        assert [notice.finding.id for notice in watcher.run_check().told] == ["server.restarted"]
