@@ -13,7 +13,6 @@ import pytest
 
 from sturdis.access.local import binaries
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive.losses import short_id
 from sturdis.model.address import Address
 from tests.support import archives
 from tests.support.clusters import find_key_owner, running_cluster
@@ -152,29 +151,23 @@ def test_the_undo_of_watch_doctor_and_status_restores_the_jobs(kind, tmp_path):
         watch = ("watch", *target.words, "--once", "--archive", store, "--state", "state")
         run(target, *watch)
         target.call(QUEUE, "FLUSHALL")
-        alerts = run(target, *watch).split("\n\n")
-        (alert,) = (alert for alert in alerts if "server.flushed" in alert)
 
         def status():
             return run(target, "archive", "status", *target.words, store)
 
         wait_until(lambda: "sturdis restore" in status(), "the archiver has found the loss")
+        alerts = run(target, *watch).split("\n\n")
+        (alert,) = (alert for alert in alerts if "server.flushed" in alert)
         doctor = run(target, "doctor", *target.words, "--archive", store)
         assert "before you restart your application" in alert
-        undo, listing, *others = printed_commands(alert)
-        assert printed_restore(doctor).replace("file://", "") == listing
+        (undo,) = printed_commands(alert)
+        listing, _loss_id = undo.split(" --loss ")
         listed = sturdis(*shlex.split(listing)[1:], env=target.environ, cwd=target.folder).stdout
-        offered = [printed_restore(listed), printed_restore(status())]
-        # watch reports deletions, which need not be listed losses, so it selects by position.
-        point = re.search(r" --to (\S+) --only", undo)
-        by_id = undo.replace(" --all-queues", "").replace(point[0], f" --loss {short_id(point[1])}")
+        offered = [printed_restore(output) for output in (listed, status(), doctor)]
         for command in offered:
-            # These know that the flush took jobs of one database only; watch undoes it in all.
-            assert command.replace("file://", "").replace("/3 --loss", " --loss") == by_id
+            assert command.replace("file://", "") == undo.replace("file://", "")
         run_suggested_command(target, undo)
         assert target.call(QUEUE, "LLEN", WAIT) == JOBS
-        for command in others:
-            run_suggested_command(target, command)
         # It reaches the server, and finds that the loss is restored.
         assert "no open loss has the ID" in run(target, *shlex.split(offered[0])[1:])
         assert target.call(QUEUE, "LLEN", WAIT) == JOBS
