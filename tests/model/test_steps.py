@@ -57,6 +57,20 @@ def test_merging_keeps_the_commands_and_precautions_of_every_queue(seed):
     require_precautions(first + second, render_steps(merge_steps([first, second])))
 
 
+def test_merging_keeps_the_order_of_each_fix(seed):
+    rng = random.Random(seed)  # noqa: S311
+    fixes = [
+        [
+            Step(f"step {number}" if number % 2 else f"step {number} in {queue}")
+            for number in range(rng.randint(1, 7))
+        ]
+        for queue in "abc"
+    ]
+    merged = merge_steps(fixes)
+    for fix in fixes:
+        assert [step for step in merged if step in fix] == fix
+
+
 def test_the_advice_of_an_older_version_is_never_shown_in_part(seed):
     advice = render_steps(generate_steps(seed))
     stored = Diagnosis("ping", Severity.CRITICAL, "title", "first\nsecond", "why", advice)

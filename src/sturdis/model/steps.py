@@ -126,14 +126,26 @@ def merge_steps(fixes: Iterable[Sequence[Step]]) -> Steps:
     distinct = list(dict.fromkeys(map(tuple, fixes)))
     outlines = {tuple(replace(step, commands=()) for step in fix) for fix in distinct}
     if len(outlines) != 1:
-        steps = dict.fromkeys(step for fix in distinct for step in fix)
-        return tuple(sorted(steps, key=lambda step: step.is_fallback))
+        return tuple(sorted(_interleave(distinct), key=lambda step: step.is_fallback))
     merged = []
     for variants in zip(*distinct, strict=True):
         blocks = dict.fromkeys(step.commands for step in variants)
         commands = tuple(command for block in blocks for command in block)
         merged.append(replace(variants[0], commands=commands))
     return tuple(merged)
+
+
+def _interleave(fixes: Iterable[Steps]) -> list[Step]:
+    """List each step once, and keep it ahead of the shared steps that follow it in its fix."""
+    merged: list[Step] = []
+    for fix in fixes:
+        position = len(merged)
+        for step in reversed(fix):
+            if step in merged:
+                position = min(position, merged.index(step))
+            else:
+                merged.insert(position, step)
+    return merged
 
 
 def iter_instructions(steps: Sequence[Step]) -> Iterator[tuple[str, tuple[str, ...]]]:

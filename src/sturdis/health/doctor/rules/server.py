@@ -497,6 +497,9 @@ def _refine_diagnosis(
 ) -> Diagnosis:
     """Refine the result of a `verify` check with the evidence that only `doctor` collects."""
     if diagnosis.id == "memory.used" and isinstance(activity, ServerActivity):
+        if memory.is_full(activity) and activity.after.get("maxmemory_policy") == "noeviction":
+            usage = diagnosis.explanation.summary
+            diagnosis = diagnosis.revise(summary=f"{usage}, so new jobs can be rejected")
         detailed_diagnosis = memory.add_memory_breakdown(diagnosis, activity)
         return memory.set_cleanup_advice(
             detailed_diagnosis, activity, facts.commands, suggest_higher_limit(spec, facts)

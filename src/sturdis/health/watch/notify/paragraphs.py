@@ -93,7 +93,9 @@ def format_paragraph(group: NoticeGroup, detail: DetailLevel) -> str:
     detailed_notices = sorted(group, key=lambda notice: not notice.retry)[:MAX_QUEUES_SHOWN]
     lines = [format_headline(group)]
     facts = {notice: _format_facts(notice, detail) for notice in detailed_notices}
-    if len(set(facts.values())) == 1:
+    # One loss has one count for all its queues. Other counts belong to a single queue.
+    is_shared = len(facts) == 1 or first.finding.losses or not first.finding.queue
+    if is_shared and len(set(facts.values())) == 1:
         lines.append(capitalize(facts[detailed_notices[0]]))
         locations = [_format_location(notice.finding) for notice in detailed_notices]
         if locations[MAX_HEADLINE_QUEUES:]:
