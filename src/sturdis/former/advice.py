@@ -1,4 +1,8 @@
-"""Unused `doctor` constants, kept for backward compatibility."""
+"""Unused `doctor` names, kept for backward compatibility."""
+
+from collections.abc import Iterable
+
+from sturdis.model.explanation import Explanation, list_possible_causes
 
 LONGER_LOCKS = (
     "move CPU-bound work to a sandboxed processor, or raise lockDuration above the longest time "
@@ -21,3 +25,8 @@ REMOVE_SECOND = (
     "return more > 0 and redis.call('lrem', KEYS[1], more, ARGV[1]) or 0"
 )
 """Scripts recommended by earlier versions, superseded by `queues repair`."""
+
+
+def possible(causes: Iterable[str]) -> str:
+    """Format a list of equally plausible causes."""
+    return Explanation(causes=list_possible_causes(causes)).why

@@ -26,9 +26,9 @@ RESTORE_BEFORE_RESTART_HINT = (
 )
 RESTORE_FIRST_MESSAGE = f"if jobs are missing and you have a backup, {RESTORE_BEFORE_RESTART_HINT}"
 
-RESTORE_BEFORE_RESTART = Precaution(RESTORE_BEFORE_RESTART_HINT, when="after")
+RESTART_PRECAUTION = Precaution(RESTORE_BEFORE_RESTART_HINT, when="after")
 
-RESTORE_FIRST = Precaution(RESTORE_FIRST_MESSAGE)
+RESTORE_FIRST_PRECAUTION = Precaution(RESTORE_FIRST_MESSAGE)
 
 
 def protect_steps(steps: StepsLike, commands: Commands) -> Steps:

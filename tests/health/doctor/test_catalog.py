@@ -90,7 +90,12 @@ def test_every_declared_finding_is_reported_somewhere():
 
 
 def test_the_manual_lists_each_finding_of_doctor_once():
-    tables = (ROOT / "docs/findings.md").read_text().partition("## What it finds")[2]
+    tables = (
+        (ROOT / "docs/findings.md")
+        .read_text()
+        .partition("## What it finds")[2]
+        .partition("## JSON")[0]
+    )
     first_cells = " ".join(re.findall(r"(?m)^\| (`[^|]+)\|", tables))
     assert sorted(re.findall(r"`([a-z][a-z_.]+)`", first_cells)) == sorted(REPORTED_BY_DOCTOR)
 

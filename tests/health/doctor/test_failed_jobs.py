@@ -83,10 +83,10 @@ def test_each_printed_retry_takes_exactly_its_group(app, server, tmp_path):
     assert "Not shown: 3 jobs with 2 other errors" in sturdis(*show, cwd=tmp_path).stdout
     groups = json.loads(sturdis(*show, "--json", cwd=tmp_path).stdout)["failures"]
     assert [group["jobs"] for group in groups] == [7, 6, 5, 4, 3, 2, 1]
-    advice = get_finding(diagnose_target(server), "jobs.failing").do
-    assert "Not shown: 10 jobs with 4 other errors" in advice
+    finding = get_finding(diagnose_target(server), "jobs.failing")
+    assert "Not shown: 10 jobs with 4 other errors" in finding.seen
     retries = [group["retry"].replace(" mails ", " bull:mails ") for group in groups]
-    assert advised_commands(advice)[:3] == retries[:3]
+    assert advised_commands(finding.do)[:3] == retries[:3]
     first = 1
     for group in groups:
         before = read_failed_ids(server)

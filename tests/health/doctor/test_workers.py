@@ -54,8 +54,7 @@ def get_ttl_ms(server: Server, key: str) -> int:
 
 def get_affected_queues(found: Diagnoses, name: str) -> list[str]:
     """Return the queues that have a problem."""
-    seen = (finding.seen.splitlines() for finding in found.found if finding.id == name)
-    return [line.partition(": ")[0] for lines in seen for line in lines]
+    return [finding.place for finding in found.found if finding.id == name]
 
 
 def add_by_hand(server: Server, queue: str, job: int = 1) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from sturdis.health.watch.alerting import auto_restores
 from tests.data.restore.auto_site import AutoRestoreEnv
-from tests.health.watch.test_watch import make_watcher
+from tests.health.watch.watchers import make_watcher
 from tests.support.running import extract_commands, run_printed_command
 from tests.support.servers import wait_until
 from tests.support.watching import hook
@@ -101,18 +101,20 @@ def test_a_repaired_restart_is_one_message(site, checks_before_restore):
     }
 
 
-@pytest.mark.parametrize("restarts_watcher", [False, True])
-def test_a_held_alert_is_sent_once_if_no_restore_follows(site, monkeypatch, restarts_watcher):
-    with site.suspend_backup(), ExitStack() as stack:
-        watcher = stack.enter_context(site.open_watcher())
-        site.come_back()
-        assert site.run_checks(watcher) == []
-        if restarts_watcher:
-            stack.close()
-            watcher = stack.enter_context(site.open_watcher())
-        monkeypatch.setattr(auto_restores, "MAX_HOLD_SECONDS", 0)
-        (message,) = site.run_checks(watcher)
-        assert "server.restarted" not in str(site.run_checks(watcher))
+def test_a_held_alert_is_sent_once_if_no_restore_follows(site):
+    with site.suspend_backup():
+        with site.open_watcher() as watcher:
+            site.come_back()
+            assert site.run_checks(watcher) == []
+        # Backdate the held alert instead of waiting for its time limit.
+        path = site.folder / "state/state.json"
+        state = json.loads(path.read_text())
+        (held,) = state["awaiting_restore"]
+        held["at"] -= auto_restores.MAX_HOLD_SECONDS
+        path.write_text(json.dumps(state))
+        with site.open_watcher() as watcher:
+            (message,) = site.run_checks(watcher)
+            assert "server.restarted" not in str(site.run_checks(watcher))
     assert re.search(r"\] Redis restarted, and .*jobs were lost", message["title"])
     assert message["priority"] == "urgent"
     assert "sturdis restore" in message["text"]

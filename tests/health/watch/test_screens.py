@@ -12,7 +12,7 @@ from sturdis.health.watch.notify.message import AlertMessage
 from sturdis.model.commands import DEFAULT_COMMANDS
 from tests.data.restore.auto_site import AutoRestoreEnv
 from tests.health.watch.story import Story
-from tests.health.watch.test_watch import make_watcher
+from tests.health.watch.watchers import make_watcher
 from tests.support.servers import wait_until
 from tests.support.watching import build_waiting_queue
 

@@ -19,11 +19,10 @@ from sturdis.health.doctor.observe.queues import MAX_SMALL_SERVER_KEYS
 from sturdis.health.watch.history import HOUR
 from sturdis.health.watch.notify.message import AlertMessage
 from sturdis.health.watch.notify.silence import request_silence
-from sturdis.health.watch.run import Watcher, WatchSettings
 from sturdis.model.address import parse
-from sturdis.model.target import TargetRequest
+from tests.health.watch.watchers import make_watcher
 from tests.support import archives
-from tests.support.examining import HOST_FINDING_IDS, SETTINGS
+from tests.support.examining import SETTINGS
 from tests.support.export_sites import (
     ExportBackupEnv,
     application,
@@ -44,12 +43,6 @@ pytestmark = pytest.mark.tier("embedded")
 def server(tmp_path):
     with start_server(tmp_path / "data", *SETTINGS, *archives.SETTINGS) as started:
         yield started
-
-
-def make_watcher(server, folder, ignore=(), **settings):
-    accepted = (*HOST_FINDING_IDS, *ignore)
-    options = WatchSettings(state=folder / "state", ignore=accepted, **settings)
-    return Watcher(TargetRequest(url_of(server)), None, options)
 
 
 def poll_notices(watching, rounds=1):

@@ -11,7 +11,7 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.problems import DiagnosedProblem, FindingGroup
 from sturdis.model.explanation import Explanation, Likelihood
 from sturdis.model.precautions import (
-    RESTORE_FIRST,
+    RESTORE_FIRST_PRECAUTION,
 )
 from sturdis.model.steps import Step, Steps, merge_steps, select_first_step
 from sturdis.text.units import capitalize, format_list, pluralize
@@ -125,7 +125,7 @@ def _drop_printed_steps(steps: Steps, parent: Diagnosis) -> Iterator[Step]:
     """Omit the steps that were already printed for the problem's main finding."""
     printed = {(step.text, step.commands) for step in parent.summarize().steps}
     # The restore command above makes the general advice to restore redundant.
-    redundant = (RESTORE_FIRST,) if parent.losses else ()
+    redundant = (RESTORE_FIRST_PRECAUTION,) if parent.losses else ()
     printed.update((precaution.text, precaution.commands) for precaution in redundant)
     for step in steps:
         if (step.text, step.commands) not in printed:

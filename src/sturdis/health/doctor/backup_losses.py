@@ -10,7 +10,7 @@ from sturdis.data.archive.interface import OpenLoss
 from sturdis.data.archive.losses import accept_command, build_target_address, loss_command
 from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnosis
 from sturdis.model.commands import DEFAULT_COMMANDS
-from sturdis.model.precautions import RESTORE_BEFORE_RESTART
+from sturdis.model.precautions import RESTART_PRECAUTION
 from sturdis.model.report import Severity
 from sturdis.model.steps import Step, Steps, keep_together, make_step, select_first_step
 from sturdis.text.units import pluralize
@@ -37,7 +37,7 @@ def diagnose_losses(
     if earlier:
         summary += f", after {pluralize(len(losses) - 1, 'earlier loss', 'earlier losses')}"
         first, *rest = _iter_steps_for_several(newest_first, advice)
-        steps = (*keep_together(preparation, first.with_precautions(RESTORE_BEFORE_RESTART)), *rest)
+        steps = (*keep_together(preparation, first.with_precautions(RESTART_PRECAUTION)), *rest)
     finding = Diagnosis.create(
         id="archive",
         severity=Severity.SERIOUS,
@@ -91,7 +91,7 @@ def _to_backed_up_loss(
     queue_names = [str(queue) for queue in loss.queues]
     if loss.kind in ("flush", "restart", "rollback"):
         queue_names.append("")
-    restore = _suggest_restore(loss, advice).with_precautions(RESTORE_BEFORE_RESTART)
+    restore = _suggest_restore(loss, advice).with_precautions(RESTART_PRECAUTION)
     return BackedUpLoss(
         subject=f"the loss at {loss.id}",
         at=loss.time_ms / 1000,

@@ -332,7 +332,9 @@ def _expand_step(template: Step, commands: Commands) -> Iterator[Step]:
             text=line,
             commands=tuple(_fill_placeholders(command, commands) for command in template.commands),
             may_lose_data="{may_empty}" in template.text,
-            precautions=(precautions.RESTORE_FIRST,) if "{restore_first}" in template.text else (),
+            precautions=(precautions.RESTORE_FIRST_PRECAUTION,)
+            if "{restore_first}" in template.text
+            else (),
         )
 
 

@@ -11,7 +11,7 @@ from sturdis.health.doctor.facts import ServerActivity
 from sturdis.model import address, replies
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
-from sturdis.model.precautions import RESTORE_FIRST
+from sturdis.model.precautions import RESTORE_FIRST_PRECAUTION
 from sturdis.model.report import Severity
 from sturdis.text.units import capitalize, format_list, make_printable, pluralize
 
@@ -79,5 +79,5 @@ def advise_restoring_first(diagnosis: Diagnosis) -> Diagnosis:
     if not involves_application or has_trait(diagnosis.id, FindingTrait.LOST_JOBS):
         return diagnosis
     return diagnosis.revise(
-        steps=(step.with_precautions(RESTORE_FIRST) for step in diagnosis.steps)
+        steps=(step.with_precautions(RESTORE_FIRST_PRECAUTION) for step in diagnosis.steps)
     )

@@ -21,7 +21,7 @@ from sturdis.model import replies
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import rank_causes
 from sturdis.model.facts import ServerFacts, Unavailable
-from sturdis.model.precautions import RESTORE_FIRST
+from sturdis.model.precautions import RESTORE_FIRST_PRECAUTION
 from sturdis.model.report import Severity
 from sturdis.model.steps import StepsLike, collect_steps, make_step
 from sturdis.text.units import format_duration, format_list, make_printable, pluralize
@@ -276,7 +276,7 @@ def _diagnose_missing_scripts(activity: ServerActivity, commands: Commands) -> I
             "startup"
         )
         steps = (
-            restart.with_precautions(RESTORE_FIRST),  # the server may have restarted
+            restart.with_precautions(RESTORE_FIRST_PRECAUTION),  # the server may have restarted
             "if you use a proxy, check that it forwards EVAL and SCRIPT LOAD",
         )
     else:

@@ -39,7 +39,7 @@ from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN, Queue
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import list_possible_causes
 from sturdis.model.facts import Unavailable
-from sturdis.model.precautions import RESTORE_FIRST, RESTORE_FIRST_MESSAGE
+from sturdis.model.precautions import RESTORE_FIRST_MESSAGE, RESTORE_FIRST_PRECAUTION
 from sturdis.model.report import Severity
 from sturdis.model.steps import make_step, render_steps
 from sturdis.text.logs import Logger
@@ -351,7 +351,7 @@ def _diagnose_flush(activity: ServerActivity, commands: Commands) -> Iterator[Di
             make_step(
                 f"restart the application that adds your {schedules}. No scheduled job runs "
                 "until it adds them again"
-            ).with_precautions(RESTORE_FIRST),
+            ).with_precautions(RESTORE_FIRST_PRECAUTION),
             "move caches to another server, or deny FLUSHALL and FLUSHDB to their user",
             "" if is_bull else "if you use a global concurrency or rate limit, set it again too",
             make_step(

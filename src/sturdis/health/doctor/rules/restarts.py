@@ -14,7 +14,7 @@ from sturdis.health.doctor.rules.workers import MAX_RECONNECT_SECONDS
 from sturdis.model import replies
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import list_possible_causes
-from sturdis.model.precautions import RESTORE_FIRST, RESTORE_FIRST_MESSAGE
+from sturdis.model.precautions import RESTORE_FIRST_MESSAGE, RESTORE_FIRST_PRECAUTION
 from sturdis.model.report import Severity
 from sturdis.model.steps import make_step
 from sturdis.text.units import format_duration
@@ -56,7 +56,7 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         causes=list_possible_causes(causes),
         steps=(
             make_step(f"if the server had jobs before, {ADD_SCHEDULERS_ADVICE}").with_precautions(
-                RESTORE_FIRST
+                RESTORE_FIRST_PRECAUTION
             ),
             make_step(
                 "check whether the server keeps its data across restarts",

@@ -48,7 +48,7 @@ from sturdis.model.facts import (
     failed_search_coverage,
 )
 from sturdis.model.precautions import (
-    RESTORE_FIRST,
+    RESTORE_FIRST_PRECAUTION,
     protect_steps,
 )
 from sturdis.model.report import Finding, Severity, Verdict
@@ -360,7 +360,7 @@ def _diagnose_evictions(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
         "include BullMQ's jobs, locks and counters.",
         steps=(
             () if is_over else keep_together(urgent, suggest_noeviction(spec, facts)),
-            recover.with_precautions(RESTORE_FIRST),
+            recover.with_precautions(RESTORE_FIRST_PRECAUTION),
             "the evicted_keys counter is reset when the server restarts",
         ),
         is_over=is_over,

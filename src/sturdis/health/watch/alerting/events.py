@@ -18,7 +18,7 @@ from sturdis.model import replies, servers
 from sturdis.model.bullmq.queues import Queue, count_unfinished
 from sturdis.model.commands import Commands
 from sturdis.model.precautions import (
-    RESTORE_BEFORE_RESTART,
+    RESTART_PRECAUTION,
 )
 from sturdis.model.report import Severity
 from sturdis.model.steps import (
@@ -365,7 +365,7 @@ def _build_loss_finding(
 
 def _suggest_manual_restore(commands: Commands) -> Step:
     purpose = "restore the jobs from a backup, or add them again. To see what is left, run"
-    return make_step(purpose, commands.sturdis("queues")).with_precautions(RESTORE_BEFORE_RESTART)
+    return make_step(purpose, commands.sturdis("queues")).with_precautions(RESTART_PRECAUTION)
 
 
 def is_covered_by_event(finding: Diagnosis, sent: Sequence[Notice]) -> bool:

@@ -20,7 +20,7 @@ from sturdis.model import address
 from sturdis.model.bullmq.expectations import Expectations
 from sturdis.model.bullmq.queues import Queue, queue_from_base
 from sturdis.model.commands import DEFAULT_COMMANDS
-from sturdis.model.precautions import RESTORE_BEFORE_RESTART
+from sturdis.model.precautions import RESTART_PRECAUTION
 from sturdis.model.steps import (
     Step,
     keep_together,
@@ -151,7 +151,7 @@ def add_restore_advice(
         if event in unrecorded:
             restore_steps = _iter_restore_steps(event, deleted, advice, finding.since or since)
             steps = keep_together(
-                step.with_precautions(RESTORE_BEFORE_RESTART) for step in restore_steps
+                step.with_precautions(RESTART_PRECAUTION) for step in restore_steps
             )
             if command := build_list_losses_command(advice):
                 steps += (make_step("or choose from all the data losses in the backup", command),)
