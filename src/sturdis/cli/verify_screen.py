@@ -31,8 +31,18 @@ def render(report: ServerReport, *, verbose: bool) -> str:
         screen.join_lines(*map(_format_ignored_finding, report.accepted)),
         screen.join_lines(*map(_format_passed_or_skipped, others)),
         *_iter_coverage_notes(report),
+        _format_conclusion(problems),
         screen.wrap_paragraph(f"{report.target}: {_format_counts(active, len(report.accepted))}"),
     )
+
+
+def _format_conclusion(problems: Sequence[Finding]) -> str:
+    """Repeat the failures, which the other problems may have scrolled off the screen."""
+    causes = [finding for finding in problems if not finding.cause]
+    failures = [finding.title for finding in causes if finding.verdict is Verdict.FAIL]
+    if not failures or len(causes) == 1:
+        return ""
+    return screen.join_lines(screen.format_headline("Fix first"), screen.format_bullets(failures))
 
 
 def _severity_sort_key(finding: Finding) -> tuple[int, bool]:

@@ -194,7 +194,7 @@ def test_server_log_does_not_replace_the_advice_that_saves_the_jobs(tmp_path):
     steps = (step for finding in problems for step in format_advice_lines(finding.do))
     assert all(line in screen for line, is_command in steps if is_command)
     assert "queues export" in screen
-    assert {finding.do for finding in alone.found} <= {finding.do for finding in logged.found}
+    assert {finding.do for finding in problems} <= {finding.do for finding in logged.found}
     assert "chown" not in screen
 
 

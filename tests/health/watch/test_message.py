@@ -1,5 +1,6 @@
 """Tests for the formatting of notifications."""
 
+import re
 from math import inf
 from random import Random
 
@@ -354,3 +355,30 @@ def test_a_line_break_in_a_name_does_not_start_a_command(kind):
     findings = [make_queue_finding(name).revise(summary=name), make_queue_finding("  c")]
     summary = AlertMessage("s", [Notice(kind, 9, finding) for finding in findings]).summary()
     assert "```" not in render_markdown(summary)
+
+
+def test_problems_with_one_cause_have_one_fix():
+    notices = [
+        Notice(
+            "problem",
+            9,
+            Diagnosis.create(
+                id=name,
+                severity=Severity.CRITICAL,
+                title=f"title {name}",
+                summary=f"figures of {name}",
+                steps=make_step("run", f"sturdis {name}"),
+            ),
+        )
+        for name in ("memory.used", "keys.evicted", "clients", "jobs.missing")
+    ]
+    message = AlertMessage("s", notices)
+    assert message.title == "[s] title keys.evicted (also: title clients)"
+    assert extract_commands(message.summary()) == ["sturdis keys.evicted", "sturdis clients"]
+    assert re.findall(r"Figures of (\S*\w)", message.summary()) == [
+        "keys.evicted",
+        "memory.used",
+        "jobs.missing",
+        "clients",
+    ]
+    assert len(extract_commands(message.body)) == len(notices)

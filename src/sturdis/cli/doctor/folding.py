@@ -21,6 +21,8 @@ MAX_DETAILED_QUEUES = 10
 
 MAX_NAMES_SHOWN = 30
 
+MAX_REPEATED_TITLES = 5
+
 
 def format_problem(problem: DiagnosedProblem, answer: ReportSummary, *, verbose: bool) -> str:
     """Format a problem followed by its related findings, omitting repeated fix steps."""
@@ -54,6 +56,18 @@ def format_brief(warning: DiagnosedProblem, answer: ReportSummary) -> str:
             _format_remaining_queues(others, answer, inner),
         )
     return screen.join_lines(*rows)
+
+
+def format_other_problems(answer: ReportSummary) -> str:
+    """List the current findings that the conclusion does not name, separate problems first."""
+    folds = [problem.main for problem in answer.problems[1:]]
+    folds += (
+        fold for problem in answer.problems for fold in problem.related if fold[0].is_active_problem
+    )
+    titles = [format_title(fold, answer) for fold in folds[:MAX_REPEATED_TITLES]]
+    if omitted_count := len(folds) - len(titles):
+        titles.append(f"and {omitted_count:,} more")
+    return screen.format_bullets(titles)
 
 
 def format_conclusion(problem: DiagnosedProblem, answer: ReportSummary) -> str:
@@ -124,8 +138,11 @@ def _format_entries(
 def _drop_printed_steps(steps: Steps, parent: Diagnosis) -> Iterator[Step]:
     """Omit the steps that were already printed for the problem's main finding."""
     printed = {(step.text, step.commands) for step in parent.summarize().steps}
-    # The restore command above makes the general advice to restore redundant.
-    redundant = (RESTORE_FIRST_PRECAUTION,) if parent.losses else ()
+    # The advice to restore first is needed once, and not at all below a restore command.
+    has_advice = any(
+        RESTORE_FIRST_PRECAUTION in step.precautions for step in parent.summarize().steps
+    )
+    redundant = (RESTORE_FIRST_PRECAUTION,) if parent.losses or has_advice else ()
     printed.update((precaution.text, precaution.commands) for precaution in redundant)
     for step in steps:
         if (step.text, step.commands) not in printed:

@@ -62,6 +62,7 @@ def format_report(result: Diagnoses, *, verbose: bool) -> str:
             "Passed checks", screen.join_lines(*_format_passed_checks(result)) if verbose else ""
         ),
         _format_next_steps(summary),
+        _format_section("Also explained above", folding.format_other_problems(summary)),
         _format_conclusion(summary),
         summary.format_footer(),
     )

@@ -15,13 +15,14 @@ from sturdis.data.archive.advice import BackupCommandBuilder, build_list_losses_
 from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.interface import BackupStatus, OpenLoss
 from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.stores.opening import is_bucket
 from sturdis.data.archive.stream.primary import diagnose_master_link
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.health.doctor.backup_losses import diagnose_losses
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.notes import Note
-from sturdis.health.doctor.rules.advice import advise_restoring_first
+from sturdis.health.doctor.rules.advice import advise_restoring_first, join_sentences
 from sturdis.model import replies
 from sturdis.model.bullmq import expectations
 from sturdis.model.bullmq.expectations import Expectations
@@ -182,7 +183,7 @@ def add_status_findings(found: Diagnoses, result: BackupStatus) -> Diagnoses:
     notes = (
         *result.notes,
         *result.iter_drain_hints(),
-        *(record.summary for record in recent_restores),
+        *(f"{record.summary} ({format_time_ms(record.time_ms)})" for record in recent_restores),
     )
     found = replace(found, auto_restores=result.auto_restores)
     return found.with_findings(notes=[f"backup: {note}" for note in notes])
@@ -238,8 +239,7 @@ def _diagnose_backup_faults(
         id="archive",
         severity=Severity.SERIOUS,
         title="the backup is not current, or not restorable",
-        summary=faults[0].message,
-        listing=(fault.message for fault in faults[1:]),
+        summary=join_sentences(*(fault.message for fault in faults)),
         impact="If the server's data were lost now, a restore would not bring all of it back.",
         steps=make_step(
             "read the log of the backup process, then check the backup",

@@ -246,6 +246,8 @@ class Watcher(AbstractContextManager["Watcher"]):
         while not stop.is_set():
             end = time.monotonic() + self._interval
             done(self.run_check())
+            if self._state.awaiting_restore:
+                end = min(end, time.monotonic() + auto_restores.RECHECK_SECONDS)
             # Each HTTPS request leaves its TLS context in a reference cycle, and the CLI runs the
             # garbage collector rarely.
             gc.collect(1)
@@ -266,7 +268,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         notices += self._update_digest(round_, queue_stats)
         self._plan_full_check(round_)
         queued = self._dispatcher.enqueue(
-            self._prepare_message(notices, round_.at), round_, self._add_details
+            self._prepare_message(notices, round_), round_, self._add_details
         )
         try:
             self.history.record(
@@ -421,15 +423,16 @@ class Watcher(AbstractContextManager["Watcher"]):
         store = advice.store if advice and self._settings.archive else None
         return add_details_command(notice, self._target.commands, store)
 
-    def _prepare_message(self, notices: Sequence[Notice], at: float) -> list[Notice]:
+    def _prepare_message(self, notices: Sequence[Notice], round_: CheckRound) -> list[Notice]:
         """Return the notices to send now. A restart briefly waits for its automatic restore."""
         advice = self._backup_advice
         notices = [*self._state.awaiting_restore, *notices]
-        waiting = auto_restores.select_waiting_notices(notices, at)
-        is_next_check_soon = self._is_looping and self._interval <= DEFAULT_INTERVAL_SECONDS
+        waiting = auto_restores.select_waiting_notices(
+            notices, round_.at, is_backup_stopped=backup.is_backup_stopped(round_.diagnoses.found)
+        )
         if not (
             waiting
-            and is_next_check_soon
+            and self._is_looping
             and advice
             and backup.may_restore_automatically(advice, self._target.key_files)
         ):

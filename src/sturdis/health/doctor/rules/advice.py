@@ -75,7 +75,9 @@ def advise_restoring_first(diagnosis: Diagnosis) -> Diagnosis:
     Deploying any change to workers or producers restarts them. A finding about the loss itself
     already has this advice among its steps.
     """
-    involves_application = diagnosis.is_active_problem or diagnosis.queue
+    # A resource such as memory is fixed on the server, and a restore would need it.
+    is_resource = has_trait(diagnosis.id, FindingTrait.RISK)
+    involves_application = diagnosis.queue or (diagnosis.is_active_problem and not is_resource)
     if not involves_application or has_trait(diagnosis.id, FindingTrait.LOST_JOBS):
         return diagnosis
     return diagnosis.revise(

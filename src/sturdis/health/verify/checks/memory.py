@@ -373,7 +373,7 @@ MEMORY_CHECKS = (
     Check(
         "memory.maxmemory",
         "a memory limit is set",
-        "Without a limit, the server can grow until the kernel kills it.",
+        "A server that reaches its limit rejects new jobs, instead of crashing.",
         _check_maxmemory,
         problem="no memory limit is set",
         fail=Severity.SERIOUS,

@@ -23,7 +23,11 @@ MAX_AGE_SECONDS = 3600
 """Older records are skipped, so that a new watcher does not report old restores."""
 
 MAX_HOLD_SECONDS = 50
-"""How long the alert for a restart waits for the restore: one check at the default interval."""
+"""How long the alert for a restart waits for the restore."""
+
+RECHECK_SECONDS = 20
+"""The maximum check interval while an alert waits. A backup process that has not reconnected by
+then is not waited for."""
 
 
 def iter_unsent_notices(
@@ -122,12 +126,15 @@ def merge_with_restarts(notices: Sequence[Notice]) -> list[Notice]:
     return [merged.get(notice, notice) for notice in notices]
 
 
-def select_waiting_notices(notices: Sequence[Notice], at: float) -> list[Notice]:
+def select_waiting_notices(
+    notices: Sequence[Notice], at: float, *, is_backup_stopped: bool = False
+) -> list[Notice]:
     """Return the notices of a restart that lost jobs, if its restore may still follow."""
     restarts = [notice for notice in notices if notice.finding.id in SERVER_CHANGE_IDS]
     if len(restarts) != 1 or any(map(_is_restore, notices)):
         return []
-    if not restarts[0].lost_jobs or not 0 <= at - restarts[0].at < MAX_HOLD_SECONDS:
+    limit = RECHECK_SECONDS if is_backup_stopped else MAX_HOLD_SECONDS
+    if not restarts[0].lost_jobs or not 0 <= at - restarts[0].at < limit:
         return []
     # On its own, "Redis is reachable again" would read as an all-clear.
     outages = [notice for notice in notices if notice.finding.id == UNREACHABLE_FINDING_ID]

@@ -10,12 +10,14 @@ from urllib.parse import urlencode
 
 from msgspec import Struct
 
-from sturdis.health.doctor.diagnosis import SEVERITY_ORDER
+from sturdis.health.doctor.diagnosis import SEVERITY_ORDER, Diagnosis
+from sturdis.health.doctor.problems import group_by_cause
 from sturdis.health.watch.notices import NOTICE_KINDS, Notice, format_short_location
 from sturdis.health.watch.notify.markup import escape_mentions
 from sturdis.health.watch.notify.paragraphs import (
     DetailLevel,
     NoticeGroup,
+    format_effect,
     format_headline,
     format_paragraph,
     has_details_in_fix,
@@ -56,6 +58,21 @@ class AlertMessage(Struct, frozen=True, dict=True):
         return [notice for notice in self.notices if notice.merged_into not in ids]
 
     @cached_property
+    def _causes(self) -> dict[Notice, Notice]:
+        """Maps each problem that another problem of the same check explains to that problem."""
+        by_check: dict[float, dict[Diagnosis, Notice]] = {}
+        for notice in self.notices:
+            if notice.kind in ("problem", "reminder"):
+                by_check.setdefault(notice.at, {})[notice.finding] = notice
+        return {
+            notices[effect]: notices[problem.first]
+            for notices in by_check.values()
+            for problem in group_by_cause(list(notices))
+            for fold in problem.related
+            for effect in fold
+        }
+
+    @cached_property
     def groups(self) -> list[NoticeGroup]:
         """Grouped notices, with the most urgent first and superseded notices last."""
         groups: dict[tuple[object, ...], list[Notice]] = {}
@@ -63,7 +80,8 @@ class AlertMessage(Struct, frozen=True, dict=True):
             finding = notice.finding
             # A group shows only its first queue's note, so the note is part of the key.
             note = notice.resolution_headline if notice.effective_outcome else notice.note
-            key = notice.at, notice.kind, finding.id, finding.what, finding.severity, note
+            cause = self._causes.get(notice)
+            key = notice.at, notice.kind, finding.id, finding.what, finding.severity, note, cause
             groups.setdefault(key[:2] if notice.kind in ("digest", "risk") else key, []).append(
                 notice
             )
@@ -76,7 +94,14 @@ class AlertMessage(Struct, frozen=True, dict=True):
             is_outdated = all(notice.at < latest.get(notice.key, 0) for notice in group)
             return is_outdated, max(kind, NOTICE_KINDS.index("reminder")), severity, kind, first.at
 
-        return sorted(groups.values(), key=rank)
+        ranked = sorted(groups.values(), key=rank)
+        positions = {notice: index for index, group in enumerate(ranked) for notice in group}
+
+        def place_after_cause(group: NoticeGroup) -> tuple[int, bool]:
+            first = group[0]
+            return positions[self._causes.get(first, first)], first in self._causes
+
+        return sorted(ranked, key=place_after_cause)
 
     @property
     def priority(self) -> Priority:
@@ -98,7 +123,7 @@ class AlertMessage(Struct, frozen=True, dict=True):
     @property
     def title(self) -> str:
         """A one-line title with the deployment, queue and most urgent notice."""
-        first, *later = (group[0] for group in self.groups)
+        first, *later = (group[0] for group in self.groups if group[0] not in self._causes)
         labels = (
             format_short_location(notice.finding) or notice.finding.title
             for notice in later
@@ -133,7 +158,7 @@ class AlertMessage(Struct, frozen=True, dict=True):
         """
         details = [DetailLevel.ALERT] * len(self.groups)
         sizes = [
-            _get_encoded_size(format_paragraph(group, DetailLevel.ALERT) + "\n")
+            _get_encoded_size(self._format_group(group, DetailLevel.ALERT) + "\n")
             for group in self.groups
         ]
         recovery_indexes = {
@@ -152,7 +177,7 @@ class AlertMessage(Struct, frozen=True, dict=True):
                 if sum(sizes) > max_bytes and index not in exempt_indexes:
                     details[index] = min(detail, details[index])
                     sizes[index] = _get_encoded_size(
-                        format_paragraph(self.groups[index], details[index]) + "\n"
+                        self._format_group(self.groups[index], details[index]) + "\n"
                     )
         lines = [*self._render_text(details).split("\n"), *pointers]
         if min(details) < DetailLevel.ALERT:
@@ -179,8 +204,13 @@ class AlertMessage(Struct, frozen=True, dict=True):
             label = "For the configuration fixes, run:" if is_for_warnings else "For details, run:"
             yield f"{label}\n{COMMAND_INDENT}{escape_controls(command)}"
 
+    def _format_group(self, group: NoticeGroup, detail: DetailLevel) -> str:
+        if group[0] in self._causes and DetailLevel.HEADLINE < detail < DetailLevel.FULL:
+            return format_effect(group, detail)
+        return format_paragraph(group, detail)
+
     def _render_text(self, details: Sequence[DetailLevel]) -> str:
-        first, *others = map(format_paragraph, self.groups, details)
+        first, *others = map(self._format_group, self.groups, details)
         below_title = first.partition("\n")[2]
         return escape_controls("\n\n".join(filter(None, (below_title, *others))))
 

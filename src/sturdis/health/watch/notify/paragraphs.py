@@ -87,7 +87,7 @@ def format_paragraph(group: NoticeGroup, detail: DetailLevel) -> str:
         if detail is DetailLevel.FULL:
             paragraphs = "\n\n".join(format_paragraph(warning, detail) for warning in warnings)
             return f"{format_headline(group)}\n{paragraphs}"
-        items = (_format_warning(warning, detail) for warning in warnings)
+        items = (f"- {_format_brief(warning, detail)}" for warning in warnings)
         return "\n".join((format_headline(group), *items))
 
     detailed_notices = sorted(group, key=lambda notice: not notice.retry)[:MAX_QUEUES_SHOWN]
@@ -168,12 +168,17 @@ def _split_by_finding(group: NoticeGroup) -> list[NoticeGroup]:
     return list(groups.values())
 
 
-def _format_warning(group: NoticeGroup, detail: DetailLevel) -> str:
+def format_effect(group: NoticeGroup, detail: DetailLevel) -> str:
+    """Format a problem in one line, because the item above it has its cause and fix."""
+    return f"Related: {_format_brief(group, detail)}"
+
+
+def _format_brief(group: NoticeGroup, detail: DetailLevel) -> str:
     finding = group[0].finding
     names = _format_locations(group)
     title = f"{names}: {finding.title}" if names else capitalize(finding.title)
     summary = "" if group[1:] else capitalize(_format_facts(group[0], detail))
-    return " ".join(filter(None, (f"- {title}.", summary, f"[{finding.id}]")))
+    return " ".join(filter(None, (f"{title}.", summary, f"[{finding.id}]")))
 
 
 def _format_location(finding: Diagnosis) -> str:

@@ -157,14 +157,15 @@ def add_restore_advice(
                 steps += (make_step("or choose from all the data losses in the backup", command),)
             finding = finding.revise(steps=(steps, event.cause.steps if event.cause else ()))
         # After a restart, the replication backlog has nothing to catch up from.
-        if event.lost and _is_backup_stopped(findings) and finding.id != events.RESTARTED_ID:
+        if event.lost and is_backup_stopped(findings) and finding.id != events.RESTARTED_ID:
             first, *others = finding.steps
             finding = finding.revise(steps=(keep_together(START_ARCHIVER_ADVICE, first), others))
         result.append(finding)
     return result
 
 
-def _is_backup_stopped(findings: Sequence[Diagnosis]) -> bool:
+def is_backup_stopped(findings: Sequence[Diagnosis]) -> bool:
+    """Return whether a check found that no backup process is connected."""
     return any("no_archiver" in finding.faults for finding in findings)
 
 
