@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from sturdis.cli.shared import screen
-from sturdis.cli.shared.finding_screen import format_finding, format_steps
+from sturdis.cli.shared.finding_screen import format_check_result, format_finding, format_steps
 from sturdis.health.verify.checks import CHECKS
 from sturdis.health.verify.checks.check import NEEDS_WRITE_VARIANT
 from sturdis.health.verify.report import ServerReport
@@ -105,8 +105,7 @@ def _format_ignored_finding(finding: Finding) -> str:
 
 
 def _format_passed_or_skipped(finding: Finding) -> str:
-    evidence = finding.explanation.revise(impact="", steps=())
-    result = format_finding(finding.verdict.value, finding.check, finding.title, evidence)
+    result = format_check_result(finding)
     has_hint = finding.verdict is Verdict.NOT_APPLICABLE and finding.steps
     return screen.join_lines(
         result,

@@ -117,7 +117,11 @@ def test_the_only_advice_for_a_server_that_is_too_full_is_to_make_room(server, l
     assert "queue named" not in screen
 
     server.call("CONFIG", "SET", "maxmemory", re.search(r"maxmemory to at least (\w+)", screen)[1])
-    assert "noeviction" in " ".join(extract_commands(run(server, line).stdout))
+    commands = extract_commands(run(server, line).stdout)
+    if line.startswith("doctor"):  # it refers to `verify` for the fix of a setting
+        (verify,) = (command for command in commands if command.startswith("sturdis verify "))
+        commands = extract_commands(sturdis(*verify.split()[1:]).stdout)
+    assert "noeviction" in " ".join(commands)
     assert count_evictions(server) == 0
 
 

@@ -282,5 +282,5 @@ def test_redis_62_is_verified_and_refused_where_it_cannot_work(tmp_path):
         assert "too old to migrate to" in migrate(new, old).stderr
         report = json.loads(sturdis("verify", url(old), "--write", "--json").stdout)
     findings = {finding["id"]: finding for finding in report["checks"]}
-    assert "Clients can run code" in findings["server.defects"]["seen"]
+    assert "clients can run code" in findings["server.defects"]["seen"]
     assert not [check for check, finding in findings.items() if finding["verdict"] == "unknown"]

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 from contextlib import ExitStack
 
 import pytest
@@ -76,9 +77,8 @@ def test_doctor_names_the_one_restore_first(backup_env):
     with backup_env.backed_up():
         findings = run_doctor(backup_env, "--archive", backup_env.address)["findings"]
     (advice,) = (finding["do"] for finding in findings if finding["id"] == "archive")
-    assert (
-        advised_commands(advice)[0] == f"sturdis restore {backup_env.store} --into {backup_env.url}"
-    )
+    restore = f"sturdis restore {backup_env.store} --into {backup_env.url}"
+    assert re.fullmatch(rf"{re.escape(restore)} --loss \w{{8}}", advised_commands(advice)[0])
 
 
 @pytest.mark.slow
@@ -86,7 +86,7 @@ def test_doctor_names_the_one_restore_first(backup_env):
 def test_doctor_says_that_there_is_no_backup(backup_env):
     (note,) = (note for note in run_doctor(backup_env)["notes"] if "no backup" in note)
     assert note.startswith("no backup was detected.")
-    assert "if you have one, pass its location with --archive STORE" in note
+    assert "If you have one, pass its location with --archive STORE" in note
     assert "To start a backup, run:\n  sturdis archive run" in note
     with backup_env.backed_up():
         assert not any("no backup" in note for note in run_doctor(backup_env)["notes"])
@@ -181,5 +181,6 @@ def test_doctor_reads_the_exports_of_a_redis_cluster(tmp_path):
             conn.call("FLUSHALL")
         report = json.loads(sturdis("doctor", url, "--archive", str(store), "--json").stdout)
         (advice,) = (finding["do"] for finding in report["findings"] if finding["id"] == "archive")
-        result = sturdis(*advised_commands(advice)[0].split()[1:])
-    assert " 20  {mails}\n" in result.stdout
+        result = sturdis(*advised_commands(advice)[0].split()[1:], "--yes")
+        assert result.returncode == 0, result
+        assert home.call("LLEN", "bull:{mails}:wait") == 20

@@ -51,7 +51,7 @@ def test_advised_restore_clears_the_alarm_even_after_jobs_ran(backup_env):
             sturdis("doctor", backup_env.url, "--archive", backup_env.address, "--json").stdout
         )
         (advice,) = (finding["do"] for finding in doctor["findings"] if finding["id"] == "archive")
-        assert problem.partition(": sturdis ")[2] in advice
+        assert re.findall(r"sturdis .*", advice) == re.findall(r"sturdis .*", problem)
         backup_env.follow_advice(problem)
         assert [backup_env.unfinished(name) for name in ("mails", "small", "mixed")] == [
             70,

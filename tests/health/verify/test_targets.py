@@ -169,7 +169,7 @@ def test_password_from_the_environment_is_never_shown(tmp_path):
         right = sturdis(
             "verify", "-v", "--write", url, env={**os.environ, "REDISCLI_AUTH": "s3cr3t"}
         )
-        assert "A password is required" in right.stdout
+        assert "a password is required" in right.stdout
         assert "pass[bullmq.job]" in right.stdout
         assert "s3cr3t" not in right.stdout + right.stderr
         needless = {**os.environ, "REDISCLI_AUTH": "of-another-server"}

@@ -11,7 +11,7 @@ from sturdis.cli.doctor.note_list import format_notes
 from sturdis.cli.doctor.report_summary import ReportSummary
 from sturdis.cli.doctor.timeline import format_timeline
 from sturdis.cli.shared import screen
-from sturdis.cli.shared.finding_screen import format_finding
+from sturdis.cli.shared.finding_screen import format_check_result
 from sturdis.health.doctor import problems
 from sturdis.health.doctor.diagnosis import (
     OTHER_ERRORS_ID,
@@ -80,12 +80,18 @@ def _format_warnings(summary: ReportSummary, *, verbose: bool) -> str:
         sections.append(_format_section("Warnings (add --verbose for the fixes)", "\n".join(rows)))
     if summary.setting_warnings and not verbose:
         rows = (folding.format_brief(warning, summary) for warning in summary.setting_warnings)
-        verify = summary.result.commands.sturdis("verify")
-        pointer = screen.format_suggestion("For the fixes, run:", verify, indent=screen.INDENT)
+        pointer = _format_verify_pointer(summary.result)
         sections.append(
             _format_section("Configuration warnings", screen.join_lines(*rows, pointer))
         )
     return screen.join_sections(*sections)
+
+
+def _format_verify_pointer(result: Diagnoses) -> str:
+    if any("server" in gap.ids for gap in result.unseen):  # `verify` could not examine it either
+        return ""
+    verify = result.commands.sturdis("verify")
+    return screen.format_suggestion("For the fixes, run:", verify, indent=screen.INDENT)
 
 
 def _format_conclusion(summary: ReportSummary) -> str:
@@ -122,8 +128,7 @@ def _format_ignored_findings(summary: ReportSummary) -> Iterator[str]:
 
 def _format_passed_checks(result: Diagnoses) -> Iterator[str]:
     for check in result.passed:
-        evidence = check.explanation.revise(impact="", causes=(), steps=())
-        yield format_finding("pass", check.check, check.promise, evidence, indent=screen.INDENT)
+        yield format_check_result(check, screen.INDENT)
 
 
 def format_logs_hint(result: Diagnoses) -> str:

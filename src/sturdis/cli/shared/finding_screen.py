@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from sturdis.cli.shared import screen
 from sturdis.model.explanation import Cause, Explanation, iter_cause_lists
+from sturdis.model.report import Finding
 from sturdis.model.steps import Step, iter_step_lines
 from sturdis.text.pasteable import ensure_period
 from sturdis.text.units import capitalize
@@ -29,6 +30,14 @@ def format_finding(
         heading,
         screen.wrap_paragraph(format_sentence(explanation.observations), inner),
         format_details(explanation, inner, "Fix:"),
+    )
+
+
+def format_check_result(finding: Finding, indent: str = "") -> str:
+    """Format a check that needs no fix. Its evidence is often a raw value, such as a setting."""
+    return screen.join_lines(
+        screen.format_labeled_title(finding.verdict.value, finding.check, finding.title, indent),
+        screen.wrap_paragraph(f"Observed: {finding.explanation.seen}", indent + screen.INDENT),
     )
 
 

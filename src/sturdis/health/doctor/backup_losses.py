@@ -82,7 +82,8 @@ def _suggest_acknowledging(loss: OpenLoss, advice: BackupCommandBuilder) -> Step
         command = accept_command(advice.store, loss.point, loss.named_queues, advice.target)
     else:  # this machine may not have access to a deployment's backup location
         command = DEFAULT_COMMANDS.sturdis("archive", "accept", *advice.options, "--to", loss.point)
-    return (make_step("or, if the loss is intended", command),)
+    purpose = "only if the loss is intended, acknowledge it. The backup can then delete these jobs"
+    return (make_step(purpose, command),)
 
 
 def _to_backed_up_loss(
