@@ -69,7 +69,8 @@ async def capture_doctor_output(url: str) -> str:
     """Run two queues, only one of which has a worker, and return what `doctor` prints."""
     # Workers that connect right after a start make doctor suspect a restart with data loss.
     await asyncio.sleep(MAX_RECONNECT_SECONDS + 10)
-    options = {"connection": url}
+    # The read timeout must exceed the worker's blocking read, or the worker keeps reconnecting.
+    options = {"connection": f"{url}?socket_timeout=60"}
     mails = Queue("mails", options)
     invoices = Queue("invoices", options)
     worker = Worker("mails", lambda _job, _token: asyncio.sleep(0), options)

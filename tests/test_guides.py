@@ -52,7 +52,13 @@ def test_the_picture_shows_what_verify_prints():
 @pytest.mark.slow
 def test_the_picture_in_the_readme_shows_what_doctor_prints():
     def extract_words(svg: str) -> list[str]:
-        return re.sub(r"[\d.]+(s\b|(?=\s+other))", "…", extract_text(svg)).split()
+        text = " ".join(extract_text(svg).split())
+        assert "…" not in text
+        # Warnings and notes depend on the machine, such as its disk and kernel settings.
+        problem, conclusion = re.match(
+            r"(.* on demand\)\.) .*(To narrow down .* 1 problem)", text
+        ).groups()
+        return re.sub(r"[\d.]+(s\b|(?=\s+other))", "…", f"{problem} {conclusion}").split()
 
     documented = extract_words((ROOT / "docs/doctor.svg").read_text())
     assert "Fix:" in documented

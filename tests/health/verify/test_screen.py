@@ -163,9 +163,11 @@ def test_skipped_checks_are_counted_separately():
 @pytest.mark.parametrize("facts", [FULL, MIXED, replace(MIXED, has_spec=False)])
 def test_verbose_adds_only_checks_without_a_problem(facts):
     report = build_report(facts, "clients")
-    *brief, counts = "\n".join(render_lines(report)).split("\n\n")
-    *same, added, same_counts = "\n".join(render_lines(report, verbose=True)).split("\n\n")
-    assert (same, same_counts) == (brief, counts)
+    brief = "\n".join(render_lines(report)).split("\n\n")
+    verbose = "\n".join(render_lines(report, verbose=True)).split("\n\n")
+    (added,) = (section for section in verbose if section not in brief)
+    assert [section for section in verbose if section != added] == brief
+    assert verbose[-1] == brief[-1]
     assert extract_labels([added]) == [
         f"{finding.verdict.value}[{finding.check}]"
         for finding in report.findings
