@@ -35,6 +35,7 @@ from sturdis.text.units import pluralize
 if TYPE_CHECKING:
     from sturdis.health.watch.notify.dispatch import DeploymentLabels
     from sturdis.health.watch.run import Watcher, WatchSettings, WatchView
+    from sturdis.health.watch.service import WatchService
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest
 
@@ -47,9 +48,10 @@ MAX_INTERVAL_SECONDS = 86_400
 MAX_SILENCE_SECONDS = 7 * 86_400
 
 
-def _validate_http_url(
+def validate_http_url(
     _ctx: click.Context, _parameter: click.Parameter, url: str | None
 ) -> str | None:
+    """Reject a link that is not a plain HTTP or HTTPS URL."""
     if url is not None and not re.fullmatch(r"https?://[^/?@]+([/?].*)?", url):
         raise click.BadParameter(
             "the URL must have the form http(s)://HOST[:PORT][/PATH], without a password."
@@ -76,13 +78,13 @@ def _validate_http_url(
 @click.option("--name", help="Name of the deployment in alerts (default: its address).")
 @click.option(
     "--link",
-    callback=_validate_http_url,
+    callback=validate_http_url,
     metavar="URL",
     help="Public URL of the dashboard, which alerts link to.",
 )
 @click.option(
     "--board",
-    callback=_validate_http_url,
+    callback=validate_http_url,
     metavar="URL",
     help="URL of your bull-board, which the dashboard links to.",
 )
@@ -119,9 +121,10 @@ def _validate_http_url(
 @click.option("--error-texts", is_flag=True, help="Include the jobs' error messages in alerts.")
 @click.option(
     "--state",
-    type=click.Path(path_type=Path),
-    metavar="DIR",
-    help="Directory for the watcher's state and history.",
+    type=click.Path(),
+    metavar="DIR|URL",
+    help="Directory for the watcher's state and history. Without a persistent disk, pass the URL "
+    "of a backup location, such as s3://BUCKET/PREFIX.",
 )
 @spec_option("the local server's config")
 @cluster_options
@@ -147,7 +150,7 @@ def command(
     ignore: Sequence[str],
     expect: Sequence[str] = (),
     error_texts: bool,
-    state: Path | None,
+    state: str | Path | None,
     target: str | None,
     place: ServerOptions,
 ) -> int:
@@ -162,12 +165,13 @@ def command(
     _check_options(every, (test, once, silence is not None), listens_once=bool(listen and once))
     spec = place.spec
     target_request = partial(place.resolve_target, output, target, "watch")
+    state, state_location = parse_state_option(state)
     if silence is not None:
         return _silence_alerts(
             output, silence, [state] if state else _get_state_dirs(target_request(), spec)
         )
     notify_urls, ping_url = resolve_destinations(notify, heartbeat)
-    ignore_rules = _load_ignore_rules(output, ignore, spec)
+    ignore_rules = load_ignore_rules(output, ignore, spec)
     deployment = build_deployment_info(spec, name, link, board)
     settings = WatchSettings(
         every=every,
@@ -180,12 +184,33 @@ def command(
         error_texts=error_texts,
     )
     settings = replace(settings, expect=collect_queue_rules(expect, spec), deployment=deployment)
-    settings = replace(settings, spec_error="" if spec else _describe_spec_error())
+    settings = replace(settings, spec_error="" if spec else describe_spec_error())
     if test:
         return _send_test_notification(output, settings)
+    if state_location:
+        from sturdis.health.watch.service import WatchService
+
+        service = WatchService(
+            target_request(),
+            spec,
+            settings,
+            state_location,
+            warn=output.warning,
+            report=output.info,
+        )
+        return _run_service(output, service, listen, once=once)
     watcher = Watcher(target_request(), spec, settings, output.warning)
     with watcher, _serve_dashboard(output, watcher, listen):
-        return _run_once(output, watcher) if once else _run(output, watcher, settings)
+        return (
+            _report_check(output, watcher.run_check()) if once else _run(output, watcher, settings)
+        )
+
+
+def parse_state_option(value: str | Path | None) -> tuple[Path | None, str | None]:
+    """Return the value of `--state` as either a directory or a backup location."""
+    if isinstance(value, str) and "://" in value:
+        return None, value
+    return None if value is None else Path(value), None
 
 
 def _check_options(interval: float | None, modes: Sequence[bool], *, listens_once: bool) -> None:
@@ -198,14 +223,16 @@ def _check_options(interval: float | None, modes: Sequence[bool], *, listens_onc
         )
 
 
-def _describe_spec_error() -> str:
+def describe_spec_error() -> str:
+    """Return the error in the default config file, or an empty string."""
     from sturdis.model.spec.load import load_rules
 
     _rules, error = load_rules()
     return f"{error.what}: {error.why}" if error else ""
 
 
-def _load_ignore_rules(output: Output, ignore: Sequence[str], spec: "Spec | None") -> Sequence[str]:
+def load_ignore_rules(output: Output, ignore: Sequence[str], spec: "Spec | None") -> Sequence[str]:
+    """Return all ignore rules, and warn about unknown IDs."""
     from sturdis.health.watch.alerting import ids
 
     ignore_rules = collect_ignore_rules(output, ignore, spec)
@@ -214,16 +241,31 @@ def _load_ignore_rules(output: Output, ignore: Sequence[str], spec: "Spec | None
     return ignore_rules
 
 
-def _run_once(output: Output, watcher: "Watcher") -> int:
-    view = watcher.run_check()
+def _run_service(
+    output: Output, service: "WatchService", listen: tuple[str, int] | None, *, once: bool
+) -> int:
+    with service, _serve_dashboard(output, service, listen):
+        if not once:
+            _warn_if_only_printed(output, service.settings)
+            service.run(lambda watcher: AlertPrinter(output, watcher, service.settings.ignore).show)
+            return OK
+        exit_code = _report_check(output, service.run_once())
+    return exit_code if service.is_saved else CHECK_FAILED
+
+
+def _report_check(output: Output, view: "WatchView") -> int:
     _print_alerts(output, view)
     return OK if view.is_delivered and not view.is_heartbeat_lost else CHECK_FAILED
 
 
-def _run(output: Output, watcher: "Watcher", settings: "WatchSettings") -> int:
+def _warn_if_only_printed(output: Output, settings: "WatchSettings") -> None:
     if not settings.notify:
         output.warning("alerts are only printed here. To send them, pass --notify URL.")
-    watcher.run(threading.Event(), _AlertPrinter(output, watcher, settings.ignore).show)
+
+
+def _run(output: Output, watcher: "Watcher", settings: "WatchSettings") -> int:
+    _warn_if_only_printed(output, settings)
+    watcher.run(threading.Event(), AlertPrinter(output, watcher, settings.ignore).show)
     return OK
 
 
@@ -243,8 +285,8 @@ def build_deployment_info(
 def _get_state_dirs(request: "TargetRequest | ClusterRequest", spec: "Spec | None") -> list[Path]:
     """Return the default state directories that watchers of this target may use."""
     from sturdis.access.connect.server import locate
-    from sturdis.health.watch.run import resolve_watch_target
     from sturdis.health.watch.state import default_state_dir, get_local_server_name
+    from sturdis.health.watch.target import resolve_watch_target
     from sturdis.model.target import TargetRequest
 
     names = [resolve_watch_target(request, spec).name]
@@ -288,7 +330,7 @@ def _silence_alerts(output: Output, seconds: float, candidates: Sequence[Path]) 
 
 @contextmanager
 def _serve_dashboard(
-    output: Output, watcher: "Watcher", listen: tuple[str, int] | None
+    output: Output, watcher: "Watcher | WatchService", listen: tuple[str, int] | None
 ) -> Iterator[None]:
     if listen is None:
         yield
@@ -327,7 +369,7 @@ def _send_test_notification(output: Output, settings: "WatchSettings") -> int:
     return CHECK_FAILED if any(failures.values()) else OK
 
 
-class _AlertPrinter:
+class AlertPrinter:
     """Prints each check's alerts, plus a one-time summary of load and unavailable checks."""
 
     def __init__(self, output: Output, watcher: "Watcher", ignore_rules: Sequence[str]) -> None:
@@ -335,11 +377,13 @@ class _AlertPrinter:
         self._ignore_rules = ignore_rules
         self._has_shown_cost = False
         view = watcher.view
-        output.info(
-            f"Watching {view.target} every {view.every:g}s. State directory: {watcher.folder.path}"
-        )
+        state = f"State directory: {watcher.folder.path}"
+        if watcher.remote:
+            state = f"State location: {watcher.remote.storage}"
+        output.info(f"Watching {view.target} every {view.every:g}s. {state}")
 
     def show(self, view: "WatchView") -> None:
+        """Print the results of a check."""
         from sturdis.health.watch.alerting.ids import check_rule_queues
 
         output = self._output

@@ -769,13 +769,15 @@ RENAMED_METHODS = {
             "workers_of": "get_workers",
         }
     },
-    "health.watch.run": {
+    "health.watch.run": {"Watcher": {"round": "run_check"}},
+    "health.watch.settings": {
         "WatchSettings": {
             "destinations": "create_destinations",
             "heartbeat_hook": "create_heartbeat_webhook",
         },
+    },
+    "health.watch.target": {
         "WatchTarget": {"advice": "build_advice", "with_user": "resolve_username"},
-        "Watcher": {"round": "run_check"},
     },
     "health.watch.stats.backoff": {"BackoffStats": {"add_again": "record_retry"}},
     "health.watch.stats.event_counts": {

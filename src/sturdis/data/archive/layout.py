@@ -52,6 +52,9 @@ LEASE_FILENAME = "archiver.json.zst"
 RESTORES_PREFIX = "restores/"
 """Key prefix for automatic restore records and stuck job records."""
 
+WATCH_PREFIX = "watch-state/"
+"""Key prefix for the state of `watch`, which can be stored before the backup has started."""
+
 CLOCK_STEPS_PREFIX = "clock/"
 """Key prefix for the empty objects that record backward clock jumps in the backup process."""
 

@@ -28,7 +28,7 @@ from sturdis.data.archive.layout import (
     StreamSegmentHeader,
 )
 from sturdis.data.archive.stores import encryption, key_periods
-from sturdis.data.archive.stores.store import ExistsError, Store
+from sturdis.data.archive.stores.store import ExistsError, Store, list_backup_objects
 from sturdis.errors import ArchiveError
 from sturdis.model import formats
 from sturdis.model.commands import DEFAULT_COMMANDS
@@ -333,7 +333,7 @@ def load_chains(
         ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged` or
             `archive.store`.
     """
-    objects = store.objects() if objects is None else objects
+    objects = list_backup_objects(store) if objects is None else objects
     _reject_export_mode(store, objects)
     parsed = layout.group_chains(objects)
     if any(name == layout.MARKER_FILENAME for name, _size in objects):
@@ -442,13 +442,13 @@ def open_for_writing(store: Store, owner: str = "") -> tuple[Chain, ...]:
         ArchiveError: `archive.foreign` if the location contains other data,
             `archive.not_ours` or `archive.store`.
     """
-    objects = store.objects()
+    objects = list_backup_objects(store)
     _reject_export_mode(store, objects)
     if not objects:
         with contextlib.suppress(ExistsError):  # another backup process created it first
             store.create(layout.MARKER_FILENAME, pack_marker(owner))
             return ()
-        objects = store.objects()
+        objects = list_backup_objects(store)
     names = [name for name, _size in objects]
     if layout.MARKER_FILENAME not in names:
         raise ArchiveError(

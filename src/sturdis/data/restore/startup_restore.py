@@ -8,6 +8,7 @@ from sturdis.access.local.archives import KnownArchive
 from sturdis.data.archive import segments
 from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stores.store import list_backup_objects
 from sturdis.data.archive.stream import damage
 from sturdis.data.restore import run
 from sturdis.data.restore.plan import AfterDamageError, Latest
@@ -42,7 +43,7 @@ def restore_if_empty(
         return None
     store = open_store(address)
     known_archive = archives.load_archive_record(folder)
-    if known_archive and known_archive.store == str(store) and not store.objects():
+    if known_archive and known_archive.store == str(store) and not list_backup_objects(store):
         raise ArchiveError(
             "archive.none",
             f"{folder} has no data, and its backup is missing",

@@ -20,10 +20,12 @@ from sturdis.data.archive.stores.opening import is_bucket
 from sturdis.data.archive.stream.primary import diagnose_master_link
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.health.doctor.backup_losses import diagnose_losses
+from sturdis.health.doctor.catalog import BACKUP_FAULT_TITLE
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules.advice import advise_restoring_first, join_sentences
 from sturdis.model import replies
+from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq import expectations
 from sturdis.model.bullmq.expectations import Expectations
 from sturdis.model.commands import Commands
@@ -51,12 +53,16 @@ def add_backup_findings(
     expect: Sequence[str] = (),
     *,
     repeats: bool = False,
+    outage: str = "",
 ) -> Diagnoses:
     """Add the backup's status to the diagnoses.
 
     The backup location is `store`, falling back to the local server's. If neither is set, only INFO
     is checked. `repeats` is true for periodic `watch` checks, whose cost must be bounded.
+    `outage` says why the location is already known to be unreachable.
     """
+    if outage:
+        return _mark_backup_unavailable(found, outage)
     local_server = None if store else server.running
     address = store or (local_server.archive if local_server else "")
     with (
@@ -185,8 +191,18 @@ def add_status_findings(found: Diagnoses, result: BackupStatus) -> Diagnoses:
         *result.iter_drain_hints(),
         *(f"{record.summary} ({format_time_ms(record.time_ms)})" for record in recent_restores),
     )
-    found = replace(found, auto_restores=result.auto_restores)
+    found = replace(found, auto_restores=_exclude_settled_restores(result))
     return found.with_findings(notes=[f"backup: {note}" for note in notes])
+
+
+def _exclude_settled_restores(result: BackupStatus) -> list[AutoRestore]:
+    """Omit the incomplete restores whose jobs were since restored by hand or acknowledged."""
+    return [
+        record
+        for record in result.auto_restores
+        if not (record.needs_manual_action and record.losses)
+        or any(loss.has_id(loss_id) for loss in result.losses for loss_id in record.losses)
+    ]
 
 
 def _check_backup_from_info(
@@ -238,7 +254,7 @@ def _diagnose_backup_faults(
     finding = Diagnosis.create(
         id="archive",
         severity=Severity.SERIOUS,
-        title="the backup is not current, or not restorable",
+        title=BACKUP_FAULT_TITLE,
         summary=join_sentences(*(fault.message for fault in faults)),
         impact="If the server's data were lost now, a restore would not bring all of it back.",
         steps=make_step(

@@ -7,6 +7,8 @@ ID, such as ranking and when the finding counts as resolved, is declared here.
 from collections.abc import Mapping
 from enum import Enum, auto
 
+BACKUP_FAULT_TITLE = "the backup is not current, or not restorable"
+
 
 class FindingTrait(Enum):
     """A finding attribute that affects ranking, suppression or `watch` behavior."""
@@ -409,6 +411,7 @@ _WATCH_FINDINGS = {
     "jobs.restored": CatalogEntry(),
     "jobs.slow": CatalogEntry(status="slow"),
     "producer.stopped": CatalogEntry(status="no new jobs"),
+    "protect.ready": CatalogEntry(),
     "replica.lost": CatalogEntry(recovery="all replicas are connected again"),
     "schedulers.gone": CatalogEntry(status="off schedule", recovery="the job schedulers are back"),
     "server.failover": CatalogEntry(),
@@ -418,6 +421,10 @@ _WATCH_FINDINGS = {
     "watch.digest": CatalogEntry(),
     "watch.heartbeat": CatalogEntry(
         FindingTrait.ABOUT_WATCHER, recovery="heartbeat pings have stopped failing"
+    ),
+    "watch.failed": CatalogEntry(FindingTrait.ABOUT_WATCHER, recovery="alerts are running again"),
+    "watch.state": CatalogEntry(
+        FindingTrait.ABOUT_WATCHER, recovery="the alert state is being saved again"
     ),
     "watch.spec": CatalogEntry(
         FindingTrait.ABOUT_WATCHER, recovery="all alert rules are valid now"

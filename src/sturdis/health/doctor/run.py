@@ -353,7 +353,9 @@ def _examine_server(
     spec = spec or (server.running.spec if server.running else None)
     if server.kind == "cluster":
         diagnoses = _examine_masters(server, spec, expect, routine)
-        return add_backup_findings(diagnoses, server, store, expect, repeats=routine.repeats)
+        return add_backup_findings(
+            diagnoses, server, store, expect, repeats=routine.repeats, outage=routine.backup_outage
+        )
     server_state = observe_server.inspect_server(server, has_spec=spec is not None, routine=routine)
     effective_spec = _add_queue_rules(spec or Spec(), expect)
     diagnoses = _add_passed_checks(
@@ -362,7 +364,12 @@ def _examine_server(
         server_state.server,
     )
     diagnoses = add_backup_findings(
-        diagnoses, server, store, effective_spec.expect, repeats=routine.repeats
+        diagnoses,
+        server,
+        store,
+        effective_spec.expect,
+        repeats=routine.repeats,
+        outage=routine.backup_outage,
     )
     group = data_folder.find_sentinel_dir(Path(server.running.at.data)) if server.running else None
     return members.add_runtime_findings(diagnoses, group, server.commands) if group else diagnoses

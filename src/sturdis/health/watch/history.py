@@ -15,6 +15,8 @@ from sturdis.health.watch.rounds import CheckRound
 from sturdis.model import formats
 from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN, count_unfinished
 
+HISTORY_FILENAME = "history.db"
+
 HOUR = 3600
 DAY = 86_400
 WEEK = 7 * 86_400
@@ -280,3 +282,12 @@ class HistoryDatabase:
                 series.append((series[-1][0] + step, None))
             series.append((timestamp, point))
         return series
+
+
+def serialize_history(path: Path) -> bytes | None:
+    """Return a consistent copy of a database that is in use, or None if it cannot be read."""
+    try:
+        with closing(sqlite3.connect(path)) as database:
+            return database.serialize()
+    except sqlite3.Error:
+        return None

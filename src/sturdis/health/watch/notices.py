@@ -22,13 +22,14 @@ from sturdis.model.steps import (
     collect_steps,
 )
 
-NoticeKind = Literal["event", "problem", "reminder", "resolved", "risk", "test", "digest"]
+NoticeKind = Literal["event", "problem", "reminder", "resolved", "risk", "test", "digest", "ready"]
 
 NOTICE_KINDS: Sequence[NoticeKind] = (
     "event",
     "problem",
     "reminder",
     "resolved",
+    "ready",
     "risk",
     "test",
     "digest",
@@ -199,7 +200,7 @@ def add_details_command(notice: Notice, commands: Commands, store: str | None = 
     finding_id = notice.finding.id
     if (
         notice.is_over
-        or notice.kind == "digest"
+        or notice.kind in ("digest", "ready")
         or has_trait(finding_id, FindingTrait.ABOUT_WATCHER)
     ):
         return notice

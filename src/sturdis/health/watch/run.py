@@ -4,15 +4,11 @@ import gc
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, suppress
-from dataclasses import dataclass, field
-from dataclasses import replace as replace_fields
+from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
 
-from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.connect.server import connect_resolved, locate
 from sturdis.access.redis.bounded import BoundedSocket
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.keys import suggest_key_options
@@ -21,7 +17,6 @@ from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, apply_ignore_r
 from sturdis.health.doctor.observe.routine import DoctorSession
 from sturdis.health.doctor.run import doctor
 from sturdis.health.watch import digest
-from sturdis.health.watch.activity import QueueActivity
 from sturdis.health.watch.alerting import (
     auto_restores,
     backed_up_losses,
@@ -29,37 +24,54 @@ from sturdis.health.watch.alerting import (
     events,
     ids,
     outages,
+    protection,
     safety_net,
     sampling,
     tracking,
     visibility,
 )
 from sturdis.health.watch.history import (
+    HISTORY_FILENAME,
     HistoryDatabase,
-    MemoryReading,
     RoundMetrics,
     compute_queue_metrics,
     get_memory_reading,
 )
-from sturdis.health.watch.notices import Notice, add_details_command, get_urgency, should_alert
-from sturdis.health.watch.notify.delivery import AlertDestination, Webhook
-from sturdis.health.watch.notify.dispatch import DeploymentLabels, Dispatcher
+from sturdis.health.watch.notices import (
+    Notice,
+    add_details_command,
+    get_urgency,
+    is_problem,
+    should_alert,
+)
+from sturdis.health.watch.notify.dispatch import Dispatcher
 from sturdis.health.watch.observe import backup
 from sturdis.health.watch.observe.backup import ArchiveView
-from sturdis.health.watch.observe.gauges import Gauges, extract_gauges
+from sturdis.health.watch.observe.gauges import extract_gauges
 from sturdis.health.watch.observe.observer import QueueObserver
+from sturdis.health.watch.remote.sync import RemoteState
 from sturdis.health.watch.rounds import CheckRound
+from sturdis.health.watch.settings import WatchSettings
 from sturdis.health.watch.state import StateFolder, WatchState, default_state_dir
-from sturdis.model import ignore, providers
+from sturdis.health.watch.target import WatchTarget, resolve_watch_target
+from sturdis.health.watch.view import WatchView
+from sturdis.model import ignore
 from sturdis.model.bullmq import expectations
-from sturdis.model.bullmq.coverage import SearchCoverage
-from sturdis.model.bullmq.queues import QueueSnapshot
-from sturdis.model.commands import Commands
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
-from sturdis.model.target import ORIGIN_LOCAL_SERVER, ClusterRequest, ResolvedTarget, TargetRequest
+from sturdis.model.target import ClusterRequest, TargetRequest
 from sturdis.text.logs import Logger
+
+__all__ = [
+    "CheckCancelledError",
+    "WatchSettings",
+    "WatchTarget",
+    "WatchView",
+    "Watcher",
+    "resolve_watch_target",
+    "send_test",
+]
 
 logger = Logger(__name__)
 
@@ -76,88 +88,14 @@ LOSS_DEDUP_CHECKS = 10
 FULL_SCAN_COOLDOWN_ROUNDS = 30
 TIMEOUT_COOLDOWN_ROUNDS = 360
 
+TEST_SUMMARY = "this notification was sent with the --test option, and no server was checked"
+
 ARCHIVE_CACHE_SECONDS = 600
 """How long to cache the backup summary. Any new notice invalidates the cache."""
 
 
-@dataclass(frozen=True)
-class WatchSettings:
-    """Options for the `watch` command."""
-
-    every: float | None = None
-    """The check interval in seconds. Defaults to `DEFAULT_INTERVAL_SECONDS` or
-    `METERED_INTERVAL_SECONDS`."""
-    notify: Sequence[str] = field(default=(), repr=False)
-    heartbeat: str | None = field(default=None, repr=False)
-    state: Path | None = None
-    """The state directory. Defaults to a per-target subdirectory of the user's state directory."""
-    archive: str | None = None
-    """The backup location. Defaults to the local server's backup location, if it has one."""
-    ignore: Sequence[str] = ()
-    repeat: float = 4 * 3600.0
-    """Reminder interval for critical findings, in seconds."""
-    error_texts: bool = False
-    name: str = ""
-    """The target name used in saved state and JSON output. Defaults to the address."""
-    deployment: DeploymentLabels = field(default_factory=DeploymentLabels)
-    expect: Sequence[str] = ()
-    """Per-queue rules as `QUEUE:KEY=VALUE`, in addition to the rules in the config file."""
-    spec_error: str = ""
-    """The error, if any, in the config file that `expect` and `ignore` came from."""
-
-    def create_heartbeat_webhook(self) -> Webhook | None:
-        """Return the heartbeat webhook, if configured. Raise `UsageError` for an invalid URL."""
-        return Webhook(self.heartbeat, "the heartbeat URL") if self.heartbeat else None
-
-    def create_destinations(self) -> list[AlertDestination]:
-        """Create a destination for each distinct notification URL.
-
-        Raises:
-            UsageError: A URL is invalid (`usage`).
-        """
-        urls = enumerate(dict.fromkeys(self.notify), 1)
-        return [AlertDestination(url, f"notification URL {number}") for number, url in urls]
-
-
-class WatchView(Struct, frozen=True):
-    """An immutable, thread-safe snapshot of the latest check results."""
-
-    target: str
-    every: float
-    at: float | None = None
-    """End time of the check, or None if no check has finished yet."""
-    findings: Sequence[Diagnosis] = ()
-    """The open findings, worst first, including unresolved alerts from earlier checks."""
-    unconfirmed: frozenset[Diagnosis] = frozenset()
-    """Open findings that this check did not detect."""
-    unseen: Sequence[str] = ()
-    queues: Mapping[str, RoundMetrics] = {}
-    """Per-queue metrics. Empty while the server is unreachable."""
-    counts: Mapping[str, Mapping[str, int]] = {}
-    """Job counts by queue and state."""
-    snapshots: Sequence[QueueSnapshot] = ()
-    memory: MemoryReading | None = None
-    archive: ArchiveView | None = None
-    commands: int = 0
-    """Number of Redis commands sent during the check."""
-    told: Sequence[Notice] = ()
-    """Notices queued for delivery by this check."""
-    is_delivered: bool = True
-    coverage: SearchCoverage | None = None
-    """Coverage of the queue search, or None if no search was run."""
-    gauges: Gauges = Gauges()
-    activity: Mapping[str, QueueActivity] = {}
-    """Per-queue job statistics."""
-    deployment: DeploymentLabels = DeploymentLabels()
-    silenced_until: float | None = None
-    is_heartbeat_lost: bool = False
-    """Whether a heartbeat was attempted and failed."""
-    unusual: Sequence[Diagnosis] = ()
-    """Entries for the next digest."""
-    unalerted: Sequence[Diagnosis] = ()
-    """Critical `doctor` findings from the last check that did not raise an alert."""
-    expected_commands: int = 0
-    """The estimated average number of commands per check, or 0 until the server responds."""
+class CheckCancelledError(Exception):
+    """The check was discarded, because another instance may be sending the alerts by now."""
 
 
 class Watcher(AbstractContextManager["Watcher"]):
@@ -168,6 +106,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         spec: The expected configuration, as passed to `doctor`.
         settings: The `watch` options.
         warn: Called with a warning when delivery or saving fails. Monitoring continues.
+        remote: Mirrors the state to a backup location. Use `WatchService` for that.
 
     Raises:
         UsageError: An address or URL is invalid.
@@ -184,7 +123,9 @@ class Watcher(AbstractContextManager["Watcher"]):
         spec: Spec | None,
         settings: WatchSettings,
         warn: Callable[[str], None] = lambda _text: None,
+        remote: RemoteState | None = None,
     ) -> None:
+        self.remote = remote
         self._spec = spec
         self._settings = settings
         self._warn = warn
@@ -204,10 +145,12 @@ class Watcher(AbstractContextManager["Watcher"]):
             self.folder = stack.enter_context(
                 StateFolder(settings.state or default_state_dir(name))
             )
+            if remote:
+                remote.install(self.folder)
             if (state := self.folder.load(name)) is None:
                 warn(f"the state in {self.folder.path} was damaged; open alerts are sent again")
             self._state = state or WatchState(name)
-            self.history = HistoryDatabase(self.folder.path / "history.db", self._interval)
+            self.history = HistoryDatabase(self.folder.path / HISTORY_FILENAME, self._interval)
             is_direct = not isinstance(target, ClusterRequest)
             observer = QueueObserver(
                 self.folder.path, self._interval, self._queue_rules, warn, stays_connected=is_direct
@@ -222,7 +165,12 @@ class Watcher(AbstractContextManager["Watcher"]):
         )
         self._critical_findings: list[Diagnosis] = []
         """Critical `doctor` findings, before the alert rules are applied."""
-        self._is_looping = False
+        self._stop: threading.Event | None = None
+        """Only set while checks run in a loop."""
+        self._backup_fault_since: float | None = None
+        self._is_state_in_backup = bool(
+            remote and settings.archive and remote.storage.is_at(settings.archive)
+        )
         self.view = WatchView(name, self._interval, deployment=deployment)
 
     @property
@@ -231,6 +179,11 @@ class Watcher(AbstractContextManager["Watcher"]):
         if store and "://" not in store:  # suggested commands must work from any folder
             store = str(Path(store).expanduser().absolute())
         return self._target.build_advice(store) if store else None
+
+    @property
+    def _backup_outage(self) -> str:
+        """Why the backup is known to be unreachable. Each request could then block for a minute."""
+        return self.remote.storage.outage if self.remote and self._is_state_in_backup else ""
 
     def __exit__(self, *_error: object) -> None:
         self._close()
@@ -242,7 +195,7 @@ class Watcher(AbstractContextManager["Watcher"]):
 
         Raises the same errors as a single check.
         """
-        self._is_looping = True
+        self._stop = stop
         while not stop.is_set():
             end = time.monotonic() + self._interval
             done(self.run_check())
@@ -258,6 +211,7 @@ class Watcher(AbstractContextManager["Watcher"]):
 
         Raises:
             SturdisError: The options or configuration are invalid (first check only).
+            CheckCancelledError: Only if the state is in a backup location.
         """
         replies_before = BoundedSocket.replies
         state = self._state
@@ -266,6 +220,8 @@ class Watcher(AbstractContextManager["Watcher"]):
         memory = get_memory_reading(round_)
         all_events, notices = self._evaluate_round(round_)
         notices += self._update_digest(round_, queue_stats)
+        notices += self._confirm_setup(round_)
+        state.saved_at = round_.at
         self._plan_full_check(round_)
         queued = self._dispatcher.enqueue(
             self._prepare_message(notices, round_), round_, self._add_details
@@ -307,7 +263,8 @@ class Watcher(AbstractContextManager["Watcher"]):
             unalerted=self._find_unalerted(round_, [entry.finding for entry in tracked]),
             expected_commands=self._estimate_command_count(round_, commands),
         )
-        if is_delivered and not self._dispatcher.send_heartbeat():
+        is_protected = not self._settings.backup_process or protection.is_backup_healthy(tracked)
+        if is_delivered and is_protected and not self._dispatcher.send_heartbeat():
             self.view = replace(self.view, is_heartbeat_lost=True)
         return self.view
 
@@ -316,6 +273,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         settings = self._settings
         is_full_scan = self._observer.start_round(self._state.findings.values())
         self._routine.checks_all_keys = self._state.checks_all_keys
+        self._routine.backup_outage = self._backup_outage
         try:
             with self._routine.collect_samples(is_survey=is_full_scan) as masters:
                 diagnoses = doctor(
@@ -328,6 +286,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         except SturdisError as error:
             if self.view.at is None and isinstance(error, UsageError | SpecError | FormatError):
                 raise
+            self._require_turn()
             unavailable = Unavailable("nothing could be checked without the server")
             finding = outages.diagnose_unreachable(
                 error, has_answered=bool(self._state.baseline.nodes)
@@ -335,6 +294,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             return CheckRound(
                 started_at, time.time(), Diagnoses(self._target.name, [finding], [unavailable])
             )
+        self._require_turn()
         self._target = self._target.resolve_username()
         round_ = counters.expire_counter_findings(
             CheckRound(started_at, time.time(), diagnoses, masters), self._state.rises
@@ -344,6 +304,51 @@ class Watcher(AbstractContextManager["Watcher"]):
             round_, self._critical_findings, diagnoses.found
         )
         return round_
+
+    def _require_turn(self) -> None:
+        if self.remote and not (self.remote.may_act() and not (self._stop and self._stop.is_set())):
+            raise CheckCancelledError
+
+    def _add_own_failures(self, findings: Sequence[Diagnosis]) -> list[Diagnosis]:
+        """Add the failures of the heartbeat, the backup process and the stored state."""
+        process = self._settings.backup_process
+        if process and (failure := process.failure):
+            findings = protection.add_process_failure(findings, failure)
+        own_findings = [*self._dispatcher.findings(), *self._config_findings]
+        is_explained = self._is_state_in_backup and any(
+            finding.faults or finding.id in protection.UNKNOWN_BACKUP_IDS for finding in findings
+        )
+        if self.remote and (reason := self.remote.failure) and not is_explained:
+            own_findings.append(protection.diagnose_unsaved_state(reason))
+        return [*findings, *own_findings]
+
+    def _wait_for_backup_process(self, findings: Sequence[Diagnosis], now: float) -> None:
+        process = self._settings.backup_process
+        if not any(finding.faults for finding in findings):
+            self._backup_fault_since = None
+        elif process:
+            self._backup_fault_since = self._backup_fault_since or now
+            self._state.findings = protection.postpone_backup_faults(
+                self._state.findings, self._backup_fault_since, now
+            )
+
+    def _confirm_setup(self, round_: CheckRound) -> list[Notice]:
+        """Return the notice that a new backup has passed its restore test, once."""
+        state = self._state
+        process = self._settings.backup_process
+        advice = self._backup_advice
+        if not (process and advice) or state.is_partial or state.confirmed_backup == advice.store:
+            return []
+        if not (round_.masters and protection.is_backup_healthy(state.findings.values())):
+            return []
+        archive = self._get_archive_view(round_.at, has_news=True)
+        if not (archive and archive.proof) or archive.proof.differences:
+            return []
+        state.confirmed_backup = advice.store
+        notice = protection.build_ready_notice(
+            round_, state.findings.values(), process.settings_summary
+        )
+        return [] if self._is_ignored(notice.finding) else [notice]
 
     def _evaluate_round(self, round_: CheckRound) -> tuple[list[Notice], list[Notice]]:
         """Update the state from a check result and return (all events, notices to send)."""
@@ -356,13 +361,16 @@ class Watcher(AbstractContextManager["Watcher"]):
         state.sight, visibility_findings, round_ = visibility.compare_visibility(
             state.sight, round_, commands, has_store=bool(self._backup_advice)
         )
-        detected = (*round_.diagnoses.found, *visibility_findings, *self._dispatcher.findings())
+        detected = self._add_own_failures((*round_.diagnoses.found, *visibility_findings))
+        self._wait_for_backup_process(detected, round_.at)
         current = []
-        for finding in (*detected, *self._config_findings):
+        for finding in detected:
             if self._is_ignored(finding):
                 _log_not_sent(finding, "an ignore rule matches")
             elif not should_alert(finding):
                 _log_not_sent(finding, "it belongs in the digest")
+            elif state.is_partial and (finding.is_over or not is_problem(finding)):
+                _log_not_sent(finding, "the stored state may show that it was already reported")
             elif events.is_covered_by_event(finding, state.events):
                 _log_not_sent(finding, "its event was already reported")
             else:
@@ -397,7 +405,11 @@ class Watcher(AbstractContextManager["Watcher"]):
         if advice := self._backup_advice:
             with suggest_key_options(self._target.key_files):
                 findings = backup.add_restore_advice(
-                    changes, advice, self._target.key_files, current
+                    changes,
+                    advice,
+                    self._target.key_files,
+                    current,
+                    may_read=not self._backup_outage,
                 )
         all_events = []
         notices = []
@@ -406,7 +418,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             all_events.append(notice or Notice("event", round_.at, event))
             notices += [notice] if notice else []
         for notice in auto_restores.iter_unsent_notices(
-            round_.diagnoses.auto_restores,
+            () if state.is_partial else round_.diagnoses.auto_restores,
             state.events,
             round_.at,
             self._target.commands,
@@ -432,7 +444,8 @@ class Watcher(AbstractContextManager["Watcher"]):
         )
         if not (
             waiting
-            and self._is_looping
+            and self._stop is not None
+            and not self._backup_outage
             and advice
             and backup.may_restore_automatically(advice, self._target.key_files)
         ):
@@ -478,7 +491,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         if change.finding.id != events.JOBS_LOST_ID:
             return False
         rule_sets = [self._queue_rules]
-        if self._backup_advice:
+        if self._backup_advice and not self._backup_outage:
             rule_sets.append(backup.read_drain_rules(self._backup_advice, self._target.key_files))
         if any(expected.for_queue(change.lost[0]).is_drained_on_purpose for expected in rule_sets):
             _log_not_sent(change.finding, "a per-queue rule allows draining")
@@ -509,70 +522,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         return backup.summarize_backup(self._backup_advice, self._target.key_files, now)
 
 
-@dataclass(frozen=True)
-class WatchTarget:
-    """The monitored server, with settings from the config file or the local server."""
-
-    request: TargetRequest | ClusterRequest
-    name: str
-    commands: Commands
-    spec: Spec
-    archive: str = ""
-    """The local server's backup location, or an empty string if there is none."""
-    key_files: Sequence[str] = ()
-    """The encryption key files for the backup."""
-    is_billed: bool = False
-    unconfirmed: ResolvedTarget | None = None
-    """Set until a login shows whether the URL's only credential is a username or a password."""
-
-    def resolve_username(self) -> "WatchTarget":
-        """Return a copy whose suggested commands include the username, or self if login fails."""
-        if self.unconfirmed:
-            with suppress(SturdisError):
-                commands = connect_resolved(self.unconfirmed).commands
-                return replace_fields(self, commands=commands, unconfirmed=None)
-        return self
-
-    def build_advice(self, store: str) -> BackupCommandBuilder:
-        """Return a command builder for the target's backup."""
-        return BackupCommandBuilder.from_commands(store, self.commands, self.name)
-
-
-def resolve_watch_target(request: TargetRequest | ClusterRequest, spec: Spec | None) -> WatchTarget:
-    """Resolve a target once, so that its address stays fixed even if the local server exits."""
-    if isinstance(request, ClusterRequest):
-        from sturdis.access.kubernetes.api import connect
-        from sturdis.model.spec.load import load_spec
-
-        with connect(request, spec or load_spec()) as (cluster, cluster_spec):
-            name = f"{cluster_spec.name} in namespace {cluster_spec.namespace} of {cluster.name}"
-            return WatchTarget(request, name, cluster.commands, cluster_spec)
-    resolved_target = locate(request, reads_only=True)
-    local_server = resolved_target.running
-    if resolved_target.origin == ORIGIN_LOCAL_SERVER and not (
-        local_server and local_server.at.sentinels
-    ):
-        request = replace_fields(request, address=str(resolved_target.address))
-    spec = spec or (local_server.spec if local_server else Spec())
-    archive, key_files = (
-        (local_server.archive, local_server.key_files) if local_server else ("", ())
-    )
-    name = str(resolved_target.address)
-    is_billed = providers.is_billed_per_command(resolved_target.address)
-    unconfirmed = resolved_target if resolved_target.address.lone_user else None
-    return WatchTarget(
-        request=request,
-        name=name,
-        commands=resolved_target.commands,
-        spec=spec,
-        archive=archive,
-        key_files=key_files,
-        is_billed=is_billed,
-        unconfirmed=unconfirmed,
-    )
-
-
-def send_test(settings: WatchSettings, target: str) -> dict[str, str]:
+def send_test(settings: WatchSettings, target: str, summary: str = TEST_SUMMARY) -> dict[str, str]:
     """Send a test message to each destination and ping the heartbeat URL.
 
     Return a mapping of destination names to errors, with an empty string for success.
@@ -584,7 +534,7 @@ def send_test(settings: WatchSettings, target: str) -> dict[str, str]:
         id="test",
         severity=Severity.MINOR,
         title="alerts from Sturdis will arrive here",
-        summary="this notification was sent with the --test option, and no server was checked",
+        summary=summary,
     )
     message = settings.deployment.build_message(target, [Notice("test", time.time(), finding)])
     destinations = settings.create_destinations()

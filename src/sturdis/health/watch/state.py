@@ -3,6 +3,7 @@
 import hashlib
 import os
 import sqlite3
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
 
@@ -49,6 +50,12 @@ class WatchState(Struct):
     rises: CounterStates = {}
     awaiting_restore: list[Notice] = []
     """The notices of a restart, held back to be sent with the result of its automatic restore."""
+    saved_at: float = 0.0
+    """The time of the last check, which shows whether the local or the stored state is newer."""
+    is_partial: bool = False
+    """Whether this state started empty, because the stored state could not be read."""
+    confirmed_backup: str = ""
+    """The backup location whose first restore test `protect` has announced."""
 
 
 def default_state_dir(target: str) -> Path:
@@ -62,7 +69,7 @@ def default_state_dir(target: str) -> Path:
     try:
         return state_folder() / "watch" / hashlib.sha256(target.encode()).hexdigest()[:16]
     except OSError as error:
-        raise _not_writable_error("the default state directory", error) from error
+        raise not_writable_error("the default state directory", error) from error
 
 
 def get_local_server_name(server: LocalServerInfo) -> str:
@@ -86,19 +93,20 @@ class StateFolder(AbstractContextManager["StateFolder"]):
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self._on_save: Callable[[], None] = lambda: None
         self._file = path / STATE_FILENAME
         try:
             path.mkdir(0o700, parents=True, exist_ok=True)
             # SQLite locking is portable, and the lock is released when the process exits.
             self._lock = sqlite3.connect(path / "lock", timeout=0, check_same_thread=False)
         except (OSError, sqlite3.Error) as error:
-            raise _not_writable_error(str(path), error) from error
+            raise not_writable_error(str(path), error) from error
         try:
             self._lock.execute("BEGIN EXCLUSIVE")
         except sqlite3.Error as error:
             self._lock.close()
             if error.sqlite_errorcode != sqlite3.SQLITE_BUSY:
-                raise _not_writable_error(str(path), error) from error
+                raise not_writable_error(str(path), error) from error
             raise DataError(
                 "data.locked",
                 f"another `sturdis watch` is using {path}",
@@ -108,6 +116,10 @@ class StateFolder(AbstractContextManager["StateFolder"]):
 
     def __exit__(self, *_error: object) -> None:
         self._lock.close()
+
+    def call_after_saving(self, callback: Callable[[], None]) -> None:
+        """Call a function whenever the state has been saved."""
+        self._on_save = callback
 
     def load(self, target: str) -> WatchState | None:
         """Load the state. If the file is corrupt, move it to `state.damaged` and return None.
@@ -128,7 +140,7 @@ class StateFolder(AbstractContextManager["StateFolder"]):
         except FileNotFoundError:
             return WatchState(target)
         except OSError as error:
-            raise _not_writable_error(str(self.path), error) from error
+            raise not_writable_error(str(self.path), error) from error
         if state.target != target:
             raise DataError(
                 "data.foreign",
@@ -159,12 +171,15 @@ class StateFolder(AbstractContextManager["StateFolder"]):
                 why=error.strerror or str(error),
                 do="free some disk space, or pass another directory with --state DIR",
             ) from error
+        self._on_save()
 
 
-def _not_writable_error(name: str, error: OSError | sqlite3.Error) -> DataError:
+def not_writable_error(name: str, error: OSError | sqlite3.Error) -> DataError:
+    """Build the error for a state directory that cannot be written."""
     return DataError(
         "data.not_writable",
         f"cannot save the state in {name}",
         why=getattr(error, "strerror", None) or str(error),
-        do="pass a writable directory with --state DIR",
+        do="pass a writable directory with --state DIR. In a container with a read-only root, "
+        "mount a tmpfs at /tmp",
     )

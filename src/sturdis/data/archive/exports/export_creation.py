@@ -141,6 +141,18 @@ def create_export(
     return record
 
 
+def require_same_source(server: ConnectedServer, store: Store, *, adopt: bool) -> None:
+    """Raise the `ArchiveError` of `create_export` if this server cannot use the location."""
+    _listing, previous = _find_last_export(store, None)
+    with (
+        server.link() as conn,
+        scripts.translate_redis_errors(conn, f"{server.name} cannot be exported"),
+        Masters(conn) as masters,
+    ):
+        run_ids = live.read_counters(masters).run_ids
+        _pair_server(store, previous, server, masters=masters, run_ids=run_ids, adopt=adopt)
+
+
 def _merge_history(
     record: ExportRecord,
     previous: ExportRecord | None,

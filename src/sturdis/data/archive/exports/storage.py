@@ -31,7 +31,7 @@ from sturdis.data.archive.exports.records import (
 from sturdis.data.archive.layout import EXPORTS_MARKER
 from sturdis.data.archive.stores import encryption, key_periods
 from sturdis.data.archive.stores import store as stores
-from sturdis.data.archive.stores.store import ExistsError, Store
+from sturdis.data.archive.stores.store import ExistsError, Store, list_backup_objects
 from sturdis.errors import ArchiveError, OutputError, suppress_codes
 from sturdis.model import formats
 from sturdis.text import units
@@ -47,7 +47,7 @@ def require_usable(store: Store) -> ExportListing:
         ArchiveError: `archive.foreign` if the location contains other data.
         FormatError: `format.newer`.
     """
-    objects = ExportListing.from_objects(store.objects())
+    objects = ExportListing.from_objects(list_backup_objects(store))
     if EXPORTS_MARKER in objects.sizes:
         return _require_readable(store, objects)
     own_prefixes = (
@@ -88,7 +88,7 @@ def list_objects(store: Store) -> ExportListing:
     Raises:
         FormatError: `format.newer`.
     """
-    return _require_readable(store, ExportListing.from_objects(store.objects()))
+    return _require_readable(store, ExportListing.from_objects(list_backup_objects(store)))
 
 
 def filter_decryptable(store: Store, found: ExportListing) -> ExportListing:

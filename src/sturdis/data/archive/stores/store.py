@@ -8,6 +8,7 @@ import secrets
 from collections.abc import Iterable, Iterator
 from typing import Protocol
 
+from sturdis.data.archive.layout import LEASE_FILENAME, MARKER_FILENAME, WATCH_PREFIX
 from sturdis.errors import ArchiveError
 from sturdis.text.invocation import sturdis
 
@@ -59,6 +60,25 @@ def exists(store: Store, name: str) -> bool:
     if (check_exists := getattr(store, "exists", None)) is not None:
         return bool(check_exists(name))
     return name in dict(store.objects(name))
+
+
+def list_backup_objects(store: Store) -> list[tuple[str, int]]:
+    """List all objects except the watcher's state.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    return [entry for entry in store.objects() if not entry[0].startswith(WATCH_PREFIX)]
+
+
+def is_unused(store: Store) -> bool:
+    """Return whether a location has at most the leftovers of a backup that never started.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    names = {name for name, _size in list_backup_objects(store)}
+    return names <= {MARKER_FILENAME, LEASE_FILENAME, PROBE_NAME}
 
 
 def supports_atomic_create(store: Store) -> bool:

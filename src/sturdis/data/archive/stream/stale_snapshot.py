@@ -10,9 +10,8 @@ from typing import NamedTuple
 
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import layout
 from sturdis.data.archive.notices import StaleSnapshot
-from sturdis.data.archive.stores.store import PROBE_NAME, Store
+from sturdis.data.archive.stores.store import Store, is_unused
 from sturdis.errors import AccessError, ArchiveError, TargetError
 from sturdis.model import replies, servers
 from sturdis.model.address import Address
@@ -114,7 +113,5 @@ def reject_unsafe_new_backup(address: Address, store: Store) -> None:
     Raises:
         ArchiveError: `archive.stale_snapshot` or `archive.store`.
     """
-    names = {name for name, _size in store.objects()}
-    is_unused = names <= {layout.MARKER_FILENAME, layout.LEASE_FILENAME, PROBE_NAME}
-    if is_unused and (risk := read_risk(address)):
+    if is_unused(store) and (risk := read_risk(address)):
         raise ArchiveError("archive.stale_snapshot", risk.what, why=risk.why, do=risk.prevention)

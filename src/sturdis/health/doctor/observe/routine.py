@@ -64,6 +64,8 @@ class DoctorSession:
         self.guide = guide
         self.checks_all_keys = False
         """Whether the next run checks all keys, time permitting, instead of a sample."""
+        self.backup_outage = ""
+        """If set, the next run reports the backup as unavailable instead of waiting for it."""
         self.known = KnownQueues(1000 * OVERDUE_SECONDS) if repeats else None
         self.samples: list[ServerActivity] = []
         self._error_texts = error_texts

@@ -44,10 +44,12 @@ class DeploymentLabels(Struct, frozen=True):
     """The external URL of the dashboard."""
     board: str = ""
     """The URL of the team's bull-board."""
+    command_hint: str = ""
+    """Says where to run the commands in an alert."""
 
     def build_message(self, target: str, notices: Sequence[Notice]) -> AlertMessage:
         """Build a message from notices, adding this deployment's name and link."""
-        return AlertMessage(target, notices, self.name, self.page)
+        return AlertMessage(target, notices, self.name, self.page, self.command_hint)
 
 
 class Dispatcher:

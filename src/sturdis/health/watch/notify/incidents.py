@@ -41,7 +41,7 @@ def get_incident_name(notice: Notice) -> str:
         return ""
     if notice.kind in ("event", "test"):
         return f"{notice.kind} {get_finding_key(notice.finding)} {notice.at}"
-    if notice.kind in ("resolved", "digest"):
+    if notice.kind in ("resolved", "digest", "ready"):
         return ""
     return _format_incident_name(notice.finding, get_urgency(notice.finding))
 

@@ -50,6 +50,8 @@ class AlertMessage(Struct, frozen=True, dict=True):
     """The deployment's display name. Falls back to the target if empty."""
     page: str = ""
     """The dashboard URL, or an empty string if there is none."""
+    command_hint: str = ""
+    """Says where to run the message's commands."""
 
     @cached_property
     def _described_notices(self) -> list[Notice]:
@@ -165,7 +167,8 @@ class AlertMessage(Struct, frozen=True, dict=True):
             n for n, group in enumerate(self.groups) if any(map(has_recovery_commands, group))
         }
         pointers = list(self._iter_pointers())
-        max_bytes = limit - _get_encoded_size("\n".join((*pointers, TRUNCATION_NOTE)))
+        hints = [self.command_hint] if self.command_hint else []
+        max_bytes = limit - _get_encoded_size("\n".join((*pointers, *hints, TRUNCATION_NOTE)))
         reductions: list[tuple[DetailLevel, set[int]]] = [
             (DetailLevel.SHORT_WITH_STEP, set()),
             (DetailLevel.SHORT_SUMMARY, recovery_indexes),
@@ -180,6 +183,8 @@ class AlertMessage(Struct, frozen=True, dict=True):
                         self._format_group(self.groups[index], details[index]) + "\n"
                     )
         lines = [*self._render_text(details).split("\n"), *pointers]
+        if any(line.startswith(COMMAND_INDENT) for line in lines) or pointers:
+            lines += hints
         if min(details) < DetailLevel.ALERT:
             lines.append(TRUNCATION_NOTE)
         while (
@@ -239,4 +244,8 @@ def _get_priority(notice: Notice) -> Priority:
     if notice.kind in _URGENT_KINDS:
         by_severity = {Severity.CRITICAL: Priority.URGENT, Severity.SERIOUS: Priority.HIGH}
         return by_severity.get(notice.finding.severity, Priority.NORMAL)
-    return Priority.NORMAL if notice.needs_attention or notice.kind == "test" else Priority.LOW
+    return (
+        Priority.NORMAL
+        if notice.needs_attention or notice.kind in ("test", "ready")
+        else Priority.LOW
+    )

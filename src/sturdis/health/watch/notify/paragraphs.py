@@ -224,6 +224,7 @@ def _format_status(group: NoticeGroup, detail: DetailLevel) -> str:
     period = f"at {end_time}" if start_time == end_time else f"between {start_time} and {end_time}"
     status = {
         "event": f"{severity.capitalize()}, {period}",
+        "ready": "This message is sent only once",
         "problem": f"{severity.capitalize()} since {format_time(since)}",
         "reminder": f"Still {severity}, since {format_time(since)}",
         "resolved": f"Lasted {'up to' if group[1:] else 'about'} {max_duration}, "

@@ -62,8 +62,8 @@ def build_catch_up_notices(
     resolutions: dict[str, Notice] = {}
     for notice in withheld:
         key = notice.key
-        if notice.kind in ("event", "digest"):
-            notices += [notice] if notice.lost_jobs or notice.kind == "digest" else []
+        if notice.kind in ("event", "digest", "ready"):
+            notices += [notice] if notice.lost_jobs or notice.kind != "event" else []
             continue
         is_new.setdefault(key, notice.kind in ("problem", "risk") and not notice.is_escalation)
         if notice.kind == "resolved" and (notice.needs_attention or not is_new[key]):

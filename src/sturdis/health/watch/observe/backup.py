@@ -130,6 +130,8 @@ def add_restore_advice(
     advice: BackupCommandBuilder,
     key_files: Sequence[str],
     findings: Sequence[Diagnosis],
+    *,
+    may_read: bool = True,
 ) -> list[Diagnosis]:
     """Return each event's finding, with the commands to restore any lost jobs.
 
@@ -142,7 +144,7 @@ def add_restore_advice(
     # `doctor` already reports an unreadable backup. In that case, suggest restoring to the time of
     # the previous check.
     with suppress(SturdisError):
-        if unrecorded:
+        if unrecorded and may_read:
             backup = open_backup(advice.store, key_files)
             deleted = backup.deletions(int(1000 * since), SEARCH_TIMEOUT_SECONDS)
     result = []

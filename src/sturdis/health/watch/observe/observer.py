@@ -28,6 +28,8 @@ from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Unavailable
 
+ACTIVITY_FILENAME = "activity.json"
+
 POLLS_PER_ROUND = 4
 """Number of times quiet event streams are polled between checks."""
 
@@ -79,7 +81,7 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
         self._interval = every
         self._expectations = expectations
         self._warn = warn
-        self._path = folder / "activity.json"
+        self._path = folder / ACTIVITY_FILENAME
         self._stays_connected = stays_connected
         self._counters = {
             name: QueueEventCounter(record, every)

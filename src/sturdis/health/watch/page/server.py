@@ -6,22 +6,32 @@ import ipaddress
 import socket
 import threading
 import time
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, closing, suppress
 from email.message import Message
 from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException
 from typing import Self
 from urllib.parse import parse_qsl
 
 from sturdis.access.local import ports
 from sturdis.access.metrics.http import MetricsServer, Response, is_local
+from sturdis.access.metrics.samples import MetricSample
 from sturdis.errors import UsageError
 from sturdis.health.watch.page import content, metrics
 from sturdis.health.watch.page.status import is_stale
 from sturdis.health.watch.page.style import LIVE_PAGE_CSP
 from sturdis.health.watch.run import Watcher
+from sturdis.health.watch.service import WatchService
 
 PASSWORD_ENV_VAR = "STURDIS_WATCH_PASSWORD"  # noqa: S105  a name
+
+ALL_INTERFACES = "::"
+
+HEALTH_HEADER = "X-Sturdis"
+
+INACTIVE_MESSAGE = b"This instance is starting, on standby, or has failed. See its log.\n"
 
 PAGE_HEADERS = {
     "Content-Type": "text/html; charset=utf-8",
@@ -36,19 +46,29 @@ class DashboardServer(AbstractContextManager["DashboardServer"]):
 
     Args:
         watcher: The data source. HTTP requests never trigger Redis commands.
-        host: The hostname or address to bind to.
+        host: The hostname or address to bind to. `ALL_INTERFACES` accepts IPv4 and IPv6.
         port: The port to listen on, or 0 to pick a free port.
         password: The HTTP Basic auth password. Any username is accepted.
+        allow_health_only: Without a password, serve only /healthz on a non-loopback host.
 
     Raises:
         UsageError: A non-loopback host was given without a password (`usage`).
         SturdisError: Binding to the port failed.
     """
 
-    def __init__(self, watcher: Watcher, host: str, port: int, password: str | None = None) -> None:
+    def __init__(
+        self,
+        watcher: Watcher | WatchService,
+        host: str,
+        port: int,
+        password: str | None = None,
+        *,
+        allow_health_only: bool = False,
+    ) -> None:
         host = host.strip("[]")
-        listener = _listen(host, port, has_password=bool(password))
+        listener = _listen(host, port, may_be_public=bool(password) or allow_health_only)
         self._server = _Server(listener, watcher, password)
+        self.is_health_only = self._server.is_health_only
         url_host = f"[{host}]" if ":" in host else host
         self.url = f"http://{url_host}:{listener.getsockname()[1]}/"
 
@@ -61,11 +81,25 @@ class DashboardServer(AbstractContextManager["DashboardServer"]):
         self._server.server_close()
 
 
-def _listen(host: str, port: int, *, has_password: bool) -> socket.socket:
+def is_dashboard_at(host: str, port: int) -> bool:
+    """Return whether a dashboard already listens at an address of this machine."""
+    host = host.strip("[]")
+    connection = HTTPConnection("127.0.0.1" if host == ALL_INTERFACES else host, port, timeout=2)
+    with closing(connection), suppress(OSError, HTTPException):
+        connection.request("GET", "/healthz")
+        return connection.getresponse().getheader(HEALTH_HEADER) is not None
+    return False
+
+
+def _listen(host: str, port: int, *, may_be_public: bool) -> socket.socket:
     try:
+        if host == ALL_INTERFACES and may_be_public:
+            if socket.has_dualstack_ipv6():
+                return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True)
+            return socket.create_server(("", port))
         # Prefer IPv4, which clients use for `localhost`.
         family, *_, address = min(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
-        if has_password or ipaddress.ip_address(address[0]).is_loopback:
+        if may_be_public or ipaddress.ip_address(address[0]).is_loopback:
             return socket.create_server(address, family=family)
     except (socket.gaierror, UnicodeError) as error:
         raise UsageError(
@@ -88,18 +122,34 @@ class _Server(MetricsServer):
     request_queue_size = 64
     open_paths = ("/healthz",)
 
-    def __init__(self, listener: socket.socket, watcher: Watcher, password: str | None) -> None:
-        super().__init__(listener, lambda: metrics.collect_samples(watcher.view, watcher.history))
-        self._watcher = watcher
+    def __init__(
+        self, listener: socket.socket, source: Watcher | WatchService, password: str | None
+    ) -> None:
+        super().__init__(listener, self._collect_samples)
+        self._source = source
+        # Even a local client may be a reverse proxy, so the peer's address is not trusted.
+        is_loopback = ipaddress.ip_address(listener.getsockname()[0]).is_loopback
+        self.is_health_only = not (password or is_loopback)
         self._password = password
         # Render all responses on one thread, since every thread holds on to the memory it has used.
         self._renderer = ThreadPoolExecutor(1)
+
+    @property
+    def _watcher(self) -> Watcher | None:
+        return self._source.watcher if isinstance(self._source, WatchService) else self._source
+
+    def _collect_samples(self) -> Iterable[MetricSample]:
+        watcher = self._watcher
+        return metrics.collect_samples(watcher.view, watcher.history) if watcher else ()
 
     def server_close(self) -> None:
         super().server_close()
         self._renderer.shutdown(cancel_futures=True)
 
     def refusal(self, headers: Message) -> Response | None:
+        if self.is_health_only:
+            why = f"set {PASSWORD_ENV_VAR} to turn on the dashboard and the metrics\n"
+            return Response(HTTPStatus.FORBIDDEN, why.encode())
         # A password defeats DNS rebinding, so the Host header is checked only without one.
         if self._password and not _has_password(headers, self._password):
             challenge = {"WWW-Authenticate": 'Basic realm="Sturdis", charset="UTF-8"'}
@@ -111,17 +161,19 @@ class _Server(MetricsServer):
 
     def respond(self, path: str, query: str, /) -> Response:
         if path in self.open_paths:  # unauthenticated, so the response has no data
-            is_stuck = is_stale(self._watcher.view, time.time())
+            # A standby is healthy: the platform waits for that before it stops the old instance.
+            watcher = self._watcher
+            is_stuck = watcher is not None and is_stale(watcher.view, time.time())
             status = HTTPStatus.SERVICE_UNAVAILABLE if is_stuck else HTTPStatus.OK
-            return Response(status, f"{status.phrase}\n".encode())
+            return Response(status, f"{status.phrase}\n".encode(), {HEALTH_HEADER: "1"})
         return self._renderer.submit(self._render, path, query).result()
 
     def _render(self, path: str, query: str) -> Response:
+        if (watcher := self._watcher) is None:
+            return Response(HTTPStatus.SERVICE_UNAVAILABLE, INACTIVE_MESSAGE, {"Refresh": "5"})
         if path == "/":
             params = content.PageParams.parse(dict(parse_qsl(query)))
-            page = content.render_dashboard(
-                self._watcher.view, self._watcher.history, time.time(), params
-            )
+            page = content.render_dashboard(watcher.view, watcher.history, time.time(), params)
             return Response(HTTPStatus.OK, page.encode(), PAGE_HEADERS)
         return super().respond(path, query)
 

@@ -82,9 +82,8 @@ def close_last_chain(
         return None
     position = find_resume_position(store, complete_chains)
     if server.known != complete_chains[-1].name:
-        _require_same_server(
-            store, last_chain=complete_chains[-1], position=position, server=server, stop=stop
-        )
+        require_same_server(store, complete_chains[-1], position, server)
+        require_no_active_writer(store, stop)
     confirm()
     return (
         position
@@ -114,9 +113,10 @@ def require_sole_writer(store: Store, chain: Chain, before: frozenset[str]) -> N
         )
 
 
-def _require_same_server(
-    store: Store, last_chain: Chain, position: ResumePosition | None, server: Successor, stop: Event
+def require_same_server(
+    store: Store, last_chain: Chain, position: ResumePosition | None, server: Successor
 ) -> None:
+    """Raise `archive.other_writer` if the backup belongs to another server."""
     history = last_chain.history if position is None else position.history
     is_promoted = any(server_history.startswith(history) for server_history in server.histories)
     previous_address = "a server whose record is damaged"
@@ -124,7 +124,6 @@ def _require_same_server(
         previous_address = segments.read_record(store, last_chain, last_chain.snapshots[-1]).address
     if not (is_promoted or previous_address == server.address or server.claimed == last_chain.name):
         raise _wrong_server_error(store, previous_address, server.address)
-    require_no_active_writer(store, stop)
 
 
 def require_no_active_writer(store: Store, stop: Event) -> None:

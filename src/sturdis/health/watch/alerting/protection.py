@@ -1,0 +1,108 @@
+"""Reports on the parts of `protect`: its backup process and its stored state."""
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.health.doctor.catalog import BACKUP_FAULT_TITLE
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch.alerting.tracking import TrackedFinding
+from sturdis.health.watch.notices import Notice, is_problem
+from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID, CheckRound
+from sturdis.model.ignore import UNAVAILABLE_ID_PREFIX
+from sturdis.model.report import Severity
+from sturdis.text.units import format_list, pluralize
+
+UNKNOWN_BACKUP_IDS = frozenset({f"{UNAVAILABLE_ID_PREFIX}archive", UNREACHABLE_FINDING_ID})
+
+RECONNECT_SECONDS = 30
+"""How long the backup process may take to catch up after either side has restarted."""
+
+MAX_WARNINGS_SHOWN = 3
+
+
+class ProcessFailure(Struct, frozen=True):
+    """Why the backup process exited."""
+
+    code: str
+    reason: str
+    fix: str
+
+
+def add_process_failure(findings: Sequence[Diagnosis], failure: ProcessFailure) -> list[Diagnosis]:
+    """Explain a backup that is not current with the error of its process."""
+    if any(finding.id in UNKNOWN_BACKUP_IDS for finding in findings):
+        return list(findings)
+    faults = tuple(fault for finding in findings for fault in finding.faults)
+    if failure.code == "archive.other_writer" and not faults:
+        return list(findings)  # another instance keeps the backup current
+    finding = Diagnosis.create(
+        id="archive",
+        severity=Severity.SERIOUS,
+        title=BACKUP_FAULT_TITLE,
+        summary=f"the backup process failed, and is being restarted: {failure.reason}",
+        impact="Jobs that are added now are not backed up.",
+        steps=failure.fix,
+    )
+    others = (other for other in findings if not other.faults)
+    return [*others, replace(finding, faults=faults or ("no_archiver",))]
+
+
+def postpone_backup_faults(
+    tracked: Mapping[str, TrackedFinding], since: float, now: float
+) -> dict[str, TrackedFinding]:
+    """Keep a new backup fault unconfirmed until it has lasted for `RECONNECT_SECONDS`.
+
+    Otherwise the first checks of two deployments would confirm each other.
+    """
+    if now - since >= RECONNECT_SECONDS:
+        return dict(tracked)
+    return {
+        key: replace(entry, consecutive_rounds=0)
+        if entry.finding.faults and not entry.notified_urgency
+        else entry
+        for key, entry in tracked.items()
+    }
+
+
+def is_backup_healthy(tracked: Iterable[TrackedFinding]) -> bool:
+    """Return whether the last check found the backup current, and no open data loss."""
+    detected = {entry.finding.id for entry in tracked if entry.consecutive_rounds}
+    return not detected & {"archive", *UNKNOWN_BACKUP_IDS}
+
+
+def diagnose_unsaved_state(reason: str) -> Diagnosis:
+    """Return the finding for a state that does not reach its backup location."""
+    return Diagnosis.create(
+        id="watch.state",
+        severity=Severity.SERIOUS,
+        title="the alert state is not being saved",
+        summary=reason,
+        impact="Alerts continue, but may be sent again after a redeployment.",
+        steps="check that the location is writable, and that it is used for this server only",
+    )
+
+
+def build_ready_notice(
+    round_: CheckRound, tracked: Iterable[TrackedFinding], backup_settings: str
+) -> Notice:
+    """Return the one message that confirms a new setup."""
+    sentences = ["the first restore test passed", backup_settings]
+    findings = [entry.finding for entry in tracked if entry.is_open]
+    groups = {
+        "Open problems": [finding for finding in findings if is_problem(finding)],
+        "Configuration warnings": [finding for finding in findings if not is_problem(finding)],
+    }
+    for label, group in groups.items():
+        if titles := [*dict.fromkeys(finding.title for finding in group)]:
+            sentences.append(f"{label}: {format_list(titles, MAX_WARNINGS_SHOWN)}")
+    queues = f" for {pluralize(len(round_.queues), 'queue')}"
+    finding = Diagnosis.create(
+        id="protect.ready",
+        severity=Severity.MINOR,
+        title="Backup and alerts are running"
+        + (queues if round_.queues else ", but no queues were found"),
+        summary=". ".join(sentences),
+    )
+    return Notice("ready", round_.at, finding)

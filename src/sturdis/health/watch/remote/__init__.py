@@ -1,0 +1,1 @@
+"""Keeps the state of `watch` in a backup location, for platforms without a persistent disk."""
