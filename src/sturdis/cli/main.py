@@ -42,6 +42,7 @@ COMMAND_GROUPS = {
         "probe": "Check that workers are processing jobs.",
     },
     "Back up and restore": {
+        "protect": "Run the backup, alerts and dashboard as one service.",
         "archive": "Back up continuously to a directory or a bucket.",
         "restore": "Restore lost jobs or a whole server from a backup.",
         "copy": "Copy a running server's data to a directory.",
@@ -82,6 +83,7 @@ _MODULE_OVERRIDES = {
     "cli": "redis_cli.main",
     "completion": "completion_script",
     "doctor": "doctor.main",
+    "protect": "protect.main",
     "queues": "queues.main",
     "restore": "restore.main",
     "up": "up.main",
@@ -101,6 +103,7 @@ POSIX_ONLY_COMMANDS = (
     "down",
     "drill",
     "migrate",
+    "protect",
     "repair",
     "restore",
     "status",

@@ -34,6 +34,9 @@ TAKEOVER_TIMEOUT_SECONDS = 180.0
 HEARTBEAT_ENV_VAR = "STURDIS_ARCHIVE_HEARTBEAT"
 """Separate from the `watch` heartbeat, since a shared URL would hide a dead process."""
 
+LISTENER_KEY = "sturdis.archive.listener"
+"""The key in click's `Context.meta` under which `protect` passes its callback for notices."""
+
 UNSAFE_REPLICATION_CODES = ("archive.no_room", "archive.stale_snapshot")
 """Error codes meaning that the server must be reconfigured before a replica can attach."""
 
@@ -202,7 +205,13 @@ def run_command(
             output, target, source.store, program=policy.server, max_unobserved=max_unobserved
         )
     with restorer_context as restorer:
-        listener = restorer.on_notice if restorer else lambda _notice: None
+
+        def listener(notice: object) -> None:
+            if restorer:
+                restorer.on_notice(notice)
+            if supervisor := ctx.meta.get(LISTENER_KEY):
+                supervisor(notice)
+
         options["listener"] = listener
         if not exports and _try_replication_mode(output, source, maintenance, options):
             return

@@ -1,0 +1,1 @@
+"""`sturdis protect`, a thin layer over `archive run` and `watch`."""

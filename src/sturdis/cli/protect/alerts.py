@@ -1,0 +1,90 @@
+"""Keeps the watcher of `protect` running, and reports its failures without relying on it."""
+
+import time
+import traceback
+from collections.abc import Callable
+from threading import Event
+
+from sturdis.cli.shared.output import Output
+from sturdis.cli.watch import AlertPrinter
+from sturdis.errors import SturdisError
+from sturdis.health.doctor.catalog import get_entry
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch.notices import Notice, fingerprint
+from sturdis.health.watch.run import Watcher
+from sturdis.health.watch.service import WatchService
+from sturdis.health.watch.view import WatchView
+from sturdis.model.report import Severity
+from sturdis.text.redaction import redact_passwords
+
+MAX_RETRY_SECONDS = 30
+
+FAILURES_BEFORE_ALERT = 3
+
+
+class AlertSupervisor:
+    """Restarts the watcher after an error."""
+
+    def __init__(self, output: Output, service: WatchService, stop: Event) -> None:
+        self._output = output
+        self._service = service
+        self._stop = stop
+        self._failures = 0
+        self._open_alert: Diagnosis | None = None
+
+    def run(self) -> None:
+        """Run the watcher until `stop` is set."""
+        while not self._stop.is_set():
+            try:
+                self._service.run(self._make_listener)
+            except SturdisError as error:
+                self._report_failure(f"{error.what}: {error.why}", error.do)
+            except Exception as error:  # noqa: BLE001  a bug must not stop the backup
+                self._output.info(redact_passwords(traceback.format_exc().rstrip()))
+                fix = "this is a bug in Sturdis. Please report it, and include the container's log"
+                self._report_failure(f"a check raised {type(error).__name__}", fix)
+            self._stop.wait(min(MAX_RETRY_SECONDS, self._failures))
+
+    def _make_listener(self, watcher: Watcher) -> Callable[[WatchView], None]:
+        printer = AlertPrinter(self._output, watcher, self._service.settings.ignore)
+
+        def on_check(view: WatchView) -> None:
+            printer.show(view)
+            self._failures = 0
+            if alert := self._open_alert:
+                recovery = get_entry(alert.id).recovery
+                if self._send(Notice("resolved", time.time(), alert, recovery=recovery)):
+                    self._open_alert = None
+
+        return on_check
+
+    def _report_failure(self, reason: str, fix: str) -> None:
+        reason = redact_passwords(reason)
+        self._output.warning("alerts are not running, and will be retried", why=reason, do=fix)
+        self._failures += 1
+        if self._open_alert or self._failures < FAILURES_BEFORE_ALERT:
+            return
+        alert = Diagnosis.create(
+            id="watch.failed",
+            severity=Severity.CRITICAL,
+            title="alerts have stopped",
+            summary=reason,
+            impact="Problems are not reported until this is fixed.",
+            steps=fix,
+            since=time.time(),
+        )
+        if self._send(Notice("problem", time.time(), alert)):
+            self._open_alert = alert
+
+    def _send(self, notice: Notice) -> bool:
+        """Send a notice without the outbox, and return whether any destination received it."""
+        settings = self._service.settings
+        message = settings.deployment.build_message(self._service.name, [notice])
+        incident = fingerprint(f"{self._service.name} {notice.key}")
+        failures = []
+        for destination in settings.create_destinations():
+            if destination.is_pager and notice.is_over:
+                failures.append(destination.resolve(incident))
+            else:
+                failures.append(destination.send(message, incident if destination.is_pager else ""))
+        return not all(failures)

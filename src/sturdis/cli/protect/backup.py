@@ -1,0 +1,168 @@
+"""Keeps `archive run` running in a child process, so that neither part can stall the other."""
+
+import math
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+from dataclasses import replace
+from threading import Event, Lock
+
+import msgspec
+
+from sturdis.access.connect.server import at_address
+from sturdis.cli.protect import backup_child
+from sturdis.cli.protect.backup_child import BackupProgress, BackupRequest
+from sturdis.cli.protect.config import ProtectConfig, choose_retention, describe_retention
+from sturdis.cli.shared.output import Output
+from sturdis.data.archive import layout
+from sturdis.data.archive.stores.store import Store, exists
+from sturdis.errors import SturdisError
+from sturdis.health.watch.alerting.protection import ProcessFailure
+from sturdis.model import commands
+from sturdis.text.invocation import sturdis
+from sturdis.text.redaction import redact_passwords
+
+MIN_RETRY_SECONDS = 0.5
+MAX_RETRY_SECONDS = 30.0
+
+OUTAGE_CODES = ("target.unreachable", "target.lost", "target.silent")
+"""Errors that are retried without backoff, because jobs are unprotected once Redis is back."""
+
+MAX_STORAGE_RETRY_SECONDS = 4.0
+
+OTHER_SERVER_CODES = ("archive.not_ours", "archive.other_writer")
+
+OTHER_SERVER_FIX = (
+    "give each Redis server its own STURDIS_BACKUP, and run one instance for it. If this server "
+    "has replaced the one that was backed up, deploy once with STURDIS_ADOPT=true"
+)
+
+
+def adapt_fix(code: str, fix: str) -> str:
+    """Replace the advice that would start a second backup process next to `protect`."""
+    return OTHER_SERVER_FIX if code in OTHER_SERVER_CODES else fix
+
+
+class BackupSupervisor:
+    """Starts the backup once Redis and the location respond, and restarts it when it exits."""
+
+    def __init__(self, output: Output, config: ProtectConfig, store: Store) -> None:
+        self._output = output
+        self._config = config
+        self._store = store
+        self._stop = Event()
+        self._lock = Lock()
+        self._child: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+        self._retention: float | None = None
+        self._retry_seconds = MIN_RETRY_SECONDS
+        self.failure: ProcessFailure | None = None
+        self.has_started = Event()
+
+    @property
+    def settings_summary(self) -> str:
+        """The retention period, and whether automatic restores are on."""
+        restores = f"Automatic restores are {'on' if self._config.options.auto_restore else 'off'}"
+        if self._retention is None:
+            return restores
+        return f"{restores}, and restore points are {describe_retention(self._retention)}"
+
+    def run(self) -> None:
+        """Supervise the backup until `request_stop` is called."""
+        while not self._stop.is_set():
+            failure = self._run_once()
+            if self._stop.is_set():
+                return
+            if failure != self.failure:
+                self._output.warning(
+                    "the backup is not running, and will be retried",
+                    why=failure.reason,
+                    do=failure.fix,
+                )
+            self.failure = failure
+            if failure.code in OUTAGE_CODES:
+                self._retry_seconds = MIN_RETRY_SECONDS
+            self._stop.wait(self._retry_seconds)
+            limit = (
+                MAX_STORAGE_RETRY_SECONDS if failure.code == "archive.store" else MAX_RETRY_SECONDS
+            )
+            self._retry_seconds = min(limit, 2 * self._retry_seconds)
+
+    def request_stop(self) -> None:
+        """Ask the backup process to upload what it has, and to exit."""
+        with self._lock:
+            self._stop.set()
+            if self._child:
+                with suppress(OSError):
+                    self._child[1].shutdown(socket.SHUT_WR)
+
+    def wait_for_exit(self, seconds: float) -> None:
+        """Wait for the backup process after `request_stop`, and kill it if it takes too long."""
+        if child := self._child:
+            process, _channel = child
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(seconds)
+            process.kill()
+            if process.returncode != 0 and self.failure is None and self.has_started.is_set():
+                self._output.warning(
+                    "the backup did not stop cleanly, and may lack the last writes"
+                )
+
+    def _run_once(self) -> ProcessFailure:
+        try:
+            return self._run_child(self._prepare())
+        except SturdisError as error:
+            reason = redact_passwords(f"{error.what}: {error.why}")
+            return ProcessFailure(error.code, reason, redact_passwords(error.do, keep_users=True))
+        except OSError as error:
+            reason = f"its process could not be run: {error.strerror}"
+            return ProcessFailure("", reason, "check the container's memory and process limits")
+
+    def _prepare(self) -> BackupRequest:
+        """Reach both sides first, which is much cheaper than starting a process that fails."""
+        config = self._config
+        exists(self._store, layout.MARKER_FILENAME)
+        if self._retention is None:
+            self._retention = choose_retention(self._store, config.options.keep)
+            self._output.info(
+                f"Backing up to {config.options.backup}. {self.settings_summary} "
+                "(STURDIS_AUTO_RESTORE, STURDIS_KEEP)."
+            )
+        at_address(replace(config.target, on_eviction_risk=None), reads_only=True)
+        arguments = ["--json"] if self._output.json else []
+        if math.isfinite(self._retention):
+            arguments.append(f"--keep={self._retention:f}s")
+        return BackupRequest(
+            [*arguments, *config.backup_arguments], sturdis(), commands.key_options
+        )
+
+    def _run_child(self, request: BackupRequest) -> ProcessFailure:
+        channel, child_end = socket.socketpair()
+        failure = None
+        with channel:
+            with child_end, self._lock:
+                command = (sys.executable, "-P", "-m", backup_child.__name__)
+                process = subprocess.Popen(command, stdin=child_end.fileno())
+                channel.sendall(msgspec.json.encode(request) + b"\n")
+                self._child = process, channel
+                if self._stop.is_set():
+                    channel.shutdown(socket.SHUT_WR)
+            with suppress(ConnectionError), channel.makefile("rb") as lines:
+                for line in lines:
+                    failure = self._record_progress(msgspec.json.decode(line, type=BackupProgress))
+        exit_code = process.wait()
+        ending = (
+            f"was killed by signal {-exit_code}" if exit_code < 0 else f"exited with {exit_code}"
+        )
+        fix = "read the container's log, and check that it has enough memory"
+        return failure or ProcessFailure("", f"its process {ending}", fix)
+
+    def _record_progress(self, progress: BackupProgress) -> ProcessFailure | None:
+        if progress.code:
+            return ProcessFailure(
+                progress.code, progress.reason, adapt_fix(progress.code, progress.fix)
+            )
+        self.failure = None
+        self._retry_seconds = MIN_RETRY_SECONDS
+        self.has_started.set()
+        return None

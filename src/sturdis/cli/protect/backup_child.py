@@ -1,0 +1,111 @@
+"""The backup process of `protect`: runs `archive run`, and reports its progress over a socket.
+
+The socket is standard input. It also carries the arguments, which may contain a password, and the
+supervisor closes it to stop this process.
+"""
+
+import gc
+import os
+import select
+import signal
+import socket
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from threading import Thread
+from typing import BinaryIO
+
+import msgspec
+from msgspec import Struct
+
+from sturdis.__main__ import GC_THRESHOLD
+from sturdis.access import debug_log
+from sturdis.access.local import clock
+from sturdis.cli.shared import debug
+from sturdis.cli.shared.output import Output
+from sturdis.errors import OK, SturdisError
+from sturdis.model import commands
+from sturdis.text import invocation
+from sturdis.text.redaction import redact_passwords
+
+STOP_TIMEOUT_SECONDS = 7.0
+"""How long the last upload may take. Docker kills a container ten seconds after SIGTERM."""
+
+SIGNAL_DELAY_SECONDS = 0.1
+
+
+class BackupRequest(Struct, frozen=True):
+    """The first and only line from the supervisor."""
+
+    arguments: Sequence[str]
+    command: str
+    key_options: Sequence[tuple[str, str]]
+
+
+class BackupProgress(Struct, frozen=True):
+    """A line to the supervisor. Without a `code`, it says that the backup is running."""
+
+    code: str = ""
+    reason: str = ""
+    fix: str = ""
+
+
+def main() -> int:
+    """Run the backup until the supervisor closes the socket, and return the exit code."""
+    gc.set_threshold(GC_THRESHOLD)
+    channel = socket.socket(fileno=os.dup(sys.stdin.fileno()))
+    # A temporary server that inherited the socket would hide this process's exit.
+    os.dup2(os.open(os.devnull, os.O_RDONLY), sys.stdin.fileno())
+    requests = channel.makefile("rb")
+    request = msgspec.json.decode(requests.readline(), type=BackupRequest)
+    invocation.set_invocation(request.command)
+    commands.key_options[:] = request.key_options
+    if debug_log.is_requested():
+        debug.start()
+    _stop_when_closed(requests)
+
+    from sturdis.cli.archive.run import LISTENER_KEY, run_command
+    from sturdis.data.archive.exports.run import ExportStoredNotice
+    from sturdis.data.archive.notices import InSync
+
+    def report(progress: BackupProgress) -> None:
+        with suppress(OSError):
+            channel.sendall(msgspec.json.encode(progress) + b"\n")
+
+    def on_notice(notice: object) -> None:
+        if isinstance(notice, InSync | ExportStoredNotice):
+            report(BackupProgress())
+
+    output = Output()
+    try:
+        with run_command.make_context("run", [*request.arguments], obj=output) as ctx:
+            ctx.meta[LISTENER_KEY] = on_notice
+            run_command.invoke(ctx)
+    except SturdisError as error:
+        reason = redact_passwords(f"{error.what}: {error.why}")
+        report(BackupProgress(error.code, reason, redact_passwords(error.do, keep_users=True)))
+        return error.exit_status
+    return OK
+
+
+def _stop_when_closed(requests: BinaryIO) -> None:
+    signals_received, signal_sink = os.pipe()
+    os.set_blocking(signal_sink, False)
+    signal.set_wakeup_fd(signal_sink)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+
+    def wait() -> None:
+        with suppress(OSError):
+            requests.read()
+        # systemd and Heroku signal every process, and a second signal would abort the last upload.
+        if not select.select([signals_received], [], [], SIGNAL_DELAY_SECONDS)[0]:
+            os.kill(os.getpid(), signal.SIGTERM)
+        clock.sleep(STOP_TIMEOUT_SECONDS)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    Thread(target=wait, daemon=True).start()
+
+
+if __name__ == "__main__":
+    with suppress(KeyboardInterrupt):
+        sys.exit(main())

@@ -1,0 +1,255 @@
+"""`protect --check`: tries each part once, without disturbing an instance that is running."""
+
+import math
+import os
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from typing import Literal
+
+from msgspec import Struct
+
+from sturdis.access.connect.server import ConnectedServer, at_address
+from sturdis.access.redis import client
+from sturdis.cli.protect.backup import adapt_fix
+from sturdis.cli.protect.config import ProtectConfig, choose_retention, describe_retention
+from sturdis.cli.shared import progress
+from sturdis.cli.shared.output import Output
+from sturdis.data.archive import preflight
+from sturdis.data.archive.stores import encryption
+from sturdis.data.archive.stores.opening import is_bucket, open_store
+from sturdis.data.restore.auto.server import require_usable
+from sturdis.errors import SturdisError
+from sturdis.health.doctor.diagnosis import Diagnoses
+from sturdis.health.doctor.run import doctor
+from sturdis.health.watch.alerting.visibility import SUBJECT_DESCRIPTIONS
+from sturdis.health.watch.notices import is_problem, should_alert
+from sturdis.health.watch.page.server import PASSWORD_ENV_VAR, DashboardServer, is_dashboard_at
+from sturdis.health.watch.run import send_test
+from sturdis.health.watch.service import WatchService
+from sturdis.health.watch.state import default_state_dir, not_writable_error
+from sturdis.model import servers
+from sturdis.text.redaction import redact_passwords
+from sturdis.text.units import capitalize, format_list, pluralize
+
+Status = Literal["ok", "off", "warn", "unknown", "fail"]
+
+MODE_NAMES = {"stream": "replication mode", "exports": "export mode"}
+
+MAX_TITLES_SHOWN = 5
+
+BACKUP_PROCESS_BYTES = 70 << 20
+"""The memory of the backup process, which does not run during the check."""
+
+
+class PartResult(Struct, frozen=True):
+    """The result for one part of the service."""
+
+    part: str
+    status: Status
+    detail: str
+    fix: str = ""
+
+
+def run_checks(output: Output, config: ProtectConfig) -> tuple[list[PartResult], int | None]:
+    """Return the results, and the number of queues if it is known."""
+    checker = _Checker(output, config)
+    checks: Mapping[str, Callable[[], Iterator[PartResult]]] = {
+        "Redis": checker.check_redis,
+        "Backup": checker.check_backup,
+        "Restore test": checker.check_restore_test,
+        "Auto-restore": checker.check_auto_restore,
+        "Alerts": checker.check_notifications,
+        "Alert state": checker.check_state,
+        "Dashboard": checker.check_dashboard,
+    }
+    results: list[PartResult] = []
+    for part, check in checks.items():
+        try:
+            with progress.track_task(output, f"Checking: {part}"):
+                results.extend(check())
+        except SturdisError as error:
+            reason = redact_passwords(f"{error.what}: {error.why}")
+            fix = adapt_fix(error.code, redact_passwords(error.do, keep_users=True))
+            results.append(PartResult(part, "fail", reason, fix))
+    return results, checker.queue_count
+
+
+class _Checker:
+    """The checks, in order. Each uses what the earlier ones have found out."""
+
+    def __init__(self, output: Output, config: ProtectConfig) -> None:
+        self._config = config
+        self._options = config.options
+        self._service = WatchService(
+            config.target,
+            None,
+            config.watch_settings,
+            None,
+            warn=output.warning,
+            report=output.info,
+        )
+        self._server: ConnectedServer | None = None
+        self._info: Mapping[str, str] = {}
+        self._mode: preflight.Mode | None = None
+        self._is_backup_writable = False
+        self.queue_count: int | None = None
+
+    def check_redis(self) -> Iterator[PartResult]:
+        server = at_address(self._config.target, reads_only=True)
+        with server.link() as conn:
+            info = client.info(conn)
+        settings = self._config.watch_settings
+        diagnoses = doctor(self._config.target, ignore=settings.ignore, expect=settings.expect)
+        self._server = server
+        self._info = info if isinstance(info, Mapping) else {}
+        version = " ".join(servers.get_reported_version(self._info)) if self._info else ""
+        yield PartResult(
+            "Redis", "ok", f"{server.name}, {capitalize(version) or 'unknown version'}"
+        )
+        if not any("queues" in fact.ids for fact in diagnoses.unseen):
+            self.queue_count = len(diagnoses.queues)
+        if self.queue_count == 0:
+            fix = "check that REDIS_URL has the server and database that your application uses"
+            yield PartResult("Queues", "warn", "no queues were found", fix)
+        if settings.spec_error:
+            yield PartResult("Rules", "warn", settings.spec_error, "correct the config file")
+        yield from _describe_diagnoses(diagnoses)
+
+    def check_backup(self) -> Iterator[PartResult]:
+        options = self._options
+        if (store := self._config.store) is None:
+            yield PartResult(
+                "Backup",
+                "warn",
+                "there is no backup, so lost jobs cannot be restored",
+                "set STURDIS_BACKUP",
+            )
+            return
+        can_delete = preflight.probe_location(store)
+        self._is_backup_writable = True
+        access = f"{options.backup} can be written and read"
+        if self._server is None:
+            yield PartResult("Backup", "unknown", f"{access}, but Redis could not be checked")
+            return
+        self._mode = preflight.predict_mode(
+            self._server, self._info, store, exports=options.exports, adopt=options.adopt
+        )
+        retention = choose_retention(store, options.keep)
+        encrypted = "encrypted" if encryption.has_keys(store) else "not encrypted"
+        facts = f"{MODE_NAMES[self._mode]}, {describe_retention(retention)}, {encrypted}"
+        yield PartResult("Backup", "ok", f"{access} ({facts})")
+        if math.isfinite(retention) and not can_delete:
+            fix = "allow deleting objects, or set STURDIS_KEEP=forever"
+            yield PartResult("Retention", "fail", "old restore points cannot be deleted", fix)
+        elif math.isinf(retention) and options.keep is None:
+            fix = "set STURDIS_KEEP to a period such as 30d, or to forever"
+            yield PartResult("Retention", "warn", "this existing backup is never pruned", fix)
+        if not is_bucket(str(store)):
+            fix = "use a bucket, or a persistent volume on another disk than the Redis data"
+            yield PartResult("Storage", "warn", "a directory is lost together with its disk", fix)
+
+    def check_restore_test(self) -> Iterator[PartResult]:
+        if not self._options.backup:
+            return
+        if not (self._server and self._mode):
+            yield PartResult("Restore test", "unknown", "it needs both Redis and the backup")
+        elif self._mode == "exports":
+            jobs = pluralize(preflight.try_export(self._server, self._options.server), "job")
+            yield PartResult("Restore test", "ok", f"a test export of {jobs} was restored")
+        else:
+            preflight.try_temporary_server(self._info, self._options.server)
+            # MEMORY
+            detail = (
+                "a temporary Redis server starts. The first full test runs after the deployment"
+            )
+            yield PartResult("Restore test", "ok", detail)
+
+    def check_auto_restore(self) -> Iterator[PartResult]:
+        if not self._options.backup:
+            return
+        if not self._options.auto_restore:
+            detail = "you restore lost jobs yourself, unless you set STURDIS_AUTO_RESTORE=true"
+            yield PartResult("Auto-restore", "off", detail)
+        elif self._server is None:
+            yield PartResult("Auto-restore", "unknown", "Redis could not be checked")
+        else:
+            require_usable(self._server)
+            yield PartResult("Auto-restore", "ok", "the Redis user can write to the queues")
+
+    def check_notifications(self) -> Iterator[PartResult]:
+        summary = "this notification was sent by protect --check, which prints its own results"
+        failures = send_test(self._config.watch_settings, self._service.name, summary)
+        heartbeat_failure = failures.pop("heartbeat", None)
+        if not failures:
+            yield PartResult(
+                "Alerts", "warn", "alerts are only written to the log", "set STURDIS_NOTIFY"
+            )
+        for name, failure in failures.items():
+            if failure:
+                yield PartResult(
+                    "Alerts", "fail", f"{name} failed: {failure}", "check STURDIS_NOTIFY"
+                )
+            else:
+                yield PartResult("Alerts", "ok", f"a test message was delivered to {name}")
+        if heartbeat_failure is None:
+            detail = "you will not be notified if this container stops"
+            yield PartResult("Heartbeat", "warn", detail, "set STURDIS_HEARTBEAT")
+        elif heartbeat_failure:
+            detail = f"the ping failed: {heartbeat_failure}"
+            yield PartResult("Heartbeat", "fail", detail, "check STURDIS_HEARTBEAT")
+        else:
+            yield PartResult("Heartbeat", "ok", "a ping was delivered")
+
+    def check_state(self) -> Iterator[PartResult]:
+        folder = self._config.watch_settings.state or default_state_dir(self._service.name)
+        try:
+            folder.mkdir(0o700, parents=True, exist_ok=True)
+            tempfile.TemporaryFile(dir=folder).close()
+        except OSError as error:
+            raise not_writable_error(str(folder), error) from error
+        location = self._config.state_location
+        if location and location != self._options.backup:
+            preflight.probe_location(open_store(location))
+        elif location and not self._is_backup_writable:
+            yield PartResult("Alert state", "unknown", "it is kept in the backup location")
+            return
+        if location or self._options.state:
+            yield PartResult("Alert state", "ok", f"kept in {location or folder}")
+        else:
+            detail = "alerts are sent again after a deployment that wipes the disk"
+            yield PartResult("Alert state", "warn", detail, "set STURDIS_BACKUP or STURDIS_STATE")
+
+    def check_dashboard(self) -> Iterator[PartResult]:
+        host, port = self._options.listen
+        password = os.environ.get(PASSWORD_ENV_VAR)
+        if is_dashboard_at(host, port):
+            yield PartResult("Dashboard", "ok", f"a running instance already serves port {port}")
+            return
+        with DashboardServer(self._service, host, port, password, allow_health_only=True) as server:
+            is_health_only = server.is_health_only
+        if is_health_only:
+            detail = f"port {port} serves only /healthz, unless you set {PASSWORD_ENV_VAR}"
+            yield PartResult("Dashboard", "off", detail)
+        else:
+            access = "with a password" if password else "on this machine only"
+            yield PartResult("Dashboard", "ok", f"port {port}, {access}")
+
+
+def _describe_diagnoses(diagnoses: Diagnoses) -> Iterator[PartResult]:
+    """Yield what alerts would not cover, and what they would report at once."""
+    for fact in diagnoses.unseen:
+        if subjects := [
+            SUBJECT_DESCRIPTIONS[name] for name in fact.ids if name in SUBJECT_DESCRIPTIONS
+        ]:
+            yield PartResult(
+                "Monitoring",
+                "fail" if {"queues", "activity"} & {*fact.ids} else "warn",
+                f"{subjects[0]} cannot be checked: {fact.reason}",
+                "give the Redis user the permissions in docs/security.md, if your provider allows",
+            )
+    findings = [finding for finding in diagnoses.found if should_alert(finding)]
+    for part, command, is_current in (("Problems", "doctor", True), ("Settings", "verify", False)):
+        titles = {finding.title: None for finding in findings if is_problem(finding) == is_current}
+        if titles:
+            fix = f"see the details and fixes:\n  {diagnoses.commands.sturdis(command)}"
+            yield PartResult(part, "warn", format_list([*titles], MAX_TITLES_SHOWN), fix)

@@ -1,0 +1,59 @@
+"""`sturdis protect`: run the backup, the alerts and the dashboard as one service."""
+
+import os
+from typing import Any
+
+import click
+
+from sturdis.cli.protect.options import ProtectOptions, protect_options
+from sturdis.cli.shared.options import (
+    ConnectionOptions,
+    connection_options,
+    json_option,
+    key_option,
+)
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.targets import TargetCommand
+from sturdis.errors import OK
+
+JSON_ENV_VAR = "STURDIS_JSON"
+
+
+@click.command(cls=TargetCommand)
+@click.option(
+    "--check", is_flag=True, help="Test every part, show what is not protected, and exit."
+)
+@protect_options
+@key_option
+@connection_options
+@json_option
+@click.pass_obj
+def command(
+    output: Output, /, *, check: bool, target: str | None, reach: ConnectionOptions, **values: Any
+) -> int:
+    """Run the backup, alerts and dashboard as one service.
+
+    Set REDIS_URL, STURDIS_BACKUP and STURDIS_NOTIFY, or pass the matching options. You can leave
+    out either the backup or the notifications. The dashboard needs STURDIS_WATCH_PASSWORD.
+
+    With a bucket as the backup location, the service needs no persistent disk. It waits for Redis
+    and the bucket at startup, and keeps the other parts running if one part fails.
+    """
+    try:
+        from sturdis.cli.protect.config import build_config
+        from sturdis.model.target import BOOLEAN_ENV_VALUES
+
+        output.json |= BOOLEAN_ENV_VALUES.get(os.environ.get(JSON_ENV_VAR, "").lower(), False)
+        config = build_config(output, ProtectOptions(**values), target, reach)
+        if check:
+            from sturdis.cli.protect.check import run_checks
+            from sturdis.cli.protect.check_screen import print_results
+
+            return print_results(output, *run_checks(output, config))
+        from sturdis.cli.protect.run import run_service
+
+        return run_service(output, config)
+    except KeyboardInterrupt:
+        if check:
+            raise
+        return OK  # a platform can stop the service while it is still starting

@@ -1,0 +1,213 @@
+"""The options of `protect`. Each can also be set with an environment variable."""
+
+import functools
+import math
+import shlex
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from sturdis.cli import watch
+from sturdis.cli.shared.options import AGE, Command, parse_listen_address
+
+DEFAULT_PORT = 9180
+
+KEEP_FOREVER = "forever"
+
+
+@dataclass(frozen=True, repr=False)
+class ProtectOptions:
+    """The parsed values of `OPTIONS`."""
+
+    backup: str | None
+    keep: float | None
+    """The retention period in seconds, which may be infinite, or None if it was not chosen."""
+    auto_restore: bool
+    max_unobserved: float | None
+    exports: bool
+    thrifty: bool | None
+    adopt: bool
+    snapshot_every: float | None
+    server: str | None
+    notify: Sequence[str]
+    heartbeat: str | None
+    name: str | None
+    link: str | None
+    board: str | None
+    listen: tuple[str, int]
+    every: float | None
+    repeat: float
+    ignore: Sequence[str]
+    expect: Sequence[str]
+    error_texts: bool
+    state: str | None
+
+
+class EnvironmentOption(click.Option):
+    """An option whose errors name its environment variable, if that supplied the value."""
+
+    def value_from_envvar(self, ctx: click.Context) -> Any:
+        """Split a list of rules like a shell does, so that a queue name can contain a space."""
+        if self.name not in ("ignore", "expect"):
+            return super().value_from_envvar(ctx)
+        try:
+            return shlex.split(self.resolve_envvar_value(ctx) or "") or None
+        except ValueError as error:
+            raise click.BadParameter("a quote is not closed.", ctx, self) from error
+
+    def get_error_hint(self, ctx: click.Context | None) -> str:
+        """Return the name under which the user passed the value."""
+        if ctx and ctx.get_parameter_source(self.name or "") is ParameterSource.COMMANDLINE:
+            return super().get_error_hint(ctx)
+        return " or ".join(self.envvar or ())
+
+
+def _option(
+    flag: str, text: str, *other_variables: str, **settings: Any
+) -> Callable[[Command], Command]:
+    variable = "STURDIS_" + flag.partition("/")[0].removeprefix("--").upper().replace("-", "_")
+    return click.option(
+        flag,
+        cls=EnvironmentOption,
+        envvar=[variable, *other_variables],
+        help=f"{text} Also set by ${variable}.",
+        **settings,
+    )
+
+
+def _parse_retention(ctx: click.Context, option: click.Parameter, text: str | None) -> float | None:
+    if text is None:
+        return None
+    if text.strip().lower() == KEEP_FOREVER:
+        return math.inf
+    if seconds := AGE.convert(text, option, ctx):
+        return seconds
+    raise click.BadParameter(f"the period cannot be zero. To keep everything, use {KEEP_FOREVER}.")
+
+
+def _parse_listen(ctx: click.Context, option: click.Parameter, text: str) -> tuple[str, int] | None:
+    return parse_listen_address(ctx, option, text if ":" in text else f"[::]:{text}")
+
+
+def _check_interval(
+    _ctx: click.Context, _option: click.Parameter, seconds: float | None
+) -> float | None:
+    if seconds is None or watch.MIN_INTERVAL_SECONDS <= seconds <= watch.MAX_INTERVAL_SECONDS:
+        return seconds
+    raise click.BadParameter("the interval must be between 1s and 1d.")
+
+
+def _reject_zero(
+    _ctx: click.Context, _option: click.Parameter, seconds: float | None
+) -> float | None:
+    if seconds == 0:
+        raise click.BadParameter("the interval cannot be zero.")
+    return seconds
+
+
+OPTIONS = (
+    _option(
+        "--backup", "Backup location, such as s3://BUCKET/PREFIX or a directory.", metavar="STORE"
+    ),
+    _option(
+        "--notify",
+        "Send alerts to this URL, such as a Slack webhook, or to the URLs in @FILE.",
+        multiple=True,
+        metavar="URL",
+    ),
+    _option(
+        "--heartbeat", "Ping this URL while both the backup and the alerts work.", metavar="URL"
+    ),
+    _option(
+        "--auto-restore",
+        "Restore the jobs automatically if Redis loses them in a restart or failover. Jobs that "
+        "were active run again.",
+        is_flag=True,
+    ),
+    _option(
+        "--keep",
+        f"How long to keep restore points, or {KEEP_FOREVER} (default: 30d for a new backup, and "
+        "the previous setting for an existing backup).",
+        callback=_parse_retention,
+        metavar="AGE",
+    ),
+    _option(
+        "--max-unobserved",
+        "With --auto-restore, how long Redis may have worked without being backed up. Raise this "
+        "only if your jobs can safely run twice (default: 5s).",
+        type=AGE,
+    ),
+    _option("--exports", "Use export mode, even if Redis allows replication.", is_flag=True),
+    _option(
+        "--thrifty/--no-thrifty",
+        "Save changes every 15s instead of every second, which costs far less.",
+        default=None,
+    ),
+    _option("--adopt", "Continue an existing backup after its server was replaced.", is_flag=True),
+    _option(
+        "--snapshot-every",
+        "How often to run a restore test and take a snapshot (default: 1d).",
+        type=AGE,
+        callback=_reject_zero,
+    ),
+    _option(
+        "--server",
+        "Redis or Valkey binary for restore tests (default: an installed one).",
+        metavar="PATH",
+    ),
+    _option("--name", "Name of the deployment in alerts (default: its address)."),
+    _option(
+        "--link",
+        "Public URL of the dashboard, which alerts link to.",
+        callback=watch.validate_http_url,
+        metavar="URL",
+    ),
+    _option(
+        "--board",
+        "URL of your bull-board, which the dashboard links to.",
+        callback=watch.validate_http_url,
+        metavar="URL",
+    ),
+    _option(
+        "--listen",
+        f"Address of the dashboard and /healthz (default: $PORT or {DEFAULT_PORT}, on all "
+        "interfaces).",
+        "PORT",
+        default=str(DEFAULT_PORT),
+        callback=_parse_listen,
+        metavar="[HOST:]PORT",
+    ),
+    _option("--every", "Time between checks (default: 1m).", type=AGE, callback=_check_interval),
+    _option(
+        "--repeat",
+        "How often to repeat the alert for a critical problem (default: 4h).",
+        type=AGE,
+        default="4h",
+    ),
+    _option(
+        "--ignore",
+        "Ignore a finding by its ID, optionally for a single queue.",
+        multiple=True,
+        metavar="ID[:QUEUE]",
+    ),
+    _option(
+        "--expect",
+        "Set a per-queue rule: maxWait, workers, failures, runsEvery or drained.",
+        multiple=True,
+        metavar="QUEUE:KEY=VALUE",
+    ),
+    _option("--error-texts", "Include the jobs' error messages in alerts.", is_flag=True),
+    _option(
+        "--state",
+        "Directory or bucket for the alert state (default: the backup location).",
+        metavar="DIR|URL",
+    ),
+)
+
+
+def protect_options(command: Command) -> Command:
+    """Add `OPTIONS` to a command."""
+    return functools.reduce(lambda inner, option: option(inner), reversed(OPTIONS), command)

@@ -1,0 +1,108 @@
+"""Starts the parts of `protect`, and stops them within the platform's time limit."""
+
+import os
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from threading import Event, Thread
+from typing import NoReturn
+
+from sturdis.access import system
+from sturdis.access.local import signals
+from sturdis.cli.protect.alerts import AlertSupervisor
+from sturdis.cli.protect.backup import BackupSupervisor
+from sturdis.cli.protect.config import ProtectConfig
+from sturdis.cli.shared.output import Output
+from sturdis.errors import OK, SturdisError
+from sturdis.health.watch.page.server import PASSWORD_ENV_VAR, DashboardServer
+from sturdis.health.watch.service import WatchService
+
+FIRST_CHECK_DELAY_SECONDS = 15.0
+"""How long the first check waits for the backup, and for a Redis that starts at the same time."""
+
+CHECK_STOP_SECONDS = 3.0
+"""How long a check may take to finish sending its alerts at shutdown."""
+
+STOP_SECONDS = 8.0
+
+LISTEN_RETRY_SECONDS = 2.0
+
+
+def run_service(output: Output, config: ProtectConfig) -> NoReturn:
+    """Run until a stop signal arrives, and then exit with code 0."""
+    stop = Event()
+    backup = BackupSupervisor(output, config, config.store) if config.store else None
+    settings = replace(config.watch_settings, backup_process=backup)
+    service = WatchService(
+        config.target,
+        None,
+        settings,
+        config.state_location,
+        warn=output.warning,
+        report=output.info,
+    )
+    if not backup:
+        output.warning(
+            "no backup is configured, so lost jobs cannot be restored. Set STURDIS_BACKUP."
+        )
+    if not settings.notify:
+        output.warning("alerts are only printed here. To send them, set STURDIS_NOTIFY.")
+
+    def run_alerts() -> None:
+        if backup:
+            backup.has_started.wait(FIRST_CHECK_DELAY_SECONDS)
+        AlertSupervisor(output, service, stop).run()
+
+    with signals.stop_on_signal(stop), service:
+        if backup:
+            _start_thread(backup.run)
+        _start_thread(lambda: _serve_dashboard(output, service, config.options.listen, stop))
+        alerts = _start_thread(run_alerts)
+        while not stop.is_set():
+            system.wait(stop, 1)
+
+        signals.ignore()
+        deadline = time.monotonic() + STOP_SECONDS
+        if backup:
+            backup.request_stop()
+        service.stop()
+        if service.watcher:
+            alerts.join(CHECK_STOP_SECONDS)
+    if backup:
+        backup.wait_for_exit(max(0, deadline - time.monotonic()))
+    # A normal exit would wait for the threads of requests that hang. All output is flushed.
+    os._exit(OK)
+
+
+def _start_thread(work: Callable[[], None]) -> Thread:
+    thread = Thread(target=work, daemon=True)
+    thread.start()
+    return thread
+
+
+def _serve_dashboard(
+    output: Output, service: WatchService, listen: tuple[str, int], stop: Event
+) -> None:
+    """Serve the dashboard as soon as its port is free. The previous instance may still hold it."""
+    password = os.environ.get(PASSWORD_ENV_VAR)
+    has_warned = False
+    while not stop.is_set():
+        try:
+            with DashboardServer(service, *listen, password, allow_health_only=True) as dashboard:
+                if dashboard.is_health_only:
+                    output.info(
+                        f"Only {dashboard.url}healthz is served. For the dashboard, set "
+                        f"{PASSWORD_ENV_VAR}."
+                    )
+                else:
+                    output.info(f"The dashboard is at {dashboard.url}")
+                stop.wait()
+        except SturdisError as error:
+            if not has_warned:
+                output.warning(
+                    "the dashboard and /healthz are not served, and will be retried",
+                    why=f"{error.what}: {error.why}",
+                    do="free the port, or set PORT or STURDIS_LISTEN",
+                )
+            has_warned = True
+            stop.wait(LISTEN_RETRY_SECONDS)

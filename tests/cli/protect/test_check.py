@@ -1,0 +1,174 @@
+"""`protect --check` fails exactly when the service would, and leaves nothing behind."""
+
+import json
+import math
+import os
+
+import pytest
+
+from sturdis.access.connect.server import at_address
+from sturdis.access.local import ports
+from sturdis.cli.protect.config import choose_retention
+from sturdis.cli.protect.main import command
+from sturdis.cli.protect.options import EnvironmentOption, ProtectOptions
+from sturdis.data.archive.exports.export_creation import create_export
+from sturdis.data.archive.lease import Lease
+from sturdis.data.archive.notices import InSync
+from sturdis.data.archive.preflight import predict_mode
+from sturdis.data.archive.stores.opening import open_store
+from tests.support.archives import SETTINGS, archiving
+from tests.support.faults import url_of
+from tests.support.running import SERVERS, sturdis
+from tests.support.servers import LOOPBACK, start_server
+from tests.support.watching import build_waiting_queue, hook
+
+DAY = 86_400
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path / "redis", *SETTINGS) as started:
+        started.call_all(build_waiting_queue("mails", 3))
+        yield started
+
+
+def check(server, folder, **variables):
+    defaults = {
+        "REDIS_URL": url_of(server),
+        "STURDIS_BACKUP": str(folder / "backup"),
+        "STURDIS_LISTEN": f"{LOOPBACK}:0",
+    }
+    result = sturdis("protect", "--check", "--json", env=os.environ | defaults | variables)
+    report = json.loads(result.stdout)
+    assert result.returncode == (0 if report["ready"] else 1)
+    assert "s3cret" not in result.stdout + result.stderr
+    return {row["part"]: row for row in report["checks"]}
+
+
+def list_failures(rows):
+    return {part for part, row in rows.items() if row["status"] == "fail"}
+
+
+def test_working_setup_passes_and_changes_nothing(server, tmp_path):
+    writes = server.info("persistence")["rdb_changes_since_last_save"]
+    with hook() as receiver:
+        rows = check(
+            server,
+            tmp_path,
+            STURDIS_NOTIFY=receiver.url,
+            STURDIS_HEARTBEAT=receiver.url,
+            STURDIS_AUTO_RESTORE="true",
+        )
+    assert not list_failures(rows)
+    assert "replication mode, kept for 30 days" in rows["Backup"]["detail"]
+    assert (len(receiver.bodies), receiver.beats) == (1, 1)
+    assert open_store(str(tmp_path / "backup")).objects() == []
+    assert server.info("persistence")["rdb_changes_since_last_save"] == writes
+
+
+def test_reports_every_broken_part_at_once(server, tmp_path):
+    (tmp_path / "backup").write_text("a file")
+    closed = f"http://{LOOPBACK}:{ports.free_port()}/s3cret"
+    with hook() as other_service:
+        rows = check(
+            server,
+            tmp_path,
+            REDIS_URL=f"redis://nobody:s3cret@{LOOPBACK}:{server.port}",
+            STURDIS_NOTIFY=closed,
+            STURDIS_HEARTBEAT=closed,
+            STURDIS_LISTEN=other_service.place,
+        )
+    assert list_failures(rows) == {"Redis", "Backup", "Alerts", "Heartbeat", "Dashboard"}
+    assert rows["Restore test"]["status"] == "unknown"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("binary", SERVERS)
+def test_finds_the_mode_without_a_fork(tmp_path, binary):
+    with start_server(tmp_path / "redis", "--save", "3600 1", server=binary) as server:
+        arguments = (
+            at_address(url_of(server)),
+            server.info("all"),
+            open_store(str(tmp_path / "b")),
+        )
+        assert predict_mode(*arguments, exports=False, adopt=False) == "stream"
+        server.call("ACL", "SETUSER", "default", "-psync")
+        assert predict_mode(*arguments, exports=False, adopt=False) == "exports"
+        assert server.info("stats")["sync_full"] == "0"
+
+
+@pytest.mark.slow
+def test_read_only_user_is_exported_but_cannot_restore(server, tmp_path):
+    server.call("ACL", "SETUSER", "default", "-psync", "-@write")
+    rows = check(server, tmp_path, STURDIS_AUTO_RESTORE="true")
+    assert list_failures(rows) == {"Auto-restore"}
+    assert "3 jobs" in rows["Restore test"]["detail"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("content", ["stream", "exports", "photos"])
+def test_refuses_a_location_that_is_taken(server, tmp_path, content):
+    store = open_store(str(tmp_path / "backup"))
+    with start_server(tmp_path / "other", *SETTINGS) as other:
+        if content == "stream":
+            with archiving(other, store) as archiver:
+                archiver.next(InSync)
+        elif content == "exports":
+            create_export(at_address(url_of(other)), store, 60_000)
+        else:
+            store.create("photo.jpg", b"...")
+        objects = store.objects()
+        assert list_failures(check(server, tmp_path)) == {"Backup"}
+        assert bool(list_failures(check(other, tmp_path))) == (content == "photos")
+    assert store.objects() == objects
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("STURDIS_KEEP", "30"),
+        ("STURDIS_KEEP", "0s"),
+        ("STURDIS_AUTO_RESTORE", "maybe"),
+        ("STURDIS_MAX_UNOBSERVED", "5m"),
+        ("STURDIS_EVERY", "2d"),
+        ("STURDIS_IGNORE", "'open"),
+        ("STURDIS_BACKUP", ""),
+        ("PORT", "http"),
+    ],
+)
+def test_invalid_variable_is_named_before_anything_starts(tmp_path, name, value):
+    variables = {
+        "REDIS_URL": f"redis://{LOOPBACK}:{ports.free_port()}",
+        "STURDIS_BACKUP": str(tmp_path / "backup"),
+        name: value,
+    }
+    result = sturdis("protect", env=os.environ | variables)
+    assert result.returncode == 2
+    assert name in result.stderr
+    assert not (tmp_path / "backup").exists()
+
+
+def test_every_option_has_a_variable():
+    names = {option.name for option in command.params if isinstance(option, EnvironmentOption)}
+    assert names == set(ProtectOptions.__dataclass_fields__)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "retention"),
+    [
+        (None, math.inf),
+        ((None, None), math.inf),
+        ((DAY, None), math.inf),
+        ((DAY, 90 * DAY), 90 * DAY),
+    ],
+)
+def test_default_retention_applies_only_to_a_new_backup(server, tmp_path, schedule, retention):
+    store = open_store(str(tmp_path / "backup"))
+    assert choose_retention(store, None) == 30 * DAY
+    create_export(at_address(url_of(server)), store, 60_000)
+    if schedule:
+        lease = Lease(store)
+        lease.claim()
+        lease.publish_schedule("", 1, *schedule)
+    assert choose_retention(store, None) == retention
+    assert choose_retention(store, DAY) == DAY
