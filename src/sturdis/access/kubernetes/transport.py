@@ -148,7 +148,8 @@ def _resolve_proxy(cluster: ClusterEntry) -> httpx2.Proxy | None:
         raise kubeconfig_error(f"{origin} is not an http://, https:// or socks5:// URL")
     if url.scheme != "https":
         return httpx2.Proxy(url)
-    context = certificates.create_client_context()
+    has_own_ca = bool(cluster.certificate_authority or cluster.certificate_authority_data)
+    context = certificates.create_client_context(has_own_ca=has_own_ca)
     _trust_cluster(context, cluster)  # kubectl verifies the proxy the same way as the cluster
     return httpx2.Proxy(url, ssl_context=context)
 
@@ -158,6 +159,8 @@ def _create_tls_context(cluster: ClusterEntry, certificate: bytes) -> ssl.SSLCon
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # trust only these CAs, as kubectl does
     else:
         context = httpx2.create_ssl_context()
+        if ca_file := certificates.find_fallback_ca_file():
+            context.load_verify_locations(ca_file)
     _trust_cluster(certificates.relax_verification(context), cluster)
     if certificate:
         _load_certificate(context, certificate)

@@ -42,6 +42,8 @@ def build_client_options(address: Address) -> dict[str, Any]:
         return settings
     import ssl
 
+    from sturdis.access import certificates
+
     return settings | {
         "ssl": True,
         "ssl_exclude_verify_flags": [
@@ -50,7 +52,7 @@ def build_client_options(address: Address) -> dict[str, Any]:
         "ssl_include_verify_flags": [ssl.VERIFY_X509_PARTIAL_CHAIN],
         "ssl_cert_reqs": "none" if address.tls.insecure else "required",
         "ssl_check_hostname": not address.tls.insecure,
-        "ssl_ca_certs": address.tls.ca,
+        "ssl_ca_certs": address.tls.ca or certificates.find_fallback_ca_file(),
         "ssl_certfile": address.tls.cert,
         "ssl_keyfile": address.tls.key,
     }

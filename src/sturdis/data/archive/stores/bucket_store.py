@@ -7,12 +7,14 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
+from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, TypeVar
 
 import obstore
 from obstore import exceptions
 from obstore.store import ObjectStore as Bucket
 
+from sturdis.access import certificates
 from sturdis.access.local import clock
 from sturdis.access.timing import TimedRequest
 from sturdis.data.archive.stores import failures, store
@@ -210,6 +212,9 @@ class BucketStore(ABC):
                 "timeout": _NO_TIMEOUT,
                 "read_timeout": timedelta(seconds=timeout),
             }
+            # Credential requests use these options too. `_open` may replace the CA.
+            if ca_file := certificates.find_fallback_ca_file():
+                options["root_certificate"] = Path(ca_file).read_bytes()
             retries: RetryConfig = {
                 "max_retries": 3,
                 "retry_timeout": timedelta(seconds=retry_seconds),
