@@ -9,7 +9,7 @@ from sturdis.access.bullmq import discovery, scripts
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive.exports import live, losses, retention
+from sturdis.data.archive.exports import live, losses, promotion, retention
 from sturdis.data.archive.exports.ledger import bulk_deletions, lag
 from sturdis.data.archive.exports.ledger.lag import BackupCoverage
 from sturdis.data.archive.exports.ledger.recording import LossFindings
@@ -55,6 +55,7 @@ def compare(
         Masters(conn) as masters,
     ):
         paired_server = live.pair_server(masters, server.sentinels, newest)
+        paired_server = promotion.follow_promotion(store, newest, paired_server)
         if not paired_server.pairing.is_source:
             message = f"the exports are from {newest.sources[0]}, not from this server"
             result.faults.append(BackupFault("other_server", message))

@@ -18,7 +18,7 @@ from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import client, keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive.exports import changes, live, losses, retention, storage
+from sturdis.data.archive.exports import changes, live, losses, promotion, retention, storage
 from sturdis.data.archive.exports.changes import ExportBaseline, QueueChanges, QueueObservation
 from sturdis.data.archive.exports.journal.recorder import JournalRecorder
 from sturdis.data.archive.exports.ledger import bulk_deletions
@@ -82,7 +82,7 @@ def create_export(
         TargetError: Some queues could not be read.
         OutputError: `output.file`.
     """
-    listing, previous = _find_last_export(store, previous)
+    listing, previous = _find_base_export(server, store, previous, checkpoint, journal, adopt=adopt)
     base = baseline or ExportBaseline(0)
     with temporary_folder("export") as folder:
         path = folder / "export.jsonl"
@@ -233,6 +233,25 @@ def _compare_with_previous(
         return LossFindings(missed=[MissedEvents(previous.time_ms, later.end_ms, "damaged")])
 
 
+def _find_base_export(
+    server: ConnectedServer,
+    store: Store,
+    previous: ExportRecord | None,
+    checkpoint: Checkpoint,
+    journal: JournalRecorder | None,
+    *,
+    adopt: bool,
+) -> tuple[ExportListing, ExportRecord | None]:
+    """Find the last export, after waiting for the old master's backup if there was a failover."""
+    listing, newest = _find_last_export(store, previous)
+    if previous or adopt or newest is None:
+        return listing, newest
+    on_wait = journal.report_waiting if journal else None
+    if promotion.wait_for_handover(store, newest, server, checkpoint, on_wait):
+        return _find_last_export(store, None)
+    return listing, newest
+
+
 def _find_last_export(
     store: Store, previous: ExportRecord | None
 ) -> tuple[ExportListing, ExportRecord | None]:
@@ -275,6 +294,7 @@ def _pair_server(
     if previous is None:
         return PairedServer(masters, DatabasePairing(is_source=True, from_db=None, into_db=None))
     paired = live.pair_server(masters, server.sentinels, previous, known_run_ids=run_ids)
+    paired = promotion.follow_promotion(store, previous, paired)
     is_same = paired.pairing.is_source and previous.server.db == server.address.explicit_db
     if not (is_same or adopt):
         sources = live.list_source_addresses(server, masters)

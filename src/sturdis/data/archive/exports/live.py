@@ -1,5 +1,6 @@
 """Reads live queue state with plain commands. Requires all masters to be reachable."""
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
@@ -29,6 +30,8 @@ from sturdis.model.replies import Command, Reply, as_int, as_text, get_int_field
 from sturdis.text.invocation import sturdis
 
 _RESTORE_MARKERS_KEY = RESTORE_MARKERS_SUFFIX.decode()
+
+_REPLICATION_ID_PATTERN = re.compile(r"(?!0{40})[0-9a-f]{40}")
 
 _SIZE_COMMANDS = {
     **{state.part: state.count for state in STATES},
@@ -111,6 +114,13 @@ def pair_server(
     }
     server = ServerIdentity(frozenset(names), masters.entry.address.explicit_db)
     databases = {queue.db or 0 for queue in chosen or newest.queue_names}
+    return PairedServer(masters, pair_databases(newest.server, databases, server))
+
+
+def pair_as_source(masters: Masters, newest: ExportRecord) -> PairedServer:
+    """Pair the newest export with a server that is known to have replaced its source."""
+    server = ServerIdentity(newest.server.names, masters.entry.address.explicit_db)
+    databases = {queue.db or 0 for queue in newest.queue_names}
     return PairedServer(masters, pair_databases(newest.server, databases, server))
 
 
@@ -217,7 +227,19 @@ def read_counters(masters: Masters) -> ServerCounters:
     if all(commands):
         flushes = sum(sum_command_stats(fields, "flushall", "flushdb") for fields in commands)
         removals = sum(sum_command_stats(fields, "lrem", "lset") for fields in commands)
-    return ServerCounters(_extract_run_ids(stats), flushes, evictions, removals)
+    return ServerCounters(
+        _extract_run_ids(stats),
+        flushes,
+        evictions,
+        removals,
+        replication_ids=extract_replication_ids(stats),
+    )
+
+
+def extract_replication_ids(master_infos: Sequence[Mapping[str, str]]) -> tuple[str, ...]:
+    """Return each master's replication ID, omitting placeholders that unrelated servers share."""
+    ids = (fields.get("master_replid", "") for fields in master_infos)
+    return tuple(filter(_REPLICATION_ID_PATTERN.fullmatch, ids))
 
 
 def may_evict_jobs(fields: Mapping[str, str]) -> bool:

@@ -197,6 +197,7 @@ class ServerCounters(Struct, frozen=True):
     flushes: int | None = None
     evictions: int | None = None
     removals: int | None = None
+    replication_ids: tuple[str, ...] = ()
 
     def removals_since(self, before: "ServerCounters") -> int | None:
         """Return the number of LREM and LSET calls since an earlier reading."""
@@ -255,6 +256,8 @@ class ExportRecord(Struct, frozen=True, kw_only=True):
     missed: tuple[MissedEvents, ...] = ()
     """The most recent journal gaps and evictions."""
     accident: DeletionDetails | None = None
+    replication_ids: tuple[str, ...] = ()
+    """The `master_replid` of each master that reports one. A promoted replica inherits it."""
 
     @property
     def server(self) -> ServerIdentity:
@@ -276,7 +279,13 @@ class ExportRecord(Struct, frozen=True, kw_only=True):
     @property
     def counters(self) -> ServerCounters:
         """The server's INFO counters at this export."""
-        return ServerCounters(self.run_ids, self.flushes, self.evictions, self.removals)
+        return ServerCounters(
+            self.run_ids,
+            self.flushes,
+            self.evictions,
+            self.removals,
+            replication_ids=self.replication_ids,
+        )
 
     @property
     def is_journaled(self) -> bool:

@@ -14,7 +14,7 @@ from sturdis.access.bullmq.search import MAX_SCAN_COUNT
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline, info
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive.exports.live import may_evict_jobs
+from sturdis.data.archive.exports.live import extract_replication_ids, may_evict_jobs
 from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX
 from sturdis.model.bullmq import queues as bullmq
 from sturdis.model.bullmq.changes import JobChange
@@ -99,6 +99,9 @@ class ChangePoller:
         self._evictions: int | None = None
         self.has_shrunk = self.has_writes = self.has_evicted = False
         """Results of the last poll: unexplained key loss, writes, and possible job evictions."""
+        self._replication_ids: dict[str, tuple[str, ...]] = {}
+        self.has_new_replication_id = False
+        """Whether a running master changed its ID, as it does when its first replica connects."""
 
     def has_changed(self, masters: Masters, *, had_events: bool) -> bool:
         """Return whether the number of keys without a TTL has changed since the last call."""
@@ -124,12 +127,22 @@ class ChangePoller:
             before
         )
         self._update_counters(infos)
+        self._update_replication_ids(infos)
         self.has_writes |= had_events or keys != before
         if had_events or keys != before:
             self._pending_rescans.update(keys)
             for tracker in self.tallies.values():
                 tracker.is_stale = True
         return keys != before
+
+    def _update_replication_ids(self, infos: Sequence[Mapping[str, str]]) -> None:
+        by_process = {
+            fields.get("run_id", ""): extract_replication_ids([fields]) for fields in infos
+        }
+        self.has_new_replication_id = any(
+            self._replication_ids.get(run_id, ids) != ids for run_id, ids in by_process.items()
+        )
+        self._replication_ids = by_process
 
     def _update_counters(self, infos: Sequence[Mapping[str, str]]) -> None:
         writes = [fields.get("rdb_changes_since_last_save", "") for fields in infos]

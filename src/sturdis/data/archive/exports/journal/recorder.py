@@ -149,6 +149,10 @@ class JournalRecorder:
             self._thread.start()
         return self.uploader
 
+    def report_waiting(self, seconds: float) -> None:
+        """Report that recording cannot start until another backup process has stopped."""
+        self._notify(notices.WaitingForLease(seconds))
+
     def _resume(self, previous: ExportRecord, names: Sequence[str]) -> None:
         cursors = {state.name: state.before.last_event for state in previous.queues}
         for segment in segments.read(self._store, names):
@@ -470,6 +474,8 @@ class JournalRecorder:
         if self._server.kind == "sentinel" and _is_replica(masters):
             raise RefusedError("the server is no longer the master")
         has_changed = census.has_changed(masters, had_events=had_events)
+        if self._census.has_new_replication_id:  # record it before that replica is promoted
+            self.export_wanted.set()
         if record := self._exported:
             self._exported = None
             self._follow_exported_queues(record)
