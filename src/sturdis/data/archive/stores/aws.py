@@ -23,6 +23,7 @@ from sturdis.data.archive.stores.bucket_settings import (
     check_endpoint,
     check_variables,
 )
+from sturdis.data.archive.stores.s3_addressing import find_bucket_endpoint
 
 if TYPE_CHECKING:
     from obstore.store import S3Credential
@@ -51,9 +52,11 @@ class AwsSettings:
     """The S3 endpoint URL, or an empty string for Amazon S3."""
     region: str = DEFAULT_REGION
     """The region that requests are signed for."""
+    bucket_endpoint: str = ""
+    """The endpoint including the bucket, if requests to `endpoint` are virtual-hosted."""
 
 
-def load_settings(environ: Mapping[str, str]) -> AwsSettings:
+def load_settings(environ: Mapping[str, str], bucket: str = "") -> AwsSettings:
     """Load settings from the AWS profile and the environment, which takes precedence.
 
     Raises:
@@ -64,7 +67,7 @@ def load_settings(environ: Mapping[str, str]) -> AwsSettings:
     has_credentials = any(map(environ.get, _CREDENTIAL_ENV_VARS))
     # If the environment has credentials, the default profile may be for another provider.
     profile = {} if has_credentials and not name else _read_profile(environ, name)
-    config = {}
+    config: dict[str, str] = {}
     endpoint = ""
     if variable := next(
         (candidate for candidate in _ENDPOINT_ENV_VARS if candidate in environ), None
@@ -73,6 +76,10 @@ def load_settings(environ: Mapping[str, str]) -> AwsSettings:
         endpoint = check_endpoint(variable, environ[variable])
     if not endpoint and (endpoint := _profile_endpoint(profile)):
         config["endpoint"] = check_endpoint("endpoint_url of the profile", endpoint)
+    if bucket_endpoint := bucket and find_bucket_endpoint(environ, endpoint, bucket):
+        config |= {"endpoint": bucket_endpoint, "virtual_hosted_style_request": "true"}
+        if variable == "AWS_ENDPOINT_URL_S3":  # obstore prefers it to `endpoint`
+            config["aws_endpoint_url_s3"] = bucket_endpoint
     config |= _resolve_region(environ, profile, has_endpoint=bool(endpoint))
     if environ.get("AWS_SESSION_TOKEN"):
         check_variables(environ, "AWS_SESSION_TOKEN")
@@ -91,6 +98,7 @@ def load_settings(environ: Mapping[str, str]) -> AwsSettings:
         credentials=credentials,
         endpoint=endpoint,
         region=region or DEFAULT_REGION,
+        bucket_endpoint=bucket_endpoint,
     )
 
 

@@ -17,7 +17,8 @@ def find_region(bucket: str, settings: AwsSettings, timeout: float) -> str:
 
     No credentials are needed, because S3 also includes the region in redirect and error responses.
     """
-    url = f"{(settings.endpoint or _GLOBAL_ENDPOINT).rstrip('/')}/{quote(bucket)}"
+    service = (settings.endpoint or _GLOBAL_ENDPOINT).rstrip("/")
+    url = settings.bucket_endpoint or f"{service}/{quote(bucket)}"
     request = urllib.request.Request(url, method="HEAD")  # noqa: S310  the endpoint is http(s)
     try:
         with _build_opener(url, settings.ca).open(request, timeout=timeout) as response:
@@ -33,7 +34,7 @@ def _build_opener(url: str, ca: bytes | None) -> urllib.request.OpenerDirector:
     is_local = urlsplit(url).hostname in LOOPBACK_HOSTS
     opener.add_handler(urllib.request.ProxyHandler({} if is_local else None))
     opener.add_handler(urllib.request.HTTPHandler())
-    context = certificates.create_client_context()
+    context = certificates.create_client_context(has_own_ca=ca is not None)
     if ca is not None:  # comments in a bundle may have other characters, which `cadata` rejects
         context.load_verify_locations(cadata=ca.decode("ascii", errors="ignore"))
     opener.add_handler(urllib.request.HTTPSHandler(context=context))

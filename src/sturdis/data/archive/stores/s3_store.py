@@ -85,7 +85,7 @@ class S3Store(BucketStore):
         self._clients = {}
 
     def _open(self, options: "ClientConfig", retries: "RetryConfig") -> Bucket:
-        settings = self._settings = self._settings or aws.load_settings(os.environ)
+        settings = self._settings = self._settings or aws.load_settings(os.environ, self._name)
         options["allow_http"] = settings.allow_http
         if settings.ca is not None:
             options["root_certificate"] = settings.ca
