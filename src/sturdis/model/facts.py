@@ -329,6 +329,8 @@ class ServerFacts(Struct, frozen=True):
     """Whether queue names need hash tags even without cluster mode, as Dragonfly may require."""
     provider: RedisProvider | None = None
     """The managed service that runs the server, or None if none was detected."""
+    maxmemory_source: str = ""
+    """Where `maxmemory` in `info` came from, if the server's own INFO hides it."""
 
     @property
     def info_or_empty(self) -> Mapping[str, str]:

@@ -19,6 +19,9 @@ from sturdis.model.steps import (
     render_steps,
 )
 
+MAXMEMORY_ENV_VAR = "STURDIS_MAXMEMORY"
+"""Specifies the memory limit of a server that does not report it."""
+
 PROVIDER_ENV_VAR = "STURDIS_PROVIDER"
 """The environment variable that sets the provider if it cannot be detected automatically."""
 

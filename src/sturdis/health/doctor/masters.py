@@ -25,6 +25,7 @@ from sturdis.health.verify.masters import (
 from sturdis.model.address import Address
 from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.facts import Unavailable
+from sturdis.model.spec import Spec
 
 MAX_PARALLEL_MASTERS = 16
 """Number of masters to sample in parallel, since each takes at least 2s."""
@@ -33,7 +34,11 @@ Result = TypeVar("Result")
 
 
 def sample_masters(
-    cluster: ConnectedServer, *, has_spec: bool, routine: DoctorSession | None = None
+    cluster: ConnectedServer,
+    *,
+    has_spec: bool,
+    routine: DoctorSession | None = None,
+    spec: Spec | None = None,
 ) -> tuple[list[InspectedServer], dict[str, str]]:
     """Sample every master, and return the samples and the reasons for unreachable nodes.
 
@@ -46,7 +51,9 @@ def sample_masters(
     def sample(master: Address) -> InspectedServer | AccessError | TargetError:
         node = _make_node_target(cluster, master)
         try:
-            return observe_server.inspect_server(node, has_spec=has_spec, routine=routine)
+            return observe_server.inspect_server(
+                node, has_spec=has_spec, routine=routine, spec=spec
+            )
         except (AccessError, TargetError) as error:
             return error
 

@@ -356,7 +356,9 @@ def _examine_server(
         return add_backup_findings(
             diagnoses, server, store, expect, repeats=routine.repeats, outage=routine.backup_outage
         )
-    server_state = observe_server.inspect_server(server, has_spec=spec is not None, routine=routine)
+    server_state = observe_server.inspect_server(
+        server, has_spec=spec is not None, routine=routine, spec=spec
+    )
     effective_spec = _add_queue_rules(spec or Spec(), expect)
     diagnoses = _add_passed_checks(
         _diagnose_server_and_files(effective_spec, server_state),
@@ -409,7 +411,9 @@ def _diagnose_server_and_files(spec: Spec, server_state: InspectedServer) -> Dia
 def _examine_masters(
     cluster: ConnectedServer, spec: Spec | None, expect: Sequence[str], routine: DoctorSession
 ) -> Diagnoses:
-    nodes, unreached = masters.sample_masters(cluster, has_spec=spec is not None, routine=routine)
+    nodes, unreached = masters.sample_masters(
+        cluster, has_spec=spec is not None, routine=routine, spec=spec
+    )
     effective_spec = _add_queue_rules(spec or Spec(), expect)
     diagnoses = [_diagnose_server_and_files(effective_spec, node) for node in nodes]
     reports = [checks.check_and_log(effective_spec, node.server) for node in nodes]

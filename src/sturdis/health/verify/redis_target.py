@@ -1,6 +1,7 @@
 """A `verify` target for a Redis server that is reached directly by address."""
 
 import functools
+import os
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -24,6 +25,7 @@ from sturdis.health.verify import key_sample, own_keys, server_state
 from sturdis.health.verify.checks.bullmq import UNDECLARED_KEYS_FEATURE
 from sturdis.health.verify.checks.server_errors import SKIPPED_DURING_PAUSE
 from sturdis.health.verify.key_sample import SEARCH_SECONDS, read_keys
+from sturdis.health.verify.memory_limit import add_hidden_limit
 from sturdis.health.verify.neighbours import find_neighbours
 from sturdis.health.verify.own_keys import VerifyRun
 from sturdis.health.verify.read_config import read_config
@@ -52,6 +54,7 @@ from sturdis.model.liveness import MIN_START_TIMEOUT_SECONDS
 from sturdis.model.replies import Command, ErrorReply, Reply, as_text
 from sturdis.model.slots import SlotMap
 from sturdis.model.slots import parse as parse_slots
+from sturdis.model.spec import Spec
 
 EXAMPLES = key_sample.MAX_EXAMPLES
 NEVER = key_sample.PTTL_NO_EXPIRY
@@ -338,6 +341,7 @@ class RedisTarget:
         watched_by: The sentinels that monitor the server, if known.
         search_seconds: Time limit for the queue search.
         known: Results cached by `watch`, or None to read everything again.
+        spec: The config file, which may state a memory limit that the server hides.
     """
 
     def __init__(
@@ -353,7 +357,9 @@ class RedisTarget:
         watched_by: Sentinels | None = None,
         search_seconds: float = SEARCH_SECONDS,
         known: KnownQueues | None = None,
+        spec: Spec | None = None,
     ) -> None:
+        self._spec = spec
         self._search_seconds = search_seconds
         self._queue_cache = known
         self._address = address
@@ -389,7 +395,7 @@ class RedisTarget:
             slots = _read_slot_map(connection, fields)
             paused = server_state.are_writes_paused(connection)
             round_trip, features, job = self._test_writes(connection, ping, slots, paused=paused)
-            return ServerFacts(
+            facts = ServerFacts(
                 address=str(self._address),
                 commands=self._commands,
                 ping=ping,
@@ -417,6 +423,7 @@ class RedisTarget:
                 and dragonfly.requires_hash_tags(connection),
                 provider=providers.detect_provider(address, fields),
             )
+        return add_hidden_limit(facts, self._spec, os.environ)
 
     def plan_restart(self) -> RestartPlan | NotVisible:
         """Return the restart plan, or the reason the server cannot be restarted."""

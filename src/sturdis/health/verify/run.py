@@ -147,6 +147,7 @@ def _check_server(
         has_spec=spec is not None or local_server is not None,
         start_seconds=liveness.compute_start_timeout(specs.maxmemory(expected)),
         watched_by=server.sentinels,
+        spec=spec,
     )
     if server.kind == "cluster":
         return _check_masters(expected, server, open_node, restarts=confirm is not None)

@@ -47,6 +47,7 @@ from sturdis.model.facts import (
     failed_search_coverage,
 )
 from sturdis.model.replies import Command, ErrorReply, Reply, as_text
+from sturdis.model.spec import Spec
 from sturdis.model.target import ResolvedTarget
 
 SAMPLE_INTERVAL_SECONDS = 2.0
@@ -63,6 +64,7 @@ def sample_server(
     seconds: float = SAMPLE_INTERVAL_SECONDS,
     turns: Callable[[], int | None] = lambda: None,
     routine: DoctorSession | None = None,
+    maxmemory: str | None = None,
 ) -> ServerActivity | Unavailable:
     """Sample a server twice.
 
@@ -71,6 +73,7 @@ def sample_server(
         seconds: The sampling interval.
         turns: Returns how many times the fsync thread has waited for work, if known.
         routine: State shared across repeated `doctor` runs.
+        maxmemory: The memory limit in bytes, if INFO hides it.
 
     Raises:
         AccessError: Authentication failed.
@@ -85,6 +88,8 @@ def sample_server(
     except TargetError as error:
         return Unavailable(f"{error.what}: {error.why}")
     if not isinstance(activity, Unavailable):
+        if maxmemory is not None:
+            activity = replace(activity, after={"maxmemory": maxmemory, **activity.after})
         routine.samples.append(activity)
     return activity
 
@@ -430,7 +435,11 @@ def connect_and_inspect(found: ResolvedTarget, *, has_spec: bool) -> InspectedSe
 
 
 def inspect_server(
-    server: ConnectedServer, *, has_spec: bool, routine: DoctorSession | None = None
+    server: ConnectedServer,
+    *,
+    has_spec: bool,
+    routine: DoctorSession | None = None,
+    spec: Spec | None = None,
 ) -> InspectedServer:
     """Collect all facts about a server without modifying it.
 
@@ -438,6 +447,7 @@ def inspect_server(
         server: The server. For Redis Cluster, only the addressed node is inspected.
         has_spec: Whether the server is defined in a config file.
         routine: State shared across repeated `doctor` runs.
+        spec: The config file, which may state a memory limit that the server hides.
 
     Raises:
         TargetError: No Redis server is reachable at the address.
@@ -456,6 +466,7 @@ def inspect_server(
         has_spec=has_spec,
         watched_by=server.sentinels,
         known=routine.known,
+        spec=spec,
     ).observe()
     activity = _collect_activity(address, facts, folder, routine)
     log = "" if folder is None else data_folder.read_log_tail(folder)
@@ -475,9 +486,11 @@ def _collect_activity(
         return NOT_SAMPLED
     is_local = folder is not None or isinstance(facts.machine, HostFacts)
     pid = facts.info_or_empty.get("process_id", "")
+    maxmemory = facts.info["maxmemory"] if facts.maxmemory_source else None
+    sample = partial(sample_server, address, routine=routine, maxmemory=maxmemory)
     if not is_local or not pid.isdecimal():
-        return sample_server(address, routine=routine)
-    return sample_server(address, turns=lambda: process.count_fsync_switches(pid), routine=routine)
+        return sample()
+    return sample(turns=lambda: process.count_fsync_switches(pid))
 
 
 def _inspect_files(

@@ -18,6 +18,7 @@ from sturdis.model.facts import (
     Unavailable,
 )
 from sturdis.model.manifests import Manifest, Ref
+from sturdis.model.providers import MAXMEMORY_ENV_VAR
 from sturdis.model.report import Finding, Severity, Verdict
 from sturdis.model.spec import Spec
 from sturdis.model.steps import StepsLike, make_step
@@ -264,12 +265,29 @@ def require_forks(facts: ServerFacts) -> None:
         raise InconclusiveCheckError(not_applicable("Dragonfly does not fork", advice))
 
 
+def require_known_limit(facts: ServerFacts) -> None:
+    """Make the check unknown if INFO hides maxmemory, and no limit is configured.
+
+    Raises:
+        InconclusiveCheckError: The limit is unknown.
+    """
+    if not isinstance(facts.info, Unavailable) and "maxmemory" not in facts.info:
+        reporter = facts.provider.name if facts.provider else "INFO"
+        raise InconclusiveCheckError(
+            unknown_result(
+                f"{reporter} does not report maxmemory, and {MAXMEMORY_ENV_VAR} is not set",
+                f"set {MAXMEMORY_ENV_VAR} to your plan's memory limit, such as 250mb",
+            )
+        )
+
+
 def require_maxmemory(facts: ServerFacts) -> int:
     """Return maxmemory, in bytes.
 
     Raises:
         InconclusiveCheckError: maxmemory is unset or unknown.
     """
+    require_known_limit(facts)
     limit = get_info_int(facts, "maxmemory")
     if limit == 0:
         advice = suggest_config_get(facts, "maxmemory")

@@ -15,6 +15,7 @@ from sturdis.health.verify.checks.check import (
     percent,
     require_fact,
     require_forks,
+    require_known_limit,
     require_maxmemory,
     require_queues,
     warn_result,
@@ -128,6 +129,8 @@ def suggest_noeviction(spec: Spec, facts: ServerFacts) -> Steps:
 
 
 def _check_maxmemory(spec: Spec, facts: ServerFacts) -> CheckResult:
+    if not (isinstance(facts.config, Mapping) and "maxmemory" in facts.config):
+        require_known_limit(facts)
     value = get_setting(facts, "maxmemory")
     if value == "0":
         safe_limit = round_limit(get_usable_memory(facts) * specs.MAXMEMORY_PERCENT // 100)
@@ -137,7 +140,12 @@ def _check_maxmemory(spec: Spec, facts: ServerFacts) -> CheckResult:
             suggest_maxmemory(facts, desired_limit),
         )
     size = f" ({human_bytes(int(value))})" if value.isdecimal() else ""
-    return pass_result(f"maxmemory {value}{size}")
+    return pass_result(f"maxmemory {value}{size}", evidence=_describe_limit_source(facts))
+
+
+def _describe_limit_source(facts: ServerFacts) -> list[str]:
+    source = facts.maxmemory_source
+    return [f"the limit comes from {source}, because INFO does not report it"] if source else []
 
 
 def _check_memory_usage(_spec: Spec, facts: ServerFacts) -> CheckResult:
@@ -152,6 +160,7 @@ def _check_memory_usage(_spec: Spec, facts: ServerFacts) -> CheckResult:
         if facts.provider is None or "mem_not_counted_for_evict" in require_fact(facts.info, ""):
             used -= get_info_int(facts, "mem_not_counted_for_evict")
         used_percent, summary = _summarize_usage(used, limit)
+    evidence += _describe_limit_source(facts)
     if used_percent <= MEMORY_WARN_PERCENT:
         return pass_result(summary, evidence=evidence)
     doctor = facts.commands.sturdis("doctor")
