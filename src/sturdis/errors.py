@@ -31,6 +31,7 @@ CODES: Mapping[str, str] = {
     "server.too_old": "the server is older than Redis 7.0",
     "server.not_ready": "the server did not start in time",
     "server.exited": "the server exited",
+    "server.no_memory": "there is not enough memory for a temporary server",
     "data.locked": "another server is using the data directory",
     "data.not_writable": "cannot create or write to the directory",
     "data.foreign": "the directory contains unrelated files",

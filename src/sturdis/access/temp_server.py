@@ -10,6 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+from sturdis.access.local import memory_guard
 from sturdis.access.local import process as local_process
 from sturdis.access.local.process import ServerProcess
 from sturdis.access.redis.client import RedisConnection
@@ -78,10 +79,12 @@ def run_temporary_server(
         command = [program, *arguments, "--unixsocket", str(socket), *settings]
         process = local_process.start(command, folder, file, ())
         try:
-            meanwhile()
-            address = _build_address(socket, settings)
-            with _connect_when_ready(process, folder, address) as conn:
-                yield TemporaryServer(conn, address)
+            guard = memory_guard.get_active_guard()
+            with guard.track_server(process.pid) if guard else contextlib.nullcontext():
+                meanwhile()
+                address = _build_address(socket, settings)
+                with _connect_when_ready(process, folder, address) as conn:
+                    yield TemporaryServer(conn, address)
         except TargetError as error:  # It may load its data, and crash later.
             raise ServerExitedError(read_log_tail(folder).strip() or error.why) from error
         finally:

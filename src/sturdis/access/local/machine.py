@@ -162,16 +162,16 @@ def _memory_limit(
 ) -> tuple[int | Unavailable, str]:
     """Return the effective memory limit (physical memory or cgroup) and its description."""
     total = meminfo_sum(memory, "MemTotal")
-    limits = _cgroup_limits(root, pid)
+    limits = read_cgroup_limits(root, pid).values()
     if isinstance(total, Unavailable) or (limits and min(limits) < total):
         return (min(limits), "its cgroup") if limits else (total, "the host's total memory")
     return total, "the host's total memory"
 
 
-def _cgroup_limits(root: Path, pid: str) -> list[int]:
+def read_cgroup_limits(root: Path, pid: str) -> dict[Path, int]:
     """Return the memory limits of a process's cgroup and its ancestors, for cgroup v1 or v2."""
     cgroups = _read(root / "proc" / pid / "cgroup")
-    all_limits = []
+    all_limits = {}
     for line in [] if isinstance(cgroups, Unavailable) else cgroups.splitlines():
         _number, controllers, path = line.split(":", 2)
         if controllers == "":
@@ -184,10 +184,9 @@ def _cgroup_limits(root: Path, pid: str) -> list[int]:
             continue
         inner = top / path.lstrip("/")
         ancestors = [folder for folder in (inner, *inner.parents) if folder.is_relative_to(top)]
-        limits = (_read(folder / name) for folder in ancestors)
-        all_limits += [
-            int(limit) for limit in limits if isinstance(limit, str) and limit.isdecimal()
-        ]
+        for folder in ancestors:
+            if isinstance(limit := _read(folder / name), str) and limit.isdecimal():
+                all_limits[folder] = int(limit)
     return all_limits
 
 

@@ -75,8 +75,8 @@ def describe_failure(error: SturdisError) -> str:
     # This message is stored, and the error's own advice may only work on the machine where it
     # occurred.
     advice = "read the log of the backup process"
-    if isinstance(error, ServerError) or error.code in _SERVER_VERSION_ERROR_CODES:
+    if error.code in ("target.not_allowed", "server.no_memory"):
+        advice = error.do
+    elif isinstance(error, ServerError) or error.code in _SERVER_VERSION_ERROR_CODES:
         advice = _INSTALL_SERVER_HINT
-    elif error.code == "target.not_allowed":
-        advice = error.do  # lists the required permissions
     return " ".join(f"{error.what}: {error.why}. {units.capitalize(advice)}".split())

@@ -9,14 +9,14 @@ import sys
 import time
 import warnings
 from contextlib import suppress
-from pathlib import Path
 
 import msgspec
 
 from sturdis.access import debug_log
+from sturdis.access.local import memory_guard
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import schedule, segments
+from sturdis.data.archive import restore_memory, schedule, segments
 from sturdis.data.archive.notices import (
     MaintenanceFailed,
     ObjectsPruned,
@@ -31,17 +31,20 @@ from sturdis.data.archive.stream.writer import merging
 from sturdis.data.archive.stream.writer.maintenance import MaintenanceRequest, MaintenanceResult
 from sturdis.data.restore import restore_testing, snapshot
 from sturdis.errors import ServerError, SturdisError
-from sturdis.model import replies
 from sturdis.model.facts import Unavailable
-from sturdis.text import invocation, units
+from sturdis.text import invocation
 
-MEMORY_MARGIN = 1.25
-"""Free memory needed for a temporary server, as a multiple of the live server's usage."""
+MEMORY_MARGIN = restore_memory.MEMORY_MARGIN
 
 MAX_LISTING_AGE_SECONDS = merging.DELETE_DELAY_SECONDS / 6
 """How long the restore test's listing can be reused. Merged segments outlive this period."""
 
-CANNOT_SNAPSHOT_CODES = ("server.missing", "data.newer_server", "target.not_allowed")
+CANNOT_SNAPSHOT_CODES = (
+    "server.missing",
+    "server.no_memory",
+    "data.newer_server",
+    "target.not_allowed",
+)
 """Error codes meaning that this machine or user can never verify and store a snapshot."""
 
 
@@ -64,9 +67,13 @@ def run_maintenance(request: MaintenanceRequest) -> MaintenanceResult:
             return outcome
         try:
             is_recent = time.monotonic() - listed_at < MAX_LISTING_AGE_SECONDS
-            new_snapshot = snapshot.create_snapshot(
-                request.store, binary, chains=measurement.chains if is_recent else ()
-            )
+            with memory_guard.MemoryGuard(_build_snapshot_memory_error).running() as guard:
+                new_snapshot = snapshot.create_snapshot(
+                    request.store,
+                    binary,
+                    lambda _step: guard.raise_if_exhausted(),
+                    chains=measurement.chains if is_recent else (),
+                )
             outcome.snapshot_offset = new_snapshot.offset
             outcome.renewed = (
                 SnapshotRenewed(new_snapshot.time_ms, new_snapshot.size)
@@ -91,6 +98,15 @@ def run_maintenance(request: MaintenanceRequest) -> MaintenanceResult:
     return outcome
 
 
+def _build_snapshot_memory_error(why: str) -> ServerError:
+    return ServerError(
+        "server.no_memory",
+        "there is not enough memory for a new snapshot",
+        why=why,
+        do="add memory, or run `archive snapshot` on a larger machine",
+    )
+
+
 def _prune(store: Store, since_ms: int) -> ObjectsPruned | None:
     expired = remove_expired(store, since_ms, lambda _plan: None)
     return (
@@ -106,37 +122,10 @@ def _has_writes_since_snapshot(store: Store) -> bool:
 
 
 def _require_memory(live: RedisConnection) -> None:
-    """Check that a temporary server can start without getting the live one OOM-killed.
-
-    Raises:
-        ServerError: `server.missing`.
-    """
     info = client.info(live, "memory")
-    available = _available_memory()
-    used = 0 if isinstance(info, Unavailable) else replies.get_int_field(info, "used_memory")
-    if available is not None and MEMORY_MARGIN * used > available:
-        raise ServerError(
-            "server.missing",
-            "there is not enough memory for a restore test",
-            why=f"the data needs {units.human_bytes(used)}, but only "
-            f"{units.human_bytes(available)} is available. Old restore points are not pruned "
-            "until a test passes",
-            do="add memory, or pass --no-snapshots and run `archive prove` and `archive prune` "
-            "on another machine",
-        )
-
-
-def _available_memory() -> int | None:
-    """Return available memory in bytes, respecting container limits, or None if unknown."""
-    limits = []
-    with suppress(OSError, KeyError, ValueError):
-        fields = replies.parse(Path("/proc/meminfo").read_text().replace("\n", "\r\n"))
-        limits.append(int(fields["MemAvailable"].split()[0]) << 10)
-    with suppress(OSError, KeyError, ValueError):  # `max` means no limit
-        group = Path("/sys/fs/cgroup")
-        usage = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
-        limits.append(max(0, int((group / "memory.max").read_text()) - int(usage["anon"])))
-    return min(limits, default=None)
+    restore_memory.require_memory(
+        0 if isinstance(info, Unavailable) else restore_memory.get_data_size(info)
+    )
 
 
 def main() -> None:
@@ -148,8 +137,7 @@ def main() -> None:
         debug_log.enable()
     invocation.set_invocation(request.command)
     os.nice(10)
-    with suppress(OSError):  # make the OOM killer prefer this process to the live server
-        Path("/proc/self/oom_score_adj").write_text("1000")
+    memory_guard.raise_oom_score(os.getpid())
     with suppress(KeyboardInterrupt, BrokenPipeError):
         sys.stdout.buffer.write(msgspec.json.encode(run_maintenance(request)))
         sys.stdout.buffer.flush()

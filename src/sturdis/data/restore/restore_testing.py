@@ -10,8 +10,9 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import queues
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
+from sturdis.access.local.memory_guard import MemoryGuard
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
-from sturdis.data.archive import layout, lease, segments, status
+from sturdis.data.archive import layout, lease, restore_memory, segments, status
 from sturdis.data.archive.layout import Chain, RestoreTestResult, StreamPosition
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import open_store
@@ -31,6 +32,7 @@ from sturdis.data.restore.run import (
 from sturdis.errors import ArchiveError, DataError, TargetError
 from sturdis.model import replies
 from sturdis.model.address import Address
+from sturdis.model.aof.copying import CopyProgress
 from sturdis.model.bullmq.keys import STATES
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import Command, Reply
@@ -136,11 +138,20 @@ def restore_and_compare(
     Raises:
         SturdisError: Same as `run_restore_test`.
     """
+    guard = MemoryGuard(restore_memory.build_memory_error)
+
+    def report_progress(step: CopyProgress) -> None:
+        guard.raise_if_exhausted()
+        tell(step)
+
     try:
         restore = RestoreSession(
-            RestoreRequest(address, live.place, server), tell, chains=live.chains
+            RestoreRequest(address, live.place, server), report_progress, chains=live.chains
         )
-        with temporary_server_at(restore, for_any_user=True) as (fetched, temp_server):
+        with (
+            guard.running(),
+            temporary_server_at(restore, for_any_user=True) as (fetched, temp_server),
+        ):
             require_complete_data(fetched)
             require_loaded(temp_server)
             return compare(live, temp_server.link, restore.store), restore.selection.snapshot

@@ -8,10 +8,11 @@ from sturdis.access import temp_server
 from sturdis.access.bullmq import queues
 from sturdis.access.bullmq.export_format import ORPHANED
 from sturdis.access.local import binaries, clock
+from sturdis.access.local.memory_guard import MemoryGuard
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import segments
+from sturdis.data.archive import restore_memory, segments
 from sturdis.data.archive.exports import storage
 from sturdis.data.archive.exports.export_creation import Checkpoint
 from sturdis.data.archive.exports.records import ExportRecord
@@ -42,13 +43,19 @@ def run_restore_test(
 
     Raises:
         ArchiveError: `archive.store`.
-        ServerError: The temporary server is unavailable or exited.
+        ServerError: The temporary server is unavailable, exited or does not fit in memory.
     """
-    with temporary_folder("prove") as folder:
+    guard = MemoryGuard(restore_memory.build_memory_error)
+
+    def check_progress() -> None:
+        guard.raise_if_exhausted()
+        checkpoint()
+
+    with guard.running(), temporary_folder("prove") as folder:
         path = folder / "export.jsonl"
         try:
             storage.write_file(
-                path, _iter_with_checkpoints(storage.read(store, record), checkpoint)
+                path, _iter_with_checkpoints(storage.read(store, record), check_progress)
             )
         except ArchiveError as error:
             if error.code != "archive.damaged":
@@ -58,7 +65,7 @@ def run_restore_test(
             logger.debug("restore test: the following restore goes to a temporary server")
             databases = 1 + max((state.db for state in record.queues), default=0)
             with _temporary_server(program, folder, databases) as conn:
-                differences = [*_restore_and_compare(conn, path, record, checkpoint)]
+                differences = [*_restore_and_compare(conn, path, record, check_progress)]
     point = format_time_ms(record.time_ms)
     result = RestoreTestResult(
         time_ms=clock.now_ms(),

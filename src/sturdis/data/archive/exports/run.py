@@ -22,7 +22,7 @@ from sturdis.access.metrics.archive import (
     LAST_RESTORE_TEST_TIME,
 )
 from sturdis.access.metrics.samples import MetricSample
-from sturdis.data.archive import notices, schedule
+from sturdis.data.archive import notices, restore_memory, schedule
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.exports import export_creation, inventory, restore_testing
 from sturdis.data.archive.exports.changes import ExportBaseline
@@ -351,6 +351,7 @@ class ContinuousExporter:
         test_result = None
         self._maintenance_due = time.monotonic() + min(interval, RETRY_SECONDS)
         try:
+            restore_memory.require_memory(record.size)
             test_result = restore_testing.run_restore_test(
                 self._store, record, policy.server, self._postpone_on_suspected_loss
             )

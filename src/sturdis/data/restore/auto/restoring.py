@@ -1,6 +1,7 @@
 """Restores jobs lost in a restart to the live server, without pausing or prompting."""
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 from msgspec import Struct
@@ -10,6 +11,7 @@ from sturdis.access.bullmq import history, restore_file, scripts
 from sturdis.access.bullmq.rules import RestorePolicy
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
+from sturdis.access.local.memory_guard import MemoryGuard
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import blocked
@@ -23,7 +25,7 @@ from sturdis.data.restore.plan import Latest, parse_moment
 from sturdis.data.restore.queues import by_loss
 from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueRestoreRequest
 from sturdis.data.restore.queues.run import create_source, mark_restored
-from sturdis.errors import TargetError
+from sturdis.errors import ServerError, TargetError
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.queues import FINISHED_STATES
 from sturdis.queues import restore
@@ -73,7 +75,7 @@ class AutoRestoreAttempt:
         """Restore the given losses and the record's other restore points, and return the result.
 
         Raises:
-            SturdisError: Same as a manual queue restore.
+            SturdisError: Same as a manual queue restore, or `server.no_memory`.
         """
         record = replace(started, state="restored", jobs=0)
         with (
@@ -84,9 +86,8 @@ class AutoRestoreAttempt:
             splits = []
             for number, (request, is_open) in enumerate(self._build_requests(losses, started)):
                 path = folder / f"{number}.jsonl"
-                search_result = self._source.find(
-                    request, conn, path, lambda _step: self._report_progress(0, 0)
-                )
+                with self._guard_search() as report_step:
+                    search_result = self._source.find(request, conn, path, report_step)
                 if not search_result.outcomes:
                     continue
                 rerun_risk = RerunRisk(
@@ -124,6 +125,18 @@ class AutoRestoreAttempt:
             result = blocked.check(conn, record.queues)
             blocked.record(self._backup.store, conn, result)
         return result
+
+    @contextmanager
+    def _guard_search(self) -> Iterator[Callable[[object], None]]:
+        """Guard the temporary server of replication mode, and yield a progress callback."""
+        guard = MemoryGuard(_build_memory_error)
+
+        def report_step(_step: object) -> None:
+            guard.raise_if_exhausted()
+            self._report_progress(0, 0)
+
+        with guard.running() if self._backup.kind == "stream" else nullcontext():
+            yield report_step
 
     def _build_requests(
         self, losses: Sequence[OpenLoss], record: AutoRestore
@@ -170,6 +183,15 @@ class AutoRestoreAttempt:
         if clock.now_ms() - self._reported_ms >= PROGRESS_INTERVAL_MS:
             self._reported_ms = clock.now_ms()
             self._report(AutoRestoreProgress(restored, total))
+
+
+def _build_memory_error(why: str) -> ServerError:
+    return ServerError(
+        "server.no_memory",
+        "the backup process has too little memory for the restore",
+        why=why,
+        do="add memory, or run `restore` on a larger machine",
+    )
 
 
 def _read_facts(conn: RedisConnection, record: AutoRestore) -> ServerProcessInfo:

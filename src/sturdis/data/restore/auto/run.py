@@ -270,6 +270,8 @@ class AutoRestorer:
             record = attempt.run(losses, started, outage)
         except SturdisError as error:
             cause = f"{error.what}: {error.why}"
+            if error.code == "server.no_memory":  # a manual restore here would not fit either
+                cause += f". {units.capitalize(error.do)}"
             # If the server has crashed, the record stays open for the process that replaces it.
             if live.is_running(server, started.run_id):
                 self._failures += 1

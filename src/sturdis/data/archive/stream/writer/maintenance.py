@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Struct, field
 
 from sturdis.access.local import clock
-from sturdis.data.archive import segments
+from sturdis.data.archive import restore_memory, schedule, segments
 from sturdis.data.archive.layout import RestoreTestResult
 from sturdis.data.archive.notices import (
     MaintenanceFailed,
@@ -30,7 +30,7 @@ from sturdis.data.archive.notices import (
 )
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.writer.archiver import Archiver
-from sturdis.errors import ArchiveError
+from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model.address import Address
 from sturdis.text.invocation import sturdis
 from sturdis.text.logs import Logger
@@ -168,6 +168,19 @@ def read_baseline(store: Store) -> MaintenanceBaseline | None:
     return None
 
 
+def _check_child_memory() -> MaintenanceResult | None:
+    """Return a failure if not even the child process fits. The child checks the data's size."""
+    try:
+        restore_memory.require_memory(0, restore_memory.CHILD_PROCESS_BYTES)
+    except SturdisError as error:
+        return MaintenanceResult(
+            failed=MaintenanceFailed(error.what, error.why, error.do),
+            obstacle=schedule.describe_failure(error),
+            needs_full_resync=True,
+        )
+    return None
+
+
 class MaintenanceScheduler:
     """Schedules maintenance for a running backup."""
 
@@ -247,7 +260,7 @@ class MaintenanceScheduler:
         request = MaintenanceRequest(
             str(archiver.store), archiver.address, self._policy, is_proof_only
         )
-        outcome = self._run_child(request)
+        outcome = _check_child_memory() or self._run_child(request)
         if outcome.proven or outcome.obstacle:
             archiver.is_unproven = bool(outcome.obstacle)
             archiver.lease.record_restore_test(outcome.obstacle, time.monotonic() - started_at)

@@ -1,0 +1,212 @@
+"""Stops a temporary server before its container runs out of memory.
+
+Kubernetes kills every process of a container that reaches its limit, so it is not enough to make
+the OOM killer prefer the temporary server.
+"""
+
+import os
+import signal
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import partial
+from pathlib import Path
+from threading import Event, Lock, Thread
+from typing import NamedTuple
+
+from sturdis.access.local import machine
+from sturdis.errors import ServerError, SturdisError, UsageError
+from sturdis.text import units
+
+LIMIT_ENV_VAR = "STURDIS_MEMORY_LIMIT"
+
+POLL_SECONDS = 0.01
+
+MIN_RESERVE_BYTES = 32 << 20
+MAX_RESERVE_BYTES = 256 << 20
+"""Bounds for the memory that is kept free for whatever is allocated between two polls."""
+
+_UNLIMITED_BYTES = 1 << 60
+"""cgroup v1 reports a limit above this if there is none."""
+
+_WORKING_SET_FIELDS_V1 = ("total_rss", "total_shmem")
+_WORKING_SET_FIELDS_V2 = (
+    "anon", "shmem", "sock", "kernel_stack", "pagetables", "slab_unreclaimable",
+)  # fmt: skip
+"""The parts of memory.stat that the kernel cannot reclaim. `shmem` includes files in tmpfs."""
+
+
+class MemoryBudget(NamedTuple):
+    """A memory limit and its unreclaimable usage, in bytes."""
+
+    limit: int
+    used: int
+    source: str
+
+    @property
+    def available(self) -> int:
+        """The memory that a temporary server may use."""
+        reserve = min(max(self.limit // 16, MIN_RESERVE_BYTES), MAX_RESERVE_BYTES)
+        return max(0, self.limit - self.used - reserve)
+
+    def __str__(self) -> str:
+        limit = f"{self.source} is {units.human_bytes(self.limit)}"
+        return f"{units.human_bytes(self.available)} is available ({limit})"
+
+
+BudgetReader = Callable[[], MemoryBudget | None]
+"""Returns the current budget, or None if it is unknown."""
+
+
+def parse_configured_limit(environ: Mapping[str, str] = os.environ) -> int:
+    """Return `LIMIT_ENV_VAR` in bytes, or 0 if it is not set.
+
+    Raises:
+        UsageError: The value is not a size.
+    """
+    try:
+        return units.parse_bytes(environ.get(LIMIT_ENV_VAR, "").strip() or 0)
+    except ValueError as error:
+        raise UsageError(
+            "usage",
+            f"{LIMIT_ENV_VAR} is invalid",
+            why=str(error),
+            do="set it to the container's memory limit, or remove it",
+        ) from error
+
+
+def make_budget_reader(
+    root: Path = Path("/"), environ: Mapping[str, str] = os.environ
+) -> BudgetReader:
+    """Find this process's memory limits, and return a function that reads the tightest one."""
+    readers = [partial(_read_host_budget, root)]
+    readers += (
+        partial(_read_cgroup_budget, directory, limit)
+        for directory, limit in machine.read_cgroup_limits(root, "self").items()
+        if limit < _UNLIMITED_BYTES
+    )
+    with suppress(UsageError):  # restore tests report it, and it must not prevent a restore
+        if limit := parse_configured_limit(environ):
+            readers.append(partial(_read_configured_budget, root, limit))
+    return partial(_read_tightest_budget, readers)
+
+
+def _read_tightest_budget(readers: Sequence[Callable[[], MemoryBudget]]) -> MemoryBudget | None:
+    budgets = []
+    for read in readers:
+        with suppress(OSError, LookupError, ValueError):
+            budgets.append(read())
+    return min(budgets, key=lambda budget: budget.available, default=None)
+
+
+def _read_host_budget(root: Path) -> MemoryBudget:
+    kibibytes = _read_counters(root / "proc/meminfo")
+    total = kibibytes["MemTotal:"] << 10
+    return MemoryBudget(total, total - (kibibytes["MemAvailable:"] << 10), "the machine's memory")
+
+
+def _read_cgroup_budget(directory: Path, limit: int) -> MemoryBudget:
+    counters = _read_counters(directory / "memory.stat")
+    fields = _WORKING_SET_FIELDS_V1 if "total_rss" in counters else _WORKING_SET_FIELDS_V2
+    used = sum(counters.get(field, 0) for field in fields)
+    return MemoryBudget(limit, used, "the container's limit")
+
+
+def _read_configured_budget(root: Path, limit: int) -> MemoryBudget:
+    """Add up the container's processes, since a platform that hides the limit hides the usage."""
+    pages = 0
+    for process in (root / "proc").iterdir():
+        if process.name.isdecimal():
+            with suppress(OSError, ValueError):  # the process has exited
+                resident, file_backed = _read_text(process / "statm").split()[1:3]
+                pages += int(resident) - int(file_backed)
+    return MemoryBudget(limit, pages * os.sysconf("SC_PAGE_SIZE"), LIMIT_ENV_VAR)
+
+
+def _read_counters(path: Path) -> dict[str, int]:
+    return {words[0]: int(words[1]) for words in map(str.split, _read_text(path).splitlines())}
+
+
+def _read_text(path: Path) -> str:
+    # `Path.read_text` makes more system calls, and each can wait 5 ms for the GIL.
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        return os.read(descriptor, 1 << 16).decode()
+    finally:
+        os.close(descriptor)
+
+
+def raise_oom_score(pid: int) -> None:
+    """Make a process the OOM killer's first choice, if the system allows it."""
+    with suppress(OSError):
+        Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
+
+
+ErrorBuilder = Callable[[str], ServerError]
+"""Builds the error for a lack of memory from its `why`."""
+
+_ACTIVE_GUARD: ContextVar["MemoryGuard | None"] = ContextVar("memory_guard", default=None)
+
+
+class MemoryGuard:
+    """Kills the temporary servers started within `running` if memory runs low."""
+
+    def __init__(self, build_error: ErrorBuilder, read_budget: BudgetReader | None = None) -> None:
+        self._build_error = build_error
+        self._read_budget = read_budget or make_budget_reader()
+        self._lock = Lock()
+        self._pids: set[int] = set()
+        self._shortage = ""
+
+    @contextmanager
+    def running(self) -> Iterator["MemoryGuard"]:
+        """Guard the temporary servers that this thread starts during the block."""
+        if (initial := self._read_budget()) is None:
+            yield self
+            return
+        stop = Event()
+        thread = Thread(target=self._poll, args=(initial, stop), name="memory", daemon=True)
+        thread.start()
+        token = _ACTIVE_GUARD.set(self)
+        try:
+            yield self
+        except SturdisError:
+            self.raise_if_exhausted()  # the error is only a symptom of the killed server
+            raise
+        finally:
+            _ACTIVE_GUARD.reset(token)
+            stop.set()
+            thread.join()
+
+    def raise_if_exhausted(self) -> None:
+        """Raise if memory has run low. Downloads must call this, because they may fill a tmpfs."""
+        if self._shortage:
+            raise self._build_error(self._shortage)
+
+    @contextmanager
+    def track_server(self, pid: int) -> Iterator[None]:
+        """Guard a server that leads its own process group."""
+        raise_oom_score(pid)
+        with self._lock:
+            self.raise_if_exhausted()
+            self._pids.add(pid)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._pids.remove(pid)
+
+    def _poll(self, initial: MemoryBudget, stop: Event) -> None:
+        while (budget := self._read_budget()) is None or budget.available:
+            if stop.wait(POLL_SECONDS):
+                return
+        with self._lock:
+            self._shortage = f"only {initial}, and it was stopped when it needed more"
+            for pid in self._pids:
+                with suppress(ProcessLookupError):
+                    os.killpg(pid, signal.SIGKILL)  # includes the fork of an AOF rewrite
+
+
+def get_active_guard() -> MemoryGuard | None:
+    """Return the guard that is running for this thread, if any."""
+    return _ACTIVE_GUARD.get()
