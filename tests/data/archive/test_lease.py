@@ -1,8 +1,8 @@
-"""The archiver's record in a store that cannot replace objects."""
+"""The archiver's record."""
 
 import pytest
 
-from sturdis.data.archive.lease import Lease
+from sturdis.data.archive.lease import Lease, read
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.store import exists, unavailable_error
 
@@ -16,6 +16,17 @@ class NoReplacing(FolderStore):
         if exists(self, name):
             raise unavailable_error(str(self), "access is denied", "check the credentials")
         super().upload(name, chunks)
+
+
+@pytest.mark.parametrize("is_on", [True, False])
+def test_only_an_admitted_process_changes_auto_restore(tmp_path, is_on):
+    store = FolderStore(tmp_path)
+    for before, auto_restore in ((None, is_on), (is_on, not is_on)):
+        lease = Lease(store, auto_restore=auto_restore)
+        lease.claim()
+        assert read(store).auto_restore is before
+        lease.publish_schedule("chain", 1, None, None)
+        assert read(store).auto_restore is auto_restore
 
 
 def test_warns_once_if_the_record_cannot_be_replaced(tmp_path):

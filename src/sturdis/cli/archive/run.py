@@ -194,7 +194,7 @@ def run_command(
     options["expect"] = load_queue_rules(output, options["expect"])
     restorer_context: AbstractContextManager[AutoRestorer | None] = nullcontext()
     max_unobserved = options.pop("max_unobserved")
-    if options.pop("auto_restore"):
+    if options["auto_restore"]:
         from sturdis.cli.archive import auto_restore
 
         target = source.server(output, "run")
@@ -221,6 +221,7 @@ def run_command(
             beat=options["beat"],
             expect=options["expect"],
             listener=listener,
+            auto_restore=options["auto_restore"],
             is_restoring=lambda: restorer is not None and restorer.is_restoring,
         )
 
@@ -281,6 +282,7 @@ def _run_replication_mode(
     beat: "HeartbeatSender | None",
     expect: Sequence[str],
     listener: Callable[[object], None],
+    auto_restore: bool,
 ) -> None:
     import threading
 
@@ -311,6 +313,7 @@ def _run_replication_mode(
                 beat=beat,
                 patience=TAKEOVER_TIMEOUT_SECONDS,
                 refuse_stale_snapshot=max_loss is None,
+                auto_restore=auto_restore,
             )
         else:
             from sturdis.data.restore import serving

@@ -66,6 +66,8 @@ class ArchiverRecord(Struct, frozen=True):
     """The time of the last export `failure` (other than `unread`). Ignored after a new export."""
     expect: tuple[str, ...] = ()
     """The per-queue rules for queues that are drained intentionally."""
+    auto_restore: bool | None = None
+    """Whether the process runs with `--auto-restore`. None in records of older versions."""
 
 
 def read(store: Store) -> ArchiverRecord | None:
@@ -132,6 +134,8 @@ class Lease:
             another process can take over.
         warn: Called once if the existing record cannot be overwritten.
         expect: Per-queue rules. Drain rules are published for `status` and `prune`.
+        auto_restore: Whether this process restores lost jobs. It is published with the
+            schedule, so a process that only waits for the lease does not change it.
     """
 
     def __init__(
@@ -140,7 +144,10 @@ class Lease:
         is_able: Callable[[], bool] = lambda: True,
         warn: Callable[[MaintenanceFailed], None] = lambda _notice: None,
         expect: Sequence[str] = (),
+        *,
+        auto_restore: bool = False,
     ) -> None:
+        self._auto_restore = auto_restore
         self._expect = expectations.filter_drain_rules(expect)
         self._store = store
         self._is_able = is_able
@@ -231,7 +238,8 @@ class Lease:
                     record.proofs, proof_seconds, clock.now_ms(), keep
                 )
                 record = replace(record, chain=chain, every_ms=round(1000 * every), target=target)
-                self._write(replace(record, proofs=test_schedule, expect=self._expect))
+                record = replace(record, expect=self._expect, auto_restore=self._auto_restore)
+                self._write(replace(record, proofs=test_schedule))
 
     def record_restore_test(self, failure: str, seconds: float = 0.0) -> None:
         """Record why a scheduled test restore could not run, or how long it took."""

@@ -98,6 +98,7 @@ def run(
     beat: HeartbeatSender | None = None,
     patience: float = 0.0,
     refuse_stale_snapshot: bool = False,
+    auto_restore: bool = False,
 ) -> None:
     """Back up every write to a server until `stop` is set.
 
@@ -117,6 +118,7 @@ def run(
         refuse_stale_snapshot: For a new backup, raise `archive.stale_snapshot`
             instead of warning if replication would leave a stale snapshot on the
             server.
+        auto_restore: Whether this process restores lost jobs, to be recorded in the lease.
 
     Raises:
         UsageError: An address is invalid, or the server would not enforce `max_loss`.
@@ -146,6 +148,7 @@ def run(
             find_server=find,
             advice=BackupCommandBuilder.from_server(str(store), server),
             expect=expect,
+            auto_restore=auto_restore,
         )
         if _try_run_archiver(archiver, stop, maintenance, beat, may_wait=may_wait):
             return

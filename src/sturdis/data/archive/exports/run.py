@@ -121,6 +121,7 @@ class ContinuousExporter:
         expect: Per-queue rules, as `QUEUE:KEY=VALUE`.
         is_restoring: Returns whether this process is restoring jobs, which
             postpones early exports.
+        auto_restore: Whether this process restores lost jobs, to be recorded in the lease.
     """
 
     def __init__(
@@ -136,6 +137,7 @@ class ContinuousExporter:
         thrifty: bool | None = None,
         expect: Sequence[str] = (),
         is_restoring: Callable[[], bool] = lambda: False,
+        auto_restore: bool = False,
     ) -> None:
         self._is_restoring = is_restoring
         is_billed = providers.is_billed_per_command(server.address) if thrifty is None else thrifty
@@ -165,7 +167,7 @@ class ContinuousExporter:
         self._failing_since: float | None = None
         self._maintenance_due = -math.inf
         self._has_postponed = False
-        self._lease = Lease(store, warn=notify, expect=expect)
+        self._lease = Lease(store, warn=notify, expect=expect, auto_restore=auto_restore)
         """The lease, used only to report problems to `status` since exporters do not conflict."""
 
     @property

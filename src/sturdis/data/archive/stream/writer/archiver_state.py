@@ -63,6 +63,7 @@ class ArchiverState:
         advice: The server and credentials to use in hints. Defaults to the recorded
             address.
         expect: Per-queue rules, as `QUEUE:KEY=VALUE`.
+        auto_restore: Whether this process restores lost jobs, to be recorded in the lease.
     """
 
     def __init__(
@@ -83,6 +84,7 @@ class ArchiverState:
         quiet: float = IDLE_CHECK_SECONDS,
         advice: BackupCommandBuilder | None = None,
         expect: Sequence[str] = (),
+        auto_restore: bool = False,
     ) -> None:
         self.address = address
         self.find_server = find_server
@@ -109,7 +111,7 @@ class ArchiverState:
         self.chain_watch: ChainMonitor | None = None
         self.losses = LossMonitor(store)
         self.indexer = Indexer(store, self.losses)
-        self.lease = Lease(store, self._can_keep_lease, tell, expect)
+        self.lease = Lease(store, self._can_keep_lease, tell, expect, auto_restore=auto_restore)
         self.stamps = TimestampGenerator()
         self.proof_seconds: float | None = None
         """Restore test interval in seconds, or None if no tests are scheduled."""
