@@ -6,8 +6,10 @@ from urllib.parse import urlsplit
 import pytest
 from msgspec.structs import replace
 
+from sturdis.data.archive.overview import BackupOverview
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.history import HOUR, MemoryReading, RoundMetrics
+from sturdis.health.watch.observe.backup import ArchiveView
 from sturdis.health.watch.page import content
 from sturdis.health.watch.page.server import DashboardServer
 from sturdis.health.watch.run import Watcher, WatchSettings, WatchView
@@ -53,6 +55,9 @@ def make_view(*findings: Diagnosis) -> WatchView:
         ),
         counts=dict.fromkeys(names, counts),
         memory=MemoryReading(151_500_000, 2**28),
+        archive=ArchiveView(
+            "/backup", time.time(), overview=BackupOverview(lag_bytes=0, auto_restore=True)
+        ),
     )
 
 
@@ -89,7 +94,7 @@ def update_until(tab: browser.Tab, status: str) -> None:
 @pytest.mark.parametrize("problems", [0, 1, 9, 200])
 def test_first_screen_has_status_totals_and_queues(chromium, watcher, url, viewport, problems):
     findings = [make_problem(number) for number in range(problems)]
-    selectors = ["h1", "#totals", "#queues tbody tr:nth-child(3) .tag"]
+    selectors = ["h1", "#totals", "#protection", "#queues tbody tr:nth-child(3) .tag"]
     if findings:
         findings[-1] = SERVER_PROBLEM
         selectors.append(f"#problems > details > summary:has-text('{SERVER_PROBLEM.what}')")

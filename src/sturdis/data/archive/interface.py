@@ -16,6 +16,7 @@ from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.layout import RestoreTestResult
 from sturdis.data.archive.losses import RestartDataState, short_id
+from sturdis.data.archive.overview import BackupOverview
 from sturdis.data.archive.prune import ExpiredObjects
 from sturdis.data.archive.restores import StuckItem
 from sturdis.data.archive.stores.store import Store
@@ -121,6 +122,22 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
     """Parents and schedulers left stuck by restores. Empty if no server was checked."""
     stuck_problems: Sequence[tuple[str, str]] = ()
     """(problem, fix) pairs describing the entries in `stuck`."""
+    auto_restore: bool | None = None
+    """Whether the backup process has `--auto-restore`, or None if unknown."""
+    lag_bytes: int | None = None
+    """The size of the writes that are not backed up. Only measured in replication mode."""
+    last_write_ms: int | None = None
+    """When the backup process last wrote to the backup. Only set in export mode."""
+
+    def build_overview(self, now_ms: int) -> BackupOverview:
+        """Return the facts that the dashboard shows on its first screen."""
+        return BackupOverview(
+            lag_bytes=self.lag_bytes,
+            write_age_ms=max(0, now_ms - self.last_write_ms) if self.last_write_ms else None,
+            restore_test=self.proof,
+            auto_restore=self.auto_restore,
+            fault_codes=tuple(fault.code for fault in self.faults),
+        )
 
     @property
     def problems(self) -> list[str]:

@@ -78,6 +78,8 @@ class StreamStatus(Struct, frozen=True):
     """The `problems` that concern the backup itself, with their error codes."""
     of_failed_jobs: tuple[QuietLoss, ...] = ()
     """Recent flushes and restarts in which only failed jobs were lost."""
+    auto_restore: bool | None = None
+    """Whether the backup process has `--auto-restore`, or None if unknown."""
 
 
 class StreamCoverage(Struct, frozen=True):
@@ -174,6 +176,7 @@ def check_status(
         advice=advice,
         faults=tuple(faults),
         of_failed_jobs=tuple(review.of_failed_jobs),
+        auto_restore=archiver.auto_restore if archiver else None,
     )
 
 

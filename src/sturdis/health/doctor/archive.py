@@ -185,7 +185,9 @@ def add_status_findings(found: Diagnoses, result: BackupStatus) -> Diagnoses:
         *result.iter_drain_hints(),
         *(f"{record.summary} ({format_time_ms(record.time_ms)})" for record in recent_restores),
     )
-    found = replace(found, auto_restores=result.auto_restores)
+    found = replace(
+        found, auto_restores=result.auto_restores, backup=result.build_overview(clock.now_ms())
+    )
     return found.with_findings(notes=[f"backup: {note}" for note in notes])
 
 

@@ -8,6 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis import errors
+from sturdis.data.archive.overview import BackupOverview
 from sturdis.health.doctor.catalog import CATALOG, FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.notes import Note
 from sturdis.model.auto_restore import AutoRestore
@@ -334,6 +335,8 @@ class Diagnoses(Struct, frozen=True):
     """Automatic restore records for recent server restarts."""
     note_structures: Sequence[Note] = ()
     """The parts of the entries in `notes` and `facts`. See `all_notes`."""
+    backup: BackupOverview | None = None
+    """The state of the backup, or None if it was not read."""
 
     def with_findings(
         self, *diagnoses: Diagnosis, notes: Iterable[Note | str] = (), facts: Iterable[Note] = ()

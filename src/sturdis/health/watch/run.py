@@ -294,7 +294,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             counts={name: queue.after.counts for name, queue in round_.queues.items()},
             snapshots=[queue.after for queue in round_.queues.values()],
             memory=memory,
-            archive=self._get_archive_view(round_.at, has_news=bool(notices)),
+            archive=self._get_archive_view(round_, has_news=bool(notices)),
             commands=commands,
             told=queued,
             is_delivered=is_delivered,
@@ -500,13 +500,15 @@ class Watcher(AbstractContextManager["Watcher"]):
     def _is_ignored(self, finding: Diagnosis) -> bool:
         return self._ignore_rules.should_ignore(finding.ids, finding.queue, finding.prefix)
 
-    def _get_archive_view(self, now: float, *, has_news: bool) -> ArchiveView | None:
-        cached = self.view.archive
-        if not self._backup_advice or (
-            cached and not has_news and now - cached.at < ARCHIVE_CACHE_SECONDS
-        ):
-            return cached
-        return backup.summarize_backup(self._backup_advice, self._target.key_files, now)
+    def _get_archive_view(self, round_: CheckRound, *, has_news: bool) -> ArchiveView | None:
+        if not (advice := self._backup_advice):
+            if isinstance(self._target.request, ClusterRequest):
+                return backup.summarize_deployed_backup(round_.diagnoses, round_.at)
+            return None
+        archive = self.view.archive
+        if archive is None or has_news or round_.at - archive.at >= ARCHIVE_CACHE_SECONDS:
+            archive = backup.summarize_backup(advice, self._target.key_files, round_.at)
+        return backup.apply_check(archive, round_.diagnoses, self._target.key_files)
 
 
 @dataclass(frozen=True)

@@ -75,6 +75,8 @@ class ExportsBackup:
         result = BackupStatus(
             summary=[*_iter_summary_fields(status)],
             proof=status.proof,
+            auto_restore=status.auto_restore,
+            last_write_ms=status.reported_ms or None,
             faults=status.faults,
             losses=evictions.merge_evictions(
                 self._convert_loss(loss, advice) for loss in status.held

@@ -84,6 +84,8 @@ class ExportBackupStatus(Struct, frozen=True):
     coverage: BackupCoverage = BackupCoverage()
     reported_ms: int = 0
     """When the backup process last wrote to the backup."""
+    auto_restore: bool | None = None
+    """Whether the backup process has `--auto-restore`, or None if unknown."""
 
 
 def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterator[StoredExport]:
@@ -235,6 +237,7 @@ def check_status(
         quiet=retention.extract_quiet_losses(comparison.losses, listing),
         coverage=comparison.coverage,
         reported_ms=reported_ms,
+        auto_restore=exporter.auto_restore,
     )
 
 

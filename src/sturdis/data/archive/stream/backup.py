@@ -108,6 +108,8 @@ class StreamBackup:
         result = BackupStatus(
             summary=[*_iter_summary_rows(status)],
             proof=status.proof,
+            auto_restore=status.auto_restore,
+            lag_bytes=status.behind,
             faults=status.faults,
             losses=[*recorded_losses, *unrecorded_losses],
             notes=(*status.notes, *notes),

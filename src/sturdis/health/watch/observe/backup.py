@@ -6,14 +6,16 @@ from contextlib import suppress
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis.access.local import clock
 from sturdis.data.archive import layout, lease, losses, restores
 from sturdis.data.archive.advice import BackupCommandBuilder, build_list_losses_command
 from sturdis.data.archive.interface import DeletionSearchResult, OpenLoss
 from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.overview import BackupOverview
 from sturdis.data.archive.stream.inventory import ArchivedChain
 from sturdis.data.archive.stream.loss import deletions
 from sturdis.errors import SturdisError
-from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.watch.alerting import events
 from sturdis.health.watch.alerting.events import DetectedEvent
 from sturdis.model import address
@@ -57,6 +59,7 @@ class ArchiveView(Struct, frozen=True):
     """A point-in-time summary of a backup, for the dashboard and the metrics."""
 
     address: str
+    """Empty for a Kubernetes deployment, whose backup is only read in its backup pod."""
     at: float
     chains: Sequence[ArchivedChain] = ()
     """Restorable time ranges, oldest first, separated by gaps."""
@@ -69,6 +72,8 @@ class ArchiveView(Struct, frozen=True):
     """False if the search timed out, so that `accidents` may be incomplete."""
     error: str = ""
     """The error that prevented a full read of the backup, or an empty string."""
+    overview: BackupOverview | None = None
+    """The state of the backup at the last check, or None if it could not be read."""
 
 
 def summarize_backup(
@@ -97,6 +102,30 @@ def summarize_backup(
         return replace(archive, accidents=newest_first, is_searched=deleted.is_complete)
     except SturdisError as error:
         return replace(archive, error=f"{error.what}: {error.why}")
+
+
+def apply_check(
+    archive: ArchiveView, diagnoses: Diagnoses, key_files: Sequence[str]
+) -> ArchiveView:
+    """Update a summary, which may be cached, with the backup status from the latest check."""
+    overview = diagnoses.backup
+    has_read_failed = any("archive" in entry.ids for entry in diagnoses.unseen) or any(
+        finding.faults for finding in diagnoses.found
+    )
+    if overview is None and not has_read_failed:  # `doctor` skips the backup if Redis is down
+        with suppress(SturdisError):
+            status = open_backup(archive.address, key_files).status(use="routine")
+            overview = status.build_overview(clock.now_ms())
+    restore_test = overview.restore_test if overview else archive.proof
+    return replace(archive, overview=overview, proof=restore_test)
+
+
+def summarize_deployed_backup(diagnoses: Diagnoses, at: float) -> ArchiveView | None:
+    """Summarize a Kubernetes deployment's backup, or return None if it is known to have none."""
+    if any(note.kind == "no_backup" for note in diagnoses.note_structures):
+        return None
+    overview = diagnoses.backup
+    return ArchiveView("", at, proof=overview.restore_test if overview else None, overview=overview)
 
 
 def _to_restorable_loss(loss: OpenLoss) -> RestorableLoss:
@@ -170,9 +199,13 @@ def is_backup_stopped(findings: Sequence[Diagnosis]) -> bool:
 
 
 def may_restore_automatically(advice: BackupCommandBuilder, key_files: Sequence[str]) -> bool:
-    """Return whether the backup has been running with `--auto-restore`, which stores a timeline."""
+    """Return whether the backup process runs with `--auto-restore`."""
     with suppress(SturdisError):  # already reported by `doctor`
-        return restores.load_timeline(open_backup(advice.store, key_files).store) is not None
+        store = open_backup(advice.store, key_files).store
+        if (record := lease.read(store)) and record.auto_restore is not None:
+            return record.auto_restore
+        # Older versions do not record the option, but only store a timeline if they have it.
+        return restores.load_timeline(store) is not None
     return False
 
 

@@ -10,7 +10,7 @@ from sturdis.errors import OutputError
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.history import DAY, HOUR, WEEK, HistoryDatabase
 from sturdis.health.watch.notices import Notice, get_urgency
-from sturdis.health.watch.page import findings, jobs, markup, queues, status
+from sturdis.health.watch.page import backup, findings, jobs, markup, queues, status
 from sturdis.health.watch.page.charts import TimeAxis, format_datetime
 from sturdis.health.watch.page.markup import render_section
 from sturdis.health.watch.page.style import SCRIPT, STATIC_PAGE_CSP, STYLE
@@ -186,6 +186,7 @@ class _DashboardRenderer:
             skip = self._params.skip if self._params and self._params.skip < len(matching) else 0
             names = matching[skip:][: self._max_items]
             yield render_section("totals", "", queues.render_totals(view))
+            yield render_section("protection", "", backup.render_summary(view, self._axis.now))
             yield render_section("problems", "", self._render_problems())
             title = f"Queues ({len(view.queues):,})" if view.queues else "Queues"
             table = (
@@ -206,7 +207,7 @@ class _DashboardRenderer:
             "ended", "Recently ended", findings.render_resolutions(self._resolutions)
         )
         yield from self._render_job_tables()
-        if view.archive:
+        if view.archive and view.archive.address:
             yield render_section(
                 "backup", "Backup", findings.render_backup(view.archive, self._axis.now)
             )

@@ -67,7 +67,7 @@ def collect_samples(view: WatchView, history: HistoryDatabase) -> Iterator[Metri
 
 
 def _collect_backup_samples(view: WatchView) -> Iterator[MetricSample]:
-    if (backup := view.archive) is None:
+    if (backup := view.archive) is None or not backup.address:
         return
     if (has_problem := view.gauges.has_archive_problem) is not None:
         yield ARCHIVE_HEALTHY(int(not has_problem))

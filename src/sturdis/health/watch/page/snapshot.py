@@ -40,6 +40,8 @@ def build_html_report(
         diagnoses = examine(routine=routine)
     round_ = CheckRound(started_at, time.time(), diagnoses, masters)
     archive = None
+    if isinstance(request, ClusterRequest):
+        archive = backup.summarize_deployed_backup(diagnoses, round_.at)
     history = None
     with suppress(SturdisError, OSError):  # the findings are useful on their own
         if target := resolve_watch_target(request, spec) if request else None:
@@ -47,6 +49,7 @@ def build_html_report(
                 archive = backup.summarize_backup(
                     target.build_advice(store), target.key_files, round_.at
                 )
+                archive = backup.apply_check(archive, diagnoses, target.key_files)
             path = default_state_dir(target.name) / "history.db"
             history = HistoryDatabase(path, DEFAULT_INTERVAL_SECONDS) if path.is_file() else None
     view = WatchView(
