@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from sturdis.access.local import clock
 from sturdis.data.archive import restores
+from sturdis.data.archive.exports import inventory
 from sturdis.data.archive.kinds import open_backup
 from sturdis.model.auto_restore import AutoRestore
 from tests.data.restore.auto_site import AutoRestoreEnv
@@ -200,6 +201,32 @@ def test_two_backup_processes_restore_once(backup_env):
             backup_env.await_result()
             backup_env.await_current()
     assert [result["jobs"] for result in backup_env.results()] == [JOBS]
+    assert backup_env.waiting() == before
+
+
+@pytest.mark.parametrize("backup_env", [("--exports",)], ids=["exports"], indirect=True)
+def test_two_exporters_record_a_loss_once(backup_env):
+    before = backup_env.waiting()
+    with backup_env.backup("--auto-restore"):
+        backup_env.await_current()
+        with backup_env.backup("--auto-restore"):
+            wait_until(lambda: "archive-exported" in backup_env.logs[1].read_text(), "both export")
+            backup_env.come_back()
+            backup_env.await_result()
+            wait_until(
+                lambda: all(
+                    log.read_text().count("archive-exported") > 1 for log in backup_env.logs
+                ),
+                "both have exported the new server",
+            )
+            backup_env.await_current()
+    records = [export.record for export in inventory.list_exports(backup_env.store)]
+    losses = {(loss.export_ms, loss.jobs) for record in records if record for loss in record.losses}
+    assert [jobs for _point, jobs in losses] == [JOBS]
+    assert [result["jobs"] for result in backup_env.results()] == [JOBS]
+    assert [record.state for record in restores.list_auto_restores(backup_env.store)] == [
+        "restored"
+    ]
     assert backup_env.waiting() == before
 
 

@@ -201,6 +201,19 @@ class Lease:
             self._write(replace(record, answers="", is_running=True, chain=""))
             return previous.is_running and self._is_written
 
+    def is_claimed_by_other(self) -> bool:
+        """Return whether another process has replaced the record that this one wrote."""
+        with self._lock, suppress(ArchiveError):
+            if self._record and self._is_written and (stored := read(self._store)):
+                return stored.id != self._record.id
+        return False
+
+    def reclaim(self) -> None:
+        """Claim the lease again, keeping the stored settings. Raises the same errors as `claim`."""
+        with self._lock:
+            self._record = None
+            self.claim()
+
     def wait_for_conflict(self, stop: Event) -> None:
         """Give the previous lease holder time to reassert its claim.
 

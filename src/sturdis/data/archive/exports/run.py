@@ -70,6 +70,9 @@ METERED_FULL_EXPORT_SECONDS = 6 * 3600.0
 
 RETRY_EXPORT_SECONDS = 10.0
 
+YIELD_SECONDS = 5.0
+"""The time that an overlapping process gets to start its export first."""
+
 FATAL_ERROR_CODES = ("archive.key", "archive.foreign", "format.newer")
 """Error codes that retrying cannot fix."""
 
@@ -168,7 +171,10 @@ class ContinuousExporter:
         self._maintenance_due = -math.inf
         self._has_postponed = False
         self._lease = Lease(store, warn=notify, expect=expect, auto_restore=auto_restore)
-        """The lease, used only to report problems to `status` since exporters do not conflict."""
+        """Reports problems to `status`, and shows which process exported last."""
+        self._full_export_seconds = 0.0
+        self._is_outdated = False
+        """Whether another process may have stored an export after `_newest`."""
 
     @property
     def _interval(self) -> float:
@@ -192,6 +198,7 @@ class ContinuousExporter:
     def _export_until(self, stop: Event) -> None:
         while not stop.is_set():
             self._journal.require_running()
+            has_yielded = self._yield_to_other_exporter()
             started_at = time.monotonic()
             if not self._journal.restore_seen.is_set():
                 self._start_times.append(started_at)
@@ -199,7 +206,10 @@ class ContinuousExporter:
                 self._journal.restore_seen.clear()
                 self._journal.export_wanted.clear()
                 self._journal.loss_suspected.clear()
+                self._checkpoint()
                 record = self._export()
+                if not has_yielded:  # a process that is being replaced must not publish settings
+                    self._publish_schedule()
                 self._run_maintenance(record)
                 self._wait_until_due(started_at, record.took_ms / 1000)
             except _StoppedError:
@@ -219,6 +229,19 @@ class ContinuousExporter:
                 stop.wait(
                     max(min(self._interval, RETRY_EXPORT_SECONDS), time.monotonic() - started_at)
                 )
+
+    def _yield_to_other_exporter(self) -> bool:
+        """If another process has exported since this one did, let it go first and return True.
+
+        A loss is named after the export before it. Two processes that each continued from their
+        own export would record the same loss under two names.
+        """
+        if self._newest is None or not self._lease.is_claimed_by_other():
+            return False
+        self._is_outdated = True
+        self._baseline.close()
+        self._stop.wait(YIELD_SECONDS + 2 * self._full_export_seconds)
+        return True
 
     def _wait_until_due(self, started_at: float, duration: float) -> None:
         """Wait until the next export is due, or the journal asks for one."""
@@ -292,16 +315,23 @@ class ContinuousExporter:
         )
         previous = self._newest
         adopt = self._adopt and previous is None
+        if self._is_outdated:
+            self._lease.reclaim()
         record = self._newest = export_creation.create_export(
             server,
             self._store,
             lambda: round(1000 * self._interval),
             self._checkpoint,
             adopt=adopt,
-            previous=previous,
+            previous=None if self._is_outdated else previous,
             baseline=self._baseline,
             journal=self._journal,
         )
+        self._is_outdated = False
+        if record.full_ms is None:
+            self._full_export_seconds = record.took_ms / 1000
+        with suppress(ArchiveError):  # retried when the schedule is published
+            self._lease.claim()
         self._notify(ExportStoredNotice(record, is_first=previous is None))
         if self._failing_since is not None:
             self._notify(notices.BackupRecovered(time.monotonic() - self._failing_since))
@@ -334,12 +364,14 @@ class ContinuousExporter:
             )
         self._reported_refusal = refusal
 
-    def _run_maintenance(self, record: ExportRecord) -> None:
-        """Run a test restore if one is due, and prune only after it has passed."""
+    @property
+    def _maintenance_interval(self) -> float:
         policy = self._policy
-        interval = policy.every or min(DAY_SECONDS, policy.keep or DAY_SECONDS) if policy else 0
+        return policy.every or min(DAY_SECONDS, policy.keep or DAY_SECONDS) if policy else 0
+
+    def _publish_schedule(self) -> None:
+        policy, interval = self._policy, self._maintenance_interval
         self._lease.claim()
-        self._lease.record_unread("")
         target = self._server.commands.address or self._server.name
         test_interval, keep = (
             (max(interval, self._interval), policy.keep) if policy else (None, None)
@@ -347,6 +379,11 @@ class ContinuousExporter:
         self._lease.publish_schedule(
             chain="", every=self._interval, proof_seconds=test_interval, keep=keep, target=target
         )
+
+    def _run_maintenance(self, record: ExportRecord) -> None:
+        """Run a test restore if one is due, and prune only after it has passed."""
+        policy, interval = self._policy, self._maintenance_interval
+        self._lease.record_unread("")
         if policy is None or time.monotonic() < self._maintenance_due:
             return
         started_at = time.monotonic()
