@@ -14,7 +14,7 @@ from sturdis.cli.protect.backup import adapt_fix
 from sturdis.cli.protect.config import ProtectConfig, choose_retention, describe_retention
 from sturdis.cli.shared import progress
 from sturdis.cli.shared.output import Output
-from sturdis.data.archive import preflight
+from sturdis.data.archive import preflight, restore_memory
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import is_bucket, open_store
 from sturdis.data.restore.auto.server import require_usable
@@ -37,7 +37,7 @@ MODE_NAMES = {"stream": "replication mode", "exports": "export mode"}
 
 MAX_TITLES_SHOWN = 5
 
-BACKUP_PROCESS_BYTES = 70 << 20
+BACKUP_PROCESS_BYTES = 48 << 20
 """The memory of the backup process, which does not run during the check."""
 
 
@@ -158,7 +158,8 @@ class _Checker:
             yield PartResult("Restore test", "ok", f"a test export of {jobs} was restored")
         else:
             preflight.try_temporary_server(self._info, self._options.server)
-            # MEMORY
+            other_processes = BACKUP_PROCESS_BYTES + restore_memory.CHILD_PROCESS_BYTES
+            restore_memory.require_memory(restore_memory.get_data_size(self._info), other_processes)
             detail = (
                 "a temporary Redis server starts. The first full test runs after the deployment"
             )

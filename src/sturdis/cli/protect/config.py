@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from sturdis.access.connect.server import locate
+from sturdis.access.local import memory_guard
 from sturdis.cli import watch
 from sturdis.cli.protect.options import ProtectOptions
 from sturdis.cli.shared.expect import collect_queue_rules
@@ -16,6 +17,7 @@ from sturdis.data.archive import lease
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store, is_unused
 from sturdis.errors import UsageError, suppress_codes
+from sturdis.health.verify.memory_limit import read_env_limit
 from sturdis.health.watch.settings import WatchSettings
 from sturdis.model.bullmq import expectations
 from sturdis.model.commands import Commands
@@ -55,6 +57,8 @@ def build_config(
     if resolved.origin == ORIGIN_LOCAL_SERVER:
         address = str(resolved.address)
     expectations.parse(options.expect)
+    read_env_limit(os.environ)
+    memory_guard.parse_configured_limit()
     notify_urls, heartbeat_url = watch.resolve_destinations(options.notify, options.heartbeat)
     state_folder, state_location = watch.parse_state_option(options.state)
     deployment = watch.build_deployment_info(None, options.name, options.link, options.board)

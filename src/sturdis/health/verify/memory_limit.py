@@ -25,7 +25,7 @@ def add_hidden_limit(
     Raises:
         UsageError: The environment variable is invalid, even if it is not needed.
     """
-    env_limit = _read_env_limit(environ)
+    env_limit = read_env_limit(environ)
     if isinstance(facts.info, Unavailable) or "maxmemory" in facts.info:
         return facts
     if isinstance(facts.config, Mapping) and facts.config.get("maxmemory", "").isdecimal():
@@ -39,7 +39,7 @@ def add_hidden_limit(
     return replace(facts, info={**facts.info, "maxmemory": str(limit)}, maxmemory_source=source)
 
 
-def _read_env_limit(environ: Mapping[str, str]) -> int | None:
+def read_env_limit(environ: Mapping[str, str]) -> int | None:
     """Parse a size in the units of redis.conf (250mb) or of the config file (250Mi)."""
     if not (text := environ.get(MAXMEMORY_ENV_VAR, "").strip()):
         return None

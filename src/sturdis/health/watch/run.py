@@ -250,7 +250,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             counts={name: queue.after.counts for name, queue in round_.queues.items()},
             snapshots=[queue.after for queue in round_.queues.values()],
             memory=memory,
-            archive=self._get_archive_view(round_.at, has_news=bool(notices)),
+            archive=self._get_archive_view(round_, has_news=bool(notices)),
             commands=commands,
             told=queued,
             is_delivered=is_delivered,
@@ -339,10 +339,10 @@ class Watcher(AbstractContextManager["Watcher"]):
         advice = self._backup_advice
         if not (process and advice) or state.is_partial or state.confirmed_backup == advice.store:
             return []
-        if not (round_.masters and protection.is_backup_healthy(state.findings.values())):
+        if not protection.is_backup_healthy(state.findings.values()):
             return []
-        archive = self._get_archive_view(round_.at, has_news=True)
-        if not (archive and archive.proof) or archive.proof.differences:
+        overview = round_.diagnoses.backup
+        if not (overview and overview.restore_test) or overview.restore_test.differences:
             return []
         state.confirmed_backup = advice.store
         notice = protection.build_ready_notice(
@@ -513,13 +513,25 @@ class Watcher(AbstractContextManager["Watcher"]):
     def _is_ignored(self, finding: Diagnosis) -> bool:
         return self._ignore_rules.should_ignore(finding.ids, finding.queue, finding.prefix)
 
-    def _get_archive_view(self, now: float, *, has_news: bool) -> ArchiveView | None:
-        cached = self.view.archive
-        if not self._backup_advice or (
-            cached and not has_news and now - cached.at < ARCHIVE_CACHE_SECONDS
+    def _get_archive_view(self, round_: CheckRound, *, has_news: bool) -> ArchiveView | None:
+        if not (advice := self._backup_advice):
+            if isinstance(self._target.request, ClusterRequest):
+                return backup.summarize_deployed_backup(round_.diagnoses, round_.at)
+            return None
+        if outage := self._backup_outage:
+            return ArchiveView(advice.store, round_.at, error=outage)
+        archive = self.view.archive
+        has_recovered = (
+            archive and archive.error and round_.diagnoses.backup and not archive.overview
+        )
+        if (
+            archive is None
+            or has_news
+            or has_recovered
+            or round_.at - archive.at >= ARCHIVE_CACHE_SECONDS
         ):
-            return cached
-        return backup.summarize_backup(self._backup_advice, self._target.key_files, now)
+            archive = backup.summarize_backup(advice, self._target.key_files, round_.at)
+        return backup.apply_check(archive, round_.diagnoses, self._target.key_files)
 
 
 def send_test(settings: WatchSettings, target: str, summary: str = TEST_SUMMARY) -> dict[str, str]:

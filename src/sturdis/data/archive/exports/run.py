@@ -22,7 +22,7 @@ from sturdis.access.metrics.archive import (
     LAST_RESTORE_TEST_TIME,
 )
 from sturdis.access.metrics.samples import MetricSample
-from sturdis.data.archive import notices, schedule
+from sturdis.data.archive import notices, restore_memory, schedule
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.exports import export_creation, inventory, restore_testing
 from sturdis.data.archive.exports.changes import ExportBaseline
@@ -69,6 +69,9 @@ FULL_EXPORT_SECONDS = 3600.0
 METERED_FULL_EXPORT_SECONDS = 6 * 3600.0
 
 RETRY_EXPORT_SECONDS = 10.0
+
+YIELD_SECONDS = 5.0
+"""The time that an overlapping process gets to start its export first."""
 
 FATAL_ERROR_CODES = ("archive.key", "archive.foreign", "format.newer")
 """Error codes that retrying cannot fix."""
@@ -121,6 +124,7 @@ class ContinuousExporter:
         expect: Per-queue rules, as `QUEUE:KEY=VALUE`.
         is_restoring: Returns whether this process is restoring jobs, which
             postpones early exports.
+        auto_restore: Whether this process restores lost jobs, to be recorded in the lease.
     """
 
     def __init__(
@@ -136,6 +140,7 @@ class ContinuousExporter:
         thrifty: bool | None = None,
         expect: Sequence[str] = (),
         is_restoring: Callable[[], bool] = lambda: False,
+        auto_restore: bool = False,
     ) -> None:
         self._is_restoring = is_restoring
         is_billed = providers.is_billed_per_command(server.address) if thrifty is None else thrifty
@@ -165,8 +170,11 @@ class ContinuousExporter:
         self._failing_since: float | None = None
         self._maintenance_due = -math.inf
         self._has_postponed = False
-        self._lease = Lease(store, warn=notify, expect=expect)
-        """The lease, used only to report problems to `status` since exporters do not conflict."""
+        self._lease = Lease(store, warn=notify, expect=expect, auto_restore=auto_restore)
+        """Reports problems to `status`, and shows which process exported last."""
+        self._full_export_seconds = 0.0
+        self._is_outdated = False
+        """Whether another process may have stored an export after `_newest`."""
 
     @property
     def _interval(self) -> float:
@@ -190,6 +198,7 @@ class ContinuousExporter:
     def _export_until(self, stop: Event) -> None:
         while not stop.is_set():
             self._journal.require_running()
+            has_yielded = self._yield_to_other_exporter()
             started_at = time.monotonic()
             if not self._journal.restore_seen.is_set():
                 self._start_times.append(started_at)
@@ -197,7 +206,10 @@ class ContinuousExporter:
                 self._journal.restore_seen.clear()
                 self._journal.export_wanted.clear()
                 self._journal.loss_suspected.clear()
+                self._checkpoint()
                 record = self._export()
+                if not has_yielded:  # a process that is being replaced must not publish settings
+                    self._publish_schedule()
                 self._run_maintenance(record)
                 self._wait_until_due(started_at, record.took_ms / 1000)
             except _StoppedError:
@@ -217,6 +229,19 @@ class ContinuousExporter:
                 stop.wait(
                     max(min(self._interval, RETRY_EXPORT_SECONDS), time.monotonic() - started_at)
                 )
+
+    def _yield_to_other_exporter(self) -> bool:
+        """If another process has exported since this one did, let it go first and return True.
+
+        A loss is named after the export before it. Two processes that each continued from their
+        own export would record the same loss under two names.
+        """
+        if self._newest is None or not self._lease.is_claimed_by_other():
+            return False
+        self._is_outdated = True
+        self._baseline.close()
+        self._stop.wait(YIELD_SECONDS + 2 * self._full_export_seconds)
+        return True
 
     def _wait_until_due(self, started_at: float, duration: float) -> None:
         """Wait until the next export is due, or the journal asks for one."""
@@ -290,16 +315,23 @@ class ContinuousExporter:
         )
         previous = self._newest
         adopt = self._adopt and previous is None
+        if self._is_outdated:
+            self._lease.reclaim()
         record = self._newest = export_creation.create_export(
             server,
             self._store,
             lambda: round(1000 * self._interval),
             self._checkpoint,
             adopt=adopt,
-            previous=previous,
+            previous=None if self._is_outdated else previous,
             baseline=self._baseline,
             journal=self._journal,
         )
+        self._is_outdated = False
+        if record.full_ms is None:
+            self._full_export_seconds = record.took_ms / 1000
+        with suppress(ArchiveError):  # retried when the schedule is published
+            self._lease.claim()
         self._notify(ExportStoredNotice(record, is_first=previous is None))
         if self._failing_since is not None:
             self._notify(notices.BackupRecovered(time.monotonic() - self._failing_since))
@@ -332,12 +364,14 @@ class ContinuousExporter:
             )
         self._reported_refusal = refusal
 
-    def _run_maintenance(self, record: ExportRecord) -> None:
-        """Run a test restore if one is due, and prune only after it has passed."""
+    @property
+    def _maintenance_interval(self) -> float:
         policy = self._policy
-        interval = policy.every or min(DAY_SECONDS, policy.keep or DAY_SECONDS) if policy else 0
+        return policy.every or min(DAY_SECONDS, policy.keep or DAY_SECONDS) if policy else 0
+
+    def _publish_schedule(self) -> None:
+        policy, interval = self._policy, self._maintenance_interval
         self._lease.claim()
-        self._lease.record_unread("")
         target = self._server.commands.address or self._server.name
         test_interval, keep = (
             (max(interval, self._interval), policy.keep) if policy else (None, None)
@@ -345,12 +379,18 @@ class ContinuousExporter:
         self._lease.publish_schedule(
             chain="", every=self._interval, proof_seconds=test_interval, keep=keep, target=target
         )
+
+    def _run_maintenance(self, record: ExportRecord) -> None:
+        """Run a test restore if one is due, and prune only after it has passed."""
+        policy, interval = self._policy, self._maintenance_interval
+        self._lease.record_unread("")
         if policy is None or time.monotonic() < self._maintenance_due:
             return
         started_at = time.monotonic()
         test_result = None
         self._maintenance_due = time.monotonic() + min(interval, RETRY_SECONDS)
         try:
+            restore_memory.require_memory(record.size)
             test_result = restore_testing.run_restore_test(
                 self._store, record, policy.server, self._postpone_on_suspected_loss
             )
