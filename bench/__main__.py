@@ -21,6 +21,7 @@ from bench import (
     logs,
     look,
     pod_restart,
+    protect,
     queues,
     render,
     scan,
@@ -46,6 +47,7 @@ BENCHES: Mapping[str, Callable[[], bool]] = {
     "queues": queues.run,
     "check": check.run,
     "watch": watch.run,
+    "protect": protect.run,
     "logs": logs.run,
 }
 
