@@ -8,6 +8,7 @@ import shlex
 import pytest
 
 from sturdis.cli import main
+from sturdis.cli.shared.suggestions import mistyped_command_error
 from sturdis.cli.shared.usage import load_usage_entries
 from tests.support.cli_commands import COMMANDS
 from tests.support.faults import url_of
@@ -120,3 +121,8 @@ def test_without_an_address_the_error_says_how_to_pass_one(capsys, line):
     assert "redis://localhost:6379" in error["do"]
     assert "REDIS_URL" in error["why"]
     assert "sturdis up" not in error["do"]
+
+
+@pytest.mark.parametrize("word", ["init", "setup", "dashboard"])
+def test_suggests_protect(word):
+    assert "sturdis protect --help" in mistyped_command_error(word, []).do

@@ -37,7 +37,15 @@ HINTS: Mapping[tuple[str, ...], str] = {
         "To read a pod's log:\n"
         "  kubectl logs -n NAMESPACE POD"
     ),
-    ("init", "new", "create", "config", "setup"): (
+    ("init", "setup"): (
+        "to back up and monitor an existing Redis server, see:\n"
+        "  sturdis protect --help\n"
+        "To start a local server, which needs no config file:\n"
+        "  sturdis up\n"
+        "To print a commented config that you can save as sturdis.yaml:\n"
+        "  sturdis spec show"
+    ),
+    ("new", "create", "config"): (
         "a local server needs no config file. To start one, run:\n"
         "  sturdis up\n"
         "To print a commented config that you can save as sturdis.yaml:\n"
@@ -66,7 +74,13 @@ HINTS: Mapping[tuple[str, ...], str] = {
     ),
     ("move",): "to move all data to another server, see:\n  sturdis migrate --help",
     ("jobs", "list", "ls", "top"): "to list the queues and their jobs, run:\n  sturdis queues",
-    ("ui", "dashboard"): "to browse jobs in bull-board, run:\n  sturdis queues board",
+    ("dashboard",): (
+        "to run a dashboard together with backups and alerts, see:\n"
+        "  sturdis protect --help\n"
+        "To browse jobs in bull-board:\n"
+        "  sturdis queues board"
+    ),
+    ("ui",): "to browse jobs in bull-board, run:\n  sturdis queues board",
     ("shell", "exec", "redis-cli", "ping"): "to open a Redis prompt, run:\n  sturdis cli",
 }
 """Maps command names from other tools to the equivalent Sturdis commands."""
