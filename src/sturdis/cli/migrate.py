@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import click
@@ -184,7 +184,10 @@ def _resolve_new_server(
         )
     if target is None:
         raise click.UsageError("specify the new server with --to ADDRESS or --context CONTEXT")
-    target_options = replace(reach, password_file=password_file or reach.password_file)
+    # A copy of `reach` would reuse the old server's password instead of prompting again.
+    target_options = ConnectionOptions(
+        password_file or reach.password_file, reach.tls, reach.master_name
+    )
     return target_options.server(output, target, *subcommand)
 
 

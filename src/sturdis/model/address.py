@@ -2,7 +2,7 @@
 
 import ipaddress
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
@@ -26,6 +26,9 @@ PASSWORD_ENV_VAR = "REDISCLI_AUTH"  # noqa: S105  its name, not its value
 
 TARGET_ENV_VAR = "STURDIS_TARGET"
 """The environment variable for the default Redis URL. `sturdis up` sets it for its command."""
+
+BACKUP_ENV_VAR = "STURDIS_BACKUP"
+"""The environment variable for the backup location of the environment's server."""
 
 URL_ENV_VAR = "REDIS_URL"
 """The environment variable for the application's URL. Read-only commands fall back to it."""
@@ -68,6 +71,40 @@ class Tls:
 DEFAULT_TLS = Tls()
 
 
+class RotatingPassword(str):
+    """A password whose source may change while the process runs.
+
+    Its string value is the initial password. All copies of an `Address` share this object, so a
+    rotation reaches each of them without affecting how they compare.
+    """
+
+    __slots__ = ("_accepted", "_read")
+    _accepted: tuple[str, ...]
+    _read: Callable[[], str | None]
+
+    @classmethod
+    def create(cls, initial: str, read: Callable[[], str | None]) -> "RotatingPassword":
+        """Create a password. `read` returns the current one or None, and must be picklable."""
+        password = cls(initial)
+        password._accepted = (initial,)
+        password._read = read
+        return password
+
+    @property
+    def last_accepted(self) -> str:
+        """The password of the last successful login."""
+        return self._accepted[0]
+
+    def list_candidates(self) -> list[str]:
+        """Return the passwords to try: the current one, then those that worked last."""
+        return [*dict.fromkeys(filter(None, (self._read(), *self._accepted)))]
+
+    def record_accepted(self, password: str) -> None:
+        """Remember a password that a server accepted."""
+        # The nodes of a cluster do not all switch at once, so the previous password is kept too.
+        self._accepted = tuple(dict.fromkeys((password, *self._accepted)))[:2]
+
+
 @dataclass(frozen=True)
 class Address:
     """A Redis address with credentials. Its string form never contains the password."""
@@ -97,6 +134,15 @@ class Address:
     provider: str = field(default="", compare=False, repr=False)
     """The managed provider key, if specified by the user or detected from INFO. See
     `providers.detect_provider`."""
+    username_offered: bool = field(default=False, compare=False, repr=False)
+    """Whether the username was added to REDIS_URL from REDIS_USERNAME, and should be ignored if the
+    server rejects it."""
+
+    @property
+    def current_password(self) -> str | None:
+        """The password to pass to another client, which cannot follow a rotation itself."""
+        password = self.password
+        return password.last_accepted if isinstance(password, RotatingPassword) else password
 
     def points_to(self, host: str, port: int) -> bool:
         """Return whether this address is `host`:`port`, treating loopback names as equal."""

@@ -7,8 +7,8 @@ Commands include untrusted names from servers, files and clusters, such as a que
 import re
 import shlex
 import sys
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from sturdis.model.address import DEFAULT_TLS, Tls, has_scheme, resembles_address
 from sturdis.text.invocation import DEFAULT_COMMAND, pod_namespace, sturdis
@@ -59,7 +59,7 @@ _MIN_ARGUMENTS = {
 }
 """Minimum argument count per subcommand, used to detect arguments that look like options."""
 
-_FLAGS = ("--adopt", "--dry-run", "--undo", "--yes")
+_FLAGS = ("--adopt", "--dry-run", "--tls-insecure", "--undo", "--yes")
 """Boolean flags that can precede a positional argument in suggested commands."""
 
 _OPTION_PATTERN = re.compile(r"--[a-z][a-z-]*|-[a-zA-Z]")
@@ -212,6 +212,60 @@ def _quote_ansi_c(arg: str) -> str:
 
 
 @dataclass(frozen=True)
+class BackupDefaults:
+    """STURDIS_BACKUP and the environment's server, which suggested commands can omit."""
+
+    stores: Collection[str]
+    """The spellings of the backup location."""
+    urls: Collection[str]
+    """The spellings of the server's address."""
+    is_limited_to_db_zero: bool = False
+    """Whether the variable ends in /0. The printed address does not, and covers all databases."""
+    has_local_server: bool = False
+
+    def shorten_archive_args(self, args: Sequence[str]) -> Sequence[str]:
+        """Omit the location and server from the arguments of `archive`, which start with a task."""
+        positions = _find_positionals("archive", args)[1:]
+        values = [args[index] for index in positions]
+        if values and values[-1] in self.stores and all(url in self.urls for url in values[:-1]):
+            return [arg for index, arg in enumerate(args) if index not in positions]
+        return args
+
+    def shorten_restore_args(self, args: Sequence[str]) -> Sequence[str]:
+        """Omit the location and server from the arguments of `restore`, except a full restore."""
+        if not args or args[0] not in self.stores:
+            return args
+        if "--into" not in args[:-1]:
+            return args[1:]
+        index = args.index("--into")
+        if "--queue" in args or "--all-queues" in args:
+            needs_address = self.is_limited_to_db_zero
+        else:
+            needs_address = "--to" in args or "--replace" in args
+        if needs_address or args[index + 1] not in self.urls:
+            return args
+        return [*args[1:index], *args[index + 2 :]]
+
+    def can_omit_address(self, verb: str, args: Sequence[str]) -> bool:
+        """Return whether a command only reads, and uses the environment's server by default."""
+        if verb == "doctor":
+            options = set(filter(_OPTION_PATTERN.fullmatch, args))
+            return options <= {"-v", "--verbose", "--queue"}
+        if self.has_local_server or self.is_limited_to_db_zero:
+            return False
+        return _reads_dotenv(verb, args)
+
+
+_backup_defaults: BackupDefaults | None = None
+
+
+def set_backup_defaults(defaults: BackupDefaults | None) -> None:
+    """Set what suggested commands omit. Only the CLI calls this."""
+    global _backup_defaults  # noqa: PLW0603
+    _backup_defaults = defaults
+
+
+@dataclass(frozen=True)
 class Commands:
     """Builds suggested commands for a target. Passwords are never included."""
 
@@ -245,6 +299,14 @@ class Commands:
         """
         if self.implied and self.implied[0] == self.address and _reads_dotenv(verb, words):
             return self.implied[1].sturdis(verb, *words)
+        defaults = None if self.context or "--context" in words else _backup_defaults
+        if defaults and self.address in defaults.urls:
+            if verb == "doctor" and words[:2] in [
+                ("--archive", store) for store in defaults.stores
+            ]:
+                words = words[2:]
+            if defaults.can_omit_address(verb, words):
+                return replace(self, address=None).sturdis(verb, *words)
         name, _space, task = verb.partition(" ")
         target = [self.address] if self.address and name in COMMANDS_WITH_ADDRESS else []
         is_for_master = verb == "cli" and words[:1] != ("sentinel",)
@@ -255,6 +317,10 @@ class Commands:
             target = ["--target", *target]
         options = options_to_args(self._get_options(name))
         rest = _escape_arguments(verb, words)
+        if defaults and verb == "restore":
+            rest = defaults.shorten_restore_args(rest)
+        elif defaults and name == "archive":
+            rest = defaults.shorten_archive_args([*task.split(), *rest])[len(task.split()) :]
         if self.tls.insecure and name in COMMANDS_WITH_TARGET:
             options.append("--tls-insecure")
         is_in_cluster = self.context or "--context" in rest  # its pod has the keys

@@ -11,6 +11,7 @@ from sturdis.model import address as addresses
 from sturdis.model import formats, providers
 from sturdis.model.address import (
     APP_PASSWORD_ENV_VAR,
+    BACKUP_ENV_VAR,
     DEFAULT_TLS,
     MASTER_NAME_ENV_VAR,
     PASSWORD_ENV_VAR,
@@ -44,6 +45,20 @@ DB_ENV_VAR = "REDIS_DB"
 
 APPLICATION_ENV_VARS = (URL_ENV_VAR, HOST_ENV_VAR)
 """The environment variables that read-only commands fall back on, in order."""
+
+# Defaults for the connection options. They apply only to the environment's server.
+PASSWORD_FILE_ENV_VAR = "STURDIS_PASSWORD_FILE"  # noqa: S105  its name, not its value
+TLS_CA_ENV_VAR = "STURDIS_TLS_CA"
+TLS_CERT_ENV_VAR = "STURDIS_TLS_CERT"
+TLS_KEY_ENV_VAR = "STURDIS_TLS_KEY"
+TLS_SERVER_NAME_ENV_VAR = "STURDIS_TLS_SERVER_NAME"
+TLS_INSECURE_ENV_VAR = "STURDIS_TLS_INSECURE"
+OWN_MASTER_NAME_ENV_VAR = "STURDIS_MASTER_NAME"
+
+_TLS_ENV_VARS = (
+    TLS_CA_ENV_VAR, TLS_CERT_ENV_VAR, TLS_KEY_ENV_VAR, TLS_SERVER_NAME_ENV_VAR,
+    TLS_INSECURE_ENV_VAR,
+)  # fmt: skip
 
 ALLOW_EVICTION_ENV_VAR = "STURDIS_ALLOW_EVICTION"
 """Environment variable that allows reads even if they could cause the server to evict jobs."""
@@ -158,6 +173,10 @@ class TargetRequest:
     on_eviction_risk: Callable[[EvictionRisk], None] | None = field(default=None, compare=False)
     """Called after each login, before any key is read. May raise `EvictionRisk.refusal` to abort.
     """
+    prefers_env: bool = False
+    """Whether REDIS_URL and REDIS_HOST come before the local server, regardless of `fallbacks`."""
+    on_insecure_env: Callable[[], None] | None = field(default=None, compare=False)
+    """Called whenever STURDIS_TLS_INSECURE turns off certificate verification."""
 
 
 @dataclass(frozen=True)
@@ -191,14 +210,23 @@ class ResolvedTarget(Struct, frozen=True):
     """
     on_eviction_risk: Callable[[EvictionRisk], None] | None = None
     """See `TargetRequest.on_eviction_risk`."""
+    password_file: str | None = None
+    """The file in STURDIS_PASSWORD_FILE, if the password must be read from it."""
+    has_env_login: bool = False
+    """Whether a suggested command finds the URL's password in the environment."""
 
 
 def resolve_target(
-    request: TargetRequest, environ: Mapping[str, str], found: Sequence[RunningLocalServer]
+    request: TargetRequest,
+    environ: Mapping[str, str],
+    found: Sequence[RunningLocalServer],
+    *,
+    is_dotenv: bool = False,
 ) -> ResolvedTarget:
     """Return the requested server, with its password and TLS files.
 
-    If several local servers are running, the non-ephemeral one is used.
+    If several local servers are running, the non-ephemeral one is used. `is_dotenv` means that the
+    address in `environ` comes from a `.env` file, so it is not the environment's server.
 
     Raises:
         UsageError: The address is invalid (`usage.address`) or is incompatible with
@@ -214,11 +242,7 @@ def resolve_target(
         )
         address = Address(running.at.host, running.at.port)
     else:
-        address = addresses.parse(
-            address_text, origin="" if origin == ORIGIN_COMMAND_LINE else origin
-        )
-        if origin == HOST_ENV_VAR:
-            address = _apply_env_vars(address, environ)
+        address = _parse_address(address_text, origin, environ)
         running = next((server for server in found if server.at.matches_address(address)), None)
     if running is None:
         address = _apply_provider(address, environ)
@@ -228,11 +252,33 @@ def resolve_target(
         request = replace(request, address=address_text)
     if origin in APPLICATION_ENV_VARS:
         request = replace(request, address=address_text)  # suggested commands may change data
-        if password := environ.get(APP_PASSWORD_ENV_VAR):
-            environ = {PASSWORD_ENV_VAR: password} | dict(environ)
-    commands = _build_suggested_commands(request, address)
-    address = _apply_password(_apply_tls(address, request.tls), request, environ)
-    master_name = request.master_name or environ.get(MASTER_NAME_ENV_VAR) or None
+    if address_text is None and environ.get(BACKUP_ENV_VAR) and find_server_env_var(environ):
+        # Without an address, a suggested `doctor` would use the environment's server.
+        request = replace(request, address=str(address))
+    env_server = None if is_dotenv or address_text is None else find_env_server(environ)
+    if env_server and not is_env_server(address, env_server):
+        env_server = None
+    variables = environ if env_server else {}
+    has_env_login = env_server is not None and _has_env_login(address, env_server, environ)
+    url_password = None if has_env_login else address.password
+    password_file = _select_password_file(address, origin, request, variables)
+    address = _apply_password(
+        _apply_tls_env_vars(address, request.tls, variables), request, environ
+    )
+    if request.password is None and (password_file or address.password is None):
+        if env_server and origin == ORIGIN_COMMAND_LINE:
+            address = _copy_env_login(address, env_server, environ)
+        elif origin in APPLICATION_ENV_VARS:
+            address = _offer_password(address, environ.get(APP_PASSWORD_ENV_VAR))
+    elif address.username_offered:  # REDIS_USERNAME does not belong to this password
+        address = replace(address, username=None)
+    commands = _build_suggested_commands(request, replace(address, password=url_password))
+    master_name = (
+        request.master_name
+        or variables.get(OWN_MASTER_NAME_ENV_VAR)
+        or environ.get(MASTER_NAME_ENV_VAR)
+        or None
+    )
     return ResolvedTarget(
         address=address,
         running=running,
@@ -241,7 +287,120 @@ def resolve_target(
         master_name=master_name,
         on_billed=request.on_billed,
         on_eviction_risk=request.on_eviction_risk,
+        password_file=password_file,
+        has_env_login=has_env_login,
     )
+
+
+def find_server_env_var(environ: Mapping[str, str]) -> str | None:
+    """Return the name of the variable that specifies the environment's server, if any."""
+    if TARGET_ENV_VAR in environ:
+        return TARGET_ENV_VAR
+    return next(filter(environ.get, APPLICATION_ENV_VARS), None)
+
+
+def find_env_server(environ: Mapping[str, str]) -> Address | None:
+    """Return the address of the environment's server, or None if it is unset or invalid."""
+    try:
+        text, origin = _select_address(TargetRequest(prefers_env=True), environ, ())
+        if text is None:
+            return None
+        address = _parse_address(text, origin, environ)
+    except UsageError:
+        return None
+    has_password = _has_separate_password(origin, environ) or environ.get(PASSWORD_ENV_VAR)
+    return address.with_userinfo_as_username() if has_password else address
+
+
+def _has_separate_password(origin: str, environ: Mapping[str, str]) -> bool:
+    return bool(
+        environ.get(PASSWORD_FILE_ENV_VAR)
+        or (origin in APPLICATION_ENV_VARS and environ.get(APP_PASSWORD_ENV_VAR))
+    )
+
+
+def is_env_server(address: Address, env_server: Address) -> bool:
+    """Return whether an address has the scheme, host, port and user of the environment's server."""
+    # The URL itself has no user, or what looks like one may be the password.
+    may_omit_user = env_server.username_offered or env_server.lone_user
+    return str(address.without_login()) == str(env_server.without_login()) and (
+        address.username == env_server.username or (may_omit_user and address.username is None)
+    )
+
+
+def _parse_address(text: str, origin: str, environ: Mapping[str, str]) -> Address:
+    address = addresses.parse(text, origin="" if origin == ORIGIN_COMMAND_LINE else origin)
+    if origin == HOST_ENV_VAR:
+        return _apply_env_vars(address, environ)
+    user = environ.get(USER_ENV_VAR, "").strip().strip("'\"")
+    has_login = address.username or address.password
+    if origin == URL_ENV_VAR and user and not has_login and _has_separate_password(origin, environ):
+        return replace(address, username=user, username_offered=True)
+    return address
+
+
+def _has_env_login(address: Address, env_server: Address, environ: Mapping[str, str]) -> bool:
+    """Return whether an address would get the same password if it were typed without one."""
+    env_password = environ.get(PASSWORD_ENV_VAR) or env_server.with_userinfo_as_password().password
+    return address.with_userinfo_as_password().password == env_password
+
+
+def _copy_env_login(address: Address, env_server: Address, environ: Mapping[str, str]) -> Address:
+    password = env_server.password
+    if password is None and TARGET_ENV_VAR not in environ:
+        password = environ.get(APP_PASSWORD_ENV_VAR)
+    if env_server.lone_user and address.username is None:
+        return _offer_password(address, env_server.username)
+    if env_server.username_offered:
+        address = replace(address, username=env_server.username, username_offered=True)
+    return _offer_password(address, password)
+
+
+def _offer_password(address: Address, password: str | None) -> Address:
+    if not password:
+        return address
+    logger.debug("password: from the environment")
+    return replace(address, password=password, password_offered=True)
+
+
+def _select_password_file(
+    address: Address, origin: str, request: TargetRequest, variables: Mapping[str, str]
+) -> str | None:
+    path = variables.get(PASSWORD_FILE_ENV_VAR)
+    if not path or request.password is not None:
+        return None
+    if address.password is None:
+        return path
+    if origin == ORIGIN_COMMAND_LINE:
+        return None
+    raise UsageError(
+        "usage",
+        "two passwords were given",
+        why=f"{origin} contains a password, and {PASSWORD_FILE_ENV_VAR} is set too",
+        do=f"remove the password from {origin}, or unset {PASSWORD_FILE_ENV_VAR}",
+    )
+
+
+def _apply_tls_env_vars(address: Address, options: Tls, variables: Mapping[str, str]) -> Address:
+    """Apply the TLS options, which take precedence over the variables that they conflict with."""
+    ca, cert, key, server_name, insecure = (variables.get(name) or None for name in _TLS_ENV_VARS)
+    is_insecure = BOOLEAN_ENV_VALUES.get((insecure or "").strip().lower())
+    if is_insecure is None:
+        raise _invalid_env_var_error(TLS_INSECURE_ENV_VAR, "true or false")
+    tls = options
+    if tls.ca is None and not tls.insecure:
+        tls = replace(tls, ca=ca, insecure=is_insecure)
+    if tls.cert is None:
+        tls = replace(tls, cert=cert, key=key if tls.key is None else tls.key)
+    if tls.server_name is None:
+        tls = replace(tls, server_name=server_name)
+    try:
+        return _apply_tls(address, tls)
+    except UsageError as error:
+        if tls != options:
+            names = ", ".join(filter(variables.get, _TLS_ENV_VARS))
+            error.why = f"{error.why}. TLS options are set by {names}"
+        raise
 
 
 BOOLEAN_ENV_VALUES = dict.fromkeys(("true", "1", "yes", "on", "{}"), True) | dict.fromkeys(
@@ -294,7 +453,8 @@ def _select_address(
     if TARGET_ENV_VAR in environ and _find_inherited_server(environ, local_servers) is None:
         return environ[TARGET_ENV_VAR], TARGET_ENV_VAR
     usable = [name for name in _get_fallback_env_vars(request) if environ.get(name)]
-    if local_servers or not usable:
+    skips_local_servers = request.prefers_env and TARGET_ENV_VAR not in environ
+    if not usable or (local_servers and not skips_local_servers):
         return None, ORIGIN_LOCAL_SERVER
     if usable[0] == HOST_ENV_VAR:
         host = environ[HOST_ENV_VAR]
@@ -304,6 +464,8 @@ def _select_address(
 
 
 def _get_fallback_env_vars(request: TargetRequest) -> Sequence[str]:
+    if request.prefers_env:
+        return APPLICATION_ENV_VARS
     if request.fallbacks is not None:
         return request.fallbacks
     return () if request.verb[0] in MUTATING_COMMANDS else (URL_ENV_VAR,)
@@ -366,14 +528,10 @@ def _apply_password(
     address: Address, request: TargetRequest, environ: Mapping[str, str]
 ) -> Address:
     if request.password is None:
-        default = environ.get(PASSWORD_ENV_VAR)
         if address.password is not None:
             logger.debug("password: from the address")
             return address
-        if not default:
-            return address
-        logger.debug("password: from the environment")
-        return replace(address, password=default, password_offered=True)
+        return _offer_password(address, environ.get(PASSWORD_ENV_VAR))
     if address.password is not None:
         raise UsageError(
             "usage",

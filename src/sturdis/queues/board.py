@@ -146,7 +146,7 @@ def _build_ioredis_options(address: Address) -> dict[str, object]:
     if address.username:
         options["username"] = address.username
     if address.password is not None:
-        options["password"] = address.password
+        options["password"] = address.current_password
     if address.tls is not None:
         files = {"cert": address.tls.cert, "key": address.tls.key}
         tls: dict[str, object] = {

@@ -224,7 +224,7 @@ def test_advice_has_the_options_of_a_target_but_never_its_password():
     tls = Tls("ca.pem", "cert.pem", "key.pem")
     chosen = target.resolve_target(TargetRequest(tls=tls), environ, [])
     files = "--tls-ca ca.pem --tls-cert cert.pem --tls-key key.pem"
-    target_args = "rediss://h:6379 --password-file -"
+    target_args = "rediss://h:6379"
     assert chosen.commands.redis("ping") == f"sturdis cli {target_args} {files} ping"
     typed = Commands(password_file="/run/my secret")
     secret = TargetRequest(password="s3cr3t", commands=typed)

@@ -201,3 +201,11 @@ def test_missing_socket_is_unreachable():
         result = ping(f"unix://{socket}")
     assert (result.returncode, error_code(result)) == (13, "target.unreachable")
     assert "No such file" in result.stderr
+
+
+def test_tls_variables_apply_to_the_environments_server(tls_server, authority):
+    for name, value in (("STURDIS_TLS_CA", authority.ca), ("STURDIS_TLS_INSECURE", "true")):
+        environ = {**os.environ, "REDIS_URL": tls_server.url, name: str(value)}
+        result = sturdis("cli", tls_server.url, "ping", env=environ)
+        assert result.stdout == "PONG\n"
+        assert (f"{name} skips certificate verification" in result.stderr) == (value == "true")

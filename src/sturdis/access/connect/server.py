@@ -62,6 +62,13 @@ def locate(
         resolved = _from_dotenv(request, Path(request.dotenv))
         request.on_dotenv(f"Using {resolved.address} from {resolved.origin}")
     logger.debug("address: %s, from %s", resolved.address.without_login(), resolved.origin)
+    tls = resolved.address.tls
+    if tls and tls.insecure and not request.tls.insecure and request.on_insecure_env:
+        request.on_insecure_env()
+    if resolved.password_file:
+        password = passwords.load_rotating_password(resolved.password_file)
+        address = replace(resolved.address, password=password, password_offered=False)
+        return structs.replace(resolved, address=address)
     if resolved.running and resolved.running.at.password_file and resolved.address.password is None:
         with suppress(AccessError):  # the login then asks for the password
             password = passwords.read_password(resolved.running.at.password_file).password
@@ -77,7 +84,9 @@ def _from_dotenv(request: TargetRequest, path: Path) -> ResolvedTarget:
         # Suggested commands that change data do not read the file, so they ask for the password.
         request = replace(request, commands=replace(request.commands, password_file="-"))  # noqa: S106
     try:
-        resolved = resolve_target(replace(request, dotenv=None), {**os.environ, **variables}, ())
+        resolved = resolve_target(
+            replace(request, dotenv=None), {**os.environ, **variables}, (), is_dotenv=True
+        )
     except UsageError as error:
         error.what = f"{path}: {error.what}"
         raise
@@ -117,8 +126,11 @@ def connect_resolved(found: ResolvedTarget, identity: LoginResult | None = None)
     )
     # Only logging in reveals whether a single value before the @ is a username or a password.
     if found.address.lone_user and commands.address:
-        password_file = "-" if address.username is None else commands.password_file
+        is_password = address.username is None and not address.username_offered
+        password_file = "-" if is_password and not found.has_env_login else commands.password_file
         commands = replace(commands, address=str(requested_address), password_file=password_file)
+    if found.address.username_offered and commands.address:  # the user may have been dropped
+        commands = replace(commands, address=str(requested_address))
     if requested_address != address:  # suggest the sentinel's address, which survives a failover
         commands = replace(
             commands,

@@ -7,10 +7,13 @@ import stat
 import sys
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache, partial
+from pathlib import Path
 from typing import BinaryIO
 
 from sturdis.access import system
 from sturdis.errors import AccessError
+from sturdis.model.address import RotatingPassword
 
 STDIN_PATH = "-"
 """Path for standard input. On a terminal, the password is prompted for without echo."""
@@ -55,6 +58,31 @@ def read_password(path: str) -> PasswordFile:
         raise _unreadable_password_error(
             path, getattr(error, "strerror", None) or "no password was entered"
         ) from error
+
+
+def follow_rotation(path: str, password: str) -> str:
+    """Make every login reread the file that `password` came from, unless it is a pipe."""
+    if path == STDIN_PATH or not Path(path).is_file():
+        return password
+    # Symbolic links are not resolved, because Kubernetes rotates a Secret by replacing one.
+    return RotatingPassword.create(password, partial(_reread_password, Path(path).absolute()))
+
+
+@cache  # a long-running command resolves its server repeatedly, also while the file is missing
+def load_rotating_password(path: str) -> str:
+    """Return the password in a file, as `follow_rotation` does.
+
+    Raises:
+        AccessError: `access.unreadable`.
+    """
+    return follow_rotation(path, read_password(path).password)
+
+
+def _reread_password(path: Path) -> str | None:
+    try:
+        return read_password(str(path)).password if path.is_file() else None
+    except (AccessError, OSError):
+        return None
 
 
 def read_new_password(path: str) -> str:

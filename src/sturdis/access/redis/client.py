@@ -31,7 +31,7 @@ from sturdis.access.redis.requests import create_request_log
 from sturdis.errors import AccessError, SturdisError, TargetError
 from sturdis.model import providers
 from sturdis.model import replies as infos
-from sturdis.model.address import Address
+from sturdis.model.address import Address, RotatingPassword
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Unavailable
@@ -174,19 +174,35 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
 
     def _log_in(self) -> None:
         """Authenticate, and select the database."""
-        username = self._address.username
-        password = self._address.password
-        if username or password:  # a user may have no password
-            secret = (password or "").encode(errors="surrogateescape")
-            reply = self.call("AUTH", *([username] if username else []), secret)
-            if isinstance(reply, ErrorReply) and "wrong number of arguments" in reply.text:
-                reply = self.call("AUTH", secret)  # before Redis 6 there are no users
-            if isinstance(reply, ErrorReply):
-                raise auth_failed_error(self._address, reply)
+        if self._address.username or self._address.password:  # a user may have no password
+            self._authenticate(self._address.username, self._address.password or "")
         if self._address.db:
             reply = self.call("SELECT", self._address.db)
             if isinstance(reply, ErrorReply):
                 raise setup_rejected_error(self._address, reply)
+
+    def _authenticate(self, username: str | None, password: str) -> None:
+        if not isinstance(password, RotatingPassword):
+            self._send_auth(username, password)
+            return
+        candidates = password.list_candidates()
+        for candidate in candidates:
+            try:
+                self._send_auth(username, candidate)
+            except AccessError:
+                if candidate == candidates[-1]:
+                    raise
+            else:
+                password.record_accepted(candidate)
+                return
+
+    def _send_auth(self, username: str | None, password: str) -> None:
+        secret = password.encode(errors="surrogateescape")
+        reply = self.call("AUTH", *([username] if username else []), secret)
+        if isinstance(reply, ErrorReply) and "wrong number of arguments" in reply.text:
+            reply = self.call("AUTH", secret)  # before Redis 6 there are no users
+        if isinstance(reply, ErrorReply):
+            raise auth_failed_error(self._address, reply)
 
     @property
     def address(self) -> Address:
@@ -429,6 +445,9 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
         self.close()
 
 
+_NO_PASSWORD_REPLIES = ("without any password configured", "but no password is set")
+
+
 def resolve_credentials(address: Address) -> Address:
     """Return the address with credentials that the server accepts.
 
@@ -455,9 +474,13 @@ def resolve_credentials(address: Address) -> Address:
     try:
         RedisConnection(address, life_seconds=REPLY_TIMEOUT_SECONDS).close()
     except AccessError as error:
-        if not (
-            address.password_offered and "without any password configured" in error.server_text
-        ):
+        if address.username and address.username_offered:
+            try:
+                return resolve_credentials(replace(address, username=None))
+            except AccessError:
+                raise error from None
+        is_open = any(text in error.server_text for text in _NO_PASSWORD_REPLIES)
+        if not (address.password_offered and is_open):
             raise
         address = replace(address, password=None, password_offered=False)
         RedisConnection(address, life_seconds=REPLY_TIMEOUT_SECONDS).close()

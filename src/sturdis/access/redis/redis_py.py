@@ -29,7 +29,7 @@ def create_client(address: Address, **settings: Any) -> "Redis":
 
 def build_client_options(address: Address) -> dict[str, Any]:
     """Build redis-py options for an address. Use `create_client` to set a TLS server name."""
-    password = address.password
+    password = address.current_password
     settings: dict[str, Any] = {
         "db": address.db,
         "username": address.username,

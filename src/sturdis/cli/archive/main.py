@@ -29,7 +29,8 @@ def command() -> None:
     """Back up continuously to a directory or a bucket.
 
     STORE is the backup location: a directory, s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or
-    gs://BUCKET/PREFIX. It defaults to the local server's backup.
+    gs://BUCKET/PREFIX. It defaults to $STURDIS_BACKUP, and then to the local server's backup.
+    With $STURDIS_BACKUP, TARGET defaults to $STURDIS_TARGET, $REDIS_URL or $REDIS_HOST.
 
     Credentials come from the provider's usual environment variables: AWS_*, AZURE_STORAGE_* or
     GOOGLE_*. For other S3-compatible providers, set AWS_ENDPOINT_URL.

@@ -4,9 +4,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-from click.core import ParameterSource
 
 from sturdis.access.local import clock
+from sturdis.cli.archive.options import BackupSourceArgs
 from sturdis.cli.shared import in_cluster, screen
 from sturdis.cli.shared.options import (
     AGE,
@@ -105,14 +105,11 @@ def command(
 
     policy = RestorePolicy(flags["include_removed"], flags["new_ids"], flags["rerun_active"])
     request = missing.MissingRequest(store, clock.now_ms() - round(1000 * since), server, policy)
-    uses_local_backup = (
-        click.get_current_context().get_parameter_source("store") is ParameterSource.DEFAULT
-    )
+    source = BackupSourceArgs.from_context(store, target, reach)
     live_server = None
     advice = BackupCommandBuilder(store)
     backup = open_backup(store)
-    if target is not None or uses_local_backup:
-        target_request = reach.server(output, target, "archive", "missing", store)
+    if target_request := source.resolve_optional_server(output, "missing"):
         live_server = at_address(target_request, reads_only=True)
         advice = BackupCommandBuilder.from_server(store, live_server)
     with signals.interrupt_on_signal():

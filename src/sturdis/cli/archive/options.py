@@ -2,12 +2,13 @@
 
 import functools
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
 
+from sturdis.cli.shared import backup_env
 from sturdis.cli.shared.in_cluster import cluster_options
 from sturdis.cli.shared.options import (
     Command,
@@ -31,14 +32,27 @@ class BackupSourceArgs:
     reach: ConnectionOptions
     is_of_up: bool = False
     """Whether STORE was omitted and defaulted to the local server's backup."""
+    is_from_env: bool = False
+    """Whether STORE was omitted and defaulted to STURDIS_BACKUP."""
+
+    @classmethod
+    def from_context(
+        cls, store: str, target: str | None, reach: ConnectionOptions
+    ) -> "BackupSourceArgs":
+        """Create the arguments for the current command, noting where STORE came from."""
+        ctx = click.get_current_context()
+        is_of_up = ctx.get_parameter_source("store") is ParameterSource.DEFAULT
+        return cls(store, target, reach, is_of_up, backup_env.is_store_from_env(ctx))
 
     def server(self, output: Output, verb: str) -> "TargetRequest":
         """Resolve the target server for an `archive` subcommand."""
-        return self.reach.server(output, self.target, "archive", verb, self.store)
+        reach = replace(self.reach, prefers_env=self.is_from_env or verb == "run")
+        return reach.server(output, self.target, "archive", verb, self.store)
 
     def resolve_optional_server(self, output: Output, verb: str) -> "TargetRequest | None":
         """Resolve the target server, or return None if only a backup location was given."""
-        return self.server(output, verb) if self.target is not None or self.is_of_up else None
+        has_default = self.is_of_up or (self.is_from_env and backup_env.has_default_server())
+        return self.server(output, verb) if self.target is not None or has_default else None
 
 
 def store_options(command: Command) -> Command:
@@ -52,7 +66,7 @@ def source_options(
     """Add backup location and server options to a `TargetCommand`, passed as `source`.
 
     Args:
-        needs_store: Whether the backup location is required.
+        needs_store: Whether the backup location is required, unless STURDIS_BACKUP is set.
         in_cluster: Whether the command accepts `--context`.
     """
 
@@ -65,11 +79,14 @@ def source_options(
             reach: ConnectionOptions,
             **options: Any,
         ) -> Any:
-            origin = click.get_current_context().get_parameter_source("store")
-            source = BackupSourceArgs(store, target, reach, origin is ParameterSource.DEFAULT)
+            source = BackupSourceArgs.from_context(store, target, reach)
             return command(*arguments, source=source, **options)
 
-        argument = click.argument("store", metavar="STORE") if needs_store else store_argument
+        argument = (
+            click.argument("store", cls=backup_env.StoreArgument, metavar="STORE")
+            if needs_store
+            else store_argument
+        )
         decorated = key_option(connection_options(argument(wrapper)))
         return cluster_options(decorated) if in_cluster else decorated
 

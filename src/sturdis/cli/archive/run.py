@@ -48,7 +48,7 @@ EXPORT_FALLBACK_CODES = (
 Either replication is unavailable or the existing backup already uses export mode."""
 
 
-@click.command("run", cls=TargetCommand, needs_target=True)
+@click.command("run", cls=TargetCommand, needs_target=True, uses_env_server=True)
 @click.option(
     "--exports",
     is_flag=True,

@@ -1,6 +1,6 @@
 """`sturdis doctor`: diagnose problems and suggest fixes."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -11,6 +11,7 @@ from sturdis.cli.doctor import copies as doctor_copies
 from sturdis.cli.doctor import kubernetes as doctor_kubernetes
 from sturdis.cli.doctor import logs as doctor_logs
 from sturdis.cli.doctor import server_fixes
+from sturdis.cli.shared import backup_env
 from sturdis.cli.shared.expect import collect_queue_rules, expect_option, warn_about_typos
 from sturdis.cli.shared.ignore import collect_ignore_rules, ignore_option, warn_about_unused_rules
 from sturdis.cli.shared.options import (
@@ -61,7 +62,8 @@ if TYPE_CHECKING:
 @click.option(
     "--archive",
     metavar="STORE",
-    help="Also check that this backup is current, and look for lost jobs.",
+    help="Also check that this backup is current, and look for lost jobs (default: "
+    "$STURDIS_BACKUP, unless you pass another server).",
 )
 @key_option
 @ignore_option
@@ -153,6 +155,9 @@ def command(
         options.validate_queue_filter(html=html is not None)
     spec = load_explicit_spec(spec_file, environment)
     commands = make_command_builder(spec_file, environment)
+    if archive is None and data is None and where.context is None:
+        archive = backup_env.find_backup_of(target)
+        reach = replace(reach, prefers_env=archive is not None)
     request = (
         _make_placeholder_target()
         if data

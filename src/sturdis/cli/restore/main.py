@@ -1,5 +1,6 @@
 """`sturdis restore`: point-in-time restore of a whole server or individual queues."""
 
+import dataclasses
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -12,7 +13,7 @@ from click.core import ParameterSource
 from sturdis.access.local import clock
 from sturdis.cli.restore import replace as restore_replace
 from sturdis.cli.restore.restore_options import RestoreOptions
-from sturdis.cli.shared import in_cluster, screen
+from sturdis.cli.shared import backup_env, in_cluster, screen
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.options import (
     connection_options,
@@ -27,6 +28,7 @@ from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copy_progress, spinner
 from sturdis.cli.shared.targets import (
     TargetCommand,
+    announce_server,
     multiple_targets_error,
     reject_address_like_args,
 )
@@ -39,6 +41,7 @@ if TYPE_CHECKING:
     from sturdis.cli.restore.recovery import QueueRestoreSession
     from sturdis.data.restore.plan import RequestedPoint
     from sturdis.data.restore.points import ResolvedPoint
+    from sturdis.data.restore.queues.offer import RestoreOffer
     from sturdis.data.restore.run import RestoreDestination, RestoreResult
 
 _QUEUE_OPTIONS = ("include_removed", "new_ids", "rerun_active", "again", "release", "only")
@@ -150,6 +153,9 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
 
     If --into is a directory or an empty server, all data is restored. When you restore an earlier
     point in time, the queues are paused, because jobs that have finished since would run again.
+
+    STORE defaults to $STURDIS_BACKUP. Lost jobs are then restored into $STURDIS_TARGET, $REDIS_URL
+    or $REDIS_HOST. A full restore always requires --into.
     """
     from sturdis.data.restore import plan
 
@@ -158,10 +164,13 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
         raise multiple_targets_error(ctx)
     is_server = target is not None or "://" in (place or "")
     place = place if target is None else target
-    reach = options.pop("reach")
+    uses_env = place is None and backup_env.is_store_from_env(ctx)
+    reach = dataclasses.replace(options.pop("reach"), prefers_env=uses_env)
     # Cached because it may print warnings and prompt for the password.
     request = cache(lambda: reach.server(output, place, "restore", options["store"]))
-    opts = RestoreOptions(place=place, is_server=is_server, target=request, **options)
+    opts = RestoreOptions(
+        place=place, is_server=is_server, target=request, uses_env=uses_env, **options
+    )
     requested_point = plan.parse_moment(opts.moment, clock.now_ms())
     has_point = ctx.get_parameter_source("moment") is ParameterSource.COMMANDLINE
     if opts.loss:
@@ -171,6 +180,8 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
         return _make_queue_restorer(output, opts).restore_queues(requested_point)
     if is_server and not (has_point or opts.replace):
         return _restore_all_or_losses(output, opts)
+    if uses_env and not (has_point or opts.replace) and backup_env.has_default_server():
+        return _restore_env_losses(output, opts)
     if error := _queue_required_error(opts):
         raise error
     _require_destination(opts)
@@ -250,6 +261,38 @@ def _restore_all_or_losses(output: Output, opts: RestoreOptions) -> int:
                 if loss_offer.losses:
                     output.info(listing.format_losses(loss_offer) + "\n")
                 return finish()
+    return _offer_losses(output, opts, listing, loss_offer, latest)
+
+
+def _restore_env_losses(output: Output, opts: RestoreOptions) -> int:
+    """Offer to restore the losses of the environment's server, but never all of its data."""
+    from sturdis.data.restore.queues import offer
+
+    listing = _find_losses(output, opts, None)
+    obstacle = UsageError(
+        "usage",
+        "no destination was given",
+        why="it requires --into",
+        do="add --into DIR or --into redis://HOST:PORT",
+    )
+    loss_offer = offer.build_offer(listing.status, obstacle, is_agreed=opts.yes)
+    if loss_offer.losses:
+        return _offer_losses(output, opts, listing, loss_offer, {})
+    if output.json:
+        output.print_json(listing.to_dict(loss_offer))
+    else:
+        output.text(listing.format_losses(loss_offer))
+    return OK
+
+
+def _offer_losses(
+    output: Output,
+    opts: RestoreOptions,
+    listing: "LossListView",
+    loss_offer: "RestoreOffer",
+    latest: dict[str, object] | None,
+) -> int:
+    """Restore the losses that the user selects, or only list them if nobody can be asked."""
     if not loss_offer.losses or opts.yes or output.json or not cli_output.can_prompt():
         if not opts.dry_run:
             return listing.print_without_restoring(output, loss_offer)
@@ -309,6 +352,8 @@ def _find_losses(
 
     try:
         server = at_address(opts.target())
+        if opts.uses_env:
+            announce_server(output, server)
         with spinner("Looking for lost jobs"):
             status = open_backup(opts.store).status(
                 server, BackupCommandBuilder.from_server(opts.store, server), "restore"

@@ -104,7 +104,11 @@ class QueueRestoreSession:
             if not all(any(loss.has_id(name) for loss in known_losses) for name in ids):
                 status = self._backup.status(server, advice, "restore")
         if losses := by_loss.select_losses(status, opts.loss):
-            return self.restore_losses(losses, in_all_databases=False)
+            # A suggested command omits an address that covers all databases even if REDIS_URL
+            # ends in /0.
+            has_default_db = opts.uses_env and server is not None and server.address.db == 0
+            is_by_id = by_loss.ALL_LOSSES not in opts.loss
+            return self.restore_losses(losses, in_all_databases=has_default_db and is_by_id)
         if self._output.json:
             problems = [str(fault) for fault in status.faults]
             self._output.print_json(self._results_to_dict([]) | {"stuck": [], "problems": problems})

@@ -35,6 +35,8 @@ class RestoreOptions:
     yes: bool
     target: Callable[[], "TargetRequest"]
     """Callback that resolves `place` to a server, falling back to the default server."""
+    uses_env: bool = False
+    """Whether both the backup location and the server come from the environment."""
 
     def to_rerun_args(self) -> list[str]:
         """Return the arguments to carry over into suggested restore commands."""

@@ -10,7 +10,7 @@ from sturdis.model.target import ALLOW_EVICTION_ENV_VAR, BOOLEAN_ENV_VALUES, Evi
 BULK_READ_COMMANDS = frozenset((
     "archive missing", "archive run", "doctor", "migrate", "queues check", "queues clean",
     "queues export", "queues find", "queues memory", "queues promote", "queues remove",
-    "queues repair", "queues retry", "restore", "verify", "watch",
+    "queues repair", "queues retry", "protect", "restore", "verify", "watch",
 ))  # fmt: skip
 """Commands that can read many keys and therefore print the eviction warning."""
 

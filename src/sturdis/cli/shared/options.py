@@ -3,13 +3,13 @@
 import functools
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from sturdis.cli.shared import completion, cost, recorded_spec
+from sturdis.cli.shared import backup_env, completion, cost, recorded_spec
 from sturdis.cli.shared.help import SharedOption
 from sturdis.cli.shared.output import Output
 from sturdis.errors import UsageError
@@ -88,8 +88,10 @@ def _get_default_store() -> str | None:
     return archives.detect_backup_location(_get_server_argument())
 
 
-store_argument = click.argument("store", metavar="[STORE]", default=_get_default_store)
-"""The STORE argument, which defaults to the local server's backup location."""
+store_argument = click.argument(
+    "store", cls=backup_env.StoreArgument, metavar="[STORE]", default=_get_default_store
+)
+"""The STORE argument, which defaults to STURDIS_BACKUP, then to the local server's backup."""
 
 
 def key_option(command: Command) -> Command:
@@ -109,6 +111,7 @@ def key_option(command: Command) -> Command:
             key_files, local_recipients = archives.detect_encryption_keys(_get_server_argument())
             recipients = (*local_recipients, *(recipients or keys.get_recipients()))
         with keys.using_keys(*key_files, recipients=recipients):
+            backup_env.shorten_suggested_commands()
             return command(*arguments, **kwargs)
 
     with_recipients = click.option(
@@ -249,6 +252,13 @@ class ContextName(_StringParamType):
 CONTEXT = ContextName()
 
 
+def _warn_about_insecure_tls(output: Output, setting: str) -> None:
+    output.warning(
+        f"{setting} skips certificate verification. Anyone who can intercept the "
+        "connection can read your password and jobs."
+    )
+
+
 def _announce_unused_url(output: Output, request: "TargetRequest | ClusterRequest") -> None:
     from sturdis.model.target import APPLICATION_ENV_VARS
 
@@ -265,6 +275,10 @@ class ConnectionOptions:
     password_file: str | None
     tls: Tls
     master_name: str | None = None
+    prefers_env: bool = False
+    """Whether the environment's server comes before a local server, and `.env` is ignored."""
+    _passwords: dict[str, str] = field(default_factory=dict, compare=False, repr=False)
+    """Passwords by file. A command may build several requests, but can read a pipe only once."""
 
     def server(
         self, output: Output, address: str | None, *verb: str, typed: Commands = DEFAULT_COMMANDS
@@ -283,7 +297,7 @@ class ConnectionOptions:
         """
         from sturdis.access.local import dotenv
         from sturdis.cli.shared.eviction_guard import EvictionGuard
-        from sturdis.model.target import TargetRequest
+        from sturdis.model.target import TLS_INSECURE_ENV_VAR, TargetRequest
 
         if address is not None and addresses.parse(address).password is not None:
             output.warning(
@@ -291,23 +305,25 @@ class ConnectionOptions:
                 f"{PASSWORD_ENV_VAR} instead of the address."
             )
         if self.tls.insecure:
-            output.warning(
-                "--tls-insecure skips certificate verification. Anyone who can intercept the "
-                "connection can read your password and jobs."
-            )
+            _warn_about_insecure_tls(output, "--tls-insecure")
+        backup_env.shorten_suggested_commands()
+        prefers_env = self.prefers_env or verb[:1] == ("protect",)
         commands = replace(typed, password_file=self.password_file)
-        password = self._read_password(output)
         request = TargetRequest(
             address=address,
-            password=password,
+            password=self._load_password(output),
             tls=self.tls,
             commands=commands,
             verb=verb,
             master_name=self.master_name,
             on_billed=cost.make_cost_reporter(output, verb),
-            dotenv=dotenv.find_server_env_file() if address is None else None,
+            dotenv=dotenv.find_server_env_file() if address is None and not prefers_env else None,
             on_dotenv=functools.cache(output.info),  # print the message only once
             on_eviction_risk=EvictionGuard(output, verb),
+            prefers_env=prefers_env,
+            on_insecure_env=functools.cache(
+                lambda: _warn_about_insecure_tls(output, TLS_INSECURE_ENV_VAR)
+            ),
         )
         _announce_unused_url(output, request)
         return request
@@ -360,6 +376,16 @@ class ConnectionOptions:
             )
         commands = replace(typed, password_file=self.password_file)
         return ClusterRequest(where.context, where.namespace, self._read_password(output), commands)
+
+    def _load_password(self, output: Output) -> str | None:
+        from sturdis.access.local import passwords
+
+        if (path := self.password_file) is None:
+            return None
+        if path not in self._passwords:
+            password = self._read_password(output) or ""
+            self._passwords[path] = passwords.follow_rotation(path, password)
+        return self._passwords[path]
 
     def _read_password(self, output: Output) -> str | None:
         if self.password_file is None:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
+from sturdis.cli.shared import backup_env
 from sturdis.cli.shared.help import SharedOption, SturdisCommand
 from sturdis.cli.shared.output import Output
 from sturdis.errors import UsageError
@@ -23,6 +24,9 @@ TARGETS_HELP = (
     "Without an address, a command uses $STURDIS_TARGET, and then the local server started by "
     f"`{sturdis()} up`. Read-only commands then also try $REDIS_URL, $REDIS_HOST, .env.local and "
     ".env.\n"
+    "\n"
+    "If $STURDIS_BACKUP is set and you pass no backup location, `archive`, `restore` and `doctor` "
+    "use that backup. They then try $REDIS_URL and $REDIS_HOST before the local server.\n"
     "\n"
     "With --context, a command connects to the deployment that your config file describes, in "
     "that Kubernetes cluster.\n"
@@ -48,12 +52,20 @@ class TargetCommand(SturdisCommand):
 
     If the command has other arguments, the target is the one with a Redis scheme before `--`. No
     scheme is needed if the position is unambiguous: the command has no other arguments, or requires
-    a target.
+    a target. A required target can be omitted if STORE comes from STURDIS_BACKUP, or, with
+    `uses_env_server`, if the environment specifies a server.
     """
 
-    def __init__(self, *arguments: Any, needs_target: bool = False, **options: Any) -> None:
+    def __init__(
+        self,
+        *arguments: Any,
+        needs_target: bool = False,
+        uses_env_server: bool = False,
+        **options: Any,
+    ) -> None:
         super().__init__(*arguments, **options)
         self._needs_target = needs_target
+        self._uses_env_server = uses_env_server
         self.params.insert(0, _target_option())
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
@@ -95,7 +107,11 @@ class TargetCommand(SturdisCommand):
             ctx, [*(f"{TARGET_FLAG}={args[index]}" for index in targets), *other_args]
         )
         if self._needs_target and not (
-            target_count or "--context" in option_names or ctx.resilient_parsing
+            target_count
+            or "--context" in option_names
+            or ctx.resilient_parsing
+            or backup_env.is_store_from_env(ctx)
+            or (self._uses_env_server and backup_env.has_env_server())
         ):
             raise click.MissingParameter(ctx=ctx, param_hint="'TARGET'", param_type="argument")
         return rest

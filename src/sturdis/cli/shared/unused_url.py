@@ -72,11 +72,7 @@ def explain(
 def _address_from_env(environ: Mapping[str, str]) -> Address | None:
     """Return the server address from the application's environment variables, or None."""
     variables = {name: value for name, value in environ.items() if name != TARGET_ENV_VAR}
-    request = TargetRequest(fallbacks=targets.APPLICATION_ENV_VARS)
-    try:
-        return targets.resolve_target(request, variables, ()).address
-    except SturdisError:
-        return None
+    return targets.find_env_server(variables)
 
 
 def _is_same_server(env_address: Address, target: targets.ResolvedTarget) -> bool:

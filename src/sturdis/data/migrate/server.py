@@ -251,7 +251,7 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         """Return the settings that a replica needs to connect to this server."""
         return {
             "masteruser": self.usual.username or "",
-            "masterauth": self.usual.password or "",
+            "masterauth": self.usual.current_password or "",
             "tls-replication": "no" if self.usual.tls is None else "yes",
         }
 

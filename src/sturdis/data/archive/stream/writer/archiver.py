@@ -28,6 +28,7 @@ from sturdis.data.archive.stream.writer.archiver_state import (
 from sturdis.data.archive.stream.writer.integrity import ChainMonitor
 from sturdis.data.archive.stream.writer.session import RETRY_SECONDS, ReplicationSession
 from sturdis.errors import ArchiveError, SturdisError
+from sturdis.model.address import RotatingPassword
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -88,9 +89,7 @@ class Archiver(ArchiverState):
                     if session.is_overtaken and self.lease.is_held:
                         # The other archiver exits, and this one resumes where it stopped.
                         is_outdated = True
-                    elif (
-                        is_first and not session.has_begun
-                    ) or error.code in PERMANENT_ERROR_CODES:
+                    elif (is_first and not session.has_begun) or self._is_permanent(error):
                         raise
                     if error.code == "archive.damaged":
                         session.position = position = None
@@ -108,6 +107,11 @@ class Archiver(ArchiverState):
                     pause = 0.0
                 stop.wait(pause)
                 pause = min(max(2 * pause, RETRY_SECONDS[0]), RETRY_SECONDS[1])
+
+    def _is_permanent(self, error: SturdisError) -> bool:
+        if error.code == "access.denied" and isinstance(self.address.password, RotatingPassword):
+            return False  # the server's password may have changed before the file did
+        return error.code in PERMANENT_ERROR_CODES
 
     def _open_archive(self) -> ResumePosition | None:
         """Create or open the archive, and return the position to resume from."""

@@ -1,0 +1,88 @@
+"""STURDIS_BACKUP: the default backup location, which belongs to the environment's server."""
+
+import os
+from contextlib import suppress
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from sturdis.errors import SturdisError
+from sturdis.model import address as addresses
+from sturdis.model.address import BACKUP_ENV_VAR
+from sturdis.model.commands import BackupDefaults, set_backup_defaults
+
+
+class StoreArgument(click.Argument):
+    """The STORE argument, which defaults to STURDIS_BACKUP."""
+
+    def resolve_envvar_value(self, ctx: click.Context) -> Any:
+        """Return STURDIS_BACKUP, unless `--context` selects a deployment with its own backup."""
+        is_in_cluster = ctx.get_parameter_source("context") is ParameterSource.COMMANDLINE
+        return None if is_in_cluster else os.environ.get(BACKUP_ENV_VAR) or None
+
+
+def is_store_from_env(ctx: click.Context) -> bool:
+    """Return whether STORE was omitted and taken from STURDIS_BACKUP."""
+    return ctx.get_parameter_source("store") is ParameterSource.ENVIRONMENT
+
+
+def has_env_server() -> bool:
+    """Return whether an environment variable specifies a server."""
+    from sturdis.model.target import find_server_env_var
+
+    return find_server_env_var(os.environ) is not None
+
+
+def has_default_server() -> bool:
+    """Return whether there is a server to compare STURDIS_BACKUP with, if no address is passed."""
+    from sturdis.access.local import server_registry
+
+    return has_env_server() or bool(server_registry.find())
+
+
+def find_backup_of(target: str | None) -> str | None:
+    """Return STURDIS_BACKUP if it belongs to `target`, which is None for the default server.
+
+    Raises:
+        UsageError: `usage.address`.
+    """
+    if not (store := os.environ.get(BACKUP_ENV_VAR)):
+        return None
+    if target is None:
+        return store if has_default_server() else None
+    from sturdis.model.target import find_env_server, is_env_server
+
+    address = addresses.parse(target)
+    server = find_env_server(os.environ)
+    return store if server and is_env_server(address, server) and address.db == server.db else None
+
+
+def shorten_suggested_commands() -> None:
+    """Make suggested commands omit the backup location and server that the environment sets."""
+    store = os.environ.get(BACKUP_ENV_VAR)
+    set_backup_defaults(_read_defaults(store) if store else None)
+
+
+def _read_defaults(store: str) -> BackupDefaults | None:
+    from dataclasses import replace
+
+    from sturdis.access.local import server_registry
+    from sturdis.data.archive.stores.opening import is_bucket, open_store
+    from sturdis.model.target import find_env_server
+
+    if (server := find_env_server(os.environ)) is None:
+        return None
+    stores = {store}
+    with suppress(SturdisError):  # reported by the commands that use the backup
+        # Opening a bucket would load its credentials.
+        stores.add(store.rstrip("/") if is_bucket(store) else str(open_store(store)))
+    urls = {str(server), str(server.with_userinfo_as_username())}
+    if server.username_offered:
+        urls.add(str(replace(server, username=None)))
+    return BackupDefaults(
+        stores=stores,
+        urls=urls,
+        is_limited_to_db_zero=server.explicit_db == 0,
+        has_local_server=bool(server_registry.find()),
+    )
