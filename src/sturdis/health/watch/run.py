@@ -150,6 +150,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             if (state := self.folder.load(name)) is None:
                 warn(f"the state in {self.folder.path} was damaged; open alerts are sent again")
             self._state = state or WatchState(name)
+            self._state.is_partial &= remote is not None
             self.history = HistoryDatabase(self.folder.path / HISTORY_FILENAME, self._interval)
             is_direct = not isinstance(target, ClusterRequest)
             observer = QueueObserver(

@@ -74,7 +74,7 @@ class RemoteState:
         self._election_thread = Thread(target=self._run_election, name="election", daemon=True)
         self._stop = Event()
         self._failures: dict[str, str] = {}
-        self._started_at = self._reached_at = time.monotonic()
+        self._started_at = self._decided_at = time.monotonic()
         self._is_detached = False
         self._is_downloaded = False
         """Whether the state was read after this watcher acquired the lease."""
@@ -95,7 +95,7 @@ class RemoteState:
         if self._election.status is LeaseStatus.HELD and self._is_downloaded:
             return Role.ACTIVE
         grace = STANDBY_GRACE_SECONDS if self.is_standby else STARTUP_GRACE_SECONDS
-        if self._is_detached or time.monotonic() - self._reached_at > grace:
+        if self._is_detached or time.monotonic() - self._decided_at > grace:
             return Role.DETACHED
         return Role.WAITING
 
@@ -150,10 +150,10 @@ class RemoteState:
     def _run_election(self) -> None:
         while not (self._stop.is_set() or self._is_detached):
             was_active = self.role is Role.ACTIVE
-            if self._attempt("election", self._advance):
-                self._reached_at = time.monotonic()
-            else:
+            if not self._attempt("election", self._advance):
                 self._election.record_failure()
+            elif self._election.status in (LeaseStatus.HELD, LeaseStatus.HELD_BY_OTHER):
+                self._decided_at = time.monotonic()
             if self._installed_role not in (Role.WAITING, self.role):
                 self._installed_role = Role.WAITING
                 self._on_change()
