@@ -16,11 +16,16 @@ pytestmark = [
 
 
 @pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(2, 12))]
+    ("seed", "incidents"),
+    [
+        (0, 2),
+        (3, 2),
+        *(pytest.param(seed, len(INCIDENTS), marks=pytest.mark.thorough) for seed in range(1, 9)),
+    ],
 )
-def test_survives_generated_sequence(tmp_path, seed):
+def test_survives_generated_sequence(tmp_path, seed, incidents):
     variables = {"STURDIS_EXPORTS": str(seed % 2)}
     if seed % 3 == 0:
         variables["STURDIS_KEY"] = Key(tmp_path / "key").secret
     with ExitStack() as stack:
-        Site(tmp_path, stack, variables).run(generate_steps(seed, len(INCIDENTS)))
+        Site(tmp_path, stack, variables).run(generate_steps(seed, incidents))

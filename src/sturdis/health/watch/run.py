@@ -313,6 +313,9 @@ class Watcher(AbstractContextManager["Watcher"]):
     def _add_own_failures(self, findings: Sequence[Diagnosis]) -> list[Diagnosis]:
         """Add the failures of the heartbeat, the backup process and the stored state."""
         process = self._settings.backup_process
+        if process and (advice := self._backup_advice):
+            status_command = advice.build_archive_command("status")
+            findings = protection.explain_unreadable_backup(findings, status_command)
         if process and (failure := process.failure):
             findings = protection.add_process_failure(findings, failure)
         own_findings = [*self._dispatcher.findings(), *self._config_findings]
@@ -390,6 +393,8 @@ class Watcher(AbstractContextManager["Watcher"]):
         for update in updates:
             if events.is_already_reported(update, state.events, window, notified):
                 _log_not_sent(update.finding, "the same loss was already reported")
+            elif auto_restores.is_closed_by_restore(update, state.events):
+                _log_not_sent(update.finding, "its automatic restore was already reported")
             else:
                 notices.append(update)
         return all_events, notices

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.alerting.events import SERVER_CHANGE_IDS
+from sturdis.health.watch.alerting.events import MAX_DETECTION_LAG_SECONDS, SERVER_CHANGE_IDS
 from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID
@@ -124,6 +124,26 @@ def merge_with_restarts(notices: Sequence[Notice]) -> list[Notice]:
         restore: replace(restore, lost_jobs=restart.lost_jobs),
     }
     return [merged.get(notice, notice) for notice in notices]
+
+
+def is_closed_by_restore(notice: Notice, sent: Sequence[Notice]) -> bool:
+    """Return whether a resolution only repeats the message about a restart and its restore."""
+    losses = notice.finding.losses
+    if notice.kind != "resolved" or not losses:
+        return False
+    if any(loss.kind not in ("restart", "rollback") for loss in losses):
+        return False
+    # Without an event that lost jobs, the loss had its own alert, which needs its resolution.
+    later = [
+        event
+        for event in sent
+        if event.at >= min(loss.at for loss in losses) - MAX_DETECTION_LAG_SECONDS
+    ]
+    restarts = [
+        event for event in later if event.finding.id in SERVER_CHANGE_IDS and event.lost_jobs
+    ]
+    outcomes = [event.finding.id for event in later if _is_restore(event)]
+    return set(outcomes) == {RESTORED_ID} and 0 < len(restarts) <= len(outcomes)
 
 
 def select_waiting_notices(

@@ -17,7 +17,8 @@ SERVER_WIDE_FINDING_IDS = COMMAND_REJECTION_IDS | {UNREACHABLE_FINDING_ID, "memo
 def diagnose_unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosis:
     """Return the finding for a check that could not examine the server."""
     steps = collect_steps(redact_passwords(error.do, keep_users=True))
-    if has_answered and error.code == "target.unreachable":  # the address is known to be right
+    # The address is known to be right. A proxy closes the connection if its server is down.
+    if has_answered and error.code in ("target.unreachable", "target.lost"):
         steps = keep_together(
             "check that Redis is running, and that the network allows connections to it",
             "if Redis has stopped, read its log, and start it again with the same data directory",

@@ -12,9 +12,12 @@ from sturdis.health.watch.notices import Notice, is_problem
 from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID, CheckRound
 from sturdis.model.ignore import UNAVAILABLE_ID_PREFIX
 from sturdis.model.report import Severity
+from sturdis.model.steps import make_step
 from sturdis.text.units import format_list, pluralize
 
-UNKNOWN_BACKUP_IDS = frozenset({f"{UNAVAILABLE_ID_PREFIX}archive", UNREACHABLE_FINDING_ID})
+UNREADABLE_BACKUP_ID = f"{UNAVAILABLE_ID_PREFIX}archive"
+
+UNKNOWN_BACKUP_IDS = frozenset({UNREADABLE_BACKUP_ID, UNREACHABLE_FINDING_ID})
 
 RECONNECT_SECONDS = 30
 """How long the backup process may take to catch up after either side has restarted."""
@@ -28,6 +31,22 @@ class ProcessFailure(Struct, frozen=True):
     code: str
     reason: str
     fix: str
+
+
+def explain_unreadable_backup(
+    findings: Sequence[Diagnosis], status_command: str
+) -> list[Diagnosis]:
+    """Warn that the backup process is affected too, since it has the watcher's credentials."""
+    purpose = "check the backup location, its credentials and its key. To test them, run"
+    return [
+        finding.revise(
+            summary=f"{finding.explanation.summary}. New jobs are probably not being backed up",
+            steps=make_step(purpose, status_command),
+        )
+        if finding.id == UNREADABLE_BACKUP_ID
+        else finding
+        for finding in findings
+    ]
 
 
 def add_process_failure(findings: Sequence[Diagnosis], failure: ProcessFailure) -> list[Diagnosis]:
