@@ -125,6 +125,12 @@ FORMATS = {
     ),
     "state.json": Format("health.watch.state", "health.watch.state:WatchState"),
     "silence.json": Format("health.watch.notify.silence", "health.watch.notify.silence:_Silence"),
+    "watch-state": Format(
+        "health.watch.remote.snapshot health.watch.remote.storage",
+        "health.watch.remote.snapshot:StateSnapshot",
+    ),
+    "watch-lease": Format("health.watch.remote.lease", "health.watch.remote.lease:WatcherLease"),
+    "watch-standby": Format("health.watch.remote.lease", "health.watch.remote.lease:StandbyToken"),
     "history.db": Format(
         "health.watch.history",
         {"notice": "health.watch.notices:Notice"},
@@ -176,6 +182,7 @@ NOT_STORED = {
         model.render.board model.render.dashboard model.spec.schema model.spec.show""",
     "requests to Kubernetes, Redis or a child process": """
         access.kubernetes.api access.kubernetes.credentials access.kubernetes.session
+        cli.protect.backup cli.protect.backup_child
         data.restore.maintenance drill.load.process health.verify.redis_target queues.board""",
     "only in memory, or deleted before the command exits": """
         access.bullmq.spill data.archive.exports.ledger.job_table data.archive.stores.contract

@@ -3,6 +3,7 @@
 import json
 import os
 import random
+from contextlib import ExitStack
 
 import pytest
 
@@ -18,6 +19,8 @@ from sturdis.health.watch.remote.snapshot import StateSnapshot, install_snapshot
 from sturdis.health.watch.remote.storage import STATE_OBJECT, StateStorage
 from sturdis.health.watch.state import WatchState
 from sturdis.model import formats
+from tests.data.restore.auto_site import AutoRestoreEnv
+from tests.health.watch.watchers import make_watcher
 from tests.support.faults import url_of
 from tests.support.keys import Key
 from tests.support.running import sturdis
@@ -133,3 +136,27 @@ def test_alerts_baselines_and_history_survive_new_disks_and_a_new_address(tmp_pa
         notice.kind for notice in history.notices() if notice.finding.id == "memory.maxmemory"
     ] == kinds
     assert watched_since == first_seen
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["restore", "accept"])
+def test_new_watcher_reports_a_skipped_restore_only_while_its_loss_is_open(tmp_path, ending):
+    def check_with_new_state(name):
+        with make_watcher(env.server, tmp_path / name, archive=env.address) as watcher:
+            return [notice.finding.id for notice in watcher.run_check().told]
+
+    with ExitStack() as stack:
+        env = AutoRestoreEnv(tmp_path, stack, ("--exports",))
+        env.plant("mails", 40)
+        with env.backup("--auto-restore"):
+            env.await_current()
+        env.come_back()
+        with env.backup("--auto-restore", "--max-unobserved", "0s"):
+            assert env.await_result()["may_have_run"] == 40
+            assert "jobs.not_restored" in check_with_new_state("before")
+            if ending == "restore":
+                sturdis("restore", env.address, "--into", env.url, "--loss", "all", "--yes")
+            else:
+                env.accept()
+            env.await_current()
+            assert "jobs.not_restored" not in check_with_new_state("after")

@@ -221,11 +221,12 @@ class Watcher(AbstractContextManager["Watcher"]):
         memory = get_memory_reading(round_)
         all_events, notices = self._evaluate_round(round_)
         notices += self._update_digest(round_, queue_stats)
-        notices += self._confirm_setup(round_)
         state.saved_at = round_.at
         self._plan_full_check(round_)
         queued = self._dispatcher.enqueue(
-            self._prepare_message(notices, round_), round_, self._add_details
+            self._prepare_message([*notices, *self._confirm_setup(round_)], round_),
+            round_,
+            self._add_details,
         )
         try:
             self.history.record(
