@@ -20,6 +20,9 @@ from tests.support.watching import hook
 STOCK_SETTINGS = ("--save", "3600 1 300 100 60 10000")
 PASSWORD = "of-production"
 
+SAME_INCIDENT = {"jobs.lost": "server.flushed"}
+"""A check that a flush interrupts may see the missing jobs before it sees their cause."""
+
 DEPLOYMENTS = ("redeploy", "overlap", "kill_container")
 INCIDENTS = ("crash_redis", "restart_host", "lose_bucket", "flush")
 
@@ -99,7 +102,14 @@ class Site:
         previous.stop()
 
     def kill_container(self):
-        self.instance.wait_for_checks(1)  # a message is only recorded after it was sent
+        # A message is repeated if the kill falls between sending it and storing the state.
+        def is_quiet():
+            messages = len(self.receiver.bodies)
+            self.instance.wait_for_checks(1)
+            is_sending = any(self.instance.read_state()["outbox"].values())
+            return not is_sending and len(self.receiver.bodies) == messages
+
+        self.instance.wait_for(is_quiet, "a check has nothing to send")
         self.instance.kill()
         self._deploy()
 
@@ -165,7 +175,7 @@ class Site:
 
     def _list_new_notices(self):
         return [
-            (notice["kind"], notice["id"])
+            (notice["kind"], SAME_INCIDENT.get(notice["id"], notice["id"]))
             for notice in self.receiver.notices[self._checked_notices :]
         ]
 

@@ -7,8 +7,15 @@ import threading
 from contextlib import ExitStack, contextmanager
 
 import pytest
+from msgspec import structs
 
+from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnosis
 from sturdis.health.watch.alerting import auto_restores
+from sturdis.health.watch.alerting.backed_up_losses import repeats_reported_flush
+from sturdis.health.watch.alerting.events import DetectedEvent
+from sturdis.health.watch.notices import Notice
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.report import Severity
 from tests.data.restore.auto_site import AutoRestoreEnv
 from tests.health.watch.watchers import make_watcher
 from tests.support.running import extract_commands, run_printed_command
@@ -135,3 +142,21 @@ def test_a_single_check_holds_nothing_back(site):
     with site.suspend_backup(), site.open_watcher() as watcher:
         site.come_back()
         assert [notice.finding.id for notice in watcher.run_check().told] == ["server.restarted"]
+
+
+@pytest.mark.parametrize("first_id", ["server.flushed", "jobs.lost"])
+@pytest.mark.parametrize("second_id", ["server.flushed", "jobs.lost"])
+@pytest.mark.parametrize(
+    ("flushed_at", "queue", "is_same"),
+    [(101, "mails", True), (70, "mails", False), (101, "other", False)],
+)
+def test_a_flush_during_a_check_is_reported_once(first_id, second_id, flushed_at, queue, is_same):
+    def create_finding(finding_id):
+        return Diagnosis.create(
+            id=finding_id, severity=Severity.CRITICAL, title="lost", summary="lost", since=100
+        )
+
+    loss = BackedUpLoss(subject="a loss", at=flushed_at, places=("bull:mails", ""), kind="flush")
+    first = Notice("event", 102, structs.replace(create_finding(first_id), losses=(loss,)))
+    second = DetectedEvent(create_finding(second_id), [Queue("bull", queue)])
+    assert repeats_reported_flush(second, [first]) == (is_same and first_id != second_id)

@@ -408,6 +408,11 @@ class Watcher(AbstractContextManager["Watcher"]):
         current = round_.diagnoses.found
         reported = {loss.subject for sent in state.events for loss in sent.finding.losses}
         changes = backed_up_losses.apply_backup_losses(changes, current, notified | reported)
+        changes = [
+            change
+            for change in changes
+            if not backed_up_losses.repeats_reported_flush(change, state.events)
+        ]
         findings = [change.finding for change in changes]
         if advice := self._backup_advice:
             with suggest_key_options(self._target.key_files):

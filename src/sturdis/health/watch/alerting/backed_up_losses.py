@@ -12,9 +12,13 @@ from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnosis
 from sturdis.health.watch.alerting import events
 from sturdis.health.watch.alerting.events import DetectedEvent
 from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN
+from sturdis.health.watch.notices import Notice
 from sturdis.model.report import Severity
 from sturdis.model.steps import keep_together, select_first_step
 from sturdis.text.units import format_list, pluralize
+
+FLUSH_TIME_ERROR_SECONDS = 2
+"""The backup dates a flush by the segment that contains it."""
 
 _RESTART_KINDS = ("restart", "rollback")
 
@@ -37,6 +41,25 @@ def apply_backup_losses(
         if not event.finding.queue:  # a restart and a flush must not both count one loss
             new_losses = [loss for loss in new_losses if loss not in losses]
     return result
+
+
+def repeats_reported_flush(event: DetectedEvent, sent: Sequence[Notice]) -> bool:
+    """Return whether an event is the other half of a flush that happened during the last check.
+
+    Such a check reads the flush counter and the job counts on different sides of the flush.
+    """
+    since = event.finding.since or 0
+    flushes = (
+        loss
+        for notice in sent
+        if notice.at >= since
+        and {notice.finding.id, event.finding.id} == {events.FLUSHED_ID, events.JOBS_LOST_ID}
+        for loss in notice.finding.losses
+        if loss.kind == "flush" and loss.at >= since - FLUSH_TIME_ERROR_SECONDS
+    )
+    return not event.finding.losses and any(
+        all(str(queue) in flush.places for queue in event.lost) for flush in flushes
+    )
 
 
 def _is_same_loss(event: DetectedEvent, loss: BackedUpLoss) -> bool:
