@@ -17,6 +17,7 @@ import msgspec
 from sturdis import errors
 from sturdis.access.metrics import archive, samples, server
 from sturdis.cli import main
+from sturdis.cli.protect import environment
 from sturdis.cli.shared import debug, targets
 from sturdis.cli.shared.help import SharedOption, format_description, get_help_row
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
@@ -135,6 +136,14 @@ def _format_synopsis(ctx: click.Context, described: dict[Row, str]) -> str:
     return " ".join((ctx.command_path, *shared, *arguments))
 
 
+def render_environment() -> Iterator[str]:
+    """Yield the blocks of environment.md: a table for each section of the registry."""
+    for title, section in environment.list_sections().items():
+        yield f"## {title}"
+        rows = (f"| `{'`, `'.join(names.split())}` | {text} |" for names, text in section.items())
+        yield "\n".join(("| variable | meaning |", "| --- | --- |", *rows))
+
+
 def render_exit_codes() -> Iterator[str]:
     """Yield the blocks of exit-codes.md: the error codes, by exit status."""
     for family in sorted(errors.FAMILIES, key=lambda name: errors.FAMILIES[name].exit_status):
@@ -192,6 +201,7 @@ def render_spec_keys() -> Iterator[str]:
 
 PAGES: dict[str, Callable[[], Iterator[str]]] = {
     "commands.md": render_commands,
+    "environment.md": render_environment,
     "exit-codes.md": render_exit_codes,
     "metrics.md": render_metrics,
     "spec.md": render_spec_keys,

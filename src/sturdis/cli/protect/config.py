@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from sturdis.access.connect.server import locate
 from sturdis.access.local import memory_guard
 from sturdis.cli import watch
+from sturdis.cli.protect.environment import describe_misspelled_variables
 from sturdis.cli.protect.options import ProtectOptions
 from sturdis.cli.shared.expect import collect_queue_rules
 from sturdis.cli.shared.options import ConnectionOptions
@@ -51,6 +52,8 @@ def build_config(
     Raises:
         SturdisError: An option is invalid or has no effect, or no server is configured.
     """
+    for warning in describe_misspelled_variables(os.environ):
+        output.warning(warning)
     _reject_ineffective_options(options, reach)
     target = reach.server(output, address, "protect")
     resolved = locate(target, reads_only=True)
