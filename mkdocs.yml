@@ -39,6 +39,7 @@ nav:
       - Overview: README.md
       - install.md
       - tutorial.md
+      - protect.md
       - upgrading.md
       - Changelog: repository/CHANGELOG.md
       - uninstall.md
@@ -77,6 +78,7 @@ nav:
       - security.md
   - Reference:
       - commands.md
+      - environment.md
       - spec.md
       - targets.md
       - checks.md

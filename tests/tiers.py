@@ -177,6 +177,10 @@ def _check_podman() -> str:
     return "it needs root, podman, runc and catatonit (Debian: apt install them)"
 
 
+def _check_systemd() -> str:
+    return "" if shutil.which("systemd-analyze") else "no systemd (Debian: apt install systemd)"
+
+
 def _check_checkov() -> str:
     return "" if shutil.which(matrix.CHECKOV) else "no checkov (scripts/checkov)"
 
@@ -317,6 +321,7 @@ TIERS: dict[str, tuple[str, Callable[[], str]]] = {
     "compose": ("Docker Compose, which reads the Compose file", _check_compose),
     "sandbox": ("bubblewrap, which runs the images of Compose services", _check_sandbox),
     "podman": ("podman, which runs the Compose file", _check_podman),
+    "systemd": ("systemd-analyze, which checks the example unit", _check_systemd),
     "checkov": ("checkov, which scans what is rendered", _check_checkov),
     "dash": ("dash and the GNU tools, as in Debian's images", _check_dash),
     "pod-tools": ("Linux tools, for the scripts that run in a pod", _check_pod_tools),

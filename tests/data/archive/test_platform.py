@@ -1,4 +1,4 @@
-"""Backups on a hosting platform: redeploys, heartbeats, costs and the Compose example."""
+"""Backups on a hosting platform: redeploys, heartbeats, costs and intended drains."""
 
 import json
 import re
@@ -9,7 +9,6 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from queue import SimpleQueue
 
 import pytest
-import yaml
 from msgspec.structs import astuple
 
 from sturdis.access.connect.server import at_address
@@ -172,36 +171,22 @@ def test_an_unexpected_error_in_the_journal_ends_the_archiver(backup_env):
 @pytest.mark.tier("node")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [(), ("--exports",)])
-def test_the_compose_example_tells_each_loss_but_no_intended_drain(backup_env, kind, tmp_path):
-    """Runs each service's command with only its variables and mounts; no engine is involved."""
+def test_the_documented_rule_reports_each_loss_but_no_intended_drain(backup_env, kind, tmp_path):
     manual = (tiers.ROOT / "docs/backup.md").read_text()
-    spec, compose = re.findall(r"(?s)```yaml\n(.*?)```", manual)
+    (spec,) = re.findall(r"(?s)```yaml\n(.*?)```", manual)
     (tmp_path / "sturdis.yaml").write_text(spec)
-    services = yaml.safe_load(compose)["services"]
     for queue, jobs in (("previews", 30), ("trial", 2), ("invoices", 3)):
         backup_env.plant(queue, jobs)
     with serve_webhook() as (url, requests), ExitStack() as stack:
-        webhook_env = {
+        environment = {
             "STURDIS_NOTIFY": f"{url}/notify",
             "STURDIS_ARCHIVE_HEARTBEAT": f"{url}/backup",
+            "STURDIS_SPEC": str(tmp_path / "sturdis.yaml"),
+            "HOME": str(tmp_path),
         }
-        replacements = {
-            "redis://redis:6379": backup_env.url,
-            "s3://BUCKET/PREFIX": backup_env.address,
-        }
-        replacements["/var/lib/sturdis"] = str(tmp_path / "state")
 
-        def start(name, *options):
-            service = services[name]
-            variables = dict(entry.partition("=")[::2] for entry in service["environment"])
-            assert "AWS_SECRET_ACCESS_KEY" in variables
-            assert f"./sturdis.yaml:{variables['STURDIS_SPEC']}:ro" in service["volumes"]
-            environment = {
-                name: webhook_env[name] for name in variables.keys() & webhook_env.keys()
-            }
-            environment |= {"STURDIS_SPEC": str(tmp_path / "sturdis.yaml"), "HOME": str(tmp_path)}
-            args = [replacements.get(word, word) for word in service["command"]]
-            stack.enter_context(start_sturdis(*args, *options, env=environment))
+        def start(*args):
+            stack.enter_context(start_sturdis(*args, env=environment))
 
         def wait_for_loss_alert(queue):
             while True:
@@ -212,9 +197,10 @@ def test_the_compose_example_tells_each_loss_but_no_intended_drain(backup_env, k
                 if any(queue in loss["seen"] for loss in losses):
                     return
 
-        start("backup", *kind)
+        start("archive", "run", backup_env.url, backup_env.address, "--keep", "30d", *kind)
         assert requests.get(timeout=WAIT_TIMEOUT_SECONDS)[0] == "/backup"
-        start("watch", "--every", "1s")
+        state = f"--state={tmp_path}/state"
+        start("watch", backup_env.url, "--archive", backup_env.address, state, "--every", "1s")
         wait_until((tmp_path / "state/state.json").exists, "watch has made a round")
         for queue in ("previews", "trial", "invoices"):
             backup_env.app(f"await queue('{queue}').obliterate();")

@@ -1,0 +1,20 @@
+# Adds Sturdis to the Compose project that already runs your Redis; see docs/protect.md.
+services:
+  sturdis:
+    build: ../..
+    command: protect
+    restart: unless-stopped
+    env_file:
+      - {path: sturdis.env, format: raw}
+    environment:
+      # Commands in alerts start with this, so that you can paste them on the host.
+      STURDIS_COMMAND: docker compose -p ${COMPOSE_PROJECT_NAME} exec sturdis sturdis
+    networks: [default]  # a network that Redis is on
+    ports: ["127.0.0.1:9180:9180"]
+    mem_limit: 1g  # see docs/protect.md#memory
+    stop_grace_period: 15s
+    init: true
+    read_only: true
+    tmpfs: ["/tmp:mode=1777"]
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]

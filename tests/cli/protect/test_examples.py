@@ -1,0 +1,196 @@
+"""The Compose file and the systemd unit in examples/protect."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import yaml
+
+from sturdis.access.local import ports
+from sturdis.model.render import metadata
+from sturdis.model.spec import Spec
+from tests import tiers
+from tests.cluster.deployments import IMAGE as REDIS_IMAGE
+from tests.cluster.machine.images import STURDIS as STURDIS_IMAGE
+from tests.support import buckets, podman
+from tests.support.compose_services import load_project
+from tests.support.protect_examples import EXAMPLES, fill_in_settings, read_guide_lines
+from tests.support.servers import LOOPBACK, start_server, wait_until
+from tests.support.watching import build_waiting_queue, hook
+
+PASSWORD = "a$b&c;d#e"
+
+# The tests' podman has no DNS, so the addresses are fixed.
+GATEWAY, REDIS_HOST, RECEIVER_HOST = "10.89.7.1", "10.89.7.101", "10.89.7.102"
+
+RECEIVER = """
+from http.server import BaseHTTPRequestHandler, HTTPServer
+class Handler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        print(self.rfile.read(int(self.headers["Content-Length"])).decode(), flush=True)
+        self.send_response(200)
+        self.end_headers()
+HTTPServer.server_bind = lambda self: self.socket.bind(self.server_address)  # without a DNS query
+HTTPServer(("", 8080), Handler).serve_forever()
+"""
+
+PROJECT = {
+    "name": "shop",
+    "services": {
+        "redis": {
+            "image": REDIS_IMAGE,
+            "entrypoint": ["redis-server", "--requirepass", PASSWORD.replace("$", "$$")],
+            "networks": {"default": {"ipv4_address": REDIS_HOST}},
+        },
+        "receiver": {
+            "image": STURDIS_IMAGE,
+            "entrypoint": ["python3", "-c", RECEIVER],
+            "init": True,
+            "networks": {"default": {"ipv4_address": RECEIVER_HOST}},
+        },
+    },
+    "networks": {"default": {"ipam": {"config": [{"subnet": "10.89.7.0/24"}]}}},
+}
+
+
+@pytest.fixture
+def project(tmp_path):
+    (tmp_path / "compose.yaml").write_text(yaml.safe_dump(PROJECT))
+    return tmp_path
+
+
+def add_sturdis(project, **settings):
+    """Follow the first three steps of the guide."""
+    examples = shutil.copytree(EXAMPLES, project / "sturdis/examples/protect")
+    (copy,) = read_guide_lines("cp ")
+    subprocess.run(["bash", "-c", copy], cwd=project, check=True)
+    assert (examples / "sturdis.env").exists()
+    (examples / "sturdis.env").write_text(fill_in_settings(REDIS_PASSWORD=PASSWORD, **settings))
+    with (project / "compose.yaml").open("a") as file:
+        file.writelines(read_guide_lines("include:"))
+
+
+def write_script(path, text):
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+
+
+@pytest.mark.tier("compose")
+def test_compose_file_only_adds_one_service(project):
+    before = load_project(project)
+    add_sturdis(project)
+    after = load_project(project)
+    service = after["services"].pop("sturdis")
+    assert after == before
+    assert service["build"]["context"] == str(project / "sturdis")
+    assert service["environment"]["REDIS_PASSWORD"] == PASSWORD
+    assert " -p shop " in service["environment"]["STURDIS_COMMAND"]
+
+
+@pytest.mark.thorough
+@pytest.mark.tier("podman")
+@pytest.mark.tier("s3")
+@pytest.mark.timeout(600)
+def test_compose_steps_lead_to_the_first_message(project):
+    write_script(project / "docker", f'shift; exec {tiers.compose()} "$@"')
+    (project / "s3" / buckets.BUCKET).mkdir(parents=True)
+    with podman.engine(project, {REDIS_IMAGE, STURDIS_IMAGE}) as host:
+
+        def run(line):
+            return host.output("sh", "-c", f"cd {project}; PATH=$PWD:$PATH; {line}")
+
+        def read_redis_start():
+            return host.output(*host.podman, "inspect", "-f{{.State.StartedAt}}", "shop-redis-1")
+
+        host.compose("up", "--detach")
+        started_at = read_redis_start()
+        login = f"MINIO_ROOT_USER={buckets.KEY} MINIO_ROOT_PASSWORD={buckets.SECRET}"
+        run(f"{login} {buckets.MINIO} server --quiet --address {GATEWAY}:9000 s3 > s3.log 2>&1 &")
+        run(f"curl -f --retry 6 --retry-all-errors http://{GATEWAY}:9000/minio/health/cluster")
+        # Stands in for the build, which needs a registry.
+        host.output(*host.podman, "tag", STURDIS_IMAGE, "docker.io/library/shop-sturdis")
+        add_sturdis(
+            project,
+            REDIS_URL=f"redis://{REDIS_HOST}:6379",
+            STURDIS_BACKUP=f"s3://{buckets.BUCKET}/shop",
+            STURDIS_NOTIFY=f"http://{RECEIVER_HOST}:8080/",
+            **buckets.S3Server(9000, project, GATEWAY).environ(),
+        )
+
+        check, start, doctor, *commands = read_guide_lines("docker compose ")
+        assert "a test message was delivered" in run(check)
+        run(start)
+        wait_until(
+            lambda: "protect.ready" in host.compose("logs", "receiver"),
+            "the first message arrives",
+            every=3,
+            seconds=240,
+        )
+        run(f"curl -f http://{LOOPBACK}:9180/healthz")
+        assert "no current problems" in run(f"{doctor}\n[ $? = 1 ]")  # a stock Redis has warnings
+        for command in commands:
+            run(command)
+        prefix = re.search(r"docker compose .*? sturdis sturdis", host.compose("logs", "receiver"))
+        assert "The backup is current" in run(f"cd /; {prefix[0]} archive status")
+        assert read_redis_start() == started_at
+
+
+def install_unit(folder):
+    """Copy the unit and its script, with all their paths pointing into the directory."""
+    for name in ("sturdis.service", "sturdis-service"):
+        text = (EXAMPLES / name).read_text().replace("/opt/sturdis", sys.prefix)
+        text = re.sub(r"/usr/local/bin|/var/lib/sturdis|/etc", str(folder), text)
+        Path(shutil.copy(EXAMPLES / name, folder)).write_text(text)
+    return folder / "sturdis.service"
+
+
+@pytest.mark.tier("systemd")
+def test_systemd_accepts_the_unit(tmp_path):
+    command = ["systemd-analyze", "verify", install_unit(tmp_path)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    assert "sturdis" not in result.stderr  # an invalid setting is only a warning
+
+
+@pytest.mark.slow
+def test_command_in_an_alert_of_the_unit_works_as_pasted(tmp_path):
+    start = re.search(r"ExecStart=(.*)", install_unit(tmp_path).read_text())[1]
+    write_script(tmp_path / "sudo", 'shift 2; exec "$@"')
+    environ = {"PATH": f"{tmp_path}:{os.defpath}"}
+    with ExitStack() as stack:
+        user = ("--user", "shop", "on", f">{PASSWORD}", "~*", "&*", "+@all")
+        redis = stack.enter_context(start_server(tmp_path / "redis", *user))
+        redis.call_all(build_waiting_queue("invoices", 3))
+        receiver = stack.enter_context(hook())
+        settings = fill_in_settings(
+            REDIS_URL=f"redis://shop@{LOOPBACK}:{redis.port}",
+            REDIS_PASSWORD=PASSWORD,
+            STURDIS_BACKUP=str(tmp_path / "backup"),
+            STURDIS_NOTIFY=receiver.url,
+        )
+        settings += f"STURDIS_LISTEN={LOOPBACK}:{ports.free_port()}\nSTURDIS_EVERY=1s"
+        (tmp_path / "sturdis.env").write_text(settings)
+        service = stack.enter_context(subprocess.Popen(start.split(), env=environ))
+        stack.callback(service.terminate)
+
+        def find_command():
+            texts = "\n".join(json.loads(body)["text"] for body in receiver.bodies)
+            return re.search(r"(?m)^ +sudo -u sturdis .*", texts)
+
+        wait_until(find_command, "an alert has a command", every=0.3)
+        command = ["sh", "-c", find_command()[0]]
+        result = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
+        assert "persistence.appendonly" in result.stdout, result.stderr
+    assert service.returncode == 0
+
+
+def test_pod_has_the_label_that_the_network_policy_allows():
+    """The test cluster does not enforce NetworkPolicies."""
+    pod = yaml.safe_load((EXAMPLES / "kubernetes.yaml").read_text())["spec"]["template"]
+    assert metadata.client_label(Spec()).items() <= pod["metadata"]["labels"].items()
