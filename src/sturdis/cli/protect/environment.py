@@ -32,7 +32,7 @@ _REDIS: Section = {
     "REDISCLI_AUTH": "Password for any server. See [the order](targets.md#password-sources).",
     "STURDIS_PASSWORD_FILE": "File with the password. It is reread for each new connection.",
     "STURDIS_MASTER_NAME REDIS_MASTER_NAME": "Name of the master, if Sentinel monitors several.",
-    "REDIS_SENTINELS": "Addresses of the local sentinels. `sturdis up` sets it for your command.",
+    "REDIS_SENTINELS": "Addresses of the sentinels. The local server sets it for your command.",
     "STURDIS_TLS_CA": "File with the CA certificate that signed the server's certificate.",
     "STURDIS_TLS_CERT STURDIS_TLS_KEY": "Files with the client certificate and its private key.",
     "STURDIS_TLS_SERVER_NAME": "Host name to expect in the server's certificate.",
@@ -149,7 +149,7 @@ def describe_misspelled_variables(names: Iterable[str]) -> list[str]:
     by_suffix = {
         name.removeprefix(PREFIX): name for name in documented if name.startswith((PREFIX, "REDIS"))
     }
-    warnings = []
+    warnings: list[str] = []
     for name in sorted({*names} - {*documented} - INTERNAL_VARIABLES):
         if name.startswith(PREFIX) and not _SERVICE_LINK.search(name):
             suffix = name.removeprefix(PREFIX).upper()
