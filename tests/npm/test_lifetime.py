@@ -46,6 +46,20 @@ def test_a_signal_leaves_no_server(project, kill, status):
     assert output.endswith("none left\n")
 
 
+def test_protect_backs_up_and_exits_on_sigterm(project):
+    script = (
+        f"{STURDIS} up --ephemeral > /tmp/log 2>&1 & server=$!; "
+        "until grep -qs PONG /tmp/log; do sleep 0.1; done; set -m; "
+        "REDIS_URL=redis://127.0.0.1:6379 STURDIS_BACKUP=/tmp/backup STURDIS_EXPORTS=true "
+        f"{STURDIS} protect > /tmp/protect 2>&1 & "
+        "until grep -qs 'restore test passed' /tmp/protect; do sleep 0.1; done; "
+        f"kill -TERM -$!; wait $!; echo status $?; kill $server; wait; {NONE_LEFT}"
+    )
+    output = project.run(script).stdout
+    assert "status 0\n" in output
+    assert output.endswith("none left\n")
+
+
 def test_ctrl_c_at_a_terminal_stops_the_server_once(project):
     ours, theirs = pty.openpty()
     script = f"trap : INT; {STURDIS} up --ephemeral; echo status $?; {NONE_LEFT}"

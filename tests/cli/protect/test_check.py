@@ -119,6 +119,11 @@ def test_refuses_a_location_that_is_taken(server, tmp_path, content):
             store.create("photo.jpg", b"...")
         objects = store.objects()
         assert list_failures(check(server, tmp_path)) == {"Backup"}
+        if content != "photos":
+            environ = os.environ | {"REDIS_URL": url_of(server), "STURDIS_BACKUP": str(store)}
+            refused = sturdis("restore", "--all-queues", "--yes", env=environ)
+            assert refused.returncode == 2
+            assert f"--into {url_of(server)}" in refused.stderr
         assert bool(list_failures(check(other, tmp_path))) == (content == "photos")
     assert store.objects() == objects
 
@@ -134,6 +139,7 @@ def test_refuses_a_location_that_is_taken(server, tmp_path, content):
         ("STURDIS_IGNORE", "'open"),
         ("STURDIS_BACKUP", ""),
         ("PORT", "http"),
+        ("STURDIS_BACKUP", "'./backup'"),
     ],
 )
 def test_invalid_variable_is_named_before_anything_starts(tmp_path, name, value):

@@ -175,3 +175,34 @@ def test_bucket_that_hangs_during_a_deployment_stops_no_alert(
     sent = [(notice["kind"], notice["key"]) for notice in receiver.notices]
     assert len(sent) == len(set(sent))
     assert not select_notices(receiver, "resolved", "persistence.appendonly")
+
+
+@pytest.mark.slow
+def test_state_follows_a_promoted_replica_but_not_staging(tmp_path, server, receiver, variables):
+    variables |= {"STURDIS_EXPORTS": "true"}
+    with (
+        start_server(
+            tmp_path / "replica", *SETTINGS, "--replicaof", LOOPBACK, str(server.port)
+        ) as replica,
+        start_server(tmp_path / "staging", *SETTINGS) as staging,
+    ):
+        wait_until(
+            lambda: replica.info("replication")["master_link_status"] == "up", "it is synced"
+        )
+        with Instance(tmp_path, variables) as instance:
+            wait_for_notice(instance, receiver, "risk", "persistence.appendonly")
+            wait_for_notice(instance, receiver, "ready", "protect.ready")
+            instance.stop()
+        state_files = {path: path.read_bytes() for path in tmp_path.glob("backup/watch-state/*")}
+        assert state_files
+        with Instance(tmp_path, variables | {"REDIS_URL": url_of(staging)}) as stranger:
+            stranger.wait_for_checks(2)
+            assert {path: path.read_bytes() for path in state_files} == state_files
+            assert not select_notices(receiver, "event", "server.failover")
+            replica.call("REPLICAOF", "NO", "ONE")
+            server.kill()
+            with Instance(tmp_path, variables | {"REDIS_URL": url_of(replica)}) as instance:
+                wait_for_notice(instance, receiver, "event", "server.failover")
+                instance.wait_for_checks(3)
+    assert len(select_notices(receiver, "risk", "persistence.appendonly")) == 1
+    assert len(select_notices(receiver, "ready", "protect.ready")) == 1

@@ -38,6 +38,29 @@ class MemoryStorage(dict):
     write_record = dict.__setitem__
 
 
+def join_election(storage, target="redis", run_id="production", *, may_adopt=False):
+    return LeaseElection(storage, target, lambda: run_id, lambda: may_adopt)
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize("target", ["redis", "staging"])
+@pytest.mark.parametrize("may_adopt", [False, True])
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_another_server_gets_the_lease_only_as_a_replacement(target, may_adopt, is_killed):
+    storage = MemoryStorage()
+    production = join_election(storage)
+    other = join_election(storage, target, "staging", may_adopt=may_adopt)
+    for now in range(30):
+        production.advance(now)
+        other.advance(now)
+    assert (production.confirm(), other.other_target) == (True, "redis")
+    if not is_killed:
+        production.release()
+    for now in range(30, 60):
+        other.advance(now)
+    assert other.confirm() == may_adopt
+
+
 @pytest.mark.pure
 @pytest.mark.parametrize("seed", range(10))
 def test_one_watcher_acts_and_keeps_the_lease_while_it_runs(seed):
@@ -49,7 +72,7 @@ def test_one_watcher_acts_and_keeps_the_lease_while_it_runs(seed):
     for now in range(3000):
         event = generator.choice(["start", "start", "stop", "kill", "freeze", *[""] * 100])
         if event == "start" and len(next_steps) < 3:
-            next_steps[LeaseElection(storage, "redis")] = now
+            next_steps[join_election(storage)] = now
         elif event in ("stop", "kill", "freeze") and next_steps:
             affected = generator.choice([*next_steps])
             holder = None if affected is holder else holder

@@ -1,9 +1,8 @@
 """Keeps the watcher of `protect` running, and reports its failures without relying on it."""
 
 import time
-import traceback
 from collections.abc import Callable
-from threading import Event
+from threading import Event, Thread
 
 from sturdis.cli.shared.output import Output
 from sturdis.cli.watch import AlertPrinter
@@ -35,15 +34,22 @@ class AlertSupervisor:
     def run(self) -> None:
         """Run the watcher until `stop` is set."""
         while not self._stop.is_set():
-            try:
-                self._service.run(self._make_listener)
-            except SturdisError as error:
-                self._report_failure(f"{error.what}: {error.why}", error.do)
-            except Exception as error:  # noqa: BLE001  a bug must not stop the backup
-                self._output.info(redact_passwords(traceback.format_exc().rstrip()))
+            # A bug ends only this thread, which prints its traceback.
+            has_returned = Event()
+            attempt = Thread(target=self._run_watcher, args=(has_returned,), name="watcher")
+            attempt.start()
+            attempt.join()
+            if not has_returned.is_set():
                 fix = "this is a bug in Sturdis. Please report it, and include the container's log"
-                self._report_failure(f"a check raised {type(error).__name__}", fix)
+                self._report_failure("a check crashed", fix)
             self._stop.wait(min(MAX_RETRY_SECONDS, self._failures))
+
+    def _run_watcher(self, has_returned: Event) -> None:
+        try:
+            self._service.run(self._make_listener)
+        except SturdisError as error:
+            self._report_failure(f"{error.what}: {error.why}", error.do)
+        has_returned.set()
 
     def _make_listener(self, watcher: Watcher) -> Callable[[WatchView], None]:
         printer = AlertPrinter(self._output, watcher, self._service.settings.ignore)

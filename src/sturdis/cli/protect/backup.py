@@ -16,6 +16,7 @@ from sturdis.cli.protect.backup_child import BackupProgress, BackupRequest
 from sturdis.cli.protect.config import ProtectConfig, choose_retention, describe_retention
 from sturdis.cli.shared.output import Output
 from sturdis.data.archive import layout
+from sturdis.data.archive.lease import OTHER_SERVER_CODES
 from sturdis.data.archive.stores.store import Store, exists
 from sturdis.errors import SturdisError
 from sturdis.health.watch.alerting.protection import ProcessFailure
@@ -31,7 +32,6 @@ OUTAGE_CODES = ("target.unreachable", "target.lost", "target.silent")
 
 MAX_STORAGE_RETRY_SECONDS = 4.0
 
-OTHER_SERVER_CODES = ("archive.not_ours", "archive.other_writer")
 
 OTHER_SERVER_FIX = (
     "give each Redis server its own STURDIS_BACKUP, and run one instance for it. If this server "
@@ -40,7 +40,9 @@ OTHER_SERVER_FIX = (
 
 
 def adapt_fix(code: str, fix: str) -> str:
-    """Replace the advice that would start a second backup process next to `protect`."""
+    """Adapt advice to `protect`, so that it never starts a second backup process, for example."""
+    if code == "access.denied":
+        return "check the user and password in REDIS_URL, REDIS_PASSWORD or STURDIS_PASSWORD_FILE"
     return OTHER_SERVER_FIX if code in OTHER_SERVER_CODES else fix
 
 
@@ -113,7 +115,8 @@ class BackupSupervisor:
             return self._run_child(self._prepare())
         except SturdisError as error:
             reason = redact_passwords(f"{error.what}: {error.why}")
-            return ProcessFailure(error.code, reason, redact_passwords(error.do, keep_users=True))
+            fix = adapt_fix(error.code, redact_passwords(error.do, keep_users=True))
+            return ProcessFailure(error.code, reason, fix)
         except OSError as error:
             reason = f"its process could not be run: {error.strerror}"
             return ProcessFailure("", reason, "check the container's memory and process limits")

@@ -54,7 +54,7 @@ def build_config(
     """
     for warning in describe_misspelled_variables(os.environ):
         output.warning(warning)
-    _reject_ineffective_options(options, reach)
+    _reject_invalid_options(options, reach)
     target = reach.server(output, address, "protect")
     resolved = locate(target, reads_only=True)
     if resolved.origin == ORIGIN_LOCAL_SERVER:
@@ -93,7 +93,7 @@ def build_config(
     )
 
 
-def _reject_ineffective_options(options: ProtectOptions, reach: ConnectionOptions) -> None:
+def _reject_invalid_options(options: ProtectOptions, reach: ConnectionOptions) -> None:
     if not (options.backup or options.notify):
         raise UsageError(
             "usage",
@@ -102,6 +102,14 @@ def _reject_ineffective_options(options: ProtectOptions, reach: ConnectionOption
             do="set STURDIS_BACKUP to a location such as s3://BUCKET/PREFIX, and STURDIS_NOTIFY "
             "to a webhook URL. See docs/protect.md",
         )
+    for name in ("STURDIS_BACKUP", "STURDIS_NOTIFY", "STURDIS_HEARTBEAT"):
+        if os.environ.get(name, "").startswith(("'", '"')):
+            raise UsageError(
+                "usage",
+                f"{name} starts with a quote",
+                why="some env files and platforms keep quotes as part of the value",
+                do="remove the quotes around the value",
+            )
     if options.auto_restore and not options.backup:
         raise UsageError(
             "usage",

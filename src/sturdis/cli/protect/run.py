@@ -1,11 +1,11 @@
 """Starts the parts of `protect`, and stops them within the platform's time limit."""
 
 import os
+import signal
 import time
 from collections.abc import Callable
 from dataclasses import replace
 from threading import Event, Thread
-from typing import NoReturn
 
 from sturdis.access import system
 from sturdis.access.local import signals
@@ -25,11 +25,13 @@ CHECK_STOP_SECONDS = 3.0
 
 STOP_SECONDS = 8.0
 
+SIGNAL_POLL_SECONDS = 0.25
+
 LISTEN_RETRY_SECONDS = 2.0
 
 
-def run_service(output: Output, config: ProtectConfig) -> NoReturn:
-    """Run until a stop signal arrives, and then exit with code 0."""
+def run_service(output: Output, config: ProtectConfig) -> int:
+    """Run until a stop signal arrives, and return the exit code."""
     stop = Event()
     backup = BackupSupervisor(output, config, config.store) if config.store else None
     settings = replace(config.watch_settings, backup_process=backup)
@@ -53,15 +55,22 @@ def run_service(output: Output, config: ProtectConfig) -> NoReturn:
             backup.has_started.wait(FIRST_CHECK_DELAY_SECONDS)
         AlertSupervisor(output, service, stop).run()
 
-    with signals.stop_on_signal(stop), service:
+    # Repeated signals are harmless: Heroku sends one, and the npm launcher forwards another.
+    received_signals: list[int] = []
+    for number in system.STOP_SIGNALS:
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, lambda number, _frame: received_signals.append(number))
+
+    with service:
         if backup:
             _start_thread(backup.run)
         _start_thread(lambda: _serve_dashboard(output, service, config.options.listen, stop))
         alerts = _start_thread(run_alerts)
-        while not stop.is_set():
-            system.wait(stop, 1)
+        while not received_signals:
+            stop.wait(SIGNAL_POLL_SECONDS)
 
-        signals.ignore()
+        signals.ignore()  # Python resets its handlers while it exits
+        stop.set()
         deadline = time.monotonic() + STOP_SECONDS
         if backup:
             backup.request_stop()
@@ -70,11 +79,11 @@ def run_service(output: Output, config: ProtectConfig) -> NoReturn:
             alerts.join(CHECK_STOP_SECONDS)
     if backup:
         backup.wait_for_exit(max(0, deadline - time.monotonic()))
-    # A normal exit would wait for the threads of requests that hang. All output is flushed.
-    os._exit(OK)
+    return OK
 
 
 def _start_thread(work: Callable[[], None]) -> Thread:
+    """Start a daemon thread, so that a request that hangs cannot delay the exit."""
     thread = Thread(target=work, daemon=True)
     thread.start()
     return thread

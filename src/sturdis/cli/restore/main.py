@@ -173,6 +173,8 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
     )
     requested_point = plan.parse_moment(opts.moment, clock.now_ms())
     has_point = ctx.get_parameter_source("moment") is ParameterSource.COMMANDLINE
+    if uses_env and backup_env.has_default_server() and not opts.replace:
+        backup_env.require_own_backup(opts.target(), opts.store)
     if opts.loss:
         _validate_loss_options(opts, has_point=has_point)
         return _make_queue_restorer(output, opts).restore_requested_losses()

@@ -2,15 +2,18 @@
 
 import os
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
 
-from sturdis.errors import SturdisError
+from sturdis.errors import SturdisError, UsageError
 from sturdis.model import address as addresses
 from sturdis.model.address import BACKUP_ENV_VAR
-from sturdis.model.commands import BackupDefaults, set_backup_defaults
+from sturdis.model.commands import BackupDefaults, set_backup_defaults, shell_command
+
+if TYPE_CHECKING:
+    from sturdis.model.target import TargetRequest
 
 
 class StoreArgument(click.Argument):
@@ -56,6 +59,32 @@ def find_backup_of(target: str | None) -> str | None:
     address = addresses.parse(target)
     server = find_env_server(os.environ)
     return store if server and is_env_server(address, server) and address.db == server.db else None
+
+
+def require_own_backup(target: "TargetRequest", store: str) -> None:
+    """Refuse a restore into a server that was not passed explicitly, unless the backup is its own.
+
+    Raises:
+        UsageError: `usage`.
+        SturdisError: The server or the backup cannot be read.
+    """
+    from sturdis.access.connect.server import at_address
+    from sturdis.data.archive import lease, preflight
+    from sturdis.data.archive.stores.opening import open_store
+
+    server = at_address(target)
+    try:
+        preflight.require_own_backup(server, open_store(store))
+    except SturdisError as error:
+        if error.code not in lease.OTHER_SERVER_CODES:
+            raise
+        destination = shell_command("--into", server.commands.address or server.name)
+        raise UsageError(
+            "usage",
+            f"{BACKUP_ENV_VAR} is the backup of another server",
+            why=f"{error.why}. The workers of this server would run the other server's jobs",
+            do=f"only if this server has replaced the other one, add {destination}",
+        ) from error
 
 
 def shorten_suggested_commands() -> None:

@@ -37,6 +37,9 @@ in each namespace."""
 ANY_ARCHIVER_ID = "*"
 """The value of `answers` when the other process's record is encrypted and its ID unknown."""
 
+OTHER_SERVER_CODES = ("archive.not_ours", "archive.other_writer")
+"""The error codes for a location that another server or backup process uses."""
+
 RELEASE_TIMEOUT_SECONDS = 2.0
 """The maximum time to wait for an unresponsive store during shutdown."""
 

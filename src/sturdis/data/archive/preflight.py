@@ -3,6 +3,7 @@
 import secrets
 from collections.abc import Mapping
 from contextlib import suppress
+from threading import Event
 from typing import Literal
 
 from sturdis.access import temp_server
@@ -24,12 +25,14 @@ from sturdis.data.archive.stores.store import (
     unavailable_error,
 )
 from sturdis.data.archive.stream import limits, stale_snapshot
+from sturdis.data.archive.stream.primary import ReplicationConnection
 from sturdis.data.archive.stream.writer import succession
 from sturdis.errors import ArchiveError, ServerError, TargetError
 from sturdis.model import servers
 from sturdis.model.replies import ErrorReply
 
 Mode = Literal["stream", "exports"]
+
 
 VALIDATES_PSYNC_VERSION = (7, 0, 0)
 """Older servers answer an invalid PSYNC with a full resync."""
@@ -74,7 +77,8 @@ def predict_mode(
         encryption.require_current_key(store)
         return "exports"
     obstacle = _find_replication_obstacle(server, info)
-    chains = segments.load_chains(store) if has_marker else ()
+    if has_marker:
+        segments.require_readable(store)
     encryption.require_current_key(store)
     if is_new:
         return "exports" if obstacle or stale_snapshot.read_risk(server.address) else "stream"
@@ -85,13 +89,26 @@ def predict_mode(
             why=obstacle,
             do="allow replication again, or use an empty location, which starts in export mode",
         )
-    complete = tuple(chain for chain in chains if chain.snapshots)
-    if complete and not adopt:
-        histories = (info.get("master_replid", ""), info.get("master_replid2", ""))
-        successor = succession.Successor(str(server.address.without_login()), histories)
-        position = succession.find_resume_position(store, complete)
-        succession.require_same_server(store, complete[-1], position, successor)
+    if not adopt:
+        require_own_backup(server, store)
     return "stream"
+
+
+def require_own_backup(server: ConnectedServer, store: Store) -> None:
+    """Check that a backup is of this server, or of the server that it was promoted from.
+
+    Raises:
+        ArchiveError: One of `lease.OTHER_SERVER_CODES`, or the backup cannot be read.
+    """
+    if exists(store, layout.EXPORTS_MARKER):
+        export_creation.require_same_source(server, store, adopt=False)
+    elif chains := tuple(chain for chain in segments.load_chains(store) if chain.snapshots):
+        with ReplicationConnection(server.address, Event()) as conn:
+            successor = succession.Successor(
+                str(server.address.without_login()), conn.replication_ids
+            )
+        position = succession.find_resume_position(store, chains)
+        succession.require_same_server(store, chains[-1], position, successor)
 
 
 def _find_replication_obstacle(server: ConnectedServer, info: Mapping[str, str]) -> str:

@@ -7,6 +7,7 @@ from typing import Self
 
 from sturdis.access import system
 from sturdis.errors import DataError
+from sturdis.health.watch.remote import identity
 from sturdis.health.watch.remote.sync import RemoteState, Role
 from sturdis.health.watch.run import CheckCancelledError, Watcher, WatchSettings, WatchView
 from sturdis.health.watch.target import resolve_watch_target
@@ -51,9 +52,17 @@ class WatchService(AbstractContextManager["WatchService"]):
         self._stop = Event()
         self._interrupt = Event()
         self.name = settings.name or resolve_watch_target(target, spec).name
-        self._remote = (
-            RemoteState(location, self.name, warn, self._interrupt.set) if location else None
-        )
+        self._remote: RemoteState | None = None
+        if location:
+            process = settings.backup_process
+            self._remote = RemoteState(
+                location,
+                self.name,
+                warn,
+                on_change=self._interrupt.set,
+                read_info=lambda: identity.read_info(target, spec),
+                is_backed_up=process.has_started.is_set if process else None,
+            )
         self.watcher: Watcher | None = None
         """The running watcher, or None while this instance is waiting."""
         self.is_saved = True

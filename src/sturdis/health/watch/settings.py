@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from threading import Event
 from typing import Protocol
 
 from sturdis.health.watch.alerting.protection import ProcessFailure
@@ -12,6 +13,9 @@ from sturdis.health.watch.notify.dispatch import DeploymentLabels
 
 class BackupProcess(Protocol):
     """The backup process that `protect` runs next to the watcher."""
+
+    has_started: Event
+    """Set once the backup has accepted the server, and has stored its data."""
 
     @property
     def failure(self) -> ProcessFailure | None:

@@ -73,6 +73,7 @@ class NodeCheckpoint(Struct, frozen=True):
 
     Dragonfly counts a full sync as a FLUSHALL, which must not be reported as a flush.
     """
+    replication_id: str = ""
 
 
 class QueueCheckpoint(Struct, frozen=True, array_like=True):
@@ -209,7 +210,13 @@ def _capture_node_counters(master: ServerActivity, at: float) -> NodeCheckpoint:
             replies.sum_command_stats(info, "replicaof", "slaveof") if role == "master" else None
         )
     return NodeCheckpoint(
-        at=at, uptime=uptime, port=info.get("tcp_port", ""), role=role, flushes=flushes, syncs=syncs
+        at=at,
+        uptime=uptime,
+        port=info.get("tcp_port", ""),
+        role=role,
+        flushes=flushes,
+        syncs=syncs,
+        replication_id=info.get("master_replid", ""),
     )
 
 

@@ -99,7 +99,8 @@ def diagnose_unsaved_state(reason: str) -> Diagnosis:
         title="the alert state is not being saved",
         summary=reason,
         impact="Alerts continue, but may be sent again after a redeployment.",
-        steps="check that the location is writable, and that it is used for this server only",
+        steps="check that the location is writable. If it belongs to another server, "
+        "use a new prefix",
     )
 
 

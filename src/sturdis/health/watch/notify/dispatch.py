@@ -7,7 +7,6 @@ the user has suspended notifications.
 import threading
 import time
 from collections.abc import Callable, Collection, Sequence
-from concurrent.futures import ThreadPoolExecutor
 
 from msgspec import Struct
 
@@ -152,9 +151,29 @@ class Dispatcher:
     def deliver(self) -> bool:
         """Send each destination its queued notices, and return whether all succeeded."""
         destinations = () if self.silenced_until else self._destinations
-        # Ctrl-C waits for the threads, so that a message that was sent is recorded as sent.
-        with ThreadPoolExecutor(len(destinations) or 1) as pool:
-            return all(list(pool.map(self._deliver_to, destinations)))
+        delivered = []
+
+        def deliver_to(destination: AlertDestination, finished: threading.Event) -> None:
+            try:
+                if self._deliver_to(destination):
+                    delivered.append(destination)
+            finally:
+                finished.set()
+
+        pending = []
+        try:
+            for destination in destinations:
+                finished = threading.Event()
+                # Unlike an executor's thread, this is abandoned at exit if the caller is a daemon.
+                threading.Thread(target=deliver_to, args=(destination, finished)).start()
+                pending.append(finished)
+            for finished in pending:
+                finished.wait()
+        except KeyboardInterrupt:
+            for finished in pending:  # a message that was sent must be recorded as sent
+                finished.wait()
+            raise
+        return len(delivered) == len(destinations)
 
     def send_heartbeat(self) -> bool:
         """Send the heartbeat if one is configured. Return False on failure."""

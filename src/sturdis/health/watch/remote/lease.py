@@ -5,6 +5,7 @@ clocks are compared, and a watcher without a standby only reads, which costs a t
 """
 
 import secrets
+from collections.abc import Callable
 from enum import Enum
 
 from msgspec import Struct
@@ -24,6 +25,9 @@ ANSWER_AFTER_OUTAGE_SECONDS = 25.0
 TOKEN_INTERVAL_SECONDS = 5.0
 """The pause between an answer and the standby's next token."""
 
+MIN_MISMATCHES = 2
+"""One answer with another run ID can also mean that the server has just restarted."""
+
 
 class WatcherLease(Struct, frozen=True):
     """The content of `LEASE_OBJECT`."""
@@ -32,6 +36,8 @@ class WatcherLease(Struct, frozen=True):
     target: str
     is_running: bool = True
     answered_token: str = ""
+    run_id: str = ""
+    """The server at the time of the answer. `redis://redis:6379` exists in many networks."""
     format: int = formats.FIRST_VERSION
 
 
@@ -50,12 +56,30 @@ class LeaseStatus(Enum):
     CLAIMED = "claimed"
     """Written, but another watcher that started at the same time may still overwrite it."""
     HELD = "held"
+    FOREIGN = "foreign"
+    """The lease and the state belong to another server, even if its watcher has exited."""
 
 
 class LeaseElection:
-    """One watcher's side of the election. Its methods raise the errors of `StateStorage`."""
+    """One watcher's side of the election. Its methods raise the errors of `StateStorage`.
 
-    def __init__(self, storage: StateStorage, target: str) -> None:
+    Args:
+        storage: The location of the lease.
+        target: The name of the monitored server.
+        read_run_id: Returns the server's run ID, or an empty string if it is unknown.
+        may_adopt: Returns whether the server has replaced the one in the lease.
+    """
+
+    def __init__(
+        self,
+        storage: StateStorage,
+        target: str,
+        read_run_id: Callable[[], str],
+        may_adopt: Callable[[], bool],
+    ) -> None:
+        self._read_run_id = read_run_id
+        self._may_adopt = may_adopt
+        self._mismatches = 0
         self._storage = storage
         self._target = target
         self._id = secrets.token_hex(8)
@@ -65,13 +89,8 @@ class LeaseElection:
         self._answer_seconds = ANSWER_SECONDS
         self._next_token_at = 0.0
         self.status = LeaseStatus.UNKNOWN
-
-    @property
-    def other_target(self) -> str:
-        """The server of the running holder if it is not this watcher's, or an empty string."""
-        lease = self._other_lease
-        is_held = self.status is LeaseStatus.HELD_BY_OTHER
-        return lease.target if is_held and lease and lease.target != self._target else ""
+        self.other_target = ""
+        """The address in the lease if it is for another server, or an empty string."""
 
     def advance(self, now: float) -> None:
         """Take the next step. `now` is the monotonic time."""
@@ -79,7 +98,13 @@ class LeaseElection:
             self._answer_standby()
             return
         lease = self._storage.poll_record(LEASE_OBJECT, WatcherLease)
-        if lease is None or not lease.is_running:
+        self.other_target = ""
+        if lease and (lease.target != self._target or self._mismatches >= MIN_MISMATCHES):
+            self.other_target = lease.target
+        if self.other_target and not self._may_adopt():
+            self.status = LeaseStatus.FOREIGN
+            self._answer_deadline = None
+        elif lease is None or not lease.is_running:
             self._claim()
         elif lease.holder == self._id:
             self.status = LeaseStatus.HELD
@@ -109,13 +134,16 @@ class LeaseElection:
     def _claim(self) -> None:
         self._storage.write_record(LEASE_OBJECT, WatcherLease(self._id, self._target))
         self._other_lease = None
+        self._mismatches = 0
         self._answer_deadline = None
         self.status = LeaseStatus.CLAIMED
 
     def _answer_standby(self) -> None:
         standby = self._storage.poll_record(STANDBY_OBJECT, StandbyToken)
         if standby and standby != self._answered and self.confirm():
-            answer = WatcherLease(self._id, self._target, answered_token=standby.token)
+            answer = WatcherLease(
+                self._id, self._target, answered_token=standby.token, run_id=self._read_run_id()
+            )
             self._storage.write_record(LEASE_OBJECT, answer)
             self._answered = standby
 
@@ -126,6 +154,8 @@ class LeaseElection:
             self._answer_deadline = None
             self._answer_seconds = ANSWER_SECONDS
             self._next_token_at = now + TOKEN_INTERVAL_SECONDS
+            if lease.run_id and (run_id := self._read_run_id()):
+                self._mismatches = 0 if run_id == lease.run_id else self._mismatches + 1
         self._other_lease = lease
         if self._answer_deadline is not None:
             if now >= self._answer_deadline:

@@ -1,7 +1,7 @@
 """Runs the election and the uploads in the background, so that storage never delays an alert."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum
 from threading import Event, Lock, Thread
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from sturdis.errors import SturdisError
 from sturdis.health.watch.history import HISTORY_FILENAME, serialize_history
 from sturdis.health.watch.notify.silence import SILENCE_FILENAME
-from sturdis.health.watch.remote import lease, snapshot
+from sturdis.health.watch.remote import identity, lease, snapshot
 from sturdis.health.watch.remote.lease import LeaseElection, LeaseStatus
 from sturdis.health.watch.remote.snapshot import StateSnapshot
 from sturdis.health.watch.remote.storage import HISTORY_OBJECT, STATE_OBJECT, StateStorage
@@ -25,8 +25,6 @@ STARTUP_GRACE_SECONDS = 15.0
 STANDBY_GRACE_SECONDS = 60.0
 """The same limit for a standby, which cannot tell whether the holder is still running."""
 
-MAX_OVERLAP_SECONDS = 180.0
-"""After this long, the watcher of another address is not taken for the previous deployment."""
 
 HISTORY_INTERVAL_SECONDS = 900.0
 """The history is large and only feeds the dashboard, so it is uploaded rarely, and at exit."""
@@ -35,6 +33,8 @@ PREFETCH_INTERVAL_SECONDS = 10.0
 RETRY_SECONDS = 2.0
 CONFIRM_TIMEOUT_SECONDS = 2.0
 CLOSE_TIMEOUT_SECONDS = 4.0
+
+_POLL_SECONDS = {LeaseStatus.HELD: lease.HOLDER_POLL_SECONDS, LeaseStatus.FOREIGN: 5.0}
 
 
 class Role(Enum):
@@ -54,6 +54,9 @@ class RemoteState:
         target: The name of the monitored server.
         warn: Called once for each failure.
         on_change: Called from a background thread when the role may have changed.
+        read_info: Returns the server's INFO, or nothing.
+        is_backed_up: Returns whether the backup process has accepted the server. If
+            given, that decides whether the server may adopt the state of another address.
 
     Raises:
         UsageError: The location or the encryption key is invalid.
@@ -64,18 +67,22 @@ class RemoteState:
         location: str,
         target: str,
         warn: Callable[[str], None],
-        on_change: Callable[[], None] = lambda: None,
+        *,
+        on_change: Callable[[], None],
+        read_info: Callable[[], Mapping[str, str]],
+        is_backed_up: Callable[[], bool] | None,
     ) -> None:
+        self._read_info = read_info
+        self._is_backed_up = is_backed_up
         self.storage = StateStorage(location)
         self._target = target
         self._warn = warn
         self._on_change = on_change
-        self._election = LeaseElection(self.storage, target)
+        self._election = LeaseElection(self.storage, target, self._read_run_id, self._may_adopt)
         self._election_thread = Thread(target=self._run_election, name="election", daemon=True)
         self._stop = Event()
         self._failures: dict[str, str] = {}
-        self._started_at = self._decided_at = time.monotonic()
-        self._is_detached = False
+        self._decided_at = time.monotonic()
         self._is_downloaded = False
         """Whether the state was read after this watcher acquired the lease."""
         self._prefetch_at = 0.0
@@ -95,7 +102,7 @@ class RemoteState:
         if self._election.status is LeaseStatus.HELD and self._is_downloaded:
             return Role.ACTIVE
         grace = STANDBY_GRACE_SECONDS if self.is_standby else STARTUP_GRACE_SECONDS
-        if self._is_detached or time.monotonic() - self._decided_at > grace:
+        if time.monotonic() - self._decided_at > grace:
             return Role.DETACHED
         return Role.WAITING
 
@@ -107,6 +114,8 @@ class RemoteState:
     @property
     def failure(self) -> str:
         """Why the state is not being saved, or an empty string."""
+        if other_target := self._election.other_target:
+            return f"{self.storage} has the state of another server, at {other_target}"
         return next(iter(self._failures.copy().values()), "") or self.storage.outage
 
     def start(self) -> None:
@@ -148,16 +157,17 @@ class RemoteState:
         return self.role is self._installed_role and self._installed_role is not Role.WAITING
 
     def _run_election(self) -> None:
-        while not (self._stop.is_set() or self._is_detached):
-            was_active = self.role is Role.ACTIVE
+        while not self._stop.is_set():
             if not self._attempt("election", self._advance):
                 self._election.record_failure()
-            elif self._election.status in (LeaseStatus.HELD, LeaseStatus.HELD_BY_OTHER):
+            elif self._election.status is LeaseStatus.HELD or (
+                self.is_standby and not self._election.other_target
+            ):
                 self._decided_at = time.monotonic()
             if self._installed_role not in (Role.WAITING, self.role):
                 self._installed_role = Role.WAITING
                 self._on_change()
-            self._stop.wait(lease.HOLDER_POLL_SECONDS if was_active else lease.STANDBY_POLL_SECONDS)
+            self._stop.wait(_POLL_SECONDS.get(self._election.status, lease.STANDBY_POLL_SECONDS))
 
     def _advance(self) -> None:
         now = time.monotonic()
@@ -170,14 +180,23 @@ class RemoteState:
             self._download()
             self._stored_history = self.storage.read(HISTORY_OBJECT)
             self._is_downloaded = True
-        elif other_target := self._election.other_target:
-            self._stored = StateSnapshot()
-            if now - self._started_at > MAX_OVERLAP_SECONDS:
-                self._record_failure("owner", f"the watcher of {other_target} uses this location")
-                self._is_detached = True
+        elif self._election.other_target:
+            self._stored = None
         elif not is_held and now >= self._prefetch_at:
             self._download()  # in case the location is down when the holder exits
             self._prefetch_at = now + PREFETCH_INTERVAL_SECONDS
+
+    def _read_run_id(self) -> str:
+        info: dict[str, str] = {}
+        _call_with_timeout(lambda: info.update(self._read_info()), CONFIRM_TIMEOUT_SECONDS)
+        return identity.get_process_id(info)
+
+    def _may_adopt(self) -> bool:
+        if self._is_backed_up:
+            return self._is_backed_up()
+        stored = self.storage.read_record(STATE_OBJECT, StateSnapshot) or StateSnapshot()
+        state = stored.decode_state()
+        return state is None or identity.is_successor(self._read_info(), state)
 
     def _download(self) -> None:
         stored = self.storage.read_record(STATE_OBJECT, StateSnapshot) or StateSnapshot()
@@ -218,19 +237,17 @@ class RemoteState:
         try:
             action()
         except SturdisError as error:
-            self._record_failure(task, f"{error.what}: {error.why}")
+            reason = f"{error.what}: {error.why}"
+            if not self._failures:
+                self._warn(f"the alert state is not being saved, but alerts continue: {reason}")
+            self._failures[task] = reason
             return False
         self._failures.pop(task, None)
         return True
 
-    def _record_failure(self, task: str, reason: str) -> None:
-        if not self._failures:
-            self._warn(f"the alert state is not being saved, but alerts continue: {reason}")
-        self._failures[task] = reason
-
 
 def _call_with_timeout(action: Callable[[], object], seconds: float) -> bool:
-    """Return whether a storage request succeeded in time. A request that hangs is abandoned."""
+    """Return whether a request succeeded in time. A request that hangs is abandoned."""
     has_succeeded = Event()
 
     def call() -> None:
