@@ -390,7 +390,9 @@ class Watcher(AbstractContextManager["Watcher"]):
             emptied=emptied,
             commands=commands,
         )
-        window = LOSS_DEDUP_CHECKS * max(self._interval, round_.at - round_.began)
+        # Frequent checks do not make the backup record a loss any sooner.
+        interval = max(DEFAULT_INTERVAL_SECONDS, self._interval, round_.at - round_.began)
+        window = LOSS_DEDUP_CHECKS * interval
         for update in updates:
             if events.is_already_reported(update, state.events, window, notified):
                 _log_not_sent(update.finding, "the same loss was already reported")
