@@ -213,6 +213,20 @@ def watch(target_env):
             notified |= {entry["queue"] for entry in next(messages)["notices"]}
 
 
+def protect(target_env):
+    options = ("--backup", target_env.folder / "protected", "--listen", "127.0.0.1:0")
+    report, _stderr = target_env.ask("protect", "--check", *options)
+    assert (report["ready"], report["queues"]) == (True, len(QUEUES)), report
+    with target_env.started("protect", "--every", "1s", *options) as lines:
+        notified = set()
+        while not notified >= {*QUEUES}:
+            notified |= {entry["queue"] for entry in next(lines).get("notices", ())}
+        wait_until(
+            lambda: not target_env.ask("archive status", options[1])[0]["problems"],
+            "it is backed up",
+        )
+
+
 def cli(target_env):
     for queue in QUEUES:
         assert target_env.ask("cli", "incr", f"bull:{queue}:id")[0] == 5
@@ -314,6 +328,7 @@ def assert_restore_test_passed(found):
 
 SUBCOMMAND_CHECKS = {
     "verify": verify,
+    "protect": protect,
     "doctor": expect_both_queues("doctor"),
     "doctor --heal": make_fix_check("--heal"),
     "doctor --free-memory": make_fix_check("--free-memory"),

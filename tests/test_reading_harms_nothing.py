@@ -46,6 +46,7 @@ FORMS = {
     "archive missing": ["store"],
     "archive status": ["store"],
     "doctor": ["--html page.html"],
+    "protect": ["--check --backup protected --listen 127.0.0.1:0"],
     "queues clean": ["--keep 1s"],
     "queues find": ["", "reports --contains nowhere"],
     "queues remove": ["--state failed"],

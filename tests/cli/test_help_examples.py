@@ -1,6 +1,7 @@
 """The examples in the help of each command work as printed."""
 
 import asyncio
+import os
 import shlex
 
 import click
@@ -27,6 +28,7 @@ EXAMPLES = [
 ONLY_PARSED = (
     "apply", "archive run", "copy --context", "down", "drill report", "drill run", "grow",
     "queues board", "queues list redis://localhost:6379 --watch", "status", "up", "watch",
+    "protect redis://localhost:6379 --backup ./protected --notify",
 )  # fmt: skip
 """They need a cluster or `up`, or run for long. The tests of these commands run them."""
 
@@ -54,6 +56,7 @@ def test_example_is_accepted(example):
 @pytest.mark.slow
 def test_examples_run_in_their_order(tmp_path):
     settings = (*SETTINGS, *archives.SETTINGS)
+    os.environ["STURDIS_LISTEN"] = "127.0.0.1:0"
     (tmp_path / "worker.log").write_text("Worker started\n")
     with (
         start_server(tmp_path / "data", *settings) as server,

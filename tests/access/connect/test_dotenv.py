@@ -69,7 +69,7 @@ CHANGING = (
     "queues resume mails", "queues retry mails 1", "restore store --all-queues",
     "verify --restart", "verify --write",
 )  # fmt: skip
-ONLY_TYPED_OR_UP = ("archive", "down", "drill")
+WITHOUT_DOTENV = ("archive", "down", "drill", "protect")
 
 
 @pytest.fixture(scope="module")
@@ -94,7 +94,7 @@ def test_every_command_with_a_target_is_classified():
     for name, command in COMMANDS.items():
         if any("--target" in option.opts for option in command.params):
             is_listed = any(line.startswith(name) for line in (*READING, *CHANGING))
-            assert is_listed or name.startswith(ONLY_TYPED_OR_UP), name
+            assert is_listed or name.startswith(WITHOUT_DOTENV), name
 
 
 @pytest.mark.slow
