@@ -48,7 +48,7 @@ def test_a_signal_leaves_no_server(project, kill, status):
 
 def test_protect_backs_up_and_exits_on_sigterm(project):
     script = (
-        f"{STURDIS} up --ephemeral > /tmp/log 2>&1 & server=$!; "
+        f"{STURDIS} up --ephemeral --port 6379 > /tmp/log 2>&1 & server=$!; "
         "until grep -qs PONG /tmp/log; do sleep 0.1; done; set -m; "
         "REDIS_URL=redis://127.0.0.1:6379 STURDIS_BACKUP=/tmp/backup STURDIS_EXPORTS=true "
         f"{STURDIS} protect > /tmp/protect 2>&1 & "
