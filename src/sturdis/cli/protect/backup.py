@@ -39,11 +39,18 @@ OTHER_SERVER_FIX = (
 )
 
 
-def adapt_fix(code: str, fix: str) -> str:
+def _adapt_fix(code: str, fix: str) -> str:
     """Adapt advice to `protect`, so that it never starts a second backup process, for example."""
     if code == "access.denied":
         return "check the user and password in REDIS_URL, REDIS_PASSWORD or STURDIS_PASSWORD_FILE"
     return OTHER_SERVER_FIX if code in OTHER_SERVER_CODES else fix
+
+
+def describe_error(error: SturdisError) -> ProcessFailure:
+    """Return an error's reason and its fix for `protect`, without passwords."""
+    reason = redact_passwords(f"{error.what}: {error.why}")
+    fix = _adapt_fix(error.code, redact_passwords(error.do, keep_users=True))
+    return ProcessFailure(error.code, reason, fix)
 
 
 class BackupSupervisor:
@@ -114,9 +121,7 @@ class BackupSupervisor:
         try:
             return self._run_child(self._prepare())
         except SturdisError as error:
-            reason = redact_passwords(f"{error.what}: {error.why}")
-            fix = adapt_fix(error.code, redact_passwords(error.do, keep_users=True))
-            return ProcessFailure(error.code, reason, fix)
+            return describe_error(error)
         except OSError as error:
             reason = f"its process could not be run: {error.strerror}"
             return ProcessFailure("", reason, "check the container's memory and process limits")
@@ -163,7 +168,7 @@ class BackupSupervisor:
     def _record_progress(self, progress: BackupProgress) -> ProcessFailure | None:
         if progress.code:
             return ProcessFailure(
-                progress.code, progress.reason, adapt_fix(progress.code, progress.fix)
+                progress.code, progress.reason, _adapt_fix(progress.code, progress.fix)
             )
         self.failure = None
         self._retry_seconds = MIN_RETRY_SECONDS

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from sturdis.access.connect.server import ConnectedServer, at_address
 from sturdis.access.redis import client
-from sturdis.cli.protect.backup import adapt_fix
+from sturdis.cli.protect.backup import describe_error
 from sturdis.cli.protect.config import ProtectConfig, choose_retention, describe_retention
 from sturdis.cli.shared import progress
 from sturdis.cli.shared.output import Output
@@ -28,7 +28,6 @@ from sturdis.health.watch.run import send_test
 from sturdis.health.watch.service import WatchService
 from sturdis.health.watch.state import default_state_dir, not_writable_error
 from sturdis.model import servers
-from sturdis.text.redaction import redact_passwords
 from sturdis.text.units import capitalize, format_list, pluralize
 
 Status = Literal["ok", "off", "warn", "unknown", "fail"]
@@ -68,9 +67,8 @@ def run_checks(output: Output, config: ProtectConfig) -> tuple[list[PartResult],
             with progress.track_task(output, f"Checking: {part}"):
                 results.extend(check())
         except SturdisError as error:
-            reason = redact_passwords(f"{error.what}: {error.why}")
-            fix = adapt_fix(error.code, redact_passwords(error.do, keep_users=True))
-            results.append(PartResult(part, "fail", reason, fix))
+            failure = describe_error(error)
+            results.append(PartResult(part, "fail", failure.reason, failure.fix))
     return results, checker.queue_count
 
 

@@ -308,7 +308,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         return round_
 
     def _require_turn(self) -> None:
-        if self.remote and not (self.remote.may_act() and not (self._stop and self._stop.is_set())):
+        if self.remote and (not self.remote.may_act() or (self._stop and self._stop.is_set())):
             raise CheckCancelledError
 
     def _add_own_failures(self, findings: Sequence[Diagnosis]) -> list[Diagnosis]:

@@ -8,7 +8,12 @@ from sturdis.errors import SturdisError
 from sturdis.health.doctor.diagnosis import Diagnoses
 from sturdis.health.doctor.observe.routine import DoctorSession
 from sturdis.health.watch.alerting.events import CounterBaseline
-from sturdis.health.watch.history import HistoryDatabase, compute_queue_metrics, get_memory_reading
+from sturdis.health.watch.history import (
+    HISTORY_FILENAME,
+    HistoryDatabase,
+    compute_queue_metrics,
+    get_memory_reading,
+)
 from sturdis.health.watch.observe import backup
 from sturdis.health.watch.page import content
 from sturdis.health.watch.rounds import CheckRound
@@ -50,7 +55,7 @@ def build_html_report(
                     target.build_advice(store), target.key_files, round_.at
                 )
                 archive = backup.apply_check(archive, diagnoses, target.key_files)
-            path = default_state_dir(target.name) / "history.db"
+            path = default_state_dir(target.name) / HISTORY_FILENAME
             history = HistoryDatabase(path, DEFAULT_INTERVAL_SECONDS) if path.is_file() else None
     view = WatchView(
         diagnoses.target,

@@ -37,7 +37,7 @@ class StateSnapshot(Struct, frozen=True):
 
 
 def read_snapshot(folder: Path, names: tuple[str, ...] = FILENAMES) -> StateSnapshot:
-    """Read those of the files that exist."""
+    """Read the named files, and skip any that are missing or unreadable."""
     files = {}
     for name in names:
         with suppress(OSError, ValueError):
