@@ -1,5 +1,6 @@
 """A socket wrapper that limits the size and duration of each reply."""
 
+import selectors
 import socket
 import time
 from contextlib import suppress
@@ -14,6 +15,9 @@ MAX_REPLY_SECONDS = 30.0
 
 MAX_STALL_SECONDS = 5.0
 """Idle timeout in seconds within a reply, for commands that could otherwise block forever."""
+
+CHUNK_BYTES = 16 << 10
+"""Number of bytes of a long pipeline that are sent between two checks for replies."""
 
 
 class UnboundedReplyError(Exception):
@@ -47,6 +51,37 @@ class BoundedSocket:
         self._received = 0
         self._deadline: float | None = None
 
+    def send_while_receiving(self, pipeline: bytes) -> bytes:
+        """Send a long pipeline, and return the bytes of the replies that arrived meanwhile.
+
+        A proxy stops reading while its replies are unread, so `sendall` could deadlock. Its timeout
+        would also cover the whole pipeline, which a slow link may not carry in that time.
+
+        Raises:
+            UnboundedReplyError: The replies exceed the size limit.
+            OSError: The connection failed, or made no progress within its timeout.
+        """
+        received = bytearray()
+        unsent = memoryview(pipeline)
+        with selectors.DefaultSelector() as selector:
+            selector.register(self.inner, selectors.EVENT_READ | selectors.EVENT_WRITE)
+            while unsent:
+                if not (ready := selector.select(self.inner.gettimeout())):
+                    raise TimeoutError
+                _key, events = ready[0]
+                if not events & selectors.EVENT_READ:
+                    unsent = unsent[self.inner.send(unsent[:CHUNK_BYTES]) :]
+                elif data := self.inner.recv(CHUNK_BYTES):
+                    received += data
+                    self._check_size(len(received))
+                else:
+                    raise ConnectionError("the server closed the connection")
+        return bytes(received)
+
+    def _check_size(self, reply_bytes: int) -> None:
+        if reply_bytes > self._max_bytes:
+            raise UnboundedReplyError(f"the reply is larger than {self._max_bytes >> 20} MiB")
+
     def recv_into(self, buffer: bytearray) -> int:
         """Receive data into `buffer`, like `socket.recv_into`.
 
@@ -60,8 +95,7 @@ class BoundedSocket:
         else:
             count = self._receive_until(self._deadline, buffer)
         self._received += count
-        if self._received > self._max_bytes:
-            raise UnboundedReplyError(f"the reply is larger than {self._max_bytes >> 20} MiB")
+        self._check_size(self._received)
         return count
 
     def _receive_until(self, end: float, buffer: bytearray) -> int:

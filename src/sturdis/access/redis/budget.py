@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
-from sturdis.access.redis import eviction, oversize
+from sturdis.access.redis import current_task, eviction, oversize
 from sturdis.access.redis.reply_limits import (
     MAX_BYTES,
     MAX_ITEM_BYTES,
@@ -131,6 +131,7 @@ def reply_limits(link: Connection) -> ReplyLimits:
     return limits._replace(batch=int(min(limits.batch, get_budget(link).largest_batch)))
 
 
+@current_task.sending_directly()
 def _refresh(link: Connection, budget: ReplyBudget) -> None:
     """Refresh memory stats and enable CLIENT NO-TOUCH if the eviction policy needs it."""
     info = budget.memory = _read_info(link)
@@ -142,6 +143,16 @@ def _refresh(link: Connection, budget: ReplyBudget) -> None:
         budget.has_tried_no_touch = True
 
 
+def load_client_limit(link: Connection, reply_bytes: float) -> None:
+    """Read the server's limit for client buffers once, if replies of this size could reach it."""
+    budget = _ensure_budget(link)
+    if budget.client_limit is None and reply_bytes >= LARGE_REPLY_BYTES:
+        budget.client_limit = _read_client_limit(
+            link, infos.get_int_field(budget.memory, "maxmemory")
+        )
+
+
+@current_task.sending_directly()
 def _read_client_limit(link: Connection, maxmemory: int) -> float:
     # A backup's ACL user should not need CONFIG GET, which also shows the server's password.
     if getattr(link, "user", "") != "default":
@@ -201,6 +212,8 @@ def send(
         size: An upper bound on the total reply size, or infinity if unknown.
         reads: Whether the commands, including any scripts, are known to be read-only.
     """
+    if submit := current_task.get_submit(link):
+        return [*submit(commands, size)] if commands else []
     budget = _ensure_budget(link)
     sender = oversize.SplittingSender(
         link, budget.memory, may_be_large=size >= LARGE_REPLY_BYTES, only_reads=reads
@@ -239,10 +252,7 @@ def estimate_reply_sizes(link: Connection, commands: Sequence[Command]) -> list[
             bounds[index] = _compute_size_bound(link, commands[index], measures)
         else:
             bounds[index] = _estimate_metadata_bytes(link, commands[index])
-    if budget.client_limit is None and sum(bounds) >= LARGE_REPLY_BYTES:
-        budget.client_limit = _read_client_limit(
-            link, infos.get_int_field(budget.memory, "maxmemory")
-        )
+    load_client_limit(link, sum(bounds))
     return bounds
 
 

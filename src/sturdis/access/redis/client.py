@@ -15,7 +15,7 @@ from typing import Any, TypeVar, cast
 
 import hiredis
 
-from sturdis.access.redis import budget, eviction, sockets, tls
+from sturdis.access.redis import budget, current_task, eviction, sockets, tls
 from sturdis.access.redis.bounded import BoundedSocket, UnboundedReplyError
 from sturdis.access.redis.connection_errors import (
     MAX_CLIENTS_ERROR_PREFIX,
@@ -125,6 +125,7 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
         self.sent = 0  # command count, as some providers bill per command
         self.round_trip_seconds = math.inf
         """The duration of the fastest call so far."""
+        self.round_trips = 0
         self._session: dict[str, Command] = {}
         """The most recent commands that changed connection state, keyed by name."""
         self._is_db_known = True
@@ -148,11 +149,11 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
                 self._abort()
             sock.settimeout(self._reply_seconds or REPLY_TIMEOUT_SECONDS)
             self._log_in()
-            if not isinstance(reply := self.call("PING"), ErrorReply) and reply != b"PONG":
+            reply, _hello = self.call_all([("PING",), SET_NAME_COMMAND])
+            if not isinstance(reply, ErrorReply) and reply != b"PONG":
                 raise unresponsive_error(
                     self._address, f"unexpected reply to PING: {as_text(reply)[:40]!r}"
                 )
-            self.call(*SET_NAME_COMMAND)
             sock.settimeout(self._reply_seconds)
         except SturdisError:
             self.close()
@@ -241,6 +242,8 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
             TargetError: `target.silent` or `target.lost`.
             AccessError: `access.denied`.
         """
+        if submit := current_task.get_submit(self):
+            return tuple(submit(commands, 0)) if commands else ()
         with self._translate_errors():
             while self._unread > 0:
                 self._next_reply()
@@ -249,6 +252,7 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
         with self._translate_errors():
             replies = tuple([self._next_reply() for _ in commands])
         if commands:
+            self.round_trips += 1
             self.round_trip_seconds = min(self.round_trip_seconds, time.monotonic() - started_at)
         for command, reply in zip(commands, replies, strict=True):
             if reply == b"OK" or "MULTI" in self._session:
@@ -325,7 +329,10 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
         with self._translate_errors():
             self._unread += len(commands)
             self.sent += len(commands)
-            self._active_socket.sendall(sent)
+            if len(commands) > 1 and len(sent) > READ_BYTES:
+                self._reader.feed(self._active_socket.send_while_receiving(sent))
+            else:
+                self._active_socket.sendall(sent)
 
     def receive(self) -> Reply:
         """Read the next reply to a command sent with `send`.
@@ -559,7 +566,7 @@ def execute_pipeline(
 def _emulate_zmscore(connection: Connection, zmscore: Command) -> Reply:
     """Emulate ZMSCORE using ZSCORE, returning a single error if the key has the wrong type."""
     commands = (("ZSCORE", zmscore[1], member) for member in zmscore[2:])
-    scores = tuple(execute_pipeline(connection, commands, measure=False))
+    scores = tuple(execute_pipeline(connection, commands))
     return next((score for score in scores if isinstance(score, ErrorReply)), scores)
 
 

@@ -41,14 +41,13 @@ def read_first_page(link: Connection, command: Command) -> RangePage:
     max_entries = int(last) - int(first) + 1 if name == "LRANGE" else command[-1]
     reply_budget = budget.get_budget(link)
     while reply_budget.script_commands:
+        script_command, *fallback_commands = reply_budget.script_commands
         limits = budget.reply_limits(link)
         # The script holds a second copy of what it returns.
         entry_bytes = int(min(MAX_REPLY_BYTES, limits.item / 2, reply_budget.largest_entry))
         page_bytes = min(PAGE_BYTES, limits.batch, entry_bytes)
         arguments = (1, key, name, first, last, max_entries, page_bytes, entry_bytes)
-        (page,) = budget.send(
-            link, [(reply_budget.script_commands[0], SCRIPT, *arguments)], reads=True
-        )
+        (page,) = budget.send(link, [(script_command, SCRIPT, *arguments)], reads=True)
         if page is budget.REPLY_TOO_LARGE:
             if entry_bytes <= MIN_BYTES:
                 raise ReplyTooLargeError(command)
@@ -61,7 +60,7 @@ def read_first_page(link: Connection, command: Command) -> RangePage:
                 return RangePage(entries, bool(has_more))
             case ErrorReply(text=error) if "WRONGTYPE" in error:
                 return RangePage((), has_more=False)
-        reply_budget.script_commands = reply_budget.script_commands[1:]
+        reply_budget.script_commands = tuple(fallback_commands)
     single = ("LINDEX", key, first) if name == "LRANGE" else (*command[:-1], 1)
     (reply,) = execute_pipeline(link, [single])
     if isinstance(reply, bytes):

@@ -5,14 +5,14 @@ moving. It is reported only if two later inspections find the same problem.
 """
 
 import math
-import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import chain
+from functools import partial
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis.access.bullmq import lists, reader
 from sturdis.access.local import clock
 from sturdis.access.redis.client import (
     RedisConnection,
@@ -20,6 +20,8 @@ from sturdis.access.redis.client import (
     execute_pipeline,
     scan_batches,
 )
+from sturdis.access.redis.interleaving import map_interleaved
+from sturdis.access.redis.work_clock import get_work_time
 from sturdis.model.bullmq import invariants, layout
 from sturdis.model.bullmq.queues import (
     Queue,
@@ -32,7 +34,7 @@ from sturdis.queues.check import job_references
 from sturdis.queues.check import jobs as check_jobs
 from sturdis.queues.check.index import CheckIndex, QueueFinding, SuspectKind
 from sturdis.queues.check.keys import KeyClassifier
-from sturdis.queues.check.states import CheckedQueue
+from sturdis.queues.check.states import BATCHES_IN_PROGRESS, CheckedQueue
 
 LAST_ROUND = 1
 
@@ -40,7 +42,16 @@ MIN_QUEUES_READ = 10
 """Minimum number of queues to read, busiest first, even if the budget is exhausted."""
 
 SCAN_PAGE_SIZE = 500
-"""Keys per SCAN page. The commands for one page delay other clients by about 1 ms."""
+"""Keys that are classified together. Their commands delay other clients by about 1 ms."""
+
+PAGES_PER_SCAN = 5
+"""Pages of keys that one SCAN returns."""
+
+SCAN_PAGES_IN_PROGRESS = 6 * PAGES_PER_SCAN
+"""A page takes up to six round trips, and each of them can carry the next SCAN."""
+
+FIRST_PAGE_IDS = 40_000
+"""IDs per state in the first pages of all queues together. Fewer queues get larger pages."""
 
 SUSPECT_COST = 4
 """Approximate cost of inspecting a suspect twice, relative to scanning one key."""
@@ -138,7 +149,7 @@ class DatabaseCheck:
         Raises:
             RefusedError: The user lacks permission to read a queue.
         """
-        deadline = time.monotonic() + budget.seconds / 4
+        deadline = get_work_time(self.link) + budget.seconds / 4
         paging_deadline = 0 if budget.first_pages else deadline
         self._walk(deadline, paging_deadline, tell)
         self._flag_shared_ids(paging_deadline)
@@ -168,17 +179,16 @@ class DatabaseCheck:
             entries += batch_size
             progress(f"reading job IDs: {entries:,}")
 
-        exists = execute_pipeline(
-            self.link, [("EXISTS", queue.key("repeat")) for queue in self.chosen]
-        )
-        pairs = zip(self.chosen.items(), exists, strict=True)
-        for number, ((queue, checked_queue), has_schedulers) in enumerate(pairs):
-            if number >= MIN_QUEUES_READ and time.monotonic() > deadline:
-                checked_queue.is_skipped = bool(has_schedulers) or any(
-                    checked_queue.snapshot.counts.values()
-                )
-                checked_queue.is_covered = not checked_queue.is_skipped
-                continue
+        def walk_queue(entry: tuple[int, CheckedQueue, object]) -> None:
+            number, checked_queue, has_schedulers = entry
+            queue = checked_queue.queue
+            if number >= MIN_QUEUES_READ and get_work_time(self.link) > deadline:
+                checked_queue.is_skipped = True
+                checked_queue.is_covered = False
+                return
+            if paging_deadline:
+                share = FIRST_PAGE_IDS // len(self.chosen)
+                checked_queue.page_size = min(lists.PAGE_SIZE, max(reader.PAGE_SIZE, share))
             # Sampling could miss a scheduler's next job if it is deep in a list.
             checked_queue.samples_long_lists = not (paging_deadline or has_schedulers)
             checked_queue.walk(paging_deadline, step)
@@ -186,6 +196,18 @@ class DatabaseCheck:
                 self.index.add_suspects(queue, SuspectKind.SCHEDULERS, [(b"", 0)])
             if checked_queue.snapshot.counts.get("paused") and not checked_queue.snapshot.is_paused:
                 self.index.add_suspects(queue, SuspectKind.OWN_KEY, [(b"paused", 0)])
+
+        key_count, *exists = execute_pipeline(
+            self.link, [("DBSIZE",), *(("EXISTS", queue.key("repeat")) for queue in self.chosen)]
+        )
+        self.total = as_int(key_count)
+        used_queues: list[tuple[int, CheckedQueue, object]] = []
+        for checked_queue, has_schedulers in zip(self.chosen.values(), exists, strict=True):
+            if has_schedulers or any(checked_queue.snapshot.counts.values()):
+                used_queues.append((len(used_queues), checked_queue, has_schedulers))
+            else:
+                checked_queue.is_walked = True
+        map_interleaved(self.link, walk_queue, used_queues)
 
     def _flag_shared_ids(self, deadline: float) -> None:
         """Flag IDs whose hashes may belong to another queue that uses `keyPrefix`."""
@@ -200,20 +222,33 @@ class DatabaseCheck:
                     self.index.add_suspects(queue, SuspectKind.JOB, [(job, 0) for job in ids])
 
     def _scan(self, budget: CheckBudget, progress: ProgressCallback) -> None:
-        self.total = as_int(execute_pipeline(self.link, [("DBSIZE",)])[0])
-        started_at = time.monotonic()
-        is_over_budget = False
-        for keys in scan_batches(self.link, at_once=int(min(SCAN_PAGE_SIZE, max(1, budget.keys)))):
-            if is_over_budget:
-                self.total = max(self.total, self.scanned + 1)
-                return
+        started_at = get_work_time(self.link)
+        is_complete = False
+
+        def is_out_of_time() -> bool:
+            inspection_cost = SUSPECT_COST * self.census.suspects / max(1, self.scanned)
+            seconds = (get_work_time(self.link) - started_at) * (1 + inspection_cost)
+            return seconds > budget.seconds / 2
+
+        def iter_pages() -> Iterator[Sequence[bytes]]:
+            nonlocal is_complete
+            key_count = 0
+            count_option = int(min(PAGES_PER_SCAN * SCAN_PAGE_SIZE, max(1, budget.keys)))
+            for keys in scan_batches(self.link, at_once=count_option):
+                if key_count and (key_count >= budget.keys or is_out_of_time()):
+                    return
+                key_count += len(keys)
+                for start in range(0, len(keys), SCAN_PAGE_SIZE):
+                    yield keys[start : start + SCAN_PAGE_SIZE]
+            is_complete = True
+
+        def classify_page(keys: Sequence[bytes]) -> None:
             self.census.add(keys, measure_outside=self.measure and self.is_whole)
             self.scanned += len(keys)
             progress(f"checking keys: {self.scanned:,} of {max(self.total, self.scanned):,}")
-            inspection_cost = SUSPECT_COST * self.census.suspects / max(1, self.scanned)
-            seconds = (time.monotonic() - started_at) * (1 + inspection_cost)
-            is_over_budget = self.scanned >= budget.keys or seconds > budget.seconds / 2
-        self.total = self.scanned
+
+        map_interleaved(self.link, classify_page, iter_pages(), SCAN_PAGES_IN_PROGRESS)
+        self.total = self.scanned if is_complete else max(self.total, self.scanned + 1)
 
     def _inspect(self, round_: int, budget: CheckBudget, progress: ProgressCallback) -> int:
         """Run one inspection round and return the number of findings.
@@ -221,41 +256,52 @@ class DatabaseCheck:
         Round 0 inspects all suspects. Later rounds recheck the previous round's findings.
         """
         previous_round = round_ - 1 if round_ else None
-        deadline = 0 if budget.first_pages else time.monotonic() + budget.seconds / 8
+        deadline = 0 if budget.first_pages else get_work_time(self.link) + budget.seconds / 8
         is_sample = budget.seconds < math.inf
         finding_count = 0
         inspected = 0
-        end = time.monotonic() + budget.seconds / 2
-        for number, (queue, checked_queue) in enumerate(self.chosen.items()):
-            for topic in self.index.get_suspect_kinds(queue, previous_round):
-                if not round_ and number >= MIN_QUEUES_READ and time.monotonic() > end:
+        end = get_work_time(self.link) + budget.seconds / 2
+
+        def inspect_batch(
+            checked_queue: CheckedQueue, topic: SuspectKind, names: Sequence[bytes]
+        ) -> None:
+            nonlocal finding_count, inspected
+            try:
+                findings = [*self._inspect_topic(checked_queue, topic, names, is_sample=is_sample)]
+            except ReplyTooLargeError:
+                findings = []
+                checked_queue.is_covered = False
+            finding_count += self.index.record(round_, checked_queue.queue, topic, findings)
+            inspected += len(names)
+            progress(f"{'confirming' if round_ else 'inspecting'} possible problems: {inspected:,}")
+
+        def inspect_queue(entry: tuple[int, CheckedQueue]) -> None:
+            number, checked_queue = entry
+            for topic in self.index.get_suspect_kinds(checked_queue.queue, previous_round):
+                if not round_ and number >= MIN_QUEUES_READ and get_work_time(self.link) > end:
                     checked_queue.is_covered = False
                     checked_queue.is_skipped = True
                     break
                 if topic is SuspectKind.JOB:
-                    hosts = (host for host, _prefix in checked_queue.hosts)
-                    neighbours = (checked_queue, *hosts, *chain(*checked_queue.rivals.values()))
-                    for neighbour in {
-                        neighbour.queue: neighbour for neighbour in neighbours
-                    }.values():
+                    for neighbour in (checked_queue, *checked_queue.neighbours):
                         neighbour.refresh(deadline)
                 elif checked_queue.is_displaced:
                     checked_queue.is_skipped = True
                     break  # half of its keys are elsewhere, so no reference can be followed
-                for names in self.index.iter_suspect_batches(queue, topic, previous_round):
-                    try:
-                        findings = [
-                            *self._inspect_topic(checked_queue, topic, names, is_sample=is_sample)
-                        ]
-                    except ReplyTooLargeError:
-                        findings = []
-                        checked_queue.is_covered = False
-                    finding_count += self.index.record(round_, queue, topic, findings)
-                    inspected += len(names)
-                    progress(
-                        f"{'confirming' if round_ else 'inspecting'} possible problems: "
-                        f"{inspected:,}"
-                    )
+                batches = self.index.iter_suspect_batches(
+                    checked_queue.queue, topic, previous_round
+                )
+                inspect = partial(inspect_batch, checked_queue, topic)
+                map_interleaved(self.link, inspect, batches, BATCHES_IN_PROGRESS)
+
+        entries = [*enumerate(self.chosen.values())]
+        map_interleaved(
+            self.link, inspect_queue, (entry for entry in entries if not entry[1].neighbours)
+        )
+        # These queues rebuild the indexes of other queues, which no task may be using meanwhile.
+        for entry in entries:
+            if entry[1].neighbours:
+                inspect_queue(entry)
         return finding_count
 
     def _inspect_topic(

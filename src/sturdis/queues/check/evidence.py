@@ -10,6 +10,7 @@ from itertools import islice
 from sturdis.access.bullmq import events
 from sturdis.access.redis import fallbacks
 from sturdis.access.redis.client import RefusedError, execute_batches, execute_pipeline
+from sturdis.access.redis.interleaving import wait_until
 from sturdis.model.bullmq import invariants, layout
 from sturdis.model.bullmq.invariants import JobFacts
 from sturdis.model.replies import Command, as_byte_strings, as_int
@@ -67,7 +68,9 @@ def _read_events(checked: CheckedQueue) -> int:
     Jobs with custom IDs also increment the counter, so a higher number only counts as a job ID if
     it appears in an event.
     """
+    wait_until(checked.link, lambda: not checked.is_reading_events)
     if checked.counter_before_events is None:
+        checked.is_reading_events = True
         adds = checked.counter_before_events = 0
         latest = events.read_range(
             checked.link, checked.queue, verb="XREVRANGE", first="+", last="-"
@@ -81,6 +84,7 @@ def _read_events(checked: CheckedQueue) -> int:
                 checked.index.add_event_job_ids(checked.queue, names)
             (counter,) = execute_pipeline(checked.link, [("GET", checked.queue.key("id"))])
             checked.counter_before_events = as_int(counter) - adds
+        checked.is_reading_events = False
     return checked.counter_before_events
 
 

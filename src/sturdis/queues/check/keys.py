@@ -1,8 +1,9 @@
 """Assign each key in a database to a queue, measure its size and flag suspects."""
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import NamedTuple
 
 from sturdis.access.redis import budget, fallbacks
@@ -234,13 +235,19 @@ class KeyClassifier:
         scores = execute_batches(
             self._link, (self._queues[queue].build_score_commands(ids[queue]) for queue in job_keys)
         )
+        missing_parents = self._find_missing_parents(chain(*job_keys.values()))
         for (queue, queue_keys), reply in zip(job_keys.items(), scores, strict=True):
             states = parse_zset_states(ids[queue], reply)
             for job, list_states in (
                 self._queues[queue].index.get_list_states(queue, ids[queue]).items()
             ):
                 states[job] += list_states
-            self._add_job_keys(queue, queue_keys, states)
+            self._add_job_keys(queue, queue_keys, states, missing_parents)
+
+    def _find_missing_parents(self, keys: Iterable[_JobKey]) -> set[bytes]:
+        parents = {key.parent for key in keys if key.parent and not key.is_finished}
+        replies = _execute_unchecked(self._link, [("EXISTS", parent) for parent in parents])
+        return {parent for parent, exists in zip(parents, replies, strict=True) if exists == 0}
 
     def _classify(self, keys: Sequence[tuple[Queue, _ScannedKey]]) -> list[KeyKind]:
         """Classify keys by name.
@@ -290,14 +297,17 @@ class KeyClassifier:
         return None
 
     def _add_job_keys(
-        self, queue: Queue, keys: Sequence[_JobKey], states: Mapping[bytes, Sequence[str]]
+        self,
+        queue: Queue,
+        keys: Sequence[_JobKey],
+        states: Mapping[bytes, Sequence[str]],
+        missing_parents: Collection[bytes],
     ) -> None:
         checked = self._queues[queue]
         counter = checked.snapshot.counter
         unread = checked.assumed_states
         suspects = []
         above_counter = []
-        children: dict[bytes, list[bytes]] = defaultdict(list)
         for job, size, is_job, is_remnant, parent, is_finished in keys:
             if not (job_states := states.get(job, unread if is_job and not is_finished else ())):
                 suspects.append((job, size))
@@ -307,13 +317,10 @@ class KeyClassifier:
             share.children += parent is not None
             if is_remnant or len(job_states) > 1:
                 suspects.append((job, 0))
-            if parent and job_states[0] not in FINISHED_STATES:
-                children[parent].append(job)
+            if parent in missing_parents and job_states[0] not in FINISHED_STATES:
+                suspects.append((job, 0))
             if is_job and job.isdigit() and len(job) <= MAX_COUNTER_DIGITS and int(job) > counter:
                 above_counter.append((job, 0))
-        exists = _execute_unchecked(self._link, [("EXISTS", parent) for parent in children])
-        for ids, parent_exists in zip(children.values(), exists, strict=True):
-            suspects += [(job, 0) for job in ids if parent_exists == 0]
         self._add_suspects(queue, SuspectKind.JOB, suspects)
         self._add_suspects(queue, SuspectKind.HIGH_ID, above_counter)
 

@@ -2,15 +2,16 @@
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice
 
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import events
 from sturdis.access.bullmq.queues import WorkerConnection
 from sturdis.access.local import clock
-from sturdis.access.redis.client import execute_batches
+from sturdis.access.redis.client import MAX_PIPELINE_COMMANDS, execute_batches
 from sturdis.access.redis.fallbacks import key_sizes
+from sturdis.access.redis.interleaving import map_interleaved
 from sturdis.model.bullmq import invariants, layout
 from sturdis.model.bullmq.keys import STATES
 from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
@@ -230,7 +231,13 @@ def iter_memory_shares(check: DatabaseCheck) -> Iterator[MemoryShare]:
 def _measure_fixed_keys(check: DatabaseCheck) -> Iterator[MemoryShare]:
     """Measure all state, event and meta keys, since sampling could miss a very large key."""
     keys = [queue.key(suffix) for queue in check.chosen for suffix in layout.QUEUE_KEYS]
-    sizes = iter(key_sizes(check.link, keys, MEMORY_USAGE_SAMPLES))
+
+    def measure_page(start: int) -> list[int]:
+        page = keys[start : start + MAX_PIPELINE_COMMANDS]
+        return key_sizes(check.link, page, MEMORY_USAGE_SAMPLES)
+
+    starts = range(0, len(keys), MAX_PIPELINE_COMMANDS)
+    sizes = chain.from_iterable(map_interleaved(check.link, measure_page, starts))
     for checked in check.chosen.values():
         counts = {**checked.snapshot.counts, "events": checked.snapshot.events}
         for suffix, size in zip(layout.QUEUE_KEYS, sizes, strict=False):  # this queue's sizes

@@ -63,6 +63,8 @@ class QueueCheckReport(Struct, frozen=True):
     """Whether the user has chosen to ignore an incomplete check."""
     examined: tuple[Queue, ...] = ()
     """Queues for which at least the first page of each state and of the schedulers was checked."""
+    complete: tuple[Queue, ...] = ()
+    """Queues whose job lists and keys were all checked."""
 
     @property
     def gaps(self) -> tuple[str, ...]:
@@ -314,4 +316,10 @@ def _build_report(
         coverage=coverage,
         partial=tuple(checked.queue for checked in checked_queues if not checked.is_covered),
         examined=tuple(checked.queue for checked in checked_queues if not checked.is_skipped),
+        complete=tuple(
+            checked.queue
+            for db_check in checks
+            for checked in db_check.chosen.values()
+            if checked.is_covered and db_check.scanned >= db_check.total
+        ),
     )

@@ -3,15 +3,19 @@
 A suspect is a job id or key that looked wrong during the walk, and is inspected again later.
 """
 
-import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain
 
 from sturdis.access.bullmq import flows, reader
 from sturdis.access.bullmq.export_format import SORTED_SET_STATES
 from sturdis.access.bullmq.lists import PAGE_SIZE, ListScanner
+from sturdis.access.redis import budget
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
+from sturdis.access.redis.interleaving import map_interleaved
+from sturdis.access.redis.work_clock import get_work_time
 from sturdis.model.bullmq import layout, schedulers
 from sturdis.model.bullmq.keys import is_marker
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue, QueueSnapshot
@@ -27,6 +31,17 @@ SAMPLE_PAGE_SIZE = 100
 
 A larger sample could not prove that a job is absent either.
 """
+
+PAGES_IN_PROGRESS = 3
+"""Pages of a state that are checked while the next page is read."""
+
+BATCHES_IN_PROGRESS = 10
+"""Batches of a queue's parents or suspects that share a round trip."""
+
+
+def _fit_page_size(page_size: int, entries: int) -> int:
+    """Shrink the page for a short state, so that more states fit into one reply budget."""
+    return min(page_size, 2 * entries + SAMPLE_PAGE_SIZE)
 
 
 @dataclass
@@ -54,6 +69,9 @@ class CheckedQueue:
     """The ID counter as of the oldest event read, or None if events have not been read yet."""
     samples_long_lists: bool = False
     """Whether to use `SAMPLE_PAGE_SIZE` for lists longer than one page."""
+    page_size: int = reader.PAGE_SIZE
+    """Number of IDs to read per page of a sorted set."""
+    is_reading_events: bool = False
     is_skipped: bool = False
     """Whether any of the queue's jobs, schedulers or suspects were skipped."""
 
@@ -63,6 +81,12 @@ class CheckedQueue:
         return self.snapshot.queue
 
     @property
+    def neighbours(self) -> list["CheckedQueue"]:
+        """The other queues that may own this queue's job hashes."""
+        others = chain((host for host, _prefix in self.hosts), *self.rivals.values())
+        return [*{other.queue: other for other in others if other is not self}.values()]
+
+    @property
     def assumed_states(self) -> tuple[str, ...]:
         """The state to assume for unindexed jobs: the longest list, or none if all were read."""
         counts = self.snapshot.counts
@@ -70,36 +94,57 @@ class CheckedQueue:
         return () if self.is_walked or not counts.get(longest) else (longest,)
 
     def walk(self, deadline: float, step: Callable[[int], None]) -> None:
-        """Index the lists and flag dangling IDs and stuck parents as suspects."""
+        """Index the lists and flag dangling IDs and stuck parents as suspects.
+
+        After `deadline`, a value of `get_work_time`, only the first page of each state is read.
+        """
         counts = self.snapshot.counts
         self.is_walked = True
+        self.is_covered = True
+
+        def check_page(page: tuple[str, Sequence[bytes]]) -> None:
+            state, ids = page
+            self._check_entries(state, ids)
+            step(len(ids))
+            if state == "waiting-children":
+                self._flag_stuck_parents(ids, is_sample=deadline < float("inf"))
+
+        walks = [
+            self._iter_set_pages(state, deadline) for state in filter(counts.get, SORTED_SET_STATES)
+        ]
         if any(counts.get(state) for state in LIST_KEY_SUFFIXES):
-            for state, ids in self._iter_list_pages(deadline):
-                self._check_entries(state, ids)
-                step(len(ids))
-        self.is_covered = self.is_walked
-        for state in sorted(
-            filter(counts.get, SORTED_SET_STATES), key=lambda state: state in FINISHED_STATES
-        ):
-            pages = reader.scan_members(self.link, self.queue.key(state.encode()))
-            for page, ids in enumerate(pages):
-                if page and time.monotonic() > deadline:
-                    self.is_covered = False
-                    break
-                self._check_entries(state, ids)
-                step(len(ids))
-                if state == "waiting-children":
-                    is_sample = deadline < float("inf")
-                    stuck = flows.find_stuck_parents(
-                        self.link, self.queue, ids, first_page_only=is_sample
-                    )
-                    parents = {dead_end.parent: 0 for dead_end in stuck}
-                    self.index.add_suspects(self.queue, SuspectKind.PARENT, parents.items())
-                # Past the deadline, do not fetch a second page only to discard it.
-                has_more = not page and reader.PAGE_SIZE <= len(ids) < counts[state]
-                if has_more and time.monotonic() > deadline:
-                    self.is_covered = False
-                    break
+            walks.append(self._iter_list_pages(deadline, counts))
+        check_pages = partial(map_interleaved, self.link, check_page, max_tasks=PAGES_IN_PROGRESS)
+        map_interleaved(self.link, check_pages, walks)
+        self.is_covered &= self.is_walked
+
+    def _iter_set_pages(self, state: str, deadline: float) -> Iterator[tuple[str, Sequence[bytes]]]:
+        page_size = budget.clamp_page_size(
+            self.link, _fit_page_size(self.page_size, self.snapshot.counts[state])
+        )
+        cursor = b"0"
+        while True:
+            command = ("ZSCAN", self.queue.key(state), cursor, "COUNT", page_size)
+            (reply,) = execute_pipeline(self.link, [command])
+            cursor, entries = reply if isinstance(reply, tuple) else (b"0", ())
+            yield state, as_byte_strings(entries)[::2]
+            if cursor == b"0":
+                return
+            if get_work_time(self.link) > deadline:
+                self.is_covered = False
+                return
+
+    def _flag_stuck_parents(self, ids: Sequence[bytes], *, is_sample: bool) -> None:
+        def flag_batch(start: int) -> None:
+            batch = ids[start : start + flows.PARENT_BATCH_SIZE]
+            stuck = flows.find_stuck_parents(
+                self.link, self.queue, batch, first_page_only=is_sample
+            )
+            parents = {dead_end.parent: 0 for dead_end in stuck}
+            self.index.add_suspects(self.queue, SuspectKind.PARENT, parents.items())
+
+        starts = range(0, len(ids), flows.PARENT_BATCH_SIZE)
+        map_interleaved(self.link, flag_batch, starts, BATCHES_IN_PROGRESS)
 
     def refresh(self, deadline: float) -> None:
         """Reindex the lists if any might be too long for a single LRANGE."""
@@ -108,24 +153,29 @@ class CheckedQueue:
         )
         self.is_walked = False
         if any(isinstance(length, int) and length >= LIST_HEAD_SIZE // 2 for length in lengths):
-            for _page in self._iter_list_pages(deadline):
+            for _page in self._iter_list_pages(
+                deadline, dict.fromkeys(LIST_KEY_SUFFIXES, PAGE_SIZE)
+            ):
                 pass
 
-    def _iter_list_pages(self, deadline: float) -> Iterator[tuple[str, Sequence[bytes]]]:
+    def _iter_list_pages(
+        self, deadline: float, lengths: Mapping[str, int]
+    ) -> Iterator[tuple[str, Sequence[bytes]]]:
         self.index.clear_list_entries(self.queue)
         paused = [("EXISTS", self.queue.key("paused"))]  # before BullMQ 6, pausing renames `wait`
         before = execute_pipeline(self.link, paused)
         is_complete = True
         for state, part in LIST_KEY_SUFFIXES.items():
             is_sampled = self.samples_long_lists and self.snapshot.counts.get(state, 0) >= PAGE_SIZE
+            page_size = _fit_page_size(PAGE_SIZE, lengths.get(state, 0))
             walk = ListScanner(
-                self.link, self.queue.key(part), SAMPLE_PAGE_SIZE if is_sampled else PAGE_SIZE
+                self.link, self.queue.key(part), SAMPLE_PAGE_SIZE if is_sampled else page_size
             )
             for entries in walk:
                 self.index.add_list_entries(self.queue, state, entries)  # Bull allows the id `0:0`
                 is_bull = self.snapshot.is_bull
                 yield state, [job for job in entries if is_bull or not is_marker(job)]
-                if time.monotonic() > deadline:
+                if get_work_time(self.link) > deadline:
                     break
             is_complete &= walk.is_complete
         self.is_walked = is_complete and before == execute_pipeline(self.link, paused)
