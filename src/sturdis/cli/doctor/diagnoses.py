@@ -41,6 +41,7 @@ def result_to_dict(result: Diagnoses) -> dict[str, object]:
         "target": result.target,
         "verdict": result.verdict,
         "jobs_now": result.job_health,
+        "partly_checked": [str(row.queue) for row in result.states if row.checked != "full"],
         "findings": [finding_to_dict(diagnosis) for diagnosis in _attach_causes(result.found)],
         "unseen": [missing.reason for missing in result.unseen],
         "unseen_ids": get_unavailable_check_ids(result.unseen),
@@ -111,4 +112,5 @@ def _queue_to_dict(state: QueueTableRow) -> dict[str, object]:
         "failed": state.failed,
         "workers": state.workers,
         "paused": state.is_paused,
+        "checked": state.checked,
     }

@@ -34,6 +34,7 @@ def diagnose(
     ignore: Sequence[str],
     *,
     expect: Sequence[str] = (),
+    queues: Sequence[str] = (),
 ) -> "Diagnoses":
     """Diagnose the given logs, and also the server if one is available."""
     from sturdis.health.doctor.logs import run
@@ -57,7 +58,14 @@ def diagnose(
         spinner_label = ""
     with spinner(spinner_label):
         return run.examine_logs(
-            _open_logs(paths), title, request, spec, store=store, ignore=rules, expect=expect
+            _open_logs(paths),
+            title,
+            request,
+            spec,
+            store=store,
+            ignore=rules,
+            expect=expect,
+            queues=queues,
         )
 
 

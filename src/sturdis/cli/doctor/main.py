@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     "queues",
     metavar="NAME",
     multiple=True,
-    help="Report only on this queue, and on the server. Can be repeated.",
+    help="Check only this queue and the server, more thoroughly. Can be repeated.",
 )
 @click.option(
     "--data",
@@ -215,10 +215,18 @@ def _run_diagnosis(
     from sturdis.access.local import files
     from sturdis.cli.doctor import diagnoses
     from sturdis.health.doctor import run, selection
+    from sturdis.health.doctor.observe.routine import DoctorSession
 
     if logs:
         result = doctor_logs.diagnose(
-            output, request, spec, paths=logs, store=archive, ignore=ignore, expect=expect
+            output,
+            request,
+            spec,
+            paths=logs,
+            store=archive,
+            ignore=ignore,
+            expect=expect,
+            queues=queues,
         )
     else:
         rules = collect_ignore_rules(output, ignore, spec)
@@ -227,7 +235,7 @@ def _run_diagnosis(
         )
         with spinner("Checking (this takes a few seconds)"):
             if html is None:
-                result = examine()
+                result = examine(routine=DoctorSession(repeats=False, queue_names=queues))
             else:
                 from sturdis.health.watch.page import snapshot
 
@@ -305,7 +313,7 @@ class DoctorOptions:
                 "usage",
                 f"--queue cannot be combined with {passed_options[0]}",
                 why=f"{passed_options[0]} covers the whole server, "
-                "and --queue only limits the report",
+                "and --queue only limits the diagnosis",
                 do="remove --queue",
             )
 

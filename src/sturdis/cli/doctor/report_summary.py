@@ -78,6 +78,11 @@ class ReportSummary:
         } - {""}
         queues = {*result.queues, *(state.queue for state in result.states)}
         self._queue_count = len({*map(str, queues), *self.statuses})
+        self._partly_checked = sum(
+            state.checked != "full" and str(state.queue) not in self.statuses
+            for state in result.states
+        )
+        """The number of queues without a finding that might have one in their unchecked part."""
         self._short_names = _build_short_names(queues)
 
     def name(self, place: str) -> str:
@@ -101,8 +106,9 @@ class ReportSummary:
             is_critical = any(
                 finding.severity is Severity.CRITICAL for finding in self.result.found
             )
+            sentences = (self._summarize_problems(), self._describe_partly_checked())
             return screen.format_headline(
-                self._summarize_problems(), "red" if is_critical else "yellow"
+                ". ".join(filter(None, sentences)), "red" if is_critical else "yellow"
             )
         opening = self._describe_job_status()
         caveats = list(self._iter_caveats())
@@ -114,6 +120,11 @@ class ReportSummary:
             return screen.format_headline(f"{opening}, but {', and '.join(caveats)}", "yellow")
         statement = capitalize(", and ".join(caveats))
         return screen.format_headline(". ".join(filter(None, (opening, statement))), "yellow")
+
+    def _describe_partly_checked(self) -> str:
+        count = self._partly_checked
+        verb = "was" if count == 1 else "were"
+        return f"{self._format_queue_ratio(count)} {verb} only partly checked" if count else ""
 
     def _summarize_problems(self) -> str:
         first = self.problems[0].first
@@ -183,7 +194,9 @@ class ReportSummary:
             ):
                 return "Jobs are being processed"
             is_quiet = self.statuses or result.concerns or self._has_ignored_problem
-            return "" if is_quiet else "No jobs are stuck"
+            if is_quiet:
+                return ""
+            return "No stuck jobs were found" if self._partly_checked else "No jobs are stuck"
         if result.doubtful:
             names = format_list([self.name(queue_name) for queue_name in result.doubtful], 2)
             return f"Jobs may be stuck in {names}"
@@ -201,6 +214,8 @@ class ReportSummary:
         yield from dict.fromkeys(concern.status for concern in result.concerns if not concern.place)
         if count := len(self.statuses.keys() - set(result.doubtful)):
             yield f"{self._format_queue_ratio(count)} {'needs' if count == 1 else 'need'} attention"
+        if self._partly_checked:
+            yield self._describe_partly_checked()
         if self.warnings:
             yield _summarize_warnings(self.warnings)
         gaps = {name for gap in result.unseen for name in gap.ids}
@@ -221,6 +236,8 @@ class ReportSummary:
             parts.append(pluralize(len(server_concerns), "possible problem"))
         if self.warnings:
             parts.append(pluralize(len(self.warnings), "warning"))
+        if self._partly_checked:
+            parts.append(f"{pluralize(self._partly_checked, 'queue')} partly checked")
         if result.unseen:
             parts.append(f"{len(result.unseen):,} unknown")
         if ignored := len(result.accepted) + len(result.accepted_unseen):
@@ -254,8 +271,14 @@ class ReportSummary:
             remarks.append(
                 f"{pluralize(affected - row_count, 'more queue is', 'more queues are')} affected"
             )
-        if healthy_count := len(states) - max(row_count, affected):
-            queues = pluralize(healthy_count, "other queue" if row_count else "queue")
+        unlisted = states[max(row_count, affected) :]
+        if partial_count := sum(state.checked != "full" for state in unlisted):
+            queues = pluralize(partial_count, "other queue" if row_count else "queue")
+            remarks.append(f"{queues} could only be partly checked")
+        if healthy_count := len(unlisted) - partial_count:
+            queues = pluralize(
+                healthy_count, "other queue" if row_count or partial_count else "queue"
+            )
             remarks.append(f"No problem was found in {queues}")
         if not remarks:
             return table
@@ -294,7 +317,7 @@ class ReportSummary:
         has_server_concern = any(not concern.place for concern in self.result.concerns)
         if has_server_problem or has_server_concern:
             return "running" if _is_running(state.last_completion) else "unknown"
-        return "ok"
+        return {"full": "ok", "sampled": "partly checked", "incomplete": "unknown"}[state.checked]
 
 
 def _is_running(completion_age: float | None) -> bool:

@@ -195,7 +195,7 @@ OPTIONS = (
     ),
     _option(
         "--expect",
-        "Set a per-queue rule: maxWait, workers, failures, runsEvery or drained.",
+        "Set a per-queue rule: maxWait, workers, failures, runsEvery, polling or drained.",
         multiple=True,
         metavar="QUEUE:KEY=VALUE",
     ),

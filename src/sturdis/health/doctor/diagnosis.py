@@ -256,6 +256,14 @@ class LoggedError(Struct, frozen=True):
     last: str
 
 
+CheckDepth = Literal["full", "sampled", "incomplete"]
+"""How thoroughly a queue was checked.
+
+- `full`: every job ID and key was checked.
+- `sampled`: every check ran, but only on some of the job IDs or keys.
+- `incomplete`: a check did not run, for lack of time, permissions or free memory."""
+
+
 class QueueTableRow(Struct, frozen=True):
     """A row in the `doctor` queue table."""
 
@@ -269,6 +277,7 @@ class QueueTableRow(Struct, frozen=True):
     is_paused: bool = False
     last_completion: float | None = None
     """Seconds since the last job completed, or None if no completion was seen."""
+    checked: CheckDepth = "full"
 
 
 class Concern(Struct, frozen=True):

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Struct
 
 from sturdis.access.kubernetes.pod_problems import DeploymentState
+from sturdis.health.doctor.attempts import get_longest_attempt
 from sturdis.health.doctor.duplicate_jobs import DuplicateJobs
 from sturdis.health.doctor.history import RecentQueueHistory
 from sturdis.model import replies
@@ -193,7 +194,7 @@ class QueueSamples(Struct, frozen=True):
     """Seconds between the two samples, or 0 if unknown."""
     expected: QueueExpectation = QueueExpectation()
     is_examined: bool = True
-    """False if `watch` skipped the queue this round. `before` and `after` are then identical."""
+    """False if `watch` or `--queue` skipped the queue. `before` and `after` are then identical."""
     failed_groups: Sequence[FailureGroup] | None = None
     """Recent failed jobs grouped by error, or None if there are none or they were not read."""
     failed_in_events: Sequence[FailedJob] = ()
@@ -207,6 +208,8 @@ class QueueSamples(Struct, frozen=True):
     is_watched: bool = False
     """Whether the samples came from `watch`, which tracks the jobs affected by an incident and
     suggests its own retry or promote commands."""
+    has_unread_outcomes: bool = False
+    """Whether time ran out before the queue's failed and duplicate jobs were read."""
 
     @property
     def queue(self) -> Queue:
@@ -255,8 +258,12 @@ class QueueSamples(Struct, frozen=True):
     @property
     def may_be_hung(self) -> bool:
         """Whether the queue is blocked by jobs running over twice as long as any recent job."""
-        longest = max(self.history.durations if self.history else (), default=0)
-        return self.is_stuck and (self.standstill.busy or 0) > 2 * longest
+        return self.is_stuck and (self.standstill.busy or 0) > 2 * self.longest_attempt
+
+    @property
+    def longest_attempt(self) -> float:
+        """The longest recent time in which the processor returned or threw, in seconds."""
+        return get_longest_attempt(self.history) if self.history else 0.0
 
     @property
     def is_stalled_check_missing(self) -> bool:
@@ -298,6 +305,10 @@ class KeyCheck(Struct, frozen=True):
     """Descriptions of the keys and lists that were not checked."""
     examined: Sequence[Queue] = ()
     """Queues whose parent jobs and schedulers were checked, fully or by sampling."""
+    sampled: Sequence[Queue] = ()
+    """Queues in which only some of the job IDs or keys were checked."""
+    skipped: Sequence[Queue] = ()
+    """Queues whose jobs, flows or schedulers were not checked, because time ran out."""
 
 
 class Latency(Struct, frozen=True):

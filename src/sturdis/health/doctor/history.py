@@ -169,6 +169,8 @@ class RecentQueueHistory(Struct, frozen=True):
     """The server's Unix time in milliseconds, which all ages are relative to."""
     all_events: Sequence[HistoryEvent] = ()
     """The full event stream. Only read if jobs have stalled and `events` is incomplete."""
+    requeued: Sequence[SampledJob] = ()
+    """Jobs that returned to the queue in `events`. Their hashes show whether they had failed."""
 
     def time_ms(self, event: HistoryEvent) -> int:
         """Return an event's Unix time in milliseconds, which is stable across reads."""

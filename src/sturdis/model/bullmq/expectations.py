@@ -12,9 +12,14 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.model.ignore import IgnoreRule
 from sturdis.text.units import make_printable, parse_duration
 
-RULE_KEYS = ("maxWait", "workers", "failures", "runsEvery", "drained")
+RULE_KEYS = ("maxWait", "workers", "failures", "runsEvery", "drained", "polling")
 
-RULE_CHOICES = {"workers": ("none", "on-demand"), "failures": ("none",), "drained": ("on-purpose",)}
+RULE_CHOICES = {
+    "workers": ("none", "on-demand"),
+    "failures": ("none",),
+    "drained": ("on-purpose",),
+    "polling": ("on-purpose",),
+}
 """The allowed values for rules that do not take a duration."""
 
 ON_DEMAND_STARTUP_SECONDS = 900
@@ -38,6 +43,7 @@ class QueueExpectation(Struct, frozen=True):
     runs_every: Mapping[str, float] = {}
     """Maximum interval between job completions, keyed by job name or `ANY_NAME`."""
     is_drained_on_purpose: bool = False
+    is_polling_on_purpose: bool = False
 
     @property
     def allowed_wait(self) -> float | None:
@@ -75,6 +81,8 @@ class QueueRule(Struct, frozen=True):
                 return replace(expected, runs_every=spans)
             case "drained":
                 return replace(expected, is_drained_on_purpose=True)
+            case "polling":
+                return replace(expected, is_polling_on_purpose=True)
         return expected
 
 

@@ -30,6 +30,7 @@ def examine_logs(
     store: str | None = None,
     ignore: Sequence[str] = (),
     expect: Sequence[str] = (),
+    queues: Sequence[str] = (),
 ) -> Diagnoses:
     """Diagnose the logs, and also the server if one is available.
 
@@ -41,6 +42,7 @@ def examine_logs(
         store: Same as in `doctor`. Requires a server.
         ignore: Same as in `doctor`.
         expect: Same as in `doctor`.
+        queues: The names of the queues to examine on the server. Defaults to all.
 
     Raises:
         UsageError: `usage` if a log is unreadable, or an address or rule is invalid.
@@ -62,10 +64,14 @@ def examine_logs(
         return apply_ignore_rules(
             _suggest_server_check(findings.diagnose_logs(title, scan, now=time.time())), rules
         )
+    from sturdis.health.doctor.observe.routine import DoctorSession
     from sturdis.health.doctor.run import doctor
 
+    session = DoctorSession(repeats=False, queue_names=queues)
     try:
-        server_report = apply_ignore_rules(doctor(target, spec, store=store, expect=expect), rules)
+        server_report = apply_ignore_rules(
+            doctor(target, spec, store=store, expect=expect, routine=session), rules
+        )
     except (TargetError, AccessError, ClusterError) as error:
         log_only_report = findings.diagnose_logs(title, scan, now=time.time(), commands=commands)
         return apply_ignore_rules(

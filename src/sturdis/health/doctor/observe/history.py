@@ -2,9 +2,7 @@
 
 import math
 import re
-import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import lru_cache
 from itertools import chain, islice
 from typing import TypeVar
@@ -16,6 +14,9 @@ from sturdis.access.bullmq import lists
 from sturdis.access.bullmq.events import read_extent, read_latest_events
 from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection, ReplyTooLargeError, execute_batches
+from sturdis.access.redis.interleaving import map_interleaved, read_batches, read_both
+from sturdis.access.redis.work_clock import get_work_time
+from sturdis.health.doctor.attempts import find_requeued_jobs
 from sturdis.health.doctor.history import (
     HistoryEvent,
     QueueLimits,
@@ -28,6 +29,7 @@ from sturdis.model.bullmq.failures import format_error_line
 from sturdis.model.bullmq.keys import is_marker
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, Queue, QueueSnapshot
 from sturdis.model.bullmq.signature import signature_id
+from sturdis.model.providers import is_billed_per_command
 from sturdis.model.replies import (
     Command,
     Reply,
@@ -44,6 +46,8 @@ READ_TIMEOUT_SECONDS = 4.0
 
 QUEUE_BATCH_SIZE = 50
 """Number of queues read in one pipeline."""
+
+BATCHES_IN_PROGRESS = 4
 
 # Bounds on the number of events read per queue. A job produces about four.
 MAX_EVENTS = 1_000
@@ -107,19 +111,20 @@ def read_histories(
     histories: dict[Queue, RecentQueueHistory] = {}
     max_events = min(MAX_EVENTS, max(MIN_EVENTS, EVENT_BUDGET // max(1, len(found))))
     max_jobs = min(MAX_JOBS, max(MIN_JOBS, JOB_BUDGET // max(1, len(found))))
-    deadline = time.monotonic() + READ_TIMEOUT_SECONDS
-    for start in range(0, len(found), QUEUE_BATCH_SIZE):
-        if time.monotonic() >= deadline:
-            break
-        batch = found[start : start + QUEUE_BATCH_SIZE]
+    deadline = get_work_time(link) + READ_TIMEOUT_SECONDS
+
+    def read_batch(batch: Sequence[QueueSnapshot]) -> None:
+        if get_work_time(link) >= deadline:
+            return
         try:
             histories.update(_read_batch(link, batch, max_events, max_jobs, repeats=repeats))
         except ReplyTooLargeError:  # one large job must not hide the other queues
-            for snapshot in batch:
-                with suppress(ReplyTooLargeError):
-                    histories.update(
-                        _read_batch(link, [snapshot], max_events, max_jobs, repeats=repeats)
-                    )
+            if len(batch) > 1:
+                map_interleaved(link, read_batch, ([snapshot] for snapshot in batch))
+
+    starts = range(0, len(found), QUEUE_BATCH_SIZE)
+    batches = (found[start : start + QUEUE_BATCH_SIZE] for start in starts)
+    map_interleaved(link, read_batch, batches, BATCHES_IN_PROGRESS)
     return histories
 
 
@@ -137,6 +142,13 @@ def get_server_time_ms(link: RedisConnection) -> int:
         case (seconds, microseconds) if as_int(seconds):
             return as_int(seconds) * 1000 + as_int(microseconds) // 1000
     return clock.now_ms()
+
+
+def read_with_server_time(
+    link: RedisConnection, batches: Sequence[Sequence[Command]]
+) -> tuple[list[list[Reply]], int]:
+    """Return the replies to the batches and the server's time in ms, read in one round trip."""
+    return read_both(link, lambda: execute_batches(link, batches), lambda: get_server_time_ms(link))
 
 
 def parse_pttl(reply: Reply) -> float | None:
@@ -158,23 +170,28 @@ def _read_batch(
     latest_events = dict(zip(names, read_latest_events(link, names, max_events), strict=True))
     snapshots = [snapshot for snapshot in snapshots if latest_events[snapshot.queue] is not None]
     command_maps = [_build_queue_commands(snapshot.queue, max_jobs) for snapshot in snapshots]
-    raw_replies = execute_batches(link, (tuple(commands.values()) for commands in command_maps))
+    raw_replies, now_ms = read_with_server_time(
+        link, [tuple(commands.values()) for commands in command_maps]
+    )
     replies = [
         dict(zip(*pair, strict=True)) for pair in zip(command_maps, raw_replies, strict=True)
     ]
-    now_ms = get_server_time_ms(link)
-    base_histories = []
-    for snapshot, reply in zip(snapshots, replies, strict=True):
+
+    def build_history(entry: tuple[QueueSnapshot, Mapping[str, Reply]]) -> RecentQueueHistory:
+        snapshot, reply = entry
         history = _build_base_history(reply, latest_events.pop(snapshot.queue) or (), now_ms)
         if repeats and snapshot.waiting and snapshot.events > len(history.events):
-            history = replace(history, events_added=read_extent(link, snapshot.queue).added)
-        base_histories.append(history)
+            return replace(history, events_added=read_extent(link, snapshot.queue).added)
+        return history
+
+    base_histories = map_interleaved(link, build_history, zip(snapshots, replies, strict=True))
+    max_requeued = max_jobs if repeats or is_billed_per_command(link.address) else max_events
     ids = [
-        _collect_job_ids(reply, snapshot)
-        for reply, snapshot in zip(replies, base_histories, strict=True)
+        _collect_job_ids(reply, history, max_requeued)
+        for reply, history in zip(replies, base_histories, strict=True)
     ]
     unique_ids = [tuple(dict.fromkeys(chain(*states.values()))) for states in ids]
-    hashes = execute_batches(
+    hashes = read_batches(
         link,
         (
             _build_job_commands(snapshot.queue, job)
@@ -259,7 +276,7 @@ def _parse_event(entry: bullmq_events.Event, now_ms: int) -> HistoryEvent:
 
 
 def _collect_job_ids(
-    reply: Mapping[str, Reply], history: RecentQueueHistory
+    reply: Mapping[str, Reply], history: RecentQueueHistory, max_requeued: int
 ) -> dict[str, Sequence[str]]:
     """Return the IDs of the jobs to read, keyed by `RecentQueueHistory` field name."""
     duplicated = dict.fromkeys(event.job for event in reversed(history.filter_events("duplicated")))
@@ -271,6 +288,7 @@ def _collect_job_ids(
         "completed": decode_strings(reply["completed"]),
         "failed": decode_strings(reply["failed"])[::2],
         "duplicated": tuple(duplicated)[:MAX_JOBS],
+        "requeued": find_requeued_jobs(history)[:max_requeued],
     }
     return {
         state: [job for job in dict.fromkeys(ids) if not is_marker(job)]

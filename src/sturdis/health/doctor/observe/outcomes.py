@@ -21,6 +21,8 @@ from sturdis.access.redis.client import (
     RefusedError,
     execute_pipeline,
 )
+from sturdis.access.redis.interleaving import map_interleaved, read_both
+from sturdis.access.redis.work_clock import get_work_time
 from sturdis.errors import AccessError, TargetError
 from sturdis.health.doctor import duplicate_jobs
 from sturdis.health.doctor.facts import PubSubOutcomes, QueueSamples
@@ -32,9 +34,8 @@ from sturdis.model.bullmq.failures import FailedJob, build_failed_job, group_fai
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.replies import as_byte_strings, as_int, as_text
 
-# Total time limits across all queues: one for reading failures, one for each other task.
-FAILURE_SCAN_SECONDS = 3.0
-TASK_TIMEOUT_SECONDS = 1.0
+FAILURE_SCAN_SECONDS = 5.0
+"""Time limit for reading the failed and duplicate jobs of all queues."""
 
 # Total number of failed jobs to read across all queues, and the minimum per queue.
 FAILED_JOB_BUDGET = 20_000
@@ -112,37 +113,63 @@ def add_outcomes(
     link: RedisConnection, samples: Sequence[QueueSamples]
 ) -> tuple[QueueSamples, ...]:
     """Add failures and duplicate jobs to the queue samples, within the time limits."""
-    by_queue = {sample.queue: sample for sample in samples}
-    now_ms = observe_history.get_server_time_ms(link)
-    failing_samples = [
-        sample for sample in samples if sample.failed_jobs or _has_unread_failures(sample)
-    ]
-    failing_samples.sort(key=lambda sample: -sample.failed_jobs)
+    examined = {}
     queues_with_failures = sum(sample.failed_jobs > 0 for sample in samples)
-    limit = max(MIN_FAILED_JOBS, FAILED_JOB_BUDGET // max(1, queues_with_failures))
-    limit = providers.sample_size(link.address, min(failed.MAX_JOBS, limit))
-    deadline = time.monotonic() + FAILURE_SCAN_SECONDS
-    for sample in takewhile(lambda _sample: time.monotonic() < deadline, failing_samples):
-        with suppress(RefusedError), keyspace.using_database(link, sample.queue.db):
-            by_queue[sample.queue] = _add_failures(
-                link, sample, limit, now_ms=now_ms, deadline=deadline
-            )
-    nonempty_samples = [
-        sample for sample in by_queue.values() if sum(sample.after.counts.values()) > 1
+    max_failed = max(MIN_FAILED_JOBS, FAILED_JOB_BUDGET // max(1, queues_with_failures))
+    max_failed = providers.sample_size(link.address, min(failed.MAX_JOBS, max_failed))
+    max_compared = max(
+        MIN_COMPARED_JOBS, COMPARED_JOB_BUDGET // max(1, sum(map(_has_several_jobs, samples)))
+    )
+    max_compared = providers.sample_size(link.address, min(MAX_COMPARED_JOBS, max_compared))
+    deadline = get_work_time(link) + FAILURE_SCAN_SECONDS
+
+    def examine(sample: QueueSamples) -> None:
+        if get_work_time(link) >= deadline:
+            examined[sample.queue] = replace(sample, has_unread_outcomes=True)
+            return
+        detailed, duplicates = read_both(
+            link,
+            lambda: _add_details(link, sample, max_failed, deadline),
+            lambda: _find_duplicates(link, sample, max_compared, deadline),
+        )
+        examined[sample.queue] = replace(detailed, twins=duplicates)
+
+    used_samples = [
+        sample for sample in samples if sample.history or any(sample.after.counts.values())
     ]
-    limit = max(MIN_COMPARED_JOBS, COMPARED_JOB_BUDGET // max(1, len(nonempty_samples)))
-    limit = providers.sample_size(link.address, min(MAX_COMPARED_JOBS, limit))
-    deadline = time.monotonic() + TASK_TIMEOUT_SECONDS
-    for sample in takewhile(lambda _sample: time.monotonic() < deadline, nonempty_samples):
-        with suppress(RefusedError), keyspace.using_database(link, sample.queue.db):
-            adds = _iter_recent_jobs(link, sample.queue, limit, deadline)
-            by_queue[sample.queue] = replace(sample, twins=duplicate_jobs.find_duplicates(adds))
-    deadline = time.monotonic() + TASK_TIMEOUT_SECONDS
-    for sample in takewhile(lambda _sample: time.monotonic() < deadline, [*by_queue.values()]):
-        with suppress(RefusedError), keyspace.using_database(link, sample.queue.db):
-            by_queue[sample.queue] = add_sizes_and_schedulers(link, sample)
-            by_queue[sample.queue] = _add_stall_evidence(link, by_queue[sample.queue])
-    return tuple(by_queue.values())
+    used_samples.sort(key=lambda sample: -sample.failed_jobs)
+    for db in dict.fromkeys(sample.queue.db for sample in used_samples):
+        with suppress(RefusedError), keyspace.using_database(link, db):
+            map_interleaved(
+                link, examine, [sample for sample in used_samples if sample.queue.db == db]
+            )
+    return tuple(examined.get(sample.queue, sample) for sample in samples)
+
+
+def _has_several_jobs(sample: QueueSamples) -> bool:
+    return sum(sample.after.counts.values()) > 1
+
+
+def _add_details(
+    link: RedisConnection, sample: QueueSamples, max_failed: int, deadline: float
+) -> QueueSamples:
+    with suppress(RefusedError):
+        sample = _add_failures(link, sample, max_failed, deadline)
+    with suppress(RefusedError):
+        sample = add_sizes_and_schedulers(link, sample)
+        sample = _add_stall_evidence(link, sample)
+    return sample
+
+
+def _find_duplicates(
+    link: RedisConnection, sample: QueueSamples, limit: int, deadline: float
+) -> duplicate_jobs.DuplicateJobs:
+    if _has_several_jobs(sample):
+        with suppress(RefusedError):
+            return duplicate_jobs.find_duplicates(
+                _iter_recent_jobs(link, sample.queue, limit, deadline)
+            )
+    return sample.twins
 
 
 def add_sizes_and_schedulers(link: RedisConnection, sample: QueueSamples) -> QueueSamples:
@@ -216,11 +243,16 @@ def _has_unread_failures(sample: QueueSamples) -> bool:
 
 
 def _add_failures(
-    link: RedisConnection, sample: QueueSamples, limit: int, now_ms: int, deadline: float
+    link: RedisConnection, sample: QueueSamples, limit: int, deadline: float
 ) -> QueueSamples:
+    if not (sample.failed_jobs or _has_unread_failures(sample)):
+        return sample
+    now_ms = observe_history.get_server_time_ms(link)
     if sample.failed_jobs:
-        jobs = failed.read_recent_failures(link, sample.queue, limit, now_ms)
-        remaining_jobs = takewhile(lambda _job: time.monotonic() < deadline, jobs)
+        jobs = failed.read_recent_failures(
+            link, sample.queue, min(limit, sample.failed_jobs + MIN_FAILED_JOBS), now_ms
+        )
+        remaining_jobs = takewhile(lambda _job: get_work_time(link) < deadline, jobs)
         sample = replace(
             sample,
             failed_groups=group_failures(chain(islice(jobs, failed.PAGE_SIZE), remaining_jobs)),
@@ -234,7 +266,7 @@ def _add_failures(
 def _iter_recent_jobs(
     link: RedisConnection, queue: Queue, limit: int, deadline: float
 ) -> Iterator[duplicate_jobs.JobFingerprint]:
-    """Yield the newest jobs in each state until the monotonic deadline passes."""
+    """Yield the newest jobs in each state until the deadline passes."""
     list_commands = [
         ("LRANGE", queue.key(part), 0, limit - 1) for part in ("wait", "paused", "active")
     ]
@@ -249,5 +281,5 @@ def _iter_recent_jobs(
         yield from filter(
             None, (duplicate_jobs.fingerprint_job(job.id, job.fields) for job in jobs)
         )
-        if time.monotonic() >= deadline:
+        if get_work_time(link) >= deadline:
             return

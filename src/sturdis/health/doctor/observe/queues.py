@@ -19,6 +19,8 @@ from sturdis.access.redis.client import (
     execute_batches,
     execute_pipeline,
 )
+from sturdis.access.redis.interleaving import map_interleaved, read_batches, read_both
+from sturdis.access.redis.work_clock import get_work_time
 from sturdis.errors import OutputError
 from sturdis.health.doctor.facts import (
     OVERDUE_SECONDS,
@@ -94,11 +96,11 @@ FINISHED_SAMPLE_SIZE = 10
 COMPARISONS = 2_000_000
 """Unused. Kept for backward compatibility, as are `LISTS` and `SORTED`."""
 
-DEFAULT_CHECK_BUDGET = CheckBudget(seconds=3, keys=20_000)
+DEFAULT_CHECK_BUDGET = CheckBudget(seconds=6, keys=25_000)
 """Time and key limits for running `queues check` as part of `doctor`."""
 
 SMALL_SERVER_CHECK_BUDGET = replace(DEFAULT_CHECK_BUDGET, seconds=20)
-"""Small servers get more time, so that idle queues are checked even over a slow connection."""
+"""Small servers get more time, so that idle queues are checked even on a slow machine."""
 
 WATCH_CHECK_BUDGET = CheckBudget(seconds=3, keys=500, first_pages=True)
 """The reduced budget used when `watch` runs `queues check` periodically."""
@@ -155,7 +157,7 @@ def check_sample(
 ) -> tuple[KeyCheck | Unavailable, Sequence[MemoryShare] | Unavailable]:
     """Run `queues check` on a sample of keys and measure memory usage.
 
-    If `names` is given, only those queues are checked and the last memory measurement is reused.
+    If `names` is given, only those queues are checked, and `watch` reuses its memory figures.
     """
     cache = routine.known.get_node_cache(link) if routine and routine.known else None
     shares = cache.shares if cache else ()
@@ -170,7 +172,7 @@ def check_sample(
             if is_small
             else WATCH_CHECK_BUDGET
         )
-    if routine and routine.checks_all_keys:
+    if routine and (routine.checks_all_keys or (names and not routine.repeats)):
         budget = FULL_CHECK_BUDGET
     if providers.is_billed_per_command(link.address):
         budget = METERED_CHECK_BUDGET
@@ -184,9 +186,35 @@ def check_sample(
     gaps = [gap for gap in report.gaps if gap not in found.coverage.gaps]
     if names is None:
         shares = report.shares if is_measured else Unavailable("MEMORY USAGE is refused")
+    elif not (routine and routine.repeats):
+        shares = _sample_memory(link, found)
     if cache:
         cache.shares = shares
-    return KeyCheck(report.problems, gaps, report.examined), shares
+    complete = {*report.complete}
+    examined = {*report.examined}
+    key_check = KeyCheck(
+        problems=report.problems,
+        gaps=gaps,
+        examined=report.examined,
+        sampled=[queue for queue in report.examined if queue not in complete],
+        skipped=[queue for queue in report.partial if queue not in examined],
+    )
+    return key_check, shares
+
+
+def _sample_memory(
+    link: RedisConnection, found: QueueSearchResult
+) -> Sequence[MemoryShare] | Unavailable:
+    """Estimate the memory of all queues, since full memory also stops the selected ones."""
+    if not can_measure_memory(link):
+        return Unavailable("MEMORY USAGE is refused")
+    keys = providers.sample_size(link.address, KEY_SAMPLE_SIZE)
+    try:
+        return check(
+            link, replace(WATCH_CHECK_BUDGET, keys=keys), found=found, one_node=True, measure=True
+        ).shares
+    except (RefusedError, OutputError) as error:
+        return Unavailable(error.what if isinstance(error, OutputError) else str(error))
 
 
 def describe_skipped(
@@ -256,7 +284,7 @@ def sample_queues(
     A queue that has just stopped or started growing is sampled a few more times to rule out a
     worker restart or a burst. See docs/decisions/checks.md#restarts-and-bursts.
     """
-    deadline = time.monotonic() + RESAMPLE_TIMEOUT_SECONDS
+    deadline = get_work_time(link) + RESAMPLE_TIMEOUT_SECONDS
     samplers = [
         (database.db, _iter_samples(link, database, repeats=repeats)) for database in databases
     ]
@@ -271,7 +299,7 @@ def sample_queues(
         wait()
         samples = tuple(sample())
         for _attempt in range(MAX_EXTRA_SAMPLES):
-            if time.monotonic() > deadline or not any(
+            if get_work_time(link) > deadline or not any(
                 pair.needs_another_sample for pair in samples
             ):
                 break
@@ -301,8 +329,11 @@ def _iter_samples(
     ]
     before |= _take_snapshots(link, timed_queues)
     started_at = time.monotonic()
-    jobs = _sample_busiest(link, database, before)
-    failures = _read_failure_stats(link, database.queues)
+    jobs, failures = read_both(
+        link,
+        lambda: _sample_busiest(link, database, before),
+        lambda: _read_failure_stats(link, database.queues),
+    )
     yield ()
     stable_samples: list[QueueSamples] = []
     while True:
@@ -376,12 +407,12 @@ def _sample_busiest(
     Returns:
         For each sampled queue, the job IDs found in the database's key sample.
     """
-    deadline = time.monotonic() + SAMPLE_SECONDS
+    deadline = get_work_time(link) + SAMPLE_SECONDS
     busiest = sorted(database.queues, key=lambda snapshot: -count_unfinished(snapshot.counts))
     jobs = _extract_job_ids(database.sample, [snapshot.queue for snapshot in busiest])
     sampled: dict[Queue, list[str]] = {}
     remaining = iter(jobs.items())
-    while time.monotonic() < deadline and (batch := dict(islice(remaining, QUEUE_BATCH_SIZE))):
+    while get_work_time(link) < deadline and (batch := dict(islice(remaining, QUEUE_BATCH_SIZE))):
         samples |= _sample_jobs(link, samples, batch)
         sampled |= batch
     return sampled
@@ -395,11 +426,12 @@ def _read_failure_stats(
         snapshot for snapshot in snapshots if snapshot.counts.get("failed", 0) >= MIN_FAILED_JOBS
     ]
     failing.sort(key=lambda snapshot: -snapshot.counts["failed"])
-    last_entries = execute_pipeline(
-        link,
-        (("ZREVRANGE", candidate.queue.key("failed"), 0, 0, "WITHSCORES") for candidate in failing),
-    )
-    now_ms = observe_history.get_server_time_ms(link)
+    if not failing:
+        return {}
+    commands = [
+        ("ZREVRANGE", candidate.queue.key("failed"), 0, 0, "WITHSCORES") for candidate in failing
+    ]
+    (last_entries,), now_ms = observe_history.read_with_server_time(link, [commands])
     last_failures = [
         entry if isinstance(entry, tuple) and entry else (b"", b"0") for entry in last_entries
     ]
@@ -408,12 +440,13 @@ def _read_failure_stats(
         ("HGET", queue.key(job), "failedReason")
         for queue, (job, _at) in zip(names, last_failures, strict=False)
     ]
-    reasons = iter(budget.call_all(link, reads))
-    latest = events.read_latest_events(link, names, FAILURE_RATE_EVENT_COUNT)
+    reasons, event_counts = read_both(
+        link, lambda: iter(budget.call_all(link, reads)), lambda: iter(_count_events(link, names))
+    )
     failures = {}
     for candidate, (_job, failed_ms) in zip(failing, last_failures, strict=True):
         reason = next(reasons, None)
-        kinds = Counter(event.kind for event in next(latest, None) or ())
+        kinds = next(event_counts, Counter[str]())
         failed = kinds["failed"]
         finished = kinds["failed"] + kinds["completed"]
         if finished < MIN_FAILED_JOBS:  # too few events, so fall back to the all-time job counts
@@ -426,19 +459,26 @@ def _read_failure_stats(
     return failures
 
 
+def _count_events(link: RedisConnection, names: Sequence[Queue]) -> list[Counter[str]]:
+    """Count the latest events of each queue by kind."""
+    latest = events.read_latest_events(link, names, FAILURE_RATE_EVENT_COUNT)
+    return [Counter(event.kind for event in queue_events or ()) for queue_events in latest]
+
+
 def _add_standstill_details(
     link: RedisConnection, samples: Sequence[QueueSamples]
 ) -> list[QueueSamples]:
     """Add `StuckQueueTimes` to queues that are stuck or have unlocked active jobs."""
     stuck = [pair for pair in samples if pair.is_stuck or pair.after.unlocked]
-    replies = execute_batches(link, (_build_standstill_commands(pair.queue) for pair in stuck))
+    if not stuck:
+        return [*samples]
+    replies = read_batches(link, (_build_standstill_commands(pair.queue) for pair in stuck))
     newest = [
         (pair.queue, decode_strings(reply[2])) for pair, reply in zip(stuck, replies, strict=True)
     ]
-    start_replies = execute_batches(
-        link, ([("HGET", queue.key(job), "processedOn") for job in ids] for queue, ids in newest)
+    start_replies, now_ms = observe_history.read_with_server_time(
+        link, [[("HGET", queue.key(job), "processedOn") for job in ids] for queue, ids in newest]
     )
-    now_ms = observe_history.get_server_time_ms(link)
     standstills = {
         pair.queue: _parse_standstill(pair, reply, start_times, now_ms)
         for pair, reply, start_times in zip(stuck, replies, start_replies, strict=True)
@@ -543,19 +583,20 @@ def _sample_jobs(
     jobs: Mapping[Queue, Sequence[str]],
 ) -> dict[Queue, QueueSample]:
     """Sample jobs from several queues. `jobs` contains the IDs found so far."""
-    samples = []
-    active_jobs = []
-    all_jobs = []
     ends = providers.sample_size(link.address, WAITING_SAMPLE_SIZE)
     replies = execute_batches(link, (_build_job_commands(queue, ends) for queue in jobs))
-    for queue, (*lists, stalled_check, counter) in zip(jobs, replies, strict=True):
+    queued_jobs: dict[Queue, frozenset[str]] = {}
+
+    def build_sample(entry: tuple[Queue, Sequence[Reply]]) -> QueueSample:
+        queue, (*lists, stalled_check, counter) = entry
         active, head, tail, completed, failed, repeat = map(_parse_job_ids, lists)
+        queued_jobs[queue] = frozenset((*active, *head, *tail))
         listed_ids = {*head, *tail, *active, *completed, *failed}
         ids = {*listed_ids, *jobs[queue]}
         ids -= _find_custom_ids(
             link, queue, listed_ids, other_ids=jobs[queue], counter=as_int(counter)
         )
-        sample = replace(
+        return replace(
             snapshots[queue],
             counter=as_int(counter),
             highest=HighestJobIds.from_ids(job.encode() for job in ids).given,
@@ -564,11 +605,14 @@ def _sample_jobs(
             legacy=tuple(job for job in repeat if LEGACY_REPEAT_KEY_PATTERN.fullmatch(job)),
             is_checked=stalled_check == 1,
         )
-        samples.append(sample)
-        active_jobs.append(frozenset(active))
-        all_jobs.append(frozenset((*active, *head, *tail)))
-    locks = _find_missing_keys(link, samples, active_jobs, ":lock")
-    hashes = _find_missing_keys(link, samples, all_jobs, "")
+
+    samples = map_interleaved(link, build_sample, zip(jobs, replies, strict=True))
+    active_jobs = [sample.active or frozenset() for sample in samples]
+    locks, hashes = read_both(
+        link,
+        lambda: _find_missing_keys(link, samples, active_jobs, ":lock"),
+        lambda: _find_missing_keys(link, samples, [queued_jobs[queue] for queue in jobs], ""),
+    )
     return {
         sample.queue: replace(sample, unlocked=unlocked - missing, missing=missing)
         for sample, unlocked, missing in zip(samples, locks, hashes, strict=True)
@@ -592,7 +636,7 @@ def _find_missing_keys(
         for index, existing_keys in zip(batch, link.call_all(commands), strict=True):
             if existing_keys == len(jobs[index]):
                 jobs[index] = frozenset()
-    existing = execute_batches(
+    existing = read_batches(
         link,
         (
             [("EXISTS", sample.queue.key(job + part)) for job in ids]

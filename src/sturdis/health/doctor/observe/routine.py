@@ -51,6 +51,7 @@ class DoctorSession:
         error_texts: Whether to include job errors, which can contain personal data.
         repeats: False for a one-off run, which reads as much as `doctor` normally does.
         guide: Selects the queues to inspect, or None to inspect all queues.
+        queue_names: Limits a one-off run to these queues, given as `NAME` or `PREFIX:NAME`.
     """
 
     def __init__(
@@ -59,7 +60,9 @@ class DoctorSession:
         error_texts: bool = False,
         repeats: bool = True,
         guide: QueueSelector | None = None,
+        queue_names: Collection[str] = (),
     ) -> None:
+        self.queue_names = frozenset(queue_names)
         self.repeats = repeats
         self.guide = guide
         self.checks_all_keys = False
@@ -69,6 +72,12 @@ class DoctorSession:
         self.known = KnownQueues(1000 * OVERDUE_SECONDS) if repeats else None
         self.samples: list[ServerActivity] = []
         self._error_texts = error_texts
+
+    def select_named_queues(self, snapshots: Sequence[QueueSnapshot]) -> set[Queue] | None:
+        """Return the queues that the user named, or None if all queues should be examined."""
+        queues = (snapshot.queue for snapshot in snapshots)
+        # If the queue is gone, the other queues may show what happened to the server.
+        return {queue for queue in queues if self.queue_names & {queue.name, queue.base}} or None
 
     @contextmanager
     def collect_samples(self, *, is_survey: bool = True) -> Iterator[list[ServerActivity]]:

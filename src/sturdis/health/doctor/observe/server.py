@@ -1,5 +1,6 @@
 """Collects facts about a Redis server, including its data files if they are local."""
 
+import operator
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -13,6 +14,8 @@ from sturdis.access.connect.server import ConnectedServer, connect_resolved
 from sturdis.access.local import clock, data_folder, process
 from sturdis.access.redis import budget, client
 from sturdis.access.redis.client import MAX_CONNECTION_SECONDS, RedisConnection
+from sturdis.access.redis.interleaving import map_interleaved, read_both
+from sturdis.access.redis.work_clock import MAX_NETWORK_SECONDS
 from sturdis.errors import TargetError
 from sturdis.health.doctor.facts import (
     NOT_SAMPLED,
@@ -79,7 +82,7 @@ def sample_server(
         AccessError: Authentication failed.
     """
     routine = routine or DoctorSession(repeats=False)
-    life_seconds = MAX_CONNECTION_SECONDS
+    life_seconds = MAX_CONNECTION_SECONDS + MAX_NETWORK_SECONDS
     if not routine.repeats:  # a single run may check keys for longer
         life_seconds += observe_queues.SMALL_SERVER_CHECK_BUDGET.seconds
     try:
@@ -105,11 +108,13 @@ def _sample_queues(
     Sequence[MemoryShare] | Unavailable,
     KeyCheck | Unavailable,
 ]:
-    """Examine all queues, or only the queues selected by `watch`."""
+    """Examine all queues, or only the queues selected by `watch` or `--queue`."""
     selector = routine.guide
     repeats = routine.repeats
     scope = selector.focus(link, snapshot) if selector else None
     names = scope.queues if scope and search.is_glance else None
+    if routine.queue_names:
+        names = routine.select_named_queues(search.queues)
     check, memory = observe_queues.check_sample(link, search, names, routine)
     queues = client.call_or_unavailable(
         lambda: observe_queues.sample_selected_queues(
@@ -156,7 +161,11 @@ def _sample_activity(
         queues, memory, check = _sample_queues(
             link, search, snapshot, interval=interval, routine=routine
         )
-    after, latest = (read_counters(link), clients()) if interval.has_waited else (before, earlier)
+    after, latest = (
+        read_both(link, lambda: read_counters(link), clients)
+        if interval.has_waited
+        else (before, earlier)
+    )
     elapsed = time.monotonic() - started_at
     has_time = elapsed < MAX_CONNECTION_SECONDS / 2
     # Both samples may fall into the gap between two connections of a reconnecting worker.
@@ -226,26 +235,28 @@ class _SampleInterval:
             activity = replace(activity, departures=log.get_disconnects())
         return activity
 
-    def _ticks(self) -> Iterator[None]:
+    def _poll(self, *, samples_disk: bool) -> None:
+        """Poll the connections and the disk in one round trip per tick, until the interval ends."""
+        probes = [self._disconnect_tracker.poll] if self._disconnect_tracker else []
+        if samples_disk:
+            probes.append(self._record_disk_sample)
         for _ in _tick_until(time.monotonic() + self._seconds):
-            if self._disconnect_tracker:
-                self._disconnect_tracker.poll()
-            yield
+            map_interleaved(self._link, operator.call, probes)
+
+    def _record_disk_sample(self) -> None:
+        self.disk_samples.append(_sample_disk(self._link, self._count_fsync_waits))
 
     def wait(self) -> None:
         """Wait between two samples, measuring disk and load unless the load is already known."""
         link = self._link
         self.has_waited = True
         if self.load is not None:
-            for _ in self._ticks():
-                pass
+            self._poll(samples_disk=False)
             return
         started_at = time.monotonic()
         before = read_counters(link)
-        for _ in self._ticks():
-            # Metered services expose no disk statistics.
-            if not providers.is_billed_per_command(link.address):
-                self.disk_samples.append(_sample_disk(link, self._count_fsync_waits))
+        # Metered services expose no disk statistics.
+        self._poll(samples_disk=not providers.is_billed_per_command(link.address))
         after = read_counters(link)
         seconds = time.monotonic() - started_at
         if not (isinstance(before, Unavailable) or isinstance(after, Unavailable)):

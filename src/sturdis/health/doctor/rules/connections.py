@@ -224,7 +224,9 @@ def report_missing_producers(activity: ServerActivity) -> Iterator[Note]:
         return
     if not worker_queues or any(count_unfinished(queue.after.counts) for queue in queues):
         return
-    if any(queue.after.counter != queue.before.counter for queue in queues):
+    if any(
+        queue.after.counter != queue.before.counter or not queue.is_examined for queue in queues
+    ):
         return
     readers = Counter(client.host for client in clients if client.has_fetched)
     writers = Counter(client.host for client in clients if client.command in WRITE_COMMANDS)

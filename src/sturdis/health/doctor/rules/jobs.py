@@ -18,6 +18,7 @@ from sturdis.health.doctor.rules import (
     integrity,
     known_bugs,
     load,
+    loops,
     misuse,
     mixed_workers,
     outcomes,
@@ -25,6 +26,7 @@ from sturdis.health.doctor.rules import (
     restarts,
     trends,
     waiting,
+    worker_time,
 )
 from sturdis.health.doctor.rules.advice import (
     MAX_IDS_SHOWN,
@@ -179,6 +181,7 @@ def _diagnose_queue(
     if ProblemKind.KEY_TYPE not in kinds:
         yield from throughput
     yield from outcome_findings
+    yield from loops.diagnose(queue, activity, commands)
     yield from misuse.diagnose(queue, activity)
     yield from connections.report_outlier_workers(queue, activity)
     blocked, problems = integrity.diagnose_blocked_schedulers(problems, queue, commands)
@@ -256,6 +259,8 @@ def _diagnose_throughput(
         if not (is_hung or is_locked):
             backlog = trends.diagnose_backlog(queue, activity, commands)
             why = backlog if isinstance(backlog, Diagnosis) else why or backlog
+            if why is None or why is not backlog:  # a backlog includes these figures
+                yield from worker_time.report_lost_time(queue)
         if why and not (is_hung and not queue.is_at_concurrency):
             yield why
         yield from long_job_findings

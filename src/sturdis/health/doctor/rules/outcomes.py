@@ -1,6 +1,5 @@
 """Diagnose jobs that fail, stall, or keep being retried without success."""
 
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -19,16 +18,14 @@ from sturdis.health.doctor.history import (
 from sturdis.health.doctor.logs import kinds
 from sturdis.health.doctor.logs.evidence import find_likely_causes, format_causes
 from sturdis.health.doctor.notes import Note
-from sturdis.health.doctor.rules import crashes, dropped_jobs, timeline
+from sturdis.health.doctor.rules import crashes, dropped_jobs, timeline, worker_time
 from sturdis.health.doctor.rules.advice import (
     age_to_timestamp,
-    format_jobs_with_verb,
     join_sentences,
     mark_resolved,
     queue_command,
 )
 from sturdis.health.doctor.rules.blocked_jobs import AGE_TOLERANCE_SECONDS
-from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.bullmq.failures import (
     FailedJob,
     FailureGroup,
@@ -154,7 +151,6 @@ def diagnose(
     if not library_findings or 2 * len(app_failures) > len(failures):
         yield from _diagnose_failure_rate(queue, failures, activity, commands)
     yield from _diagnose_repeated_retries(queue, history, activity, commands)
-    yield from _diagnose_requeue_loop(queue, history, activity, commands)
     yield from dropped_jobs.diagnose(queue, activity, commands)
 
 
@@ -370,7 +366,7 @@ def _diagnose_stalls(
     if workers and max(worker.age or HOUR for worker in workers) < newest - AGE_TOLERANCE_SECONDS:
         facts = facts or ["replaced"]
     causes, key_evidence = find_likely_causes(kinds.load_kinds()["stalled"], facts)
-    yield Diagnosis.create(
+    finding = Diagnosis.create(
         id="jobs.stalling",
         severity=Severity.SERIOUS if failed or is_repeated else Severity.MINOR,
         title="jobs fail because they stall" if failed else "jobs stall and run again",
@@ -386,6 +382,7 @@ def _diagnose_stalls(
         since=age_to_timestamp(activity, max(stalls.values())),
         now=True,
     )
+    yield worker_time.explain_unstarted_stalls(finding, queue)
 
 
 def _collect_stall_facts(
@@ -612,57 +609,3 @@ def _diagnose_repeated_retries(
         since=age_to_timestamp(activity, oldest or None),
         now=True,
     )
-
-
-def _diagnose_requeue_loop(
-    queue: QueueSamples, history: RecentQueueHistory, activity: ServerActivity, commands: Commands
-) -> Iterator[Diagnosis | Note]:
-    """Yield a diagnosis if one job is requeued repeatedly while no other job completes."""
-    finished_ids = {
-        event.job for event in history.filter_events("completed", "failed", "removed", "stalled")
-    }
-    errored_ids = {job.id for job in history.pending if job.error}
-    fetch_events = [event for event in history.filter_events("active") if event.age < HOUR]
-    excluded_ids = finished_ids | errored_ids
-    counts = Counter(event.job for event in fetch_events if event.job not in excluded_ids)
-    for job, times in counts.most_common(1):
-        if times < EXCESSIVE_ATTEMPTS:
-            return
-        first = next(event.age for event in fetch_events if event.job == job)
-        evidence = (
-            f"job {make_printable(job)} was picked up and moved back "
-            f"to the queue {times} "
-            f"times in {format_duration(first)}"
-        )
-        if queue.after.waiting <= 1 or any(
-            event.age < first for event in history.filter_events("completed")
-        ):
-            yield Note.create("requeued", subject=queue.name, summary=evidence)
-            return
-        show = queue_command(commands, "show", queue.queue, job)
-        yield Diagnosis.create(
-            id="jobs.looping",
-            severity=Severity.SERIOUS,
-            title="one job keeps returning to the queue, and no other job completes",
-            subject=queue.name,
-            summary=evidence,
-            evidence=[f"{format_jobs_with_verb(queue.after.waiting)} waiting"],
-            impact="RateLimitError, DelayedError and moveToWait() do not use up an attempt, and a "
-            "rate-limited job returns to the front of the queue.",
-            steps=(_suggest_start_limit(queue, activity), make_step("inspect the job", show)),
-            since=age_to_timestamp(activity, first),
-        )
-
-
-def _suggest_start_limit(queue: QueueSamples, activity: ServerActivity) -> str:
-    """Return advice for breaking a requeue loop in the queue's version of BullMQ."""
-    history = queue.history or RecentQueueHistory()
-    version = queue.after.release
-    is_node = detect_library(queue, activity).is_node_bullmq
-    if is_node and bullmq_versions.is_at_least(version, bullmq_versions.STARTED_ATTEMPTS_VERSION):
-        return (
-            "set the worker's maxStartedAttempts option, or check job.attemptsStarted and give up"
-        )
-    if any(job.starts for job in history.jobs):  # Only set by versions that support it.
-        return "make the processor give up when job.attemptsStarted is too high"
-    return "count the starts in the job's data, and make the processor give up at a limit"

@@ -10,11 +10,13 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
 from sturdis.health.doctor.history import HOUR, RecentQueueHistory
 from sturdis.health.doctor.notes import Note
+from sturdis.health.doctor.rules import worker_time
 from sturdis.health.doctor.rules.advice import (
     age_to_timestamp,
     format_jobs_with_verb,
     queue_command,
 )
+from sturdis.health.doctor.rules.bottleneck import explain_bottleneck
 from sturdis.health.doctor.rules.outcomes import format_retry_advice, get_recent_failures
 from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.model.bullmq.queues import Queue
@@ -161,7 +163,7 @@ def format_wait_hint(queue: Queue, wait: float) -> str:
 def _diagnose_long_wait(
     queue: QueueSamples, wait: float, max_wait: float, activity: ServerActivity, commands: Commands
 ) -> Diagnosis:
-    return Diagnosis.create(
+    finding = Diagnosis.create(
         id="queue.backlog",
         severity=Severity.SERIOUS,
         title="jobs are waiting longer than expected",
@@ -179,6 +181,12 @@ def _diagnose_long_wait(
             "check the queue's workers and limits", queue_command(commands, "show", queue.queue)
         ),
         since=age_to_timestamp(activity, wait - max_wait),
+    )
+    if not worker_time.summarize_recent(queue, wait).ended:
+        return finding
+    bottleneck = explain_bottleneck(queue, activity, wait)
+    return finding.extend(evidence=bottleneck.evidence).revise(
+        impact=bottleneck.impact, causes=bottleneck.causes, steps=(bottleneck.steps, finding.steps)
     )
 
 

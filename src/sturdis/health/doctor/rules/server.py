@@ -30,6 +30,7 @@ from sturdis.health.doctor.rules import (
     transactions,
 )
 from sturdis.health.doctor.rules.advice import advise_restoring_first, mark_resolved
+from sturdis.health.doctor.rules.coverage import report_skipped_queues
 from sturdis.health.doctor.rules.data import DataFiles
 from sturdis.health.verify import checks
 from sturdis.health.verify.checks import managed, server_errors
@@ -557,6 +558,7 @@ def _iter_all_unavailable(
             yield Unavailable(fact.reason, (name,))
     if activity.skipped:
         yield Unavailable(activity.skipped, ("queues.all",))
+    yield from report_skipped_queues(activity)
 
 
 def diagnose_files(

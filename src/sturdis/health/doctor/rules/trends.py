@@ -14,14 +14,15 @@ from sturdis.health.doctor.rules.advice import (
     format_jobs_with_verb,
     queue_command,
 )
-from sturdis.health.doctor.rules.waiting import STUCK_JOBS_ADVICE, describe_rate_limit_source
+from sturdis.health.doctor.rules.bottleneck import explain_bottleneck
+from sturdis.health.doctor.rules.waiting import STUCK_JOBS_ADVICE
 from sturdis.health.doctor.rules.workers import MIN_CLOCK_SKEW_SECONDS
 from sturdis.model.bullmq.queues import count_unfinished
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import Explanation, list_possible_causes
 from sturdis.model.replies import get_effective_memory_usage
 from sturdis.model.report import Severity
-from sturdis.model.steps import collect_steps, keep_together, make_step
+from sturdis.model.steps import make_step
 from sturdis.text.units import format_duration, format_precise_duration, make_printable, pluralize
 
 MIN_BACKLOG_SECONDS = 15
@@ -40,9 +41,6 @@ excludes a single burst."""
 MIN_WINDOW_SECONDS = 2.0
 """Minimum time span for computing rates from events. Below this, the two samples are used instead.
 """
-
-DURATION_SAMPLE_SIZE = 9
-"""Number of recently completed jobs used to compute the median duration."""
 
 
 class ThroughputRates(NamedTuple):
@@ -113,9 +111,9 @@ def diagnose_backlog(
         or waiting / throughput.fetched < MIN_BACKLOG_SECONDS
     ):
         return None
-    bottleneck = _explain_bottleneck(queue, activity, throughput).revise(
-        subject=queue.name, summary=f"{format_jobs_with_verb(waiting)} waiting"
-    )
+    bottleneck = explain_bottleneck(
+        queue, activity, throughput.seconds, throughput.arriving
+    ).revise(subject=queue.name, summary=f"{format_jobs_with_verb(waiting)} waiting")
     rates = (
         f"in the last {format_duration(throughput.seconds)}, jobs arrived at "
         f"{_format_rate(throughput.arriving)} and were picked up at "
@@ -143,7 +141,7 @@ def diagnose_backlog(
             if drain_rate > 0
             else "the backlog is not shrinking"
         ]
-    explanation = bottleneck.revise(evidence=(rates, *outlook))
+    explanation = bottleneck.revise(evidence=(rates, *outlook, *bottleneck.evidence))
     if is_note:
         return Note("backlog", explanation.revise(steps=()))
     show = queue_command(commands, "show", queue.queue)
@@ -196,81 +194,6 @@ def _format_rate(per_second: float) -> str:
     factor, unit = next((scale for scale in units if per_second * scale[0] >= 1), units[-1])
     jobs = per_second * factor
     return f"{round(jobs, 1 if jobs < 10 else None):g}{unit}" if per_second else "0/s"  # noqa: PLR2004
-
-
-def _explain_bottleneck(
-    queue: QueueSamples, activity: ServerActivity, throughput: ThroughputRates
-) -> Explanation:
-    """Return a description of the throughput bottleneck and advice for fixing it."""
-    history = queue.history or RecentQueueHistory()
-    samples = (queue.before, queue.after)
-    limits = history.limits
-    active = [sample.counts.get("active", 0) for sample in samples]
-    more_workers = "run more workers, or increase their concurrency"
-    raise_limit = f"increase the rate limit (set with {describe_rate_limit_source(queue)})"
-    has_limiter = limits.used > 0 or any(sample.is_limited for sample in samples)
-    # If workers were the bottleneck, they would never be idle.
-    was_idle = any(sample.is_limited and not sample.counts.get("active") for sample in samples)
-    if limits.is_reached or was_idle:
-        limit = (
-            f" of {pluralize(limits.rate[0], 'job')} per {limits.rate[1]:g}s" if limits.rate else ""
-        )
-        return Explanation(
-            impact=(
-                f"The queue's rate limit{limit} is the bottleneck. Workers are idle while the "
-                "limit is in effect."
-            ),
-            steps=collect_steps(f"{raise_limit}, or add fewer jobs. Adding workers will not help"),
-        )
-    if queue.is_at_concurrency:
-        return Explanation(
-            impact=f"The queue has reached its global concurrency limit of {limits.concurrency}.",
-            steps=collect_steps(
-                "increase the limit with queue.setGlobalConcurrency(). Adding workers will not help"
-            ),
-        )
-    capacity = _describe_capacity(
-        history, max(active), len(activity.get_workers(queue.queue)), throughput
-    )
-    if has_limiter:
-        causes = list_possible_causes(
-            ("the queue has reached its rate limit", "there are too few workers")
-        )
-        return Explanation(
-            impact=capacity,
-            causes=causes,
-            steps=keep_together(
-                "compare the queue's rate limit with the rate at which jobs are picked up",
-                f"if they are about equal, {raise_limit}",
-                f"otherwise, {more_workers}",
-            ),
-        )
-    return Explanation(
-        impact=f"There are too few workers, or they are too slow. {capacity}",
-        steps=collect_steps(more_workers),
-    )
-
-
-def _describe_capacity(
-    history: RecentQueueHistory, active: int, workers: int, throughput: ThroughputRates
-) -> str:
-    text = f"{format_jobs_with_verb(active)} active" + (
-        f" on {pluralize(workers, 'worker')}." if workers else "."
-    )
-    # Ignore jobs from before the backlog, since a slowdown is often its cause.
-    window = max(throughput.seconds, MAX_BURST_SECONDS)
-    if durations := [
-        run.seconds for run in history.runs[:DURATION_SAMPLE_SIZE] if run.age <= window
-    ]:
-        median_duration = median(durations)
-        text += f" A typical job takes {format_precise_duration(median_duration)}"
-        required_concurrency = throughput.arriving * median_duration
-        text += (
-            f", so keeping up requires a total concurrency of {required_concurrency:.0f}."
-            if required_concurrency > active + 1
-            else "."
-        )
-    return text
 
 
 def _format_memory_forecast(queue: QueueSamples, activity: ServerActivity, growth: float) -> str:

@@ -8,7 +8,14 @@ from sturdis.health.doctor.diagnosis import Concern, QueueTableRow
 from sturdis.health.doctor.facts import MIN_BACKLOG_JOBS, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import DAY, HOUR, MIN_PATTERN_JOBS, RecentQueueHistory
 from sturdis.health.doctor.notes import Note
-from sturdis.health.doctor.rules import client_errors, outcomes, trends
+from sturdis.health.doctor.rules import (
+    client_errors,
+    coverage,
+    loops,
+    outcomes,
+    trends,
+    worker_time,
+)
 from sturdis.health.doctor.rules.advice import format_jobs_with_verb, join_sentences
 from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.bullmq.bullmq_versions import Symptom
@@ -189,6 +196,9 @@ def iter_queue_concerns(activity: ServerActivity) -> Iterator[Concern]:
             "failures": _has_many_failures(queue),
             "stalls": min(history.stalls.values(), default=HOUR) < HOUR,
             "backlog": _is_growing(queue),
+            "looping": loops.has_endless_jobs(queue),
+            "retries": not queue.expected.is_polling_on_purpose
+            and any(worker_time.report_lost_time(queue)),
             "long jobs": longest_run >= trends.LONG_JOB_NOTE_SECONDS
             and len(history.durations) < MIN_PATTERN_JOBS,
             "off schedule": _is_off_schedule(queue),
@@ -211,6 +221,7 @@ def iter_queue_rows(activity: ServerActivity) -> Iterator[QueueTableRow]:
     are_workers_hidden = (
         isinstance(activity.clients, Unavailable) or activity.after.get("role") == "slave"
     )
+    depths = coverage.get_check_depths(activity)
     for queue in activity.visible_queues:
         workers = len(activity.get_workers(queue.queue))
         counts = queue.after.counts
@@ -224,6 +235,7 @@ def iter_queue_rows(activity: ServerActivity) -> Iterator[QueueTableRow]:
             workers=None if is_unknown else workers,
             is_paused=queue.after.is_paused,
             last_completion=get_last_completion_age([queue]),
+            checked=depths[queue.queue],
         )
     if activity.coverage.is_complete and not isinstance(activity.queues, Unavailable):
         existing_queues = {queue.queue for queue in activity.queues}

@@ -262,6 +262,15 @@ def _diagnose_busy_workers(
         if queue.after.is_bull
         else HANG_CAUSES_MESSAGE
     )
+    if times.busy < min(LONG_WAIT_SECONDS, queue.longest_attempt):
+        evidence.append(f"recent attempts took up to {format_duration(queue.longest_attempt)}")
+        return Note.create(
+            "busy",
+            subject=queue.name,
+            summary=summary,
+            evidence=evidence,
+            impact=f"{FREE_SLOTS_HINT}.",
+        )
     if times.busy < LONG_WAIT_SECONDS:
         return Note.create(
             "busy",
