@@ -15,6 +15,7 @@ from bench import (
     archive_cost,
     auto_restore,
     check,
+    distance,
     encryption,
     journal,
     live,
@@ -33,7 +34,7 @@ from bench import (
 
 BENCHES: Mapping[str, Callable[[], bool]] = {
     "startup": startup.run,
-    "look": look.run,
+    "look": lambda: all([look.run(), distance.measure_doctor()]),
     "throughput": throughput.run,
     "scan": scan.run,
     "aof_scan": aof_scan.run,
@@ -45,7 +46,7 @@ BENCHES: Mapping[str, Callable[[], bool]] = {
     "live": live.run,
     "encryption": encryption.run,
     "queues": queues.run,
-    "check": check.run,
+    "check": lambda: all([check.run(), distance.measure_queue_commands()]),
     "watch": watch.run,
     "protect": protect.run,
     "logs": logs.run,

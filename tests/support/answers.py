@@ -130,6 +130,8 @@ def require_true_first_line(result: Diagnoses) -> None:
     if first.startswith(GOOD_NEWS):
         assert result.job_health == "ok", first
     is_all_well = not (result.found or result.concerns or result.unseen or result.doubtful)
+    partly_checked = {state.queue.name for state in result.states if state.checked != "full"}
+    is_all_well &= not partly_checked
     if first in GOOD_NEWS:
         assert is_all_well, first
         assert re.search(r": no (current )?problems found(, \d+ ignored)?\.$", last), last
@@ -137,6 +139,7 @@ def require_true_first_line(result: Diagnoses) -> None:
         assert first in GOOD_NEWS
     affected = {finding.queue for finding in result.found if finding.is_active_problem}
     affected |= {concern.place.removeprefix("bull:") for concern in result.concerns}
+    affected |= partly_checked
     for name in (
         affected - {""}
         if len({queue.name for queue in result.queues}) == len(result.queues)

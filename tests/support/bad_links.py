@@ -5,6 +5,7 @@ import queue
 import socket
 import threading
 import time
+import weakref
 
 from tests.support.servers import LOOPBACK, TcpProxy
 
@@ -67,6 +68,9 @@ class LatencyProxy(TcpProxy):
     def __init__(self, target, delay_ms=0):
         super().__init__(target)
         self._one_way_seconds = delay_ms / 2000
+        self.round_trips = 0
+        """How often a client sent something after connecting, or after it received a reply."""
+        self._is_answered = weakref.WeakKeyDictionary()
 
     def finish_request(self, request, _address):
         with (
@@ -74,6 +78,7 @@ class LatencyProxy(TcpProxy):
             socket.create_connection((LOOPBACK, self.target)) as server,
         ):
             threads = []
+            self._is_answered[request] = True
             for source, sink in ((request, server), (server, request)):
                 sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 in_flight = queue.SimpleQueue()
@@ -89,6 +94,9 @@ class LatencyProxy(TcpProxy):
     def _receive(self, source, in_flight):
         with contextlib.suppress(OSError):
             while data := source.recv(65536):
+                if self._is_answered.get(source):
+                    self._is_answered[source] = False
+                    self.round_trips += 1
                 in_flight.put((time.monotonic() + self._one_way_seconds, data))
         in_flight.put(None)
 
@@ -97,6 +105,8 @@ class LatencyProxy(TcpProxy):
             for due, data in iter(in_flight.get, None):
                 if (seconds := due - time.monotonic()) > 0:
                     time.sleep(seconds)  # this is the simulated latency, not a wait for an event
+                if sink in self._is_answered:
+                    self._is_answered[sink] = True
                 sink.sendall(data)
         with contextlib.suppress(OSError):
             sink.shutdown(socket.SHUT_RDWR)

@@ -4,6 +4,7 @@ import json
 import re
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
 import pytest
@@ -12,24 +13,31 @@ from sturdis.access.local import clock
 from sturdis.access.metrics import queues
 from sturdis.access.redis.client import RedisConnection
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.health.doctor.observe.routine import DoctorSession
+from sturdis.health.doctor.run import doctor
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.render import pod_scripts, redis_conf
 from sturdis.model.replies import decode_strings
 from tests import tiers
 from tests.support import SUPPORT
+from tests.support.bad_links import LatencyProxy
 from tests.support.examining import (
     SETTINGS,
     advised_commands,
     diagnose_target,
     run_advised_commands,
 )
+from tests.support.faults import url_of
 from tests.support.incidents import CHOICES, COMMAND_FIRST_QUEUES, INCIDENTS, wait_for_incidents
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
+from tests.support.watching import make_idle_queue
 
 pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
 
 SCRIPT = SUPPORT / "incidents.mjs"
+
+IDLE_QUEUES = [f"idle-{number}" for number in range(20)]
 
 
 @dataclass
@@ -38,6 +46,10 @@ class Scene:
     found: Diagnoses
     metrics: dict[str, list[str]]
     """The queues with stuck parents and dead schedulers, by exporter and kind."""
+    distant: Diagnoses
+    """The result of doctor at 40 ms."""
+    watched: list[Diagnoses]
+    """The results of a full check of `watch` on loopback and at 40 ms."""
 
     def tell(self, line: str) -> dict[str, dict[str, list[int]]]:
         assert self.process.stdin is not None
@@ -84,16 +96,30 @@ def read_stuck_queue_metrics(server: Server) -> dict[str, list[str]]:
     }
 
 
+def check_as_watch(url: str) -> Diagnoses:
+    session = DoctorSession(error_texts=True)
+    with session.collect_samples():
+        return doctor(url, routine=session)
+
+
 @pytest.fixture(scope="module")
 def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
     with start_server(tmp_path_factory.mktemp("data"), *SETTINGS) as server:
+        with RedisConnection(Address(LOOPBACK, server.port)) as conn:
+            for name in IDLE_QUEUES:
+                make_idle_queue(conn, name, 30)
         command = [tiers.program("node"), str(SCRIPT), str(server.port)]
         with subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as process:
             try:
                 assert process.stdout is not None
                 assert process.stdout.readline() == "ready\n"
                 wait_for_incidents(server)
-                yield Scene(process, diagnose_target(server), read_stuck_queue_metrics(server))
+                with LatencyProxy(server.port, 40) as proxy, ThreadPoolExecutor() as pool:
+                    urls = (url_of(server), f"redis://{LOOPBACK}:{proxy.port}")
+                    # The incidents keep developing, so all four look at the same time.
+                    watched = pool.map(check_as_watch, urls)
+                    local, distant = pool.map(diagnose_target, urls)
+                yield Scene(process, local, read_stuck_queue_metrics(server), distant, [*watched])
             finally:
                 process.kill()
 
@@ -106,6 +132,29 @@ def await_each_job_once(scene: Scene, queue: str) -> None:
     wait_until(has_all, f"the jobs of {queue}")
     done = scene.tell("ledger")[queue]["done"]
     assert sorted(done) == list(range(len(done)))
+
+
+@pytest.mark.slow
+def test_doctor_finds_every_incident_over_a_network(scene):
+    assert {
+        queue: get_queue_findings(scene.distant, queue)
+        for queue in INCIDENTS
+        if not is_diagnosed(scene.distant, queue)
+    } == {}
+    assert not {finding.queue for finding in scene.distant.found} & {"healthy", *IDLE_QUEUES}
+    assert {row.checked for row in scene.distant.states if row.queue.name in IDLE_QUEUES} == {
+        "full"
+    }
+
+
+@pytest.mark.slow
+def test_watch_finds_the_same_incidents_over_a_network(scene):
+    local, distant = (
+        {(finding.queue, finding.id) for finding in result.found if finding.queue}
+        for result in scene.watched
+    )
+    assert distant == local
+    assert {("flow", "flows.stuck"), ("scheduler", "schedulers.dead")} <= distant
 
 
 @pytest.mark.slow

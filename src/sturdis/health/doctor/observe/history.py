@@ -113,18 +113,20 @@ def read_histories(
     max_jobs = min(MAX_JOBS, max(MIN_JOBS, JOB_BUDGET // max(1, len(found))))
     deadline = get_work_time(link) + READ_TIMEOUT_SECONDS
 
-    def read_batch(batch: Sequence[QueueSnapshot]) -> None:
-        if get_work_time(link) >= deadline:
-            return
+    def read_batch(batch: Sequence[QueueSnapshot]) -> Sequence[QueueSnapshot]:
+        """Read the histories, or return the batch if a reply would be too large."""
         try:
-            histories.update(_read_batch(link, batch, max_events, max_jobs, repeats=repeats))
-        except ReplyTooLargeError:  # one large job must not hide the other queues
-            if len(batch) > 1:
-                map_interleaved(link, read_batch, ([snapshot] for snapshot in batch))
+            if get_work_time(link) < deadline:
+                histories.update(_read_batch(link, batch, max_events, max_jobs, repeats=repeats))
+        except ReplyTooLargeError:
+            return batch
+        return ()
 
     starts = range(0, len(found), QUEUE_BATCH_SIZE)
     batches = (found[start : start + QUEUE_BATCH_SIZE] for start in starts)
-    map_interleaved(link, read_batch, batches, BATCHES_IN_PROGRESS)
+    oversized = map_interleaved(link, read_batch, batches, BATCHES_IN_PROGRESS)
+    # One large job must not hide the other queues.
+    map_interleaved(link, read_batch, ([snapshot] for snapshot in chain(*oversized)))
     return histories
 
 

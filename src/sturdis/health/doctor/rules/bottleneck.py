@@ -33,7 +33,8 @@ def explain_bottleneck(
     has_limiter = limits.used > 0 or any(sample.is_limited for sample in samples)
 
     # If workers were the bottleneck, they would never be idle.
-    idle_share = worker_time.summarize_recent(queue, backlog_seconds).idle_share
+    idle_window = min(backlog_seconds, MIN_WINDOW_SECONDS)
+    idle_share = worker_time.summarize_recent(queue, idle_window).idle_share
     is_idle = idle_share >= worker_time.MIN_IDLE_SHARE
     idle_time = (
         f"while jobs were waiting, none was active for {idle_share:.0%} of the time"

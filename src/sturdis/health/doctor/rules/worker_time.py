@@ -83,7 +83,7 @@ def explain_lost_time(summary: AttemptSummary) -> Explanation | None:
         summary=f"in the last {format_duration(summary.window)}, {len(lost):,} of "
         f"{pluralize(len(summary.ended), 'attempt')} did not complete their job "
         f"({_format_outcomes(lost)}), and they took {share:.0%} of the workers' time",
-        evidence=[_describe_costliest_error(summary, lost)],
+        evidence=[describe_costliest_error(summary, lost)],
         causes=rank_causes(cause, ()),
         steps=fix,
     )
@@ -100,7 +100,8 @@ def _format_outcomes(attempts: Sequence[JobAttempt]) -> str:
     return ", ".join(f"{count:,} {OUTCOME_LABELS[outcome]}" for outcome, count in counts)
 
 
-def _describe_costliest_error(summary: AttemptSummary, attempts: Sequence[JobAttempt]) -> str:
+def describe_costliest_error(summary: AttemptSummary, attempts: Sequence[JobAttempt]) -> str:
+    """Describe the error whose attempts took the most time, if any attempt failed."""
     by_signature: dict[str, list[JobAttempt]] = {}
     for attempt in attempts:
         if attempt.error:

@@ -1,0 +1,140 @@
+"""Attempts support or rule out causes. The histories are generated stand-ins for BullMQ 5."""
+
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.health.doctor.attempts import AttemptOutcome, summarize_attempts
+from sturdis.health.doctor.facts import KeyCheck
+from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory, SampledJob
+from sturdis.health.doctor.run import diagnose_server
+from sturdis.model.spec import Spec
+from tests.support.answers import render_output, require_properties
+from tests.support.live_facts import (
+    HEALTHY_SAMPLE,
+    MAILS,
+    NAME,
+    client,
+    get_only_diagnosis,
+    make_running_server,
+    queue,
+)
+
+pytestmark = pytest.mark.pure
+
+seeds = pytest.mark.parametrize("seed", range(10))
+
+
+def simulate_worker(seed, *, failure_seconds, success_seconds, pause=0.0):
+    """Return two minutes of a worker with one slot, in which every tenth attempt is retried."""
+    rng = random.Random(seed)  # noqa: S311
+    events = [HistoryEvent(number / 5, "waiting", f"new-{number}") for number in range(600)]
+    retried = []
+    age = 0.0
+    for number in range(rng.randrange(10), 1000):
+        is_failure = number % 10 == 0
+        start = age + (failure_seconds if is_failure else success_seconds) * rng.uniform(0.9, 1.1)
+        if start > 119:
+            break
+        events.append(HistoryEvent(start, "active", str(number)))
+        events.append(HistoryEvent(age, "delayed" if is_failure else "completed", str(number)))
+        if is_failure:
+            retried.append(
+                SampledJob(str(number), started=start, attempts=1, starts=1, error="timed out")
+            )
+        age = start + pause
+    events.sort(key=lambda event: -event.age)
+    return RecentQueueHistory(events, waiting=[SampledJob("new", added=100)], requeued=retried)
+
+
+def diagnose_backlog(history):
+    before = replace(HEALTHY_SAMPLE, counts={"waiting": 600, "active": 1})
+    samples = queue(before, replace(before, next_jobs=("8",)), history=history, seconds=2)
+    worker = client(NAME, command="evalsha", age=5000)
+    return get_only_diagnosis(make_running_server(queues=samples, clients=[worker]))
+
+
+@seeds
+def test_a_busy_slot_accounts_for_the_whole_window_wherever_the_events_were_trimmed(seed):
+    history = simulate_worker(seed, failure_seconds=10, success_seconds=0.05)
+    for first in range(100, len(history.events) - 10, 37):
+        summary = summarize_attempts(replace(history, events=history.events[first:]))
+        assert summary.sum_seconds(summary.attempts) == pytest.approx(summary.window)
+        assert len({attempt.job for attempt in summary.attempts}) == len(summary.attempts)
+
+
+@seeds
+def test_timeouts_that_take_the_time_explain_the_backlog(seed):
+    finding = diagnose_backlog(simulate_worker(seed, failure_seconds=10, success_seconds=0.05))
+    assert "timed out" in finding.seen
+    assert "ttempts that fail take most" in finding.why
+    assert "too few workers" not in finding.why
+
+
+@seeds
+def test_quick_failures_do_not_explain_the_backlog(seed):
+    finding = diagnose_backlog(simulate_worker(seed, failure_seconds=0.1, success_seconds=1))
+    assert "too few workers" in finding.why
+    assert "timed out" not in finding.seen
+
+
+@seeds
+def test_idle_workers_are_not_too_few(seed):
+    history = simulate_worker(seed, failure_seconds=0.1, success_seconds=0.1, pause=1)
+    finding = diagnose_backlog(history)
+    assert "none was active" in finding.seen
+    assert "too few workers" not in finding.why
+
+
+def test_without_its_hash_a_job_is_neither_called_retried_nor_postponed():
+    history = simulate_worker(1, failure_seconds=10, success_seconds=0.05)
+    summary = summarize_attempts(replace(history, requeued=()))
+    assert len(summary.select(AttemptOutcome.REQUEUED)) == len(history.requeued)
+
+
+def diagnose(history, *rules, **activity):
+    samples = queue(HEALTHY_SAMPLE, replace(HEALTHY_SAMPLE, next_jobs=("8",)), history=history)
+    result = diagnose_server(Spec(expect=rules), make_running_server(queues=samples, **activity))
+    require_properties(result)
+    return result
+
+
+def make_polling_history(starts, completed_starts):
+    delayed = [SampledJob(str(job), started=1, due=1, starts=starts) for job in range(5)]
+    completed = SampledJob("9", started=2, finished=1, attempts=1, starts=completed_starts)
+    return RecentQueueHistory(delayed=delayed, completed=[completed])
+
+
+@pytest.mark.parametrize(
+    ("starts", "completed_starts", "rules", "is_stated", "statuses"),
+    [
+        (40, 1, (), True, ["looping"]),
+        (40, 30, (), True, []),
+        (40, 1, ("mails:polling=on-purpose",), False, []),
+        (3, 1, (), False, []),
+    ],
+)
+def test_jobs_that_never_finish_are_not_ok(starts, completed_starts, rules, is_stated, statuses):
+    result = diagnose(make_polling_history(starts, completed_starts), *rules)
+    assert any(f"{starts} times" in note for note in result.notes) == is_stated
+    assert [concern.status for concern in result.concerns] == statuses
+    assert not result.found
+
+
+def test_the_processor_is_not_blamed_for_jobs_that_never_started():
+    events = [
+        HistoryEvent(age - offset, kind, f"job-{age}")
+        for age in (900, 600, 300, 100)
+        for offset, kind in ((0, "waiting"), (60, "stalled"))
+    ]
+    (finding,) = diagnose(RecentQueueHistory(events)).found
+    assert "no worker started it" in finding.seen
+    assert "event loop" not in finding.why
+
+
+def test_a_skipped_queue_makes_the_result_unknown():
+    result = diagnose(RecentQueueHistory(), check=KeyCheck(skipped=[MAILS]))
+    assert result.exit_status == 3
+    assert result.job_health == "unknown"
+    assert "partly checked" in render_output(result).splitlines()[0]
