@@ -38,6 +38,7 @@ ROLLED_BACK = "ran twice, brought back by the rollback"
 UNOBSERVED_REPEATED = "ran twice, ran while the backup process was down"
 UNKNOWN_REPEATED = "ran twice, Bull job of the snapshot restored manually"
 RELEASED_PARENT = "parent released by the loss"
+ACTIVE_PARENT = "parent was active when its results were lost"
 EVICTED_HELD_JOB = "held job or its deduplication key evicted"
 EVICTED_RESULTS = "results evicted without their parent"
 OBLITERATE_PAUSED = "queue paused by the obliterate"
@@ -265,7 +266,7 @@ def _judge_job(job, facts, stalls, verdict):
         verdict.enter(job.uid, "ran twice", excuse)
     # If a parent ran twice, one run with all results is enough: the repeat is judged above.
     if successes and all(run.missing for run in successes):
-        excuse = _excuse_for_missing_results(job, successes[0], facts)
+        excuse = _excuse_for_missing_results(job, facts)
         verdict.enter(job.uid, "parent ran without all results", excuse)
     if job.is_dropped and successes and not facts.is_recent(job.sent, job.sent):
         verdict.enter(job.uid, "ran although deduplicated")
@@ -347,11 +348,27 @@ def _has_stalled(run, stalls):
     return is_reported and run.confirmed == math.inf
 
 
-def _excuse_for_missing_results(parent, run, facts):
+def _excuse_for_missing_results(parent, facts):
+    other_runs = [run for run in parent.successes if not _was_interrupted(parent, run, facts)]
+    if not other_runs:
+        return ACTIVE_PARENT
+    run = other_runs[0]
     if _was_released(parent, run, facts):
         return RELEASED_PARENT
     only_results = f"{run.key}:processed" in facts.evicted and run.key not in facts.evicted
     return EVICTED_RESULTS if only_results and facts.mode == "exports" else None
+
+
+def _was_interrupted(parent, run, facts):
+    """Return whether a parent was running during the loss, and no restore could help that run.
+
+    A worker fetches a parent and reads its results in two commands, so a loss can fall between.
+    """
+    if facts.loss == "none" or run.fetched > facts.loss_ended or run.finished < facts.loss_began:
+        return False
+    if facts.auto:  # the restore must run the parent again, unless the backup missed the flow
+        return bool(parent.added and _excuse_for_loss(parent, facts))
+    return run.finished < facts.restore_began
 
 
 def _was_released(parent, run, facts):

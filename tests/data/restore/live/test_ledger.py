@@ -112,6 +112,46 @@ def test_a_parent_must_run_with_all_results_unless_the_loss_released_it():
     )
 
 
+def make_parent_events(fetched, finished, added=EARLY):
+    started, *ended = make_run_events(finished, missing=["child"], is_confirmed=False)
+    return [*make_add_events(added), started | {"fetched": fetched}, *ended]
+
+
+@pytest.mark.parametrize("loss", ["flushall", "unseen-flush", "restart", "rollback", "obliterate"])
+def test_a_parent_may_miss_results_if_it_was_active_during_the_loss(loss):
+    events = make_parent_events(LOSS - 1, LOSS + 1)
+    assert evaluate(events, loss=loss) == ([], [ledger.ACTIVE_PARENT])
+
+
+@pytest.mark.parametrize(
+    ("fetched", "finished", "changes"),
+    [
+        pytest.param(RECENT, LOSS - 1, {}, id="finished before the loss"),
+        pytest.param(LOSS + 1, BETWEEN, {}, id="fetched after the loss"),
+        pytest.param(RECENT, RESTORE, {}, id="active during the restore"),
+        pytest.param(LATE, LATE, {}, id="restored"),
+        pytest.param(RECENT, BETWEEN, {"loss": "none"}, id="no loss"),
+        pytest.param(RECENT, BETWEEN, {"auto": True}, id="not repeated automatically"),
+    ],
+)
+def test_other_parents_must_not_miss_results(fetched, finished, changes):
+    events = make_parent_events(fetched, finished)
+    assert evaluate(events, **changes) == (["parent ran without all results"], [])
+
+
+def test_an_automatic_restore_cannot_repeat_a_parent_that_the_backup_missed():
+    events = make_parent_events(RECENT, BETWEEN, added=RECENT)
+    assert evaluate(events, auto=True, restore_began=0) == ([], [ledger.ACTIVE_PARENT])
+
+
+@pytest.mark.parametrize("auto", [False, True])
+def test_an_interrupted_parent_must_have_its_results_when_it_runs_again(auto):
+    events = make_parent_events(RECENT, BETWEEN, added=RECENT)
+    assert evaluate(events + make_run_events(LATE), auto=auto)[0] == []
+    faults, _excused = evaluate(events + make_run_events(LATE, missing=["child"]), auto=auto)
+    assert faults == ["parent ran without all results"]
+
+
 def test_a_held_job_may_be_lost_only_if_it_or_its_key_was_evicted():
     started, *ended = make_run_events(EARLY)
     events = [started | {"followUp": "b"}, *ended, make_add_events(EARLY)[0] | {"uid": "b"}]
