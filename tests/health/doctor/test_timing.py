@@ -67,3 +67,19 @@ def test_doctor_waits_longer_for_a_restart_once_a_worker_has_exited(
     samples = queue(IDLE, standstill=StuckQueueTimes(60, checked=5))
     activity = make_running_server(queues=samples, clients=[], departures=departures).activity
     assert crashes.needs_more_time(activity, polled_seconds) == keeps_polling
+
+
+@pytest.mark.pure
+def test_restarts_are_a_crash_loop_only_if_the_same_job_has_no_lock_in_both_samples():
+    rng = random.Random(1)  # noqa: S311  no secret
+    departures = [ClosedConnection(WORKER, 4, 3), ClosedConnection(WORKER, 2, 1)]
+    for _case in range(50):
+        earlier_ids, later_ids = (
+            frozenset(rng.sample("123456", rng.randrange(4))) for _ in range(2)
+        )
+        samples = queue(
+            replace(IDLE, active=earlier_ids, unlocked=earlier_ids),
+            replace(IDLE, active=later_ids, unlocked=later_ids, next_jobs=("8",)),
+        )
+        activity = make_running_server(queues=samples, departures=departures).activity
+        assert crashes.is_crash_looping(samples[0], activity) == bool(earlier_ids & later_ids)

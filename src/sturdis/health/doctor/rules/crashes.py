@@ -49,7 +49,7 @@ def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
         return None
     if waiting := queue.after.waiting:
         evidence.append(f"{format_jobs_with_verb(waiting)} waiting")
-    if unlocked := queue.after.unlocked:
+    if unlocked := _find_unlocked_jobs(queue):
         evidence.append(f"{pluralize(len(unlocked), 'active job has', 'active jobs have')} no lock")
     causes = ["the process runs out of memory", "the process is killed after a failed health check"]
     inspect_step = None
@@ -122,8 +122,16 @@ def _has_affected_jobs(queue: QueueSamples) -> bool:
     """Return whether jobs are stuck or stalled. Otherwise, worker restarts are harmless."""
     if queue.after.is_paused or queue.expected.allowed_wait is not None:
         return False
-    stalled = queue.after.unlocked or count_stall_episodes(queue.history or RecentQueueHistory())
-    return queue.is_stuck or bool(stalled)
+    history = queue.history or RecentQueueHistory()
+    return queue.is_stuck or bool(_find_unlocked_jobs(queue) or count_stall_episodes(history))
+
+
+def _find_unlocked_jobs(queue: QueueSamples) -> frozenset[str]:
+    """Return the active jobs that had no lock in both samples.
+
+    Locks are read after the active list, so a job that finishes in between appears unlocked once.
+    """
+    return queue.before.unlocked & queue.after.unlocked
 
 
 def _iter_crash_evidence(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
