@@ -250,6 +250,15 @@ def test_reports_client_without_password_but_not_a_health_check(server):
 
 
 @pytest.mark.slow
+def test_probes_by_sturdis_are_not_reported_as_a_client_without_password(server):
+    assert ports.count_keys(server.port) == server.call("DBSIZE")
+    server.call("CONFIG", "SET", "requirepass", "right")
+    assert [ports.count_keys(server.port) for _probe in range(3)] == [None] * 3
+    report = diagnose_target(f"redis://:right@{LOOPBACK}:{server.port}")
+    assert list_finding_ids(report) - OF_THE_SETUP == set()
+
+
+@pytest.mark.slow
 def test_reports_wrong_password_without_showing_it(server):
     swapped = replace(Address(LOOPBACK, server.port), username="s3cret", password="app")
     for _ in range(3):

@@ -103,6 +103,9 @@ def count_keys(port: int) -> int | None:
     """
     try:
         with _Connection(LOOPBACK, port, REPLY_TIMEOUT_SECONDS) as connection:
+            # `doctor` attributes NOAUTH errors for any other command to the application.
+            if connection.send_command(b"PING\r\n").startswith("-NOAUTH"):
+                return None
             reply = connection.send_command(b"DBSIZE\r\n")
     except OSError:
         return None
