@@ -133,6 +133,9 @@ class Migration:
         yield
         with self.server() as address:
             account = loads.account(address, log)
+        assert not account.unpromised.rejected, "\n".join(
+            map(repr, loads.get_unacknowledged_adds(log))
+        )
         # ioredis does not resend a transaction, such as a flow, whose connection closes.
         assert account.outcome_counts == {
             JobOutcome.PROCESSED: account.asked - account.unpromised.in_doubt
