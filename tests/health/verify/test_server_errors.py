@@ -14,7 +14,7 @@ from dataclasses import replace
 import pytest
 from bullmq import Worker
 
-from sturdis.access.local import ports
+from sturdis.access.local import binaries, folder_scan, ports
 from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import AccessError, SturdisError
 from sturdis.health.doctor import problems, run
@@ -37,7 +37,13 @@ OF_THE_SETUP = {"workers.none", "clients.churn"}
 
 @pytest.fixture
 def server(tmp_path) -> Iterator[Server]:
-    with start_server(tmp_path / "data", *SETTINGS, "--lua-time-limit", "50") as started:
+    # `verify` in a parallel test finds local servers by process name, and tries its password on
+    # them. These tests count failed logins.
+    binary = tmp_path / "unlisted"
+    binary.symlink_to(binaries.find_embedded())
+    settings = (*SETTINGS, "--lua-time-limit", "50")
+    with start_server(tmp_path / "data", *settings, server=str(binary)) as started:
+        assert started.process.pid not in folder_scan.iter_server_pids()
         asyncio.run(add(url_of(started), JOBS))
         yield started
 
