@@ -121,7 +121,7 @@ def reply_limits(link: Connection) -> ReplyLimits:
     for node in (link, *getattr(link, "other_nodes", ())):
         budget = get_budget(node)
         if time.monotonic() - budget.read_at > INFO_CACHE_SECONDS:
-            _refresh(node, budget)
+            _refresh(node)
         node_limits.append(
             compute_reply_limits(
                 budget.memory, get_budget(link).purpose, budget.client_limit or math.inf
@@ -131,9 +131,14 @@ def reply_limits(link: Connection) -> ReplyLimits:
     return limits._replace(batch=int(min(limits.batch, get_budget(link).largest_batch)))
 
 
-def _refresh(link: Connection, budget: ReplyBudget) -> None:
-    """Refresh memory stats and enable CLIENT NO-TOUCH if the eviction policy needs it."""
-    info = budget.memory = _read_info(link)
+def _refresh(link: Connection) -> None:
+    record_info(link, _read_info(link))
+
+
+def record_info(link: Connection, info: dict[str, str]) -> None:
+    """Cache a fresh INFO reply, and enable CLIENT NO-TOUCH if the eviction policy needs it."""
+    budget = get_budget(link)
+    budget.memory = info
     budget.read_at = time.monotonic()
     # Each refused command shows in the server's error counts, so it is sent only if needed.
     needs_no_touch = eviction.depends_on_reads(info) and eviction.may_support_no_touch(info)
@@ -155,7 +160,7 @@ def _ensure_budget(link: Connection) -> ReplyBudget:
     """Return a connection's reply budget, loading memory stats on first use."""
     budget = get_budget(link)
     if budget.read_at == -math.inf:
-        _refresh(link, budget)
+        _refresh(link)
     return budget
 
 
@@ -209,7 +214,7 @@ def send(
     if sender.was_too_large:
         rejected = min(size, budget.largest_batch, MAX_BYTES)
         budget.largest_batch = max(MIN_RETRY_BATCH_BYTES, rejected / 2)
-        _refresh(link, budget)  # so that the next closed connection is counted on its own
+        _refresh(link)  # so that the next closed connection is counted on its own
     return replies
 
 

@@ -610,7 +610,11 @@ def execute_batches(
 
 def info(connection: RedisConnection, *section: str) -> Mapping[str, str] | Unavailable:
     """Run INFO, optionally for a given section, and return the parsed fields."""
-    reply = connection.call("INFO", *section)
+    return parse_info_reply(connection.call("INFO", *section))
+
+
+def parse_info_reply(reply: Reply) -> Mapping[str, str] | Unavailable:
+    """Return the fields of a reply to INFO."""
     if isinstance(reply, ErrorReply):
         return Unavailable(f"the server rejected INFO: {reply.text}")
     return infos.parse(as_text(reply))
