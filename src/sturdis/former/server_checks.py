@@ -1,5 +1,11 @@
 """Unused server checks, kept for backward compatibility."""
 
+from collections.abc import Mapping
+
+from sturdis.access.redis.client import RedisConnection, info
+from sturdis.access.redis.dragonfly import add_persistence_info
+from sturdis.health.verify.setting_changes import infer_changes
+from sturdis.model.facts import SettingChanges, Unavailable
 from sturdis.model.servers import OPCODE_EOF
 
 
@@ -8,6 +14,16 @@ def settings_looked_at() -> tuple[str, ...]:
     from sturdis.health.verify.checks import settings_to_read  # the package imports this module
 
     return settings_to_read()
+
+
+def read_changes(connection: RedisConnection) -> SettingChanges:
+    """Infer whether settings or the role were changed at run time."""
+    return infer_changes(info(connection, "commandstats"))
+
+
+def read_full_info(link: RedisConnection) -> Mapping[str, str] | Unavailable:
+    """Return INFO including the persistence section."""
+    return add_persistence_info(link, info(link))
 
 
 def has_rdb_trailer(tail: bytes) -> bool:

@@ -142,6 +142,7 @@ def snapshot_queues(
     *,
     late_ms: int = 0,
     jobs: Mapping[Queue, Collection[bytes]] = MappingProxyType({}),
+    are_likely: bool = False,
 ) -> list[QueueSnapshot]:
     """Return a snapshot of each queue, omitting names that turn out not to be queues.
 
@@ -151,15 +152,12 @@ def snapshot_queues(
         late_ms: How long a delayed job must be overdue to count as due.
         jobs: Known job IDs by queue. An otherwise unconfirmed candidate is kept if
             a job hash exists for one of these IDs or for the first ID in any state.
+        are_likely: Whether most candidates are known to have keys. This saves the round trip
+            that rules out the others cheaply, and gives the same result.
     """
-    parts = ("meta", "id", "meta-paused", "stalled-check", *(state.part for state in STATES))
-    try:
-        existing = execute_pipeline(link, (("EXISTS", *map(name.key, parts)) for name in names))
-    except RefusedError as error:
-        if "TRYAGAIN" not in error.server_text:
-            raise
-        existing = [1] * len(names)  # a migrating slot only accepts single-key commands
-    names = [name for name, keys in zip(names, existing, strict=True) if keys or jobs.get(name)]
+    if not are_likely:
+        pairs = zip(names, _count_queue_keys(link, names), strict=True)
+        names = [name for name, keys in pairs if keys or jobs.get(name)]
     due_ms = time.time_ns() // 1_000_000 - late_ms
     replies = execute_batches(
         link, (queues.build_snapshot_commands(name, due_ms) for name in names)
@@ -175,6 +173,16 @@ def snapshot_queues(
         if snapshot.queue not in not_queues
     ]
     return add_next_job_timestamps(link, confirmed)
+
+
+def _count_queue_keys(link: Connection, names: Sequence[Queue]) -> Sequence[Reply]:
+    parts = ("meta", "id", "meta-paused", "stalled-check", *(state.part for state in STATES))
+    try:
+        return execute_pipeline(link, (("EXISTS", *map(name.key, parts)) for name in names))
+    except RefusedError as error:
+        if "TRYAGAIN" not in error.server_text:
+            raise
+        return [1] * len(names)  # a migrating slot only accepts single-key commands
 
 
 def add_next_job_timestamps(

@@ -23,7 +23,13 @@ from sturdis.access.bullmq.queues import (
     WorkerConnection,
 )
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import DEFAULT_SCAN_COUNT, RedisConnection, RefusedError, info
+from sturdis.access.redis.client import (
+    DEFAULT_SCAN_COUNT,
+    RedisConnection,
+    RefusedError,
+    info,
+    parse_info_reply,
+)
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import TargetError
 from sturdis.model.bullmq import queues as bullmq
@@ -46,6 +52,9 @@ SAMPLE_SIZE = 500
 
 MAX_SCAN_COUNT = 10_000
 """Maximum SCAN COUNT. One call blocks for about 4 ms, under the default slow log threshold."""
+
+KEYS_PER_SCAN = 5_000
+"""SCAN COUNT for a one-time search, if the reply fits in memory. One call blocks for about 2 ms."""
 
 SCAN_KEYS_PER_SECOND = 2_000_000
 """Approximate throughput of SCAN with a MATCH pattern."""
@@ -252,7 +261,9 @@ def _read_database(
                 break
             with masters.use_master(name) as link, keyspace.using_database(link, db):
                 batch = names[start : start + SNAPSHOT_BATCH_SIZE]
-                snapshots += queues.snapshot_queues(link, batch, late_ms=late_ms)
+                snapshots += queues.snapshot_queues(
+                    link, batch, late_ms=late_ms, are_likely=found_names.guessed.isdisjoint(batch)
+                )
                 unread.difference_update(batch)
     snapshots.sort(key=lambda snapshot: (snapshot.queue.prefix, snapshot.queue.name))
     return FoundQueues(
@@ -315,7 +326,7 @@ class _Scan:
 
 
 class _NodeSearch:
-    """Searches a single master, one round trip at a time."""
+    """Searches a single master, one round trip at a time. The constructor samples the keys."""
 
     def __init__(
         self,
@@ -330,15 +341,20 @@ class _NodeSearch:
         self._sample = sample
         self._least_step = least_step
         self.failures: list[str] = []
-        started_at = time.monotonic()
-        keyspace = info(link, "keyspace")
-        self._round_trip = time.monotonic() - started_at
+        own_scan = _Scan(None, 1, any_bytes)
+        commands = own_scan.build_commands(sample, 0)
+        keyspace_reply, *replies = link.call_all([("INFO", "keyspace"), *commands])
+        self._record_replies(own_scan, commands, replies, 0)
+        keyspace = parse_info_reply(keyspace_reply)
         if isinstance(keyspace, Unavailable) and not own_db_only:
             self.failures.append(f"cannot list the other databases: {keyspace.reason}")
         sizes = {} if isinstance(keyspace, Unavailable) else parse_database_sizes(keyspace)
-        self.scans = {link.db: _Scan(None, max(1, sizes.pop(link.db, 0)), any_bytes)}
-        if not own_db_only:
-            self.scans |= {db: _Scan(db, max(1, size), any_bytes) for db, size in sizes.items()}
+        sizes.pop(link.db, None)
+        self.scans = {link.db: own_scan}
+        if sizes and not own_db_only:
+            other_scans = {db: _Scan(db, max(1, size), any_bytes) for db, size in sizes.items()}
+            self.scans |= other_scans
+            self._advance([*other_scans.values()][: DATABASE_BATCH_SIZE - 1])
 
     def add_worker_queues(self, is_here: Callable[[Queue], bool]) -> None:
         """Add queues that SCAN may have missed, based on worker connection names."""
@@ -375,27 +391,31 @@ class _NodeSearch:
         Raises:
             RefusedError: The user lacks permission to list keys in the default database.
         """
-        scans = self.pending[:DATABASE_BATCH_SIZE]
+        self._advance(self.pending[:DATABASE_BATCH_SIZE])
+
+    def _advance(self, scans: Sequence[_Scan]) -> None:
         link = self._link
-        step = max(1, max(choose_scan_count(self._round_trip), self._least_step) // len(scans))
+        step = max(
+            1, max(choose_scan_count(link.round_trip_seconds), self._least_step) // len(scans)
+        )
         batches = [
             _wrap_with_select(scan.db, link.db, scan.build_commands(self._sample, step))
             for scan in scans
         ]
-        started_at = time.monotonic()
         replies = iter(link.call_all([*chain(*batches)]))
-        self._round_trip = min(self._round_trip, time.monotonic() - started_at)
         for scan, batch in zip(scans, batches, strict=True):
-            scan_replies = [next(replies) for _command in batch]
-            if refusal := next(_iter_error_messages(batch, scan_replies), ""):
-                if scan.db is None:
-                    raise RefusedError(refusal)
-                scan.refusal = refusal
-                self.failures.append(f"database {scan.db}: {refusal}")
-            else:
-                scan.advance(
-                    scan_replies if scan.db is None else scan_replies[1:-1], self._sample, step
-                )
+            self._record_replies(scan, batch, [next(replies) for _command in batch], step)
+
+    def _record_replies(
+        self, scan: _Scan, commands: Sequence[Command], replies: Sequence[Reply], step: int
+    ) -> None:
+        if refusal := next(_iter_error_messages(commands, replies), ""):
+            if scan.db is None:
+                raise RefusedError(refusal)
+            scan.refusal = refusal
+            self.failures.append(f"database {scan.db}: {refusal}")
+        else:
+            scan.advance(replies if scan.db is None else replies[1:-1], self._sample, step)
 
 
 def choose_scan_count(round_trip: float) -> int:
@@ -437,11 +457,9 @@ def search_names(
     nodes: dict[str, _NodeSearch] = {}
     for name in tuple(masters.links):
         with masters.use_master(name) as link:
-            node = _NodeSearch(
+            nodes[name] = _NodeSearch(
                 link, sample, own_db_only=own_db_only, any_bytes=any_bytes, least_step=least_step
             )
-            node.step()
-            nodes[name] = node
     end = time.monotonic() + seconds
     has_walked = False
     while pending := [name for name in masters.links if nodes[name].pending]:

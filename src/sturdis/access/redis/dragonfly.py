@@ -9,9 +9,10 @@ from sturdis.model.facts import Unavailable
 from sturdis.model.replies import as_text
 
 
-def read_full_info(link: RedisConnection) -> Mapping[str, str] | Unavailable:
-    """Return INFO including the persistence section, which Dragonfly omits by default."""
-    fields = info(link)
+def add_persistence_info(
+    link: RedisConnection, fields: Mapping[str, str] | Unavailable
+) -> Mapping[str, str] | Unavailable:
+    """Add the persistence section to the INFO fields, because Dragonfly omits it by default."""
     if isinstance(fields, Unavailable) or not servers.is_dragonfly(fields):
         return fields
     persistence = info(link, "persistence")

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import queues
 from sturdis.access.bullmq.known_queues import KnownQueues
 from sturdis.access.bullmq.queues import FoundQueues
-from sturdis.access.bullmq.search import search_queues
+from sturdis.access.bullmq.search import KEYS_PER_SCAN, search_queues
 from sturdis.access.redis import budget, client, keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.model import providers, replies
@@ -23,10 +23,6 @@ SAMPLE_SIZE = 500
 SEARCH_SECONDS = 5.0
 """Time limit for the queue search. Covers about 10 million keys at low latency, or 1.5 million at
 30ms RTT."""
-
-KEYS_PER_SCAN = 5_000
-"""SCAN COUNT to use if the server has enough memory for the reply. Each call blocks for about 2 ms.
-"""
 
 READ_TIMEOUT_SECONDS = 15.0
 """Time limit for reading the queues that were found."""

@@ -3,7 +3,6 @@
 import functools
 import os
 import re
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from uuid import uuid4
@@ -13,12 +12,13 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq.known_queues import KnownQueues, NodeQueueCache
 from sturdis.access.local import machine
+from sturdis.access.redis import budget, dragonfly, sentinels
 from sturdis.access.redis import client as redis_client
-from sturdis.access.redis import dragonfly, sentinels
 from sturdis.access.redis.client import (
     MAX_CONNECTION_SECONDS,
     REPLY_TIMEOUT_SECONDS,
     RedisConnection,
+    parse_info_reply,
 )
 from sturdis.errors import AccessError, SturdisError, TargetError
 from sturdis.health.verify import key_sample, own_keys, server_state
@@ -28,9 +28,9 @@ from sturdis.health.verify.key_sample import SEARCH_SECONDS, read_keys
 from sturdis.health.verify.memory_limit import add_hidden_limit
 from sturdis.health.verify.neighbours import find_neighbours
 from sturdis.health.verify.own_keys import VerifyRun
-from sturdis.health.verify.read_config import read_config
+from sturdis.health.verify.read_config import build_config_commands, read_config
 from sturdis.health.verify.restart import RestartPlan, restart_server, shut_down
-from sturdis.health.verify.setting_changes import read_changes
+from sturdis.health.verify.setting_changes import infer_changes
 from sturdis.model import providers, servers
 from sturdis.model.address import LOOPBACK_HOSTS, Address, Sentinels
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
@@ -378,23 +378,28 @@ class RedisTarget:
             TargetError: No Redis server is reachable at the address.
             AccessError: Authentication failed.
         """
-        address = redis_client.resolve_credentials(self._address)
-        with RedisConnection(address, life_seconds=MAX_CONNECTION_SECONDS) as connection:
-            ping = _ping(connection)
-            changes = read_changes(connection)
+        with _connect(self._address) as connection:
+            address = connection.address
             cache = self._queue_cache.get_node_cache(connection) if self._queue_cache else None
-            config = read_config(connection, cache)
-            info = dragonfly.read_full_info(connection)
+            pong, command_stats, *settings, info_reply = connection.call_all(
+                [("PING",), ("INFO", "commandstats"), *build_config_commands(cache), ("INFO",)]
+            )
+            ping = _parse_ping(pong, connection.round_trip_seconds)
+            changes = infer_changes(parse_info_reply(command_stats))
+            config = read_config(connection, cache, settings)
+            info = dragonfly.add_persistence_info(connection, parse_info_reply(info_reply))
             if sentinels.is_sentinel(info):
                 raise redis_client.unexpected_sentinel_error(self._address, self._commands)
             # Do this right after INFO, because the process is identified by its uptime.
             host = _inspect_machine(connection, info, config, changes=changes, cache=cache)
+            fields = {} if isinstance(info, Unavailable) else info
+            budget.record_info(connection, dict(fields))
             # Sample before this run writes any test keys.
             keys = read_keys(connection, self._search_seconds, self._queue_cache)
-            fields = {} if isinstance(info, Unavailable) else info
             slots = _read_slot_map(connection, fields)
             paused = server_state.are_writes_paused(connection)
             round_trip, features, job = self._test_writes(connection, ping, slots, paused=paused)
+            is_open = pong == b"PONG" and not (address.username or address.password)
             facts = ServerFacts(
                 address=str(self._address),
                 commands=self._commands,
@@ -403,7 +408,7 @@ class RedisTarget:
                 info=_add_maxclients(connection, info, config),
                 guarded=self._guarded,
                 machine=host,
-                password_required=is_password_required(address),
+                password_required=not is_open and is_password_required(address),
                 round_trip=round_trip,
                 scrape=self._scrape(),
                 features=features,
@@ -472,6 +477,18 @@ class RedisTarget:
         return http.fetch(self._metrics_url)
 
 
+def _connect(address: Address) -> RedisConnection:
+    """Connect with credentials that the server accepts, which callers have usually resolved."""
+    if not address.lone_user:
+        try:
+            return RedisConnection(address, life_seconds=MAX_CONNECTION_SECONDS)
+        except AccessError:
+            if not (address.username_offered or address.password_offered):
+                raise
+    address = redis_client.resolve_credentials(address)
+    return RedisConnection(address, life_seconds=MAX_CONNECTION_SECONDS)
+
+
 def _run_feature_tests(
     address: Address, connection: RedisConnection, key_prefix: str
 ) -> FeatureSupport | Unavailable:
@@ -506,14 +523,11 @@ def is_password_required(address: Address) -> bool | Unavailable:
         return Unavailable(error.why)
 
 
-def _ping(connection: RedisConnection) -> PingResult | Unavailable:
-    started = time.perf_counter()
-    reply = connection.call("PING")
-    milliseconds = (time.perf_counter() - started) * 1000
+def _parse_ping(reply: Reply, seconds: float) -> PingResult | Unavailable:
     return (
         Unavailable(as_text(reply))
         if _is_command_denied(reply)
-        else PingResult(as_text(reply), milliseconds)
+        else PingResult(as_text(reply), 1000 * seconds)
     )
 
 

@@ -1,5 +1,7 @@
 """Read-only detection of write pauses and sentinels, which INFO does not report."""
 
+from contextlib import suppress
+
 from sturdis.access.local import clock
 from sturdis.access.redis.client import MAX_CONNECTION_SECONDS, RedisConnection
 from sturdis.errors import TargetError
@@ -8,6 +10,11 @@ from sturdis.model import replies
 
 MIN_PAUSE_SECONDS = 1.0
 """Minimum write pause to report. Shorter pauses are normal during a graceful failover."""
+
+PROMPT_REPLY_SECONDS = 0.1
+"""How long the probe may take, beyond a round trip, before CLIENT LIST is asked for the reason."""
+
+_PROBE_COMMAND = ("PFCOUNT", f"{VERIFY_KEY_PREFIX}:paused")
 
 HELLO_CHANNEL = "__sentinel__:hello"
 """The channel that sentinels subscribe to on every server they monitor."""
@@ -20,9 +27,16 @@ def are_writes_paused(connection: RedisConnection) -> bool:
     because it may update a cached count.
     """
     try:
+        with (
+            RedisConnection(connection.address, life_seconds=MAX_CONNECTION_SECONDS) as probe,
+            probe.override_timeout(probe.round_trip_seconds + PROMPT_REPLY_SECONDS),
+            suppress(TargetError),  # a timeout also closes the connection
+        ):
+            probe.call(*_PROBE_COMMAND)
+            return False
         with RedisConnection(connection.address, life_seconds=MAX_CONNECTION_SECONDS) as probe:
             # The first reply shows that the server has read the whole packet.
-            probe.send(("CLIENT", "ID"), ("PFCOUNT", f"{VERIFY_KEY_PREFIX}:paused"))
+            probe.send(("CLIENT", "ID"), _PROBE_COMMAND)
             client = probe.receive()
             if not isinstance(client, int) or not _is_blocked(connection, client):
                 return False

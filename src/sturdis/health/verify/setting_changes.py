@@ -2,8 +2,6 @@
 
 from collections.abc import Mapping
 
-from sturdis.access.redis import client
-from sturdis.access.redis.client import RedisConnection
 from sturdis.model import replies
 from sturdis.model.facts import SettingChanges, Unavailable
 
@@ -18,12 +16,11 @@ LEGACY_CONFIG_STAT = "cmdstat_config"
 """The single CONFIG counter before Redis 7.0, which also counts CONFIG GET."""
 
 
-def read_changes(connection: RedisConnection) -> SettingChanges:
+def infer_changes(stats: Mapping[str, str] | Unavailable) -> SettingChanges:
     """Infer from `INFO commandstats` whether settings or the role were changed at run time.
 
-    Call this before any CONFIG GET, which servers before 7.0 count together with CONFIG SET.
+    Read `stats` before any CONFIG GET, which servers before 7.0 count together with CONFIG SET.
     """
-    stats = client.info(connection, "commandstats")
     if isinstance(stats, Unavailable):
         return SettingChanges(made=True, counted=False)
     is_set = LEGACY_CONFIG_STAT in stats or _has_successful_calls(stats, CONFIG_SET_STAT)
