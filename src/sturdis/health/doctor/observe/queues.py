@@ -11,7 +11,7 @@ from msgspec.structs import asdict, replace
 from sturdis.access.bullmq import events, queues
 from sturdis.access.bullmq.known_queues import KnownQueues
 from sturdis.access.bullmq.queues import FoundQueues
-from sturdis.access.bullmq.search import QueueSearchResult, search_queues
+from sturdis.access.bullmq.search import KEYS_PER_SCAN, QueueSearchResult, search_queues
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import (
     RedisConnection,
@@ -139,6 +139,7 @@ def search(
         late_ms=OVERDUE_MS,
         one_node=True,
         known=known,
+        least_step=budget.clamp_page_size(link, KEYS_PER_SCAN),
     )
 
 
