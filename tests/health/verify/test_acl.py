@@ -39,7 +39,7 @@ NEEDED_BY = {
     "eval": {"bullmq.features"},
     "evalsha": TRIED,
     "exec": {"bullmq.features"},
-    "exists": KEYS | {"bullmq.job"},
+    "exists": {"bullmq.job"},
     "expire": {"bullmq.features"},
     "get": KEYS | {"roundtrip", *TRIED},
     "hget": {"bullmq.job"},
