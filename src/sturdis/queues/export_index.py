@@ -2,9 +2,10 @@
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
-from sturdis.access.bullmq.reader import BATCH_SIZE
+from sturdis.access.bullmq.reader import BATCH_SIZE, PAGE_SIZE
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 
@@ -66,8 +67,12 @@ class ExportJobIndex:
         Jobs that are not in a list come first and map to None. The rest follow in list order.
         """
         select = "SELECT id, list FROM jobs WHERE queue = ? AND rank IS"
-        for query in (f"{select} NULL", f"{select} NOT NULL ORDER BY rank"):
-            yield from map(dict, self._select(query, self._queue_ids[queue]))
+        rows = chain.from_iterable(
+            self._database.execute(query, (self._queue_ids[queue],))
+            for query in (f"{select} NULL", f"{select} NOT NULL ORDER BY rank")
+        )
+        while batch := dict(islice(rows, PAGE_SIZE)):
+            yield batch
 
     def add_unplaced(self, job: bytes, digest: int) -> None:
         """Record a job with no known state, along with a digest of its fields."""

@@ -21,7 +21,7 @@ from sturdis.access.bullmq.export_format import (
     to_bytes,
     to_text,
 )
-from sturdis.access.bullmq.lists import ListScanner, strip_markers
+from sturdis.access.bullmq.lists import PAGE_SIZE, ListScanner, strip_markers
 from sturdis.access.bullmq.reader import BATCH_SIZE, DecodedJob, read_jobs, read_skipping_oversized
 from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.access.redis import budget
@@ -35,6 +35,7 @@ from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.keys import BULLMQ_ONLY_SUFFIXES, RESERVED_SUFFIXES, common_prefix
 from sturdis.model.bullmq.layout import KeyRole
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import as_byte_strings
 from sturdis.queues.export_index import ExportJobIndex, ListPosition, RankedIds
 
 LIST_KEY_SUFFIXES = {"waiting": "wait", "paused": "paused", "active": "active"}
@@ -199,19 +200,33 @@ class JobExporter:
 
     def walk_lists(self, queue: Queue, record: Callable[[str, RankedIds], None]) -> bool:
         """Call `record` with the list positions, and return whether the scan was complete."""
-        paused = [("EXISTS", queue.key("paused"))]  # before BullMQ 6, pausing renames `wait`
         rank = 0
-        before = execute_pipeline(self.link, paused)
+
+        def record_page(state: str, page: Sequence[bytes]) -> None:
+            nonlocal rank
+            jobs = strip_markers(self.link, queue, page)
+            ids = [job for job in jobs if job and job not in RESERVED_SUFFIXES]
+            record(state, zip(ids, range(rank, rank - len(ids), -1), strict=True))
+            rank -= len(ids)
+
+        paused = ("EXISTS", queue.key("paused"))  # before BullMQ 6, pausing renames `wait`
+        keys = {state: queue.key(part) for state, part in LIST_KEY_SUFFIXES.items()}
+        size = budget.clamp_page_size(self.link, PAGE_SIZE, len(keys) * budget.ENTRY_BYTES)
+        before, *replies, after = execute_pipeline(
+            self.link, [paused, *(("LRANGE", key, 0, size - 1) for key in keys.values()), paused]
+        )
+        first_pages = [*map(as_byte_strings, replies)]
+        if all(len(page) < size for page in first_pages):
+            for state, first_page in zip(keys, first_pages, strict=True):
+                record_page(state, first_page)
+            return before == after
         is_complete = True
-        for state, part in LIST_KEY_SUFFIXES.items():
-            walk = ListScanner(self.link, queue.key(part))
+        for state, key in keys.items():
+            walk = ListScanner(self.link, key)
             for page in walk:
-                jobs = strip_markers(self.link, queue, page)
-                ids = [job for job in jobs if job and job not in RESERVED_SUFFIXES]
-                record(state, zip(ids, range(rank, rank - len(ids), -1), strict=True))
-                rank -= len(ids)
+                record_page(state, page)
             is_complete &= walk.is_complete
-        return is_complete and before == execute_pipeline(self.link, paused)
+        return is_complete and [after] == execute_pipeline(self.link, [paused])
 
     def _read(self, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[DecodedJob]]:
         missing = set(ids)

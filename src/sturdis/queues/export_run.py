@@ -17,10 +17,16 @@ from sturdis.access.bullmq.export_format import (
 )
 from sturdis.access.bullmq.reader import read_keys, scan_members, to_fields, ttl_to_expiry_ms
 from sturdis.access.bullmq.schedulers import read_due_times
+from sturdis.access.bullmq.search import KEYS_PER_SCAN
 from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.access.redis import budget, keyspace
-from sturdis.access.redis.client import RedisConnection, check_reply, execute_pipeline
+from sturdis.access.redis.client import (
+    RedisConnection,
+    check_reply,
+    execute_batches,
+    execute_pipeline,
+)
 from sturdis.access.redis.masters import Masters
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.coverage import SearchCoverage
@@ -34,6 +40,12 @@ from sturdis.text.units import pluralize
 MAX_SCHEDULER_READS = 50
 """How many times to read a scheduler that has no next job. Older versions add that job in a second
 command."""
+
+_METRICS_KEYS = {
+    key: kind for key, kind in layout.QUEUE_KEYS.items() if kind.role is KeyRole.METRICS
+}
+
+_SETTINGS_READS = (("HGETALL", "meta"), ("GET", "meta-paused"), ("GET", "id"))
 
 UnwrittenNameFilter = Callable[[Queue, KeyRole, Sequence[bytes]], Sequence[bytes]]
 """Filters scheduler or deduplication names down to those that must be read from the server."""
@@ -125,7 +137,7 @@ def write_queues(
                 tally=tally,
                 progress=lambda: progress(tally.jobs.total()),
             )
-            exporter.scan()
+            exporter.scan(at_once=KEYS_PER_SCAN)
             write_jobs(exporter)
             for queue in group:
                 write_references(exporter, queue)
@@ -150,15 +162,25 @@ def write_references(
 
     These are read last so that a reference is never older than the job it points to.
     """
-    for members in scan_members(exporter.link, queue.key(b"repeat")):
-        exporter.index.add_names(queue, KeyRole.SCHEDULER.value, members)
+    probes = [("EXISTS", queue.key(suffix)) for suffix in (b"repeat", *_METRICS_KEYS)]
+    settings_reads = [(command_name, queue.key(key)) for command_name, key in _SETTINGS_READS]
+    (has_schedulers, *has_metrics), settings = execute_batches(
+        exporter.link, [probes, settings_reads]
+    )
+    if has_schedulers:
+        for members in scan_members(exporter.link, queue.key(b"repeat")):
+            exporter.index.add_names(queue, KeyRole.SCHEDULER.value, members)
+    has_read_references = False
     writers = {KeyRole.SCHEDULER: _write_schedulers, KeyRole.DEDUPLICATION: _write_deduplication}
     for role, write in writers.items():
         for names in exporter.index.iter_name_batches(queue, role.value):
             if remaining := unwritten(queue, role, names):
                 write(exporter, queue, remaining)
-    _write_metrics(exporter, queue)
-    _write_settings(exporter, queue, exporter.majors[queue])
+                has_read_references = True
+    _write_metrics(exporter, queue, has_metrics)
+    if has_read_references:  # they may point to jobs that are newer than the ID counter
+        settings = execute_pipeline(exporter.link, settings_reads)
+    _write_settings(exporter, queue, settings)
 
 
 def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes]) -> None:
@@ -218,10 +240,8 @@ def _write_deduplication(exporter: JobExporter, queue: Queue, suffixes: Sequence
     )
 
 
-def _write_metrics(exporter: JobExporter, queue: Queue) -> None:
-    kinds = {key: kind for key, kind in layout.QUEUE_KEYS.items() if kind.role is KeyRole.METRICS}
-    existing = execute_pipeline(exporter.link, [("EXISTS", queue.key(suffix)) for suffix in kinds])
-    for (suffix, kind), exists in zip(kinds.items(), existing, strict=True):
+def _write_metrics(exporter: JobExporter, queue: Queue, existing: Sequence[Reply]) -> None:
+    for (suffix, kind), exists in zip(_METRICS_KEYS.items(), existing, strict=True):
         if exists and kind.type:
             for values in filter(None, read_keys(exporter.link, kind.type, [queue.key(suffix)])):
                 common = exporter.common_fields(queue)
@@ -229,15 +249,12 @@ def _write_metrics(exporter: JobExporter, queue: Queue) -> None:
                 exporter.file.write([line])
 
 
-def _write_settings(exporter: JobExporter, queue: Queue, major: int) -> None:
-    reads = (("HGETALL", "meta"), ("GET", "meta-paused"), ("GET", "id"))
-    meta, is_bull_paused, counter = execute_pipeline(
-        exporter.link, [(command_name, queue.key(key)) for command_name, key in reads]
-    )
+def _write_settings(exporter: JobExporter, queue: Queue, replies: Sequence[Reply]) -> None:
+    meta, is_bull_paused, counter = replies
     settings = to_fields(meta)
     line = QueueLine(
         kind="queue",
-        major=major,
+        major=exporter.majors[queue],
         settings=settings,
         is_paused="paused" in settings or isinstance(is_bull_paused, bytes),
         last_id=_parse_counter(counter),

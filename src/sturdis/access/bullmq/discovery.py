@@ -3,7 +3,7 @@
 from collections.abc import Collection, Container, Sequence
 
 from sturdis.access.bullmq import queues, search
-from sturdis.access.redis import keyspace
+from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import UsageError
@@ -37,6 +37,7 @@ def find_queues(
         own_db_only=masters.entry.has_explicit_db,
         progress=progress,
         any_bytes=True,
+        least_step=budget.clamp_page_size(masters.entry, search.KEYS_PER_SCAN),
     )
     for db, candidates in search_result.databases.items():
         for _name, link, local_names in masters.iter_queue_owners(candidates.names):

@@ -10,6 +10,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from itertools import chain, compress, groupby
 from operator import attrgetter
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 from msgspec import Struct
 
@@ -21,11 +22,12 @@ from sturdis.access.redis.client import (
     check_reply,
     execute_pipeline,
 )
+from sturdis.access.redis.cluster import ClusterLink
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.layout import RedisType
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
-from sturdis.model.replies import Command, Reply, as_byte_strings, as_int
+from sturdis.model.replies import Command, ErrorReply, Reply, as_byte_strings, as_int
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -54,6 +56,9 @@ job that is stored to run next.
 """
 
 _SCAN_COMMANDS = {"hash": "HSCAN", "set": "SSCAN", "zset": "ZSCAN"}
+
+_STEPWISE_LINKS: WeakSet[RedisConnection] = WeakSet()
+"""Connections on which states and hashes could not be read in one pipeline."""
 
 
 class RawJob(Struct, frozen=True):
@@ -200,7 +205,12 @@ def read_jobs(
     Raises:
         RefusedError: The user lacks permission to read the jobs.
     """
-    for batch in _batch_by_size(link, ids, queue.key):
+    batches = (
+        page[start : start + BATCH_SIZE]
+        for page in _batch_by_size(link, ids, queue.key)
+        for start in range(0, len(page), BATCH_SIZE)
+    )
+    for batch in batches:
         jobs, unsettled = _read_with_states(link, queue, batch)
         for _attempt in range(MAX_READ_RETRIES):
             if not unsettled:
@@ -244,34 +254,59 @@ def _batch_by_size(
             yield [*page[batch]]
 
 
+class _ContentReader:
+    """Reads jobs and their extra keys, but not their states. The caller sends `commands`."""
+
+    def __init__(self, bases: Mapping[bytes, bytes], new: Container[bytes] = ()) -> None:
+        self._jobs = [
+            DecodedJob(key.removeprefix(base), {}, {}, base=base) for key, base in bases.items()
+        ]
+        self._groups = _group_by_queue(job for job in self._jobs if job.key not in new)
+        self.commands = [_build_exists_command(group, EXTRA_KEY_SUFFIXES) for group in self._groups]
+        self.commands += [(b"HGETALL", key) for key in bases]
+        self.has_read_extra_keys = False
+
+    def finish(self, link: RedisConnection, replies: Sequence[Reply]) -> list[DecodedJob]:
+        """Parse the replies to `commands`, read any extra keys, and return the existing jobs."""
+        jobs = self._jobs
+        for job, reply in zip(jobs, replies[len(self._groups) :], strict=True):
+            job.fields = to_fields(reply)
+        # Most jobs have no other keys.
+        extended = [
+            group for group, parts in zip(self._groups, replies, strict=False) if parts != 0
+        ]
+        deduplicated = [job for job in jobs if "deid" in job.fields]
+        _add_parts(link, extended)
+        _add_deduplication(link, deduplicated)
+        # A job that was deleted after its hash was read would seem to have no other keys.
+        checked = [job.key for job in chain(*extended, deduplicated)]
+        self.has_read_extra_keys = bool(checked)
+        exists = dict(
+            zip(checked, execute_pipeline(link, [("EXISTS", key) for key in checked]), strict=True)
+        )
+        genuine = (job for job in jobs if "timestamp" in job.fields and job.id != b"meta")
+        return [job for job in genuine if exists.get(job.key, True)]
+
+
 def _read_contents(
-    link: RedisConnection,
-    bases: Mapping[bytes, bytes],
-    *,
-    measure: bool = False,
-    new: Container[bytes] = (),
+    link: RedisConnection, bases: Mapping[bytes, bytes], *, new: Container[bytes] = ()
 ) -> list[DecodedJob]:
-    """Read existing jobs and their extra keys, but not their states."""
-    jobs = [DecodedJob(key.removeprefix(base), {}, {}, base=base) for key, base in bases.items()]
-    groups = _group_by_queue(job for job in jobs if job.key not in new)
-    any_part = [_build_exists_command(group, EXTRA_KEY_SUFFIXES) for group in groups]
-    replies = execute_pipeline(
-        link, [*any_part, *[(b"HGETALL", key) for key in bases]], measure=measure
-    )
-    for job, reply in zip(jobs, replies[len(groups) :], strict=True):
-        job.fields = to_fields(reply)
-    # Most jobs have no other keys.
-    extended = [group for group, parts in zip(groups, replies, strict=False) if parts != 0]
-    deduplicated = [job for job in jobs if "deid" in job.fields]
-    _add_parts(link, extended)
-    _add_deduplication(link, deduplicated)
-    # A job that was deleted after its hash was read would seem to have no other keys.
-    checked = [job.key for job in chain(*extended, deduplicated)]
-    exists = dict(
-        zip(checked, execute_pipeline(link, [("EXISTS", key) for key in checked]), strict=True)
-    )
-    genuine = (job for job in jobs if "timestamp" in job.fields and job.id != b"meta")
-    return [job for job in genuine if exists.get(job.key, True)]
+    contents = _ContentReader(bases, new)
+    return contents.finish(link, execute_pipeline(link, contents.commands, measure=False))
+
+
+def _try_read_in_order(link: RedisConnection, commands: Sequence[Command]) -> list[Reply] | None:
+    """Run the reads in one pipeline, or return None if they have to be sent step by step."""
+    if link in _STEPWISE_LINKS or budget.reply_limits(link).batch < 2 * MAX_READ_BYTES:
+        return None  # with little memory, the hashes alone may fill a batch
+    replies = budget.send(link, commands)
+    # A command that is redirected or emulated (ZMSCORE in Redis 6.0) runs after all the others.
+    if (isinstance(link, ClusterLink) and link.other_nodes) or any(
+        isinstance(reply, ErrorReply) and reply.is_command_unavailable for reply in replies
+    ):
+        _STEPWISE_LINKS.add(link)
+        return None
+    return [*map(check_reply, commands, replies)]
 
 
 def _group_by_queue(jobs: Iterable[DecodedJob]) -> list[list[DecodedJob]]:
@@ -290,12 +325,19 @@ def _read_with_states(
 ) -> tuple[dict[bytes, DecodedJob], list[bytes]]:
     """Return the existing jobs, and the IDs of jobs whose state and fields disagree."""
     states: list[Command] = [("ZMSCORE", queue.key(state), *ids) for state in SORTED_SET_STATES]
-    replies = execute_pipeline(link, states)
-    bases = dict.fromkeys(map(queue.key, ids), queue.key(b""))
-    jobs = {job.id: job for job in _read_contents(link, bases, measure=measure)}
-    for state, before, after in zip(
-        SORTED_SET_STATES, replies, execute_pipeline(link, states), strict=True
-    ):
+    contents = _ContentReader(dict.fromkeys(map(queue.key, ids), queue.key(b"")))
+    replies = None if measure else _try_read_in_order(link, [*states, *contents.commands, *states])
+    if replies:
+        scores_before, hashes = replies[: len(states)], replies[len(states) : -len(states)]
+    else:
+        scores_before = execute_pipeline(link, states)
+        hashes = execute_pipeline(link, contents.commands, measure=measure)
+    jobs = {job.id: job for job in contents.finish(link, hashes)}
+    if replies and not contents.has_read_extra_keys:
+        scores_after = replies[-len(states) :]
+    else:
+        scores_after = execute_pipeline(link, states)
+    for state, before, after in zip(SORTED_SET_STATES, scores_before, scores_after, strict=True):
         if isinstance(before, tuple) and isinstance(after, tuple) and (any(before) or any(after)):
             for name, first, second in zip(ids, before, after, strict=True):
                 if (first or second) and (job := jobs.get(name)):
