@@ -104,6 +104,10 @@ class EventFollower(AbstractContextManager["EventFollower"]):
         self.cursors.pop(queue, None)
         self._bull_queues.setdefault(queue, None)
 
+    def is_subscribed(self, queue: Queue) -> bool:
+        """Return whether a queue is followed as a Bull queue."""
+        return queue in self._bull_queues
+
     def forget(self, queue: Queue) -> None:
         """Stop following a queue."""
         self.cursors.pop(queue, None)

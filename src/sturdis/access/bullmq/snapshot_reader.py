@@ -5,6 +5,7 @@ Most of a queue's keys are usually absent, which a single EXISTS can confirm.
 
 import time
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from sturdis.access.bullmq import queues
 from sturdis.access.redis.client import RedisConnection, execute_batches
@@ -24,11 +25,20 @@ _REPLY_FOR_MISSING_KEY: Mapping[object, Reply] = {
 }  # fmt: skip
 
 
+class _IdleQueue(NamedTuple):
+    """A snapshot that stays valid for as long as the commands get the same replies."""
+
+    commands: Sequence[Command]
+    replies: list[Reply]
+    snapshot: QueueSnapshot
+
+
 class QuickSnapshotReader:
     """Reads queue snapshots cheaply, by remembering which of their keys recently existed."""
 
     def __init__(self) -> None:
         self._in_use: dict[Queue, dict[object, int]] = {}
+        self._idle: dict[Queue, _IdleQueue] = {}
 
     def read_snapshots(
         self, link: RedisConnection, names: Sequence[Queue], late_ms: int
@@ -47,9 +57,13 @@ class QuickSnapshotReader:
         self, link: RedisConnection, names: Sequence[Queue], late_ms: int
     ) -> list[QueueSnapshot]:
         due_ms = time.time_ns() // 1_000_000 - late_ms
-        commands_by_queue = {name: bullmq.build_snapshot_commands(name, due_ms) for name in names}
-        results = self._execute_reads(link, commands_by_queue)
-        snapshots = []
+        snapshots, first_replies = self._recheck_idle_queues(link, names)
+        commands_by_queue = {
+            name: bullmq.build_snapshot_commands(name, due_ms)
+            for name in names
+            if name not in self._idle
+        }
+        results = self._execute_reads(link, commands_by_queue, first_replies)
         unconfirmed = []
         for name, commands in commands_by_queue.items():
             replies = [
@@ -57,14 +71,15 @@ class QuickSnapshotReader:
                 for command in commands
             ]
             snapshot = bullmq.parse_snapshot(name, replies)
+            self._track_existing_keys(name, results[name])
             is_queue = (
                 snapshot.has_settings or snapshot.is_idle_bull or any(snapshot.counts.values())
             )
             if is_queue and not snapshot.pause_note:
                 snapshots.append(snapshot)
+                self._remember_if_idle(snapshot, commands, results[name])
             else:
                 unconfirmed.append(name)
-            self._track_existing_keys(name, results[name])
         return queues.add_next_job_timestamps(link, snapshots) + queues.snapshot_queues(
             link, unconfirmed, late_ms=late_ms
         )
@@ -72,33 +87,72 @@ class QuickSnapshotReader:
     def keep_only(self, names: set[Queue]) -> None:
         """Drop the cached state of every queue that is not in `names`."""
         self._in_use = {name: keys for name, keys in self._in_use.items() if name in names}
+        self._idle = {name: idle for name, idle in self._idle.items() if name in names}
+
+    def _recheck_idle_queues(
+        self, link: RedisConnection, names: Sequence[Queue]
+    ) -> tuple[list[QueueSnapshot], dict[Queue, list[Reply]]]:
+        """Return the snapshots that are still valid, and the replies of queues that changed."""
+        idle_queues = [self._idle[name] for name in names if name in self._idle]
+        all_replies = execute_batches(link, (idle.commands for idle in idle_queues))
+        snapshots = []
+        changed_replies = {}
+        for idle, replies in zip(idle_queues, all_replies, strict=True):
+            if replies == idle.replies:
+                snapshots.append(idle.snapshot)
+            else:
+                changed_replies[idle.snapshot.queue] = replies
+                del self._idle[idle.snapshot.queue]
+        return snapshots, changed_replies
+
+    def _remember_if_idle(
+        self, snapshot: QueueSnapshot, commands: Sequence[Command], results: Mapping[Command, Reply]
+    ) -> None:
+        """Keep a snapshot if the next read would send the same commands, whatever the time."""
+        in_use = self._in_use[snapshot.queue]
+        is_settled = all(reads == MISSING_KEY_GRACE_READS for reads in in_use.values())
+        has_delayed_jobs = snapshot.queue.key("delayed") in in_use  # they become due over time
+        if is_settled and not has_delayed_jobs:
+            direct, skipped = self._split_commands(snapshot.queue, commands)
+            self._idle[snapshot.queue] = _IdleQueue(
+                (*direct, _build_exists_command(skipped)),
+                [*(results[command] for command in direct), 0],
+                snapshot,
+            )
+
+    def _split_commands(
+        self, name: Queue, commands: Sequence[Command]
+    ) -> tuple[Sequence[Command], Sequence[Command]]:
+        """Return the commands for keys that recently existed, and the other commands."""
+        if (in_use := self._in_use.get(name)) is None:
+            return commands, ()
+        direct = [command for command in commands if command[1] in in_use]
+        return direct, [command for command in commands if command[1] not in in_use]
 
     def _execute_reads(
-        self, link: RedisConnection, commands_by_queue: Mapping[Queue, Sequence[Command]]
+        self,
+        link: RedisConnection,
+        commands_by_queue: Mapping[Queue, Sequence[Command]],
+        first_replies: Mapping[Queue, list[Reply]],
     ) -> dict[Queue, dict[Command, Reply]]:
         """Run each queue's read commands, and return the replies by queue and command.
 
         Commands for keys that were recently absent are skipped, unless one EXISTS finds any of
-        those keys.
+        those keys. The queues in `first_replies` have already been read up to that EXISTS.
         """
-        direct = {}
-        skipped = {}
+        direct: dict[Queue, Sequence[Command]] = {}
+        skipped: dict[Queue, Sequence[Command]] = {}
         for name, commands in commands_by_queue.items():
-            in_use = self._in_use.get(name)
-            direct[name] = [
-                command for command in commands if in_use is None or command[1] in in_use
-            ]
-            skipped[name] = [command for command in commands if command not in direct[name]]
+            direct[name], skipped[name] = self._split_commands(name, commands)
         probes = {
             name: [_build_exists_command(unused)] if unused else []
             for name, unused in skipped.items()
         }
-        replies = execute_batches(
-            link, ([*direct[name], *probes[name]] for name in commands_by_queue)
-        )
+        unread = [name for name in commands_by_queue if name not in first_replies]
+        replies = execute_batches(link, ([*direct[name], *probes[name]] for name in unread))
         results = {}
         with_new_keys = []
-        for name, queue_replies in zip(commands_by_queue, replies, strict=True):
+        for name, queue_replies in (*first_replies.items(), *zip(unread, replies, strict=True)):
             results[name] = dict(zip(direct[name], queue_replies, strict=False))
             if probes[name] and queue_replies[-1] != 0:
                 with_new_keys.append(name)

@@ -75,7 +75,7 @@ class CheckRound(Struct, frozen=True, dict=True):
             if isinstance(master.clients, Unavailable) or master.after.get("role") == "slave":
                 return False
         has_nameless = any(master.nameless_workers for master in self.masters)
-        return bool(self.get_workers(queue)) or not has_nameless
+        return not has_nameless or bool(self.get_workers(queue))
 
     @cached_property
     def has_all_queues(self) -> bool:

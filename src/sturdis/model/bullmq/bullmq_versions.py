@@ -3,6 +3,7 @@
 import re
 from collections.abc import Sequence
 from enum import Enum
+from functools import lru_cache
 
 from msgspec import Struct
 
@@ -223,6 +224,7 @@ def is_at_least(release: str, first: Version) -> bool:
     return (parse_version(release) or (0, 0, 0)) >= first
 
 
+@lru_cache
 def find_worker_hang_bugs(release: str, *, by_sentinels: bool = True) -> tuple[BullmqBug, ...]:
     """Return the known bugs in a version that stop its workers permanently.
 
@@ -237,6 +239,7 @@ def find_worker_hang_bugs(release: str, *, by_sentinels: bool = True) -> tuple[B
     )
 
 
+@lru_cache
 def find_bugs_by_symptom(release: str, symptom: Symptom) -> tuple[BullmqBug, ...]:
     """Return the known bugs in a BullMQ version that cause a symptom."""
     return tuple(bug for bug in _filter_by_version(release, KNOWN_BUGS) if bug.symptom is symptom)

@@ -11,6 +11,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import NamedTuple, overload
 
 from msgspec import DecodeError, Struct, json
@@ -76,10 +77,7 @@ class Queue(Struct, frozen=True):
         A worker can append `:w:` and a custom name. In BullMQ 4 and older, queue names can contain
         colons.
         """
-        parts = self.base.split(":")
-        splits = ((":".join(parts[:cut]), ":".join(parts[cut:])) for cut in range(1, len(parts)))
-        node_names = (f"{prefix}:{b64encode(to_bytes(name)).decode()}" for prefix, name in splits)
-        return *node_names, self.base
+        return _build_worker_names(self.prefix, self.name)
 
     @property
     def short_name(self) -> str:
@@ -95,7 +93,7 @@ class Queue(Struct, frozen=True):
         """Return the full key for a suffix."""
         if isinstance(part, bytes):
             return to_bytes(f"{self.prefix}:{self.name}:") + part
-        return f"{self.base}:{part}"
+        return f"{self.prefix}:{self.name}:{part}"
 
     def build_count_commands(self) -> tuple[Command, ...]:
         """Return the commands that count its jobs by state. See `parse_job_counts`."""
@@ -103,6 +101,14 @@ class Queue(Struct, frozen=True):
             *((state.count, self.key(state.part)) for state in STATES),
             *(("LRANGE", self.key(part), -2, -1) for part in WAITING_LISTS),
         )
+
+
+@lru_cache(maxsize=10_000)  # a check looks up the workers of each queue about 15 times
+def _build_worker_names(prefix: str, name: str) -> tuple[str, ...]:
+    base = f"{prefix}:{name}"
+    parts = base.split(":")
+    splits = ((":".join(parts[:cut]), ":".join(parts[cut:])) for cut in range(1, len(parts)))
+    return *(f"{head}:{b64encode(to_bytes(tail)).decode()}" for head, tail in splits), base
 
 
 class _KeywordFields(Struct, frozen=True, kw_only=True):
@@ -204,7 +210,7 @@ def queue_to_dict(queue: Queue) -> dict[str, object]:
 
 
 def count_unfinished(counts: Mapping[str, int]) -> int:
-    return sum(count for state, count in counts.items() if state not in FINISHED_STATES)
+    return sum(counts.values()) - counts.get("completed", 0) - counts.get("failed", 0)
 
 
 PAUSE_FIELD = "sturdis:paused"

@@ -1,7 +1,8 @@
 """Reads job events and schedulers from one master, and updates each queue's statistics."""
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
+from itertools import groupby, islice
 from typing import TYPE_CHECKING
 
 from sturdis.access.bullmq import events
@@ -16,7 +17,7 @@ from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot, count_unfinished
 from sturdis.model.bullmq.schedulers import Scheduler
 from sturdis.model.bullmq.text import to_bytes, to_text
-from sturdis.model.replies import as_array, as_byte_strings
+from sturdis.model.replies import Reply, as_array, as_byte_strings
 
 if TYPE_CHECKING:
     from sturdis.model.address import Address
@@ -57,6 +58,8 @@ class EventFeed:
         self.seconds_to_overflow = float("inf")
         """Estimated seconds until the busiest stream trims unread events, at its current rate."""
         self._limits: dict[Queue, int] = {}
+        self._tracked_jobs = 0
+        """The sum over `tallies`. Recounted before each read, since gaps and checks drop jobs."""
         self._streams = EventFollower(by_slot=is_node)
         self._channels = EventFollower()
         self._link: RedisConnection | None = None
@@ -101,44 +104,80 @@ class EventFeed:
             self._streams.forget(queue)
             self._channels.forget(queue)
         self._limits = {snapshot.queue: snapshot.events_limit for snapshot in snapshots}
-        new_queue_count = sum(not known(snapshot.queue) for snapshot in snapshots)
+        new_queues = {snapshot.queue for snapshot in snapshots if not known(snapshot.queue)}
         depth = min(
-            MAX_PAST_EVENTS, max(MIN_PAST_EVENTS, MAX_TOTAL_PAST_EVENTS // max(1, new_queue_count))
+            MAX_PAST_EVENTS, max(MIN_PAST_EVENTS, MAX_TOTAL_PAST_EVENTS // max(1, len(new_queues)))
         )
+        self._recount_tracked_jobs()
+        # A batch holds no more past events in memory than a single queue may have.
+        batch_size = MAX_PAST_EVENTS // (depth if new_queues else MIN_PAST_EVENTS)
+        for _db, group in groupby(snapshots, lambda snapshot: snapshot.queue.db):
+            while batch := [*islice(group, batch_size)]:
+                self._follow_batch(link, batch, tally_of, new_queues, depth)
+
+    def _follow_batch(
+        self,
+        link: RedisConnection,
+        snapshots: Sequence[QueueSnapshot],
+        tally_of: Callable[[Queue, float | None], QueueEventCounter],
+        new_queues: Container[Queue],
+        depth: int,
+    ) -> None:
+        """Follow queues of one database, and count the last `depth` events of each new queue."""
+        streams = [
+            snapshot.queue
+            for snapshot in snapshots
+            if snapshot.events and snapshot.queue in new_queues
+        ]
+        scheduler_reads = {}
+        with keyspace.using_database(link, snapshots[0].queue.db):
+            latest_events = dict(
+                zip(streams, events.read_latest_events(link, streams, depth), strict=False)
+            )
+            for snapshot in snapshots:
+                queue = snapshot.queue
+                past_events = latest_events.get(queue)
+                counter = tally_of(queue, past_events[-1].time_ms / 1000 if past_events else None)
+                self.tallies[queue] = counter
+                counter.limited_seconds = _read_rate_limit_ttl(link, snapshot)
+                # A working scheduler always has a pending job, so an empty queue needs no read.
+                if (
+                    queue in new_queues
+                    or counter.record.schedules
+                    or count_unfinished(snapshot.counts)
+                ):
+                    scheduler_reads[queue] = (
+                        "ZRANGE",
+                        queue.key("repeat"),
+                        0,
+                        MAX_SCHEDULERS - 1,
+                        "WITHSCORES",
+                    )
+            replies = iter(execute_pipeline(link, scheduler_reads.values()))
+            for snapshot in snapshots:
+                if snapshot.queue in scheduler_reads:
+                    self._update_schedulers(link, snapshot, next(replies))
         for snapshot in snapshots:
             queue = snapshot.queue
-            is_new = not known(snapshot.queue)
-            past_events = []
-            with keyspace.using_database(link, queue.db):
-                if is_new and snapshot.events:
-                    past_events = (next(events.read_latest_events(link, [queue], depth)) or [])[
-                        ::-1
-                    ]
-                counter = tally_of(queue, past_events[0].time_ms / 1000 if past_events else None)
-                self.tallies[queue] = counter
-                # A working scheduler always has a pending job, so an empty queue needs no read.
-                if is_new or counter.record.schedules or count_unfinished(snapshot.counts):
-                    self._read_schedulers(link, snapshot, counter)
-                counter.limited_seconds = _read_rate_limit_ttl(link, snapshot)
-                if past_events:
-                    self._count_events(link, queue, past_events)
-                    counter.record.cursor = past_events[-1].id
+            counter = self.tallies[queue]
+            if past_events := latest_events.get(queue):
+                self._count_events(link, queue, past_events[::-1])
+                counter.record.cursor = past_events[0].id
             if snapshot.is_bull:
                 self._streams.forget(queue)
-                if queue not in self._channels.queues:
+                if not self._channels.is_subscribed(queue):
                     self._channels.subscribe(queue)
                     counter.mark_events_missed(self.now)
             elif queue not in self._streams.cursors:
                 self._channels.forget(queue)
                 self._streams.follow(queue, counter.record.cursor)
 
-    def _read_schedulers(
-        self, link: RedisConnection, snapshot: QueueSnapshot, counter: QueueEventCounter
+    def _update_schedulers(
+        self, link: RedisConnection, snapshot: QueueSnapshot, reply: Reply
     ) -> None:
+        """Update a queue's schedulers from its `repeat` set, and read the hashes of new members."""
         queue = snapshot.queue
-        (reply,) = execute_pipeline(
-            link, [("ZRANGE", queue.key("repeat"), 0, MAX_SCHEDULERS - 1, "WITHSCORES")]
-        )
+        counter = self.tallies[queue]
         items = as_byte_strings(reply)
         scores = zip(items[::2], items[1::2], strict=True)
         due_ms = {
@@ -213,6 +252,7 @@ class EventFeed:
                         counter.mark_events_missed(self.now)
                     counter.record.cursor = batch.cursor
                     counts[batch.queue] += len(batch.events)
+                self._recount_tracked_jobs()
                 for batch in batches:
                     offset = self.clock_offset if follower is self._channels else 0.0
                     self._count_events(link, batch.queue, batch.events, offset)
@@ -224,6 +264,9 @@ class EventFeed:
             self.tallies[queue].mark_events_missed(self.now)
         return counts
 
+    def _recount_tracked_jobs(self) -> None:
+        self._tracked_jobs = sum(counter.tracked_job_count for counter in self.tallies.values())
+
     def _count_events(
         self, link: RedisConnection, queue: Queue, batch: Sequence[Event], clock_offset: float = 0.0
     ) -> None:
@@ -231,10 +274,11 @@ class EventFeed:
         names = {}
         if jobs := counter.find_unnamed_jobs(batch)[:MAX_NAMES_READ]:
             names = _read_field(link, queue, jobs, "name")
-        capacity = MAX_TRACKED_JOBS - sum(
-            other.tracked_job_count for other in self.tallies.values()
+        tracked_before = counter.tracked_job_count
+        counter.count(
+            batch, names, room=MAX_TRACKED_JOBS - self._tracked_jobs, clock_offset=clock_offset
         )
-        counter.count(batch, names, room=capacity, clock_offset=clock_offset)
+        self._tracked_jobs += counter.tracked_job_count - tracked_before
         if in_backoff := counter.find_jobs_with_unread_errors():
             errors = _read_field(link, queue, [*map(to_bytes, in_backoff)], "failedReason")
             counter.record_errors(
