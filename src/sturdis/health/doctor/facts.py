@@ -237,6 +237,8 @@ class QueueSamples(Struct, frozen=True):
 
         An idle worker fetches the next job within milliseconds.
         """
+        if not self.is_examined:
+            return False
         samples = self.before, self.after
         finished = [
             [sample.counts.get(state, 0) for state in FINISHED_STATES] for sample in samples
@@ -245,8 +247,7 @@ class QueueSamples(Struct, frozen=True):
         # A new LIFO or higher-priority job can change the head of the queue without any fetch.
         only_grew = 0 < added == self.after.waiting - self.before.waiting
         return (
-            self.is_examined
-            and all(sample.waiting or sample.held for sample in samples)
+            all(sample.waiting or sample.held for sample in samples)
             and (self.before.next_jobs == self.after.next_jobs or only_grew)
             and self.before.active == self.after.active
             and finished[0] == finished[1]
@@ -420,6 +421,8 @@ class ServerActivity(Struct, frozen=True, dict=True):
 
     def get_workers(self, queue: Queue) -> list[ClientConnection]:
         """Return a queue's worker connections."""
+        if self.workers.keys().isdisjoint(queue.worker_names):
+            return []
         named_clients = (
             [] if queue in self.producer_only_queues else self._get_named_clients_in_db(queue)
         )

@@ -392,6 +392,8 @@ def _diagnose_list_entries(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
     """Yield missing and duplicate jobs at the ends of the lists, which a key sample may miss."""
+    if not (queue.after.missing or queue.after.twice):
+        return
     check = queue_command(commands, "check", queue.queue)
     fix = make_step("find all affected jobs, and the command that repairs them", check)
     if ids := queue.before.missing & queue.after.missing:
