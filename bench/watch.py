@@ -25,6 +25,7 @@ from tests.support.watching import build_waiting_queue, fill, hook, make_idle_qu
 from bench import bare, scrape
 from bench.durability.watch import EXPECTED, start_watched_app
 from bench.figures import check_at_least, check_at_most
+from bench.watch_cpu import cpu
 from sturdis.access.local import binaries, ports
 from sturdis.access.redis.bounded import BoundedSocket
 from sturdis.access.redis.client import RedisConnection
@@ -363,7 +364,9 @@ def rounds(path: str, wanted: int = DEFAULT_ROUNDS) -> bool:
     return check_at_most(f"memory over {wanted:,} rounds", peak, MAX_MEMORY_MB, "MB")
 
 
-PARTS = {part.__name__: part for part in (weeks, application, healthy, busy, cost, memory, rounds)}
+PARTS = {
+    part.__name__: part for part in (weeks, application, healthy, busy, cost, cpu, memory, rounds)
+}
 
 
 def run(part: str = "", *numbers: str) -> bool:
