@@ -15,6 +15,7 @@ from sturdis.model import replies
 from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.expectations import QueueExpectation
 from sturdis.model.bullmq.failures import FailedJob, FailureGroup
+from sturdis.model.bullmq.job_sizes import JobSizes
 from sturdis.model.bullmq.problems import QueueProblem
 from sturdis.model.bullmq.queues import (
     FINISHED_STATES,
@@ -207,6 +208,8 @@ class QueueSamples(Struct, frozen=True):
     is_watched: bool = False
     """Whether the samples came from `watch`, which tracks the jobs affected by an incident and
     suggests its own retry or promote commands."""
+    sizes: JobSizes | None = None
+    """Field sizes from a larger sample than `largest`, or None if they were not measured."""
 
     @property
     def queue(self) -> Queue:
@@ -353,6 +356,14 @@ class SlowCommand(Struct, frozen=True):
     key: str
     """The command's first key, or an empty string if it has none."""
     host: str
+    operation: str = ""
+    """The BullMQ operation that ran the script, such as `clean()`, if it was recognized."""
+    script: str = ""
+    """The start of the script's SHA, if known."""
+    is_nested: bool = False
+    """Whether a script ran the command. `host`, `operation` and `script` are then the script's."""
+    is_own: bool = False
+    """Whether Sturdis sent the command."""
 
 
 class ServerLoadSample(Struct, frozen=True):

@@ -28,6 +28,7 @@ from sturdis.health.doctor.facts import (
 from sturdis.health.doctor.observe import activity as observe_activity
 from sturdis.health.doctor.observe import files as observe_files
 from sturdis.health.doctor.observe import queues as observe_queues
+from sturdis.health.doctor.observe.job_sizes import add_job_sizes
 from sturdis.health.doctor.observe.routine import DoctorSession, MasterSnapshot
 from sturdis.health.doctor.rules import crashes, transactions
 from sturdis.health.doctor.rules.client_errors import BULLMQ_COMMANDS
@@ -184,7 +185,7 @@ def _sample_activity(
         reconnects=observe_activity.track_reconnects(earlier, latest, clients) if has_time else (),
         repeats=routine.repeats,
     )
-    return interval.add_disconnects(activity)
+    return add_job_sizes(link, interval.add_disconnects(activity))
 
 
 class _SampleInterval:
