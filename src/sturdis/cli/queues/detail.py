@@ -7,6 +7,7 @@ from msgspec import to_builtins
 from msgspec.structs import asdict
 
 from sturdis.access.bullmq.failed import MAX_JOBS
+from sturdis.access.bullmq.job_sizes import measure_jobs
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.cli.shared import screen
 from sturdis.health.doctor.facts import QueueSample, QueueSamples
@@ -30,7 +31,8 @@ def read_health_facts(link: RedisConnection, detail: QueueDetail) -> list[str]:
     sample = QueueSample(**asdict(detail.snapshot))
     with suppress(RefusedError):
         history = observe_history.read_histories(link, [sample]).get(sample.queue)
-        samples = QueueSamples(sample, sample, history=history, is_examined=False)
+        sizes = measure_jobs(link, [sample]).get(sample.queue)
+        samples = QueueSamples(sample, sample, history=history, is_examined=False, sizes=sizes)
         return [
             fact for fact, _is_unusual in iter_queue_facts(add_sizes_and_schedulers(link, samples))
         ]

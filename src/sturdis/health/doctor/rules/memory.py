@@ -4,9 +4,10 @@ from collections.abc import Iterator, Sequence
 
 from sturdis.health.doctor.clients import detect_common_client
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.facts import ServerActivity
-from sturdis.health.doctor.rules import abandoned
-from sturdis.health.doctor.rules.advice import queue_command
+from sturdis.health.doctor.facts import ClientConnection, ServerActivity
+from sturdis.health.doctor.rules import abandoned, buffers, job_sizes
+from sturdis.health.doctor.rules.advice import join_sentences, queue_command
+from sturdis.health.doctor.rules.other_clients import MIN_UNREAD_BYTES
 from sturdis.health.verify.checks.advice import (
     MAX_SUGGESTED_RETENTION,
     RETENTION_OPTIONS,
@@ -79,13 +80,30 @@ def find_deletable_data(shares: Sequence[MemoryShare]) -> list[tuple[Queue, Memo
 
 def add_memory_breakdown(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
     """Append the largest memory consumers to a diagnosis's evidence."""
-    buffers = human_bytes(activity.get_info_number("mem_clients_normal"))
+    buffer_size = human_bytes(activity.get_info_number("mem_clients_normal"))
     ratio = activity.after.get("mem_fragmentation_ratio", "?")
     lines = [
         *map(_format_consumer, _get_largest_consumers(activity)[:MAX_CONSUMERS_SHOWN]),
     ]
-    lines += (f"client buffers: {buffers}", f"fragmentation ratio: {ratio}", activity.skipped)
-    return diagnosis.extend(listing=lines)
+    lines += (f"client buffers: {buffer_size}", f"fragmentation ratio: {ratio}", activity.skipped)
+    return diagnosis.extend(listing=(*lines, *_describe_job_fields(activity)))
+
+
+def _describe_job_fields(activity: ServerActivity) -> Iterator[str]:
+    for queue in activity.visible_queues:
+        if queue.sizes and (largest := job_sizes.get_largest_field(queue)):
+            yield f"{queue.name}: {job_sizes.describe_field_share(queue.sizes)}"
+            yield f"{queue.name}: {job_sizes.describe_largest_field(queue, largest)}"
+
+
+def _find_client_filling_memory(activity: ServerActivity) -> ClientConnection | None:
+    """Return the connection with the largest buffers, if buffers outweigh every other consumer."""
+    size = activity.get_info_number("mem_clients_normal")
+    if 100 * size < MIN_BUFFER_PERCENT * activity.get_info_number("maxmemory") or any(
+        share.size > size for share in _get_largest_consumers(activity)
+    ):
+        return None
+    return buffers.find_largest_buffer(activity)
 
 
 def add_retention_advice(
@@ -109,6 +127,8 @@ def set_cleanup_advice(
 ) -> Diagnosis:
     """Replace the advice with steps that safely free memory, most effective first.
 
+    If a connection holds the memory, the summary names it.
+
     Args:
         diagnosis: The out-of-memory finding.
         activity: The sampled server activity.
@@ -116,6 +136,13 @@ def set_cleanup_advice(
         more: Advice on raising the server's memory limit.
     """
     largest = _get_largest_consumers(activity)
+    client_step = None
+    if client := _find_client_filling_memory(activity):
+        client_step = buffers.suggest_fix(client, commands)
+        summary = join_sentences(diagnosis.explanation.summary, buffers.describe_buffer(client))
+        diagnosis = diagnosis.revise(summary=summary)
+        if activity.get_info_number("mem_clients_normal") > sum(share.size for share in largest):
+            return diagnosis.revise(steps=(client_step, more))  # no job needs to be deleted
     steps: list[StepsLike] = [more]
     if find_deletable_data(largest):
         free = commands.sturdis("doctor", "--free-memory")
@@ -138,7 +165,7 @@ def set_cleanup_advice(
     steps += (
         step for share in large_shares for step in _suggest_growth_limits(share, activity, commands)
     )
-    return diagnosis.revise(steps=dict.fromkeys(collect_steps(steps)))
+    return diagnosis.revise(steps=dict.fromkeys(collect_steps(client_step, steps)))
 
 
 def diagnose_memory(
@@ -271,16 +298,24 @@ def _diagnose_client_buffers(activity: ServerActivity, commands: Commands) -> It
     limit = activity.get_info_number("maxmemory")
     if size < MIN_BUFFER_BYTES or (limit and 100 * size < MIN_BUFFER_PERCENT * limit):
         return
+    client = buffers.find_largest_buffer(activity)
     yield Diagnosis.create(
         id="memory.buffers",
         severity=Severity.SERIOUS,
         title="client buffers are using a lot of memory",
-        summary=f"client buffers use {human_bytes(size)} (maxmemory is "
-        f"{human_bytes(limit) if limit else 'not set'})",
-        impact="Client buffers count toward maxmemory, so replies that clients have not read leave "
-        "less memory for jobs.",
-        steps=make_step(
-            "find the clients with the highest tot-mem and omem values",
-            commands.redis("client", "list"),
+        summary=join_sentences(
+            f"client buffers use {human_bytes(size)} (maxmemory is "
+            f"{human_bytes(limit) if limit else 'not set'})",
+            buffers.describe_buffer(client) if client else "",
+        ),
+        impact="Client buffers count toward maxmemory, so unread replies and waiting commands "
+        "leave less memory for jobs.",
+        caused_by="clients.slow" if client and client.pending >= MIN_UNREAD_BYTES else "",
+        steps=(
+            buffers.suggest_fix(client, commands) if client else None,
+            make_step(
+                "find the clients with the highest tot-mem and omem values",
+                commands.redis("client", "list"),
+            ),
         ),
     )

@@ -5,13 +5,15 @@ from collections.abc import Iterator, Sequence
 
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ClientConnection, ServerActivity
+from sturdis.health.doctor.rules import buffers
+from sturdis.health.doctor.rules.buffers import MONITOR_FLAG
 from sturdis.model import replies
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import list_possible_causes
 from sturdis.model.render.haproxy_conf import CONNECTIONS_PER_ROLE
 from sturdis.model.report import Severity
 from sturdis.model.steps import make_step
-from sturdis.text.units import human_bytes, make_printable, pluralize
+from sturdis.text.units import human_bytes, pluralize
 
 REUSE_QUEUE_ADVICE = "create each Queue once, and reuse it"
 
@@ -27,9 +29,6 @@ MIN_IDLE_SECONDS = 60
 
 MIN_UNREAD_BYTES = 16 << 20
 """Minimum client output buffer size to report, in bytes."""
-
-MONITOR_FLAG = "O"
-"""CLIENT LIST flag for a connection in MONITOR mode."""
 
 
 def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
@@ -128,18 +127,14 @@ def _diagnose_unread_replies(
     if not slow_clients:
         return
     worst = max(slow_clients, key=lambda client: client.pending)
-    behavior = "is running MONITOR" if MONITOR_FLAG in worst.flags else "is not reading its replies"
-    name = f" ({make_printable(worst.name)})" if worst.name else ""
     yield Diagnosis.create(
         id="clients.slow",
         severity=Severity.SERIOUS if worst.pending >= MIN_UNREAD_BYTES else Severity.MINOR,
         title="a client makes the server buffer replies",
-        summary=f"the client at {worst.address}{name} {behavior}",
+        summary=buffers.describe_client(worst),
         evidence=[f"the server has buffered {human_bytes(worst.pending)} for it"],
         impact="Unread replies stay in the server's memory, which leaves less room for jobs.",
-        steps=make_step(
-            "disconnect the client", commands.redis("client", "kill", "addr", worst.address)
-        ),
+        steps=buffers.suggest_fix(worst, commands),
     )
 
 

@@ -8,7 +8,7 @@ from sturdis.health.doctor.diagnosis import Concern, QueueTableRow
 from sturdis.health.doctor.facts import MIN_BACKLOG_JOBS, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import DAY, HOUR, MIN_PATTERN_JOBS, RecentQueueHistory
 from sturdis.health.doctor.notes import Note
-from sturdis.health.doctor.rules import client_errors, outcomes, trends
+from sturdis.health.doctor.rules import client_errors, job_sizes, outcomes, trends
 from sturdis.health.doctor.rules.advice import format_jobs_with_verb, join_sentences
 from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.bullmq.bullmq_versions import Symptom
@@ -17,7 +17,6 @@ from sturdis.model.facts import Unavailable
 from sturdis.text.units import (
     format_duration,
     format_precise_duration,
-    human_bytes,
     make_printable,
     pluralize,
 )
@@ -111,10 +110,16 @@ def _iter_facts_by_kind(
             outcomes.describe_later_completions(history, age),
         )
         yield "last_failure", fact, age < DAY and not is_failing
-    if queue.largest:
-        size, field, job_id = queue.largest
-        fact = f"the largest field is {field} of job {make_printable(job_id)} ({human_bytes(size)})"
-        yield "largest_field", fact, size >= LARGE_FIELD_BYTES
+    if largest := job_sizes.get_largest_field(queue):
+        fact = job_sizes.describe_largest_field(queue, largest)
+        yield "largest_field", fact, largest.size >= LARGE_FIELD_BYTES
+    sizes = queue.sizes
+    if (
+        sizes
+        and sizes.measured_jobs > 1
+        and max(sizes.bytes_by_field.values()) >= LARGE_FIELD_BYTES
+    ):
+        yield "field_share", job_sizes.describe_field_share(sizes), False
     for scheduler, prefix in queue.schedulers:
         yield "scheduler", *_describe_scheduler(scheduler, prefix, history)
 
