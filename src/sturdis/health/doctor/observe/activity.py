@@ -1,7 +1,11 @@
 """Track reconnecting or restarting workers, and collect slow commands."""
 
+import hashlib
+import re
 import time
 from collections.abc import Callable, Mapping, Sequence
+
+from msgspec.structs import replace
 
 from sturdis.access.local import clock
 from sturdis.access.redis import budget
@@ -12,8 +16,9 @@ from sturdis.health.doctor.rules.connections import (
     find_reopened_readers,
     is_in_first_read,
 )
+from sturdis.model.bullmq.operations import identify_operation
 from sturdis.model.facts import Unavailable
-from sturdis.model.replies import Reply, as_int, as_text, decode_strings, get_int_field
+from sturdis.model.replies import CLIENT_NAME, Reply, as_int, as_text, decode_strings, get_int_field
 
 Clients = Sequence[ClientConnection] | Unavailable
 
@@ -117,7 +122,9 @@ MAX_SLOWLOG_ENTRIES = 64
 SLOW_ENTRY_BYTES = 32 * 160
 """Estimated size of a SLOWLOG entry, which holds up to 32 truncated arguments."""
 
-SCRIPT_COMMANDS = ("eval", "evalsha")
+SCRIPT_COMMANDS = ("eval", "evalsha", "eval_ro", "evalsha_ro", "fcall", "fcall_ro")
+
+SHA_DIGITS_SHOWN = 8
 
 
 def read_slow_commands(link: RedisConnection, info: Mapping[str, str]) -> list[SlowCommand]:
@@ -129,23 +136,65 @@ def read_slow_commands(link: RedisConnection, info: Mapping[str, str]) -> list[S
     log = link.call(
         "SLOWLOG", "GET", budget.clamp_page_size(link, MAX_SLOWLOG_ENTRIES, SLOW_ENTRY_BYTES)
     )
+    return parse_slowlog(log, now)
+
+
+def parse_slowlog(log: Reply, now: float) -> list[SlowCommand]:
+    """Parse the reply to SLOWLOG GET, given the server's Unix time."""
     entries = (
         _parse_slowlog_entry(entry, now) for entry in (log if isinstance(log, tuple) else ())
     )
-    return [entry for entry in entries if entry]
+    commands = []
+    script = None
+    # A script is logged after the commands that it ran, so it comes first in the reply.
+    for entry in filter(None, entries):
+        if not entry.is_nested:
+            script = entry if entry.command in SCRIPT_COMMANDS else None
+        commands.append(_attribute_to_script(entry, script) if script else entry)
+    return commands
+
+
+def _attribute_to_script(entry: SlowCommand, script: SlowCommand) -> SlowCommand:
+    return replace(
+        entry,
+        host=script.host,
+        operation=script.operation,
+        script=script.script,
+        is_own=script.is_own,
+    )
 
 
 def _parse_slowlog_entry(entry: Reply, now: float) -> SlowCommand | None:
     match entry:
         case (_id, timestamp, microseconds, tuple() as argv, *client) if argv:
-            name, *arguments = decode_strings(argv) or ("",)
-            if name.lower() in SCRIPT_COMMANDS:  # the script, the number of keys, and the keys
-                arguments = arguments[2:] if arguments[1:2] != ["0"] else []
+            name, *keys = decode_strings(argv) or ("",)
+            operation = sha = ""
+            if name.lower() in SCRIPT_COMMANDS and keys[1:]:
+                script, _count, *arguments = keys
+                key_count = as_int(argv[2])
+                keys = arguments[:key_count]
+                operation = identify_operation(keys, arguments[key_count:])
+                sha = _get_script_sha(name.lower(), script)
+            address, client_name, *_more = *map(as_text, client), "", ""
+            is_nested = bool(client) and address in ("", "?:0")
             return SlowCommand(
                 age=max(0, now - as_int(timestamp)),
                 seconds=as_int(microseconds) / 1e6,
                 command=name.lower(),
-                key=arguments[0] if arguments else "",
-                host=as_text(client[0]).rpartition(":")[0] if client else "",
+                key=keys[0] if keys else "",
+                host="" if is_nested else address.rpartition(":")[0],
+                operation=operation,
+                script=sha[:SHA_DIGITS_SHOWN],
+                is_nested=is_nested,
+                is_own=client_name == CLIENT_NAME,
             )
     return None
+
+
+def _get_script_sha(command: str, script: str) -> str:
+    """Identify a script without its source, which may contain data. SLOWLOG cuts long sources."""
+    if re.fullmatch(r"[0-9a-fA-F]{40}", script):
+        return script
+    if command not in ("eval", "eval_ro") or script.endswith(" more bytes)"):
+        return ""
+    return hashlib.sha1(script.encode(errors="replace"), usedforsecurity=False).hexdigest()

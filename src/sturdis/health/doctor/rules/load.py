@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity, ServerLoadSample, SlowCommand
 from sturdis.health.doctor.notes import Note
+from sturdis.health.doctor.rules import slow_commands
 from sturdis.health.doctor.rules.advice import (
     age_to_timestamp,
     format_ids,
@@ -19,12 +20,12 @@ from sturdis.health.doctor.rules.advice import (
     queue_command,
 )
 from sturdis.model import replies
-from sturdis.model.bullmq.queues import WORKER_BLOCKING_COMMANDS, Queue, iter_candidate_queues
+from sturdis.model.bullmq.queues import WORKER_BLOCKING_COMMANDS, Queue
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import Explanation, list_possible_causes
 from sturdis.model.report import Severity
 from sturdis.model.steps import StepsLike, make_step, mark_fallback
-from sturdis.text.units import format_duration, make_printable, pluralize
+from sturdis.text.units import format_duration, format_precise_duration, make_printable, pluralize
 
 
 class ExpensiveFeature(NamedTuple):
@@ -105,6 +106,22 @@ SLOW_SCRIPT_FEATURE = ExpensiveFeature(
     "Redis",
 )
 
+OTHER_SCRIPT_FEATURE = ExpensiveFeature(
+    (),
+    (),
+    "The script was not called with a queue's key, so it probably does not belong to BullMQ.",
+    "make the script do less work per call, or move its application to another server",
+)
+
+BULK_OPERATION_ADVICE = {
+    "clean()": "pass a limit of 1000 to clean(), and pause between the calls",
+    "drain()": "instead of drain(), call clean() with a limit of 1000 until the queue is empty",
+    "obliterate()": "pass a count of 1000 or less to obliterate()",
+    "retryJobs()": "pass a count of 1000 or less to retryJobs()",
+    "promoteJobs()": "pass a count of 1000 or less to promoteJobs()",
+    "getJobs()": "pass a start and end index to getJobs(), and read at most 1000 jobs per call",
+}
+
 BUSY_CPU_SHARE = 0.25
 """Fraction of one core at which the server counts as busy. Redis runs commands on one thread."""
 
@@ -120,6 +137,9 @@ MIN_COSTLY_CALL_SECONDS = 0.0005
 SINGLE_SLOW_SECONDS = 1.0
 REPEATED_SLOW_SECONDS = 0.25
 MIN_SLOW_CALLS = 5
+
+MIN_COSTLY_SCRIPT_SECONDS = 0.05
+"""Minimum duration of a costly script. On a busy machine, any script can reach the slow log."""
 
 MAX_SLOWLOG_AGE_SECONDS = 600
 """Older SLOWLOG entries are ignored."""
@@ -187,6 +207,7 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         _diagnose_limiter_load(load, costs, activity)
         or _diagnose_busy_polling(load, costs, activity)
         or _diagnose_expensive_command(load, costs, activity, commands)
+        or _diagnose_expensive_script(load, activity, commands)
     )
     yield from [cause] if cause else _describe_normal_load(load, costs, activity)
     for diagnosis in _diagnose_blocking_commands(load, activity, commands):
@@ -230,7 +251,8 @@ def _diagnose_limiter_load(
             (
                 f"the server used {compute_cpu_share(load):.0%} of a CPU core for {rate:,.0f} "
                 "commands per second"
-            )
+            ),
+            slow_commands.describe_senders("evalsha", activity),
         ],
     )
     if compute_cpu_share(load) < LIST_SCAN_CPU_SHARE:
@@ -290,6 +312,9 @@ def _diagnose_busy_polling(
     ):
         return None
     polling_queues = _find_fast_polling_queues(activity)
+    hosts = {
+        client.host for client in activity.visible_clients if client.has_fetched and not client.idle
+    }
     causes = (
         "drainDelay is very small (the unit is seconds)",
         "the application calls getNextJob() in a loop",
@@ -306,7 +331,8 @@ def _diagnose_busy_polling(
                 "the workers of "
                 f"{format_ids(map(str, polling_queues)) or 'at least one queue'} wait less "
                 "than a second between requests"
-            )
+            ),
+            f"worker hosts: {format_ids(hosts)}" if hosts else "",
         ],
         impact="An idle worker normally polls every 5s, because a new job wakes it immediately.",
         causes=list_possible_causes(causes),
@@ -355,14 +381,16 @@ def _diagnose_expensive_command(
     slow_entries = [
         entry
         for entry in load.slow
-        if entry.command == name and entry.age < MAX_SLOWLOG_AGE_SECONDS
+        if entry.command == name and entry.age < MAX_SLOWLOG_AGE_SECONDS and not entry.is_own
     ]
-    queue = next(
-        filter(None, (_find_queue_for_entry(entry, activity) for entry in slow_entries)), None
+    slow_calls = slow_commands.find_costliest_calls(slow_entries, activity)
+    evidence.append(
+        slow_commands.describe_calls(slow_calls, activity)
+        or slow_commands.describe_senders(name, activity)
+        or slow_commands.describe_senders("evalsha", activity)
     )
-    if queue is not None:
-        evidence.append(f"the slow log shows calls on keys of {queue}")
-    elif longest_queue:
+    queue = slow_commands.find_queue(slow_calls[0], activity) if slow_calls else None
+    if queue is None and longest_queue:
         queue = longest_queue.queue
         evidence.append(
             f"the calls are probably for {queue}, "
@@ -374,10 +402,49 @@ def _diagnose_expensive_command(
         observed=Explanation(
             summary=f"the server used {share:.0%} of a CPU core", evidence=tuple(evidence)
         ),
-        feature=feature,
+        feature=_refine_feature(feature, slow_calls[0]) if slow_calls else feature,
         queue=queue,
         commands=commands,
     )
+
+
+def _diagnose_expensive_script(
+    load: ServerLoadSample, activity: ServerActivity, commands: Commands
+) -> Diagnosis | None:
+    """Return a diagnosis if repeated calls of one script blocked a busy server half of the time."""
+    scripts = (
+        entry
+        for entry in slow_commands.get_sampled_entries(load)
+        if entry.command in SLOW_SCRIPT_FEATURE.commands
+        and entry.seconds >= MIN_COSTLY_SCRIPT_SECONDS
+    )
+    calls = slow_commands.find_costliest_calls(scripts, activity)
+    share = compute_cpu_share(load)
+    blocked_seconds = sum(call.seconds for call in calls)
+    if share < BUSY_CPU_SHARE or len(calls) <= 1 or blocked_seconds < load.seconds / 2:
+        return None
+    queue = slow_commands.find_queue(calls[0], activity)
+    is_bullmq = queue or calls[0].operation
+    return _build_diagnosis(
+        what="expensive commands are causing high server load",
+        observed=Explanation(
+            summary=f"the server used {share:.0%} of a CPU core",
+            evidence=(slow_commands.describe_calls(calls, activity),),
+        ),
+        feature=_refine_feature(SLOW_SCRIPT_FEATURE, calls[0])
+        if is_bullmq
+        else OTHER_SCRIPT_FEATURE,
+        queue=queue,
+        commands=commands,
+    )
+
+
+def _refine_feature(feature: ExpensiveFeature, entry: SlowCommand) -> ExpensiveFeature:
+    """Replace a guess from the command's name if the slow log shows the operation."""
+    if advice := BULK_OPERATION_ADVICE.get(entry.operation):
+        why = f"Each call of {entry.operation} handles many jobs in a single script."
+        return ExpensiveFeature((), (), why, advice)
+    return feature
 
 
 def _count_affected_jobs(feature: ExpensiveFeature, queue: QueueSamples) -> int:
@@ -391,14 +458,6 @@ def _find_longest_queue(feature: ExpensiveFeature, activity: ServerActivity) -> 
         if _count_affected_jobs(feature, queue) >= MIN_LONG_LIST_JOBS
     ]
     return max(queues, key=lambda queue: _count_affected_jobs(feature, queue), default=None)
-
-
-def _find_queue_for_entry(entry: SlowCommand, activity: ServerActivity) -> Queue | None:
-    """Find the queue that owns an entry's key. SLOWLOG does not record the database."""
-    bases = {queue.base for queue in iter_candidate_queues(entry.key.encode())}
-    return next(
-        (queue.queue for queue in activity.visible_queues if queue.queue.base in bases), None
-    )
 
 
 def _build_diagnosis(
@@ -417,7 +476,7 @@ def _build_diagnosis(
         steps.append(
             "run more workers until the backlog is small, because the cost grows with the backlog"
         )
-    if queue is not None:
+    if queue is not None and feature.states:
         show = queue_command(commands, "show", queue)
         steps.append(make_step("check how many jobs the queue has in each state", show))
     diagnosis = Diagnosis.create(
@@ -441,7 +500,7 @@ def _diagnose_blocking_commands(
             and entry.age < MAX_SLOWLOG_AGE_SECONDS
             and entry.seconds >= REPEATED_SLOW_SECONDS
         ):
-            queue = None if entry.command == "keys" else _find_queue_for_entry(entry, activity)
+            queue = slow_commands.find_queue(entry, activity)
             if queue or entry.command == "keys":
                 by_queue.setdefault(queue, []).append(entry)
     for queue, entries in by_queue.items():
@@ -455,7 +514,7 @@ def _diagnose_blocking_commands(
             SLOW_SCRIPT_FEATURE,
         )
         slowest = (
-            f"the slowest was {make_printable(worst.command.upper())} from "
+            f"the slowest was {slow_commands.format_command(worst)} from "
             f"{make_printable(worst.host) or 'a script'}, which took {worst.seconds:.1f}s"
         )
         observed = Explanation(
@@ -467,7 +526,7 @@ def _diagnose_blocking_commands(
         diagnosis = _build_diagnosis(
             what="slow commands are blocking the server",
             observed=observed,
-            feature=feature,
+            feature=_refine_feature(feature, worst),
             queue=queue,
             commands=commands,
         )
@@ -475,6 +534,39 @@ def _diagnose_blocking_commands(
         if entries[0].age > max(QUIET_SECONDS, entries[-1].age - entries[0].age):
             diagnosis = mark_resolved(diagnosis, "slow commands blocked the server earlier")
         yield replace(diagnosis, since=age_to_timestamp(activity, entries[-1].age))
+
+
+def describe_slowest_script(activity: ServerActivity) -> str:
+    """Name the recent script that blocked the server longest, or return an empty string."""
+    scripts = (
+        entry
+        for entry in (activity.load.slow if activity.load else ())
+        if entry.command in SLOW_SCRIPT_FEATURE.commands and entry.age < MAX_SLOWLOG_AGE_SECONDS
+    )
+    return slow_commands.describe_calls(
+        slow_commands.find_costliest_calls(scripts, activity), activity
+    )
+
+
+def _describe_load_source(
+    load: ServerLoadSample, costs: Mapping[str, CommandLoad], activity: ServerActivity
+) -> Iterator[str]:
+    """Name the command that took the most time, and its clients."""
+    # The time of EXEC is the time of the commands in its transaction.
+    name = max(costs.keys() - {"exec"}, key=lambda name: costs[name].seconds, default="")
+    if not name:
+        return
+    yield (
+        f"{make_printable(name.upper())} took the most time in a {load.seconds:.1f}s sample: "
+        f"{format_precise_duration(costs[name].seconds)} for {pluralize(costs[name].calls, 'call')}"
+    )
+    calls = slow_commands.find_costliest_calls(slow_commands.get_sampled_entries(load), activity)
+    # On a busy machine, a few unrelated commands reach the slow log by chance.
+    if 10 * sum(call.seconds for call in calls) < costs[name].seconds:
+        calls = []
+    if not calls or calls[0].command != name:
+        yield slow_commands.describe_senders(name, activity)
+    yield slow_commands.describe_calls(calls, activity)
 
 
 def _describe_normal_load(
@@ -487,9 +579,7 @@ def _describe_normal_load(
     # An idle worker runs a script of about ten commands after each read.
     is_polling = 20 * _count_calls(costs, *WORKER_BLOCKING_COMMANDS) >= rate * load.seconds
     if share >= BUSY_CPU_SHARE:
-        top_commands = sorted(
-            costs.keys() - set(SLOW_SCRIPT_FEATURE.commands), key=lambda name: -costs[name].seconds
-        )
+        source = [*_describe_load_source(load, costs, activity)]
         summary = f"the server used {share:.0%} of a CPU core for {rate:,.0f} commands per second"
         added_by_queue = {
             queue.name: queue.after.counter - queue.before.counter
@@ -497,11 +587,10 @@ def _describe_normal_load(
         }
         added = sum(max(0, jobs) for jobs in added_by_queue.values())
         if 100 * _count_job_transitions(costs) < rate * load.seconds:
-            top = ", ".join(name.upper() for name in top_commands[:3])
             yield Note.create(
                 "polling_load",
-                summary=f"{summary} (mostly {make_printable(top)}), but few jobs were added or "
-                "finished",
+                summary=f"{summary}, but few jobs were added or finished",
+                evidence=source,
                 impact="Either a client is polling with calls such as getJobCounts(), getJobs() or "
                 "getState(), or another application is using the server.",
             )
@@ -511,7 +600,8 @@ def _describe_normal_load(
                 "job_load",
                 summary=summary,
                 evidence=[
-                    f"{added_by_queue[name] / added:.0%} of the new jobs were added to {name}"
+                    f"{added_by_queue[name] / added:.0%} of the new jobs were added to {name}",
+                    *source,
                 ],
             )
         elif busy_queues := [
@@ -520,7 +610,7 @@ def _describe_normal_load(
             yield Note.create(
                 "job_load",
                 summary=summary,
-                evidence=[f"workers are processing jobs in {format_ids(busy_queues)}"],
+                evidence=[f"workers are processing jobs in {format_ids(busy_queues)}", *source],
             )
     elif is_polling and rate >= MIN_IDLE_COMMAND_RATE and not _count_job_transitions(costs):
         yield _build_idle_note(

@@ -25,6 +25,7 @@ from sturdis.health.doctor.rules import (
     client_errors,
     data,
     jobs,
+    load,
     memory,
     other_clients,
     transactions,
@@ -408,7 +409,11 @@ def _diagnose_running(
             server_findings = [
                 finding for finding in server_findings if finding.id != "bullmq.formats"
             ]
-        yield from client_errors.merge_error_rates(server_findings, activity, facts.commands)
+        for finding in client_errors.merge_error_rates(server_findings, activity, facts.commands):
+            if finding.variant == "BUSY":
+                yield finding.extend(evidence=[load.describe_slowest_script(activity)])
+            else:
+                yield finding
         denied = list(client_errors.diagnose_denied(facts, activity))
         yield from denied
         yield from transactions.diagnose(activity, facts.commands)
