@@ -88,7 +88,7 @@ def diagnose_with_causes(
     if is_scheduler_problem and problem.count == len(problem.examples):  # Samples can vary.
         finding = replace(finding, subjects=tuple(f"scheduler {name}" for name in problem.examples))
     if problem.kind is ProblemKind.SCHEDULER_DEAD:
-        return _explain_dead_scheduler(finding, queue)
+        return _explain_dead_scheduler(finding, queue, commands)
     if problem.kind is ProblemKind.SCHEDULER_OVERDUE and queue.history:
         overdue_seconds = [
             -job.due for job in queue.history.delayed if job.is_scheduled and job.due
@@ -198,23 +198,42 @@ def diagnose_blocked_schedulers(
     ], others
 
 
-def _explain_dead_scheduler(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
+def _explain_dead_scheduler(
+    finding: Diagnosis, queue: QueueSamples, commands: Commands
+) -> Diagnosis:
     dedup_events = queue.history.filter_events("deduplicated", "debounced") if queue.history else ()
+    dedup_step = None
     if jobs := {event.job for event in dedup_events if is_scheduled(event.job)}:
+        dedup_step = (
+            "remove deduplication from the scheduler's job options and upsert the scheduler "
+            "again. Otherwise it will stop again"
+        )
         finding = finding.extend(
             evidence=[f"a new job was dropped as a duplicate of {format_ids(jobs)}"],
-            steps="remove deduplication from the scheduler's job options and upsert the scheduler "
-            "again. Otherwise it will stop again",
+            steps=dedup_step,
         ).revise(
             impact=f"{finding.explanation.impact} A scheduler adds its next job while the "
             "previous job is still running, so the next job is dropped if it has a "
             "deduplication ID."
         )
-    if queue.after.legacy:
-        # A repair needs the scheduler's last job, which has usually been removed.
-        restart_step = "restart the application, so that it adds its repeatable jobs again"
+    if not queue.after.legacy:
+        return finding
+    # Restarting with a repair needs the scheduler's last job, which has usually been removed.
+    restart_step = "restart the application, so that it adds its repeatable jobs again"
+    if queue.after.is_bull:
         return finding.revise(steps=(restart_step, mark_fallback(finding.steps)))
-    return finding
+    remove = queue_command(commands, "repair", queue.queue, "--dead-schedulers", "remove")
+    return finding.revise(
+        impact=f"{finding.explanation.impact} Some versions of BullMQ 5 run a repeatable job in "
+        "the old format only once, and adding it again keeps that format.",
+        steps=(
+            keep_together(
+                make_step("remove the stopped repeatable jobs and schedulers", remove),
+                f"then {restart_step}. If it does not add them at startup, add them yourself",
+            ),
+            dedup_step,
+        ),
+    )
 
 
 def _format_summary(problem: QueueProblem) -> str:
