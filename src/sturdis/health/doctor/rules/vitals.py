@@ -11,6 +11,7 @@ from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules import (
     client_errors,
     coverage,
+    job_sizes,
     loops,
     outcomes,
     trends,
@@ -24,7 +25,6 @@ from sturdis.model.facts import Unavailable
 from sturdis.text.units import (
     format_duration,
     format_precise_duration,
-    human_bytes,
     make_printable,
     pluralize,
 )
@@ -118,10 +118,16 @@ def _iter_facts_by_kind(
             outcomes.describe_later_completions(history, age),
         )
         yield "last_failure", fact, age < DAY and not is_failing
-    if queue.largest:
-        size, field, job_id = queue.largest
-        fact = f"the largest field is {field} of job {make_printable(job_id)} ({human_bytes(size)})"
-        yield "largest_field", fact, size >= LARGE_FIELD_BYTES
+    if largest := job_sizes.get_largest_field(queue):
+        fact = job_sizes.describe_largest_field(queue, largest)
+        yield "largest_field", fact, largest.size >= LARGE_FIELD_BYTES
+    sizes = queue.sizes
+    if (
+        sizes
+        and sizes.measured_jobs > 1
+        and max(sizes.bytes_by_field.values()) >= LARGE_FIELD_BYTES
+    ):
+        yield "field_share", job_sizes.describe_field_share(sizes), False
     for scheduler, prefix in queue.schedulers:
         yield "scheduler", *_describe_scheduler(scheduler, prefix, history)
 
