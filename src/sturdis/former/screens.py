@@ -4,8 +4,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from sturdis.access.redis.client import RedisConnection
+from sturdis.cli.queues.detail import read_health
 from sturdis.cli.shared import progress
 from sturdis.cli.shared.output import Output
+from sturdis.queues.detail import QueueDetail
 
 FEWEST_FOLDED = 5
 LOOK_SECONDS = 1.0
@@ -52,3 +55,8 @@ def labelled(label: str, text: str, indent: str = "") -> str:
     """Prefix `text` with `label` and indent continuation lines. Kept for compatibility."""
     head = f"{indent}{label:<5}"
     return head + text.replace("\n", "\n" + " " * len(head))
+
+
+def read_health_facts(link: RedisConnection, detail: QueueDetail) -> list[str]:
+    """Return all health facts for a queue."""
+    return read_health(link, detail)[0]

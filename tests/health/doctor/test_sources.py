@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq.job_sizes import plan_ranges
 from sturdis.access.redis.client import RedisConnection
-from sturdis.cli.queues.detail import read_health_facts
+from sturdis.cli.queues.detail import read_health
 from sturdis.health.doctor.facts import ServerLoadSample, SlowCommand
 from sturdis.health.doctor.observe.activity import parse_slowlog
 from sturdis.health.doctor.observe.job_sizes import add_job_sizes
@@ -74,7 +74,7 @@ def test_queues_show_finds_the_largest_field(server, link, count, permission, cl
     server.call("RPUSH", MAILS.key("77:logs"), "x" * 9000)
     server.call("HSET", MAILS.key("78"), "progress", "x" * 5000)
     server.call("ACL", "SETUSER", "default", permission)
-    (fact,) = read_health_facts(link, inspect_queue(link, MAILS))
+    (fact,), _attempts = read_health(link, inspect_queue(link, MAILS))
     assert fact.startswith(f"the largest field {claim} (")
 
 

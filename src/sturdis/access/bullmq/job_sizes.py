@@ -3,9 +3,11 @@
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import chain
 
 from sturdis.access.redis import budget
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
+from sturdis.access.redis.interleaving import read_batches
 from sturdis.model import providers
 from sturdis.model.bullmq.job_sizes import FieldSize, JobSizes
 from sturdis.model.bullmq.keys import STATES
@@ -75,11 +77,14 @@ def _sample_jobs(
 def _measure_fields(
     link: RedisConnection, jobs: Sequence[tuple[Queue, bytes]]
 ) -> Iterator[tuple[Queue, FieldSize]]:
-    commands: list[Command] = []
-    for queue, job in jobs:
-        commands += (("HSTRLEN", queue.key(job), field) for field in budget.LONG_FIELDS)
-        commands.append(("LLEN", queue.key(job + b":logs")))
-    lengths = map(as_int, execute_pipeline(link, commands))
+    batches = (
+        [
+            *(("HSTRLEN", queue.key(job), field) for field in budget.LONG_FIELDS),
+            ("LLEN", queue.key(job + b":logs")),
+        ]
+        for queue, job in jobs
+    )
+    lengths = map(as_int, chain.from_iterable(read_batches(link, batches)))
     log_reads: dict[Command, tuple[Queue, bytes]] = {}
     for queue, job in jobs:
         for field in budget.LONG_FIELDS:

@@ -179,11 +179,10 @@ def read_fields(
     Raises:
         RefusedError: The user lacks permission to read the jobs.
     """
-    for batch in _batch_by_size(link, ids, queue.key, names):
+    for batch, reply_bytes in _measure_batches(link, ids, queue.key, names):
         command_name = "HMGET" if names else "HGETALL"
-        replies = execute_pipeline(
-            link, ((command_name, queue.key(job), *names) for job in batch), measure=False
-        )
+        commands = [(command_name, queue.key(job), *names) for job in batch]
+        replies = map(check_reply, commands, budget.send(link, commands, reply_bytes))
         hashes = (_parse_fields(reply, names) for reply in replies)
         yield [RawJob(job, fields) for job, fields in zip(batch, hashes, strict=True) if fields]
 
@@ -233,12 +232,18 @@ def read_jobs(
 
 
 def _batch_by_size(
+    link: RedisConnection, ids: Sequence[bytes], key_of: Callable[[bytes], bytes]
+) -> Iterator[list[bytes]]:
+    return (batch for batch, _reply_bytes in _measure_batches(link, ids, key_of))
+
+
+def _measure_batches(
     link: RedisConnection,
     ids: Sequence[bytes],
     key_of: Callable[[bytes], bytes],
     names: Sequence[bytes] = (),
-) -> Iterator[list[bytes]]:
-    """Split IDs into batches that fit in server memory.
+) -> Iterator[tuple[list[bytes], float]]:
+    """Split IDs into batches that fit in server memory, and yield each with its size.
 
     Raises `ReplyTooLargeError` if a single job is too large.
     """
@@ -251,7 +256,7 @@ def _batch_by_size(
         for batch in reply_limits.split_by_size(sizes, min(MAX_READ_BYTES, limits.batch)):
             if sizes[batch.start] > limits.item:
                 raise ReplyTooLargeError(commands[batch.start])
-            yield [*page[batch]]
+            yield [*page[batch]], sum(sizes[batch])
 
 
 class _ContentReader:

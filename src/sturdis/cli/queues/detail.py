@@ -9,7 +9,9 @@ from msgspec.structs import asdict
 from sturdis.access.bullmq.failed import MAX_JOBS
 from sturdis.access.bullmq.job_sizes import measure_jobs
 from sturdis.access.redis.client import RedisConnection, RefusedError
+from sturdis.cli.queues.attempts import format_attempts
 from sturdis.cli.shared import screen
+from sturdis.health.doctor.attempts import AttemptSummary, summarize_attempts
 from sturdis.health.doctor.facts import QueueSample, QueueSamples
 from sturdis.health.doctor.observe import history as observe_history
 from sturdis.health.doctor.observe.outcomes import add_sizes_and_schedulers
@@ -26,25 +28,32 @@ from sturdis.text.invocation import sturdis
 from sturdis.text.units import capitalize, format_duration, make_printable, pluralize, truncate
 
 
-def read_health_facts(link: RedisConnection, detail: QueueDetail) -> list[str]:
-    """Return all health facts for a queue, including the normal ones that `doctor` omits."""
+def read_health(
+    link: RedisConnection, detail: QueueDetail
+) -> tuple[list[str], AttemptSummary | None]:
+    """Return a queue's facts, including the normal ones that `doctor` omits, and its attempts."""
     sample = QueueSample(**asdict(detail.snapshot))
+    facts = []
+    history = None
     with suppress(RefusedError):
         history = observe_history.read_histories(link, [sample]).get(sample.queue)
         sizes = measure_jobs(link, [sample]).get(sample.queue)
         samples = QueueSamples(sample, sample, history=history, is_examined=False, sizes=sizes)
-        return [
-            fact for fact, _is_unusual in iter_queue_facts(add_sizes_and_schedulers(link, samples))
-        ]
-    return []
+        samples = add_sizes_and_schedulers(link, samples)
+        facts = [fact for fact, _is_unusual in iter_queue_facts(samples)]
+    return facts, summarize_attempts(history) if history else None
 
 
 def format_queue(
-    found: QueueDetail, commands: Commands = DEFAULT_COMMANDS, facts: Sequence[str] = ()
+    found: QueueDetail,
+    commands: Commands = DEFAULT_COMMANDS,
+    facts: Sequence[str] = (),
+    attempts: AttemptSummary | None = None,
 ) -> str:
     """Return a queue's details as text."""
     return screen.join_sections(
         _format_summary(found, facts),
+        format_attempts(attempts),
         *_format_failures(found, commands),
         _format_slowest_jobs(found),
         _format_workers(found),

@@ -142,6 +142,7 @@ def show(
     """
     from sturdis.cli.queues import detail as queue_detail
     from sturdis.cli.queues import job as queue_job
+    from sturdis.cli.queues.attempts import attempts_to_dict
     from sturdis.model.bullmq import queues
     from sturdis.queues import detail, lookup
 
@@ -158,11 +159,12 @@ def show(
                 output.text(queue_job.format_job(job_info))
             return
         queue_info = detail.inspect_queue(link, queues.parse_queue_name(queue))
-        facts = queue_detail.read_health_facts(link, queue_info)
+        facts, attempts = queue_detail.read_health(link, queue_info)
     if output.json:
-        output.print_json(queue_detail.queue_to_dict(queue_info, commands) | {"facts": facts})
+        health = {"facts": facts, "attempts": attempts_to_dict(attempts)}
+        output.print_json(queue_detail.queue_to_dict(queue_info, commands) | health)
     else:
-        output.text(queue_detail.format_queue(queue_info, commands, facts))
+        output.text(queue_detail.format_queue(queue_info, commands, facts, attempts))
 
 
 def _print_live_tables(

@@ -392,7 +392,7 @@ def _resample(
 
 
 def _take_snapshots(link: RedisConnection, names: Sequence[Queue]) -> dict[Queue, QueueSample]:
-    snapshots = queues.snapshot_queues(link, names, late_ms=OVERDUE_MS)
+    snapshots = queues.snapshot_queues(link, names, late_ms=OVERDUE_MS, are_likely=True)
     return {snapshot.queue: QueueSample(**asdict(snapshot)) for snapshot in snapshots}
 
 

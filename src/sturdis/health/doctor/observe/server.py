@@ -279,7 +279,9 @@ def read_counters(link: RedisConnection) -> Mapping[str, str] | Unavailable:
     info_reply, commands = link.call_all([("INFO",), ("INFO", "commandstats")])
     if isinstance(info_reply, ErrorReply):
         return Unavailable(f"INFO is refused: {info_reply.text}")
-    return infos.parse(as_text(info_reply)) | infos.parse(as_text(commands))
+    fields = infos.parse(as_text(info_reply))
+    budget.record_info(link, fields)
+    return fields | infos.parse(as_text(commands))
 
 
 MAX_ACL_LOG_ENTRIES = 32

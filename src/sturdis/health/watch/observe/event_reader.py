@@ -1,7 +1,7 @@
 """Reads job events and schedulers from one master, and updates each queue's statistics."""
 
 import time
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from itertools import groupby, islice
 from typing import TYPE_CHECKING
 
@@ -9,6 +9,7 @@ from sturdis.access.bullmq import events
 from sturdis.access.bullmq.follow import EventFollower
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
+from sturdis.access.redis.interleaving import map_interleaved
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import AccessError, TargetError
 from sturdis.health.watch.stats.event_counts import QueueEventCounter
@@ -253,9 +254,10 @@ class EventFeed:
                     counter.record.cursor = batch.cursor
                     counts[batch.queue] += len(batch.events)
                 self._recount_tracked_jobs()
-                for batch in batches:
-                    offset = self.clock_offset if follower is self._channels else 0.0
-                    self._count_events(link, batch.queue, batch.events, offset)
+                offset = self.clock_offset if follower is self._channels else 0.0
+                self._count_batches(
+                    link, ((batch.queue, batch.events) for batch in batches), offset
+                )
                 lagging_queues = {batch.queue for batch in batches if batch.has_more}
         except RefusedError as error:
             self.refusal, lagging_queues = str(error), set(counts)
@@ -266,6 +268,25 @@ class EventFeed:
 
     def _recount_tracked_jobs(self) -> None:
         self._tracked_jobs = sum(counter.tracked_job_count for counter in self.tallies.values())
+
+    def _count_batches(
+        self,
+        link: RedisConnection,
+        batches: Iterable[tuple[Queue, Sequence[Event]]],
+        clock_offset: float,
+    ) -> None:
+        """Count the events of several queues, sharing the round trips that read job names."""
+        by_queue: dict[Queue, list[Event]] = {}
+        for queue, batch in batches:
+            if queue.db is None:
+                by_queue.setdefault(queue, []).extend(batch)
+            else:  # an interleaved task cannot select another database
+                self._count_events(link, queue, batch, clock_offset)
+        map_interleaved(
+            link,
+            lambda queue: self._count_events(link, queue, by_queue[queue], clock_offset),
+            by_queue,
+        )
 
     def _count_events(
         self, link: RedisConnection, queue: Queue, batch: Sequence[Event], clock_offset: float = 0.0
