@@ -69,11 +69,11 @@ class CheckedQueue:
     """The ID counter as of the oldest event read, or None if events have not been read yet."""
     samples_long_lists: bool = False
     """Whether to use `SAMPLE_PAGE_SIZE` for lists longer than one page."""
+    is_skipped: bool = False
+    """Whether any of the queue's jobs, schedulers or suspects were skipped."""
     page_size: int = reader.PAGE_SIZE
     """Number of IDs to read per page of a sorted set."""
     is_reading_events: bool = False
-    is_skipped: bool = False
-    """Whether any of the queue's jobs, schedulers or suspects were skipped."""
 
     @property
     def queue(self) -> Queue:
