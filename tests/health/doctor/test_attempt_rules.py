@@ -87,6 +87,38 @@ def test_idle_workers_are_not_too_few(seed):
     assert "too few workers" not in finding.why
 
 
+@seeds
+def test_steps_of_a_job_are_not_lost_time(seed):
+    history = simulate_worker(seed, failure_seconds=10, success_seconds=0.05)
+    steps = [replace(job, error="", attempts=0) for job in history.requeued]
+    finding = diagnose_backlog(replace(history, requeued=steps))
+    assert "postponed" in finding.seen
+    assert "too few workers" in finding.why
+
+
+@seeds
+def test_failures_that_have_stopped_are_not_the_cause(seed):
+    outage = simulate_worker(seed, failure_seconds=10, success_seconds=0.05)
+    events = [event for event in outage.events if event.age > 20 or event.kind == "waiting"]
+    for number in range(80):
+        events.append(HistoryEvent((number + 1) / 4, "active", f"later-{number}"))
+        events.append(HistoryEvent(number / 4, "completed", f"later-{number}"))
+    finding = diagnose_backlog(replace(outage, events=sorted(events, key=lambda event: -event.age)))
+    assert "very attempt has completed for" in finding.seen
+    assert "ttempts that fail" not in finding.why
+
+
+@seeds
+def test_hung_jobs_that_hold_the_slots_explain_the_backlog(seed):
+    history = simulate_worker(seed, failure_seconds=0.5, success_seconds=0.5)
+    hung = [SampledJob(f"hung-{number}", started=50, lock=20) for number in range(4)]
+    events = [*history.events, *(HistoryEvent(50, "active", job.id) for job in hung)]
+    events.sort(key=lambda event: -event.age)
+    finding = diagnose_backlog(replace(history, events=events, active=hung))
+    assert "hung-0" in finding.seen
+    assert "too few workers" not in finding.why
+
+
 def test_without_its_hash_a_job_is_neither_called_retried_nor_postponed():
     history = simulate_worker(1, failure_seconds=10, success_seconds=0.05)
     summary = summarize_attempts(replace(history, requeued=()))
@@ -113,6 +145,7 @@ def make_polling_history(starts, completed_starts):
         (40, 30, (), True, []),
         (40, 1, ("mails:polling=on-purpose",), False, []),
         (3, 1, (), False, []),
+        (7, 8, (), False, []),
     ],
 )
 def test_jobs_that_never_finish_are_not_ok(starts, completed_starts, rules, is_stated, statuses):

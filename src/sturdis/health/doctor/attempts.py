@@ -172,6 +172,15 @@ def count_unfinished_postponements(history: RecentQueueHistory, max_age: float) 
     return +counts
 
 
+def get_longest_completed_loop(history: RecentQueueHistory) -> int:
+    """Return the most times that a recent job was moved back before it completed."""
+    summary = summarize_attempts(history)
+    returns = summary.select(AttemptOutcome.POSTPONED, AttemptOutcome.REQUEUED)
+    counts = Counter(attempt.job for attempt in returns)
+    in_events = (counts[attempt.job] for attempt in summary.select(AttemptOutcome.COMPLETED))
+    return max((*in_events, *map(count_postponements, history.completed)), default=0)
+
+
 def _pair_events(events: Sequence[HistoryEvent]) -> Iterator[JobAttempt]:
     """Yield the attempts that the events show, without telling retries from postponements."""
     previous_events: dict[str, HistoryEvent] = {}
@@ -218,7 +227,12 @@ def _iter_event_attempts(
         named = replace(attempt, name=job.name if job else names.get(attempt.job, ""))
         is_requeued = attempt.outcome == AttemptOutcome.REQUEUED
         yield _classify_requeue(named, job) if job and is_requeued else named
-    yield from _iter_running_attempts([job for job in history.active if job.id not in running_ids])
+    # Leave out jobs that started after the events were read, whose slots are already counted.
+    unrecorded = (job for job in history.active if job.id not in running_ids)
+    half_window = history.events[0].age / 2
+    yield from _iter_running_attempts(
+        [job for job in unrecorded if job.started is None or job.started > half_window]
+    )
 
 
 def _has_run_before_events(attempt: JobAttempt, job: SampledJob | None) -> bool:

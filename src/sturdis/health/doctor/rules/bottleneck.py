@@ -29,7 +29,12 @@ def explain_bottleneck(
     samples = (queue.before, queue.after)
     # Ignore attempts from before the backlog, since a slowdown is often its cause.
     summary = worker_time.summarize_recent(queue, max(backlog_seconds, MIN_WINDOW_SECONDS))
-    repeated_starts = worker_time.describe_repeated_starts(summary)
+    lost_time = worker_time.explain_lost_time(queue)
+    figures = (
+        [lost_time.summary, *lost_time.evidence]
+        if lost_time
+        else worker_time.describe_incomplete_attempts(summary)
+    )
     has_limiter = limits.used > 0 or any(sample.is_limited for sample in samples)
 
     # If workers were the bottleneck, they would never be idle.
@@ -43,10 +48,12 @@ def explain_bottleneck(
     )
     was_limited = any(sample.is_limited and not sample.counts.get("active") for sample in samples)
     if limits.is_reached or was_limited or (has_limiter and is_idle):
-        return _explain_rate_limit(queue).revise(evidence=(idle_time, repeated_starts))
+        return _explain_rate_limit(queue).revise(evidence=(idle_time, *figures))
     if is_idle:
-        return _explain_idle_workers().revise(evidence=(idle_time, repeated_starts))
+        return _explain_idle_workers().revise(evidence=(idle_time, *figures))
 
+    # A limit that holds jobs back starts its next window at once, so its key is always there.
+    may_be_limited = all(sample.is_limited for sample in samples)
     if queue.is_at_concurrency:
         capacity = Explanation(
             impact=f"The queue has reached its global concurrency limit of {limits.concurrency}.",
@@ -59,20 +66,20 @@ def explain_bottleneck(
             impact=_describe_capacity(queue, activity, summary, backlog_seconds, arrival_rate),
             steps=collect_steps(MORE_WORKERS_ADVICE),
         )
-        if has_limiter:
+        if may_be_limited:
             capacity = _add_possible_rate_limit(capacity, queue)
 
     slowest_name = worker_time.describe_slowest_name(summary)
-    if lost_time := worker_time.explain_lost_time(summary):
+    if lost_time:
         return capacity.revise(
-            evidence=(lost_time.summary, slowest_name, *lost_time.evidence),
+            evidence=(slowest_name, *figures),
             causes=capacity.causes or lost_time.causes,
             steps=(lost_time.steps, capacity.steps),
         )
-    if not (has_limiter or queue.is_at_concurrency):
+    if not (may_be_limited or queue.is_at_concurrency):
         impact = f"There are too few workers, or they are too slow. {capacity.impact}"
         capacity = capacity.revise(impact=impact)
-    return capacity.revise(evidence=(slowest_name, repeated_starts))
+    return capacity.revise(evidence=(slowest_name, *figures))
 
 
 def _suggest_raising_limit(queue: QueueSamples) -> str:
@@ -138,7 +145,7 @@ def _describe_capacity(
     seconds = median(durations)
     text += f" A typical job takes {format_precise_duration(seconds)}"
     # A few slow attempts do not move the median, but they occupy the workers.
-    average = summary.sum_seconds(summary.attempts) / max(1, len(summary.attempts))
+    average = summary.sum_seconds(summary.ended) / max(1, len(summary.ended))
     if summary.has_events and average > 2 * seconds:
         seconds = average
         text += f", but the average attempt takes {format_precise_duration(average)}"

@@ -4,15 +4,12 @@ from collections import Counter
 from collections.abc import Iterator
 
 from sturdis.health.doctor.attempts import (
-    AttemptOutcome,
-    count_postponements,
-    count_unfinished_postponements,
-    summarize_attempts,
+    get_longest_completed_loop,
 )
 from sturdis.health.doctor.clients import detect_library
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
-from sturdis.health.doctor.history import DAY, HOUR, MIN_PATTERN_JOBS, RecentQueueHistory
+from sturdis.health.doctor.history import HOUR, RecentQueueHistory
 from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules.advice import (
     age_to_timestamp,
@@ -21,45 +18,14 @@ from sturdis.health.doctor.rules.advice import (
 )
 from sturdis.health.doctor.rules.outcomes import EXCESSIVE_ATTEMPTS
 from sturdis.health.doctor.rules.queue_rules import format_expect_option
+from sturdis.health.doctor.rules.worker_time import find_looping_jobs, has_endless_jobs
 from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
 from sturdis.model.steps import make_step
 from sturdis.text.units import format_duration, make_printable, pluralize
 
-MIN_POSTPONEMENTS = 5
-"""Postponements at which several jobs count as looping. A single job needs twice as many."""
-
 NO_ATTEMPT_USED = "RateLimitError, DelayedError and moveToWait() do not use up an attempt"
-
-
-def find_looping_jobs(queue: QueueSamples) -> Counter[str]:
-    """Return how often each looping job was postponed. Empty if a per-queue rule allows polling."""
-    if queue.history is None or queue.expected.is_polling_on_purpose:
-        return Counter()
-    counts = count_unfinished_postponements(queue.history, DAY)
-    looping = Counter({job: count for job, count in counts.items() if count >= MIN_POSTPONEMENTS})
-    is_pattern = len(looping) >= MIN_PATTERN_JOBS
-    return (
-        looping
-        if is_pattern or max(looping.values(), default=0) >= EXCESSIVE_ATTEMPTS
-        else Counter()
-    )
-
-
-def has_endless_jobs(queue: QueueSamples) -> bool:
-    """Return whether jobs have looped far more often than any job that went on to complete."""
-    looping = find_looping_jobs(queue)
-    return bool(looping) and max(looping.values()) > 2 * _get_longest_completed_loop(queue)
-
-
-def _get_longest_completed_loop(queue: QueueSamples) -> int:
-    history = queue.history or RecentQueueHistory()
-    summary = summarize_attempts(history)
-    returns = summary.select(AttemptOutcome.POSTPONED, AttemptOutcome.REQUEUED)
-    counts = Counter(attempt.job for attempt in returns)
-    in_events = (counts[attempt.job] for attempt in summary.select(AttemptOutcome.COMPLETED))
-    return max((*in_events, *map(count_postponements, history.completed)), default=0)
 
 
 def diagnose(
@@ -78,7 +44,7 @@ def _build_note(
     queue: QueueSamples, looping: Counter[str], activity: ServerActivity, commands: Commands
 ) -> Note:
     ((job, times),) = looping.most_common(1)
-    completed_loop = _get_longest_completed_loop(queue)
+    completed_loop = get_longest_completed_loop(queue.history or RecentQueueHistory())
     return Note.create(
         "requeued",
         subject=queue.name,

@@ -447,7 +447,7 @@ def collect_activity_notes(
     activity: ServerActivity | Unavailable, commands: Commands
 ) -> tuple[Note, ...]:
     """Return notes about a running server's queues and failed logins."""
-    if isinstance(activity, Unavailable):
+    if isinstance(activity, Unavailable) or activity.repeats:  # `watch` ignores notes
         return ()
     return (
         *jobs.collect_queue_notes(activity, commands),

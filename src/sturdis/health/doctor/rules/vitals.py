@@ -12,7 +12,6 @@ from sturdis.health.doctor.rules import (
     client_errors,
     coverage,
     job_sizes,
-    loops,
     outcomes,
     trends,
     worker_time,
@@ -202,9 +201,9 @@ def iter_queue_concerns(activity: ServerActivity) -> Iterator[Concern]:
             "failures": _has_many_failures(queue),
             "stalls": min(history.stalls.values(), default=HOUR) < HOUR,
             "backlog": _is_growing(queue),
-            "looping": loops.has_endless_jobs(queue),
-            "retries": not queue.expected.is_polling_on_purpose
-            and any(worker_time.report_lost_time(queue)),
+            "looping": worker_time.has_endless_jobs(queue),
+            "retries": queue.after.waiting > 0
+            and worker_time.explain_failed_time(queue) is not None,
             "long jobs": longest_run >= trends.LONG_JOB_NOTE_SECONDS
             and len(history.durations) < MIN_PATTERN_JOBS,
             "off schedule": _is_off_schedule(queue),

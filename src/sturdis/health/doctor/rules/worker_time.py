@@ -7,18 +7,25 @@ from sturdis.health.doctor.attempts import (
     AttemptOutcome,
     AttemptSummary,
     JobAttempt,
+    count_unfinished_postponements,
+    get_longest_completed_loop,
     summarize_attempts,
 )
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples
-from sturdis.health.doctor.history import HOUR, MIN_PATTERN_JOBS, RecentQueueHistory
+from sturdis.health.doctor.history import DAY, HOUR, MIN_PATTERN_JOBS, RecentQueueHistory
 from sturdis.health.doctor.notes import Note
+from sturdis.health.doctor.rules.advice import format_ids
+from sturdis.health.doctor.rules.waiting import STUCK_JOBS_ADVICE
 from sturdis.model.bullmq.signature import signature_id
 from sturdis.model.explanation import Explanation, list_possible_causes, rank_causes
 from sturdis.text.units import format_duration, format_precise_duration, make_printable, pluralize
 
 RECENT_SECONDS = 600
 """Attempts that ended longer ago say little about what the workers are doing now."""
+
+LATEST_SECONDS = 60
+"""This period is judged first, so that the healthy time before a problem does not hide it."""
 
 DOMINANT_SHARE = 0.5
 """Fraction of the worker time at which one kind of attempt explains a backlog."""
@@ -40,27 +47,17 @@ OUTCOME_LABELS = {
     AttemptOutcome.RUNNING: "still running",
 }
 
-_FAILURE_ADVICE = (
-    "attempts that fail take most of the workers' time",
-    (
-        "fix the cause of the error. If it is a timeout, shorten the timeout, or move the affected "
-        "jobs to their own queue, so that they do not hold up the others"
-    ),
-)
+MIN_POSTPONEMENTS = 5
+"""Postponements at which several jobs count as looping. A single job needs twice as many."""
 
-_CAUSE_AND_FIX = {
-    AttemptOutcome.FAILED: _FAILURE_ADVICE,
-    AttemptOutcome.RETRIED: _FAILURE_ADVICE,
-    AttemptOutcome.POSTPONED: (
-        "jobs that postpone themselves take most of the workers' time",
-        "make the processor postpone jobs for longer, or before it does any slow work",
-    ),
-    AttemptOutcome.REQUEUED: (
-        "attempts that are retried or postponed take most of the workers' time",
-        "log the workers' failed events to find out why jobs need several attempts",
-    ),
-}
-"""Stalls are left out. Their time runs until they are detected, even if the worker has exited."""
+MIN_RECOVERY_COMPLETIONS = 10
+
+MIN_MISSING_FAILURES = 5
+"""Failures have stopped if this many were expected since the last one."""
+
+# A running job is an outlier after this many seconds, and this many times the longest attempt.
+MIN_OUTLIER_SECONDS = 30
+OUTLIER_FACTOR = 10
 
 
 def summarize_recent(queue: QueueSamples, max_age: float = RECENT_SECONDS) -> AttemptSummary:
@@ -68,31 +65,128 @@ def summarize_recent(queue: QueueSamples, max_age: float = RECENT_SECONDS) -> At
     return summarize_attempts(queue.history or RecentQueueHistory(), max_age)
 
 
-def explain_lost_time(summary: AttemptSummary) -> Explanation | None:
-    """Explain where the workers' time goes, or return None unless most of it completes no job."""
-    lost = summary.select(*_CAUSE_AND_FIX)
-    share = summary.compute_time_share(lost)
-    # Without events, the sample has as many failed jobs as completed ones, whatever their ratio.
-    if not summary.has_events or len(lost) < MIN_PATTERN_JOBS:
+def find_looping_jobs(queue: QueueSamples) -> Counter[str]:
+    """Return how often each looping job was postponed. Empty if a per-queue rule allows polling."""
+    if queue.history is None or queue.expected.is_polling_on_purpose:
+        return Counter()
+    counts = count_unfinished_postponements(queue.history, DAY)
+    if not counts:
+        return counts
+    # A job with several steps is postponed about as often as the jobs that completed.
+    threshold = max(MIN_POSTPONEMENTS, get_longest_completed_loop(queue.history) + 1)
+    looping = Counter({job: count for job, count in counts.items() if count >= threshold})
+    is_pattern = len(looping) >= MIN_PATTERN_JOBS or max(counts.values()) >= 2 * MIN_POSTPONEMENTS
+    return looping if is_pattern else Counter()
+
+
+def has_endless_jobs(queue: QueueSamples) -> bool:
+    """Return whether jobs have looped far more often than any job that went on to complete."""
+    looping = find_looping_jobs(queue)
+    history = queue.history or RecentQueueHistory()
+    return bool(looping) and max(looping.values()) > 2 * get_longest_completed_loop(history)
+
+
+def explain_lost_time(queue: QueueSamples) -> Explanation | None:
+    """Explain where the workers' time goes, or return None unless most of it achieves nothing.
+
+    Stalls are left out. Their time runs until they are detected, even if the worker has exited.
+    """
+    return explain_failed_time(queue) or _explain_looping_time(queue) or _explain_held_slots(queue)
+
+
+def explain_failed_time(queue: QueueSamples) -> Explanation | None:
+    """Return an explanation if attempts that fail are taking most of the workers' time."""
+    for max_age in (LATEST_SECONDS, RECENT_SECONDS):
+        summary = summarize_recent(queue, max_age)
+        failed = summary.select(AttemptOutcome.FAILED, AttemptOutcome.RETRIED)
+        # The jobs that still exist show why the removed jobs returned to the queue.
+        if summary.select(AttemptOutcome.RETRIED) and not summary.select(AttemptOutcome.POSTPONED):
+            failed += summary.select(AttemptOutcome.REQUEUED)
+        if _takes_most_time(summary, failed) and not _has_stopped(summary, failed):
+            return Explanation().revise(
+                summary=_describe_share(summary, failed),
+                evidence=[describe_costliest_error(summary, failed)],
+                causes=rank_causes("attempts that fail take most of the workers' time", ()),
+                steps="fix the cause of the error. If it is a timeout, shorten the timeout, or "
+                "move the affected jobs to their own queue, so that they do not hold up the others",
+            )
+    return None
+
+
+def _explain_looping_time(queue: QueueSamples) -> Explanation | None:
+    summary = summarize_recent(queue)
+    postponed = summary.select(AttemptOutcome.POSTPONED)
+    if not (_takes_most_time(summary, postponed) and has_endless_jobs(queue)):
         return None
-    if share < DOMINANT_SHARE or summary.sum_seconds(lost) < MIN_LOST_SECONDS:
-        return None
-    outcome = max(_CAUSE_AND_FIX, key=lambda outcome: summary.sum_seconds(summary.select(outcome)))
-    cause, fix = _CAUSE_AND_FIX[outcome]
     return Explanation().revise(
-        summary=f"in the last {format_duration(summary.window)}, {len(lost):,} of "
-        f"{pluralize(len(summary.ended), 'attempt')} did not complete their job "
-        f"({_format_outcomes(lost)}), and they took {share:.0%} of the workers' time",
-        evidence=[describe_costliest_error(summary, lost)],
-        causes=rank_causes(cause, ()),
-        steps=fix,
+        summary=_describe_share(summary, postponed),
+        causes=rank_causes("jobs that postpone themselves take most of the workers' time", ()),
+        steps="make the processor postpone jobs for longer, or before it does any slow work",
+    )
+
+
+def _explain_held_slots(queue: QueueSamples) -> Explanation | None:
+    summary = summarize_recent(queue, LATEST_SECONDS)
+    threshold = max(MIN_OUTLIER_SECONDS, OUTLIER_FACTOR * queue.longest_attempt)
+    # A job without a lock occupies no worker.
+    outliers = [
+        attempt
+        for attempt in summary.select(AttemptOutcome.RUNNING)
+        if attempt.seconds >= threshold and attempt.job not in queue.after.unlocked
+    ]
+    share = summary.compute_time_share(outliers)
+    if not summary.has_events or len(summary.ended) < MIN_PATTERN_JOBS or share < DOMINANT_SHARE:
+        return None
+    return Explanation().revise(
+        summary=f"{pluralize(len(outliers), 'job that is', 'jobs that are')} still running "
+        f"({format_ids(attempt.job for attempt in outliers)}) took {share:.0%} of the workers' "
+        f"time in the last {format_duration(summary.window)}",
+        evidence=[f"other attempts took at most {format_precise_duration(queue.longest_attempt)}"],
+        causes=rank_causes("jobs that are stuck or very long hold most of the workers' slots", ()),
+        steps=STUCK_JOBS_ADVICE,
     )
 
 
 def report_lost_time(queue: QueueSamples) -> Iterator[Note]:
-    """Yield a note if jobs are waiting while most of the workers' time completes no job."""
-    if queue.after.waiting and (explanation := explain_lost_time(summarize_recent(queue))):
+    """Yield a note if jobs are waiting while failures or loops take most of the workers' time."""
+    if not queue.after.waiting:
+        return
+    if explanation := explain_failed_time(queue) or _explain_looping_time(queue):
         yield Note("lost_time", explanation.revise(subject=queue.name, causes=()))
+
+
+def _takes_most_time(summary: AttemptSummary, attempts: Sequence[JobAttempt]) -> bool:
+    # Without events, the sample has as many failed jobs as completed ones, whatever their ratio.
+    return (
+        summary.has_events
+        and len(attempts) >= MIN_PATTERN_JOBS
+        and summary.sum_seconds(attempts) >= MIN_LOST_SECONDS
+        and summary.compute_time_share(attempts) >= DOMINANT_SHARE
+    )
+
+
+def _has_stopped(summary: AttemptSummary, attempts: Sequence[JobAttempt]) -> bool:
+    """Return whether far more jobs completed after the attempts than usually between two."""
+    ages = [attempt.ended for attempt in attempts]
+    latest = min(ages)
+    earliest = max(ages)
+    completions = [attempt.ended for attempt in summary.select(AttemptOutcome.COMPLETED)]
+    usual_gap = sum(latest < age < earliest for age in completions) / (len(attempts) - 1)
+    later_completions = sum(age < latest for age in completions)
+    # The next timeouts may be running already.
+    has_had_time = latest > max(attempt.seconds for attempt in attempts)
+    return has_had_time and later_completions >= max(
+        MIN_RECOVERY_COMPLETIONS, MIN_MISSING_FAILURES * usual_gap
+    )
+
+
+def _describe_share(summary: AttemptSummary, attempts: Sequence[JobAttempt]) -> str:
+    return (
+        f"in the last {format_duration(summary.window)}, {len(attempts):,} of "
+        f"{pluralize(len(summary.ended), 'attempt')} did not complete their job "
+        f"({_format_outcomes(attempts)}), and they took "
+        f"{summary.compute_time_share(attempts):.0%} of the workers' time"
+    )
 
 
 def _format_outcomes(attempts: Sequence[JobAttempt]) -> str:
@@ -118,20 +212,21 @@ def describe_costliest_error(summary: AttemptSummary, attempts: Sequence[JobAtte
     )
 
 
-def describe_repeated_starts(summary: AttemptSummary) -> str:
-    """Describe the attempts that finished no job, if they are the majority."""
-    repeated = summary.select(
-        AttemptOutcome.RETRIED,
-        AttemptOutcome.POSTPONED,
-        AttemptOutcome.REQUEUED,
-        AttemptOutcome.STALLED,
+def describe_incomplete_attempts(summary: AttemptSummary) -> list[str]:
+    """State the figures of the attempts that completed no job, if they are most of the work."""
+    attempts = [attempt for attempt in summary.ended if attempt.outcome != AttemptOutcome.COMPLETED]
+    is_majority = len(attempts) >= max(MIN_PATTERN_JOBS, DOMINANT_SHARE * len(summary.ended))
+    if not (summary.has_events and (is_majority or _takes_most_time(summary, attempts))):
+        return []
+    latest = format_duration(min(attempt.ended for attempt in attempts))
+    recovery = (
+        f"every attempt has completed for {latest}" if _has_stopped(summary, attempts) else ""
     )
-    if len(repeated) < max(MIN_PATTERN_JOBS, DOMINANT_SHARE * len(summary.ended)):
-        return ""
-    return (
-        f"{len(repeated):,} of the last {pluralize(len(summary.ended), 'attempt')} returned their "
-        f"job to the queue ({_format_outcomes(repeated)})"
-    )
+    return [
+        _describe_share(summary, attempts),
+        recovery,
+        describe_costliest_error(summary, attempts),
+    ]
 
 
 def describe_slowest_name(summary: AttemptSummary) -> str:

@@ -70,6 +70,9 @@ def build_html_report(
         snapshots=[queue.after for queue in round_.queues.values()],
         coverage=diagnoses.coverage,
     )
-    concerns = {concern.place: concern.status for concern in diagnoses.concerns if concern.place}
+    concerns = {
+        str(row.queue): "partly checked" for row in diagnoses.states if row.checked != "full"
+    }
+    concerns |= {concern.place: concern.status for concern in diagnoses.concerns if concern.place}
     concerns |= dict.fromkeys(diagnoses.doubtful, "may be stuck")
     return diagnoses, content.render_dashboard(view, history, round_.at, concerns=concerns)
