@@ -8,10 +8,12 @@ Further packages, such as `bull-4@npm:bull@4`, are found through NODE_PATH.
 """
 
 import contextlib
+import multiprocessing
 import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from multiprocessing.connection import Connection
 from pathlib import Path
 
 from tests.support import healthy
@@ -20,6 +22,7 @@ from tests.support.servers import Server, start_server
 from bench import queues
 from bench.figures import check_at_most
 from bench.queue_export import client_cost
+from sturdis.access.redis.client import RedisConnection
 from sturdis.queues.check import run as check
 from sturdis.queues.repair import plan as repair_plan
 from sturdis.queues.repair.run import repair
@@ -43,14 +46,39 @@ def fill(conn: queues.TimedConnection, size: int) -> None:
     conn.call("DEL", *(key(str(job)) for job in range(half + 100, size + 1, 100)))
 
 
+def measure_longest_wait(server: Server, conn: RedisConnection) -> float:
+    """Return the most server CPU time, in ms, that passes during another client's PING.
+
+    A whole round trip of the check is no measure, because Redis serves others within a pipeline.
+    """
+
+    def ping_until_stopped(pipe: Connection) -> None:
+        longest = 0.0
+        with RedisConnection(conn.address) as other:
+            while not pipe.poll(0.001):
+                before = queues.server_ms(server)
+                other.call("PING")
+                longest = max(longest, queues.server_ms(server) - before)
+        pipe.send(longest)
+
+    ours, theirs = multiprocessing.Pipe()
+    context = multiprocessing.get_context("fork")
+    context.Process(target=ping_until_stopped, args=(theirs,), daemon=True).start()
+    check.check(conn, measure=True)
+    ours.send("stop")
+    return ours.recv()
+
+
 def measure(server: Server, folder: Path, size: int) -> tuple[bool, float, float]:
     """Return whether no step is too long, the CPU time of a check in ms, and its memory in MB."""
     with contextlib.closing(queues.TimedConnection(server)) as conn:
         fill(conn, size)
-        conn.steps, before = [], time.process_time()
+        wait_ms = measure_longest_wait(server, conn)
+        name = f"check of {size:,}: longest wait of another client"
+        passed = check_at_most(name, wait_ms, conn.step_limit, "ms")
+        before = 1000 * time.process_time() + queues.server_ms(server)
         with check.open_check_session(conn, measure=True) as checked:
-            cost = 1000 * (time.process_time() - before) + sum(conn.steps)
-            passed = queues.check_longest_step(f"check of {size:,}", conn)
+            cost = 1000 * time.process_time() + queues.server_ms(server) - before
             conn.steps = []
             plan = repair_plan.plan_repair(checked.report.problems, repair_plan.RepairChoices())
             with UndoFile(folder / f"repair-{size}") as export:

@@ -5,6 +5,7 @@ import re
 VARYING = {
     r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?(?:Z| UTC)?|\d{8}T\d{6}Z": "TIME",
     r"127\.0\.0\.1:\d{4,5}": "127.0.0.1:PORT",
+    r"(?<=\d) +\d+(?:\.\d+)?m?s(?= +\d+%$)": "           Ns",  # worker time, aligned right
     r"port: \d+": "port: PORT",
     r"\b\d+[sm] to (?=\d+[sm] ago)": "",  # a range, if the ages happen to round differently
     r"\b\d+(?:\.\d+)?(?:ms|s|m)\b(?= ago|[.)]|$)": "Ns",

@@ -181,7 +181,7 @@ def read_fields(
     """
     for batch, reply_bytes in _measure_batches(link, ids, queue.key, names):
         command_name = "HMGET" if names else "HGETALL"
-        commands = [(command_name, queue.key(job), *names) for job in batch]
+        commands: list[Command] = [(command_name, queue.key(job), *names) for job in batch]
         replies = map(check_reply, commands, budget.send(link, commands, reply_bytes))
         hashes = (_parse_fields(reply, names) for reply in replies)
         yield [RawJob(job, fields) for job, fields in zip(batch, hashes, strict=True) if fields]
