@@ -120,7 +120,7 @@ def test_a_read_that_meets_a_flush_never_replaces_a_good_copy(server, app, tmp_p
 
 
 class CountingLink(RedisConnection):
-    round_trips = 0
+    read_trips = 0
     settings_reads = 0
 
     def call_all(self, commands):
@@ -128,7 +128,7 @@ class CountingLink(RedisConnection):
             # The client limits are read once per connection, before its first large reply.
             self.settings_reads += 1
         elif commands and commands[0][0] != "INFO":  # that depends on the time
-            self.round_trips += 1
+            self.read_trips += 1
         return super().call_all(commands)
 
 
@@ -143,7 +143,7 @@ def test_more_queues_take_no_more_round_trips(server, app):
             follower.read(masters)
             for queue in names:
                 app(f"await addFlow('{queue.name}'); await add('{queue.name}', {{ delay: 1e7 }});")
-            conn.round_trips = 0
+            conn.read_trips = 0
             rereader = ChangeReader(new_block, lambda _block: None, pytest.fail)
             with rereader.relatives:
                 batches = follower.read(masters)
@@ -161,7 +161,7 @@ def test_more_queues_take_no_more_round_trips(server, app):
             ]
             assert len(read) == 6 * len(names)
             assert conn.settings_reads <= 1
-            return conn.round_trips
+            return conn.read_trips
 
     def new_block(queue):
         return JournalBlock(queue.prefix, queue.name, 0, 0)
