@@ -87,6 +87,11 @@ class Takeover:
     def pod(self):
         return self.applying.get("pod", POD)
 
+    def has_new_pod(self):
+        """List the pods, because none exists between the old pod and its replacement."""
+        pods = self.applying.get("pods", f"--field-selector=metadata.name={POD}")["items"]
+        return any(len(pod["spec"]["containers"]) == 2 for pod in pods)
+
     def redis(self, *args):
         login = ("--no-auth-warning", "-a", PASSWORD) if self.case.old.password else ()
         return self.applying.redis(*login, *args)
@@ -195,7 +200,7 @@ def test_it_is_taken_over_or_refused_with_advice_that_works(
         else:
             takeover.through_git()
 
-        wait_until(lambda: len(takeover.pod()["spec"]["containers"]) == 2, "the new pod", every=1)
+        wait_until(takeover.has_new_pod, "the new pod", every=1)
         cluster.wait_ready(namespace, POD)
         client.wait_flowing(time.time())
         assert client.lost(POD) == set()
