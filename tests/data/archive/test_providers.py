@@ -304,16 +304,16 @@ def test_a_web_identity_gets_a_role_behind_a_private_ca(tmp_path):
             ("s3", "AWS_ENDPOINT_URL", url)
             for url in (
                 "", "127.0.0.1:1", "localhost", "http://", "http:/127.0.0.1", "htp://127.0.0.1",
-                '"http://127.0.0.1:1"', "http://127.0.0.1:1 ", "http://127.0.0.1:1\r",
+                '"http://127.0.0.1:1', "http://127.0.0.1:1 #", "http://127.0.0.1\r:1", " ",
                 "http://127.0.0.1:99999", "http://127.0.0.300", "http://a:secret@127.0.0.1",
             )
         ),
         ("s3", "AWS_ENDPOINT_URL_S3", ""),
         ("s3", "AWS_ACCESS_KEY_ID", ""),
-        ("s3", "AWS_ACCESS_KEY_ID", "secret\n"),
+        ("s3", "AWS_ACCESS_KEY_ID", "secret\nx"),
         ("s3", "AWS_SECRET_ACCESS_KEY", ""),
-        ("s3", "AWS_SESSION_TOKEN", "secret\r"),
-        ("s3", "AWS_REGION", "us-east-1\r"),
+        ("s3", "AWS_SESSION_TOKEN", "secret\rx"),
+        ("s3", "AWS_REGION", "us-east-1,"),
         ("az", "AZURE_STORAGE_ENDPOINT", "127.0.0.1:1"),
         ("az", "AZURE_STORAGE_ACCOUNT", ""),
         ("az", "AZURE_STORAGE_KEY", "secret"),

@@ -1,7 +1,8 @@
 """Resolves a bucket's endpoint, region, CA and credentials with AWS CLI precedence.
 
-obstore reads the AWS_… variables, web identity tokens and the container and instance roles itself.
-This module adds what it lacks: profiles, and a private certificate authority.
+obstore reads the literal AWS_… variables, web identity tokens and the container and instance roles
+itself. This module overrides the variables with their parsed values, and adds profiles and a
+private certificate authority.
 """
 
 import configparser
@@ -19,11 +20,17 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from sturdis.data.archive.stores.bucket_settings import (
+    AWS_ENDPOINT_ENV_VARS,
+    AWS_KEY_ENV_VARS,
     SettingsError,
     check_endpoint,
     check_variables,
+    reading_variables,
 )
-from sturdis.data.archive.stores.s3_addressing import find_bucket_endpoint
+from sturdis.data.archive.stores.s3_addressing import (
+    find_bucket_endpoint,
+    read_virtual_hosted_switch,
+)
 
 if TYPE_CHECKING:
     from obstore.store import S3Credential
@@ -34,7 +41,6 @@ PROCESS_TIMEOUT_SECONDS = 60.0
 DEFAULT_REGION = "us-east-1"
 """The region that obstore assumes if none is configured."""
 
-_ENDPOINT_ENV_VARS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _CREDENTIAL_ENV_VARS = ("AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE")
 _WEB_IDENTITY_KEYS = ("web_identity_token_file", "role_arn", "role_session_name")
 
@@ -54,6 +60,7 @@ class AwsSettings:
     """The region that requests are signed for."""
     bucket_endpoint: str = ""
     """The endpoint including the bucket, if requests to `endpoint` are virtual-hosted."""
+    sends_checksum: bool = True
 
 
 def load_settings(environ: Mapping[str, str], bucket: str = "") -> AwsSettings:
@@ -62,25 +69,40 @@ def load_settings(environ: Mapping[str, str], bucket: str = "") -> AwsSettings:
     Raises:
         SettingsError: The profile or the CA file is missing or cannot be read.
     """
+    with reading_variables(environ, "s3") as variables:
+        return _build_settings(variables, environ, bucket)
+
+
+def _build_settings(
+    environ: Mapping[str, str], literal: Mapping[str, str], bucket: str
+) -> AwsSettings:
+    """Build the settings from the parsed variables. `literal` has those that obstore reads."""
     check_variables(environ, "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
     name = environ.get("AWS_PROFILE") or environ.get("AWS_DEFAULT_PROFILE")
     has_credentials = any(map(environ.get, _CREDENTIAL_ENV_VARS))
     # If the environment has credentials, the default profile may be for another provider.
     profile = {} if has_credentials and not name else _read_profile(environ, name)
-    config: dict[str, str] = {}
     endpoint = ""
     if variable := next(
-        (candidate for candidate in _ENDPOINT_ENV_VARS if candidate in environ), None
+        (candidate for candidate in AWS_ENDPOINT_ENV_VARS if candidate in environ), None
     ):
         check_variables(environ, variable)
         endpoint = check_endpoint(variable, environ[variable])
     if not endpoint and (endpoint := _profile_endpoint(profile)):
-        config["endpoint"] = check_endpoint("endpoint_url of the profile", endpoint)
-    if bucket_endpoint := bucket and find_bucket_endpoint(environ, endpoint, bucket):
-        config |= {"endpoint": bucket_endpoint, "virtual_hosted_style_request": "true"}
-        if variable == "AWS_ENDPOINT_URL_S3":  # obstore prefers it to `endpoint`
-            config["aws_endpoint_url_s3"] = bucket_endpoint
-    config |= _resolve_region(environ, profile, has_endpoint=bool(endpoint))
+        check_endpoint("endpoint_url of the profile", endpoint)
+    bucket_endpoint = bucket and find_bucket_endpoint(environ, endpoint, bucket)
+    is_virtual_hosted = bucket_endpoint or read_virtual_hosted_switch(environ)
+    region = _resolve_region(environ, profile, has_endpoint=bool(endpoint))
+    config = {
+        "region": region,
+        "virtual_hosted_style_request": "true" if is_virtual_hosted else "false",
+    }
+    if endpoint:
+        config["endpoint"] = bucket_endpoint or endpoint
+        if "AWS_ENDPOINT_URL_S3" in literal:  # obstore prefers it to `endpoint`
+            config["aws_endpoint_url_s3"] = config["endpoint"]
+    if token_file := environ.get("AWS_WEB_IDENTITY_TOKEN_FILE"):
+        config["web_identity_token_file"] = token_file
     if environ.get("AWS_SESSION_TOKEN"):
         check_variables(environ, "AWS_SESSION_TOKEN")
     credentials = None
@@ -88,8 +110,10 @@ def load_settings(environ: Mapping[str, str], bucket: str = "") -> AwsSettings:
         config |= {key: profile[key] for key in _WEB_IDENTITY_KEYS if key in profile}
     elif not has_credentials:
         credentials = _make_credential_provider(name or "default", profile)
+    if not credentials and any(environ.get(key) != literal.get(key) for key in AWS_KEY_ENV_VARS):
+        credentials = _make_key_provider(environ)
     ca = _read_ca(environ.get("AWS_CA_BUNDLE") or profile.get("ca_bundle"))
-    region = config.get("region") or environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION")
+    checksum_mode = environ.get("AWS_REQUEST_CHECKSUM_CALCULATION", "")
     allow_http = endpoint.startswith("http://")
     return AwsSettings(
         config=config,
@@ -97,15 +121,25 @@ def load_settings(environ: Mapping[str, str], bucket: str = "") -> AwsSettings:
         ca=ca,
         credentials=credentials,
         endpoint=endpoint,
-        region=region or DEFAULT_REGION,
+        region=region,
         bucket_endpoint=bucket_endpoint,
+        sends_checksum=checksum_mode.lower() != "when_required",
     )
+
+
+def _make_key_provider(environ: Mapping[str, str]) -> "Callable[[], S3Credential]":
+    """Return the keys as a provider, to which obstore does not add the environment's token."""
+    key_id, secret, token = map(environ.get, AWS_KEY_ENV_VARS)
+    if not (key_id and secret):
+        raise SettingsError(
+            "the credentials are incomplete", "set both AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+        )
+    return _Credentials(key_id, secret, token or None).to_obstore
 
 
 def _resolve_region(
     environ: Mapping[str, str], profile: Mapping[str, str], *, has_endpoint: bool
-) -> dict[str, str]:
-    """Return an explicit region setting if obstore would otherwise use the wrong region."""
+) -> str:
     env_region = environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION")
     region = env_region or profile.get("region", "")
     if not re.fullmatch(r"[\w.-]*", region, re.ASCII):
@@ -114,8 +148,7 @@ def _resolve_region(
         )
     if not region and not has_endpoint:  # it becomes part of Amazon's host name
         check_variables(environ, "AWS_REGION", "AWS_DEFAULT_REGION")
-    is_read = environ.get("AWS_REGION", env_region) == region
-    return {"region": region} if region and not is_read else {}
+    return region or DEFAULT_REGION
 
 
 def _read_profile(environ: Mapping[str, str], name: str | None) -> dict[str, str]:

@@ -7,23 +7,26 @@ support for the `az` CLI's variables, including the connection string shown in t
 import base64
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, cast
 
 from obstore.store import AzureStore as Container
 
 from sturdis.data.archive.stores.bucket_settings import (
+    AZURE_CONNECTION_ENV_VAR,
+    OWN_PREFIX,
     SettingsError,
     check_endpoint,
     check_variables,
+    reading_variables,
 )
 from sturdis.data.archive.stores.bucket_store import BucketStore
 from sturdis.data.archive.stores.failures import StorageProvider
 
 if TYPE_CHECKING:
-    from obstore.store import AzureConfig, ClientConfig, RetryConfig
+    from obstore.store import AzureConfig, AzureCredential, ClientConfig, RetryConfig
 
-CONNECTION_STRING_ENV_VAR = "AZURE_STORAGE_CONNECTION_STRING"
+CONNECTION_STRING_ENV_VAR = AZURE_CONNECTION_ENV_VAR
 
 _SETTINGS = {
     "account_name": ("AccountName", "AZURE_STORAGE_ACCOUNT", "AZURE_STORAGE_ACCOUNT_NAME"),
@@ -49,13 +52,24 @@ class AzureStore(BucketStore):
     def _open(self, options: "ClientConfig", retries: "RetryConfig") -> Container:
         config = load_settings(os.environ)
         options["allow_http"] = config.get("endpoint", "").startswith("http://")
+        has_own_variables = any(name.startswith(f"{OWN_PREFIX}AZURE_") for name in os.environ)
         return Container(
             self._name,
             prefix=self._prefix or None,
             config=cast("AzureConfig", config),
             client_options=options,
             retry_config=retries,
+            credential_provider=_make_credential_provider(config) if has_own_variables else None,
         )
+
+
+def _make_credential_provider(config: Mapping[str, str]) -> "Callable[[], AzureCredential] | None":
+    """Return the key as a provider, which obstore prefers to the application's variables."""
+    if key := config.get("account_key"):
+        return lambda: {"access_key": key, "expires_at": None}
+    if token := config.get("sas_key"):
+        return lambda: {"sas_token": token, "expires_at": None}
+    return None
 
 
 def load_settings(environ: Mapping[str, str]) -> dict[str, str]:
@@ -64,6 +78,14 @@ def load_settings(environ: Mapping[str, str]) -> dict[str, str]:
     Raises:
         SettingsError: The account name is missing, or a value is invalid.
     """
+    with reading_variables(environ, "az") as variables:
+        config = _build_settings(variables)
+    if environ.keys() & _SETTINGS["endpoint"]:  # obstore would use the application's endpoint
+        config.setdefault("endpoint", f"https://{config['account_name']}.blob.core.windows.net")
+    return config
+
+
+def _build_settings(environ: Mapping[str, str]) -> dict[str, str]:
     check_variables(environ, CONNECTION_STRING_ENV_VAR)
     pairs = (part.partition("=") for part in environ.get(CONNECTION_STRING_ENV_VAR, "").split(";"))
     fields = {key.strip().lower(): value.strip() for key, _equals, value in pairs}

@@ -9,24 +9,34 @@ import json
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from obstore import exceptions
 from obstore.store import GCSStore
 
 from sturdis.data.archive.stores import contract, store
-from sturdis.data.archive.stores.bucket_settings import SettingsError, check_variables
+from sturdis.data.archive.stores.bucket_settings import (
+    SettingsError,
+    check_variables,
+    reading_variables,
+)
 from sturdis.data.archive.stores.bucket_store import BucketStore
 from sturdis.data.archive.stores.failures import StorageProvider
+from sturdis.text.env_values import parse_boolean, read_variable
 
 if TYPE_CHECKING:
-    from obstore.store import ClientConfig, RetryConfig
+    from obstore.store import ClientConfig, GCSConfig, RetryConfig
 
 _CREDENTIALS_HINT = (
     "GOOGLE_APPLICATION_CREDENTIALS, GOOGLE_SERVICE_ACCOUNT_KEY or the workload identity"
 )
 
 _KEY_FILE_ENV_VARS = ("GOOGLE_SERVICE_ACCOUNT", "GOOGLE_APPLICATION_CREDENTIALS")
+_SETTINGS = {
+    "GOOGLE_APPLICATION_CREDENTIALS": "application_credentials",
+    "GOOGLE_SERVICE_ACCOUNT": "service_account",
+    "GOOGLE_SERVICE_ACCOUNT_KEY": "service_account_key",
+}
 _GCLOUD_LOGIN_FILE = "~/.config/gcloud/application_default_credentials.json"
 
 _UNSUPPORTED_CREDENTIALS = {
@@ -46,17 +56,33 @@ class _BaseGoogleStore(BucketStore):
     )
 
     def _open(self, options: "ClientConfig", retries: "RetryConfig") -> GCSStore:
-        check_variables(os.environ, "GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT")
-        options["allow_http"] = os.environ.get("GOOGLE_ALLOW_HTTP") == "true"  # for a local proxy
-        try:
-            return GCSStore(
-                self._name,
-                prefix=self._prefix or None,
-                client_options=options,
-                retry_config=retries,
+        with reading_variables(os.environ, "gs") as variables:
+            check_variables(variables, *_KEY_FILE_ENV_VARS)
+            options["allow_http"] = bool(
+                read_variable(variables, "GOOGLE_ALLOW_HTTP", parse_boolean)
             )
-        except exceptions.BaseError:  # it may quote the key
-            raise _credentials_error(os.environ) from None
+            try:
+                return GCSStore(
+                    self._name,
+                    prefix=self._prefix or None,
+                    config=_build_config(variables),
+                    client_options=options,
+                    retry_config=retries,
+                )
+            except exceptions.BaseError:  # it may quote the key
+                raise _credentials_error(variables) from None
+
+
+def _build_config(variables: Mapping[str, str]) -> "GCSConfig":
+    # obstore reads these two itself, and only a value of the same kind overrides them.
+    for name in ("GOOGLE_SERVICE_ACCOUNT", "GOOGLE_SERVICE_ACCOUNT_KEY"):
+        if name in os.environ and name not in variables:
+            raise SettingsError(
+                "the application's service account would be used instead of the one for Sturdis",
+                f"pass the service account for Sturdis in {name} instead",
+            )
+    config = {key: variables[name] for name, key in _SETTINGS.items() if name in variables}
+    return cast("GCSConfig", config)
 
 
 def _credentials_error(environ: Mapping[str, str]) -> SettingsError:

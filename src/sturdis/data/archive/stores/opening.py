@@ -30,7 +30,7 @@ def open_store(address: str, key_files: Sequence[str] = ()) -> Store:
     Raises:
         UsageError: `usage.store` or `usage.key`.
     """
-    store = _open_plain(address)
+    store = open_unencrypted_store(address)
     encryption_keys = keys.load(os.environ)
     if encryption_keys is None and key_files:
         encryption_keys = keys.load({keys.KEY_FILE_ENV_VAR: os.pathsep.join(key_files)})
@@ -42,7 +42,8 @@ def open_store(address: str, key_files: Sequence[str] = ()) -> Store:
     return EncryptedStore(store, encryption_keys)
 
 
-def _open_plain(address: str) -> Store:
+def open_unencrypted_store(address: str) -> Store:
+    """Open a store without its encryption keys, or raise `UsageError` (`usage.store`)."""
     if address and not _SCHEME_PATTERN.match(address):
         return _open_folder(os.path.abspath(os.path.expanduser(address)))  # noqa: PTH100, PTH111
     try:

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from urllib.parse import urlsplit
 
 from sturdis.data.archive.stores.bucket_settings import SettingsError
+from sturdis.text.env_values import BOOLEANS
 
 VIRTUAL_HOSTED_ENV_VAR = "AWS_VIRTUAL_HOSTED_STYLE_REQUEST"
 
@@ -18,10 +19,6 @@ VIRTUAL_HOSTED_SERVICES = (
     "fly.storage.tigris.dev",
 )
 """The endpoints of Railway and Tigris, which expect the bucket in the host name."""
-
-# The spellings that obstore accepts.
-_TRUE_VALUES = ("true", "1", "on", "yes", "y")
-_FALSE_VALUES = ("false", "0", "off", "no", "n")
 
 
 def find_bucket_endpoint(environ: Mapping[str, str], endpoint: str, bucket: str) -> str:
@@ -47,14 +44,21 @@ def find_bucket_endpoint(environ: Mapping[str, str], endpoint: str, bucket: str)
     return url._replace(netloc=f"{bucket}.{url.netloc}").geturl()
 
 
+def read_virtual_hosted_switch(environ: Mapping[str, str]) -> bool | None:
+    """Return `VIRTUAL_HOSTED_ENV_VAR`, or None if it is unset. Raise `SettingsError` if invalid."""
+    if (value := environ.get(VIRTUAL_HOSTED_ENV_VAR)) is None:
+        return None
+    if value.lower() not in BOOLEANS:
+        raise SettingsError(
+            f"{VIRTUAL_HOSTED_ENV_VAR} is neither true nor false",
+            f"set {VIRTUAL_HOSTED_ENV_VAR} to true or false, or unset it",
+        )
+    return BOOLEANS[value.lower()]
+
+
 def _is_virtual_hosted(environ: Mapping[str, str], host: str, bucket: str) -> bool:
-    if (value := environ.get(VIRTUAL_HOSTED_ENV_VAR)) is not None:
-        if value.lower() not in (*_TRUE_VALUES, *_FALSE_VALUES):
-            raise SettingsError(
-                f"{VIRTUAL_HOSTED_ENV_VAR} is neither true nor false",
-                f"set {VIRTUAL_HOSTED_ENV_VAR} to true or false, or unset it",
-            )
-        return value.lower() in _TRUE_VALUES
+    if (is_enabled := read_virtual_hosted_switch(environ)) is not None:
+        return is_enabled
     # Applications use this variable too, so a value that does not apply is not an error.
     style = environ.get(URL_STYLE_ENV_VAR, "").lower()
     if style.startswith("path") or _is_ip_address(host):

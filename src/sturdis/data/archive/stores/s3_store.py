@@ -2,14 +2,15 @@
 
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, cast
 
 from obstore import exceptions
 from obstore.store import S3Store as Bucket
 
 from sturdis.data.archive.stores import aws, store
-from sturdis.data.archive.stores.bucket_settings import SettingsError
+from sturdis.data.archive.stores.bucket_settings import SettingsError, rename_variables
 from sturdis.data.archive.stores.bucket_store import (
     READ_TIMEOUT_SECONDS,
     BucketStore,
@@ -46,8 +47,7 @@ class S3Store(BucketStore):
         self._settings: aws.AwsSettings | None = None
         self._credentials_error = ""
         """The error from loading profile credentials, which obstore reports as a generic denial."""
-        checksum_mode = os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION", "")
-        self._sends_checksum = checksum_mode.lower() != "when_required"
+        self._sends_checksum = True
         super().__init__(bucket, prefix, silence=silence)
 
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
@@ -85,7 +85,9 @@ class S3Store(BucketStore):
         self._clients = {}
 
     def _open(self, options: "ClientConfig", retries: "RetryConfig") -> Bucket:
-        settings = self._settings = self._settings or aws.load_settings(os.environ, self._name)
+        if (settings := self._settings) is None:
+            settings = self._settings = aws.load_settings(os.environ, self._name)
+            self._sends_checksum = settings.sends_checksum
         options["allow_http"] = settings.allow_http
         if settings.ca is not None:
             options["root_certificate"] = settings.ca
@@ -115,6 +117,15 @@ class S3Store(BucketStore):
                 raise
 
         return provide
+
+    @contextmanager
+    def _translate_errors(self, name: str) -> Iterator[None]:
+        try:
+            with super()._translate_errors(name):
+                yield
+        except ArchiveError as error:
+            error.do = rename_variables(error.do, os.environ, "s3")
+            raise
 
     def _failure(self, error: Exception) -> ArchiveError:
         if self._settings is None or not _WRONG_REGION_PATTERN.search(str(error)):
