@@ -3,6 +3,8 @@
 import os
 from contextlib import ExitStack
 
+from sturdis.text.env_values import BOOLEANS, unwrap
+
 DEBUG_ENV_VAR = "STURDIS_DEBUG"
 
 LOG_FORMAT = "%(asctime)s.%(msecs)03dZ DEBUG %(name)s: %(message)s"
@@ -13,7 +15,8 @@ _cleanup_stacks: list[ExitStack] = []
 
 def is_requested() -> bool:
     """Return whether debug logging is requested through the environment."""
-    return os.environ.get(DEBUG_ENV_VAR, "").strip().lower() not in ("", "0", "false", "no", "off")
+    value = unwrap(os.environ.get(DEBUG_ENV_VAR, "")).lower()
+    return BOOLEANS.get(value, bool(value))
 
 
 def is_enabled() -> bool:

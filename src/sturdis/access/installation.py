@@ -8,12 +8,13 @@ from pathlib import Path
 from typing import Any
 
 from sturdis.model.commands import shell_command
+from sturdis.text.env_values import read_variable, unwrap
 from sturdis.text.invocation import COMMAND_ENV_VAR
 
 
 def get_launch_command() -> str:
     """Return the shell command that starts Sturdis."""
-    if configured := os.environ.get(COMMAND_ENV_VAR):
+    if configured := read_variable(os.environ, COMMAND_ENV_VAR, _parse_command):
         return configured
     if runner := _detect_runner(sys.prefix):
         return shell_command(*runner, _get_package_specifier(), "sturdis")
@@ -23,6 +24,13 @@ def get_launch_command() -> str:
         return "sturdis" if on_path else shell_command(sys.executable, "-m", "sturdis")
     # Another version may be on PATH. The user chose this one by starting it with its path.
     return "sturdis" if on_path and Path(on_path).samefile(script) else shell_command(script)
+
+
+def _parse_command(value: str) -> str:
+    """Remove the quotes around a shell command, unless it is a single path that may need them."""
+    command = unwrap(value)
+    is_single_path = re.fullmatch(r"[/.$](?!.* [/-]).*/[^ /]+", command)
+    return value.strip() if is_single_path else command
 
 
 def _get_path_without_venv() -> str:

@@ -16,6 +16,7 @@ from sturdis.cli.shared.help import SturdisGroup
 from sturdis.cli.shared.options import (
     ClusterOptions,
     Command,
+    EnvironmentOption,
     cluster_options,
     json_option,
     spec_option,
@@ -70,7 +71,8 @@ _TARGET_OPTIONS: "tuple[Callable[[Any], Any], ...]" = (
     click.option(
         "--hooks",
         metavar="FILE",
-        envvar="STURDIS_DRILL_HOOKS",
+        cls=EnvironmentOption,
+        envvar=["STURDIS_DRILL_HOOKS"],
         help="YAML file with the commands that control the cluster's nodes "
         "(default: $STURDIS_DRILL_HOOKS).",
     ),

@@ -1,6 +1,7 @@
 """Resolve a command's target: a Redis URL, a local server or a Kubernetes deployment."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from urllib.parse import quote
 
@@ -24,6 +25,16 @@ from sturdis.model.address import (
 )
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.spec import Spec
+from sturdis.text.env_values import (
+    BOOLEANS,
+    UNEXPANDED_REASON,
+    has_reference,
+    is_set,
+    parse_boolean,
+    parse_text,
+    read_variable,
+    unwrap,
+)
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -252,7 +263,7 @@ def resolve_target(
         request = replace(request, address=address_text)
     if origin in APPLICATION_ENV_VARS:
         request = replace(request, address=address_text)  # suggested commands may change data
-    if address_text is None and environ.get(BACKUP_ENV_VAR) and find_server_env_var(environ):
+    if address_text is None and is_set(environ, BACKUP_ENV_VAR) and find_server_env_var(environ):
         # Without an address, a suggested `doctor` would use the environment's server.
         request = replace(request, address=str(address))
     env_server = None if is_dotenv or address_text is None else find_env_server(environ)
@@ -275,9 +286,8 @@ def resolve_target(
     commands = _build_suggested_commands(request, replace(address, password=url_password))
     master_name = (
         request.master_name
-        or variables.get(OWN_MASTER_NAME_ENV_VAR)
-        or environ.get(MASTER_NAME_ENV_VAR)
-        or None
+        or _read_text(variables, OWN_MASTER_NAME_ENV_VAR)
+        or read_variable(environ, MASTER_NAME_ENV_VAR, unwrap)
     )
     return ResolvedTarget(
         address=address,
@@ -296,7 +306,7 @@ def find_server_env_var(environ: Mapping[str, str]) -> str | None:
     """Return the name of the variable that specifies the environment's server, if any."""
     if TARGET_ENV_VAR in environ:
         return TARGET_ENV_VAR
-    return next(filter(environ.get, APPLICATION_ENV_VARS), None)
+    return next((name for name in APPLICATION_ENV_VARS if is_set(environ, name)), None)
 
 
 def find_env_server(environ: Mapping[str, str]) -> Address | None:
@@ -314,7 +324,7 @@ def find_env_server(environ: Mapping[str, str]) -> Address | None:
 
 def _has_separate_password(origin: str, environ: Mapping[str, str]) -> bool:
     return bool(
-        environ.get(PASSWORD_FILE_ENV_VAR)
+        is_set(environ, PASSWORD_FILE_ENV_VAR)
         or (origin in APPLICATION_ENV_VARS and environ.get(APP_PASSWORD_ENV_VAR))
     )
 
@@ -328,13 +338,29 @@ def is_env_server(address: Address, env_server: Address) -> bool:
     )
 
 
+def _read_text(environ: Mapping[str, str], name: str) -> str | None:
+    return read_variable(environ, name, parse_text, code="usage.address")
+
+
+@contextmanager
+def _explaining_references(*values: str) -> Iterator[None]:
+    """Report an unexpanded reference as the cause of an invalid address."""
+    try:
+        yield
+    except UsageError as error:
+        if any(has_reference(unwrap(value)) for value in values):
+            error.why = UNEXPANDED_REASON
+        raise
+
+
 def _parse_address(text: str, origin: str, environ: Mapping[str, str]) -> Address:
-    address = addresses.parse(text, origin="" if origin == ORIGIN_COMMAND_LINE else origin)
+    with _explaining_references(text):
+        address = addresses.parse(text, origin="" if origin == ORIGIN_COMMAND_LINE else origin)
     if origin == HOST_ENV_VAR:
         return _apply_env_vars(address, environ)
-    user = environ.get(USER_ENV_VAR, "").strip().strip("'\"")
     has_login = address.username or address.password
-    if origin == URL_ENV_VAR and user and not has_login and _has_separate_password(origin, environ):
+    needs_user = origin == URL_ENV_VAR and not has_login and _has_separate_password(origin, environ)
+    if needs_user and (user := _read_text(environ, USER_ENV_VAR)):
         return replace(address, username=user, username_offered=True)
     return address
 
@@ -366,7 +392,7 @@ def _offer_password(address: Address, password: str | None) -> Address:
 def _select_password_file(
     address: Address, origin: str, request: TargetRequest, variables: Mapping[str, str]
 ) -> str | None:
-    path = variables.get(PASSWORD_FILE_ENV_VAR)
+    path = _read_text(variables, PASSWORD_FILE_ENV_VAR)
     if not path or request.password is not None:
         return None
     if address.password is None:
@@ -383,10 +409,10 @@ def _select_password_file(
 
 def _apply_tls_env_vars(address: Address, options: Tls, variables: Mapping[str, str]) -> Address:
     """Apply the TLS options, which take precedence over the variables that they conflict with."""
-    ca, cert, key, server_name, insecure = (variables.get(name) or None for name in _TLS_ENV_VARS)
-    is_insecure = BOOLEAN_ENV_VALUES.get((insecure or "").strip().lower())
-    if is_insecure is None:
-        raise _invalid_env_var_error(TLS_INSECURE_ENV_VAR, "true or false")
+    ca, cert, key, server_name, _insecure = (_read_text(variables, name) for name in _TLS_ENV_VARS)
+    is_insecure = bool(
+        read_variable(variables, TLS_INSECURE_ENV_VAR, parse_boolean, code="usage.address")
+    )
     tls = options
     if tls.ca is None and not tls.insecure:
         tls = replace(tls, ca=ca, insecure=is_insecure)
@@ -403,17 +429,14 @@ def _apply_tls_env_vars(address: Address, options: Tls, variables: Mapping[str, 
         raise
 
 
-BOOLEAN_ENV_VALUES = dict.fromkeys(("true", "1", "yes", "on", "{}"), True) | dict.fromkeys(
-    ("false", "0", "no", "off", ""), False
-)
+BOOLEAN_ENV_VALUES = BOOLEANS | {"{}": True, "": False}
 """Accepted REDIS_TLS values and their boolean meanings."""
 
 
 def _apply_env_vars(address: Address, environ: Mapping[str, str]) -> Address:
     """Fill in the user, TLS and database from the environment, unless the address sets them."""
     user, tls, db = (
-        environ.get(name, "").strip().strip("'\"")
-        for name in (USER_ENV_VAR, TLS_ENV_VAR, DB_ENV_VAR)
+        _read_text(environ, name) or "" for name in (USER_ENV_VAR, TLS_ENV_VAR, DB_ENV_VAR)
     )
     if tls.lower() not in BOOLEAN_ENV_VALUES:
         raise _invalid_env_var_error(TLS_ENV_VAR, "true or false")
@@ -427,7 +450,7 @@ def _apply_env_vars(address: Address, environ: Mapping[str, str]) -> Address:
 
 
 def _apply_provider(address: Address, environ: Mapping[str, str]) -> Address:
-    key = environ.get(providers.PROVIDER_ENV_VAR, "").strip().lower()
+    key = (_read_text(environ, providers.PROVIDER_ENV_VAR) or "").lower()
     if key and key not in providers.PROVIDERS_BY_KEY:
         raise _invalid_env_var_error(
             providers.PROVIDER_ENV_VAR, f"one of {', '.join(providers.PROVIDERS_BY_KEY)}"
@@ -452,14 +475,15 @@ def _select_address(
         return request.address, ORIGIN_COMMAND_LINE
     if TARGET_ENV_VAR in environ and _find_inherited_server(environ, local_servers) is None:
         return environ[TARGET_ENV_VAR], TARGET_ENV_VAR
-    usable = [name for name in _get_fallback_env_vars(request) if environ.get(name)]
+    usable = [name for name in _get_fallback_env_vars(request) if is_set(environ, name)]
     skips_local_servers = request.prefers_env and TARGET_ENV_VAR not in environ
     if not usable or (local_servers and not skips_local_servers):
         return None, ORIGIN_LOCAL_SERVER
     if usable[0] == HOST_ENV_VAR:
         host = environ[HOST_ENV_VAR]
         port = environ.get(PORT_ENV_VAR, "")
-        return addresses.from_host_and_port(host, port), HOST_ENV_VAR
+        with _explaining_references(host, port):
+            return addresses.from_host_and_port(host, port), HOST_ENV_VAR
     return environ[usable[0]], usable[0]
 
 
@@ -573,7 +597,7 @@ def _select_local_server(
 def _no_target_error(request: TargetRequest, environ: Mapping[str, str]) -> TargetError:
     what = "no Redis address was given"
     add_address = f"add the address to the command, such as {EXAMPLE_URL}, or set {TARGET_ENV_VAR}"
-    unused = [name for name in APPLICATION_ENV_VARS if environ.get(name)]
+    unused = [name for name in APPLICATION_ENV_VARS if is_set(environ, name)]
     if request.dotenv:
         unused.append(f"the address in {request.dotenv}")
     if unused or URL_ENV_VAR not in _get_fallback_env_vars(request):

@@ -16,6 +16,7 @@ from sturdis.data.archive.lease import Lease
 from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.preflight import predict_mode
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.health.watch.state import StateFolder, WatchState
 from tests.support.archives import SETTINGS, archiving
 from tests.support.faults import url_of
 from tests.support.running import SERVERS, sturdis
@@ -139,7 +140,8 @@ def test_refuses_a_location_that_is_taken(server, tmp_path, content):
         ("STURDIS_IGNORE", "'open"),
         ("STURDIS_BACKUP", ""),
         ("PORT", "http"),
-        ("STURDIS_BACKUP", "'./backup'"),
+        ("STURDIS_BACKUP", "'./backup"),
+        ("STURDIS_KEEP", "3m"),
     ],
 )
 def test_invalid_variable_is_named_before_anything_starts(tmp_path, name, value):
@@ -154,6 +156,14 @@ def test_invalid_variable_is_named_before_anything_starts(tmp_path, name, value)
     assert not (tmp_path / "backup").exists()
 
 
+def test_refuses_the_state_directory_of_another_server(server, tmp_path):
+    with StateFolder(tmp_path / "state") as folder:
+        folder.save(WatchState("redis://other:6379"))
+        rows = check(server, tmp_path, STURDIS_STATE=str(folder.path))
+    assert list_failures(rows) == {"Alert state"}
+    assert "local directory" in rows["Storage"]["detail"]
+
+
 def test_every_option_has_a_variable():
     names = {option.name for option in command.params if isinstance(option, EnvironmentOption)}
     assert names == set(ProtectOptions.__dataclass_fields__)
@@ -165,6 +175,7 @@ def test_every_option_has_a_variable():
         (None, math.inf),
         ((None, None), math.inf),
         ((DAY, None), math.inf),
+        ((DAY, 180), math.inf),
         ((DAY, 90 * DAY), 90 * DAY),
     ],
 )

@@ -22,6 +22,7 @@ from sturdis.access.kubernetes.kubeconfig_entries import (
 )
 from sturdis.errors import ClusterError
 from sturdis.model.commands import shell_command
+from sturdis.text.env_values import read_variable, unwrap
 from sturdis.text.logs import Logger
 
 if TYPE_CHECKING:
@@ -141,7 +142,7 @@ def kubeconfig_error(why: str) -> ClusterError:
 
 
 def _find_config_files() -> list[Path]:
-    env_value = os.environ.get(KUBECONFIG_ENV_VAR, "")
+    env_value = read_variable(os.environ, KUBECONFIG_ENV_VAR, unwrap) or ""
     paths = [Path(part) for part in env_value.split(os.pathsep) if part] or [
         Path(DEFAULT_KUBECONFIG_PATH).expanduser()
     ]
@@ -160,7 +161,7 @@ def _exists(path: Path) -> bool:
 
 
 def _configured_path() -> str:
-    return os.environ.get(KUBECONFIG_ENV_VAR) or DEFAULT_KUBECONFIG_PATH
+    return read_variable(os.environ, KUBECONFIG_ENV_VAR, unwrap) or DEFAULT_KUBECONFIG_PATH
 
 
 def _load_service_account() -> KubeContext | None:

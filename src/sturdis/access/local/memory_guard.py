@@ -17,6 +17,7 @@ from typing import NamedTuple
 from sturdis.access.local import machine
 from sturdis.errors import ServerError, SturdisError, UsageError
 from sturdis.text import units
+from sturdis.text.env_values import parse_size, read_variable, unwrap
 
 LIMIT_ENV_VAR = "STURDIS_MEMORY_LIMIT"
 
@@ -64,15 +65,9 @@ def parse_configured_limit(environ: Mapping[str, str] = os.environ) -> int:
     Raises:
         UsageError: The value is not a size.
     """
-    try:
-        return units.parse_bytes(environ.get(LIMIT_ENV_VAR, "").strip() or 0)
-    except ValueError as error:
-        raise UsageError(
-            "usage",
-            f"{LIMIT_ENV_VAR} is invalid",
-            why=str(error),
-            do="set it to the container's memory limit, or remove it",
-        ) from error
+    if unwrap(environ.get(LIMIT_ENV_VAR, "")) == "0":
+        return 0
+    return read_variable(environ, LIMIT_ENV_VAR, parse_size) or 0
 
 
 def make_budget_reader(

@@ -24,6 +24,7 @@ from sturdis.health.doctor.run import doctor
 from sturdis.health.watch.alerting.visibility import SUBJECT_DESCRIPTIONS
 from sturdis.health.watch.notices import is_problem, should_alert
 from sturdis.health.watch.page.server import PASSWORD_ENV_VAR, DashboardServer, is_dashboard_at
+from sturdis.health.watch.remote.snapshot import read_snapshot
 from sturdis.health.watch.run import send_test
 from sturdis.health.watch.service import WatchService
 from sturdis.health.watch.state import default_state_dir, not_writable_error
@@ -76,6 +77,7 @@ class _Checker:
     """The checks, in order. Each uses what the earlier ones have found out."""
 
     def __init__(self, output: Output, config: ProtectConfig) -> None:
+        self._output = output
         self._config = config
         self._options = config.options
         self._service = WatchService(
@@ -132,7 +134,7 @@ class _Checker:
         self._mode = preflight.predict_mode(
             self._server, self._info, store, exports=options.exports, adopt=options.adopt
         )
-        retention = choose_retention(store, options.keep)
+        retention = choose_retention(store, options.keep, self._output.warning)
         encrypted = "encrypted" if encryption.has_keys(store) else "not encrypted"
         facts = f"{MODE_NAMES[self._mode]}, {describe_retention(retention)}, {encrypted}"
         yield PartResult("Backup", "ok", f"{access} ({facts})")
@@ -144,7 +146,8 @@ class _Checker:
             yield PartResult("Retention", "warn", "this existing backup is never pruned", fix)
         if not is_bucket(str(store)):
             fix = "use a bucket, or a persistent volume on another disk than the Redis data"
-            yield PartResult("Storage", "warn", "a directory is lost together with its disk", fix)
+            detail = "the backup is in a local directory, not a bucket, and is lost with its disk"
+            yield PartResult("Storage", "warn", detail, fix)
 
     def check_restore_test(self) -> Iterator[PartResult]:
         if not self._options.backup:
@@ -212,7 +215,13 @@ class _Checker:
         elif location and not self._is_backup_writable:
             yield PartResult("Alert state", "unknown", "it is kept in the backup location")
             return
-        if location or self._options.state:
+        saved = None if location else read_snapshot(folder).decode_state()
+        if saved and saved.target != self._service.name:
+            detail = f"{folder} contains the state for another server, {saved.target}"
+            yield PartResult(
+                "Alert state", "fail", detail, "set STURDIS_STATE to another directory"
+            )
+        elif location or self._options.state:
             yield PartResult("Alert state", "ok", f"kept in {location or folder}")
         else:
             detail = "alerts are sent again after a deployment that wipes the disk"

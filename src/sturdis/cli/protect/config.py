@@ -2,6 +2,7 @@
 
 import math
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -24,9 +25,13 @@ from sturdis.model.bullmq import expectations
 from sturdis.model.commands import Commands
 from sturdis.model.target import ORIGIN_LOCAL_SERVER, TargetRequest
 from sturdis.text import units
+from sturdis.text.env_values import unwrap
 from sturdis.text.invocation import COMMAND_ENV_VAR
 
 NEW_BACKUP_RETENTION_SECONDS = 30 * 86_400.0
+
+MIN_INHERITED_RETENTION_SECONDS = 86_400.0
+"""A shorter recorded period may be a typo: version 0.6.0 read `3m` as three minutes."""
 
 COMMAND_HINT = "Run commands in the Sturdis container, or with the same environment variables."
 
@@ -66,7 +71,7 @@ def build_config(
     state_folder, state_location = watch.parse_state_option(options.state)
     deployment = watch.build_deployment_info(None, options.name, options.link, options.board)
     # A command with arguments, such as `docker compose exec …`, enters the container by itself.
-    if " " not in os.environ.get(COMMAND_ENV_VAR, ""):
+    if " " not in unwrap(os.environ.get(COMMAND_ENV_VAR, "")):
         deployment = replace(deployment, command_hint=COMMAND_HINT)
     settings = WatchSettings(
         every=options.every,
@@ -102,14 +107,6 @@ def _reject_invalid_options(options: ProtectOptions, reach: ConnectionOptions) -
             do="set STURDIS_BACKUP to a location such as s3://BUCKET/PREFIX, and STURDIS_NOTIFY "
             "to a webhook URL. See docs/protect.md",
         )
-    for name in ("STURDIS_BACKUP", "STURDIS_NOTIFY", "STURDIS_HEARTBEAT"):
-        if os.environ.get(name, "").startswith(("'", '"')):
-            raise UsageError(
-                "usage",
-                f"{name} starts with a quote",
-                why="some env files and platforms keep quotes as part of the value",
-                do="remove the quotes around the value",
-            )
     if options.auto_restore and not options.backup:
         raise UsageError(
             "usage",
@@ -162,7 +159,9 @@ def _build_backup_arguments(
     ]
 
 
-def choose_retention(store: Store, chosen: float | None) -> float:
+def choose_retention(
+    store: Store, chosen: float | None, warn: Callable[[str], None] = lambda _text: None
+) -> float:
     """Return the retention period in seconds. The default never applies to an existing backup.
 
     Raises:
@@ -172,7 +171,14 @@ def choose_retention(store: Store, chosen: float | None) -> float:
         return chosen
     with suppress_codes("archive.key"):  # the backup process reports a wrong key
         if (record := lease.read(store)) and record.proofs:
-            return record.proofs.keep_ms / 1000 or math.inf
+            recorded = record.proofs.keep_ms / 1000 or math.inf
+            if recorded >= MIN_INHERITED_RETENTION_SECONDS:
+                return recorded
+            warn(
+                f"the backup's previous retention of {units.format_duration(recorded)} is less "
+                "than a day, so all restore points are kept. To prune them, set STURDIS_KEEP."
+            )
+            return math.inf
     return NEW_BACKUP_RETENTION_SECONDS if is_unused(store) else math.inf
 
 

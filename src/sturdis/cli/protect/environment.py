@@ -139,7 +139,8 @@ def _describe_protect_options() -> Section:
 
 def list_documented_names() -> list[str]:
     """Return the name of every variable that users can set."""
-    return [name for rows in list_sections().values() for row in rows for name in row.split()]
+    names = [name for rows in list_sections().values() for row in rows for name in row.split()]
+    return names + [PREFIX + name for row in _S3 | _AZURE | _GOOGLE for name in row.split()]
 
 
 def describe_misspelled_variables(names: Iterable[str]) -> list[str]:

@@ -15,6 +15,7 @@ from sturdis.cli.shared.options import (
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import OK
+from sturdis.text.env_values import parse_boolean, read_variable
 
 JSON_ENV_VAR = "STURDIS_JSON"
 
@@ -41,9 +42,8 @@ def command(
     """
     try:
         from sturdis.cli.protect.config import build_config
-        from sturdis.model.target import BOOLEAN_ENV_VALUES
 
-        output.json |= BOOLEAN_ENV_VALUES.get(os.environ.get(JSON_ENV_VAR, "").lower(), False)
+        output.json |= bool(read_variable(os.environ, JSON_ENV_VAR, parse_boolean))
         config = build_config(output, ProtectOptions(**values), target, reach)
         if check:
             from sturdis.cli.protect.check import run_checks
@@ -52,8 +52,12 @@ def command(
             return print_results(output, *run_checks(output, config))
         from sturdis.cli.protect.run import run_service
 
+        output.logs_to_stdout = True
         return run_service(output, config)
     except KeyboardInterrupt:
         if check:
             raise
         return OK  # a platform can stop the service while it is still starting
+    except Exception:
+        output.logs_to_stdout = False  # a traceback is not a routine message
+        raise

@@ -2,20 +2,27 @@
 
 import functools
 import math
-import shlex
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
-from click.core import ParameterSource
 
 from sturdis.cli import watch
-from sturdis.cli.shared.options import AGE, Command, parse_listen_address
+from sturdis.cli.protect.rule_lists import parse_ignore_rules, parse_queue_rules
+from sturdis.cli.shared.options import AGE, Command, EnvironmentOption, parse_listen_address
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.urls import load_single_url, load_urls
+
+if TYPE_CHECKING:
+    from sturdis.data.archive.stores.store import Store
 
 DEFAULT_PORT = 9180
 
 KEEP_FOREVER = "forever"
+
+_MINUTES_OR_MONTHS = re.compile(r"([0-9]*\.?[0-9]+)\.?\s*m(?![a-z])", re.IGNORECASE)
 
 
 @dataclass(frozen=True, repr=False)
@@ -46,25 +53,6 @@ class ProtectOptions:
     state: str | None
 
 
-class EnvironmentOption(click.Option):
-    """An option whose errors name its environment variable, if that supplied the value."""
-
-    def value_from_envvar(self, ctx: click.Context) -> Any:
-        """Split a list of rules like a shell does, so that a queue name can contain a space."""
-        if self.name not in ("ignore", "expect"):
-            return super().value_from_envvar(ctx)
-        try:
-            return shlex.split(self.resolve_envvar_value(ctx) or "") or None
-        except ValueError as error:
-            raise click.BadParameter("a quote is not closed.", ctx, self) from error
-
-    def get_error_hint(self, ctx: click.Context | None) -> str:
-        """Return the name under which the user passed the value."""
-        if ctx and ctx.get_parameter_source(self.name or "") is ParameterSource.COMMANDLINE:
-            return super().get_error_hint(ctx)
-        return " or ".join(self.envvar or ())
-
-
 def _option(
     flag: str, text: str, *other_variables: str, **settings: Any
 ) -> Callable[[Command], Command]:
@@ -83,9 +71,39 @@ def _parse_retention(ctx: click.Context, option: click.Parameter, text: str | No
         return None
     if text.strip().lower() == KEEP_FOREVER:
         return math.inf
+    if re.fullmatch(r"[0-9.]*[1-9][0-9.]*", number := text.strip()):
+        raise click.BadParameter(
+            f"the unit is missing. Write {number}d for days, or {number}h for hours."
+        )
+    # Next to hours or seconds, and in ISO 8601's PT30M, the unit can only be minutes.
+    has_time_unit = re.search(r"[0-9]\s*[hs]|T[0-9]", text, re.IGNORECASE)
+    if (match := _MINUTES_OR_MONTHS.search(text)) and not has_time_unit:
+        count = float(match[1])
+        raise click.BadParameter(
+            f"{match[0]} could mean minutes or months. Write {30 * count:g}d for months, or "
+            f"{count:g}min for minutes."
+        )
     if seconds := AGE.convert(text, option, ctx):
         return seconds
     raise click.BadParameter(f"the period cannot be zero. To keep everything, use {KEEP_FOREVER}.")
+
+
+def _resolve_location(ctx: click.Context, option: click.Parameter, text: str | None) -> str | None:
+    if not text or ctx.resilient_parsing:
+        return None
+    from sturdis.data.archive.stores.location import has_backup, resolve_location
+
+    name = option.get_error_hint(ctx).strip("'")
+    is_in_use = _has_alert_state if option.name == "state" else has_backup
+    return resolve_location(text, name, ctx.ensure_object(Output).warning, is_in_use)
+
+
+def _has_alert_state(store: "Store") -> bool:
+    from sturdis.data.archive.layout import WATCH_PREFIX
+    from sturdis.data.archive.stores.store import exists
+    from sturdis.health.watch.state import STATE_FILENAME
+
+    return exists(store, STATE_FILENAME) or bool(store.objects(WATCH_PREFIX))
 
 
 def _parse_listen(ctx: click.Context, option: click.Parameter, text: str) -> tuple[str, int] | None:
@@ -110,16 +128,24 @@ def _reject_zero(
 
 OPTIONS = (
     _option(
-        "--backup", "Backup location, such as s3://BUCKET/PREFIX or a directory.", metavar="STORE"
+        "--backup",
+        "Backup location, such as s3://BUCKET/PREFIX or a directory.",
+        parse=str,
+        callback=_resolve_location,
+        metavar="STORE",
     ),
     _option(
         "--notify",
         "Send alerts to this URL, such as a Slack webhook, or to the URLs in @FILE.",
+        parse=load_urls,
         multiple=True,
         metavar="URL",
     ),
     _option(
-        "--heartbeat", "Ping this URL while both the backup and the alerts work.", metavar="URL"
+        "--heartbeat",
+        "Ping this URL while both the backup and the alerts work.",
+        parse=load_single_url,
+        metavar="URL",
     ),
     _option(
         "--auto-restore",
@@ -191,18 +217,22 @@ OPTIONS = (
         "--ignore",
         "Ignore a finding by its ID, optionally for a single queue.",
         multiple=True,
+        parse=parse_ignore_rules,
         metavar="ID[:QUEUE]",
     ),
     _option(
         "--expect",
         "Set a per-queue rule: maxWait, workers, failures, runsEvery, polling or drained.",
         multiple=True,
+        parse=parse_queue_rules,
         metavar="QUEUE:KEY=VALUE",
     ),
     _option("--error-texts", "Include the jobs' error messages in alerts.", is_flag=True),
     _option(
         "--state",
         "Directory or bucket for the alert state (default: the backup location).",
+        parse=str,
+        callback=_resolve_location,
         metavar="DIR|URL",
     ),
 )

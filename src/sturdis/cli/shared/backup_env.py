@@ -7,10 +7,12 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
+from sturdis.cli.shared.output import Output
 from sturdis.errors import SturdisError, UsageError
 from sturdis.model import address as addresses
 from sturdis.model.address import BACKUP_ENV_VAR
 from sturdis.model.commands import BackupDefaults, set_backup_defaults, shell_command
+from sturdis.text.env_values import is_set, unwrap
 
 if TYPE_CHECKING:
     from sturdis.model.target import TargetRequest
@@ -22,7 +24,15 @@ class StoreArgument(click.Argument):
     def resolve_envvar_value(self, ctx: click.Context) -> Any:
         """Return STURDIS_BACKUP, unless `--context` selects a deployment with its own backup."""
         is_in_cluster = ctx.get_parameter_source("context") is ParameterSource.COMMANDLINE
-        return None if is_in_cluster else os.environ.get(BACKUP_ENV_VAR) or None
+        return None if is_in_cluster or ctx.resilient_parsing else _read_location()
+
+
+def _read_location() -> str | None:
+    if not is_set(os.environ, BACKUP_ENV_VAR):
+        return None
+    from sturdis.data.archive.stores.location import resolve_location
+
+    return resolve_location(os.environ[BACKUP_ENV_VAR], BACKUP_ENV_VAR, Output().warning)
 
 
 def is_store_from_env(ctx: click.Context) -> bool:
@@ -48,17 +58,19 @@ def find_backup_of(target: str | None) -> str | None:
     """Return STURDIS_BACKUP if it belongs to `target`, which is None for the default server.
 
     Raises:
-        UsageError: `usage.address`.
+        UsageError: `usage.address` or `usage.store`.
+        ArchiveError: `archive.store`.
     """
-    if not (store := os.environ.get(BACKUP_ENV_VAR)):
+    if not is_set(os.environ, BACKUP_ENV_VAR):
         return None
     if target is None:
-        return store if has_default_server() else None
+        return _read_location() if has_default_server() else None
     from sturdis.model.target import find_env_server, is_env_server
 
     address = addresses.parse(target)
     server = find_env_server(os.environ)
-    return store if server and is_env_server(address, server) and address.db == server.db else None
+    is_same = server and is_env_server(address, server) and address.db == server.db
+    return _read_location() if is_same else None
 
 
 def require_own_backup(target: "TargetRequest", store: str) -> None:
@@ -90,7 +102,8 @@ def require_own_backup(target: "TargetRequest", store: str) -> None:
 def shorten_suggested_commands() -> None:
     """Make suggested commands omit the backup location and server that the environment sets."""
     store = os.environ.get(BACKUP_ENV_VAR)
-    set_backup_defaults(_read_defaults(store) if store else None)
+    # Resolving a value with spaces or quotes can take a request, so commands keep the location.
+    set_backup_defaults(_read_defaults(store) if store and store == unwrap(store) else None)
 
 
 def _read_defaults(store: str) -> BackupDefaults | None:

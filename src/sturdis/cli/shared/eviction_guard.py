@@ -5,7 +5,8 @@ from collections.abc import Sequence
 
 from sturdis.access.local import clock
 from sturdis.cli.shared.output import Output, can_prompt
-from sturdis.model.target import ALLOW_EVICTION_ENV_VAR, BOOLEAN_ENV_VALUES, EvictionRisk
+from sturdis.model.target import ALLOW_EVICTION_ENV_VAR, EvictionRisk
+from sturdis.text.env_values import parse_boolean, read_variable
 
 BULK_READ_COMMANDS = frozenset((
     "archive missing", "archive run", "doctor", "migrate", "queues check", "queues clean",
@@ -27,9 +28,7 @@ class EvictionGuard:
     def __init__(self, output: Output, verb: Sequence[str]) -> None:
         words = " ".join(verb).split()
         names = {" ".join(words[:1]), " ".join(words[:2])}
-        is_allowed = BOOLEAN_ENV_VALUES.get(
-            os.environ.get(ALLOW_EVICTION_ENV_VAR, "").lower(), False
-        )
+        is_allowed = read_variable(os.environ, ALLOW_EVICTION_ENV_VAR, parse_boolean)
         self._output = output
         self._may_stop = not is_allowed and not names & EXEMPT_COMMANDS
         self._may_warn = bool(names & BULK_READ_COMMANDS)

@@ -17,6 +17,7 @@ from sturdis.model import address as addresses
 from sturdis.model.address import DEFAULT_TLS, PASSWORD_ENV_VAR, Tls
 from sturdis.model.commands import DEFAULT_COMMANDS, SAVED_JOBS_FILENAME, Commands, shell_command
 from sturdis.text import units
+from sturdis.text.env_values import parse_boolean, parse_text, read_variable
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -51,6 +52,28 @@ class DurationParamType(_FloatParamType):
 
 
 AGE = DurationParamType()
+
+
+class EnvironmentOption(click.Option):
+    """An option that reads its environment variables with `parse`, and names them in errors."""
+
+    def __init__(
+        self, *arguments: Any, parse: Callable[[str], Any] = parse_text, **settings: Any
+    ) -> None:
+        super().__init__(*arguments, **settings)
+        self._parse = parse_boolean if self.is_flag else parse
+
+    def value_from_envvar(self, ctx: click.Context) -> Any:  # noqa: ARG002
+        """Return the parsed value of the first variable that is not blank."""
+        values = (read_variable(os.environ, name, self._parse) for name in self.envvar or ())
+        return next((value for value in values if value is not None), None)
+
+    def get_error_hint(self, ctx: click.Context | None) -> str:
+        """Return the name under which the user passed the value."""
+        source = ctx and ctx.get_parameter_source(self.name or "")
+        if source is click.core.ParameterSource.COMMANDLINE:
+            return super().get_error_hint(ctx)
+        return " or ".join(self.envvar or ())
 
 
 def json_option(command: Command) -> Command:

@@ -25,6 +25,8 @@ class Output:
 
     def __init__(self) -> None:
         self.json = False
+        self.logs_to_stdout = False
+        """Whether routine messages go to stdout, since some platforms show stderr as errors."""
 
     def error(self, error: SturdisError, more: Mapping[str, object] | None = None) -> None:
         """Print an error with its cause and fix to stderr, or as JSON to stdout.
@@ -50,12 +52,13 @@ class Output:
 
     def warning(self, text: str, *, why: str = "", do: str = "") -> None:
         """Print a warning to stderr, even in JSON mode."""
-        self.info(screen.format_problem("warning", "", text, why=why, fix=do, stream=sys.stderr))
+        message = screen.format_problem("warning", "", text, why=why, fix=do, stream=sys.stderr)
+        self.info(message, is_problem=True)
 
-    def info(self, text: str) -> None:
-        """Print an informational message to stderr, ignoring write errors."""
+    def info(self, text: str, *, is_problem: bool = False) -> None:
+        """Print a message to stderr, unless `logs_to_stdout` applies. Ignore write errors."""
         with contextlib.suppress(OutputError):
-            self.text(text, err=True)
+            self.text(text, err=is_problem or self.json or not self.logs_to_stdout)
 
     def print_result(self, value: object, text: str) -> None:
         """Print `value` in JSON mode, or `text` otherwise."""

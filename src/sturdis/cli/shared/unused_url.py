@@ -10,6 +10,7 @@ from sturdis.errors import SturdisError
 from sturdis.model import target as targets
 from sturdis.model.address import TARGET_ENV_VAR, URL_ENV_VAR, Address
 from sturdis.model.target import ClusterRequest, RunningLocalServer, TargetRequest
+from sturdis.text.env_values import is_set
 
 
 def report_if_ignored(output: Output, request: TargetRequest | ClusterRequest) -> None:
@@ -25,7 +26,7 @@ def report_if_ignored(output: Output, request: TargetRequest | ClusterRequest) -
 def warn_about_inherited_env(output: Output) -> None:
     """Warn if the command run by `sturdis up` inherits variables for another server."""
     variables = (targets.HOST_ENV_VAR, targets.PORT_ENV_VAR)
-    if names := [name for name in variables if os.environ.get(name)]:
+    if names := [name for name in variables if is_set(os.environ, name)]:
         output.warning(
             f"the command inherits {' and '.join(names)}, which may point to another server. Make "
             f"sure that it connects to ${URL_ENV_VAR}."
@@ -41,7 +42,7 @@ def explain(
 
     Return an empty string if it is unset, is used, or refers to the same server.
     """
-    variable = next((name for name in targets.APPLICATION_ENV_VARS if environ.get(name)), None)
+    variable = next((name for name in targets.APPLICATION_ENV_VARS if is_set(environ, name)), None)
     if variable is None:
         return ""
     prefix = f"{variable} is ignored"

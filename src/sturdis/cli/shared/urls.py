@@ -4,48 +4,57 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-import click
-
-from sturdis.errors import UsageError
+from sturdis.text.env_values import naming_errors, parse_urls, read_variable
 
 
 def read_heartbeat_url(typed: str | None, variable: str) -> str | None:
     """Return the heartbeat URL, or None if unset. Raises the same errors as `read_urls`."""
-    url_list = read_urls([typed] if typed is not None else [], variable)
-    if url_list[1:]:
-        raise click.BadParameter("only one URL is allowed.", param_hint="'--heartbeat'")
-    return next(iter(url_list), None)
+    if typed is None:
+        return read_variable(os.environ, variable, load_single_url)
+    with naming_errors("--heartbeat"):
+        return load_single_url(typed)
 
 
 def read_urls(typed: Sequence[str], variable: str) -> list[str]:
     """Return the URLs from the command line, falling back to an environment variable.
 
-    A value of the form `@FILE` is read as a file with one URL per line.
-
     Raises:
-        UsageError: `usage` if a file is unreadable, or a value or file is empty.
+        UsageError: `usage` if a file is unreadable, or a value or file is empty or invalid.
     """
-    url_list = []
-    for value in typed or os.environ.get(variable, "").split():
-        try:
-            text = Path(value[1:]).read_text("utf-8-sig") if value.startswith("@") else value
-        except (OSError, ValueError) as error:
-            raise _unreadable_url_error(
-                getattr(error, "strerror", None) or "the file is not a text file"
-            ) from error
-        lines = [line for line in map(str.strip, text.splitlines()) if line and line[0] != "#"]
-        if not lines:
-            raise _unreadable_url_error(
-                "the value or file is empty, which can mean that an environment variable is not set"
-            )
-        url_list += lines
-    return url_list
+    if not typed:
+        return read_variable(os.environ, variable, load_urls) or []
+    with naming_errors("--notify"):
+        return [url for value in typed for url in load_urls(value)]
 
 
-def _unreadable_url_error(why: str) -> UsageError:
-    return UsageError(
-        "usage",
-        "cannot read a URL for --notify or --heartbeat",
-        why=why,
-        do="pass a URL, or @FILE for a file with one URL per line",
+def load_urls(value: str) -> list[str]:
+    """Return the URLs in a list and in its `@FILE` items, or raise ValueError."""
+    urls = []
+    for item in _parse_lines(value):
+        urls += _parse_lines(_read_file(item[1:])) if item.startswith("@") else [item]
+    return urls
+
+
+def load_single_url(value: str) -> str:
+    """Return the only result of `load_urls`, or raise ValueError."""
+    url, *others = load_urls(value)
+    if others:
+        raise ValueError("only one URL is allowed")
+    return url
+
+
+def _parse_lines(text: str) -> list[str]:
+    lines = (line for line in text.splitlines() if not line.lstrip().startswith("#"))
+    if urls := parse_urls("\n".join(lines)):
+        return urls
+    raise ValueError(
+        "the value or file is empty, which can mean that an environment variable is not set"
     )
+
+
+def _read_file(path: str) -> str:
+    try:
+        return Path(path).read_text("utf-8-sig")
+    except (OSError, ValueError) as error:
+        reason = getattr(error, "strerror", None) or "it is not a text file"
+        raise ValueError(f"cannot read the file after @: {reason}") from error

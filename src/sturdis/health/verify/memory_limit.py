@@ -1,20 +1,14 @@
 """Finds the memory limit of a server whose INFO hides `maxmemory`, such as Redis Cloud."""
 
-import re
 from collections.abc import Mapping
-from decimal import Decimal
 
 from msgspec.structs import replace
 
-from sturdis.access.local.server_conf import UNITS
-from sturdis.errors import UsageError
 from sturdis.model import spec as specs
 from sturdis.model.facts import ServerFacts, Unavailable
 from sturdis.model.providers import MAXMEMORY_ENV_VAR
 from sturdis.model.spec import Spec
-from sturdis.text import units
-
-_REDIS_SIZE_PATTERN = re.compile(r"(\d{1,18}(?:\.\d+)?) ?([kmg]?b?)", re.ASCII | re.IGNORECASE)
+from sturdis.text.env_values import parse_size, read_variable
 
 
 def add_hidden_limit(
@@ -41,18 +35,4 @@ def add_hidden_limit(
 
 def read_env_limit(environ: Mapping[str, str]) -> int | None:
     """Parse a size in the units of redis.conf (250mb) or of the config file (250Mi)."""
-    if not (text := environ.get(MAXMEMORY_ENV_VAR, "").strip()):
-        return None
-    size = _REDIS_SIZE_PATTERN.fullmatch(text)
-    try:
-        limit = int(Decimal(size[1]) * UNITS[size[2].lower()]) if size else units.parse_bytes(text)
-    except ValueError:
-        limit = 0
-    if limit < UNITS["m"]:  # probably a number without its unit
-        raise UsageError(
-            "usage",
-            f"{MAXMEMORY_ENV_VAR} is not a valid memory limit",
-            why=f"{units.truncate(repr(text))} is not a size of at least 1mb",
-            do=f"set {MAXMEMORY_ENV_VAR} to your plan's memory limit, such as 250mb or 2.5gb",
-        )
-    return limit
+    return read_variable(environ, MAXMEMORY_ENV_VAR, parse_size)

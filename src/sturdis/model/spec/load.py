@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from sturdis.errors import FormatError, SpecError
 from sturdis.model.spec import Spec
+from sturdis.text.env_values import parse_text, read_variable
 from sturdis.text.logs import Logger
 from sturdis.text.units import parse_duration
 
@@ -89,7 +90,9 @@ def load_rules() -> tuple[Spec, SpecError | FormatError | None]:
     A server specified by address is not compared with the config, so the valid rules still apply if
     the file has errors.
     """
-    if os.environ.get(SPEC_ENV_VAR) == STDIN_PATH:  # it can be read only once
+    if (
+        read_variable(os.environ, SPEC_ENV_VAR, parse_text) == STDIN_PATH
+    ):  # it can be read only once
         return Spec(), None
     try:
         return load_spec(), None
@@ -168,7 +171,7 @@ def _describe_origin(path: Path) -> str:
 
 
 def _get_path_from_env() -> Path | None:
-    path = os.environ.get(SPEC_ENV_VAR)
+    path = read_variable(os.environ, SPEC_ENV_VAR, parse_text)
     return Path(path) if path else None
 
 
