@@ -23,5 +23,7 @@ COPY --from=build /opt/sturdis /opt/sturdis
 # A new volume for the state of `sturdis watch` inherits its owner from this directory.
 COPY --from=build --chown=65532:65532 /build/state /var/lib/sturdis
 ENV PATH=/opt/sturdis/bin:/usr/local/bin:/usr/bin:/bin HOME=/tmp PYTHONDONTWRITEBYTECODE=1
+# A shell with another HOME, such as `fly ssh console`, must find the running watcher's state.
+ENV XDG_STATE_HOME=/tmp/.local/state
 USER 65532:65532
 ENTRYPOINT ["sturdis"]

@@ -1,4 +1,5 @@
 # Adds Sturdis to the Compose project that already runs your Redis; see docs/protect.md.
+# Include it from a production override, because Compose fails wherever sturdis.env is missing.
 services:
   sturdis:
     build: ../..

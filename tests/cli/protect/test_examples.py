@@ -18,6 +18,7 @@ from sturdis.model.spec import Spec
 from tests import tiers
 from tests.cluster.deployments import IMAGE as REDIS_IMAGE
 from tests.cluster.machine.images import STURDIS as STURDIS_IMAGE
+from tests.documents import ROOT
 from tests.support import buckets, podman
 from tests.support.compose_services import load_project
 from tests.support.protect_examples import EXAMPLES, fill_in_settings, read_guide_lines
@@ -72,8 +73,9 @@ def add_sturdis(project, **settings):
     subprocess.run(["bash", "-c", copy], cwd=project, check=True)
     assert (examples / "sturdis.env").exists()
     (examples / "sturdis.env").write_text(fill_in_settings(REDIS_PASSWORD=PASSWORD, **settings))
-    with (project / "compose.yaml").open("a") as file:
-        file.writelines(read_guide_lines("include:"))
+    override = read_guide_lines("include:") + read_guide_lines("services:")
+    (project / "compose.production.yaml").write_text("\n".join(override))
+    (project / ".env").write_text("\n".join(read_guide_lines("COMPOSE_FILE=")))
 
 
 def write_script(path, text):
@@ -82,15 +84,25 @@ def write_script(path, text):
 
 
 @pytest.mark.tier("compose")
-def test_compose_file_only_adds_one_service(project):
+def test_compose_file_only_adds_one_service_and_a_grace_period(project):
     before = load_project(project)
     add_sturdis(project)
     after = load_project(project)
     service = after["services"].pop("sturdis")
+    assert after["services"]["redis"].pop("stop_grace_period") == "1m0s"
     assert after == before
     assert service["build"]["context"] == str(project / "sturdis")
     assert service["environment"]["REDIS_PASSWORD"] == PASSWORD
     assert " -p shop " in service["environment"]["STURDIS_COMMAND"]
+
+
+@pytest.mark.tier("compose")
+def test_project_loads_without_the_clone_and_the_env_files(project):
+    before = load_project(project)
+    add_sturdis(project)
+    shutil.rmtree(project / "sturdis")
+    (project / ".env").unlink()
+    assert load_project(project) == before
 
 
 @pytest.mark.thorough
@@ -194,3 +206,12 @@ def test_pod_has_the_label_that_the_network_policy_allows():
     """The test cluster does not enforce NetworkPolicies."""
     pod = yaml.safe_load((EXAMPLES / "kubernetes.yaml").read_text())["spec"]["template"]
     assert metadata.client_label(Spec()).items() <= pod["metadata"]["labels"].items()
+
+
+def test_pod_avoids_the_node_of_the_example_redis():
+    pod = yaml.safe_load((EXAMPLES / "kubernetes.yaml").read_text())["spec"]["template"]
+    redis = yaml.safe_load((ROOT / "apps/infrastructure/redis/base/statefulset.yaml").read_text())
+    rules = pod["spec"]["affinity"]["podAntiAffinity"]
+    (rule,) = rules["preferredDuringSchedulingIgnoredDuringExecution"]
+    labels = rule["podAffinityTerm"]["labelSelector"]["matchLabels"]
+    assert labels.items() <= redis["spec"]["template"]["metadata"]["labels"].items()

@@ -293,7 +293,7 @@ STURDIS_IMAGE_CONFIG = Config(
     entrypoint=["sturdis"],
     user="65532:65532",
     folder="/work",
-    env={"HOME": "/tmp", "PYTHONDONTWRITEBYTECODE": "1"},  # noqa: S108
+    env={"HOME": "/tmp", "PYTHONDONTWRITEBYTECODE": "1", "XDG_STATE_HOME": "/tmp/.local/state"},  # noqa: S108
 )
 """Mirrors the settings in the Dockerfile."""
 
