@@ -44,7 +44,7 @@ def _has_field(file, path):
     return file.exists() and bool(values_at(json.loads(file.read_text()), path))
 
 
-def _wait_for_field(file, path):
+def wait_for_field(file, path):
     wait_until(lambda: _has_field(file, path), f"{file.name} has {path}")
 
 
@@ -63,28 +63,28 @@ def _queue_incidents(build):
         options = ("--state", directory.name, "--every", "1s", "--notify", webhook.url)
         application(one_line(START_WORKERS))
         with build.started("watch", url_of(server), *options):
-            _wait_for_field(activity, "queues")
+            wait_for_field(activity, "queues")
             add_jobs(20, "reports")
             add_jobs(700)
-            _wait_for_field(activity, "queues.*.total.long_term_share")
-            _wait_for_field(activity, "queues.*.total.long_term_duration")
+            wait_for_field(activity, "queues.*.total.long_term_share")
+            wait_for_field(activity, "queues.*.total.long_term_duration")
 
             add_jobs(200, "reports", data={"ms": 3_600_000})
-            _wait_for_field(activity, "queues.*.waits.last_incident")
+            wait_for_field(activity, "queues.*.waits.last_incident")
 
             add_jobs(40, data={"error": "no route"})
-            _wait_for_field(state, "findings.*.toll.affected")
+            wait_for_field(state, "findings.*.toll.affected")
             retry_tomorrow = {"attempts": 2, "backoff": 86_400_000}
             add_jobs(25, name="sync", data={"error": "timeout"}, opts=retry_tomorrow)
-            _wait_for_field(activity, "queues.*.names.*.backoff.errors.*")
+            wait_for_field(activity, "queues.*.names.*.backoff.errors.*")
         shutil.copytree(directory, build.folder / "open-alerts")
 
         with build.started("watch", url_of(server), *options):
             add_jobs(100, name="sync")
             add_jobs(600, data={"ms": 100})
-            _wait_for_field(state, "outbox.*.*.queue_state")
+            wait_for_field(state, "outbox.*.*.queue_state")
             add_jobs(1, data={"error": "mailbox is full"}, opts={"lifo": True})
-            _wait_for_field(activity, "queues.*.total.first_seen")
+            wait_for_field(activity, "queues.*.total.first_seen")
 
 
 def _server_incidents(build):
@@ -104,4 +104,4 @@ def _server_incidents(build):
             server.call("CONFIG", "SET", "maxmemory", used_bytes // 2)
             wait_until(has_reported_rejected_write, "the rejected writes are reported")
             server.call("CONFIG", "SET", "maxmemory", used_bytes * 100 // 93)
-            _wait_for_field(state, "findings.*.easings")
+            wait_for_field(state, "findings.*.easings")

@@ -12,6 +12,8 @@ from tests.promises import (
     compose,
     jobs,
     journal_samples,
+    protect_samples,
+    restart_samples,
     restore_samples,
     state_samples,
     watch_sample,
@@ -25,6 +27,14 @@ SENTINEL = ("--spec", "sentinel.yaml", "--password-file", "password")
 PLAIN = """\
 profile: plain
 expect: ["mails:maxWait=10m"]
+gitops: {repoURL: "https://git.example/app.git"}
+"""
+
+CUSTOMIZED = """\
+engine: {settings: {notify-keyspace-events: Ex, maxclients: 900}}
+access: {podSecurity: baseline}
+pod: {labels: {team: mail}, annotations: {example.com/owner: mail}, configMap: redis-settings}
+takeover: {accept: [setting/appendfsync]}
 gitops: {repoURL: "https://git.example/app.git"}
 """
 
@@ -64,6 +74,10 @@ def write(build):
         restore_samples.write(build)
         alert_samples.write(build)
         state_samples.write(build)
+    if build.has("protect"):
+        restart_samples.write(build)
+        protect_samples.write(build)
+        _customized_deployment(build)
     (build.folder / "up.log").unlink()
     for programs in (".cache", "state/sturdis/servers"):  # of this machine, or links to them
         shutil.rmtree(build.folder / programs, ignore_errors=True)
@@ -83,6 +97,16 @@ def _plain_tree(build):
     (build.folder / "plain.yaml").write_text(PLAIN)
     build.expect("plain", build.json("spec", "show", "--spec", "plain.yaml"))
     build.run("render", "--spec", "plain.yaml", "-o", "plain-tree")
+
+
+def _customized_deployment(build):
+    config = ("--spec", "customized.yaml")
+    (build.folder / "customized.yaml").write_text(CUSTOMIZED)
+    build.expect("customized", build.json("spec", "show", *config))
+    build.run("render", *config, "-o", "customized-tree")
+    with build.up("--ephemeral", *EMBEDDED, *config):
+        (record,) = build.folder.glob("state/sturdis/running/*.json")
+        shutil.copy(record, build.folder / "customized-server.json")
 
 
 def _folder_and_copy(build):

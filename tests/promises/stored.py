@@ -53,6 +53,13 @@ class Samples(CurrentBuild):
         content = path.read_bytes()
         self.hold_fields(json.loads(content), formats.decode(content, record_type), path.name)
 
+    def hold_object(self, path, record_type):
+        """Check that every field of a compressed record is read, and return the record."""
+        (written,) = json_lines(path)
+        record = formats.decode(formats.encode(written), record_type)
+        self.hold_fields(written, record, path.name)
+        return record
+
     def hold_export_backup(self, name):
         """Check that every field of a backup in export mode is read."""
         folder = self.folder / name
@@ -64,8 +71,7 @@ class Samples(CurrentBuild):
             self.hold_fields(written, [segment.header, *segment.blocks], segment.name)
         for path in folder.glob("exports/*.json"):
             self.hold_file(path, ExportRecord)
-        (lease,) = json_lines(folder / "archiver.json.zst")
-        self.hold_fields(lease, formats.decode(formats.encode(lease), ArchiverRecord), "archiver")
+        self.hold_object(folder / "archiver.json.zst", ArchiverRecord)
 
     def hold_watch_state(self, name):
         """Check that every field in a state directory of `watch` is read. Return its notices."""

@@ -67,3 +67,8 @@ def test_a_job_that_was_restored_once_is_not_restored_again(stored):
 @for_releases_with("local-server.json")
 def test_the_record_of_a_running_local_server_is_read(stored):
     stored.hold_file(stored.folder / "local-server.json", RunningLocalServer)
+
+
+@for_releases_with("customized-server.json")
+def test_reads_local_server_record_with_custom_settings(stored):
+    stored.hold_file(stored.folder / "customized-server.json", RunningLocalServer)

@@ -223,6 +223,15 @@ def test_old_helm_chart_can_be_rendered_again(stored):
     render_over(stored, "-o", "chart", "--helm")
 
 
+@for_releases_with("customized-tree")
+def test_custom_settings_and_pod_metadata_are_read(stored):
+    expected = stored.expected("customized")
+    del expected["monitoring"]["exporter"]["image"]  # a default that follows security fixes
+    shown = stored.json("spec", "show", "--spec", "customized.yaml")
+    stored.hold(find_differences(expected, shown, "customized"))
+    render_over(stored, "-o", "customized-tree", spec="customized.yaml")
+
+
 @for_releases_with("plain-tree")
 def test_old_plain_tree_can_be_rendered_again(stored):
     expected = stored.expected("plain")

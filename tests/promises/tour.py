@@ -61,6 +61,7 @@ ON_AN_ARCHIVE = (
     "archive missing --since 1h --server embedded",
     "archive prove {url} {store} --server embedded",
     "archive snapshot --server embedded",
+    "protect {url} --backup {store} --check --server embedded",
     "archive prune --days 1 --yes",
     "restore --into restored --server embedded",
 )
