@@ -9,12 +9,13 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from email.message import Message
 from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from queue import Empty, SimpleQueue
 from typing import NamedTuple
 from urllib.error import HTTPError
 
 from sturdis.access import certificates, system
+from sturdis.access.local.listeners import LimitedHandler, LimitedServer
 from sturdis.access.metrics.samples import CONTENT_TYPE, MetricSample, format_exposition
 from sturdis.model.facts import ScrapeFailure, ScrapeResult
 
@@ -46,10 +47,9 @@ class Response(NamedTuple):
     headers: Mapping[str, str] = {}
 
 
-class MetricsServer(ThreadingHTTPServer):
+class MetricsServer(LimitedServer):
     """An HTTP server on an existing `listener`. Each scrape calls `read` in its own thread."""
 
-    daemon_threads = True
     open_paths: tuple[str, ...] = ()
     """Paths that are exempt from access checks."""
 
@@ -80,7 +80,7 @@ class MetricsServer(ThreadingHTTPServer):
         )
 
 
-class _Handler(BaseHTTPRequestHandler):
+class _Handler(LimitedHandler, BaseHTTPRequestHandler):
     server: MetricsServer
     timeout = REQUEST_TIMEOUT_SECONDS
 
@@ -96,6 +96,8 @@ class _Handler(BaseHTTPRequestHandler):
         """Send the status and headers, and return the body."""
         path, _, query = self.path.partition("?")
         refusal = None if path in self.server.open_paths else self.server.refusal(self.headers)
+        if not refusal:
+            self.admit()
         response = refusal or self.server.respond(path, query)
         self.send_response(response.status)
         for name, value in {**PLAIN_HEADERS, **response.headers}.items():

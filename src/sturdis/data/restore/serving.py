@@ -7,7 +7,6 @@ docs/decisions/archive.md#a-lost-volume. The client side is model/render/scripts
 import contextlib
 import hashlib
 import hmac
-import socketserver
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -17,6 +16,7 @@ from threading import Event, Lock
 from typing import cast
 
 from sturdis.access.connect.server import locate
+from sturdis.access.local.listeners import LimitedHandler, LimitedServer
 from sturdis.access.redis import rewrite
 from sturdis.access.redis.client import RedisConnection, encode_command, execute_pipeline
 from sturdis.data.archive import run as archive
@@ -58,6 +58,11 @@ SOCKET_TIMEOUT_SECONDS = 60.0
 
 MAX_ARGUMENT_BYTES = 1 << 16
 """Maximum size of a request argument, large enough for long passwords."""
+
+MAX_ARGUMENTS = 32
+
+MAX_HEADER_BYTES = 32
+"""Maximum size of the line that holds an argument count or a length."""
 
 PROMOTE_COMMAND = ("REPLICAOF", "NO", "ONE")
 
@@ -209,9 +214,15 @@ def _rewrite_aof(conn: RedisConnection) -> None:
     )
 
 
-class _Listener(socketserver.ThreadingTCPServer):
-    allow_reuse_address = daemon_threads = True
+def _parse_header(line: bytes, marker: bytes, limit: int) -> int:
+    """Return the number in a RESP header. Raise `ValueError` unless it is from 0 to `limit`."""
+    number = int(line[1:])
+    if not (line.startswith(marker) and line.endswith(b"\n") and 0 <= number <= limit):
+        raise ValueError(line)
+    return number
 
+
+class _Listener(LimitedServer):
     def __init__(self, port: int, source: RestoreSource) -> None:
         super().__init__(("", port), _RequestHandler)
         self.source = source
@@ -229,7 +240,7 @@ class _Listener(socketserver.ThreadingTCPServer):
             self.server_close()
 
 
-class _RequestHandler(socketserver.StreamRequestHandler):
+class _RequestHandler(LimitedHandler):
     """Handles one connection from a server or its startup script."""
 
     timeout = SOCKET_TIMEOUT_SECONDS
@@ -250,9 +261,12 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         port = 0
         test_host = ""
         for name, *args in self._read_commands():
+            if is_authenticated:  # without a password, any valid request will do
+                self.admit()
             match name.upper():
                 case b"AUTH" if args and self._source.is_valid_login(args):
                     is_authenticated = True
+                    self.admit()
                     self._reply(b"+OK")
                 case b"AUTH":
                     self._reply(b"-WRONGPASS this is the password of the server's user for Sturdis")
@@ -262,6 +276,8 @@ class _RequestHandler(socketserver.StreamRequestHandler):
                     self._reply(b"+PONG")
                 case b"EXISTS":
                     self._reply(self._build_exists_reply())
+                case b"REPLCONF" if not args or len(args) % 2:
+                    self._reply(b"-ERR syntax error")
                 case b"REPLCONF":
                     port = int(args[1]) if args[0] == b"listening-port" else port
                     test_host = args[1].decode() if args[0] == b"ip-address" else test_host
@@ -274,14 +290,13 @@ class _RequestHandler(socketserver.StreamRequestHandler):
 
     def _read_commands(self) -> Iterator[list[bytes]]:
         """Yield each request; empty lines are keepalives."""
-        while line := self.rfile.readline():
+        while line := self.rfile.readline(MAX_HEADER_BYTES):
             if line.strip():
-                yield [self._read_argument() for _word in range(int(line[1:]))]
+                count = _parse_header(line, b"*", MAX_ARGUMENTS)
+                yield [self._read_argument() for _word in range(count)]
 
     def _read_argument(self) -> bytes:
-        length = int(self.rfile.readline()[1:])
-        if length > MAX_ARGUMENT_BYTES:
-            raise ValueError(length)
+        length = _parse_header(self.rfile.readline(MAX_HEADER_BYTES), b"$", MAX_ARGUMENT_BYTES)
         return self.rfile.read(length + 2)[:length]
 
     def _reply(self, line: bytes) -> None:
@@ -446,6 +461,7 @@ class _RequestHandler(socketserver.StreamRequestHandler):
     def _wait_for_ack(self) -> None:
         """Block until the server has acknowledged every command sent so far."""
         for args in self._read_commands():
-            if args[:2] == [b"REPLCONF", b"ACK"] and int(args[2]) >= self._bytes_sent:
-                return
+            match args:
+                case [b"REPLCONF", b"ACK", offset, *_] if int(offset) >= self._bytes_sent:
+                    return
         raise ConnectionError("the server closed the connection before the transfer finished")

@@ -119,7 +119,6 @@ def _listen(host: str, port: int, *, may_be_public: bool) -> socket.socket:
 
 
 class _Server(MetricsServer):
-    request_queue_size = 64
     open_paths = ("/healthz",)
 
     def __init__(
