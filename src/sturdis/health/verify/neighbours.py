@@ -1,13 +1,10 @@
 """Finds other servers on this machine that share a server's files, and may overwrite them."""
 
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 
 from sturdis.access.local import folder_scan
-from sturdis.access.local.ports import LOOPBACK
 from sturdis.access.local.server_conf import includes_file
-from sturdis.access.redis import client
 from sturdis.access.redis.client import REPLY_TIMEOUT_SECONDS, RedisConnection
 from sturdis.errors import SturdisError
 from sturdis.health.verify.checks.server import FILENAME_SETTINGS
@@ -18,7 +15,10 @@ from sturdis.model.replies import as_text
 
 
 def find_neighbours(
-    server: int, config: Mapping[str, str], file: str, login: Address
+    server: int,
+    config: Mapping[str, str],
+    file: str,
+    login: Address | None = None,  # noqa: ARG001  a released parameter
 ) -> tuple[ColocatedServer, ...] | NotVisible:
     """Look for other servers that use the same files.
 
@@ -27,8 +27,8 @@ def find_neighbours(
         config: The server's settings.
         file: The server's config file. If empty, only look for servers that share the
             data directory.
-        login: The server's address and password. The password is also tried on other
-            servers run by the same OS user.
+        login: Ignored. Other servers never receive credentials, so the files of a server
+            that requires a login are unknown.
     """
     try:
         in_folder, hidden = folder_scan.find_server_pids(Path(config["dir"]))
@@ -40,13 +40,9 @@ def find_neighbours(
             f"{', '.join(inaccessible_pids)}"
         )
     our_files = _get_data_file_paths(config)
-    local_login = replace(login, path="", tls=None, db=0, password_offered=True)
 
     def inspect(pid: int) -> ColocatedServer:
-        is_same_user = folder_scan.get_process_uid(pid) == folder_scan.get_process_uid(server)
-        return _inspect_other_server(
-            pid, our_files, file, local_login if is_same_user else local_login.without_login()
-        )
+        return _inspect_other_server(pid, our_files, file)
 
     neighbours = [inspect(pid) for pid in in_folder if pid != server]
     if file:  # a server in another folder counts only if it reads the same configuration file
@@ -57,18 +53,14 @@ def find_neighbours(
     return tuple(neighbours)
 
 
-def _inspect_other_server(
-    pid: int, our_files: set[str], file: str, login: Address
-) -> ColocatedServer:
+def _inspect_other_server(pid: int, our_files: set[str], file: str) -> ColocatedServer:
     try:
         process = folder_scan.describe(pid)
     except OSError:
         return ColocatedServer(pid, "", None)
     their_settings = None
     if process.address and not process.is_contained:
-        their_settings = _read_file_settings(
-            replace(login, host=LOOPBACK, port=parse(process.address).port)
-        )
+        their_settings = _read_file_settings(parse(process.address))
     if their_settings is None:
         return ColocatedServer(pid, process.address, None)
     snapshot = str(Path(their_settings.get("dir", "/"), their_settings.get("dbfilename", "")))
@@ -91,9 +83,8 @@ def _read_file_settings(address: Address) -> Mapping[str, str] | None:
     """Return a server's file location settings, or None if they cannot be read."""
     names = ("dir", "appendonly", *FILENAME_SETTINGS)
     try:
-        with RedisConnection(
-            client.resolve_credentials(address), life_seconds=REPLY_TIMEOUT_SECONDS
-        ) as connection:
+        # If a login is required, this fails at PING, which `doctor` does not count as a denial.
+        with RedisConnection(address, life_seconds=REPLY_TIMEOUT_SECONDS) as connection:
             info = connection.call("INFO", "server")
             results = connection.call_all([("CONFIG", "GET", name) for name in names])
     except SturdisError:

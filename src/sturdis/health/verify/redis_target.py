@@ -585,7 +585,7 @@ def _inspect_machine(
     server = int(info["process_id"]), config_file
     by_server = cache.neighbours if cache else {}
     if server not in by_server:
-        by_server[server] = find_neighbours(server[0], config, config_file, address)
+        by_server[server] = find_neighbours(server[0], config, config_file)
     return replace(host, neighbours=by_server[server])
 
 

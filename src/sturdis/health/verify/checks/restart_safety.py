@@ -59,10 +59,13 @@ def _check_data_dir(_spec: Spec, facts: ServerFacts) -> CheckResult:
     if other_servers:
         summary = (
             f"{other_servers[0].name} runs in the same directory, "
-            "and does not report which files it "
-            "writes"
+            "and its file names could not be checked"
         )
-        return warn_result(summary, _suggest_separate_dir(facts))
+        return unknown_result(
+            summary,
+            "make sure that the two servers differ in dbfilename and appendfilename. "
+            "Sturdis does not log in to other servers",
+        )
     if is_sturdis_managed(facts) and not isinstance(facts.machine, Unavailable):
         return pass_result("the server refuses to start in a data directory that is already in use")
     require_fact(facts.machine, suggest_config_get(facts, "dir"))
@@ -435,7 +438,6 @@ RESTART_SAFETY_CHECKS = (
         _check_data_dir,
         problem="two servers write to the same files",
         fail=Severity.CRITICAL,
-        warn=Severity.SERIOUS,
         settings=("dir", *FILENAME_SETTINGS),
     ),
     Check(
