@@ -9,6 +9,7 @@ import ssl
 from random import Random
 
 import pytest
+from apprise.plugins.pagerduty import PAGERDUTY_API_LOOKUP
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
@@ -257,8 +258,8 @@ def read_card(payload):
     if "embeds" in payload:
         (embed,) = payload["embeds"]
         return f"#{embed['color']:06X}", embed["description"]
-    (attachment,) = payload["attachments"]
-    return attachment["color"], html.unescape(attachment["text"])
+    (color,) = {attachment["color"] for attachment in payload["attachments"]}
+    return color, html.unescape("\n".join(part["text"] for part in payload["attachments"]))
 
 
 @LOADS_APPRISE
@@ -308,3 +309,32 @@ def test_the_options_in_a_discord_url_still_apply():
     notice = Notice("problem", 2, STUCK)
     assert "embeds" not in post_to_chat("discord", notice, "?format=text")
     assert post_to_chat("discord", notice, "?ping=@here")["content"].endswith("@here")
+
+
+@LOADS_APPRISE
+def test_slack_attachments_use_markdown_and_are_too_short_to_fold():
+    commands = [f"sturdis queues resume queue-{n}" for n in range(12)]
+    finding = STUCK.revise(summary="seen " * 130, steps=make_step("run", *commands))
+    payload = post_to_chat("slack", Notice("problem", 2, finding))
+    for attachment in payload["attachments"]:
+        assert attachment["mrkdwn_in"] == ["text"]
+        assert attachment["text"].count("\n") < 5
+        assert len(attachment["text"]) < 700
+    assert re.findall("```(.*)```", read_card(payload)[1]) == commands
+
+
+@LOADS_APPRISE
+def test_discord_author_has_no_link():
+    (embed,) = post_to_chat("discord", Notice("problem", 2, STUCK))["embeds"]
+    assert embed["author"] == {"name": "Sturdis"}
+
+
+@LOADS_APPRISE
+@pytest.mark.parametrize(("path", "source"), [("", "shop"), ("/db1", "db1")])
+def test_pagerduty_source_defaults_to_the_deployment(path, source, monkeypatch):
+    with hook() as stand_in:
+        for region in PAGERDUTY_API_LOOKUP:  # no URL can specify the host
+            monkeypatch.setitem(PAGERDUTY_API_LOOKUP, region, stand_in.url)
+        pager = AlertDestination(f"pagerduty://key@token{path}", "URL")
+        assert not pager.send(AlertMessage("server", [Notice("problem", 2, STUCK)], "shop"), "abc")
+    assert json.loads(stand_in.bodies[0])["payload"]["source"] == source

@@ -18,6 +18,7 @@ from sturdis.health.watch.state import StateFolder
 from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.report import Severity
+from tests.support.watching import hook
 
 pytestmark = pytest.mark.pure
 
@@ -164,3 +165,42 @@ def test_silence_hides_no_loss_or_earlier_problems_resolution(tmp_path):
 def test_a_damaged_file_silences_nothing(tmp_path):
     (tmp_path / silence.SILENCE_FILENAME).write_text("{")
     assert silence.read_silence_end(tmp_path, 0) is None
+
+
+def list_received(receiver):
+    return sorted((notice["kind"], notice["queue"]) for notice in receiver.notices)
+
+
+def test_new_destinations_get_open_and_undelivered_alerts_once(tmp_path):
+    pager = StandInPager()
+    with hook() as revoked, hook() as kept, hook() as corrected:
+        removed = [AlertDestination(revoked.url + path, "URL") for path in ("/a", "/b")]
+        unchanged = AlertDestination(kept.url, "URL")
+        with start_dispatcher(tmp_path, unchanged, *removed) as rounds:
+            rounds(2, MAILS)
+            revoked.status = 404
+            rounds(2, MAILS, HOOKS)
+            loss = Notice("event", 240, replace(MAILS, id="jobs.lost"), lost_jobs=3)
+            rounds(1, MAILS, HOOKS, events=[loss])
+        added = AlertDestination(corrected.url, "URL")
+        for start in (10, 20):
+            with start_dispatcher(tmp_path, unchanged, added, pager, start=start) as rounds:
+                assert rounds(2, MAILS, HOOKS) == []
+    expected = [("event", "mails"), ("problem", "hooks"), ("problem", "mails")]
+    assert list_received(corrected) == expected
+    assert list_received(kept) == expected
+    assert sorted(pager.open.values()) == ["hooks", "mails", "mails"]
+
+
+def test_destination_added_during_a_silence_gets_open_alerts_once(tmp_path):
+    with start_dispatcher(tmp_path, StandInPager()) as rounds:
+        rounds(2, MAILS, RISK)
+    silence.request_silence(tmp_path, 60 * 12.5)
+    with (
+        hook() as added,
+        start_dispatcher(tmp_path, AlertDestination(added.url, "URL"), start=10) as rounds,
+    ):
+        rounds(2, MAILS, RISK)
+        assert not added.bodies
+        rounds(2, MAILS, RISK)
+    assert list_received(added) == [("reminder", "mails"), ("risk", None)]

@@ -2,19 +2,29 @@
 
 import time
 from collections.abc import Callable
+from functools import partial
 from threading import Event, Thread
+from typing import TYPE_CHECKING
 
+from sturdis.access.local import clock
+from sturdis.access.local.deadline import start_call
 from sturdis.cli.shared.output import Output
 from sturdis.cli.watch import AlertPrinter
 from sturdis.errors import SturdisError
 from sturdis.health.doctor.catalog import get_entry
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.notices import Notice, fingerprint
+from sturdis.health.watch.notify.calls import get_pending
+from sturdis.health.watch.notify.delivery import AlertDestination
+from sturdis.health.watch.notify.dispatch import MAX_WAIT_SECONDS
 from sturdis.health.watch.run import Watcher
 from sturdis.health.watch.service import WatchService
 from sturdis.health.watch.view import WatchView
 from sturdis.model.report import Severity
 from sturdis.text.redaction import redact_passwords
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
 
 MAX_RETRY_SECONDS = 30
 
@@ -30,6 +40,8 @@ class AlertSupervisor:
         self._stop = stop
         self._failures = 0
         self._open_alert: Diagnosis | None = None
+        self._calls: list[tuple[Notice, Future[str]]] = []
+        """The calls since the alert was last opened or resolved that may yet succeed."""
 
     def run(self) -> None:
         """Run the watcher until `stop` is set."""
@@ -57,10 +69,10 @@ class AlertSupervisor:
         def on_check(view: WatchView) -> None:
             printer.show(view)
             self._failures = 0
+            self._record_deliveries()
             if alert := self._open_alert:
                 recovery = get_entry(alert.id).recovery
-                if self._send(Notice("resolved", time.time(), alert, recovery=recovery)):
-                    self._open_alert = None
+                self._send(Notice("resolved", time.time(), alert, recovery=recovery))
 
         return on_check
 
@@ -68,6 +80,7 @@ class AlertSupervisor:
         reason = redact_passwords(reason)
         self._output.warning("alerts are not running, and will be retried", why=reason, do=fix)
         self._failures += 1
+        self._record_deliveries()
         if self._open_alert or self._failures < FAILURES_BEFORE_ALERT:
             return
         alert = Diagnosis.create(
@@ -79,18 +92,37 @@ class AlertSupervisor:
             steps=fix,
             since=time.time(),
         )
-        if self._send(Notice("problem", time.time(), alert)):
-            self._open_alert = alert
+        self._send(Notice("problem", time.time(), alert))
 
-    def _send(self, notice: Notice) -> bool:
-        """Send a notice without the outbox, and return whether any destination received it."""
+    def _send(self, notice: Notice) -> None:
+        """Send a notice to all destinations at once, without the outbox."""
         settings = self._service.settings
         message = settings.deployment.build_message(self._service.name, [notice])
         incident = fingerprint(f"{self._service.name} {notice.key}")
-        failures = []
-        for destination in settings.create_destinations():
+
+        def send_to(destination: AlertDestination) -> str:
             if destination.is_pager and notice.is_over:
-                failures.append(destination.resolve(incident))
-            else:
-                failures.append(destination.send(message, incident if destination.is_pager else ""))
-        return not all(failures)
+                return destination.resolve(incident)
+            return destination.send(message, incident if destination.is_pager else "")
+
+        calls = [
+            start_call(partial(send_to, destination))
+            for destination in settings.shared_destinations
+        ]
+        self._calls += [(notice, call) for call in calls]
+        clock.wait_for(
+            lambda: self._stop.is_set() or all(call.done() for call in calls), MAX_WAIT_SECONDS
+        )
+
+    def _record_deliveries(self) -> None:
+        """Open or resolve the alert once any destination has received it, however late."""
+        running = []
+        for notice, call in self._calls:
+            result = (get_pending(call.result()) if call.done() else None) or call
+            if not result.done():
+                running.append((notice, result))
+            elif not result.result():
+                self._open_alert = None if notice.is_over else notice.finding
+                running.clear()
+                break
+        self._calls = running

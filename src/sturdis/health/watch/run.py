@@ -5,10 +5,12 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
 
+from sturdis.access.local.deadline import start_call
 from sturdis.access.redis.bounded import BoundedSocket
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.keys import suggest_key_options
@@ -129,8 +131,8 @@ class Watcher(AbstractContextManager["Watcher"]):
         self._spec = spec
         self._settings = settings
         self._warn = warn
-        destinations = settings.create_destinations()
-        heartbeat = settings.create_heartbeat_webhook()
+        destinations = settings.shared_destinations
+        heartbeat = settings.shared_heartbeat
         self._target = resolve_watch_target(target, spec)
         self._interval = settings.every or (
             METERED_INTERVAL_SECONDS if self._target.is_billed else DEFAULT_INTERVAL_SECONDS
@@ -187,7 +189,10 @@ class Watcher(AbstractContextManager["Watcher"]):
         return self.remote.storage.outage if self.remote and self._is_state_in_backup else ""
 
     def __exit__(self, *_error: object) -> None:
-        self._close()
+        try:
+            self._dispatcher.close()
+        finally:
+            self._close()
 
     def run(
         self, stop: threading.Event, done: Callable[[WatchView], None] = lambda _view: None
@@ -234,7 +239,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             )
         except OutputError as error:
             self._warn(f"{error.what}: {error.why}")
-        is_delivered = self._dispatcher.deliver()
+        is_delivered = self._dispatcher.deliver(self._stop)
         tracked = [entry for entry in state.findings.values() if entry.is_open]
         tracked.sort(key=lambda entry: -get_urgency(entry.finding))
         commands = BoundedSocket.replies - replies_before
@@ -266,7 +271,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             expected_commands=self._estimate_command_count(round_, commands),
         )
         is_protected = not self._settings.backup_process or protection.is_backup_healthy(tracked)
-        if is_delivered and is_protected and not self._dispatcher.send_heartbeat():
+        if is_delivered and is_protected and not self._dispatcher.send_heartbeat(self._stop):
             self.view = replace(self.view, is_heartbeat_lost=True)
         return self.view
 
@@ -563,10 +568,15 @@ def send_test(settings: WatchSettings, target: str, summary: str = TEST_SUMMARY)
         summary=summary,
     )
     message = settings.deployment.build_message(target, [Notice("test", time.time(), finding)])
-    destinations = settings.create_destinations()
-    heartbeat = settings.create_heartbeat_webhook()
-    failures = {destination.name: destination.send(message) for destination in destinations}
-    return failures | ({"heartbeat": heartbeat.send_heartbeat()} if heartbeat else {})
+    destinations = settings.shared_destinations
+    heartbeat = settings.shared_heartbeat
+    calls = {
+        destination.name: start_call(partial(destination.send, message))
+        for destination in destinations
+    }
+    if heartbeat:
+        calls["heartbeat"] = start_call(heartbeat.send_heartbeat)
+    return {name: str(call.result()) for name, call in calls.items()}
 
 
 def _log_not_sent(finding: Diagnosis, reason: str) -> None:

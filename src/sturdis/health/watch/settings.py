@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from threading import Event
 from typing import Protocol
@@ -20,6 +21,10 @@ class BackupProcess(Protocol):
     @property
     def failure(self) -> ProcessFailure | None:
         """Why the process last exited, until it is backing up again."""
+
+    @property
+    def refusal(self) -> ProcessFailure | None:
+        """Why this deployment may not use the backup, if it has been refused."""
 
     @property
     def settings_summary(self) -> str:
@@ -52,6 +57,16 @@ class WatchSettings:
     """The error, if any, in the config file that `expect` and `ignore` came from."""
     backup_process: BackupProcess | None = None
     """If set, the heartbeat also depends on the backup, and a new setup is confirmed once."""
+
+    @cached_property
+    def shared_destinations(self) -> Sequence[AlertDestination]:
+        """The destinations, whose calls in flight and pauses outlive a restarted watcher."""
+        return self.create_destinations()
+
+    @cached_property
+    def shared_heartbeat(self) -> Webhook | None:
+        """The heartbeat webhook, which is shared for the same reason."""
+        return self.create_heartbeat_webhook()
 
     def create_heartbeat_webhook(self) -> Webhook | None:
         """Return the heartbeat webhook, if configured. Raise `UsageError` for an invalid URL."""

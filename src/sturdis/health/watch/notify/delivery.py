@@ -15,6 +15,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 from sturdis.access import certificates
 from sturdis.errors import UsageError
 from sturdis.health.watch.notices import OUTCOME_RESOLVED
+from sturdis.health.watch.notify.calls import MAX_CONNECTION_SECONDS, CallFailure, CallLimiter
 from sturdis.health.watch.notify.markup import (
     escape_mentions,
     render_adaptive_card,
@@ -25,8 +26,10 @@ from sturdis.health.watch.notify.markup import (
 from sturdis.health.watch.notify.message import AlertMessage, Priority
 from sturdis.health.watch.notify.services import (
     add_previews,
+    limit_throttling,
     load_known_plugin,
     normalize_discord_url,
+    remove_author_link,
     restrict_pings,
     set_body_limit,
 )
@@ -36,8 +39,13 @@ from sturdis.text.invocation import sturdis
 if TYPE_CHECKING:
     from apprise import Apprise, AppriseResult
 
-TIMEOUT_SECONDS = 10.0
-"""Socket timeout for webhook requests."""
+TIMEOUT_SECONDS = MAX_CONNECTION_SECONDS
+"""The socket timeout. It outlasts the deadline, so that a slow receiver gets no duplicates."""
+
+MAX_WEBHOOK_BYTES = 64_000
+"""Maximum size of a webhook's JSON body. Express accepts 100 KB by default."""
+
+APP_NAME = "Sturdis"
 
 MAX_POSTS = 4
 """Maximum number of posts per message on services with a length limit."""
@@ -79,6 +87,8 @@ Other hosts are excluded because Apprise matches some paths, such as /notify/TOK
 class AlertDestination:
     """A notification target: a service that Apprise supports, or a webhook.
 
+    `send` and `resolve` return within the deadline of `CallLimiter`.
+
     Args:
         url: An Apprise URL or an HTTP(S) webhook URL.
         name: The display name used in logs.
@@ -98,7 +108,9 @@ class AlertDestination:
         if url.lower().startswith(("http://", "https://")):
             self._service = Webhook(url, name)
             if not APPRISE_HOST_PATTERN.fullmatch(self._service.host):
+                self.limiter: CallLimiter = self._service.limiter
                 return
+        self.limiter = CallLimiter()
         self._service = _create_apprise_client(url, name)
 
     def send(self, message: AlertMessage, incident: str = "") -> str:
@@ -109,14 +121,19 @@ class AlertDestination:
         if isinstance(self._service, Webhook):
             return self._service.post(json.dumps(message.to_dict()).encode())
         service = self.create_incident_client(incident, "trigger") if incident else self._service
+        return self.limiter.call(lambda: self._notify(service, message))
+
+    def _notify(self, service: "Apprise", message: AlertMessage) -> str:
         plugin: Any = service[0]  # plugins differ in their attributes
         # Options in the URL take precedence over ours.
-        options = parse_qs(self._url.partition("?")[2].lower())
+        options = _parse_options(self._url)
         kind = type(plugin).__name__
         if kind in SERVICE_PRIORITIES and "priority" not in options:
             plugin.priority = SERVICE_PRIORITIES[kind][message.priority]
         if hasattr(plugin, "click") and "click" not in options:
             plugin.click = message.link or None
+        if self.is_pager and plugin.source == APP_NAME:
+            plugin.source = message.display_name
         title = escape_mentions(message.title)
         posts = 1 if self.is_pager else MAX_POSTS
         post_length = plugin.body_maxlen
@@ -141,9 +158,8 @@ class AlertDestination:
 
     def resolve(self, incident: str) -> str:
         """Resolve a pager incident. Return the failure reason, or an empty string on success."""
-        return _get_failure_reason(
-            self.create_incident_client(incident, "resolve").notify(OUTCOME_RESOLVED)
-        )
+        service = self.create_incident_client(incident, "resolve")
+        return self.limiter.call(lambda: _get_failure_reason(service.notify(OUTCOME_RESOLVED)))
 
     def create_incident_client(self, key: str, action: str) -> "Apprise":
         """Return an Apprise client that sends `action` (trigger or resolve) for an incident."""
@@ -151,6 +167,10 @@ class AlertDestination:
         return _create_apprise_client(
             f"{self._url}{separator}dedup={key}&action={action}", self.name
         )
+
+
+def _parse_options(url: str) -> dict[str, list[str]]:
+    return parse_qs(url.partition("?")[2].lower())
 
 
 def _select_renderer(
@@ -169,17 +189,32 @@ def _create_apprise_client(url: str, name: str) -> "Apprise":
     import apprise
 
     url = normalize_discord_url(url)
-    service = apprise.Apprise(asset=apprise.AppriseAsset(app_id="Sturdis"))
+    # With a timeout or in async mode, Apprise sends from a thread pool, which delays the exit.
+    asset = apprise.AppriseAsset(
+        app_id=APP_NAME, app_desc=APP_NAME, async_mode=False, service_timeout=0
+    )
+    service = apprise.Apprise(asset=asset)
     if not service.add([load_known_plugin(url, service.asset) or url]):
         raise _invalid_url_error(
             name, "it is neither a webhook URL nor a URL that Apprise supports"
         )
+    plugin: Any = service[0]
+    options = _parse_options(url)
     # By default long messages are not split, so Discord would reject them on every retry.
-    service[0].overflow_mode = apprise.OverflowMode.SPLIT
-    if type(service[0]).__name__ == "NotifySlack":
-        add_previews(service[0])
-    elif type(service[0]).__name__ == "NotifyDiscord":
-        restrict_pings(service[0])
+    plugin.overflow_mode = apprise.OverflowMode.SPLIT
+    if "rto" not in options:
+        plugin.socket_read_timeout = TIMEOUT_SECONDS
+    limit_throttling(plugin)
+    match type(plugin).__name__:
+        case "NotifySlack":
+            add_previews(
+                plugin, is_markdown=_select_renderer(plugin, options)[0] is render_markdown
+            )
+        case "NotifyDiscord":
+            restrict_pings(plugin)
+            remove_author_link(plugin)
+        case "NotifyPagerDuty" if plugin.source == plugin.template_tokens["source"]["default"]:
+            plugin.source = APP_NAME
     return service
 
 
@@ -192,9 +227,6 @@ def _get_failure_reason(result: "AppriseResult") -> str:
         if result:
             return ""
         log = "\n".join(entry.message for entry in result.logs())
-    # ntfy appends two digits to the HTTP status.
-    if status := re.search(r"\berror=([1-5]\d\d)", log):
-        return f"HTTP status {status[1]}"
     if re.search("connection error", log, re.IGNORECASE):
         return "the connection to the service failed"
     return "the service could not be reached, or refused the message"
@@ -225,6 +257,7 @@ class Webhook:
                 "it must have the form http(s)://HOST[:PORT]/PATH, in ASCII and without spaces",
             )
         self.host = parts.hostname
+        self.limiter = CallLimiter()
         self.next_beat = 0.0
         """The earliest time for the next ping, on the monotonic clock."""
         self.is_rate_limited = False
@@ -239,10 +272,19 @@ class Webhook:
 
     def post(self, body: bytes) -> str:
         """POST a JSON body. Return the failure reason, or an empty string on success."""
-        return self._send_request(body)
+        if len(body) > MAX_WEBHOOK_BYTES:
+            return CallFailure("the message is too large", http.HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+        return self.limiter.call(lambda: self._send_request(body))
 
     def send_heartbeat(self) -> str:
-        """Send a heartbeat GET. Return the failure reason, or an empty string on success."""
+        """Send a heartbeat GET. Return the failure reason, or an empty string on success.
+
+        A monitor that is known to be slow is not waited for, so the result is the previous ping's.
+        """
+        self.limiter.call(self._ping)
+        return self.limiter.last_failure
+
+    def _ping(self) -> str:
         self.is_rate_limited = False
         return self._send_request(None)
 

@@ -4,24 +4,30 @@ A notice reports an event or a new, ongoing or resolved finding. A silence is a 
 the user has suspended notifications.
 """
 
-import threading
 import time
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from threading import Event
 
 from msgspec import Struct
 
+from sturdis.access.local import clock
+from sturdis.access.local.deadline import start_call
 from sturdis.errors import OutputError
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.notices import Notice, fingerprint
+from sturdis.health.watch.notices import Notice, fingerprint, is_problem
 from sturdis.health.watch.notify import incidents, silence
+from sturdis.health.watch.notify.calls import DEADLINE_SECONDS
 from sturdis.health.watch.notify.delivery import AlertDestination, Webhook
 from sturdis.health.watch.notify.message import AlertMessage
+from sturdis.health.watch.notify.sender import BatchSender, NoticeBatch
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.health.watch.state import StateFolder, WatchState
 from sturdis.model.report import Severity
 from sturdis.model.steps import make_step
 from sturdis.text.invocation import sturdis
 from sturdis.text.logs import Logger
+from sturdis.text.units import pluralize
 
 logger = Logger(__name__)
 
@@ -33,6 +39,12 @@ WARMUP_CHECKS = 5
 
 MAX_RESOLVES_PER_ROUND = 60
 """Maximum number of incidents to resolve per check, to stay well within pager rate limits."""
+
+MAX_WAIT_SECONDS = 2 * DEADLINE_SECONDS
+"""How long a check waits for a series of messages. The rest are sent in the background."""
+
+EXIT_GRACE_SECONDS = 1.0
+"""How long a stopping watcher waits for a response, so that a restart repeats no message."""
 
 
 class DeploymentLabels(Struct, frozen=True):
@@ -53,6 +65,8 @@ class DeploymentLabels(Struct, frozen=True):
 
 class Dispatcher:
     """Delivers notices, and persists undelivered ones for a later retry.
+
+    Each destination is served by its own thread, but only the caller's thread changes the state.
 
     Args:
         destinations: The destinations to send messages to.
@@ -79,7 +93,10 @@ class Dispatcher:
         self._folder = folder
         self._state = state
         self._warn = warn
-        self._save_lock = threading.Lock()
+        self._senders: dict[str, BatchSender] = {}
+        """The latest sender for each destination key."""
+        self._has_unsaved_progress = False
+        """Lets `close` repeat a save that a signal has interrupted."""
         self.silenced_until: float | None = None
         legacy_incidents = incidents.get_legacy_incident_keys(state.target, state.findings.values())
         state.incidents = {
@@ -124,9 +141,12 @@ class Dispatcher:
             )
             state.withheld = None
         notices = [add_details(notice) for notice in notices]
-        keys = (destination.key for destination in self._destinations)
+        keys = [destination.key for destination in self._destinations]
+        backlog = []
+        if state.outbox and keys - state.outbox.keys():
+            backlog = [add_details(notice) for notice in self._build_backlog(notices, round_.at)]
         state.outbox = {
-            key: [*state.outbox.get(key, ()), *notices][-MAX_UNDELIVERED:] for key in keys
+            key: [*state.outbox.get(key, backlog), *notices][-MAX_UNDELIVERED:] for key in keys
         }
         if round_.has_all_queues and state.settled_rounds < WARMUP_CHECKS:
             state.settled_rounds += 1
@@ -134,6 +154,26 @@ class Dispatcher:
                 self._adopt_incidents(round_.queues)
         self._save()
         return notices
+
+    def _build_backlog(self, new_notices: Sequence[Notice], at: float) -> list[Notice]:
+        """Return what a new destination has missed: open alerts, and removed URLs' notices."""
+        state = self._state
+        keys = {destination.key for destination in self._destinations}
+        orphaned = (
+            notice for key in state.outbox if key not in keys for notice in state.outbox[key]
+        )
+        backlog = sorted(dict.fromkeys(orphaned), key=lambda notice: notice.at)
+        upcoming = [*backlog, *new_notices]
+        if state.withheld is not None:
+            upcoming += silence.build_catch_up_notices(state.withheld, state.findings, at)
+        covered = {notice.key for notice in upcoming if notice.kind not in ("digest", "resolved")}
+        return backlog + [
+            Notice(
+                "problem" if is_problem(alert.finding) else "risk", at, alert.finding, incident=key
+            )
+            for key, alert in state.findings.items()
+            if alert.notified_urgency and key not in covered
+        ]
 
     def _adopt_incidents(self, queues: Collection[str]) -> None:
         """Assume that every possible incident is open, so that stale ones get resolved.
@@ -148,40 +188,48 @@ class Dispatcher:
         """Return an incident's deduplication key, which all watchers of a server share."""
         return fingerprint(f"{self._state.target} {self._deployment.name} {incident}")
 
-    def deliver(self) -> bool:
-        """Send each destination its queued notices, and return whether all succeeded."""
-        destinations = () if self.silenced_until else self._destinations
-        delivered = []
+    def deliver(self, stop: Event | None = None) -> bool:
+        """Send each destination its queued notices, and return whether all succeeded.
 
-        def deliver_to(destination: AlertDestination, finished: threading.Event) -> None:
-            try:
-                if self._deliver_to(destination):
-                    delivered.append(destination)
-            finally:
-                finished.set()
+        A destination that is stuck is not waited for, and none is once `stop` is set.
+        """
+        if self.silenced_until:
+            self._cancel_senders()
+            return True
+        # Find the idle destinations first, so that all their progress is recorded before resending.
+        busy = {key for key, sender in self._senders.items() if sender.is_alive()}
+        self._record_progress()
+        idle = [destination for destination in self._destinations if destination.key not in busy]
+        started = [sender for sender in map(self._start_sender, idle) if sender]
+        self._wait_for_senders(started, MAX_WAIT_SECONDS, stop)
+        if stop and stop.is_set():
+            return not any(self._state.outbox.values())
+        is_delivered = True
+        for key, sender in self._senders.items():
+            if sender.failure or self._state.outbox[key]:
+                is_delivered = False
+            if failure := sender.failure:
+                name = sender.destination.name
+                logger.debug("%s failed, retrying at the next check", name)
+                self._warn(f"{name} failed, and is retried at the next check: {failure}")
+        return is_delivered
 
-        pending = []
-        try:
-            for destination in destinations:
-                finished = threading.Event()
-                # Unlike an executor's thread, this is abandoned at exit if the caller is a daemon.
-                threading.Thread(target=deliver_to, args=(destination, finished)).start()
-                pending.append(finished)
-            for finished in pending:
-                finished.wait()
-        except KeyboardInterrupt:
-            for finished in pending:  # a message that was sent must be recorded as sent
-                finished.wait()
-            raise
-        return len(delivered) == len(destinations)
+    def close(self) -> None:
+        """Stop sending, and record what has been delivered since the last check."""
+        self._wait_for_senders(self._senders.values(), EXIT_GRACE_SECONDS)
+        self._cancel_senders()
 
-    def send_heartbeat(self) -> bool:
+    def send_heartbeat(self, stop: Event | None = None) -> bool:
         """Send the heartbeat if one is configured. Return False on failure."""
         failure = ""
         if heartbeat := self._heartbeat:
             if time.monotonic() < heartbeat.next_beat:
                 return not self._state.heartbeat_failure
-            failure = heartbeat.send_heartbeat()
+            ping = start_call(heartbeat.send_heartbeat)
+            clock.wait_for(lambda: ping.done() or bool(stop and stop.is_set()), MAX_WAIT_SECONDS)
+            if not ping.done():
+                return not self._state.heartbeat_failure
+            failure = ping.result()
             # The monitor has just recorded other pings, such as those from before a restart.
             if heartbeat.is_rate_limited:
                 failure = ""
@@ -192,67 +240,84 @@ class Dispatcher:
             self._save()
         return not failure
 
-    def _deliver_to(self, destination: AlertDestination) -> bool:
-        failure = (
-            self._sync_pager_incidents(destination)
-            if destination.is_pager
-            else self._send(destination)
-        )
-        if failure:
-            logger.debug("%s failed, retrying at the next check", destination.name)
-            with self._save_lock:
-                self._warn(
-                    f"{destination.name} failed, and is retried at the next check: {failure}"
-                )
-        return not failure
+    def _start_sender(self, destination: AlertDestination) -> BatchSender | None:
+        previous = self._senders.pop(destination.key, None)
+        if destination.is_pager:
+            batches = self._plan_incidents(destination.key)
+        else:
+            notices = self._state.outbox[destination.key]
+            batches = [NoticeBatch(tuple(notices))] if notices else []
+        if not batches:
+            return None
+        build_message = partial(self._deployment.build_message, self._state.target)
+        rejected_types = previous.rejected_types if previous else {}
+        sender = BatchSender(destination, batches, build_message, rejected_types)
+        self._senders[destination.key] = sender
+        sender.start()
+        return sender
 
-    def _send(self, destination: AlertDestination) -> str:
+    def _plan_incidents(self, key: str) -> list[NoticeBatch]:
+        """Return a pager's incidents to trigger, followed by those that have ended."""
         state = self._state
-        if not (notices := state.outbox[destination.key]):
-            return ""
-        if not (failure := destination.send(self._deployment.build_message(state.target, notices))):
-            logger.debug("%s: delivered, notices=%d", destination.name, len(notices))
-            state.outbox[destination.key] = []
-            self._save()
-        return failure
-
-    def _sync_pager_incidents(self, pager: AlertDestination) -> str:
-        """Trigger pager incidents for queued notices, and resolve those that have ended."""
-        state = self._state
-        open_incidents = dict(state.incidents[pager.key])
-        failure = ""
         by_incident: dict[str, list[Notice]] = {}
-        for notice in state.outbox[pager.key]:
+        for notice in state.outbox[key]:
             by_incident.setdefault(incidents.get_incident_name(notice), []).append(notice)
-        by_incident.pop("", None)
-        for incident, notices in list(by_incident.items()):
-            key = open_incidents.get(incident) or self._get_dedup_key(incident)
-            if failure := pager.send(self._deployment.build_message(state.target, notices), key):
-                break
-            logger.debug("%s: delivered, notices=%d", pager.name, len(notices))
-            del by_incident[incident]
-            if notices[0].kind != "event":
-                open_incidents[incident] = key
-        still_open = incidents.get_active_incidents(state.findings.values())
-        ended = (
-            []
-            if failure
-            else [incident for incident in open_incidents if incident not in still_open]
-        )
-        for incident in ended[:MAX_RESOLVES_PER_ROUND]:
-            if failure := pager.resolve(open_incidents[incident]):
-                break
-            del open_incidents[incident]
-        unsent = [notice for notices in by_incident.values() for notice in notices]
-        if (unsent, open_incidents) != (state.outbox[pager.key], state.incidents[pager.key]):
-            state.outbox[pager.key] = unsent
-            state.incidents[pager.key] = open_incidents
+        if by_incident.pop("", None):
+            state.outbox[key] = [*filter(incidents.get_incident_name, state.outbox[key])]
             self._save()
-        return failure
+        opened = dict(state.incidents[key])
+        triggers = []
+        for incident, notices in by_incident.items():
+            dedup_key = opened.get(incident) or self._get_dedup_key(incident)
+            is_event = notices[0].kind == "event"  # which only a person can resolve
+            triggers.append(NoticeBatch(notices, "" if is_event else incident, dedup_key))
+        opened |= {batch.incident: batch.dedup_key for batch in triggers if batch.incident}
+        active = incidents.get_active_incidents(state.findings.values())
+        ended = [NoticeBatch((), name, opened[name]) for name in opened if name not in active]
+        return triggers + ended[:MAX_RESOLVES_PER_ROUND]
+
+    def _wait_for_senders(
+        self, senders: Collection[BatchSender], seconds: float, stop: Event | None = None
+    ) -> None:
+        def poll() -> bool:
+            is_over = all(sender.is_overdue or not sender.is_alive() for sender in senders)
+            self._record_progress()
+            return is_over or bool(stop and stop.is_set())
+
+        clock.wait_for(poll, seconds)
+
+    def _cancel_senders(self) -> None:
+        for sender in self._senders.values():
+            sender.is_cancelled = True
+        self._record_progress()
+
+    def _record_progress(self) -> None:
+        for sender in self._senders.values():
+            while not sender.completed.empty():
+                self._has_unsaved_progress = True
+                self._record_batch(sender.destination, sender.completed.get())
+        if self._has_unsaved_progress:
+            self._save()
+            self._has_unsaved_progress = False
+
+    def _record_batch(self, destination: AlertDestination, batch: NoticeBatch) -> None:
+        state = self._state
+        key = destination.key
+        if not batch.notices:
+            state.incidents[key].pop(batch.incident, None)
+            return
+        done = set(batch.notices)
+        state.outbox[key] = [notice for notice in state.outbox[key] if notice not in done]
+        if batch.incident:
+            state.incidents[key][batch.incident] = batch.dedup_key
+        if batch.is_discarded:
+            count = pluralize(len(done), "notification")
+            self._warn(f"discarded {count} that {destination.name} rejects even when shortened")
+        else:
+            logger.debug("%s: delivered, notices=%d", destination.name, len(done))
 
     def _save(self) -> None:
-        with self._save_lock:
-            try:
-                self._folder.save(self._state)
-            except OutputError as error:  # keep notifying even if the disk is full
-                self._warn(f"{error.what}: {error.why}")
+        try:
+            self._folder.save(self._state)
+        except OutputError as error:  # keep notifying even if the disk is full
+            self._warn(f"{error.what}: {error.why}")

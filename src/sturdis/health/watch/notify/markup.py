@@ -6,6 +6,11 @@ from collections.abc import Callable
 
 from sturdis.text.pasteable import COMMAND_INDENT
 
+# Slack folds an attachment that has five line breaks or 700 characters.
+MAX_ATTACHMENT_LINES = 5
+MAX_ATTACHMENT_CHARACTERS = 699
+MAX_ATTACHMENTS = 20
+
 _MENTION_PATTERN = re.compile(
     r"@(?=(?:everyone|here|channel|all|room)\b)|<(?=[!@#]|/?at>|users/|https?:)|\](?=\()",
     re.IGNORECASE,
@@ -76,3 +81,19 @@ def split_posts(text: str, limit: int, render: Callable[[str], str]) -> list[str
         elif line:
             posts.append(line)
     return posts
+
+
+def split_attachments(text: str) -> list[str]:
+    """Split Slack text into parts that are too short to be folded. The last takes any excess."""
+    first, *lines = re.sub(r"(?m)^```\n(.*)\n```$", r"```\1```", text).split("\n")
+    parts = [first]
+    for line in lines:
+        joined = f"{parts[-1]}\n{line}"
+        fits = (
+            len(joined) <= MAX_ATTACHMENT_CHARACTERS and joined.count("\n") < MAX_ATTACHMENT_LINES
+        )
+        if fits or len(parts) == MAX_ATTACHMENTS:
+            parts[-1] = joined
+        elif line:
+            parts.append(line)
+    return parts

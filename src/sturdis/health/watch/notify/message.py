@@ -9,12 +9,14 @@ from math import inf
 from urllib.parse import urlencode
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import SEVERITY_ORDER, Diagnosis
 from sturdis.health.doctor.problems import group_by_cause
 from sturdis.health.watch.notices import NOTICE_KINDS, Notice, format_short_location
 from sturdis.health.watch.notify.markup import escape_mentions
 from sturdis.health.watch.notify.paragraphs import (
+    MAX_EVIDENCE_LENGTH,
     DetailLevel,
     NoticeGroup,
     format_effect,
@@ -140,11 +142,14 @@ class AlertMessage(Struct, frozen=True, dict=True):
         return truncate(self._first_line, MAX_TITLE_LENGTH - len(suffix)) + suffix
 
     @property
+    def display_name(self) -> str:
+        """The deployment's name, or else the server's address."""
+        return truncate(self.name or re.sub(r"^rediss?://([^@/]*@)?", "", self.target))
+
+    @property
     def _first_line(self) -> str:
-        name = self.name or re.sub(r"^rediss?://([^@/]*@)?", "", self.target)
-        return escape_controls(f"[{truncate(name)}] {format_headline(self.groups[0])}").replace(
-            "\n", " "
-        )
+        line = f"[{self.display_name}] {format_headline(self.groups[0])}"
+        return escape_controls(line).replace("\n", " ")
 
     @property
     def body(self) -> str:
@@ -233,6 +238,38 @@ class AlertMessage(Struct, frozen=True, dict=True):
             "link": self.link or None,
             "notices": [notice.to_dict() for notice in self.notices],
         }
+
+
+def iter_shorter_notices(notice: Notice) -> Iterator[Notice]:
+    """Yield a notice without its details and commands, and then without any text or queue name."""
+    finding = notice.finding
+
+    def shorten(title: str, summary: str) -> Diagnosis:
+        return Diagnosis.create(
+            id=finding.id,
+            severity=finding.severity,
+            title=truncate(title, MAX_TITLE_LENGTH),
+            summary=truncate(summary, MAX_EVIDENCE_LENGTH),
+            since=finding.since,
+        )
+
+    bare = Notice(
+        kind=notice.kind,
+        at=notice.at,
+        finding=shorten(finding.id, ""),
+        note=TRUNCATION_NOTE,
+        outcome=notice.effective_outcome,
+        incident=notice.key,
+    )
+    brief = replace(
+        shorten(finding.title, finding.explanation.summary),
+        prefix=finding.prefix,
+        queue=finding.queue,
+        db=finding.db,
+        node=finding.node,
+    )
+    yield replace(bare, finding=brief, recovery=notice.recovery)
+    yield bare
 
 
 def _get_encoded_size(text: str) -> int:

@@ -5,11 +5,17 @@ See docs/decisions/monitoring.md#memory.
 
 import contextlib
 import re
+from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from sturdis.health.watch.notify.markup import split_attachments
+
 if TYPE_CHECKING:
     from apprise import AppriseAsset, NotifyBase
+
+MAX_THROTTLE_SECONDS = 5.0
+"""The longest rate limit that a plugin may wait out, as between the posts of one message."""
 
 PLUGINS = {
     "slack": "NotifySlack",
@@ -66,24 +72,65 @@ def load_known_plugin(url: str, asset: "AppriseAsset") -> "NotifyBase | None":
     return None
 
 
-def add_previews(slack: Any) -> None:
-    """Add the `fallback` text for Slack notification previews, which Apprise omits.
+def add_previews(slack: Any, *, is_markdown: bool = True) -> None:
+    """Give Slack's attachments a notification preview and Markdown, and keep them unfolded."""
 
-    This wraps a private method. If a version of Apprise changes it, posts go out without previews.
+    def edit(attachment: dict[str, Any]) -> list[dict[str, Any]]:
+        attachment.setdefault("fallback", attachment.get("title", "Sturdis"))
+        if not isinstance(text := attachment.get("text"), str):
+            return [attachment]
+        style = {"color": attachment.get("color"), "mrkdwn_in": ["text"] if is_markdown else []}
+        parts = [style | {"text": part} for part in split_attachments(text)]
+        parts[0] = attachment | parts[0]
+        for name in attachment.keys() & {"footer", "footer_icon", "ts"}:
+            parts[-1][name] = parts[0].pop(name)
+        return parts
+
+    _edit_payloads(slack, "attachments", edit)
+
+
+def remove_author_link(discord: Any) -> None:
+    """Remove the link from the name "Sturdis" to Apprise's repository."""
+
+    def edit(embed: dict[str, Any]) -> list[dict[str, Any]]:
+        if embed.get("author", {}).get("url") == discord.app_url:
+            del embed["author"]["url"]
+        return [embed]
+
+    _edit_payloads(discord, "embeds", edit)
+
+
+def _edit_payloads(
+    plugin: Any, field: str, edit: Callable[[dict[str, Any]], list[dict[str, Any]]]
+) -> None:
+    """Replace each item of a list in the plugin's payloads.
+
+    This wraps a private method. If a version of Apprise changes it, posts go out unedited.
     """
-    send = getattr(slack, "_send", None)
+    send = getattr(plugin, "_send", None)
     if not callable(send):
         return
 
-    def send_with_preview(*arguments: Any, **options: Any) -> Any:
+    def send_edited(*arguments: Any, **options: Any) -> Any:
         for argument in (*arguments, *options.values()):
-            attachments = argument.get("attachments") if isinstance(argument, dict) else None
-            for attachment in attachments if isinstance(attachments, list) else ():
-                if isinstance(attachment, dict):
-                    attachment.setdefault("fallback", attachment.get("title", "Sturdis"))
+            items = argument.get(field) if isinstance(argument, dict) else None
+            if isinstance(items, list) and all(isinstance(item, dict) for item in items):
+                argument[field] = [edited for item in items for edited in edit(item)]
         return send(*arguments, **options)
 
-    slack._send = send_with_preview  # noqa: SLF001  it has no other hook
+    plugin._send = send_edited  # noqa: SLF001  it has no other hook
+
+
+def limit_throttling(plugin: Any) -> None:
+    """Make a post fail if the plugin would otherwise sleep through a long rate limit."""
+    throttle = plugin.throttle
+
+    def throttle_briefly(last_io: Any = None, wait: float | None = None) -> None:
+        if wait and wait > MAX_THROTTLE_SECONDS:
+            raise TimeoutError("rate limited")
+        throttle(last_io=last_io, wait=wait)
+
+    plugin.throttle = throttle_briefly
 
 
 def restrict_pings(discord: Any) -> None:
