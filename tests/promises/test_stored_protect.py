@@ -1,6 +1,7 @@
 """Promise 2 for the backups of `protect`, and the watcher's state in them."""
 
 import json
+import os
 
 import pytest
 
@@ -34,9 +35,9 @@ def test_reads_leases_and_standby_token(stored):
 
 @for_releases_with("protected")
 @pytest.mark.parametrize("name", ["protected", "protected-encrypted"])
-def test_installs_stored_state_and_history_on_empty_disk(stored, name, monkeypatch):
+def test_installs_stored_state_and_history_on_empty_disk(stored, name):
     if name == "protected-encrypted":
-        monkeypatch.setenv("STURDIS_KEY_FILE", str(stored.folder / KEY_FILE))
+        os.environ["STURDIS_KEY_FILE"] = str(stored.folder / KEY_FILE)
     remote = storage.StateStorage(str(stored.folder / name))
     saved = remote.read_record(storage.STATE_OBJECT, snapshot.StateSnapshot)
     written = json.loads(saved.files["state.json"])
