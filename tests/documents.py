@@ -44,6 +44,7 @@ from pathlib import Path
 
 from sturdis.access.local.ports import free_port
 from tests import tiers
+from tests.support import preloaded
 
 ROOT = Path(__file__).parent.parent
 DOCUMENTS = [
@@ -53,6 +54,9 @@ DOCUMENTS = [
 ]
 
 TUTORIAL = ROOT / "docs/tutorial.md"
+
+STARTUP_PAGES = (ROOT / "README.md", ROOT / "docs/install.md", TUTORIAL)
+"""Pages whose examples always run the installed `sturdis` script."""
 
 DEPLOYMENT_README = ROOT / "apps/infrastructure/redis/README.md"
 """Its examples need a cluster, so tests/cluster/test_seed_as_typed.py runs them."""
@@ -66,6 +70,7 @@ _BLOCK = re.compile(
     re.MULTILINE | re.DOTALL,
 )
 _CHANGES_SHELL = re.compile(r"(export|unset|source|cd) (?!.*(;|&&))")
+_NEEDS_REAL_PROCESS = re.compile(r"\b(up|drill|protect|make|timeout)\b|[<>]\(|(?<!&)&(?![&\d])")
 _PRINT_SHELL = "import json, os; print(json.dumps([os.getcwd(), dict(os.environ)]))"
 TIMEOUT_SECONDS = 300
 
@@ -143,6 +148,16 @@ def work_folder(folder: Path) -> Iterator[dict[str, str]]:
     yield {**os.environ, "PATH": f"{scripts}:{os.environ['PATH']}:{others}"}
 
 
+def preload_if_possible(command: str, environ: dict[str, str]) -> dict[str, str]:
+    """Return the environment for a foreground command, with the preloaded `sturdis` on PATH.
+
+    Commands that supervise processes, or need signals or extra file descriptors, start normally.
+    """
+    if _NEEDS_REAL_PROCESS.search(command):
+        return environ
+    return environ | {"PATH": f"{preloaded.get_script_directory()}:{environ['PATH']}"}
+
+
 def run(example: Example, folder: Path, environ: dict[str, str]) -> str:
     """Run one example to its end and give what it printed."""
     return _bash(example.command, folder, environ).stdout
@@ -201,6 +216,7 @@ class Shell:
     ports: dict[str, str]
     """Maps each port that the page shows to the port that is really used."""
     background: contextlib.ExitStack
+    may_preload: bool
 
     def check(self, example: Example) -> None:
         """Run an example, and assert that it behaves as the page says."""
@@ -220,14 +236,20 @@ class Shell:
             self._succeed(command)
             return
         else:
-            printed = _bash(command, self.folder, self.environ).stdout
+            printed = self._run(command).stdout
         printed = _replace_ports(
             printed, {real: documented for documented, real in self.ports.items()}
         )
         assert matches(printed, example.printed), f"$ {example.command}\n{printed}"
 
+    def _run(self, command: str) -> subprocess.CompletedProcess[str]:
+        # A command that changes the shell would keep the modified PATH for the rest of the page.
+        if self.may_preload and not _CHANGES_SHELL.match(command.partition(" && ")[0]):
+            return _bash(command, self.folder, preload_if_possible(command, self.environ))
+        return _bash(command, self.folder, self.environ)
+
     def _succeed(self, command: str) -> str:
-        result = _bash(command, self.folder, self.environ)
+        result = self._run(command)
         assert result.returncode == 0, f"$ {command}\n{result.stdout}exit code {result.returncode}"
         return result.stdout
 
@@ -241,4 +263,4 @@ def shell_for(path: Path, folder: Path) -> Iterator[Shell]:
     """Yield a shell for a page's examples, and stop its background commands afterwards."""
     ports = {port: str(free_port()) for port in SHOWN_PORTS} if uses_free_ports(path) else {}
     with work_folder(folder) as environ, contextlib.ExitStack() as background:
-        yield Shell(folder, environ, ports, background)
+        yield Shell(folder, environ, ports, background, may_preload=path not in STARTUP_PAGES)

@@ -67,7 +67,7 @@ class Reader:
             columns=200,
             answers=[(r"\[y/N\]", "y\n")],
             cwd=self.folder,
-            **{**self.environ, "NO_COLOR": "1"},
+            **{**documents.preload_if_possible(command, self.environ), "NO_COLOR": "1"},
         )
         assert code == exit_code, f"$ {command}\n{output}"
         return output

@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests import tiers
-from tests.support import SUPPORT
+from tests.support import SUPPORT, preloaded
 from tests.support.backup_sites import StreamEnv
-from tests.support.running import STURDIS
 from tests.support.snapshots import normalize_output
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node"), pytest.mark.slow]
@@ -42,7 +41,7 @@ def test_screens_match_their_snapshots(tmp_path):
         for name, line in SCREENS.items():
             backup_env.catch_up()
             result = subprocess.run(
-                [*STURDIS, *line.replace("URL", backup_env.url).split()],
+                [preloaded.get_script(), *line.replace("URL", backup_env.url).split()],
                 cwd=tmp_path,
                 text=True,
                 stdin=subprocess.DEVNULL,

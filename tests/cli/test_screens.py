@@ -20,7 +20,7 @@ from rich.text import Text
 from tests import tiers
 from tests.support import SUPPORT, preloaded
 from tests.support.faults import url_of
-from tests.support.running import STURDIS, sturdis
+from tests.support.running import sturdis
 from tests.support.servers import start_server
 from tests.support.snapshots import normalize_output
 from tests.support.terminals import measure_lines, run_in_terminal, strip_erased_lines
@@ -128,7 +128,7 @@ def test_screens_fit_the_terminal(tmp_path, columns):
     with prepare_screens(tmp_path) as arguments:
         for name, line in SCREENS.items():
             _status, written = run_in_terminal(
-                [*STURDIS, *arguments(name)], columns=columns, cwd=tmp_path
+                [preloaded.get_script(), *arguments(name)], columns=columns, cwd=tmp_path
             )
             if pictures := os.environ.get("SCREEN_PICTURES"):
                 save_pictures(

@@ -27,15 +27,28 @@ from tests.support.preloaded_client import NUMBER_BYTES, SOCKET, STURDIS, receiv
 
 ROOT = Path(__file__).parents[2]
 
-LIBRARIES = ("bullmq", "jsonschema_rs", "prometheus_client.parser", "redis.exceptions")
+LIBRARIES = (
+    "bullmq",
+    "encodings.idna",
+    "jsonschema_rs",
+    "prometheus_client.parser",
+    "redis.exceptions",
+)
 """Libraries that `sturdis` imports lazily."""
 
 CACHED = (
     "sturdis.drill.scenario_files:load_builtin_scenarios",
     "sturdis.access.local.process:_parent_death_prefix",
     "sturdis.model.spec.environments:build_config_file_type",
+    "sturdis.model.rdb.checksum:_get_crc64_model",
 )
 """Cached functions to call once before forking."""
+
+PATTERN_MATCHERS = (
+    "sturdis.model.providers:detect_by_host",
+    "sturdis.model.address:resembles_address",
+)
+"""Pure functions of a host name, whose regular expressions most commands would have to compile."""
 
 OWN_PROGRAMS = ("__main__", "pod_load", "python_bullmq")
 
@@ -51,18 +64,18 @@ class Process:
         arguments: Sequence[str],
         *,
         stdout: IO[Any] | int,
-        stderr: IO[Any],
+        stderr: IO[Any] | None = None,
         env: Mapping[str, str] | None = None,
         cwd: Path | None = None,
         program: str = STURDIS,
     ) -> None:
-        """Start `program` with these arguments."""
+        """Start `program` with these arguments. By default, it inherits standard error."""
         self.returncode: int | None = None
         output = stdout if isinstance(stdout, int) else stdout.fileno()
         with Path(os.devnull).open() as nothing:
             self._link = send_call(
                 [*map(str, arguments)],
-                streams=[nothing.fileno(), output, stderr.fileno()],
+                streams=[nothing.fileno(), output, stderr.fileno() if stderr else 2],
                 env=dict(env or os.environ),
                 cwd=str(cwd or Path.cwd()),
                 program=program,
@@ -91,7 +104,12 @@ class Process:
     def send_signal(self, number: int) -> None:
         """Send a signal, unless it has ended."""
         if self.poll() is None:
-            os.kill(self.pid, number)
+            with contextlib.suppress(ProcessLookupError):  # its exit is not reported yet
+                os.kill(self.pid, number)
+
+    def terminate(self) -> None:
+        """Send SIGTERM to the process."""
+        self.send_signal(signal.SIGTERM)
 
     def kill(self) -> None:
         """Send SIGKILL to the process."""
@@ -158,6 +176,11 @@ def get_script_directory() -> Path:
     return neighbor.parent  # benchmarks have no preloaded process, and get the real script
 
 
+def get_script() -> Path:
+    """Return a `sturdis` for commands that need no signals and no controlling terminal."""
+    return get_script_directory() / "sturdis"
+
+
 def _write_script(path: Path) -> None:
     client = shlex.join([sys.executable, "-IS", preloaded_client.__file__])
     path.write_text(f'#!/bin/sh\nexec {client} "$@"\n')
@@ -172,6 +195,8 @@ def _load() -> None:
         importlib.import_module(name)
     for name in CACHED:
         pkgutil.resolve_name(name)()
+    for name in PATTERN_MATCHERS:
+        pkgutil.resolve_name(name)("redis")
     # Under `make coverage`, each fork would otherwise save the coverage of these imports again.
     if "coverage" in sys.modules and (measurement := sys.modules["coverage"].Coverage.current()):
         measurement.save()
@@ -230,6 +255,7 @@ def _set_up_child(call: dict[str, Any], files: list[int]) -> str:
     for stream, number in enumerate(files):
         os.dup2(number, stream)
         os.close(number)
+    sys.stdout.reconfigure(line_buffering=os.isatty(1))  # as Python does at startup
     os.environ.clear()
     os.environ.update(call["env"])
     os.chdir(call["cwd"])

@@ -2,12 +2,12 @@
 
 import json
 import shutil
-import subprocess
 from contextlib import contextmanager
 
+from tests.support import preloaded
 from tests.support.archives import SETTINGS
 from tests.support.backup_sites import BackupEnv
-from tests.support.running import STURDIS, sturdis
+from tests.support.running import sturdis
 from tests.support.servers import start_server, wait_until
 
 
@@ -21,15 +21,14 @@ class AutoRestoreEnv(BackupEnv):
     def backup(self, *options):
         log = self.folder / f"backup-{len(self.logs)}.log"
         self.logs.append(log)
-        command = [*STURDIS, "archive", "run", self.url, self.address, "--json", "--no-snapshots"]
-        with (
-            log.open("wb") as output,
-            subprocess.Popen([*command, *self.mode, *options], stdout=output) as process,
-        ):
-            try:
-                yield process
-            finally:
-                process.terminate()
+        args = ["archive", "run", self.url, self.address, "--json", "--no-snapshots"]
+        with log.open("wb") as output:
+            process = preloaded.Process([*args, *self.mode, *options], stdout=output)
+        try:
+            yield process
+        finally:
+            process.terminate()
+            process.wait()
 
     def await_current(self):
         def is_current():

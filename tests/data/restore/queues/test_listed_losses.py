@@ -13,8 +13,9 @@ import pytest
 
 from sturdis.cli.restore.losses import parse_choice
 from sturdis.errors import ArchiveError, TargetError
+from tests.support import preloaded
 from tests.support.backup_sites import ExportsEnv, StreamEnv
-from tests.support.running import STURDIS, run_printed_command, sturdis
+from tests.support.running import run_printed_command, sturdis
 from tests.support.servers import WAIT_TIMEOUT_SECONDS
 
 embedded = pytest.mark.tier("embedded")
@@ -57,7 +58,14 @@ def count_unfinished(backup_env):
 def restore_on_terminal(backup_env, dialogue, *options):
     """Run the restore on a pty, answer each question, and return its status and the screen."""
     leader, follower = pty.openpty()
-    command = [*STURDIS, "restore", backup_env.address, "--into", backup_env.url, *options]
+    command = [
+        preloaded.get_script(),
+        "restore",
+        backup_env.address,
+        "--into",
+        backup_env.url,
+        *options,
+    ]
     screen = ""
     answered = 0
     pending = list(dialogue)
