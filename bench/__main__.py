@@ -17,6 +17,7 @@ from bench import (
     check,
     distance,
     encryption,
+    harm,
     journal,
     live,
     logs,
@@ -49,6 +50,7 @@ BENCHES: Mapping[str, Callable[[], bool]] = {
     "check": lambda: all([check.run(), distance.measure_queue_commands()]),
     "watch": watch.run,
     "protect": protect.run,
+    "harm": harm.run,
     "logs": logs.run,
 }
 

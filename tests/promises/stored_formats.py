@@ -42,6 +42,12 @@ FORMATS = {
         version="data.archive.stores.key_periods:ENCRYPTED_FORMAT",
     ),
     "backup-lease": Format("data.archive.lease", "data.archive.lease:ArchiverRecord"),
+    "backup-deployment": Format(
+        "data.archive.ownership.records", "data.archive.ownership.records:DeploymentRecord"
+    ),
+    "backup-token": Format(
+        "data.archive.ownership.records", "data.archive.ownership.records:RollCallToken"
+    ),
     "backup-proof": Format(
         "data.archive.segments",
         "data.archive.layout:RestoreTestResult",
@@ -188,7 +194,7 @@ NOT_STORED = {
     "only in memory, or deleted before the command exits": """
         access.bullmq.spill data.archive.exports.ledger.job_table data.archive.stores.contract
         data.archive.stores.caching_store data.archive.stores.store
-        data.archive.stream.loss.job_inventory
+        data.archive.stream.loss.job_inventory data.archive.stream.writer.resync_gate
         data.archive.stream.loss.expiries data.restore.transfer health.doctor.logs.consoles
         model.bullmq.events model.spec.overrides queues.data_filter
         deploy.apply.comparison.dependents""",

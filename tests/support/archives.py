@@ -103,6 +103,7 @@ def archiving(
     last = complete_chains[-1] if complete_chains else ""
     port = server if isinstance(server, int) else server.port
     others.setdefault("watch", 600)  # tests remove objects, and look before it is repaired
+    others.setdefault("resync_delay", 0)  # tests force one resync after another
     names = {"known": last if known else "", "claimed": last if claimed else ""}
     archiver = RunningArchiver(port, store, kept_seconds, every=every, **names, **others)
     archiver.thread.start()

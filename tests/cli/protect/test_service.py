@@ -193,7 +193,9 @@ def test_state_follows_a_promoted_replica_but_not_staging(tmp_path, server, rece
             wait_for_notice(instance, receiver, "risk", "persistence.appendonly")
             wait_for_notice(instance, receiver, "ready", "protect.ready")
             instance.stop()
-        state_files = {path: path.read_bytes() for path in tmp_path.glob("backup/watch-state/*")}
+        state_files = {
+            path: path.read_bytes() for path in tmp_path.glob("backup/watch-state/**/*.zst")
+        }
         assert state_files
         with Instance(tmp_path, variables | {"REDIS_URL": url_of(staging)}) as stranger:
             stranger.wait_for_checks(2)

@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from sturdis.access.local.deadline import start_call
+from sturdis.access.deadline import start_call
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.notify.calls import get_pending, parse_retry_after

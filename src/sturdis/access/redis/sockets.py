@@ -54,7 +54,7 @@ def resolve_host(host: str, port: int, seconds: float = LOOKUP_TIMEOUT_SECONDS) 
         return look_up()
     from concurrent import futures
 
-    from sturdis.access.local.deadline import start_call
+    from sturdis.access.deadline import start_call
 
     with _lookups_lock:
         for finished in [key for key, lookup in _lookups.items() if lookup.done()]:

@@ -170,4 +170,10 @@ def _accepts_plaintext(address: Address) -> bool:
 
 
 def _open_socket(address: Address) -> socket.socket:
-    return socket.create_connection((address.host, address.port), PROBE_TIMEOUT_SECONDS)
+    from sturdis.access import deadline
+
+    # The socket's own timeout does not cover the DNS lookup.
+    return deadline.call_within(
+        3 * PROBE_TIMEOUT_SECONDS,
+        lambda: socket.create_connection((address.host, address.port), PROBE_TIMEOUT_SECONDS),
+    )

@@ -9,6 +9,7 @@ from typing import Any
 
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import ports, signals
+from sturdis.cli.archive import lifetime
 from sturdis.cli.archive.notices import cost_to_dict, format_cost, make_notice_printer
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
@@ -30,10 +31,7 @@ from sturdis.data.archive.exports.run import (
 from sturdis.data.archive.heartbeat import HeartbeatSender, send_heartbeats
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy
-from sturdis.errors import SturdisError
 from sturdis.model.target import TargetRequest
-
-POLL_SECONDS = 0.2
 
 STOP_TIMEOUT_SECONDS = 5.0
 """How long to wait for a running request after a stop signal."""
@@ -51,6 +49,7 @@ def run(
     full_every: float | None = None,
     beat: HeartbeatSender | None = None,
     listener: Callable[[object], None] = lambda _notice: None,
+    stop: threading.Event | None = None,
     **options: Any,
 ) -> None:
     """Back up a server in export mode until a stop signal is received.
@@ -60,7 +59,7 @@ def run(
     """
     store = open_store(address)
     server = at_address(target, reads_only=True)
-    stop = threading.Event()
+    stop = stop or threading.Event()
     show = _make_export_printer(output)
 
     def notify(notice: Notice) -> None:
@@ -82,32 +81,14 @@ def run(
         _serve_metrics(output, exporter, *metrics) if metrics else nullcontext(),
         send_heartbeats(beat, exporter.is_healthy, notify),
     ):
-        _run_in_thread(exporter, stop)
-
-
-def _run_in_thread(exporter: ContinuousExporter, stop: threading.Event) -> None:
-    """Run the exporter in a worker thread so that the main thread can handle signals.
-
-    A request to an unresponsive bucket would block the signal handlers. Abandoning the request is
-    safe, because an export is only valid once its record is stored.
-    """
-    failures: list[SturdisError] = []
-
-    def work() -> None:
-        try:
-            exporter.run(stop)
-        except SturdisError as error:
-            failures.append(error)
-
-    thread = threading.Thread(target=work, daemon=True)
-    thread.start()
-    while thread.is_alive() and not stop.is_set():
-        thread.join(POLL_SECONDS)
-    thread.join(STOP_TIMEOUT_SECONDS)
-    if failures:
-        raise failures[0]
-    if not stop.is_set():  # the thread has printed its traceback
-        raise RuntimeError("the backup process crashed")
+        # An abandoned export is harmless, because it is only valid once its record is stored.
+        lifetime.run_until_stopped(
+            lambda: exporter.run(stop),
+            stop,
+            grace_seconds=STOP_TIMEOUT_SECONDS,
+            store=str(store),
+            has_unstored_writes=exporter.has_unstored_changes,
+        )
 
 
 @contextmanager
@@ -159,12 +140,17 @@ def _make_export_printer(output: Output) -> Callable[[Notice], None]:
             case EventsMissedNotice(what=what) if output.json:
                 output.print_json({"event": "archive-gap", "what": what})
             case JobsLostNotice(what=what):
-                output.info(screen.format_advice(what, "warning:", stream=sys.stderr))
+                output.info(
+                    screen.format_advice(what, "warning:", stream=sys.stderr), is_problem=True
+                )
             case EventsMissedNotice(what=what):
                 output.warning(what)
             case notices.RestoreTestFinished(proof=proof) if not output.json:
                 verdict = "restore test " + ("failed: " if proof.differences else "passed: ")
-                output.info(f"archive: {verdict}{describe_restore_test(proof)}")
+                output.info(
+                    f"archive: {verdict}{describe_restore_test(proof)}",
+                    is_problem=bool(proof.differences),
+                )
             case _:
                 show_other(notice)
 

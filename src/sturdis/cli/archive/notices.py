@@ -67,7 +67,7 @@ def make_notice_printer(
         elif output.json:
             output.print_json(_notice_to_dict(notice), err=err)
         else:
-            output.info(f"archive: {_format_notice(notice)}")
+            output.info(f"archive: {_format_notice(notice)}", is_problem=_is_problem(notice))
             if health_events and isinstance(
                 notice, notices.BackupInterrupted | notices.BackupRecovered
             ):
@@ -75,6 +75,12 @@ def make_notice_printer(
                     output.print_json(_notice_to_dict(notice), err=True)
 
     return show
+
+
+def _is_problem(notice: Notice) -> bool:
+    if isinstance(notice, notices.RestoreTestFinished):
+        return bool(notice.proof.differences)
+    return hasattr(notice, "why")
 
 
 def _notice_to_dict(notice: Notice) -> dict[str, object]:

@@ -1,8 +1,10 @@
 """`sturdis archive run`: start the backup process."""
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
+from threading import Event
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
     from sturdis.data.archive.notices import Notice
     from sturdis.data.archive.stream.writer.maintenance import MaintenancePolicy
     from sturdis.data.restore.auto.run import AutoRestorer
+    from sturdis.model.target import TargetRequest
 
 MAX_FLUSH_SECONDS = 60.0
 """The maximum `--every` value in replication mode."""
@@ -30,6 +33,8 @@ THRIFTY_FLUSH_SECONDS = 15.0
 
 TAKEOVER_TIMEOUT_SECONDS = 180.0
 """How long to wait for another backup process to exit, since rolling deploys overlap."""
+
+STOP_TIMEOUT_SECONDS = 6.0
 
 HEARTBEAT_ENV_VAR = "STURDIS_ARCHIVE_HEARTBEAT"
 """Separate from the `watch` heartbeat, since a shared URL would hide a dead process."""
@@ -195,31 +200,21 @@ def run_command(
         options["every"] = THRIFTY_FLUSH_SECONDS
     options["beat"] = _make_heartbeat(options.pop("heartbeat"))
     options["expect"] = load_queue_rules(output, options["expect"])
-    restorer_context: AbstractContextManager[AutoRestorer | None] = nullcontext()
-    max_unobserved = options.pop("max_unobserved")
-    if options["auto_restore"]:
-        from sturdis.cli.archive import auto_restore
-
-        target = source.server(output, "run")
-        restorer_context = auto_restore.run_auto_restorer(
-            output, target, source.store, program=policy.server, max_unobserved=max_unobserved
+    target = source.server(output, "run")
+    stop = options["stop"] = Event()
+    with ExitStack() as stack:
+        restorer = _start_companions(
+            stack, output, source.store, target, policy=policy, options=options
         )
-    with restorer_context as restorer:
-
-        def listener(notice: object) -> None:
-            if restorer:
-                restorer.on_notice(notice)
-            if supervisor := ctx.meta.get(LISTENER_KEY):
-                supervisor(notice)
-
-        options["listener"] = listener
+        if stop.is_set():
+            return
         if not exports and _try_replication_mode(output, source, maintenance, options):
             return
         from sturdis.cli.archive import exports as archive_exports
 
         archive_exports.run(
             output,
-            source.server(output, "run"),
+            target,
             source.store,
             adopt=options["adopt"],
             every=every,
@@ -229,10 +224,52 @@ def run_command(
             thrifty=thrifty,
             beat=options["beat"],
             expect=options["expect"],
-            listener=listener,
+            listener=options["listener"],
+            stop=stop,
             auto_restore=options["auto_restore"],
             is_restoring=lambda: restorer is not None and restorer.is_restoring,
         )
+
+
+def _start_companions(
+    stack: ExitStack,
+    output: Output,
+    store: str,
+    target: "TargetRequest",
+    *,
+    policy: "MaintenancePolicy",
+    options: dict[str, Any],
+) -> "AutoRestorer | None":
+    """Start the restorer, claim the backup, and add the `listener` for both to `options`."""
+    from sturdis.cli.archive import lifetime
+
+    supervisor = click.get_current_context().meta.get(LISTENER_KEY)
+    max_unobserved = options.pop("max_unobserved")
+    restorer = keeper = None
+    # The restorer only observes until the backup runs. It starts first, or the wait for the backup
+    # would count as unobserved time.
+    if options["auto_restore"]:
+        from sturdis.cli.archive.auto_restore import run_auto_restorer
+
+        restorer = stack.enter_context(
+            run_auto_restorer(output, target, store, policy.server, max_unobserved=max_unobserved)
+        )
+    if options["serve"] is None:  # otherwise the backup's marker names its only server
+        ownership = lifetime.own_backup(
+            output, target, store, options["stop"], adopt=options["adopt"], supervisor=supervisor
+        )
+        keeper = stack.enter_context(ownership)
+
+    def listener(notice: object) -> None:
+        if keeper:
+            keeper.on_notice(notice)
+        if restorer:
+            restorer.on_notice(notice)
+        if supervisor:
+            supervisor(notice)
+
+    options["listener"] = listener
+    return restorer
 
 
 def _make_heartbeat(option_value: str | None) -> "HeartbeatSender | None":
@@ -292,10 +329,10 @@ def _run_replication_mode(
     expect: Sequence[str],
     listener: Callable[[object], None],
     auto_restore: bool,
+    stop: Event,
 ) -> None:
-    import threading
-
     from sturdis.access.local import signals
+    from sturdis.cli.archive import lifetime
     from sturdis.data.archive import run
 
     if every > MAX_FLUSH_SECONDS:
@@ -303,13 +340,14 @@ def _run_replication_mode(
         raise UsageError(
             "usage", "--every is too long", why=why, do="use a shorter interval, or add --exports"
         )
-    stop = threading.Event()
     request = source.server(output, "run")
     store = source.store
     notify = _make_stream_printer(output, every, listener, health_events=serve is not None)
     with signals.stop_on_signal(stop):
         if serve is None:
-            run.run(
+            has_buffered_writes = Event()
+            backup = partial(
+                run.run,
                 request,
                 store,
                 notify,
@@ -323,6 +361,14 @@ def _run_replication_mode(
                 patience=TAKEOVER_TIMEOUT_SECONDS,
                 refuse_stale_snapshot=max_loss is None,
                 auto_restore=auto_restore,
+                has_buffered_writes=has_buffered_writes,
+            )
+            lifetime.run_until_stopped(
+                backup,
+                stop,
+                grace_seconds=STOP_TIMEOUT_SECONDS,
+                store=store,
+                has_unstored_writes=has_buffered_writes.is_set,
             )
         else:
             from sturdis.data.restore import serving

@@ -6,8 +6,8 @@ from functools import partial
 from threading import Event, Thread
 from typing import TYPE_CHECKING
 
+from sturdis.access.deadline import start_call
 from sturdis.access.local import clock
-from sturdis.access.local.deadline import start_call
 from sturdis.cli.shared.output import Output
 from sturdis.cli.watch import AlertPrinter
 from sturdis.errors import SturdisError

@@ -1,6 +1,7 @@
 """Keeps `archive run` running in a child process, so that neither part can stall the other."""
 
 import math
+import os
 import socket
 import subprocess
 import sys
@@ -17,6 +18,8 @@ from sturdis.cli.protect.config import ProtectConfig, choose_retention, describe
 from sturdis.cli.shared.output import Output
 from sturdis.data.archive import layout
 from sturdis.data.archive.lease import OTHER_SERVER_CODES
+from sturdis.data.archive.ownership.admission import OtherDeploymentError
+from sturdis.data.archive.ownership.observing import NAME_VARIABLE
 from sturdis.data.archive.stores.store import Store, exists
 from sturdis.errors import SturdisError
 from sturdis.health.watch.alerting.protection import ProcessFailure
@@ -49,7 +52,9 @@ def _adapt_fix(code: str, fix: str) -> str:
 def describe_error(error: SturdisError) -> ProcessFailure:
     """Return an error's reason and its fix for `protect`, without passwords."""
     reason = redact_passwords(f"{error.what}: {error.why}")
-    fix = _adapt_fix(error.code, redact_passwords(error.do, keep_users=True))
+    fix = redact_passwords(error.do, keep_users=True)
+    if not isinstance(error, OtherDeploymentError):
+        fix = _adapt_fix(error.code, fix)
     return ProcessFailure(error.code, reason, fix)
 
 
@@ -67,6 +72,7 @@ class BackupSupervisor:
         self._retry_seconds = MIN_RETRY_SECONDS
         self.failure: ProcessFailure | None = None
         self.has_started = Event()
+        self.refusal: ProcessFailure | None = None
 
     @property
     def settings_summary(self) -> str:
@@ -112,7 +118,8 @@ class BackupSupervisor:
             with suppress(subprocess.TimeoutExpired):
                 process.wait(seconds)
             process.kill()
-            if process.returncode != 0 and self.failure is None and self.has_started.is_set():
+            was_running = self.failure is None or self.failure.is_retrying
+            if process.returncode != 0 and was_running and self.has_started.is_set():
                 self._output.warning(
                     "the backup did not stop cleanly, and may lack the last writes"
                 )
@@ -131,7 +138,9 @@ class BackupSupervisor:
         config = self._config
         exists(self._store, layout.MARKER_FILENAME)
         if self._retention is None:
-            self._retention = choose_retention(self._store, config.options.keep)
+            self._retention = choose_retention(
+                self._store, config.options.keep, self._output.warning
+            )
             self._output.info(
                 f"Backing up to {config.options.backup}. {self.settings_summary} "
                 "(STURDIS_AUTO_RESTORE, STURDIS_KEEP)."
@@ -150,7 +159,8 @@ class BackupSupervisor:
         with channel:
             with child_end, self._lock:
                 command = (sys.executable, "-P", "-m", backup_child.__name__)
-                process = subprocess.Popen(command, stdin=child_end.fileno())
+                environ = {**os.environ, NAME_VARIABLE: self._config.options.name or ""}
+                process = subprocess.Popen(command, stdin=child_end.fileno(), env=environ)
                 channel.sendall(msgspec.json.encode(request) + b"\n")
                 self._child = process, channel
                 if self._stop.is_set():
@@ -166,11 +176,25 @@ class BackupSupervisor:
         return failure or ProcessFailure("", f"its process {ending}", fix)
 
     def _record_progress(self, progress: BackupProgress) -> ProcessFailure | None:
-        if progress.code:
-            return ProcessFailure(
-                progress.code, progress.reason, _adapt_fix(progress.code, progress.fix)
-            )
-        self.failure = None
-        self._retry_seconds = MIN_RETRY_SECONDS
-        self.has_started.set()
+        """Update the state, and return the failure that would explain an exit."""
+        code, reason = progress.code, progress.reason
+        if not code:
+            self.failure = self.refusal = None
+            self._retry_seconds = MIN_RETRY_SECONDS
+            self.has_started.set()
+        elif progress.state == "refused":
+            self._record_refusal(ProcessFailure(code, reason, progress.fix))
+            return self.refusal
+        elif progress.state == "retrying":
+            self.failure = ProcessFailure(code, reason, "", is_retrying=True)
+        else:
+            return ProcessFailure(code, reason, _adapt_fix(code, progress.fix))
         return None
+
+    def _record_refusal(self, refusal: ProcessFailure) -> None:
+        if self.refusal is None:
+            self._output.warning(
+                "this deployment is not backed up", why=refusal.reason, do=refusal.fix
+            )
+        self.failure = self.refusal = refusal
+        self.has_started.clear()

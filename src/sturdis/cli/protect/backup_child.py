@@ -13,7 +13,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from threading import Thread
-from typing import BinaryIO
+from typing import BinaryIO, Literal
 
 import msgspec
 from msgspec import Struct
@@ -33,6 +33,11 @@ STOP_TIMEOUT_SECONDS = 7.0
 
 SIGNAL_DELAY_SECONDS = 0.1
 
+EXPLAINED_CODES = ("archive.store", "archive.behind")
+"""The interruptions whose cause the watcher cannot find out by reading."""
+
+ProcessState = Literal["exited", "retrying", "refused"]
+
 
 class BackupRequest(Struct, frozen=True):
     """The first and only line from the supervisor."""
@@ -48,6 +53,7 @@ class BackupProgress(Struct, frozen=True):
     code: str = ""
     reason: str = ""
     fix: str = ""
+    state: ProcessState = "exited"
 
 
 def main() -> int:
@@ -66,26 +72,39 @@ def main() -> int:
 
     from sturdis.cli.archive.run import LISTENER_KEY, run_command
     from sturdis.data.archive.exports.run import ExportStoredNotice
-    from sturdis.data.archive.notices import InSync
+    from sturdis.data.archive.notices import BackupInterrupted, BackupRecovered, InSync
 
     def report(progress: BackupProgress) -> None:
         with suppress(OSError):
             channel.sendall(msgspec.json.encode(progress) + b"\n")
 
     def on_notice(notice: object) -> None:
-        if isinstance(notice, InSync | ExportStoredNotice):
+        if isinstance(notice, InSync | ExportStoredNotice | BackupRecovered):
             report(BackupProgress())
+        elif isinstance(notice, BackupInterrupted) and notice.code in EXPLAINED_CODES:
+            reason = redact_passwords(f"{notice.what}: {notice.why}")
+            report(BackupProgress(notice.code, reason, state="retrying"))
+        elif isinstance(notice, SturdisError):
+            report(_describe_error(notice))
 
     output = Output()
+    output.logs_to_stdout = True
     try:
         with run_command.make_context("run", [*request.arguments], obj=output) as ctx:
             ctx.meta[LISTENER_KEY] = on_notice
             run_command.invoke(ctx)
     except SturdisError as error:
-        reason = redact_passwords(f"{error.what}: {error.why}")
-        report(BackupProgress(error.code, reason, redact_passwords(error.do, keep_users=True)))
+        report(_describe_error(error))
         return error.exit_status
     return OK
+
+
+def _describe_error(error: SturdisError) -> BackupProgress:
+    from sturdis.data.archive.ownership.admission import OtherDeploymentError
+
+    state: ProcessState = "refused" if isinstance(error, OtherDeploymentError) else "exited"
+    reason = redact_passwords(f"{error.what}: {error.why}")
+    return BackupProgress(error.code, reason, redact_passwords(error.do, keep_users=True), state)
 
 
 def _stop_when_closed(requests: BinaryIO) -> None:

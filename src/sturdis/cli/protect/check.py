@@ -15,6 +15,7 @@ from sturdis.cli.protect.config import ProtectConfig, choose_retention, describe
 from sturdis.cli.shared import progress
 from sturdis.cli.shared.output import Output
 from sturdis.data.archive import preflight, restore_memory
+from sturdis.data.archive.ownership import admission, observing
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import is_bucket, open_store
 from sturdis.data.restore.auto.server import require_usable
@@ -134,6 +135,8 @@ class _Checker:
         self._mode = preflight.predict_mode(
             self._server, self._info, store, exports=options.exports, adopt=options.adopt
         )
+        labels = observing.read_labels(os.environ, options.name, adopt=options.adopt)
+        admission.reject_copy(self._server, store, labels, may_ask=True)
         retention = choose_retention(store, options.keep, self._output.warning)
         encrypted = "encrypted" if encryption.has_keys(store) else "not encrypted"
         facts = f"{MODE_NAMES[self._mode]}, {describe_retention(retention)}, {encrypted}"

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from threading import Event, Thread
 
-from sturdis.access import system
-from sturdis.access.local import signals
+from sturdis.access import deadline, system
+from sturdis.access.local import clock, signals
 from sturdis.cli.protect.alerts import AlertSupervisor
 from sturdis.cli.protect.backup import BackupSupervisor
 from sturdis.cli.protect.config import ProtectConfig
@@ -24,6 +24,9 @@ CHECK_STOP_SECONDS = 3.0
 """How long a check may take to finish sending its alerts at shutdown."""
 
 STOP_SECONDS = 8.0
+
+EXIT_SECONDS = 9.0
+"""Platforms kill the process ten seconds after the signal."""
 
 SIGNAL_POLL_SECONDS = 0.25
 
@@ -52,7 +55,11 @@ def run_service(output: Output, config: ProtectConfig) -> int:
 
     def run_alerts() -> None:
         if backup:
-            backup.has_started.wait(FIRST_CHECK_DELAY_SECONDS)
+            clock.wait_for(
+                lambda: backup.has_started.is_set() or backup.refusal is not None,
+                FIRST_CHECK_DELAY_SECONDS,
+                every=SIGNAL_POLL_SECONDS,
+            )
         AlertSupervisor(output, service, stop).run()
 
     # Repeated signals are harmless: Heroku sends one, and the npm launcher forwards another.
@@ -71,14 +78,15 @@ def run_service(output: Output, config: ProtectConfig) -> int:
 
         signals.ignore()  # Python resets its handlers while it exits
         stop.set()
-        deadline = time.monotonic() + STOP_SECONDS
+        deadline.exit_within(EXIT_SECONDS, OK)
+        end = time.monotonic() + STOP_SECONDS
         if backup:
             backup.request_stop()
         service.stop()
         if service.watcher:
             alerts.join(CHECK_STOP_SECONDS)
     if backup:
-        backup.wait_for_exit(max(0, deadline - time.monotonic()))
+        backup.wait_for_exit(max(0, end - time.monotonic()))
     return OK
 
 

@@ -82,11 +82,14 @@ def require_own_backup(target: "TargetRequest", store: str) -> None:
     """
     from sturdis.access.connect.server import at_address
     from sturdis.data.archive import lease, preflight
+    from sturdis.data.archive.ownership import admission, observing
     from sturdis.data.archive.stores.opening import open_store
 
     server = at_address(target)
     try:
         preflight.require_own_backup(server, open_store(store))
+        labels = observing.read_labels(os.environ, None, adopt=False)
+        admission.reject_copy(server, open_store(store), labels, may_ask=False)
     except SturdisError as error:
         if error.code not in lease.OTHER_SERVER_CODES:
             raise

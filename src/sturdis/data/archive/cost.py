@@ -3,10 +3,12 @@
 from msgspec import Struct
 
 from sturdis.data.archive import lease
+from sturdis.data.archive.ownership import records
 from sturdis.data.archive.stream.writer import (
     archiver_state,
     indexer,
     integrity,
+    link_guard,
     loss_watch,
     merging,
     session,
@@ -17,7 +19,8 @@ UPLOAD_PRICE_USD = 5e-6
 READ_PRICE_USD = 0.4e-6
 """S3 Standard request prices. Listings cost the same as uploads, and deletions are free."""
 
-LEASE_READS_PER_DAY = DAY_SECONDS / lease.POLL_SECONDS
+TOKEN_READS_PER_DAY = DAY_SECONDS / records.POLL_SECONDS
+LEASE_READS_PER_DAY = DAY_SECONDS / lease.POLL_SECONDS + TOKEN_READS_PER_DAY
 CHECKS_PER_DAY = DAY_SECONDS / archiver_state.CHAIN_CHECK_SECONDS
 """Number of periodic backup chain checks per day."""
 
@@ -81,10 +84,12 @@ def estimate_replication_load(every: float) -> BackupLoadEstimate:
     """Estimate the daily load of replication mode, given its upload interval in seconds."""
     busy_interval = every / 2  # large segments are cut after half the time
     is_steady_large = STEADY_BYTES_PER_SECOND * busy_interval >= session.BUSY_THRESHOLD_BYTES
-    acknowledgements = DAY_SECONDS / session.ACK_SECONDS
+    idle_commands = (
+        DAY_SECONDS / session.ACK_SECONDS + DAY_SECONDS / link_guard.ROUTINE_POLL_SECONDS
+    )
     segment_commands = 2 * DAY_SECONDS / busy_interval  # an acknowledgement and an INFO
     return BackupLoadEstimate(
-        commands=DailyCount.from_estimates(acknowledgements, acknowledgements + segment_commands),
+        commands=DailyCount.from_estimates(idle_commands, idle_commands + segment_commands),
         # With few objects, every check lists the whole backup and also reads the lease.
         idle=StorageRequestCounts(
             listings=CHECKS_PER_DAY, reads=LEASE_READS_PER_DAY + CHECKS_PER_DAY

@@ -15,6 +15,7 @@ from pathlib import Path
 from sturdis.access import installation
 from sturdis.errors import MachineError, UsageError
 from sturdis.model import commands
+from sturdis.text import env_values
 
 KEY_FILE_ENV_VAR = "STURDIS_KEY_FILE"
 """The paths of the key files, separated as in PATH."""
@@ -99,13 +100,18 @@ def _resolve_key_path(file: str | os.PathLike[str]) -> str:
 
 def get_key_files(environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
     """Return the key file paths set in the environment."""
-    paths = environ.get(KEY_FILE_ENV_VAR, "").split(os.pathsep)
+    paths = _read_setting(environ, KEY_FILE_ENV_VAR).split(os.pathsep)
     return tuple(_resolve_key_path(path) for path in paths if path)
 
 
 def get_recipients(environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
     """Return the recipient public keys set in the environment."""
-    return tuple(environ.get(RECIPIENTS_ENV_VAR, "").replace(",", " ").split())
+    recipients = _read_setting(environ, RECIPIENTS_ENV_VAR).replace(",", " ").split()
+    return tuple(map(env_values.unwrap, recipients))
+
+
+def _read_setting(environ: Mapping[str, str], name: str) -> str:
+    return env_values.read_variable(environ, name, env_values.parse_text, code="usage.key") or ""
 
 
 def load(environ: Mapping[str, str]) -> EncryptionKeys | None:
@@ -116,8 +122,8 @@ def load(environ: Mapping[str, str]) -> EncryptionKeys | None:
         MachineError: `machine.unsupported`.
     """
     texts = {f"the key file {path}": _read(path) for path in get_key_files(environ)}
-    if environ.get(KEY_ENV_VAR):
-        texts[KEY_ENV_VAR] = environ[KEY_ENV_VAR]
+    if env_values.is_set(environ, KEY_ENV_VAR):
+        texts[KEY_ENV_VAR] = env_values.unwrap(environ[KEY_ENV_VAR])
     public_keys = get_recipients(environ)
     if (texts or public_keys) and importlib.util.find_spec("pyrage") is None:
         raise MachineError(

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from sturdis.access.local import clock
 from sturdis.data.archive import layout, schedule, segments
 from sturdis.data.archive.notices import MaintenanceFailed
+from sturdis.data.archive.resyncs import ResyncHistory
 from sturdis.data.archive.schedule import RestoreTestSchedule
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import Store
@@ -71,6 +72,7 @@ class ArchiverRecord(Struct, frozen=True):
     """The per-queue rules for queues that are drained intentionally."""
     auto_restore: bool | None = None
     """Whether the process runs with `--auto-restore`. None in records of older versions."""
+    resyncs: ResyncHistory = ResyncHistory()
 
 
 def read(store: Store) -> ArchiverRecord | None:
@@ -172,6 +174,11 @@ class Lease:
         """The restore test schedule from the lease record."""
         return self._record.proofs if self._record else None
 
+    @property
+    def resyncs(self) -> ResyncHistory:
+        """The latest full resyncs of this process and its predecessors."""
+        return self._record.resyncs if self._record else ResyncHistory()
+
     @contextmanager
     def running(self) -> Iterator[None]:
         """Maintain the lease in a background thread, and release it on exit."""
@@ -268,6 +275,10 @@ class Lease:
                     last = segments.last_restore_test(self._store)
             test_schedule = replace(self._record.proofs, took_ms=60_000 * int(seconds / 60))
             self._write(replace(self._record, proofs=test_schedule.with_failure(failure, last)))
+
+    def record_resyncs(self, history: ResyncHistory) -> None:
+        """Record a request for a full resync, or its outcome."""
+        self._update_record(resyncs=history)
 
     def record_unread(self, unread: str) -> None:
         """Record the data an export could not read, or clear it with an empty string."""

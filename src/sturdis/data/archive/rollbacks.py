@@ -22,6 +22,9 @@ MAX_CLOCK_SKEW_MS = 5_000
 MAX_UPTIME_SECONDS = 15 * 365 * 86_400
 """Maximum plausible uptime. Some proxies report the Unix time as their uptime."""
 
+EMPTY_AOF_BYTES = 1024
+"""Size threshold for treating an AOF as empty, allowing for its header."""
+
 UPTIME_ERROR_MS = 2_000
 """Error margin for the server's uptime, which is reported in whole seconds."""
 

@@ -49,7 +49,7 @@ from sturdis.data.archive.stream.writer.max_loss import (
     add_settings_recheck,
     require_max_loss_settings,
 )
-from sturdis.data.archive.stream.writer.replicas import ReplicaSelector
+from sturdis.data.archive.stream.writer.replicas import SourceSelector
 from sturdis.errors import ArchiveError
 from sturdis.model.address import Address
 from sturdis.model.target import TargetRequest
@@ -99,6 +99,7 @@ def run(
     patience: float = 0.0,
     refuse_stale_snapshot: bool = False,
     auto_restore: bool = False,
+    has_buffered_writes: Event | None = None,
 ) -> None:
     """Back up every write to a server until `stop` is set.
 
@@ -119,6 +120,7 @@ def run(
             instead of warning if replication would leave a stale snapshot on the
             server.
         auto_restore: Whether this process restores lost jobs, to be recorded in the lease.
+        has_buffered_writes: Kept set while writes have been received but not stored.
 
     Raises:
         UsageError: An address is invalid, or the server would not enforce `max_loss`.
@@ -132,7 +134,9 @@ def run(
     server.require_one_server("archive run", CLUSTER_HINT)
     if refuse_stale_snapshot:
         stale_snapshot.reject_unsafe_new_backup(server.address, store)
-    find = _make_server_finder(server, max_loss)
+    find_master = _make_master_finder(server)
+    can_move = server.kind == "sentinel"
+    source = None if max_loss else SourceSelector(find_master, has_sentinels=can_move)
     notify = add_limit_notices(notify)
     if max_loss is not None:
         require_max_loss_settings(server.address, max_loss)
@@ -145,11 +149,14 @@ def run(
             every=every,
             claimed=_find_last_chain(store) if adopt else "",
             max_loss=max_loss,
-            find_server=find,
+            find_server=(source or find_master) if can_move else None,
+            source=source,
+            recorded_as="" if can_move else str(server.address.without_login()),
             advice=BackupCommandBuilder.from_server(str(store), server),
             expect=expect,
             auto_restore=auto_restore,
         )
+        archiver.has_buffered_writes = has_buffered_writes or archiver.has_buffered_writes
         if _try_run_archiver(archiver, stop, maintenance, beat, may_wait=may_wait):
             return
 
@@ -202,19 +209,13 @@ def _find_last_chain(store: Store) -> str:
     return next((chain.name for chain in reversed(chains) if chain.snapshots), "")
 
 
-def _make_server_finder(
-    server: ConnectedServer, max_loss: float | None
-) -> Callable[[], Address] | None:
-    """Return a callback that picks the server to replicate from, or None without Sentinel."""
-    if server.kind != "sentinel":
-        return None
-
+def _make_master_finder(server: ConnectedServer) -> Callable[[], Address]:
     def find_master() -> Address:  # falls back to the last known master if no sentinel responds
         nonlocal server
         server = replace(server, address=failover.current_address(server))
         return server.address
 
-    return find_master if max_loss else ReplicaSelector(find_master, only_if_counted=True)
+    return find_master
 
 
 def accept(address: str) -> DetectedLoss | None:

@@ -306,6 +306,7 @@ class SnapshotUpload:
         self._chunks = chunks
         self._hash = hashlib.sha256()
         self.size = 0
+        self.compressed_size = 0
 
     def __iter__(self) -> Iterator[bytes]:
         compressor = zstandard.ZstdCompressor(COMPRESSION_LEVEL, write_checksum=True).compressobj()
@@ -313,8 +314,11 @@ class SnapshotUpload:
             self._hash.update(chunk)
             self.size += len(chunk)
             if compressed := compressor.compress(chunk):
+                self.compressed_size += len(compressed)
                 yield compressed
-        yield compressor.flush()
+        rest = compressor.flush()
+        self.compressed_size += len(rest)
+        yield rest
 
     @property
     def sha256(self) -> str:

@@ -10,10 +10,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from sturdis.access.local.deadline import start_call
+from sturdis.access.deadline import start_call
 from sturdis.access.redis.bounded import BoundedSocket
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.keys import suggest_key_options
+from sturdis.data.archive.stores import fail_fast
 from sturdis.errors import FormatError, OutputError, SpecError, SturdisError, UsageError
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, apply_ignore_rules
 from sturdis.health.doctor.observe.routine import DoctorSession
@@ -177,7 +178,15 @@ class Watcher(AbstractContextManager["Watcher"]):
         self.view = WatchView(name, self._interval, deployment=deployment)
 
     @property
+    def _refusal(self) -> protection.ProcessFailure | None:
+        """Set if the backup is another deployment's, whose jobs must not be offered here."""
+        process = self._settings.backup_process
+        return process.refusal if process else None
+
+    @property
     def _backup_advice(self) -> BackupCommandBuilder | None:
+        if self._refusal:
+            return None
         store = self._settings.archive or self._target.archive
         if store and "://" not in store:  # suggested commands must work from any folder
             store = str(Path(store).expanduser().absolute())
@@ -212,6 +221,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             gc.collect(1)
             self._observer.wait(stop, end)
 
+    @fail_fast.give_up_after_first_timeout()
     def run_check(self) -> WatchView:
         """Run a single check and deliver all new and pending notices.
 
@@ -286,7 +296,7 @@ class Watcher(AbstractContextManager["Watcher"]):
                 diagnoses = doctor(
                     self._target.request,
                     self._spec,
-                    store=settings.archive,
+                    store=None if self._refusal else settings.archive,
                     expect=settings.expect,
                     routine=self._routine,
                 )
@@ -318,13 +328,15 @@ class Watcher(AbstractContextManager["Watcher"]):
 
     def _add_own_failures(self, findings: Sequence[Diagnosis]) -> list[Diagnosis]:
         """Add the failures of the heartbeat, the backup process and the stored state."""
+        own_findings = [*self._dispatcher.findings(), *self._config_findings]
+        if refusal := self._refusal:
+            return [*findings, protection.diagnose_refusal(refusal), *own_findings]
         process = self._settings.backup_process
         if process and (advice := self._backup_advice):
             status_command = advice.build_archive_command("status")
             findings = protection.explain_unreadable_backup(findings, status_command)
         if process and (failure := process.failure):
             findings = protection.add_process_failure(findings, failure)
-        own_findings = [*self._dispatcher.findings(), *self._config_findings]
         is_explained = self._is_state_in_backup and any(
             finding.faults or finding.id in protection.UNKNOWN_BACKUP_IDS for finding in findings
         )

@@ -62,6 +62,7 @@ class WatchService(AbstractContextManager["WatchService"]):
                 on_change=self._interrupt.set,
                 read_info=lambda: identity.read_info(target, spec),
                 is_backed_up=process.has_started.is_set if process else None,
+                is_refused=lambda: bool(process and process.refusal),
             )
         self.watcher: Watcher | None = None
         """The running watcher, or None while this instance is waiting."""

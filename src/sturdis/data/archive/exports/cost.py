@@ -1,7 +1,12 @@
 """Estimate the Redis commands and storage requests used in export mode."""
 
 from sturdis.access.bullmq.waiting import BLOCK_MS
-from sturdis.data.archive.cost import BackupLoadEstimate, DailyCount, StorageRequestCounts
+from sturdis.data.archive.cost import (
+    TOKEN_READS_PER_DAY,
+    BackupLoadEstimate,
+    DailyCount,
+    StorageRequestCounts,
+)
 from sturdis.data.archive.exports.journal.change_poller import COUNT_INTERVAL_SECONDS
 from sturdis.data.archive.exports.journal.recorder import (
     DEFAULT_INTERVALS,
@@ -51,7 +56,9 @@ def estimate(full: ExportRecord) -> BackupLoadEstimate:
         return StorageRequestCounts(
             uploads=REQUESTS_PER_EXPORT.uploads * exports + segments,
             listings=(REQUESTS_PER_EXPORT.listings + has_bull) * exports,
-            reads=REQUESTS_PER_EXPORT.reads * exports + (0 if is_cached else segments),
+            reads=TOKEN_READS_PER_DAY
+            + REQUESTS_PER_EXPORT.reads * exports
+            + (0 if is_cached else segments),
             deletions=segments,
         )
 

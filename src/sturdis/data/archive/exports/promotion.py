@@ -30,7 +30,7 @@ POLL_SECONDS = 1.0
 
 def follow_promotion(store: Store, newest: ExportRecord, server: PairedServer) -> PairedServer:
     """Pair a promoted replica as the source, unless the previous server is still backed up."""
-    if _is_promoted(newest, server) and _find_write_deadline(store, newest) < clock.now_ms():
+    if _is_promoted(newest, server) and find_write_deadline(store, newest) < clock.now_ms():
         return live.pair_as_source(server.masters, newest)
     return server
 
@@ -59,7 +59,7 @@ def wait_for_handover(
     # During a deployment, the old process may write a little longer before it is stopped.
     overlap_end_ms = clock.now_ms() + 1000 * lease.WATCH_SECONDS
     allowed_ms = 0
-    while (deadline_ms := _find_write_deadline(store, newest)) >= clock.now_ms():
+    while (deadline_ms := find_write_deadline(store, newest)) >= clock.now_ms():
         if not allowed_ms or clock.now_ms() < overlap_end_ms:
             allowed_ms = min(deadline_ms, clock.now_ms() + MAX_WAIT_MS)
         if deadline_ms > allowed_ms:
@@ -91,7 +91,7 @@ def _is_promoted(newest: ExportRecord, server: PairedServer) -> bool:
     )
 
 
-def _find_write_deadline(store: Store, newest: ExportRecord) -> int:
+def find_write_deadline(store: Store, newest: ExportRecord) -> int:
     """Return by when a working backup process writes again, or 0 if it was stopped."""
     names = segments.list_since(store, newest.time_ms)
     if segments.has_stopped(store, names):

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
-from threading import Event
+from threading import Event, Thread
 
 from msgspec import Struct
 
@@ -69,6 +69,8 @@ FULL_EXPORT_SECONDS = 3600.0
 METERED_FULL_EXPORT_SECONDS = 6 * 3600.0
 
 RETRY_EXPORT_SECONDS = 10.0
+
+STUCK_EXPORT_SECONDS = 0.5
 
 YIELD_SECONDS = 5.0
 """The time that an overlapping process gets to start its export first."""
@@ -192,8 +194,25 @@ class ContinuousExporter:
         """
         self._stop = stop
         encryption.report_recipients(self._store, self._notify)
+        has_ended = Event()
+        Thread(target=self._close_journal_if_stuck, args=(has_ended,), daemon=True).start()
         with closing(self._baseline), closing(self._journal):
-            self._export_until(stop)
+            try:
+                self._export_until(stop)
+            finally:
+                has_ended.set()
+
+    def _close_journal_if_stuck(self, has_ended: Event) -> None:
+        """Store the last changes at shutdown, even if an export is stuck in a request."""
+        while not has_ended.wait(STUCK_EXPORT_SECONDS):
+            if self._stop.is_set() and not has_ended.wait(STUCK_EXPORT_SECONDS):
+                if self._journal.uploader:
+                    self._journal.close()
+                return
+
+    def has_unstored_changes(self) -> bool:
+        """Return whether changes were read from the server, but are not stored. Thread-safe."""
+        return bool(self._journal.uploader and self._journal.uploader.has_unstored_blocks)
 
     def _export_until(self, stop: Event) -> None:
         while not stop.is_set():

@@ -17,7 +17,7 @@ from obstore.store import ObjectStore as Bucket
 from sturdis.access import certificates
 from sturdis.access.local import clock
 from sturdis.access.timing import TimedRequest
-from sturdis.data.archive.stores import failures, store
+from sturdis.data.archive.stores import fail_fast, failures, store
 from sturdis.data.archive.stores.bucket_settings import SettingsError
 from sturdis.data.archive.stores.failures import StorageProvider
 from sturdis.data.archive.stores.store import ExistsError
@@ -31,7 +31,10 @@ if TYPE_CHECKING:
 logger = Logger(__name__)
 
 READ_TIMEOUT_SECONDS = 15
-"""The idle timeout for a request. There is no limit on total download time."""
+"""The idle timeout for a request."""
+
+DEADLINE_FACTOR = 3
+"""A response that trickles is cut off after this many idle timeouts. A download then resumes."""
 
 RETRY_SECONDS = 5
 """How long obstore retries a request that fails immediately."""
@@ -56,8 +59,6 @@ MAX_CONCURRENT_PARTS = 2
 MIN_CHUNK_SIZE = 32 << 10
 """Minimum download chunk size. An interrupted download resumes after the last chunk."""
 
-_NO_TIMEOUT = timedelta(days=30)
-
 Result = TypeVar("Result")
 
 
@@ -70,6 +71,9 @@ class BucketStore(ABC):
         self._address = f"{self.provider.scheme}://{bucket}/{prefix}".rstrip("/")
         self._name = bucket
         self._prefix = prefix
+        self._has_timed_out = fail_fast.has_timed_out.get()
+        if self._has_timed_out:
+            silence = min(silence, fail_fast.READ_TIMEOUT_SECONDS)
         self._read_timeout = silence
         self._clients: dict[tuple[float, float], Bucket] = {}
         self._upload_rate: float = SLOW_UPLOAD_RATE
@@ -165,10 +169,8 @@ class BucketStore(ABC):
                         retries = 0
                 except exceptions.GenericError as error:
                     waited = time.monotonic() - waiting_since
-                    if (
-                        not _is_transient(error)
-                        or waited > MAX_RESUME_TIMEOUTS * self._read_timeout
-                    ):
+                    max_timeouts = 1 if self._has_timed_out else MAX_RESUME_TIMEOUTS
+                    if not _is_transient(error) or waited > max_timeouts * self._read_timeout:
                         raise
                     logger.debug("retrying the download of %s from byte %d", name, bytes_read)
                     clock.sleep(min(retries / 2, RETRY_SECONDS))
@@ -209,7 +211,7 @@ class BucketStore(ABC):
         """Return a client that uses `timeout` as its response and read timeout."""
         if (key := (timeout, retry_seconds)) not in self._clients:
             options: ClientConfig = {
-                "timeout": _NO_TIMEOUT,
+                "timeout": timedelta(seconds=DEADLINE_FACTOR * timeout),
                 "read_timeout": timedelta(seconds=timeout),
             }
             # Credential requests use these options too. `_open` may replace the CA.
@@ -256,13 +258,15 @@ class BucketStore(ABC):
             try:
                 return request()
             except exceptions.GenericError as error:
-                if not _is_transient(error):
+                if not _is_transient(error) or (self._has_timed_out and _is_timeout(error)):
                     raise
                 logger.debug("retrying after HTTP status %s", _get_http_status(error) or "none")
         return request()
 
     @contextlib.contextmanager
     def _request(self, action: str, name: str) -> Iterator[None]:
+        if self._has_timed_out and self._has_timed_out.is_set():
+            raise store.unavailable_error(self._address, "it does not respond", "try again later")
         with TimedRequest(logger, action, name or self), self._translate_errors(name):
             yield
 
@@ -278,6 +282,8 @@ class BucketStore(ABC):
             advice = error.do or f"check {self.provider.settings}"
             raise store.unavailable_error(self._address, str(error), advice) from error
         except exceptions.BaseError as error:
+            if self._has_timed_out and _is_timeout(error):
+                self._has_timed_out.set()
             raise self._failure(error) from error
 
     def _access_error(self, error: Exception) -> ArchiveError:

@@ -17,8 +17,8 @@ from sturdis.data.archive.layout import Chain, UndecryptableRange
 from sturdis.data.archive.notices import EncryptionEnabled
 from sturdis.data.archive.stores import key_periods
 from sturdis.data.archive.stores.key_periods import KeyPeriod
-from sturdis.data.archive.stores.store import Store
-from sturdis.errors import ArchiveError
+from sturdis.data.archive.stores.store import Store, exists
+from sturdis.errors import ArchiveError, suppress_codes
 
 if TYPE_CHECKING:
     from sturdis.data.archive.stores.encrypted_store import EncryptedStore
@@ -51,6 +51,20 @@ def require_key_early(store: Store) -> None:
     except ArchiveError as error:
         if error.code == "archive.key":
             raise
+
+
+def require_stored_key(store: Store) -> bool:
+    """Call `require_key` for the marker of either mode, and return whether there is one.
+
+    Raises:
+        ArchiveError: `archive.key` or `archive.store`.
+    """
+    for marker in (layout.EXPORTS_MARKER, layout.MARKER_FILENAME):
+        if exists(store, marker):
+            with suppress_codes("archive.damaged"):
+                require_key(store, marker, b"".join(store.read(marker)))
+            return True
+    return False
 
 
 def require_current_key(store: Store) -> None:

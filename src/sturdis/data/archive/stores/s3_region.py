@@ -5,7 +5,7 @@ import re
 import urllib.request
 from urllib.parse import quote, urlsplit
 
-from sturdis.access import certificates
+from sturdis.access import certificates, deadline
 from sturdis.data.archive.stores.aws import AwsSettings
 from sturdis.model.address import LOOPBACK_HOSTS
 
@@ -20,9 +20,13 @@ def find_region(bucket: str, settings: AwsSettings, timeout: float) -> str:
     service = (settings.endpoint or _GLOBAL_ENDPOINT).rstrip("/")
     url = settings.bucket_endpoint or f"{service}/{quote(bucket)}"
     request = urllib.request.Request(url, method="HEAD")  # noqa: S310  the endpoint is http(s)
-    try:
+
+    def request_region() -> str:
         with _build_opener(url, settings.ca).open(request, timeout=timeout) as response:
-            region: str = response.headers.get("x-amz-bucket-region", "")
+            return str(response.headers.get("x-amz-bucket-region", ""))
+
+    try:
+        region = deadline.call_within(2 * timeout, request_region)
     except (OSError, ValueError, http.client.HTTPException):
         return ""
     return region if re.fullmatch(r"[a-z0-9-]{1,40}", region) else ""

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from typing import Protocol
 
 from sturdis.data.archive.layout import LEASE_FILENAME, MARKER_FILENAME, WATCH_PREFIX
-from sturdis.errors import ArchiveError
+from sturdis.errors import ArchiveError, suppress_codes
 from sturdis.text.invocation import sturdis
 
 PROBE_NAME = "probe"
@@ -98,6 +98,12 @@ def supports_atomic_create(store: Store) -> bool:
         with contextlib.suppress(ArchiveError):  # backups do not require delete permission
             store.remove(PROBE_NAME)
     return False
+
+
+def require_writable(store: Store) -> None:
+    """Raise `archive.store` if a location rejects new objects."""
+    with suppress_codes("archive.damaged"):  # another process removed the probe
+        supports_atomic_create(store)
 
 
 def unavailable_error(address: str, why: str, do: str = "") -> ArchiveError:

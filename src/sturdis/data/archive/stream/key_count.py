@@ -4,6 +4,7 @@ A segment is a stored piece of the replication stream. A chain is a snapshot wit
 """
 
 import time
+from collections.abc import Mapping
 from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
 
@@ -75,21 +76,30 @@ class KeyCountSampler:
         self._thread.submit(self._disconnect)
         self._thread.shutdown(wait=False)
 
+    def read_info(self) -> Mapping[str, str]:
+        """Return INFO from the same connection, or nothing if it cannot be read. Thread-safe."""
+        try:
+            return self._thread.submit(self._request_info).result()
+        except RuntimeError:  # already closed
+            return {}
+
     def _poll(self) -> None:
+        info = self._request_info()
+        # While loading, the server's key count does not apply to this chain.
+        if info and info.get("loading", "0") == "0":
+            self._keys = count_keys(info)
+
+    def _request_info(self) -> Mapping[str, str]:
         was_open = self._link is not None
         try:
             self._link = self._link or RedisConnection(self._address)
             info = client.info(self._link)
         except SturdisError:
             self._disconnect()
-            if was_open:  # the server may have closed it as idle
-                self._poll()
-            return
-        # After a restart or while loading, the server's key count does not apply to this chain.
+            return self._request_info() if was_open else {}  # it may have been closed as idle
         if isinstance(info, Unavailable) or info.get("run_id") != self._run_id:
-            return
-        if info.get("loading", "0") == "0":
-            self._keys = count_keys(info)
+            return {}
+        return info
 
     def _disconnect(self) -> None:
         if self._link is not None:

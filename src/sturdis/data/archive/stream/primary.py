@@ -1,9 +1,10 @@
 """Replication client that sends PSYNC and receives the snapshot and write stream."""
 
 import re
+import socket
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from threading import Event
 
 from msgspec import Struct
@@ -117,11 +118,19 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
         self._socket = self._link.detach()
         self._unread = b""
         """Leftover bytes received after a line or snapshot."""
+        self._disconnect_reason = ""
         self.stream_db = 0
         """Database selected at the end of the snapshot. Set once the snapshot has been read."""
 
     def __exit__(self, *_error: object) -> None:
         self._link.close()
+
+    def disconnect(self, why: str) -> None:
+        """Make the server drop this replica. Safe to call from any thread."""
+        self._disconnect_reason = why
+        with suppress(OSError):
+            # A TLS socket's own method would make a concurrent read return encrypted bytes.
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
     @property
     def server(self) -> str:
@@ -332,4 +341,6 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
         raise self._connection_lost_error(f"the server was silent for {SYNC_TIMEOUT_SECONDS:.0f}s")
 
     def _connection_lost_error(self, why: str) -> TargetError:
-        return connection_errors.connection_lost_error(self._address, why)
+        return connection_errors.connection_lost_error(
+            self._address, self._disconnect_reason or why
+        )

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from sturdis.data.archive.interface import OpenLoss
 from sturdis.data.archive.losses import RestartDataState
 from sturdis.data.archive.restores import Outage
-from sturdis.data.archive.rollbacks import MAX_CLOCK_SKEW_MS, UPTIME_ERROR_MS
+from sturdis.data.archive.rollbacks import EMPTY_AOF_BYTES, MAX_CLOCK_SKEW_MS, UPTIME_ERROR_MS
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.text import units
 
@@ -35,9 +35,6 @@ BACKUP_CATCH_UP_MS = 60_000
 
 MAX_IDLE_QUEUE_KEYS = 6
 """Maximum number of keys in a Bull queue that has no backlog."""
-
-EMPTY_AOF_BYTES = 1024
-"""Size threshold for treating an AOF as empty, allowing for its header."""
 
 MEMORY_OVERHEAD_FACTOR = 2
 """Approximate upper bound on a job's memory usage relative to its exported size."""
@@ -117,6 +114,7 @@ def decide(situation: DecisionContext, max_unobserved_ms: int) -> AutoRestore:
     reason = (
         check_flush_or_eviction(server)
         or _find_other_explanation(startup_state, server, newest_outage)
+        or _check_return(server, situation.outages)
         or _check_timing(current_ms, [*restarts_ms.values()], situation.now_ms)
     )
     long_outages = [
@@ -219,6 +217,15 @@ def _has_only_idle_bull_queues(server: ServerProcessInfo) -> bool:
     contents = server.contents
     is_small = 0 < (server.loaded_keys or 0) <= MAX_IDLE_QUEUE_KEYS * contents.queues
     return is_small and not (contents.has_older_data or contents.has_other_keys)
+
+
+def _check_return(server: ServerProcessInfo, outages: Sequence[Outage]) -> str:
+    """Refuse the jobs of a server that was mistaken for this one's successor."""
+    was_seen_before = any(outage.last_contact.run_id == server.run_id for outage in outages)
+    has_failed_back = server.inherited_id == outages[-1].last_contact.replication_id != ""
+    if was_seen_before and not has_failed_back:
+        return "this server has not restarted, and another server was backed up in the meantime"
+    return ""
 
 
 def _check_timing(current_ms: int, restarts_ms: Sequence[int], now_ms: int) -> str:

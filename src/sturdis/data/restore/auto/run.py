@@ -1,5 +1,6 @@
 """Restores jobs lost in a restart or failover, once the backup has detected the loss."""
 
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from threading import Event, Thread
@@ -33,7 +34,7 @@ TAKEOVER_DELAY_MS = 60_000
 
 MAX_ATTEMPTS = 3
 
-STOP_TIMEOUT_SECONDS = 5.0
+STOP_TIMEOUT_SECONDS = 1.5
 
 REPORT_DELAY_MS = 2_000
 KEYS_PER_MS = 2
@@ -133,8 +134,9 @@ class AutoRestorer:
         finally:
             self._stop.set()
             self._wake.set()
+            end = time.monotonic() + STOP_TIMEOUT_SECONDS
             for thread in threads:
-                thread.join(STOP_TIMEOUT_SECONDS)
+                thread.join(max(0, end - time.monotonic()))
 
     def _run_restore_loop(self, stop: Event) -> None:
         while not stop.is_set():

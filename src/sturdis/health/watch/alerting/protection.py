@@ -26,11 +26,13 @@ MAX_WARNINGS_SHOWN = 3
 
 
 class ProcessFailure(Struct, frozen=True):
-    """Why the backup process exited."""
+    """Why the backup process is not backing up."""
 
     code: str
     reason: str
     fix: str
+    is_retrying: bool = False
+    """Whether the process is still running."""
 
 
 def explain_unreadable_backup(
@@ -53,6 +55,14 @@ def add_process_failure(findings: Sequence[Diagnosis], failure: ProcessFailure) 
     """Explain a backup that is not current with the error of its process."""
     if any(finding.id in UNKNOWN_BACKUP_IDS for finding in findings):
         return list(findings)
+    if failure.is_retrying:
+        cause = f"The backup process reports: {failure.reason}"
+        return [
+            finding.revise(summary=f"{finding.explanation.summary}. {cause}")
+            if finding.faults
+            else finding
+            for finding in findings
+        ]
     faults = tuple(fault for finding in findings for fault in finding.faults)
     if failure.code == "archive.other_writer" and not faults:
         return list(findings)  # another instance keeps the backup current
@@ -66,6 +76,18 @@ def add_process_failure(findings: Sequence[Diagnosis], failure: ProcessFailure) 
     )
     others = (other for other in findings if not other.faults)
     return [*others, replace(finding, faults=faults or ("no_archiver",))]
+
+
+def diagnose_refusal(refusal: ProcessFailure) -> Diagnosis:
+    """Return the finding for a deployment that may not use its backup location."""
+    return Diagnosis.create(
+        id="archive",
+        severity=Severity.SERIOUS,
+        title="this deployment is not backed up",
+        summary=refusal.reason,
+        impact="Nothing is backed up, restored or pruned from here.",
+        steps=refusal.fix,
+    )
 
 
 def postpone_backup_faults(

@@ -18,7 +18,7 @@ from http import HTTPStatus
 from http.client import HTTPResponse
 from typing import Any, Self
 
-from sturdis.access.local.deadline import start_call
+from sturdis.access.deadline import start_call
 from sturdis.access.local.listeners import shut_down
 from sturdis.text.units import format_duration
 

@@ -11,8 +11,8 @@ from threading import Event
 
 from msgspec import Struct
 
+from sturdis.access.deadline import start_call
 from sturdis.access.local import clock
-from sturdis.access.local.deadline import start_call
 from sturdis.errors import OutputError
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.notices import Notice, fingerprint, is_problem

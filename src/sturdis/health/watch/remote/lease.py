@@ -80,6 +80,8 @@ class LeaseElection:
         self._read_run_id = read_run_id
         self._may_adopt = may_adopt
         self._mismatches = 0
+        self._unconfirmed_answers = 0
+        """Like `_mismatches`, but also counts a holder that cannot reach its server."""
         self._storage = storage
         self._target = target
         self._id = secrets.token_hex(8)
@@ -92,8 +94,11 @@ class LeaseElection:
         self.other_target = ""
         """The address in the lease if it is for another server, or an empty string."""
 
-    def advance(self, now: float) -> None:
-        """Take the next step. `now` is the monotonic time."""
+    def advance(self, now: float, *, is_owner: bool = False) -> None:
+        """Take the next step at the monotonic time `now`.
+
+        The backup's owner takes the lease from the watcher of another server.
+        """
         if self.status is LeaseStatus.HELD:
             self._answer_standby()
             return
@@ -101,15 +106,24 @@ class LeaseElection:
         self.other_target = ""
         if lease and (lease.target != self._target or self._mismatches >= MIN_MISMATCHES):
             self.other_target = lease.target
+        is_held_by_copy = is_owner and self._unconfirmed_answers >= MIN_MISMATCHES
         if self.other_target and not self._may_adopt():
             self.status = LeaseStatus.FOREIGN
             self._answer_deadline = None
-        elif lease is None or not lease.is_running:
+        elif lease is None or not lease.is_running or is_held_by_copy:
             self._claim()
         elif lease.holder == self._id:
             self.status = LeaseStatus.HELD
         else:
             self._wait_for_holder(lease, now)
+
+    def withdraw(self) -> None:
+        """Leave the lease to another deployment."""
+        if self.status in (LeaseStatus.HELD, LeaseStatus.CLAIMED):
+            self.release()
+        self.status = LeaseStatus.FOREIGN
+        self.other_target = self._target
+        self._answer_deadline = None
 
     def record_failure(self) -> None:
         """Give the holder another chance, because it could not have answered during an outage."""
@@ -134,7 +148,7 @@ class LeaseElection:
     def _claim(self) -> None:
         self._storage.write_record(LEASE_OBJECT, WatcherLease(self._id, self._target))
         self._other_lease = None
-        self._mismatches = 0
+        self._mismatches = self._unconfirmed_answers = 0
         self._answer_deadline = None
         self.status = LeaseStatus.CLAIMED
 
@@ -154,8 +168,12 @@ class LeaseElection:
             self._answer_deadline = None
             self._answer_seconds = ANSWER_SECONDS
             self._next_token_at = now + TOKEN_INTERVAL_SECONDS
-            if lease.run_id and (run_id := self._read_run_id()):
-                self._mismatches = 0 if run_id == lease.run_id else self._mismatches + 1
+            run_id = self._read_run_id()
+            if run_id and run_id == lease.run_id:
+                self._mismatches = self._unconfirmed_answers = 0
+            elif run_id:
+                self._mismatches += bool(lease.run_id)
+                self._unconfirmed_answers += 1
         self._other_lease = lease
         if self._answer_deadline is not None:
             if now >= self._answer_deadline:

@@ -7,7 +7,6 @@ from msgspec import Struct
 
 from sturdis.data.archive import layout, segments
 from sturdis.data.archive.stores import encryption
-from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.errors import ArchiveError, suppress_codes
 from sturdis.model import formats
@@ -91,20 +90,11 @@ class StateStorage:
 
     def write(self, name: str, content: bytes) -> None:
         """Replace an object."""
+        # Never put plain text, or data for another key, into an encrypted backup.
         if not self._has_checked_key:
-            self._require_backup_key()
+            self._has_checked_key = encryption.require_stored_key(self._backup)
         self._store.upload(name, segments.SnapshotUpload((content,)))
 
     def write_record(self, name: str, record: Struct) -> None:
         """Replace an object with an encoded record."""
         self.write(name, formats.encode(record))
-
-    def _require_backup_key(self) -> None:
-        """Refuse to put plain text, or data for another key, into an encrypted backup."""
-        for marker in (layout.EXPORTS_MARKER, layout.MARKER_FILENAME):
-            if stores.exists(self._backup, marker):
-                with suppress_codes("archive.damaged"):
-                    content = b"".join(self._backup.read(marker))
-                    encryption.require_key(self._backup, marker, content)
-                self._has_checked_key = True
-                return

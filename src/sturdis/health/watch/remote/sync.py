@@ -7,6 +7,7 @@ from enum import Enum
 from threading import Event, Lock, Thread
 from typing import TYPE_CHECKING
 
+from sturdis.access import deadline
 from sturdis.errors import SturdisError
 from sturdis.health.watch.history import HISTORY_FILENAME, serialize_history
 from sturdis.health.watch.notify.silence import SILENCE_FILENAME
@@ -57,6 +58,7 @@ class RemoteState:
         read_info: Returns the server's INFO, or nothing.
         is_backed_up: Returns whether the backup process has accepted the server. If
             given, that decides whether the server may adopt the state of another address.
+        is_refused: Returns whether the backup, and so the state, is another deployment's.
 
     Raises:
         UsageError: The location or the encryption key is invalid.
@@ -71,7 +73,9 @@ class RemoteState:
         on_change: Callable[[], None],
         read_info: Callable[[], Mapping[str, str]],
         is_backed_up: Callable[[], bool] | None,
+        is_refused: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_refused = is_refused
         self._read_info = read_info
         self._is_backed_up = is_backed_up
         self.storage = StateStorage(location)
@@ -101,6 +105,8 @@ class RemoteState:
         """The current role."""
         if self._election.status is LeaseStatus.HELD and self._is_downloaded:
             return Role.ACTIVE
+        if self._is_refused() and self._election.status is LeaseStatus.FOREIGN:
+            return Role.DETACHED
         grace = STANDBY_GRACE_SECONDS if self.is_standby else STARTUP_GRACE_SECONDS
         if time.monotonic() - self._decided_at > grace:
             return Role.DETACHED
@@ -174,7 +180,11 @@ class RemoteState:
         if self._election.status is not LeaseStatus.HELD:
             self._is_downloaded = False
             self._folder = None
-        self._election.advance(now)
+        if self._is_refused():
+            self._election.withdraw()
+        else:
+            is_owner = self._is_backed_up is not None and self._is_backed_up()
+            self._election.advance(now, is_owner=is_owner)
         is_held = self._election.status is LeaseStatus.HELD
         if is_held and not self._is_downloaded:
             self._download()
@@ -248,14 +258,7 @@ class RemoteState:
 
 def _call_with_timeout(action: Callable[[], object], seconds: float) -> bool:
     """Return whether a request succeeded in time. A request that hangs is abandoned."""
-    has_succeeded = Event()
-
-    def call() -> None:
-        with suppress(SturdisError):
-            action()
-            has_succeeded.set()
-
-    thread = Thread(target=call, daemon=True)
-    thread.start()
-    thread.join(seconds)
-    return has_succeeded.is_set()
+    with suppress(SturdisError, TimeoutError):
+        deadline.call_within(seconds, action)
+        return True
+    return False

@@ -7,8 +7,10 @@ segment is one object in the store.
 import secrets
 import time
 from collections.abc import Callable
-from threading import Condition, Thread
+from functools import partial
+from threading import Condition, Event, Thread
 
+from sturdis.access import deadline
 from sturdis.access.local import clock
 from sturdis.data.archive import notices
 from sturdis.data.archive.exports.journal import segments
@@ -54,12 +56,24 @@ class SegmentUploader:
         self._size = 0
         self._requested = self._stored = 0
         """The number of `add` and `flush` calls, and how many of those have been stored."""
-        self._is_urgent = self._is_closing = False
+        self._is_urgent = False
+        self._closing = Event()
+        self._is_writing_blocks = False
         self.stored_ms = 0
         """When the last segment was stored."""
         self.is_failing = False
         self._thread = Thread(target=self._run, name="journal uploader", daemon=True)
         self._thread.start()
+
+    @property
+    def _is_closing(self) -> bool:
+        return self._closing.is_set()
+
+    @property
+    def has_unstored_blocks(self) -> bool:
+        """Whether any changes exist only in memory."""
+        with self._changed:
+            return bool(self._lines) or self._is_writing_blocks
 
     def next_timestamp(self, earliest_ms: int = 0) -> int:
         """Return a timestamp that sorts after all existing segments and before the next one."""
@@ -93,7 +107,7 @@ class SegmentUploader:
     def close(self) -> None:
         """Upload the remaining blocks and stop. Waits at most `CLOSE_TIMEOUT_SECONDS`."""
         with self._changed:
-            self._is_closing = True
+            self._closing.set()
             self._changed.notify_all()
         self._thread.join(CLOSE_TIMEOUT_SECONDS)
 
@@ -106,6 +120,7 @@ class SegmentUploader:
                 lines = self._lines
                 ticket = self._requested
                 is_last = self._is_closing
+                self._is_writing_blocks = bool(lines)
                 self._lines = []
                 self._size = 0
                 self._is_urgent = False
@@ -117,6 +132,7 @@ class SegmentUploader:
             previous = name
             del lines
             with self._changed:
+                self._is_writing_blocks = False
                 self._stored, self.stored_ms = ticket, clock.now_ms()
                 self._changed.notify_all()
                 self._changed.wait_for(
@@ -128,9 +144,11 @@ class SegmentUploader:
 
     def _write(self, name: str, header: SegmentHeader, lines: list[bytes]) -> bool:
         started_at = time.monotonic()
+        write = partial(segments.write, self.store, name, header, lines)
         while True:
+            is_last_attempt = self._is_closing
             try:
-                segments.write(self.store, name, header, lines)
+                deadline.call_with_last_attempt(write, self._closing)
                 break
             except SturdisError as error:
                 logger.debug("retrying %s in %.0fs after %s", name, RETRY_SECONDS, error)
@@ -139,8 +157,9 @@ class SegmentUploader:
                     self._notify(notices.BackupInterrupted(error.what, error.why, error.code))
                 with self._changed:
                     self._changed.notify_all()
-                    if self._changed.wait_for(lambda: self._is_closing, RETRY_SECONDS):
-                        return False
+                if is_last_attempt:
+                    return False
+                self._closing.wait(RETRY_SECONDS)
         if self.is_failing:
             self.is_failing = False
             self._notify(notices.BackupRecovered(time.monotonic() - started_at))

@@ -16,6 +16,7 @@ from sturdis.data.archive.notices import (
     AtomicCreateUnsupported,
     ResumePosition,
 )
+from sturdis.data.archive.resyncs import ResyncHistory
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import ExistsError, supports_atomic_create
 from sturdis.data.archive.stream import damage
@@ -82,14 +83,16 @@ class Archiver(ArchiverState):
                     if is_outdated:
                         session.position = self._open_archive()
                         is_outdated = False
-                    if self.find_server is not None:
-                        self.address = self.find_server()
+                    if find_server := self.source or self.find_server:
+                        self.address = find_server()
                     session.run()
                 except SturdisError as error:
                     if session.is_overtaken and self.lease.is_held:
                         # The other archiver exits, and this one resumes where it stopped.
                         is_outdated = True
                     elif (is_first and not session.has_begun) or self._is_permanent(error):
+                        raise
+                    if stop.is_set() and self.has_buffered_writes.is_set():
                         raise
                     if error.code == "archive.damaged":
                         session.position = position = None
@@ -103,7 +106,10 @@ class Archiver(ArchiverState):
                     pause = RETRY_SECONDS[0]
                 if self.wants_snapshot.is_set():
                     self.wants_snapshot.clear()
+                    self.lease.record_resyncs(ResyncHistory())  # maintenance has its own pace
                     position = None
+                    pause = 0.0
+                if session.is_postponed:
                     pause = 0.0
                 stop.wait(pause)
                 pause = min(max(2 * pause, RETRY_SECONDS[0]), RETRY_SECONDS[1])

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from threading import Event
 from typing import TYPE_CHECKING
 
+from sturdis.data.archive import resyncs
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.lease import Lease
 from sturdis.data.archive.notices import (
@@ -22,6 +23,7 @@ from sturdis.data.archive.stream.writer.indexer import Indexer
 from sturdis.data.archive.stream.writer.integrity import ChainMonitor
 from sturdis.data.archive.stream.writer.loss_watch import LossMonitor
 from sturdis.data.archive.stream.writer.merging import SegmentMerger
+from sturdis.data.archive.stream.writer.replicas import SourceSelector
 from sturdis.data.archive.stream.writer.stamps import TimestampGenerator
 from sturdis.model import liveness
 from sturdis.model.address import Address
@@ -64,6 +66,8 @@ class ArchiverState:
             address.
         expect: Per-queue rules, as `QUEUE:KEY=VALUE`.
         auto_restore: Whether this process restores lost jobs, to be recorded in the lease.
+        source: Chooses between the master and its replicas before each connection.
+        resync_delay: The first delay in seconds between repeated full resyncs.
     """
 
     def __init__(
@@ -85,7 +89,14 @@ class ArchiverState:
         advice: BackupCommandBuilder | None = None,
         expect: Sequence[str] = (),
         auto_restore: bool = False,
+        source: SourceSelector | None = None,
+        resync_delay: float = resyncs.FIRST_DELAY_SECONDS,
     ) -> None:
+        self.source = source
+        # With a loss limit, the server refuses writes for as long as we wait.
+        self.resync_delay = resync_delay if max_loss is None else 0.0
+        self.snapshot_failure = ""
+        """Why the last snapshot was not stored, if this process knows."""
         self.address = address
         self.find_server = find_server
         self.recorded_as = recorded_as
@@ -106,6 +117,7 @@ class ArchiverState:
         """Position after the end marker that this process wrote to the last chain."""
         self.stored: ResumePosition | None = None
         """The current end of the backup, or None while not replicating."""
+        self.has_buffered_writes = Event()
         self.wants_snapshot = Event()
         """Event that requests a full resync to start a new chain."""
         self.chain_watch: ChainMonitor | None = None

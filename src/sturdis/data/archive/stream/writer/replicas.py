@@ -1,20 +1,19 @@
-"""Back up a Sentinel group through one of its replicas.
+"""Back up a master that requires replicas through one of them.
 
 A backup process attached to the master counts toward `min-replicas-to-write`, and Sentinel lists it
 as a replica. Attaching to a replica avoids both, and provides the same stream at the same offsets.
 See docs/decisions/archive.md#with-sentinel.
 """
 
-import socket
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from sturdis.access.redis import client, sentinels
+from sturdis.access.redis import client, sentinels, sockets
 from sturdis.access.redis.client import RedisConnection
-from sturdis.errors import TargetError
+from sturdis.errors import AccessError, TargetError
 from sturdis.model import replies
-from sturdis.model.address import Address
+from sturdis.model.address import LOOPBACK_HOSTS, Address
 from sturdis.model.facts import Unavailable
 from sturdis.text.invocation import sturdis
 
@@ -47,28 +46,127 @@ class ReplicaSelector:
         info = _read_replication_info(master)
         if self._only_if_counted and "min_slaves_good_slaves" not in info:
             return master
-        candidates = list_synced_replicas(info, master) if info.get("role") == "master" else []
-        for candidate in sorted(candidates, key=lambda replica: replica != self._chosen):
-            with suppress(TargetError):  # dead replicas stay listed for a while
-                if _read_replication_info(candidate).get("master_link_status") == "up":
-                    self._chosen = candidate
-                    return candidate
-        raise TargetError(
-            "target.unreachable",
-            f"no replica of {master.without_login()} is in sync",
-            why="the backup process connects to a replica, so that the master never mistakes it "
-            "for one",
-            do=f"check the state of each server:\n  {sturdis()} doctor",
+        self._chosen = _find_replica(info, master, self._chosen)
+        if self._chosen is None:
+            raise _no_replica_error(master)
+        return self._chosen
+
+
+class SourceSelector:
+    """Selects the server that `find_master` returns, unless it would count us as a replica."""
+
+    def __init__(self, find_master: Callable[[], Address], *, has_sentinels: bool) -> None:
+        self._has_sentinels = has_sentinels
+        self._find_master = find_master
+        self._replica: Address | None = None
+        self._master_info: Mapping[str, str] = {}
+        self._expects_replicas: bool | None = None
+
+    def __call__(self) -> Address:
+        """Return the server to replicate from.
+
+        Raises:
+            TargetError: `target.unreachable` if attaching would hide that the replicas are down.
+        """
+        master = self._find_master()
+        timeout = (
+            sentinels.SENTINEL_TIMEOUT_SECONDS
+            if self._has_sentinels
+            else client.REPLY_TIMEOUT_SECONDS
         )
+        with RedisConnection(master, reply_seconds=timeout) as conn:
+            reply = client.info(conn)
+            info = self._master_info = {} if isinstance(reply, Unavailable) else reply
+            if not _counts_replicas(info):
+                return master
+            if self._has_sentinels or has_other_replicas(info):
+                self._expects_replicas = True
+            elif self._expects_replicas is None:
+                self._expects_replicas = _has_sentinels(conn, info)
+        if replica := _find_replica(info, master, self._replica):
+            self._replica = replica
+            return replica
+        # Without any replica, the backup is meant to be the required one.
+        if not self._expects_replicas:
+            return master
+        # The replicas are healthy, but in a network that we cannot reach.
+        if _list_synced_entries(info) and not (self._replica or self._has_sentinels):
+            return master
+        raise _no_replica_error(master)
+
+    def is_outdated(self, source_info: Mapping[str, str]) -> bool:
+        """Return whether the selected server's INFO calls for a new selection."""
+        if not _counts_replicas(source_info):
+            return False
+        had_replicas = bool(_list_synced_entries(self._master_info))
+        has_replicas = bool(_list_synced_entries(source_info))
+        return has_replicas != had_replicas or not _counts_replicas(self._master_info)
+
+    def get_master_run_id(self, source_info: Mapping[str, str]) -> str:
+        """Return the run ID of the server whose writes the selected server sends."""
+        is_forwarded = source_info.get("role") == "slave" and source_info.get(
+            "master_replid"
+        ) == self._master_info.get("master_replid")
+        return (self._master_info if is_forwarded else source_info).get("run_id", "")
+
+
+def has_other_replicas(info: Mapping[str, str]) -> bool:
+    """Return whether a master has replicas besides backup processes."""
+    connected = replies.get_int_field(info, "connected_slaves")
+    return info.get("role") == "master" and connected > len(replies.find_archivers(info))
+
+
+def _counts_replicas(info: Mapping[str, str]) -> bool:
+    return info.get("role") == "master" and "min_slaves_good_slaves" in info
+
+
+def _has_sentinels(conn: RedisConnection, info: Mapping[str, str]) -> bool:
+    if not replies.get_int_field(info, "pubsub_channels"):
+        return False
+    reply = conn.call("PUBSUB", "NUMSUB", "__sentinel__:hello")
+    return isinstance(reply, tuple) and reply[1:] != (0,)
+
+
+def _find_replica(
+    info: Mapping[str, str], master: Address, preferred: Address | None
+) -> Address | None:
+    candidates = list_synced_replicas(info, master) if info.get("role") == "master" else []
+    for candidate in sorted(candidates, key=lambda replica: replica != preferred):
+        with suppress(AccessError, TargetError):  # dead replicas stay listed for a while
+            replica_info = _read_replication_info(candidate)
+            is_linked = replica_info.get("master_link_status") == "up"
+            if is_linked and replica_info.get("master_replid") == info.get("master_replid"):
+                return candidate
+    return None
+
+
+def _no_replica_error(master: Address) -> TargetError:
+    return TargetError(
+        "target.unreachable",
+        f"no replica of {master.without_login()} is in sync",
+        why="the backup process connects to a replica, so that the master never mistakes it "
+        "for one",
+        do=f"check the state of each server:\n  {sturdis()} doctor",
+    )
 
 
 def list_synced_replicas(info: Mapping[str, str], master: Address) -> list[Address]:
     """Return the online replicas from INFO replication, using the master's credentials."""
+    is_local = bool(master.path) or master.host in LOOPBACK_HOSTS or master.host.startswith("127.")
+    return [
+        replace(master, host=replica["ip"], port=replies.get_int_field(replica, "port"), path="")
+        for replica in _list_synced_entries(info)
+        # A remote master's loopback address would lead to an unrelated server on this machine.
+        if is_local or replica["ip"] not in LOOPBACK_HOSTS
+    ]
+
+
+def _list_synced_entries(info: Mapping[str, str]) -> list[Mapping[str, str]]:
     entries = (
         replies.parse_subfields(value) for name, value in info.items() if name.startswith("slave")
     )
     return [
-        replace(master, host=replica["ip"], port=replies.get_int_field(replica, "port"), path="")
+        replica
         for replica in entries
         if replica.get("state") == "online"
         and replica.get("port") != "0"
@@ -107,7 +205,7 @@ def discover_master(sentinel: Address) -> Address:
     views = []
     why = "no Sentinel monitors exactly one master"
     try:
-        resolved = socket.getaddrinfo(sentinel.host, sentinel.port, type=socket.SOCK_STREAM)
+        resolved = sockets.resolve_host(sentinel.host, sentinel.port)
     except OSError as error:
         resolved, why = [], error.strerror or str(error)
     for host in sorted({str(entry[4][0]) for entry in resolved}):

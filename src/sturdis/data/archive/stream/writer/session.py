@@ -9,13 +9,16 @@ import time
 from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, suppress
+from functools import partial
 from threading import Event
 
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
+from sturdis.access import deadline
+from sturdis.access.local import clock
 from sturdis.access.redis import client, connection_errors
-from sturdis.data.archive import layout, rollbacks, segments
+from sturdis.data.archive import layout, resyncs, rollbacks, segments
 from sturdis.data.archive.layout import (
     Chain,
     SegmentObject,
@@ -27,14 +30,15 @@ from sturdis.data.archive.lease import other_writer_error
 from sturdis.data.archive.notices import InSync, ResumePosition, SegmentStored, SnapshotStarted
 from sturdis.data.archive.segments import SnapshotUpload
 from sturdis.data.archive.stores import encryption
-from sturdis.data.archive.stores.store import ExistsError, Store
+from sturdis.data.archive.stores.store import ExistsError, Store, require_writable
 from sturdis.data.archive.stream import wire
 from sturdis.data.archive.stream.key_count import KeyCountSampler
-from sturdis.data.archive.stream.primary import FullResync, ReplicationConnection
+from sturdis.data.archive.stream.primary import FullResync, PartialResync, ReplicationConnection
 from sturdis.data.archive.stream.wire import MAX_NON_WRITE_BYTES, ReplicationBuffer, StreamError
-from sturdis.data.archive.stream.writer import succession
+from sturdis.data.archive.stream.writer import link_guard, replicas, resync_gate, succession
 from sturdis.data.archive.stream.writer.archiver_state import ArchiverState
 from sturdis.data.archive.stream.writer.integrity import ChainMonitor
+from sturdis.data.archive.stream.writer.link_guard import LinkGuard
 from sturdis.data.archive.stream.writer.master_watch import MasterChangeDetector
 from sturdis.data.archive.stream.writer.stamps import ObjectTimestamp
 from sturdis.data.archive.stream.writer.succession import Successor
@@ -54,7 +58,8 @@ SEGMENT_BYTES = 4 << 20
 Reading also pauses at this size while an upload is progressing normally."""
 
 MAX_PENDING_BYTES = 32 << 20
-"""Maximum bytes to buffer while uploads fail or hang. The server buffers any excess."""
+"""Maximum bytes to buffer while uploads fail or hang. We then disconnect, or the server would
+have to buffer the rest."""
 
 STALLED_SECONDS = 2.0
 """Seconds after which an upload is considered stalled."""
@@ -75,6 +80,8 @@ UPLOAD_POLL_SECONDS = 0.01
 RETRY_SECONDS = (1.0, 30.0)
 """Initial and maximum delay between retries."""
 
+MAX_UPLOAD_RETRY_SECONDS = 4.0
+
 FLUSH_TIMEOUT_SECONDS = 5.0
 """How long to retry the final upload during shutdown."""
 
@@ -90,6 +97,7 @@ class _Upload(Struct):
     stamp: ObjectTimestamp
     since: float
     """Monotonic time at which the segment's first write arrived."""
+    has_writes: bool
     retry_at: float = 0.0
     pause: float = RETRY_SECONDS[0]
 
@@ -98,6 +106,7 @@ class ReplicationSession:
     """A replication connection whose stream is split into segments and uploaded."""
 
     _keys: KeyCountSampler
+    _guard: LinkGuard
 
     def __init__(
         self,
@@ -112,6 +121,12 @@ class ReplicationSession:
         self.has_begun = False
         """Whether both the server and the backup location have been reached."""
         self.went_silent = False
+        self.is_postponed = False
+        """Whether the session ended because it is too early for another full resync."""
+        self._checked_chain = ""
+        """The chain that the server was found to succeed before it was asked for a snapshot."""
+        self._awaited: tuple[int, float] | None = None
+        """The offset that the server has asked us to acknowledge, and when it asked."""
         self.is_overtaken = False
         """Whether another backup process has already written our next segment."""
         self._uploads = uploads
@@ -140,37 +155,98 @@ class ReplicationSession:
             if archiver.lease.claim() and replies.find_archivers(server.info):
                 archiver.lease.wait_for_conflict(self._stop)
             archiver.lease.raise_if_lost()
-            self.position, is_full_resync = self._synchronize(server)
-            self.has_begun = True
-            self._chain_watch.require_snapshot()
-            archiver.warn_of_stale_snapshot()
-            archiver.publish_schedule(self.position.chain)
-            server.acknowledge(self.position.offset)
-            archiver.known, archiver.stored = self.position.chain, self.position
-            archiver.report_progress(
-                InSync(
-                    server=server.server,
-                    anew=is_full_resync,
-                    time_ms=self.position.time_ms,
-                    chain=self.position.chain,
-                    process=server.info.get("run_id", ""),
+            if link_guard.is_shutting_down(server.info):
+                raise connection_errors.connection_lost_error(
+                    archiver.address, link_guard.SHUTDOWN_REASON
                 )
-            )
-            pending = ReplicationBuffer(self.position.offset, self.position.db)
+            if self._expects_full_resync(server) and not self._prepare_full_resync(server):
+                self.is_postponed = True
+                return
             sample_interval = min(READ_TIMEOUT_SECONDS, archiver.every / 4)
             self._keys = KeyCountSampler(
                 archiver.address, server.info.get("run_id"), sample_interval
             )
-            with closing(self._keys):
-                try:
-                    self._follow(server, pending)
-                except StreamError as error:
-                    raise connection_errors.unresponsive_error(
-                        archiver.address, str(error)
-                    ) from error
-                finally:
-                    if not archiver.lease.is_lost:
-                        self._flush(pending)
+            self._guard = LinkGuard(server, self._keys.read_info)
+            with closing(self._keys), self._guard.running():
+                self._replicate(server)
+
+    def _replicate(self, server: ReplicationConnection) -> None:
+        archiver = self._archiver
+        self.position, is_full_resync = self._synchronize(server)
+        self.has_begun = True
+        self._chain_watch.require_snapshot()
+        archiver.warn_of_stale_snapshot()
+        archiver.publish_schedule(self.position.chain)
+        self._acknowledge(server, self.position.offset)
+        archiver.known, archiver.stored = self.position.chain, self.position
+        source = archiver.source
+        run_id = source.get_master_run_id(server.info) if source else server.info.get("run_id", "")
+        archiver.report_progress(
+            InSync(
+                server=server.server,
+                anew=is_full_resync,
+                time_ms=self.position.time_ms,
+                chain=self.position.chain,
+                process=run_id,
+            )
+        )
+        pending = ReplicationBuffer(self.position.offset, self.position.db)
+        try:
+            self._follow(server, pending)
+        except StreamError as error:
+            raise connection_errors.unresponsive_error(archiver.address, str(error)) from error
+        finally:
+            # The last upload can take any time, unless we are stopping. In that case, the link
+            # tells the next backup process to wait for this one.
+            if not self._stop.is_set():
+                server.disconnect("the backup stopped reading")
+            if not archiver.lease.is_lost:
+                self._flush(pending)
+
+    def _expects_full_resync(self, server: ReplicationConnection) -> bool:
+        if (position := self.position) is None:
+            return True
+        return resyncs.needs_full_resync(server.info, position.history, position.offset)
+
+    def _prepare_full_resync(self, server: ReplicationConnection) -> bool:
+        """Check that a snapshot would be accepted, and return whether it may be requested now."""
+        archiver = self._archiver
+        if not resync_gate.wait_for_turn(archiver, server.info, self._stop):
+            return False
+        self._checked_chain, _end = succession.require_successor(
+            archiver.store, self._describe_successor(server), self._stop
+        )
+        archiver.lease.confirm()
+        require_writable(archiver.store)
+        return not self._stop.is_set()
+
+    def _describe_successor(self, server: ReplicationConnection, *histories: str) -> Successor:
+        archiver = self._archiver
+        return Successor(
+            address=archiver.recorded_as or str(archiver.address.without_login()),
+            histories=(*histories, *server.replication_ids),
+            known=self._checked_chain or archiver.known,
+            claimed=archiver.claimed,
+            ended=archiver.ended,
+        )
+
+    def _request_stream(self, server: ReplicationConnection) -> PartialResync | FullResync:
+        """Send PSYNC, and record it if it makes the server fork."""
+        lease = self._archiver.lease
+        before = lease.resyncs
+        after = resyncs.add_request(before, server.info, clock.now_ms())
+        if self._expects_full_resync(server):
+            lease.record_resyncs(after)  # first, in case the fork kills the server or this process
+        position = self.position
+        history, offset = (position.history, position.offset) if position else ("?", -1)
+        try:
+            reply = server.send_psync(history, offset)
+        except SturdisError as error:
+            if error.code in ("archive.refused", "target.refused"):
+                lease.record_resyncs(before)
+            raise
+        lease.record_resyncs(after if isinstance(reply, FullResync) else before)
+        return reply
 
     def _synchronize(self, server: ReplicationConnection) -> tuple[ResumePosition, bool]:
         """Resume replication, or start a new backup chain.
@@ -178,11 +254,7 @@ class ReplicationSession:
         Return the position, and whether a full resync was needed.
         """
         position = self.position
-        reply = (
-            server.send_psync(position.history, position.offset)
-            if position
-            else server.send_psync("?", -1)
-        )
+        reply = self._request_stream(server)
         if isinstance(reply, FullResync):
             return self._start_chain(server, reply), True
         if position is None:
@@ -197,15 +269,7 @@ class ReplicationSession:
     def _start_chain(self, server: ReplicationConnection, reply: FullResync) -> ResumePosition:
         archiver = self._archiver
         store = self._archiver.store
-        address = archiver.recorded_as or str(archiver.address.without_login())
-        histories = (reply.history, *server.replication_ids)
-        successor = Successor(
-            address=address,
-            histories=histories,
-            known=archiver.known,
-            claimed=archiver.claimed,
-            ended=archiver.ended,
-        )
+        successor = self._describe_successor(server, reply.history)
         archiver.ended = succession.close_last_chain(
             store, successor, self._stop, archiver.lease.confirm
         )
@@ -224,8 +288,7 @@ class ReplicationSession:
         chain = Chain(layout.chain_name(reply.history, started_ms), (start,), ())
         store.create(f"{chain.name}/{layout.CHAIN_START_MARKER}", b"")
         self.has_begun = True
-        upload = SnapshotUpload(server.read_snapshot())
-        store.upload(chain.snapshot_name(start), upload)
+        upload = self._store_snapshot(server, chain.snapshot_name(start))
         record = SnapshotRecord(
             history=reply.history,
             offset=reply.offset,
@@ -236,7 +299,7 @@ class ReplicationSession:
             sha256=upload.sha256,
             chained=upload.sha256,
             db=server.stream_db,
-            address=address,
+            address=successor.address,
             clock_ms=stamp.clock_ms if stamp.is_ahead else UNSET,
             from_aof=rollbacks.has_replayed_aof(server.info) or UNSET,
             increments=self._count_increments(server) if existing_chains else UNSET,
@@ -244,6 +307,7 @@ class ReplicationSession:
         archiver.lease.confirm()
         succession.require_sole_writer(store, chain, existing_chains)
         store.create(chain.record_name(start), segments.pack_record(record))
+        archiver.lease.record_resyncs(replace(archiver.lease.resyncs, replication_id=reply.history))
         archiver.chain_watch = ChainMonitor(
             store=store,
             chain=chain,
@@ -260,6 +324,21 @@ class ReplicationSession:
             time_ms=started_ms,
             previous=upload.sha256,
         )
+
+    def _store_snapshot(self, server: ReplicationConnection, name: str) -> SnapshotUpload:
+        archiver = self._archiver
+        upload = SnapshotUpload(server.read_snapshot())
+        try:
+            archiver.store.upload(name, upload)
+        except SturdisError as error:
+            server.disconnect(error.why)
+            archiver.snapshot_failure = error.why
+            if error.code == "archive.store":
+                history = replace(archiver.lease.resyncs, rejected_bytes=upload.compressed_size)
+                archiver.lease.record_resyncs(history)
+            raise
+        archiver.snapshot_failure = ""
+        return upload
 
     def _count_increments(self, server: ReplicationConnection) -> int | UnsetType:
         """Read the value for `SnapshotRecord.increments` from the server.
@@ -284,10 +363,14 @@ class ReplicationSession:
         self._last_received_at = time.monotonic()
         while not (self._stop.is_set() or master.has_changed() or archiver.wants_snapshot.is_set()):
             archiver.lease.raise_if_lost()
+            if archiver.source and archiver.source.is_outdated(self._guard.info):
+                return
             is_stalled = time.monotonic() - self._last_segment_at > STALLED_SECONDS
             buffer_limit = MAX_PENDING_BYTES if is_stalled else SEGMENT_BYTES
             if len(pending) < buffer_limit or not pending.has_data or self._upload is None:
                 self._receive(server, pending)  # one command may be larger
+            elif is_stalled and self._is_failing(self._upload):
+                return
             else:
                 self._last_received_at = time.monotonic()
                 if self._upload.retry_at:
@@ -298,23 +381,63 @@ class ReplicationSession:
             self._poll_upload()
             if self._is_due(pending):
                 self._start_upload(pending)
+            self._publish_buffer_state(pending)
             stored_offset = self._get_stored_offset(pending)
             now = time.monotonic()
             self._poll_check(now)
             is_due = stored_offset != acknowledged or now - acknowledged_at >= ack_seconds
             if is_due and self._get_lag_seconds(now) <= archiver.most_behind:
-                server.acknowledge(stored_offset)
+                self._acknowledge(server, stored_offset)
                 acknowledged = stored_offset
                 acknowledged_at = now
+            if self._may_delay_shutdown(stored_offset, now):
+                return
+        if self._stop.is_set():
+            self._receive_remaining(server, pending)
+
+    def _publish_buffer_state(self, pending: ReplicationBuffer) -> None:
+        if pending.has_data or (self._upload and self._upload.has_writes):
+            self._archiver.has_buffered_writes.set()
+        else:
+            self._archiver.has_buffered_writes.clear()
+
+    def _is_failing(self, upload: _Upload) -> bool:
+        is_hanging = time.monotonic() - self._last_segment_at > SLOW_UPLOAD_SECONDS
+        return is_hanging or bool(upload.retry_at)
+
+    def _acknowledge(self, server: ReplicationConnection, offset: int) -> None:
+        # FAILOVER promotes the first replica at exactly the master's offset, and would hang on us.
+        # One more byte rules us out, and is too little to acknowledge another write.
+        may_fail_over = replicas.has_other_replicas(self._guard.info) and not self._guard.is_blind
+        server.acknowledge(offset + may_fail_over)
+
+    def _may_delay_shutdown(self, stored_offset: int, now: float) -> bool:
+        """Return whether the server is kept waiting, and the guard cannot find out why."""
+        if self._awaited is None:
+            return False
+        offset, requested_at = self._awaited
+        if stored_offset >= offset:
+            self._awaited = None
+            return False
+        return self._guard.is_blind and now - requested_at > STALLED_SECONDS
+
+    def _receive_remaining(self, server: ReplicationConnection, pending: ReplicationBuffer) -> None:
+        """Read the writes that arrived before the stop signal."""
+        end = time.monotonic() + READ_TIMEOUT_SECONDS
+        while time.monotonic() < end and (received := server.receive(UPLOAD_POLL_SECONDS)):
+            pending.feed(received)
 
     def _receive(self, server: ReplicationConnection, pending: ReplicationBuffer) -> None:
         received = server.receive(
             READ_TIMEOUT_SECONDS if self._upload is None else UPLOAD_POLL_SECONDS
         )
         now = time.monotonic()
+        pending.feed(received)
+        self._guard.note_read(is_ack_requested=bool(received) and pending.is_awaited)
         if received:
             self._last_received_at = now
-            pending.feed(received)
+            if pending.is_awaited:
+                self._awaited = self._awaited or (pending.end, now)
             if len(received) < BUSY_THRESHOLD_BYTES:
                 self._stop.wait(READ_PAUSE_SECONDS)
         elif now - max(self._last_received_at, self._probed_at) >= self._archiver.quiet:
@@ -363,6 +486,7 @@ class ReplicationSession:
         stamp = self._archiver.stamps.next()
         end = pending.end
         db = pending.db
+        has_writes = pending.has_data
         time_ms = stamp.time_ms
         body = (wire.encode_select(pending.first_db), pending.pop_complete())
         head = StreamSegmentHeader(
@@ -401,12 +525,17 @@ class ReplicationSession:
             attempt=attempt,
             stamp=stamp,
             since=since,
+            has_writes=has_writes,
         )
         self._pending_since = None
 
     def _store_segment(self, name: str, content: bytes, stamp: ObjectTimestamp) -> None:
+        attempt = partial(self._try_store_segment, name, content, stamp)
+        deadline.call_with_last_attempt(attempt, self._stop)
+
+    def _try_store_segment(self, name: str, content: bytes, stamp: ObjectTimestamp) -> None:
         """Upload a segment while checking that its base snapshot still exists."""
-        check = self._uploads.submit(self._chain_watch.require_snapshot)
+        check = deadline.start_call(self._chain_watch.require_snapshot)
         try:
             self._archiver.stamps.record(self._archiver.store, stamp)
             self._archiver.store.create(name, content)
@@ -447,7 +576,7 @@ class ReplicationSession:
             self._archiver.record_failure(error.what, error.why, error.code)
             logger.debug("retrying %s in %.0fs after %s", upload.name, upload.pause, error)
             upload.retry_at = time.monotonic() + upload.pause
-            max_pause = min(RETRY_SECONDS[1], self._archiver.most_behind)  # writes may be refused
+            max_pause = min(MAX_UPLOAD_RETRY_SECONDS, self._archiver.most_behind)
             upload.pause = min(2 * upload.pause, max_pause)
             return
         position = self._end_position
@@ -485,7 +614,7 @@ class ReplicationSession:
         Raises:
             ArchiveError: `archive.store`, when stopped while the store is unreachable.
         """
-        deadline = time.monotonic() + FLUSH_TIMEOUT_SECONDS
+        give_up_at = time.monotonic() + FLUSH_TIMEOUT_SECONDS
         idle_ms = self._archiver.now_ms() - self._end_position.time_ms
         is_idle = idle_ms > self._archiver.every * 1000 and not self.went_silent
         while self._upload is not None or pending.has_data or is_idle:
@@ -495,11 +624,14 @@ class ReplicationSession:
             elif not self._upload.attempt.done():
                 futures.wait([self._upload.attempt], READ_TIMEOUT_SECONDS)
             elif self._upload.retry_at:
-                self._stop.wait(READ_TIMEOUT_SECONDS)
+                clock.sleep(READ_TIMEOUT_SECONDS)
+                if self._stop.is_set():  # there is no time left for the backoff
+                    self._upload.retry_at = time.monotonic()
             self._poll_upload()
+            self._publish_buffer_state(pending)
             if not self._stop.is_set():
-                deadline = time.monotonic() + FLUSH_TIMEOUT_SECONDS
-            elif time.monotonic() > deadline and self._upload is not None:
+                give_up_at = time.monotonic() + FLUSH_TIMEOUT_SECONDS
+            elif time.monotonic() > give_up_at and self._upload is not None:
                 raise _flush_timeout_error(self._archiver.store, self._upload, pending)
 
 

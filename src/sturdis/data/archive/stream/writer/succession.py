@@ -65,6 +65,24 @@ def find_resume_position(store: Store, chains: tuple[Chain, ...]) -> ResumePosit
     )
 
 
+def require_successor(
+    store: Store, server: Successor, stop: Event
+) -> tuple[str, ResumePosition | None]:
+    """Check that a server may start the next chain. Return the last chain's name and its end.
+
+    Raises:
+        ArchiveError: `archive.other_writer`.
+    """
+    complete_chains = tuple(chain for chain in segments.load_chains(store) if chain.snapshots)
+    if not complete_chains:
+        return "", None
+    position = find_resume_position(store, complete_chains)
+    if server.known != complete_chains[-1].name:
+        require_same_server(store, complete_chains[-1], position, server)
+        require_no_active_writer(store, stop)
+    return complete_chains[-1].name, position
+
+
 def close_last_chain(
     store: Store, server: Successor, stop: Event, confirm: Callable[[], None] = lambda: None
 ) -> ResumePosition | None:
@@ -77,13 +95,9 @@ def close_last_chain(
         ArchiveError: `archive.other_writer` if another server or process is writing
             to the backup.
     """
-    complete_chains = tuple(chain for chain in segments.load_chains(store) if chain.snapshots)
-    if not complete_chains:
+    last_chain, position = require_successor(store, server, stop)
+    if not last_chain:
         return None
-    position = find_resume_position(store, complete_chains)
-    if server.known != complete_chains[-1].name:
-        require_same_server(store, complete_chains[-1], position, server)
-        require_no_active_writer(store, stop)
     confirm()
     return (
         position

@@ -1,0 +1,215 @@
+"""Collects the evidence about a backup's owner, and waits until a deployment is admitted."""
+
+import time
+from collections.abc import Callable
+from threading import Event
+
+from msgspec.structs import replace
+
+from sturdis.access.connect.connected_server import ConnectedServer
+from sturdis.access.local import clock
+from sturdis.data.archive.ownership import decision, observing, records
+from sturdis.data.archive.ownership.decision import (
+    DeploymentIdentity,
+    OwnerAnswer,
+    OwnershipEvidence,
+    OwnershipVerdict,
+)
+from sturdis.data.archive.ownership.records import DeploymentRecord, DeploymentRecords
+from sturdis.data.archive.stores.store import Store
+from sturdis.errors import ArchiveError, TargetError, suppress_codes
+
+ANSWER_SECONDS = 8.0
+"""How long a running process has to answer a token."""
+
+ANSWER_POLL_SECONDS = 0.5
+
+MAX_RECHECK_SECONDS = 300.0
+
+
+class OtherDeploymentError(ArchiveError):
+    """The backup belongs, or may belong, to another deployment."""
+
+
+class Admission:
+    """One deployment's request to use a backup.
+
+    Its methods raise `SturdisError` if the server or the location cannot be read, or if the backup
+    is of another address.
+    """
+
+    def __init__(
+        self, server: ConnectedServer, store: Store, labels: DeploymentIdentity, stop: Event
+    ) -> None:
+        self._server = server
+        self._store = store
+        self._records = DeploymentRecords(store)
+        self._labels = labels
+        self._stop = stop
+        self._started_at = time.monotonic()
+        self._candidate = labels
+        self._owner = DeploymentIdentity()
+        self._copy: DeploymentIdentity | None = None
+        """Set once this deployment is known to be a copy, which it stays if its server restarts."""
+        self._answered_token = ""
+        self.has_owner = False
+        """Whether the location has an owner's record that an admitted deployment must update."""
+
+    def wait(
+        self, on_wait: Callable[[ArchiveError | None], None], patience: float
+    ) -> DeploymentIdentity | None:
+        """Return the deployment once it is admitted, or None if it was stopped first.
+
+        `on_wait` is called once with None if a handover is pending, and once with a refusal. The
+        refusal is raised after `patience` seconds.
+        """
+        reported: set[bool] = set()
+        while not self._stop.is_set():
+            verdict = self.check()
+            if verdict.action in ("admit", "reclaim"):
+                return None if self._stop.is_set() else self._candidate
+            is_refused = verdict.action != "wait"
+            waited = time.monotonic() - self._started_at
+            if waited >= patience:
+                raise self.build_error(verdict)
+            if is_refused not in reported and not self._stop.is_set():
+                reported.add(is_refused)
+                on_wait(self.build_error(verdict) if is_refused else None)
+            if verdict.action == "copy":
+                self._copy = self._candidate
+                self._records.add_copy(self._candidate, self._answered_token)
+            pause = waited if is_refused else waited / 10
+            self._wait_for_change(min(pause, MAX_RECHECK_SECONDS, patience - waited))
+        return None
+
+    def check(self, *, may_ask: bool = True) -> OwnershipVerdict:
+        """Decide once. Without `may_ask`, nothing is written and the verdict may be to wait."""
+        stored = self._records.read_owner()
+        self.has_owner = stored is not None
+        candidate = self._observe()
+        if stored and candidate.has_server_of(stored.deployment):
+            return decision.ADMIT
+        source = observing.read_source(self._store)
+        if source is None or (stored is None and candidate.has_server_of(source)):
+            return decision.ADMIT
+        evidence = self._read_evidence(stored, source, tokens=set(), is_final=False)
+        verdict = decision.decide(candidate, evidence)
+        is_at_owners_address = stored and candidate.address == stored.deployment.address
+        if not (
+            is_at_owners_address or candidate.adopts or decision.is_descendant(candidate, evidence)
+        ):
+            from sturdis.data.archive import preflight
+
+            preflight.require_own_backup(self._server, self._store)
+        if verdict.action != "wait" or not may_ask:
+            return verdict
+        return self._ask(source) if stored else self._ask_older_version(evidence)
+
+    def build_error(self, verdict: OwnershipVerdict) -> ArchiveError:
+        """Explain a refusal."""
+        adoption = "start it once with STURDIS_ADOPT=true (--adopt for `archive run`)"
+        if self._owner.adopts or self._labels.adopts:
+            adoption = f"delete {records.PREFIX} in the backup location, and {adoption}"
+        belongs = "belongs" if verdict.action == "copy" else "may belong"
+        return OtherDeploymentError(
+            "archive.other_writer",
+            f"the backup at {self._store} {belongs} to another deployment",
+            why=verdict.reason or "another Redis server is still being backed up there",
+            do="give this deployment its own backup location (STURDIS_BACKUP). Only if the backup "
+            f"should continue with this deployment, {adoption}",
+        )
+
+    def _observe(self) -> DeploymentIdentity:
+        try:
+            self._candidate = observing.observe(self._server, self._labels)
+        except TargetError:
+            if self._copy is None:
+                raise
+        if self._copy:
+            self._copy = self._candidate
+        return self._candidate
+
+    def _read_evidence(
+        self,
+        stored: DeploymentRecord | None,
+        source: DeploymentIdentity,
+        *,
+        tokens: set[str],
+        is_final: bool,
+    ) -> OwnershipEvidence:
+        answer: OwnerAnswer = "none" if is_final or (stored and not stored.processes) else "pending"
+        if stored and stored.answered_token in tokens:
+            answer = "server up" if stored.is_server_up else "server down"
+        self._owner = stored.deployment if stored else source
+        copies = self._records.read_copies().values()
+        return OwnershipEvidence(
+            owner=self._owner,
+            answer=answer,
+            predecessor=stored.predecessor if stored else None,
+            source=source,
+            copies=[*(copy.deployment for copy in copies), *filter(None, [self._copy])],
+            silent_copies=[copy.deployment for copy in copies if copy.answered_token not in tokens],
+            may_copies_answer=not is_final,
+            waited_seconds=time.monotonic() - self._started_at,
+        )
+
+    def _ask(self, source: DeploymentIdentity) -> OwnershipVerdict:
+        """Ask who is running. An answer only counts if our server was up before and after it."""
+        run_ids = self._candidate.run_ids
+        tokens = {self._records.write_token()}
+        end = time.monotonic() + ANSWER_SECONDS
+        while not self._stop.wait(ANSWER_POLL_SECONDS):
+            is_final = time.monotonic() >= end
+            stored = self._records.read_owner()
+            evidence = self._read_evidence(stored, source, tokens=tokens, is_final=is_final)
+            if self._observe().run_ids != run_ids:
+                break
+            verdict = decision.decide(self._candidate, evidence)
+            if verdict.action != "wait" or is_final or evidence.answer == "server up":
+                return verdict
+            if token := self._records.read_token():  # another process may be asking too
+                tokens.add(token)
+        return decision.WAIT
+
+    def _ask_older_version(self, evidence: OwnershipEvidence) -> OwnershipVerdict:
+        """Decide for a backup that does not record its owner, and so has no labels to compare."""
+        candidate = self._candidate
+        # The backup process has its own handover for these.
+        if candidate.adopts or decision.is_descendant(candidate, evidence):
+            return decision.ADMIT
+        if not observing.is_older_version_running(self._store, self._server, self._stop):
+            return decision.ADMIT
+        source = observing.read_source(self._store)
+        has_caught_up = source is None or self._observe().has_server_of(source)
+        return decision.ADMIT if has_caught_up else decision.RAN_ALONGSIDE
+
+    def _wait_for_change(self, seconds: float) -> None:
+        """Wait until the owner's record changes. Meanwhile, a copy answers tokens."""
+        end = time.monotonic() + seconds
+        owner = self._records.read_owner()
+        while not self._stop.wait(records.POLL_SECONDS):
+            with suppress_codes("archive.store"):
+                if self._copy:
+                    self._update_copy(self._copy)
+                if time.monotonic() >= end or self._records.read_owner() != owner:
+                    return
+
+    def _update_copy(self, before: DeploymentIdentity) -> None:
+        token = self._records.read_token()
+        copy = replace(self._observe(), seen_ms=clock.now_ms())
+        if token != self._answered_token or copy.run_ids != before.run_ids:
+            self._records.add_copy(copy, token)
+            self._answered_token = token
+
+
+def reject_copy(
+    server: ConnectedServer, store: Store, labels: DeploymentIdentity, *, may_ask: bool
+) -> None:
+    """Raise `OtherDeploymentError` if the backup process would be refused.
+
+    Without `may_ask`, only a certain copy is rejected, since a shell may lack the service's labels.
+    """
+    admission = Admission(server, store, labels, Event())
+    verdict = admission.check(may_ask=may_ask)
+    if verdict.action == "copy" or (may_ask and verdict.action == "unknown"):
+        raise admission.build_error(verdict)

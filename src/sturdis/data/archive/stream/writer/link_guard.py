@@ -1,0 +1,78 @@
+"""Watches the server over a second connection, so that it never waits for the backup.
+
+At shutdown, Redis waits ten seconds for a replica that is behind, and only then saves. Docker kills
+it after the same ten seconds. See docs/decisions/archive.md#effects-on-the-server.
+"""
+
+import math
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from threading import Event, Thread
+
+from sturdis.data.archive.stream.primary import ReplicationConnection
+
+ROUTINE_POLL_SECONDS = 2.0
+
+URGENT_POLL_SECONDS = 0.25
+"""The interval while the server may be waiting for us."""
+
+SHUTDOWN_REASON = "the server is shutting down"
+
+
+def is_shutting_down(info: Mapping[str, str]) -> bool:
+    """Return whether the server is waiting for its replicas before it exits."""
+    return "shutdown_in_milliseconds" in info
+
+
+class LinkGuard:
+    """Closes a replication link at shutdown, even while its thread is stuck in an upload.
+
+    Args:
+        link: The replication link.
+        read_info: Returns the server's INFO, or nothing if it cannot be read.
+    """
+
+    def __init__(
+        self, link: ReplicationConnection, read_info: Callable[[], Mapping[str, str]]
+    ) -> None:
+        self._link = link
+        self._read_info = read_info
+        self._read_at = -math.inf
+        self._is_ack_requested = False
+        self.info: Mapping[str, str] = link.info
+        """The last INFO that could be read."""
+        self.is_blind = False
+        """Whether the last poll failed, so that a shutdown would go unnoticed."""
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Poll the server in the background during the block."""
+        stop = Event()
+        Thread(target=self._poll_until, args=(stop,), name="link guard", daemon=True).start()
+        try:
+            yield
+        finally:
+            stop.set()
+
+    def note_read(self, *, is_ack_requested: bool) -> None:
+        """Record a read of the stream. Both WAIT and a shutdown request an acknowledgement."""
+        self._read_at = time.monotonic()
+        self._is_ack_requested |= is_ack_requested
+
+    def _poll_until(self, stop: Event) -> None:
+        polled_at = -math.inf
+        while not stop.wait(URGENT_POLL_SECONDS):
+            now = time.monotonic()
+            is_unread = now - self._read_at > 2 * URGENT_POLL_SECONDS
+            is_urgent = (is_unread or self._is_ack_requested) and not self.is_blind
+            if not is_urgent and now - polled_at < ROUTINE_POLL_SECONDS:
+                continue
+            polled_at = now
+            self._is_ack_requested = False
+            info = self._read_info()
+            self.is_blind = not info
+            self.info = info or self.info
+            if is_shutting_down(info):
+                self._link.disconnect(SHUTDOWN_REASON)
+                return

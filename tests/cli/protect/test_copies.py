@@ -1,0 +1,105 @@
+"""A copy of a deployment cannot take its backup, and a real replacement can."""
+
+import json
+from contextlib import ExitStack
+
+import pytest
+
+from sturdis.data.archive.stores.opening import open_store
+from tests.cli.protect.environments import REFUSAL, Environment
+from tests.support.archives import SETTINGS
+from tests.support.watching import hook
+
+pytestmark = [pytest.mark.slow, pytest.mark.tier("node"), pytest.mark.tier("proc")]
+
+MODES = [True, pytest.param(False, marks=pytest.mark.thorough)]
+
+
+@pytest.fixture
+def store(tmp_path):
+    return open_store(str(tmp_path / "backup"))
+
+
+@pytest.fixture
+def create(store, exports):
+    variables = {
+        "STURDIS_BACKUP": str(store),
+        "STURDIS_EXPORTS": str(exports),
+        "STURDIS_MAX_UNOBSERVED": "5m",
+    }
+    with ExitStack() as stack:
+        yield lambda name, **others: Environment(name, stack, variables | others, SETTINGS)
+
+
+def start_with_jobs(environment, store):
+    jobs = sorted(environment.add_jobs(10))
+    environment.deploy()
+    environment.wait_for_backup(store)
+    return jobs
+
+
+def wait_for_jobs(environment, jobs):
+    environment.instance.wait_for(lambda: environment.list_jobs() == jobs, "the jobs are back")
+
+
+@pytest.mark.parametrize("exports", MODES)
+def test_refuses_a_copy_across_restarts_of_both_deployments(create, store):
+    production = create("production")
+    jobs = start_with_jobs(production, store)
+    with hook() as receiver:
+        copy = create("copy", STURDIS_NOTIFY=receiver.url)
+        copy.deploy().wait_for_log(REFUSAL)
+        production.instance.stop()
+        copy.instance.wait_for(lambda: receiver.notices, "the copy has sent its alert")
+        copy.crash_redis()
+        copy.instance.wait_for(lambda: copy.is_known_copy(store), "the restart is recorded")
+        copy.instance.stop()
+        assert [notice["id"] for notice in receiver.notices].count("archive") == 1
+        assert not any("sturdis restore" in json.loads(body)["text"] for body in receiver.bodies)
+        copy.deploy().wait_for_log(REFUSAL)
+        for command in ("protect --check", "restore --loss all --yes"):
+            result = copy.instance.run_inside(f"sturdis {command}")
+            assert result.returncode != 0
+            assert "another Redis server" in " ".join((result.stdout + result.stderr).split())
+
+        production.crash_redis()
+        production.deploy()
+        wait_for_jobs(production, jobs)
+    assert copy.list_jobs() == []
+
+
+@pytest.mark.parametrize("exports", [False, pytest.param(True, marks=pytest.mark.thorough)])
+def test_production_reclaims_the_backup_from_an_unrecognized_copy(create, store):
+    production = create("production")
+    jobs = start_with_jobs(production, store)
+    production.instance.stop()
+    copy = create("copy")  # indistinguishable from a restart of production's host
+    copy.deploy()
+    wait_for_jobs(copy, jobs)
+    copy.add_jobs(5)
+
+    production.deploy()
+    production.wait_for_backup(store)
+    copy.instance.wait_for_log(REFUSAL)
+    production.instance.wait_for_log("Watching ")
+    production.instance.wait_for_checks(3)
+    assert production.list_jobs() == jobs
+
+
+@pytest.mark.parametrize("exports", MODES)
+def test_environment_id_tells_a_preview_from_a_renamed_replacement(create, store):
+    old = create("production", RAILWAY_ENVIRONMENT_ID="1", STURDIS_NAME="shop")
+    jobs = start_with_jobs(old, store)
+    new = create("production", RAILWAY_ENVIRONMENT_ID="1", STURDIS_NAME="store")
+    new.deploy().wait_for_log("for another backup process to exit")
+    old.instance.stop()
+    old.redis.kill()
+    wait_for_jobs(new, jobs)
+    new.instance.stop()
+
+    preview = create("preview", RAILWAY_ENVIRONMENT_ID="2", STURDIS_NAME="store")
+    preview.deploy().wait_for_log(REFUSAL)
+    preview.instance.stop()
+    assert preview.list_jobs() == []
+    preview.deploy(STURDIS_ADOPT="true")
+    preview.wait_for_backup(store)
