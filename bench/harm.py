@@ -12,7 +12,7 @@ from tests.cli.protect.environments import DOCKER_GRACE_SECONDS
 SEEDS = range(30)
 STEPS = 7
 
-PARALLEL_SITES = 6
+PARALLEL_SITES = 8
 """A site spends most of its time waiting."""
 
 

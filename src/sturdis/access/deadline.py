@@ -1,12 +1,15 @@
 """Puts a time limit on blocking calls, since socket timeouts do not stop a peer that trickles."""
 
 import os
+import sys
 import time
 from collections.abc import Callable
 from concurrent import futures
 from concurrent.futures import Future
 from threading import Event, Thread, Timer
 from typing import TypeVar
+
+from sturdis.errors import SturdisError
 
 Result = TypeVar("Result")
 
@@ -15,15 +18,22 @@ POLL_SECONDS = 0.2
 STUCK_SECONDS = 1.5
 
 
-def start_call(call: Callable[[], Result]) -> Future[Result]:
-    """Run a call in a daemon thread, which cannot delay the exit as an executor's thread does."""
+def start_call(call: Callable[[], Result], *expected: type[Exception]) -> Future[Result]:
+    """Run a call in a daemon thread, which cannot delay the exit as an executor's thread does.
+
+    The future has any error. A bug also prints its traceback, since the call may be abandoned.
+    """
+    expected_errors = (SturdisError, OSError, UnicodeError, *expected)
     future: Future[Result] = Future()
 
     def run() -> None:
         try:
             future.set_result(call())
-        except BaseException as error:  # noqa: BLE001  raised by `future.result`
+        except expected_errors as error:
             future.set_exception(error)
+        finally:
+            if not future.done():
+                future.set_exception(sys.exception())
 
     Thread(target=run, daemon=True).start()
     return future
@@ -41,13 +51,15 @@ def call_within(seconds: float, call: Callable[[], Result]) -> Result:
     return future.result()
 
 
-def call_with_last_attempt(call: Callable[[], None], stop: Event) -> None:
+def call_with_last_attempt(
+    call: Callable[[], None], stop: Event, *expected: type[Exception]
+) -> None:
     """Make an idempotent call. If it is stuck once `stop` is set, race it with a second one."""
     started_at = time.monotonic()
-    attempts = [start_call(call)]
+    attempts = [start_call(call, *expected)]
     while not futures.wait(attempts, POLL_SECONDS).done:
         if stop.is_set() and time.monotonic() - started_at > STUCK_SECONDS:
-            attempts.append(start_call(call))
+            attempts.append(start_call(call, *expected))
             break
     if all(attempt.exception() for attempt in futures.as_completed(attempts)):
         attempts[-1].result()

@@ -1,6 +1,5 @@
 """The deadline for DNS lookups, with a stand-in for a resolver that hangs."""
 
-import socket
 import threading
 
 import pytest
@@ -10,7 +9,7 @@ from sturdis.access.redis.sockets import resolve_host
 pytestmark = pytest.mark.pure
 
 
-def test_hanging_lookup_times_out_and_is_not_repeated(monkeypatch):
+def test_hanging_lookup_times_out_and_is_not_repeated():
     threads = []
     released = threading.Event()
 
@@ -19,15 +18,13 @@ def test_hanging_lookup_times_out_and_is_not_repeated(monkeypatch):
         released.wait()
         return [host]
 
-    # A process cannot choose its name server.
-    monkeypatch.setattr(socket, "getaddrinfo", stand_in_resolver)
     for _attempt in range(3):
         with pytest.raises(OSError, match="DNS lookup timed out"):
-            resolve_host("redis.invalid", 6379, seconds=0.02)
+            resolve_host("redis.invalid", 6379, resolver=stand_in_resolver, seconds=0.02)
     assert len(threads) <= 1
     released.set()
-    assert resolve_host("redis.invalid", 6379) == ["redis.invalid"]
+    assert resolve_host("redis.invalid", 6379, resolver=stand_in_resolver) == ["redis.invalid"]
     assert threads[0].daemon
     for literal in ("127.0.0.1", "::1"):
-        resolve_host(literal, 6379)
+        resolve_host(literal, 6379, resolver=stand_in_resolver)
         assert threads[-1] is threading.current_thread()

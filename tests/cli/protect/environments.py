@@ -80,6 +80,9 @@ class Environment:
     def is_backed_up(self, store):
         """Return whether the owner's record and the newest restore point are of this server."""
         info = self.redis.info("default")
+        server_ids = {info["run_id"], info["master_replid"]}
+        if info["sync_partial_ok"] != "0":  # the old ID stays in the backup until the next write
+            server_ids.add(info["master_replid2"])
         with contextlib.suppress(ArchiveError):  # the backup changed during the read
             owner = DeploymentRecords(store).read_owner()
             source = observing.read_source(store)
@@ -88,10 +91,7 @@ class Environment:
                 and owner.processes
                 and info["run_id"] in owner.deployment.run_ids
                 and source
-                and (
-                    info["run_id"] in source.run_ids
-                    or info["master_replid"] in source.replication_ids
-                )
+                and server_ids.intersection(source.run_ids + source.replication_ids)
             )
         return False
 

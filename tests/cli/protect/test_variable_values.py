@@ -1,5 +1,6 @@
 """A variable gives the intended result, or an error that names it."""
 
+import contextlib
 import json
 import os
 import random
@@ -91,6 +92,8 @@ WITHOUT_SAMPLE = {
     # Shared with other programs.
     "REDIS_SENTINELS",
     *(name for name in " ".join(list_sections()["General"]).split() if "STURDIS" not in name),
+    # Set by the platform, and only compared.
+    "RAILWAY_ENVIRONMENT_ID", "RENDER_SERVICE_ID", "FLY_APP_NAME", "HEROKU_APP_ID",
     # Need a key or a running command.
     "STURDIS_KEY", "STURDIS_KEY_FILE", "STURDIS_RECIPIENTS", "STURDIS_JSON", "STURDIS_DRILL_HOOKS",
 }  # fmt: skip
@@ -99,9 +102,10 @@ ALLOW_REFERENCES = {"STURDIS_COMMAND", "STURDIS_DEBUG", "REDIS_MASTER_NAME"}
 
 
 @pytest.fixture(autouse=True)
-def working_directory(tmp_path, monkeypatch):
+def working_directory(tmp_path):
     (tmp_path / "shop.yaml").write_text("name: shop")
-    monkeypatch.chdir(tmp_path)
+    with contextlib.chdir(tmp_path):
+        yield
 
 
 def decorate(generator, value):

@@ -1,5 +1,6 @@
 """A mistyped location neither starts a new backup nor abandons an existing one."""
 
+import contextlib
 import os
 
 import pytest
@@ -15,9 +16,10 @@ NAME = "STURDIS_BACKUP"
 
 
 @pytest.fixture(autouse=True)
-def unreachable_bucket(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def unreachable_bucket(tmp_path):
     os.environ.update(buckets.S3Server(1, tmp_path).environ())
+    with contextlib.chdir(tmp_path):
+        yield
 
 
 def resolve(value):

@@ -9,15 +9,21 @@ import ssl
 from random import Random
 
 import pytest
-from apprise.plugins.pagerduty import PAGERDUTY_API_LOOKUP
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.notices import Notice
-from sturdis.health.watch.notify.delivery import MAX_POSTS, AlertDestination
+from sturdis.health.watch.notify.delivery import (
+    MAX_POSTS,
+    AlertDestination,
+    Webhook,
+    choose_incident_source,
+)
 from sturdis.health.watch.notify.message import AlertMessage
+from sturdis.model import formats
 from sturdis.model.report import Severity
 from sturdis.model.steps import make_step
+from tests.support.faulty_bucket import FaultyService
 from tests.support.running import error_code, sturdis
 from tests.support.tls_servers import Authority
 from tests.support.watching import hook
@@ -331,10 +337,15 @@ def test_discord_author_has_no_link():
 
 @LOADS_APPRISE
 @pytest.mark.parametrize(("path", "source"), [("", "shop"), ("/db1", "db1")])
-def test_pagerduty_source_defaults_to_the_deployment(path, source, monkeypatch):
-    with hook() as stand_in:
-        for region in PAGERDUTY_API_LOOKUP:  # no URL can specify the host
-            monkeypatch.setitem(PAGERDUTY_API_LOOKUP, region, stand_in.url)
-        pager = AlertDestination(f"pagerduty://key@token{path}", "URL")
-        assert not pager.send(AlertMessage("server", [Notice("problem", 2, STUCK)], "shop"), "abc")
-    assert json.loads(stand_in.bodies[0])["payload"]["source"] == source
+def test_pagerduty_source_defaults_to_the_deployment(path, source):
+    pager = AlertDestination(f"pagerduty://key@token{path}", "URL")
+    plugin = pager.create_incident_client("abc", "trigger")[0]
+    message = AlertMessage("server", [Notice("problem", 2, STUCK)], "shop")
+    assert choose_incident_source(plugin, message) == source
+
+
+def test_rejected_heartbeat_can_be_saved_in_the_state():
+    with hook() as monitor, FaultyService(monitor.server_port) as stand_in:
+        stand_in.fault = "refusing"
+        failure = Webhook(stand_in.url, "URL").send_heartbeat()
+    assert formats.encode(failure) == b'"HTTP status 403"'

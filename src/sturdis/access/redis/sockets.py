@@ -1,6 +1,7 @@
 """Opens the socket to a server."""
 
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from threading import Lock
 from typing import TYPE_CHECKING, Any
@@ -40,7 +41,12 @@ def connect(address: Address) -> socket.socket:
         return sock if context is None else tls.wrap(sock, context, address)
 
 
-def resolve_host(host: str, port: int, seconds: float = LOOKUP_TIMEOUT_SECONDS) -> list[Any]:
+def resolve_host(
+    host: str,
+    port: int,
+    seconds: float = LOOKUP_TIMEOUT_SECONDS,
+    resolver: Callable[..., Any] | None = None,
+) -> list[Any]:
     """Return the result of `getaddrinfo` for a TCP connection.
 
     Raises:
@@ -48,7 +54,7 @@ def resolve_host(host: str, port: int, seconds: float = LOOKUP_TIMEOUT_SECONDS) 
     """
 
     def look_up() -> list[Any]:
-        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        return list((resolver or socket.getaddrinfo)(host, port, type=socket.SOCK_STREAM))
 
     if _is_ip_address(host):
         return look_up()

@@ -48,6 +48,8 @@ _BACKUP: Section = {
     "STURDIS_RECIPIENTS": "Public keys to encrypt the backup for, separated by commas or spaces.",
     "STURDIS_MEMORY_LIMIT": "Memory limit of the Sturdis container, such as `512Mi`, if its cgroup "
     "does not show it. [Restore tests](protect.md#memory) stay below this limit.",
+    "RAILWAY_ENVIRONMENT_ID RENDER_SERVICE_ID FLY_APP_NAME HEROKU_APP_ID": "Set by the platform. "
+    "The backup uses it to recognize [a copied environment](protect.md#copied-environments).",
     "STURDIS_ARCHIVE_HEARTBEAT": "URL that `archive run` pings while the backup is current.",
 }
 

@@ -58,6 +58,5 @@ def command(
         if check:
             raise
         return OK  # a platform can stop the service while it is still starting
-    except Exception:
+    finally:
         output.logs_to_stdout = False  # a traceback is not a routine message
-        raise

@@ -3,6 +3,7 @@
 import http.client
 import re
 import urllib.request
+from contextlib import suppress
 from urllib.parse import quote, urlsplit
 
 from sturdis.access import certificates, deadline
@@ -22,12 +23,16 @@ def find_region(bucket: str, settings: AwsSettings, timeout: float) -> str:
     request = urllib.request.Request(url, method="HEAD")  # noqa: S310  the endpoint is http(s)
 
     def request_region() -> str:
-        with _build_opener(url, settings.ca).open(request, timeout=timeout) as response:
+        with (
+            suppress(ValueError, http.client.HTTPException),
+            _build_opener(url, settings.ca).open(request, timeout=timeout) as response,
+        ):
             return str(response.headers.get("x-amz-bucket-region", ""))
+        return ""
 
     try:
         region = deadline.call_within(2 * timeout, request_region)
-    except (OSError, ValueError, http.client.HTTPException):
+    except OSError:
         return ""
     return region if re.fullmatch(r"[a-z0-9-]{1,40}", region) else ""
 

@@ -132,8 +132,8 @@ class AlertDestination:
             plugin.priority = SERVICE_PRIORITIES[kind][message.priority]
         if hasattr(plugin, "click") and "click" not in options:
             plugin.click = message.link or None
-        if self.is_pager and plugin.source == APP_NAME:
-            plugin.source = message.display_name
+        if self.is_pager:
+            plugin.source = choose_incident_source(plugin, message)
         title = escape_mentions(message.title)
         posts = 1 if self.is_pager else MAX_POSTS
         post_length = plugin.body_maxlen
@@ -167,6 +167,11 @@ class AlertDestination:
         return _create_apprise_client(
             f"{self._url}{separator}dedup={key}&action={action}", self.name
         )
+
+
+def choose_incident_source(pager: Any, message: AlertMessage) -> str:
+    """Return the source in a pager's URL, or else the deployment's name."""
+    return message.display_name if pager.source == APP_NAME else str(pager.source)
 
 
 def _parse_options(url: str) -> dict[str, list[str]]:
@@ -282,7 +287,7 @@ class Webhook:
         A monitor that is known to be slow is not waited for, so the result is the previous ping's.
         """
         self.limiter.call(self._ping)
-        return self.limiter.last_failure
+        return str(self.limiter.last_failure)  # a subclass of str cannot be saved as JSON
 
     def _ping(self) -> str:
         self.is_rate_limited = False

@@ -531,7 +531,7 @@ class ReplicationSession:
 
     def _store_segment(self, name: str, content: bytes, stamp: ObjectTimestamp) -> None:
         attempt = partial(self._try_store_segment, name, content, stamp)
-        deadline.call_with_last_attempt(attempt, self._stop)
+        deadline.call_with_last_attempt(attempt, self._stop, ExistsError)
 
     def _try_store_segment(self, name: str, content: bytes, stamp: ObjectTimestamp) -> None:
         """Upload a segment while checking that its base snapshot still exists."""
