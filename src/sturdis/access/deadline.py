@@ -23,7 +23,7 @@ def start_call(call: Callable[[], Result], *expected: type[Exception]) -> Future
 
     The future has any error. A bug also prints its traceback, since the call may be abandoned.
     """
-    expected_errors = (SturdisError, OSError, UnicodeError, *expected)
+    expected_errors: tuple[type[Exception], ...] = (SturdisError, OSError, UnicodeError, *expected)
     future: Future[Result] = Future()
 
     def run() -> None:

@@ -5,6 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from sturdis.data.archive.ownership.records import OWNER_OBJECT
 from sturdis.data.archive.stores.opening import open_store
 from tests.cli.protect.environments import REFUSAL, Environment
 from tests.support.archives import SETTINGS
@@ -69,10 +70,13 @@ def test_refuses_a_copy_across_restarts_of_both_deployments(create, store):
 
 
 @pytest.mark.parametrize("exports", [False, pytest.param(True, marks=pytest.mark.thorough)])
-def test_production_reclaims_the_backup_from_an_unrecognized_copy(create, store):
+@pytest.mark.parametrize("has_owner", [False, pytest.param(True, marks=pytest.mark.thorough)])
+def test_production_reclaims_the_backup_from_an_unrecognized_copy(create, store, has_owner):
     production = create("production")
     jobs = start_with_jobs(production, store)
     production.instance.stop()
+    if not has_owner:  # as in a backup of version 0.6.0
+        store.remove(OWNER_OBJECT)
     copy = create("copy")  # indistinguishable from a restart of production's host
     copy.deploy()
     wait_for_jobs(copy, jobs)

@@ -67,7 +67,10 @@ def test_always_returns_the_backup_to_a_server_that_was_assumed_gone():
 def test_never_admits_another_server_while_the_owner_may_be_running():
     for candidate, evidence in generate_situations():
         for answer in ("pending", "server up"):
-            assert decide(candidate, replace(evidence, answer=answer)).action in ("wait", "copy")
+            assert decide(candidate, replace(evidence, answer=answer)).action not in (
+                "admit",
+                "reclaim",
+            )
 
 
 def test_never_admits_a_recorded_copy_with_unchanged_settings():
@@ -85,7 +88,8 @@ def test_never_admits_a_copy_that_restarted_empty():
 OWNER = identify("owner", seen_ms=NOW - 5000)
 COPY = identify("copy")
 OVERLAPPING = {"started_ms": NOW - 60_000}
-PROMOTED = {"address": "other:6379", "inherited_ids": ("owner",), **OVERLAPPING}
+SEEDED = {"address": "other:6379", "inherited_ids": ("owner",)}
+PROMOTED = {**SEEDED, **OVERLAPPING, "was_replica": True}
 ON_RAILWAY = {"owner": replace(OWNER, environments=("production",))}
 
 SITUATIONS = {
@@ -112,6 +116,13 @@ SITUATIONS = {
     "promotion": (PROMOTED, {"answer": "server down"}, "admit"),
     "promotion during a deployment": (PROMOTED, {"answer": "server up"}, "wait"),
     "clone": (PROMOTED, {"answer": "server up", "waited_seconds": MAX_OVERLAP_SECONDS}, "copy"),
+    "copy from a snapshot": (SEEDED, {"answer": "server up"}, "copy"),
+    "named copy from a snapshot": (SEEDED | {"name": "staging"}, {}, "unknown"),
+    "adoption while the owner keeps running": (
+        {"adopts": True},
+        {"answer": "server up", "waited_seconds": MAX_OVERLAP_SECONDS},
+        "unknown",
+    ),
     "adoption by a former copy": ({"adopts": True}, {"copies": [identify("new")]}, "admit"),
     "inherited adoption": (
         {"adopts": True},

@@ -264,3 +264,10 @@ def test_sentinel_promotes_the_real_replica_while_the_backup_fails(tmp_path, ser
         wait_until(lambda: is_responding(port, process, "+PONG"), "the sentinel runs")
         wait_until(lambda: sentinel.call("SENTINEL", "FAILOVER", "jobs") == b"OK", "it fails over")
         wait_until(lambda: replica.info("replication")["role"] == "master", "it is promoted")
+
+
+@pytest.mark.slow
+def test_stays_on_a_master_that_needs_it_as_a_replica(tmp_path, server, store):
+    server.call("CONFIG", "SET", "min-replicas-to-write", 2)
+    with start_replica(tmp_path / "replica", server), maintained(url_of(server), store, None):
+        wait_until(lambda: server.call("SET", "key", 1) == b"OK", "writes are accepted")

@@ -62,8 +62,15 @@ def own_backup(
         patience = math.inf if supervisor else decision.MAX_OVERLAP_SECONDS
         if deployment := admission.wait(report_wait, patience):
             keeper = OwnerKeeper(server, store, deployment, stop)
-            if admission.has_owner:
-                keeper.claim()
+            if admission.has_owner or admission.unrecorded_owner:
+                keeper.claim(admission.unrecorded_owner)
+            if keeper.has_reclaimed:
+                output.warning(
+                    "another deployment has used this backup, and is now refused",
+                    why="it started while this one was down, and looked like its restart. "
+                    "An automatic restore may have given it this server's jobs",
+                    do="check the other deployment's queues, and give it its own STURDIS_BACKUP",
+                )
 
     with signals.stop_on_signal(stop):
         if not deadline.call_until_stopped(admit, stop, grace_seconds=1.0):

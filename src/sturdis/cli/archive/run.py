@@ -259,6 +259,7 @@ def _start_companions(
             output, target, store, options["stop"], adopt=options["adopt"], supervisor=supervisor
         )
         keeper = stack.enter_context(ownership)
+        options["adopt"] |= keeper is not None and keeper.has_reclaimed
 
     def listener(notice: object) -> None:
         if keeper:

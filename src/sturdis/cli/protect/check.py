@@ -136,7 +136,10 @@ class _Checker:
             self._server, self._info, store, exports=options.exports, adopt=options.adopt
         )
         labels = observing.read_labels(os.environ, options.name, adopt=options.adopt)
-        admission.reject_copy(self._server, store, labels, may_ask=True)
+        if not admission.reject_copy(self._server, store, labels, may_ask=True):
+            detail = "another Redis server was just being backed up there. This one has to wait"
+            fix = "unless this server replaces the other one, give it its own STURDIS_BACKUP"
+            yield PartResult("Handover", "warn", detail, fix)
         retention = choose_retention(store, options.keep, self._output.warning)
         encrypted = "encrypted" if encryption.has_keys(store) else "not encrypted"
         facts = f"{MODE_NAMES[self._mode]}, {describe_retention(retention)}, {encrypted}"

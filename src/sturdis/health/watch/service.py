@@ -62,7 +62,7 @@ class WatchService(AbstractContextManager["WatchService"]):
                 on_change=self._interrupt.set,
                 read_info=lambda: identity.read_info(target, spec),
                 is_backed_up=process.has_started.is_set if process else None,
-                is_refused=lambda: bool(process and process.refusal),
+                is_refused=self._is_refused,
             )
         self.watcher: Watcher | None = None
         """The running watcher, or None while this instance is waiting."""
@@ -78,11 +78,15 @@ class WatchService(AbstractContextManager["WatchService"]):
         if remote := self._remote:
             role = remote.role
             self.is_saved = (remote.close() and role is Role.ACTIVE) or role is Role.WAITING
-            if not self.is_saved:
+            if not (self.is_saved or self._is_refused()):
                 self._warn(
                     f"the alert state could not be saved in {remote.storage}. "
                     "If this disk is lost, recent alerts may be sent again"
                 )
+
+    def _is_refused(self) -> bool:
+        process = self.settings.backup_process
+        return bool(process and process.refusal)
 
     def stop(self) -> None:
         """Make `run` return. A check that has not sent anything yet is discarded."""

@@ -54,6 +54,8 @@ class Admission:
         self._answered_token = ""
         self.has_owner = False
         """Whether the location has an owner's record that an admitted deployment must update."""
+        self.unrecorded_owner: DeploymentIdentity | None = None
+        """The server that an older version backed up, if it is only assumed to be gone."""
 
     def wait(
         self, on_wait: Callable[[ArchiveError | None], None], patience: float
@@ -94,6 +96,8 @@ class Admission:
             return decision.ADMIT
         evidence = self._read_evidence(stored, source, tokens=set(), is_final=False)
         verdict = decision.decide(candidate, evidence)
+        if verdict.action == "reclaim":
+            return verdict
         is_at_owners_address = stored and candidate.address == stored.deployment.address
         if not (
             is_at_owners_address or candidate.adopts or decision.is_descendant(candidate, evidence)
@@ -110,13 +114,17 @@ class Admission:
         adoption = "start it once with STURDIS_ADOPT=true (--adopt for `archive run`)"
         if self._owner.adopts or self._labels.adopts:
             adoption = f"delete {records.PREFIX} in the backup location, and {adoption}"
-        belongs = "belongs" if verdict.action == "copy" else "may belong"
+        separation = "give this deployment its own backup location (STURDIS_BACKUP)"
+        belongs = "may belong"
+        fix = f"if this is the deployment that was backed up, {adoption}. Otherwise, {separation}"
+        if verdict.action == "copy":
+            belongs = "belongs"
+            fix = f"{separation}. Only if it replaces the other deployment, {adoption}"
         return OtherDeploymentError(
             "archive.other_writer",
             f"the backup at {self._store} {belongs} to another deployment",
-            why=verdict.reason or "another Redis server is still being backed up there",
-            do="give this deployment its own backup location (STURDIS_BACKUP). Only if the backup "
-            f"should continue with this deployment, {adoption}",
+            why=verdict.reason or decision.STILL_IN_USE_REASON,
+            do=fix,
         )
 
     def _observe(self) -> DeploymentIdentity:
@@ -175,9 +183,11 @@ class Admission:
         """Decide for a backup that does not record its owner, and so has no labels to compare."""
         candidate = self._candidate
         # The backup process has its own handover for these.
-        if candidate.adopts or decision.is_descendant(candidate, evidence):
+        is_promoted = candidate.was_replica and decision.is_descendant(candidate, evidence)
+        if candidate.adopts or is_promoted:
             return decision.ADMIT
         if not observing.is_older_version_running(self._store, self._server, self._stop):
+            self.unrecorded_owner = replace(evidence.source, address=candidate.address)
             return decision.ADMIT
         source = observing.read_source(self._store)
         has_caught_up = source is None or self._observe().has_server_of(source)
@@ -204,12 +214,14 @@ class Admission:
 
 def reject_copy(
     server: ConnectedServer, store: Store, labels: DeploymentIdentity, *, may_ask: bool
-) -> None:
+) -> bool:
     """Raise `OtherDeploymentError` if the backup process would be refused.
 
+    Otherwise, return whether it would be admitted without waiting for another process.
     Without `may_ask`, only a certain copy is rejected, since a shell may lack the service's labels.
     """
     admission = Admission(server, store, labels, Event())
     verdict = admission.check(may_ask=may_ask)
     if verdict.action == "copy" or (may_ask and verdict.action == "unknown"):
         raise admission.build_error(verdict)
+    return verdict.action != "wait"

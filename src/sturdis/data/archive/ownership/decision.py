@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from sturdis.data.archive.rollbacks import UPTIME_ERROR_MS
 
-COPY_ACTIVE_MS = 86_400_000
+COPY_ACTIVE_MS = 15 * 60_000
 """A copy that the owner has outlived by this long no longer casts doubt on a restart."""
 
 REDEPLOYMENT_MS = 20_000
@@ -34,6 +34,7 @@ class DeploymentIdentity(Struct, frozen=True, kw_only=True):
     replication_ids: tuple[str, ...] = ()
     inherited_ids: tuple[str, ...] = ()
     """The replication ID of the server's former master, or of the snapshot that it loaded."""
+    was_replica: bool = False
     started_ms: int = 0
     has_saved_data: bool = False
     seen_ms: int = 0
@@ -86,6 +87,8 @@ class OwnershipVerdict(NamedTuple):
 ADMIT = OwnershipVerdict("admit")
 WAIT = OwnershipVerdict("wait")
 
+STILL_IN_USE_REASON = "another Redis server is still being backed up there"
+
 RAN_ALONGSIDE = OwnershipVerdict(
     "copy", "another Redis server was being backed up there while this one was running"
 )
@@ -103,6 +106,8 @@ def decide(candidate: DeploymentIdentity, evidence: OwnershipEvidence) -> Owners
     if evidence.predecessor and candidate.has_server_of(evidence.predecessor):
         return OwnershipVerdict("reclaim")
     if candidate.has_environment_of(owner) or _is_adopting(candidate, evidence):
+        if evidence.answer == "server up" and evidence.waited_seconds >= MAX_OVERLAP_SECONDS:
+            return OwnershipVerdict("unknown", STILL_IN_USE_REASON)
         return WAIT if evidence.answer in ("pending", "server up") else ADMIT
     if _is_in_other_environment(candidate, owner):
         return OTHER_ENVIRONMENT
@@ -139,10 +144,11 @@ def _is_adopting(candidate: DeploymentIdentity, evidence: OwnershipEvidence) -> 
 def may_return(owner: DeploymentIdentity, successor: DeploymentIdentity) -> bool:
     """Return whether an owner gets the backup back if its server turns out to be alive."""
     if successor.has_environment_of(owner):
-        return False
+        return len(owner.environments) > 1
     if successor.adopts:
         return owner.adopts
-    return successor.address == owner.address  # otherwise it was promoted
+    is_promoted = successor.was_replica and successor.address != owner.address
+    return not is_promoted
 
 
 def is_descendant(candidate: DeploymentIdentity, evidence: OwnershipEvidence) -> bool:
@@ -169,6 +175,7 @@ def _decide_next_to_owner(
     owner = evidence.owner
     is_promoted = (
         is_descendant(candidate, evidence)
+        and candidate.was_replica
         and candidate.address != owner.address
         and candidate.has_labels_of(owner)
     )
@@ -191,9 +198,13 @@ def _decide_without_owner(
     has_overlapped = 0 < candidate.started_ms < owner.seen_ms - UPTIME_ERROR_MS
 
     # A renamed deployment that has also restarted still has its data.
-    has_restarted_with_data = (has_owners_data or candidate.has_saved_data) and not has_overlapped
+    has_restarted = candidate.address == owner.address and not has_overlapped
+    has_restarted_with_data = has_restarted and (has_owners_data or candidate.has_saved_data)
     if not (candidate.has_labels_of(owner) or has_restarted_with_data):
-        reason = "it was last written for another Redis server, with another name or environment"
+        difference = "in another environment"
+        if candidate.name != owner.name:
+            difference = f"named {owner.name}" if owner.name else "without STURDIS_NAME"
+        reason = f"it was last written for another Redis server, by a deployment {difference}"
         return OwnershipVerdict("unknown", reason)
 
     # Either the owner or a copy has restarted. It was the owner if all copies answer.
@@ -208,7 +219,9 @@ def _decide_without_owner(
             return WAIT if evidence.may_copies_answer else OwnershipVerdict("unknown", reason)
 
     # A rolling replacement looks like a copy that starts while the owner is being redeployed.
+    if has_owners_data:
+        may_be_copy = has_overlapped and not candidate.was_replica
+    else:
+        may_be_copy = 0 < candidate.started_ms < owner.seen_ms
     absent_ms = max(candidate.seen_ms - owner.seen_ms, 1000 * evidence.waited_seconds)
-    if has_overlapped and not has_owners_data and absent_ms < REDEPLOYMENT_MS:
-        return WAIT
-    return ADMIT
+    return WAIT if may_be_copy and absent_ms < REDEPLOYMENT_MS else ADMIT

@@ -51,15 +51,21 @@ class OwnerKeeper:
         self._is_outdated = False
         self._wake = Event()
         self._refresh_ms = 0
+        self._has_synced = False
         self.is_displaced = False
+        self.has_reclaimed = False
+        """Whether the newest restore point may be a copy's, which has to be adopted."""
 
-    def claim(self) -> None:
+    def claim(self, unrecorded_owner: DeploymentIdentity | None) -> None:
         """Become the owner of an existing backup.
 
         Raises:
             ArchiveError: `archive.store`.
         """
-        self._write(self._records.read_owner(), self._answered_token, is_server_up=True)
+        stored = self._records.read_owner()
+        if stored is None and unrecorded_owner:
+            stored = DeploymentRecord(unrecorded_owner)
+        self._write(stored, self._answered_token, is_server_up=True)
         self._is_active = True
 
     def on_notice(self, notice: object) -> None:
@@ -67,8 +73,8 @@ class OwnerKeeper:
         # This avoids importing export mode, whose notice has the export's record.
         export = getattr(notice, "record", None)
         has_changed = export and {*export.run_ids} != {*self._recorded.run_ids}
-        if isinstance(notice, InSync) or has_changed or (export and not self._is_active):
-            self._is_active = self._is_outdated = True
+        if isinstance(notice, InSync) or has_changed or (export and not self._has_synced):
+            self._has_synced = self._is_active = self._is_outdated = True
             self._wake.set()
 
     @contextmanager
@@ -152,9 +158,13 @@ class OwnerKeeper:
         if deployment.run_ids != self._recorded.run_ids or previous_owner or not stored.processes:
             self._records.remove_copy(deployment)
         others = tuple(process for process in stored.processes if process != self._process_id)
-        environments = merge_ids(stored.deployment.environments, deployment.environments)
+        # A process that only waits for the lease must not relabel the deployment.
+        labels = deployment if self._has_synced else stored.deployment
+        environments = labels.environments and merge_ids(
+            stored.deployment.environments, labels.environments
+        )
         record = DeploymentRecord(
-            deployment=replace(deployment, environments=deployment.environments and environments),
+            deployment=replace(deployment, name=labels.name, environments=environments),
             answered_token=token,
             is_server_up=is_server_up,
             processes=others if is_last else merge_ids(others, (self._process_id,)),
@@ -170,11 +180,17 @@ class OwnerKeeper:
     def _take_over(self, stored: DeploymentRecord) -> DeploymentRecord:
         """Return the record that replaces another server's."""
         if self._is_ours(stored.predecessor):
+            self.has_reclaimed = True
             self._records.add_copy(stored.deployment)
             return DeploymentRecord(self._deployment)
         if not decision.may_return(stored.deployment, self._deployment):
             return DeploymentRecord(self._deployment)
         # A copy can restart several times before the owner returns.
-        earlier_ids = stored.predecessor.run_ids if stored.predecessor else ()
-        predecessor = DeploymentIdentity(run_ids=merge_ids(earlier_ids, stored.deployment.run_ids))
+        earlier = stored.predecessor or DeploymentIdentity()
+        owner = stored.deployment
+        predecessor = DeploymentIdentity(
+            run_ids=merge_ids(earlier.run_ids, owner.run_ids),
+            # Older versions did not store a run ID in replication mode.
+            replication_ids=earlier.replication_ids if owner.run_ids else owner.replication_ids,
+        )
         return DeploymentRecord(self._deployment, predecessor=predecessor)

@@ -64,6 +64,9 @@ def observe(server: ConnectedServer, labels: DeploymentIdentity) -> DeploymentId
         run_ids=collect_ids("run_id"),
         replication_ids=collect_ids("master_replid"),
         inherited_ids=collect_ids("master_replid2"),
+        # Servers before 7.0 lack the counter, and only inherit an ID when they are promoted.
+        was_replica=bool(collect_ids("master_replid2"))
+        and infos[0].get("total_net_repl_input_bytes") != "0",
         started_ms=rollbacks.find_start_ms(infos[0], now_ms) or 0,
         has_saved_data=any(map(_has_saved_data, infos)),
         seen_ms=now_ms,

@@ -27,7 +27,7 @@ COPY_PREFIX = f"{PREFIX}copy-"
 
 POLL_SECONDS = 2.0
 
-REFRESH_MS = 3_600_000
+REFRESH_MS = 300_000
 """How often a running process rewrites its record if nobody asks."""
 
 MAX_IDS = 16

@@ -227,7 +227,7 @@ class RemoteState:
 
     def _upload(self) -> None:
         with self._upload_lock:
-            folder = self._folder
+            folder = None if self._is_refused() else self._folder
             if not (folder and self._election.confirm() and (latest := self._latest)):
                 return
             # Another process writes the silence, possibly after the last check.

@@ -60,7 +60,7 @@ class SourceSelector:
         self._find_master = find_master
         self._replica: Address | None = None
         self._master_info: Mapping[str, str] = {}
-        self._expects_replicas: bool | None = None
+        self._lacked_replicas: bool | None = None
 
     def __call__(self) -> Address:
         """Return the server to replicate from.
@@ -79,28 +79,29 @@ class SourceSelector:
             info = self._master_info = {} if isinstance(reply, Unavailable) else reply
             if not _counts_replicas(info):
                 return master
-            if self._has_sentinels or has_other_replicas(info):
-                self._expects_replicas = True
-            elif self._expects_replicas is None:
-                self._expects_replicas = _has_sentinels(conn, info)
+            if not self._has_sentinels and self._is_required(conn, info):
+                return master
         if replica := _find_replica(info, master, self._replica):
             self._replica = replica
             return replica
-        # Without any replica, the backup is meant to be the required one.
-        if not self._expects_replicas:
-            return master
         # The replicas are healthy, but in a network that we cannot reach.
         if _list_synced_entries(info) and not (self._replica or self._has_sentinels):
             return master
         raise _no_replica_error(master)
 
+    def _is_required(self, conn: RedisConnection, info: Mapping[str, str]) -> bool:
+        """Return whether the master is meant to count the backup, as it had too few replicas."""
+        if self._lacked_replicas is None:
+            setting = replies.decode_strings(conn.call("CONFIG", "GET", "min-replicas-to-write"))
+            required = int(setting[1]) if setting[1:] else 1
+            self._lacked_replicas = _count_other_replicas(info) < required
+        return self._lacked_replicas and not _has_sentinels(conn, info)
+
     def is_outdated(self, source_info: Mapping[str, str]) -> bool:
         """Return whether the selected server's INFO calls for a new selection."""
         if not _counts_replicas(source_info):
             return False
-        had_replicas = bool(_list_synced_entries(self._master_info))
-        has_replicas = bool(_list_synced_entries(source_info))
-        return has_replicas != had_replicas or not _counts_replicas(self._master_info)
+        return _summarize_topology(source_info) != _summarize_topology(self._master_info)
 
     def get_master_run_id(self, source_info: Mapping[str, str]) -> str:
         """Return the run ID of the server whose writes the selected server sends."""
@@ -112,8 +113,17 @@ class SourceSelector:
 
 def has_other_replicas(info: Mapping[str, str]) -> bool:
     """Return whether a master has replicas besides backup processes."""
-    connected = replies.get_int_field(info, "connected_slaves")
-    return info.get("role") == "master" and connected > len(replies.find_archivers(info))
+    return info.get("role") == "master" and _count_other_replicas(info) > 0
+
+
+def _count_other_replicas(info: Mapping[str, str]) -> int:
+    return replies.get_int_field(info, "connected_slaves") - len(replies.find_archivers(info))
+
+
+def _summarize_topology(info: Mapping[str, str]) -> tuple[bool, ...]:
+    has_replicas = bool(_list_synced_entries(info))
+    may_have_sentinels = has_replicas and replies.get_int_field(info, "pubsub_channels") > 0
+    return _counts_replicas(info), has_replicas, may_have_sentinels
 
 
 def _counts_replicas(info: Mapping[str, str]) -> bool:
