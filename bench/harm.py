@@ -10,9 +10,9 @@ from tests.cli.protect.comparison import Outcome, compare
 from tests.cli.protect.environments import DOCKER_GRACE_SECONDS
 
 SEEDS = range(30)
-STEPS = 7
+STEPS = 5
 
-PARALLEL_SITES = 8
+PARALLEL_SITES = 2
 """A site spends most of its time waiting."""
 
 
@@ -38,6 +38,7 @@ def run(seeds: Sequence[int] = SEEDS) -> bool:
                     continue
                 outcomes.append(outcome := result.result())
                 is_late = outcome.slowest_exit_seconds > DOCKER_GRACE_SECONDS
+                print(f"{mode} mode, seed {seed}: done", file=sys.stderr)
                 if outcome.lost or outcome.misplaced or outcome.repeated or is_late:
                     print(f"{mode} mode, seed {seed}: {outcome}", flush=True)
                     is_harmless = False

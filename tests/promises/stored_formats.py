@@ -66,6 +66,7 @@ FORMATS = {
     "backup-stream": Format(
         "data.archive.layout data.archive.stream.loss.loss_detection "
         "data.archive.stream.writer.merging"
+        " data.archive.stream.writer.handshake"
         " data.archive.stream.writer.session data.archive.stream.writer.stamps"
         " data.archive.stream.writer.succession data.restore.snapshot",
         {

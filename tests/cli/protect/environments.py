@@ -34,6 +34,11 @@ class Environment:
         self._added = 0
         self.variables = {"REDIS_URL": SHARED_URL, "STURDIS_AUTO_RESTORE": "true", **variables}
         self.instance = None
+        command = [tiers.program("node"), SUPPORT / "tokens.mjs"]
+        self._application = stack.enter_context(
+            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        )
+        stack.callback(self._application.kill)
         self.start_redis()
 
     def start_redis(self):
@@ -69,8 +74,10 @@ class Environment:
         return self._run_application("run").split()
 
     def _run_application(self, *arguments):
-        command = [tiers.program("node"), SUPPORT / "tokens.mjs", str(self.redis.port), *arguments]
-        return subprocess.check_output(command, text=True)
+        print(self.redis.port, *arguments, file=self._application.stdin, flush=True)
+        reply = self._application.stdout.readline()
+        assert reply, "the application has crashed"
+        return reply
 
     def list_jobs(self):
         keys = self.redis.call("KEYS", "bull:mails:[0-9]*")

@@ -71,13 +71,13 @@ def test_routine_check_sends_no_request_after_a_timeout(service, fault):
 def test_stop_stores_buffered_writes_or_fails(tmp_path, service, options, fault, recovers):
     location = f"s3://{BUCKET}/{tmp_path.name}"
     with start_server(tmp_path / "live", *SETTINGS) as server:
-        add = [tiers.program("node"), SUPPORT / "tokens.mjs", str(server.port), "add"]
-        subprocess.run([*add, "first-job"], check=True)
+        application = [tiers.program("node"), SUPPORT / "tokens.mjs"]
+        subprocess.run(application, input=b"%d add first-job" % server.port, check=True)
         command = [*STURDIS, "archive", "run", "--no-snapshots", *options, url_of(server), location]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
             assert any("is stored" in line for line in process.stderr)
             service.fault = fault
-            subprocess.run([*add, "last-job"], check=True)
+            subprocess.run(application, input=b"%d add last-job" % server.port, check=True)
             suffix = b"/journal/" if options else b".aof.zst"
             wait_until(lambda: service.has_failed_upload(suffix), "an upload has failed")
             if recovers:

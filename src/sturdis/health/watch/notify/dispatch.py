@@ -148,7 +148,8 @@ class Dispatcher:
         state.outbox = {
             key: [*state.outbox.get(key, backlog), *notices][-MAX_UNDELIVERED:] for key in keys
         }
-        if round_.has_all_queues and state.settled_rounds < WARMUP_CHECKS:
+        # Without the stored state, the incidents may be those of another running deployment.
+        if round_.has_all_queues and state.settled_rounds < WARMUP_CHECKS and not state.is_partial:
             state.settled_rounds += 1
             if state.settled_rounds == WARMUP_CHECKS:
                 self._adopt_incidents(round_.queues)
