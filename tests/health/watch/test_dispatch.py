@@ -52,10 +52,11 @@ class StandInPager:
 
 
 @contextmanager
-def start_dispatcher(path, *destinations, start=0):
+def start_dispatcher(path, *destinations, start=0, is_partial=False):
     """Yield a function that makes rounds with some findings, and returns what they tell."""
     with StateFolder(path) as folder:
         state = folder.load("server")
+        state.is_partial = is_partial
         minutes = iter(range(start + 1, 10_000))
         dispatcher = Dispatcher(
             destinations, None, DeploymentLabels(), folder=folder, state=state, warn=print
@@ -99,6 +100,15 @@ def test_watcher_without_state_continues_and_resolves_old_incidents(tmp_path):
         assert (sorted(pager.open.values()), pager.opened) == (["", "hooks"], 3)
         rounds(2)
     assert not pager.open
+
+
+def test_watcher_without_the_stored_state_resolves_no_other_incidents(tmp_path):
+    pager = StandInPager()
+    with start_dispatcher(tmp_path / "production", pager) as rounds:
+        rounds(2, MAILS)
+    with start_dispatcher(tmp_path / "copy", pager, is_partial=True) as rounds:
+        rounds(WARMUP_CHECKS + 2)
+    assert list(pager.open.values()) == ["mails"]
 
 
 def test_worsening_problem_pages_again_even_after_failed_delivery(tmp_path):
