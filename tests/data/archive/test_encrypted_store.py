@@ -213,6 +213,11 @@ def test_keys_come_from_files_and_from_a_variable(key, tmp_path):
     assert keys.load(os.environ) is None
 
 
+@pytest.mark.parametrize("template", [" {} ", '"{}"', "'# production\n{}'\r"])
+def test_accepts_key_with_spaces_or_quotes(key, template):
+    assert [*keys.load({"STURDIS_KEY": template.format(key.secret)}).secrets] == [key.public]
+
+
 def test_rejects_unusable_key_without_printing_it(key, tmp_path):
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "empty").write_text("# nothing\n")

@@ -123,7 +123,9 @@ def load(environ: Mapping[str, str]) -> EncryptionKeys | None:
     """
     texts = {f"the key file {path}": _read(path) for path in get_key_files(environ)}
     if env_values.is_set(environ, KEY_ENV_VAR):
-        texts[KEY_ENV_VAR] = env_values.unwrap(environ[KEY_ENV_VAR])
+        value = environ[KEY_ENV_VAR]
+        is_quoted = value.lstrip()[0] in env_values.QUOTES
+        texts[KEY_ENV_VAR] = env_values.unwrap(value) if is_quoted else value  # keeps line numbers
     public_keys = get_recipients(environ)
     if (texts or public_keys) and importlib.util.find_spec("pyrage") is None:
         raise MachineError(
