@@ -102,9 +102,7 @@ class Admission:
         if not (
             is_at_owners_address or candidate.adopts or decision.is_descendant(candidate, evidence)
         ):
-            from sturdis.data.archive import preflight
-
-            preflight.require_own_backup(self._server, self._store)
+            self._require_same_address()
         if verdict.action != "wait" or not may_ask:
             return verdict
         return self._ask(source) if stored else self._ask_older_version(evidence)
@@ -126,6 +124,19 @@ class Admission:
             why=verdict.reason or decision.STILL_IN_USE_REASON,
             do=fix,
         )
+
+    def _require_same_address(self) -> None:
+        from sturdis.data.archive import preflight
+        from sturdis.data.archive.stream.primary import ReplicationConnection
+
+        try:
+            preflight.require_own_backup(self._server, self._store)
+        except ArchiveError as error:
+            # Low memory comes first in replication mode, because --adopt would fail on it.
+            if error.code == "archive.other_writer":
+                with ReplicationConnection(self._server.address, self._stop) as conn:
+                    conn.require_backlog_headroom()
+            raise
 
     def _observe(self) -> DeploymentIdentity:
         try:
