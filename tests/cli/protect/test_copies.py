@@ -107,3 +107,15 @@ def test_environment_id_tells_a_preview_from_a_renamed_replacement(create, store
     assert preview.list_jobs() == []
     preview.deploy(STURDIS_ADOPT="true")
     preview.wait_for_backup(store)
+
+
+@pytest.mark.parametrize("exports", MODES)
+def test_restores_nothing_into_an_older_snapshot_under_another_name(create, store):
+    environment = create("production", STURDIS_NAME="shop")
+    saved_jobs = environment.add_jobs(4)
+    environment.redis.call("SAVE")
+    start_with_jobs(environment, store)
+    environment.instance.stop()
+    environment.crash_redis()
+    environment.deploy(STURDIS_NAME="staging").wait_for_log("so it may be a copy")
+    assert environment.list_jobs() == saved_jobs

@@ -260,6 +260,8 @@ def _start_companions(
         )
         keeper = stack.enter_context(ownership)
         options["adopt"] |= keeper is not None and keeper.has_reclaimed
+    if keeper and restorer:
+        restorer.doubtful_run_ids = keeper.doubtful_run_ids
 
     def listener(notice: object) -> None:
         if keeper:

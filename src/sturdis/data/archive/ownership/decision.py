@@ -151,6 +151,12 @@ def may_return(owner: DeploymentIdentity, successor: DeploymentIdentity) -> bool
     return not is_promoted
 
 
+def may_be_named_copy(owner: DeploymentIdentity, successor: DeploymentIdentity) -> bool:
+    """Return whether a successor was only assumed to be the owner under a new name."""
+    is_confirmed = successor.has_environment_of(owner) or (successor.adopts and not owner.adopts)
+    return not (is_confirmed or successor.has_labels_of(owner))
+
+
 def is_descendant(candidate: DeploymentIdentity, evidence: OwnershipEvidence) -> bool:
     """Return whether a server started with the data of the one that was backed up."""
     return candidate.descends_from(evidence.owner) or candidate.descends_from(evidence.source)

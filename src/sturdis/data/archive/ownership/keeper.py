@@ -53,6 +53,8 @@ class OwnerKeeper:
         self._refresh_ms = 0
         self._has_synced = False
         self.is_displaced = False
+        self.doubtful_run_ids: tuple[str, ...] = ()
+        """The server, if it may be a copy that was seeded with the owner's data."""
         self.has_reclaimed = False
         """Whether the newest restore point may be a copy's, which has to be adopted."""
 
@@ -63,6 +65,13 @@ class OwnerKeeper:
             ArchiveError: `archive.store`.
         """
         stored = self._records.read_owner()
+        is_takeover = stored and not self._is_ours(stored.deployment)
+        if (
+            stored
+            and is_takeover
+            and decision.may_be_named_copy(stored.deployment, self._deployment)
+        ):
+            self.doubtful_run_ids = self._deployment.run_ids
         if stored is None and unrecorded_owner:
             stored = DeploymentRecord(unrecorded_owner)
         self._write(stored, self._answered_token, is_server_up=True)

@@ -98,6 +98,7 @@ class DecisionContext(Struct, frozen=True, kw_only=True):
     """Restore points before the latest outage, even if no unfinished jobs were lost."""
     records: Sequence[AutoRestore] = ()
     """Auto-restore records for earlier server processes."""
+    may_be_copy: bool = False
     now_ms: int
 
 
@@ -117,6 +118,8 @@ def decide(situation: DecisionContext, max_unobserved_ms: int) -> AutoRestore:
         or _check_return(server, situation.outages)
         or _check_timing(current_ms, [*restarts_ms.values()], situation.now_ms)
     )
+    if situation.may_be_copy:
+        reason = reason or "the deployment's name or environment has changed, so it may be a copy"
     long_outages = [
         outage for outage in outages if outage.last_contact.unobserved_ms > max_unobserved_ms
     ]

@@ -99,6 +99,8 @@ class AutoRestorer:
         self._claimed_run_id = ""
         self._failures = 0
         self.is_restoring = False
+        self.doubtful_run_ids: tuple[str, ...] = ()
+        """Server processes that may belong to a copy of the deployment."""
 
     def on_notice(self, notice: object) -> None:
         """Handle a notification from the backup process. May be called from any thread."""
@@ -227,6 +229,7 @@ class AutoRestorer:
             losses=losses,
             points=points,
             records=records,
+            may_be_copy=server.run_id in self.doubtful_run_ids,
             now_ms=clock.now_ms(),
         )
         if situation.outages[-1] != outage:
