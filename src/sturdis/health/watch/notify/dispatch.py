@@ -148,7 +148,7 @@ class Dispatcher:
         state.outbox = {
             key: [*state.outbox.get(key, backlog), *notices][-MAX_UNDELIVERED:] for key in keys
         }
-        # Without the stored state, the incidents may be those of another running deployment.
+        # Without the stored state, the incidents may belong to another running deployment.
         if round_.has_all_queues and state.settled_rounds < WARMUP_CHECKS and not state.is_partial:
             state.settled_rounds += 1
             if state.settled_rounds == WARMUP_CHECKS:

@@ -43,7 +43,7 @@ class BatchSender(Thread):
         destination: The receiver.
         batches: The messages to send, followed by the incidents to resolve.
         build_message: Builds the message for some notices.
-        rejected_types: Those of the previous sender, which saves repeating its attempts.
+        rejected_types: The previous sender's rejections, to avoid repeating its attempts.
     """
 
     def __init__(
