@@ -8,20 +8,9 @@ from sturdis.data.migrate import server_state
 from sturdis.data.migrate.server_state import ServerState
 from sturdis.model import replies, servers
 from sturdis.model.facts import Unavailable
+from sturdis.model.modules import BUILT_IN_MODULES, MODULE_BY_KEY_TYPE
 from sturdis.model.servers import DEFAULT_DATABASE_COUNT
 from sturdis.text.units import format_list, pluralize
-
-MODULE_BY_KEY_TYPE = {
-    "CMSk-TYPE": "bf",
-    "MBbloom--": "bf",
-    "MBbloomCF": "bf",
-    "ReJSON-RL": "ReJSON",
-    "TDIS-TYPE": "bf",
-    "TSDB-TYPE": "timeseries",
-    "TopK-TYPE": "bf",
-    "vectorset": "vectorset",
-}
-"""Maps each key type to the bundled Redis 8 module that provides it."""
 
 POD_MODULES_MESSAGE = "Sturdis pods do not load the modules that are bundled with the Redis 8 image"
 """Note appended to missing module errors. See docs/decisions/migrate.md#modules."""
@@ -150,7 +139,7 @@ def iter_warnings(transfer: DataTransfer) -> Iterator[str]:
     sender = transfer.sender
     receiver = transfer.receiver
     (source, target) = transfer.names
-    if missing := sorted(sender.modules.keys() - receiver.modules.keys() - {"lua", "vectorset"}):
+    if missing := sorted(sender.modules.keys() - receiver.modules.keys() - BUILT_IN_MODULES):
         pod_note = f". {POD_MODULES_MESSAGE}" if receiver.is_pod else ""
         yield (
             f"the {target} is missing modules that the {source} has ({format_list(missing, 6)}). "

@@ -7,6 +7,7 @@ from msgspec import Struct
 
 from sturdis.data.migrate.plan import MigrationMarker, MigrationRole, MigrationServerStatus
 from sturdis.model import replies, servers
+from sturdis.model.modules import find_required_modules
 from sturdis.model.servers import MIN_FIELD_EXPIRY_VERSIONS, ServerVersion
 
 UNREACHABLE_MASTER = ("127.0.0.1", 0)
@@ -14,14 +15,6 @@ UNREACHABLE_MASTER = ("127.0.0.1", 0)
 
 Nothing can listen on port 0, so no sync ever happens; docs/decisions/migrate.md#closed-servers.
 """
-
-
-BUILT_IN_MODULES = frozenset({"lua", "vectorset"})
-"""Built-in features that are listed as modules, and store nothing outside of keys."""
-
-BUNDLED_MODULES = frozenset({"ReJSON", "bf", "search", "timeseries"})
-MIN_BUNDLED_MODULE_VERSION = 80_000
-"""The first module version bundled with Redis 8. Unused bundled modules write no RDB data."""
 
 MAX_BACKLOG_FRACTION = 0.75
 """Maximum lag, as a fraction of the backlog, at which a partial resync should succeed.
@@ -201,13 +194,8 @@ def find_missing_modules(server: ServerState, other: ServerState) -> list[str]:
 
     A replica exits when it finds data of a module that it does not have.
     """
-    unused = BUNDLED_MODULES - ({"search"} if other.has_search_data else set())
-    return sorted(
-        name
-        for name, version in other.modules.items()
-        if name not in {*server.modules, *BUILT_IN_MODULES}
-        and not (name in unused and version >= MIN_BUNDLED_MODULE_VERSION)
-    )
+    required = find_required_modules(other.modules, has_search_data=other.has_search_data)
+    return [name for name in required if name not in server.modules]
 
 
 def has_dropped_writes(server: ServerState, other: ServerState) -> bool:
