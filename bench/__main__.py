@@ -2,7 +2,7 @@
 
 Prints each measurement with its limit, and exits with 1 if any limit is exceeded. Runs are
 interleaved, so that machine load affects both sides equally. Use `make bench ARGS=startup` to run a
-single benchmark. Only `live` takes options: `make bench ARGS="live --help"`.
+single benchmark. Only `live` and `takeover` take options: `make bench ARGS="live --help"`.
 """
 
 import os
@@ -29,11 +29,12 @@ from bench import (
     scan,
     scrape,
     startup,
+    takeover,
     throughput,
     watch,
 )
 
-BENCHES: Mapping[str, Callable[[], bool]] = {
+BENCHES: Mapping[str, Callable[..., bool]] = {
     "startup": startup.run,
     "look": lambda: all([look.run(), distance.measure_doctor()]),
     "throughput": throughput.run,
@@ -42,6 +43,7 @@ BENCHES: Mapping[str, Callable[[], bool]] = {
     "scrape": scrape.run,
     "render": render.run,
     "pod_restart": pod_restart.run,
+    "takeover": takeover.run,
     "archive": lambda: all([archive_cost.run(), journal.run(), archive.run()]),
     "auto-restore": auto_restore.run,
     "live": live.run,
@@ -61,8 +63,8 @@ PARTS: Mapping[str, Callable[[], bool]] = {"remove": queues.run_remove}
 def main(names: list[str]) -> int:
     """Run the given benchmarks, or all of them. Return 1 if any limit is exceeded."""
     os.environ.pop("STURDIS_TARGET", None)
-    if names[:1] == ["live"] and any(name.startswith("-") for name in names):
-        return 0 if live.run(*names[1:]) else 1
+    if any(name.startswith("-") for name in names) and names[0] in {"live", "takeover"}:
+        return 0 if BENCHES[names[0]](*names[1:]) else 1
     benchmarks = {**BENCHES, **PARTS}
     results = [benchmarks[name]() for name in names or BENCHES]
     return 0 if all(results) else 1

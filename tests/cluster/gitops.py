@@ -11,12 +11,14 @@ from typing import Any
 from tests.cluster import pods
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import IMAGE, RunningDeployment
-from tests.cluster.machine import argocd
+from tests.cluster.machine import argocd, places
 from tests.support.running import sturdis
+from tests.support.servers import wait_until
 
 WATCH_SECONDS = 240
 """How long to wait for an Application to sync and become healthy."""
 SPEC = "sturdis.yaml"
+REFRESH = "argocd.argoproj.io/refresh"
 COMMITTER = ("-c", "user.name=Team", "-c", "user.email=team@example.org")
 
 Status = dict[str, Any]
@@ -45,20 +47,24 @@ class Repository:
         self.spec.write_text(text)
         rendered = sturdis("render", "--spec", SPEC, *args, cwd=self.folder)
         assert rendered.returncode == 0, rendered.stderr
+        return self.push("Render the spec")
+
+    def push(self, message: str) -> str:
+        """Commit and push all changes, and return the commit hash."""
         self.git("add", "--all")
-        self.git("commit", "--quiet", "--message=Render the spec")
-        self.git("push", "--quiet", "origin", "main")
+        self.git("commit", "--quiet", f"--message={message}")
+        self.git("push", "--quiet", "origin", "HEAD")
         return self.git("rev-parse", "HEAD")
 
 
-def create_repository(folder: Path) -> Repository:
+def create_repository(folder: Path, branch: str = "main") -> Repository:
     """Create an empty repository with a bare origin."""
     origin = folder / "origin.git"
     work = folder / "work"
     work.mkdir()
     repo = Repository(work)
-    repo.git("init", "--quiet", "--bare", "--initial-branch=main", str(origin))
-    repo.git("init", "--quiet", "--initial-branch=main")
+    repo.git("init", "--quiet", "--bare", f"--initial-branch={branch}", str(origin))
+    repo.git("init", "--quiet", f"--initial-branch={branch}")
     repo.git("remote", "add", "origin", f"file://{origin}")
     return repo
 
@@ -75,9 +81,30 @@ class Application:
 
     def refresh(self) -> None:
         """Trigger a refresh, as a repository webhook would."""
-        self.kubectl(
-            "annotate", "application", self.name, "argocd.argoproj.io/refresh=normal", "--overwrite"
+        self.kubectl("annotate", "application", self.name, f"{REFRESH}=normal", "--overwrite")
+
+    def compare(self) -> Status:
+        """Trigger a refresh, and return the status once Argo CD has finished it."""
+        self.refresh()
+        wait_until(
+            lambda: REFRESH not in self.read()["metadata"].get("annotations", {}),
+            f"Argo CD refreshes {self.name}",
+            seconds=WATCH_SECONDS,
         )
+        return self.read()["status"]
+
+    def read(self) -> dict[str, Any]:
+        return self.cluster.get("-n", argocd.NAMESPACE, "application", self.name)
+
+    def start_sync(self, commit: str, *, prune: bool) -> None:
+        """Request the operation that `argocd app sync` would. Argo CD's API server is not run."""
+        options = self.read()["spec"].get("syncPolicy", {}).get("syncOptions", [])
+        sync = {"revision": commit, "prune": prune, "syncOptions": options}
+        patch = {
+            "operation": {"initiatedBy": {"username": "team"}, "sync": sync},
+            "status": {"operationState": None},
+        }
+        self.kubectl("patch", "application", self.name, "--type=merge", "-p", json.dumps(patch))
 
     def statuses(self) -> Iterator[Status]:
         """Yield the current status and each update until the watch times out.
@@ -111,6 +138,7 @@ class Application:
             f"--request-timeout={WATCH_SECONDS}s",
         ]  # fmt: skip
         env = {"KUBECONFIG": str(self.cluster.kubeconfig)}
+        env["KUBECACHEDIR"] = str(places.CACHE / "kubectl")  # defaults to ./.kube without HOME
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=env) as process:
             assert process.stdout is not None
             try:

@@ -6,11 +6,15 @@ import shutil
 from dataclasses import dataclass
 
 from tests.cluster import pods
-from tests.cluster.machine import places
+from tests.cluster.machine import images, places
 
 PASSWORD = "hunter2"
 SECRET = "application"
 """The Secret from which the server and its clients take the password."""
+PASSWORD_VARIABLE = {
+    "name": "REDIS_PASSWORD",
+    "valueFrom": {"secretKeyRef": {"name": SECRET, "key": "password"}},
+}
 
 REDIS_7 = "redis:7.0.15"
 REDIS_8 = "redis:8.0.2"
@@ -46,9 +50,14 @@ class HandwrittenDeployment:
     """Whether its volume is of a kind that ignores fsGroup."""
     settings: tuple[tuple[str, str], ...] = ()
     has_config_map: bool = False
-    """Whether the settings, and a password that is no variable, are in `redis-config`."""
+    """Whether the settings, and a password that is no variable, are in `NAME-config`."""
     has_acl_user: bool = False
     surroundings: tuple[str, ...] = ()
+    name: str = "redis"
+    has_separate_claim: bool = False
+    """Whether the claim is an object of its own, instead of a template in the StatefulSet."""
+    memory_limit: str = ""
+    has_exporter: bool = False
 
     @classmethod
     def generated(cls, rng: random.Random):
@@ -80,36 +89,47 @@ class HandwrittenDeployment:
         if "placement" in self.surroundings:
             pod |= PLACEMENT
         if self.has_config_map:
-            pod["volumes"] = [{"name": "conf", "configMap": {"name": "redis-config"}}]
+            pod["volumes"] = [{"name": "conf", "configMap": {"name": f"{self.name}-config"}}]
+        if self.has_separate_claim:
+            claim["metadata"]["name"] = f"{self.name}-pvc"
+            source = {"persistentVolumeClaim": {"claimName": claim["metadata"]["name"]}}
+            pod.setdefault("volumes", []).append({"name": self.volume, **source})
         service = {"selector": labels, "ports": [{"port": 6379}]}
+        if self.has_exporter:
+            pod["containers"].append(self._build_exporter())
+            service["ports"] = [{"name": "redis", "port": 6379}, {"name": "metrics", "port": 9121}]
         address = {"clusterIP": "None"} if "headless" in self.surroundings else {}
         stateful_set = {
-            "serviceName": "redis",
+            "serviceName": self.name,
             "selector": {"matchLabels": labels},
             "template": {"metadata": {"labels": labels}, "spec": pod},
-            "volumeClaimTemplates": [claim],
         }
+        if not self.has_separate_claim:
+            stateful_set["volumeClaimTemplates"] = [claim]
         return (
-            _object("v1", "Secret", SECRET, stringData={"password": PASSWORD}),
-            _object("v1", "Service", "redis", spec=service | address),
+            build_object("v1", "Secret", SECRET, stringData={"password": PASSWORD}),
+            build_object("v1", "Service", self.name, spec=service | address),
+            *([claim] if self.has_separate_claim else []),
             *self._other_objects(service),
-            _object("apps/v1", "StatefulSet", "redis", spec=stateful_set),
+            build_object("apps/v1", "StatefulSet", self.name, spec=stateful_set),
         )
 
     def _other_objects(self, service):
         if self.has_config_map:
             conf = "".join(f"{line}\n" for line in self._conf_lines())
-            yield _object("v1", "ConfigMap", "redis-config", data={"redis.conf": conf})
+            yield build_object("v1", "ConfigMap", f"{self.name}-config", data={"redis.conf": conf})
         if "second service" in self.surroundings:
-            yield _object("v1", "Service", "redis-client", spec=service)
+            yield build_object("v1", "Service", f"{self.name}-client", spec=service)
         if "policy" in self.surroundings:
             ingress = [{"from": [{"podSelector": {}}]}]
             policy = {"podSelector": {"matchLabels": service["selector"]}, "ingress": ingress}
-            yield _object("networking.k8s.io/v1", "NetworkPolicy", "only-neighbors", spec=policy)
+            yield build_object(
+                "networking.k8s.io/v1", "NetworkPolicy", "only-neighbors", spec=policy
+            )
         if "quota" in self.surroundings:
             limits = [{"type": "Container", "defaultRequest": {"memory": "16Mi"}}]
-            yield _object("v1", "LimitRange", "memory", spec={"limits": limits})
-            yield _object(
+            yield build_object("v1", "LimitRange", "memory", spec={"limits": limits})
+            yield build_object(
                 "v1", "ResourceQuota", "team", spec={"hard": {"requests.memory": "512Mi"}}
             )
         if "neighbor" in self.surroundings:
@@ -118,7 +138,7 @@ class HandwrittenDeployment:
             labels = {"app": "web"}
             template = {"metadata": {"labels": labels}, "spec": pod}
             spec = {"selector": {"matchLabels": labels}, "template": template}
-            yield _object("apps/v1", "Deployment", "web", spec=spec)
+            yield build_object("apps/v1", "Deployment", "web", spec=spec)
 
     def kept_settings(self):
         """Return the settings, without a maxmemory that the data would exceed."""
@@ -137,8 +157,7 @@ class HandwrittenDeployment:
         args = ["--appendonly", "yes", "--save", "", "--protected-mode", "no", "--dir", "/data"]
         variables = []
         if self.password == "variable":
-            source = {"secretKeyRef": {"name": SECRET, "key": "password"}}
-            variables.append({"name": "REDIS_PASSWORD", "valueFrom": source})
+            variables.append(PASSWORD_VARIABLE)
             args += ["--requirepass", "$(REDIS_PASSWORD)"]
         mounts = [{"name": self.volume, "mountPath": "/data"}]
         if self.has_config_map:
@@ -157,7 +176,14 @@ class HandwrittenDeployment:
         )
         if self.user == 0:
             del server["securityContext"]
+        if self.memory_limit:
+            server["resources"]["limits"] = {"memory": self.memory_limit}
         return server
+
+    def _build_exporter(self):
+        variables = [PASSWORD_VARIABLE] if self.password else []
+        ports = [{"name": "metrics", "containerPort": 9121}]
+        return pods.container("exporter", images.EXPORTER, env=variables, ports=ports)
 
     @contextlib.contextmanager
     def volume_in(self, cluster, namespace):
@@ -174,7 +200,7 @@ class HandwrittenDeployment:
             "storageClassName": namespace,
             "hostPath": {"path": str(folder)},
         }
-        cluster.apply(_object("v1", "PersistentVolume", namespace, spec=volume))
+        cluster.apply(build_object("v1", "PersistentVolume", namespace, spec=volume))
         try:
             yield
         finally:
@@ -182,5 +208,5 @@ class HandwrittenDeployment:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _object(version, kind, name, **fields):
+def build_object(version, kind, name, **fields):
     return {"apiVersion": version, "kind": kind, "metadata": {"name": name}, **fields}

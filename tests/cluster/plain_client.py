@@ -51,14 +51,17 @@ class PlainClient:
     name: str = POD
     """The pod name. Each client uses its own queue."""
     service: str = "redis"
+    server_namespace: str = ""
+    """Defaults to the client's namespace."""
 
     @property
     def queue(self) -> str:
         return "plain" if self.name == POD else self.name
 
     def start(self, secret: str | None = None, **placement: Any) -> None:
+        namespace = self.server_namespace or self.namespace
         variables: list[dict[str, Any]] = [
-            {"name": "HOST", "value": f"{self.service}.{self.namespace}.svc.cluster.local"},
+            {"name": "HOST", "value": f"{self.service}.{namespace}.svc.cluster.local"},
             {"name": "QUEUE", "value": self.queue},
         ]
         if secret:
@@ -113,7 +116,7 @@ class PlainClient:
             self.queue,
         )
         missing = self.cluster.kubectl(
-            "exec", "-n", self.namespace, pod, "-c", "redis", "--", *scan
+            "exec", "-n", self.server_namespace or self.namespace, pod, "-c", "redis", "--", *scan
         )
         return added & set(json.loads(missing))
 

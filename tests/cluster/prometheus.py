@@ -67,8 +67,11 @@ def run_prometheus(
         waits: How long a condition must hold until its alert fires, in the copy of our rules that
             this server reads. Ours are minutes; that they are is told by promtool's tests.
     """
-    with _create_reader_account(cluster, namespace, folder / "token") as token:
-        cluster.apply(_resource(namespace, token), _build_kubelet_monitor(), namespace=namespace)
+    kubelets = monitoring.KUBELETS[0]
+    with _create_reader_account(cluster, namespace, kubelets, folder / "token") as token:
+        cluster.apply(
+            _resource(namespace, token, {}), _build_kubelet_monitor(), namespace=namespace
+        )
         cluster.kubectl("wait", "-n", namespace, f"secret/prometheus-{NAME}", "--for=create")
         processes.wait(
             "the operator has both monitors", lambda: _has_both_monitors(cluster, namespace)
@@ -76,6 +79,27 @@ def run_prometheus(
         _write_configuration(cluster, namespace, folder, waits)
         with _start_server(folder) as server:
             yield server
+
+
+@contextlib.contextmanager
+def declare_prometheus(
+    cluster: Cluster, namespace: str, watched: str, labels: dict[str, str], folder: Path
+) -> Iterator[None]:
+    """Create a Prometheus resource that selects another namespace's monitors and rules by label."""
+    with _create_reader_account(cluster, namespace, watched, folder / "token") as token:
+        cluster.apply(_resource(watched, token, labels), namespace=namespace)
+        cluster.kubectl("wait", "-n", namespace, f"secret/prometheus-{NAME}", "--for=create")
+        yield
+
+
+@contextlib.contextmanager
+def run_declared_prometheus(cluster: Cluster, namespace: str, folder: Path) -> Iterator[Prometheus]:
+    """Run a server on the operator's current configuration, but scrape every 2 seconds."""
+    _write_configuration(cluster, namespace, folder, "1m")
+    file = folder / "prometheus.yaml"
+    file.write_text(re.sub(r"(scrape_(?:interval|timeout)): .*", r"\1: 2s", file.read_text()))
+    with _start_server(folder) as server:
+        yield server
 
 
 def configuration(cluster: Cluster, namespace: str) -> str:
@@ -88,16 +112,17 @@ def rules(cluster: Cluster, namespace: str) -> dict[str, str]:
     """Return the rule files that the operator made: name to text."""
     rule_files: dict[str, str] = cluster.get(
         "configmap", "-n", namespace, f"prometheus-{NAME}-rulefiles-0"
-    )["data"]
+    ).get("data", {})
     return rule_files
 
 
 @contextlib.contextmanager
-def _create_reader_account(cluster: Cluster, namespace: str, token: Path) -> Iterator[Path]:
+def _create_reader_account(
+    cluster: Cluster, namespace: str, watched: str, token: Path
+) -> Iterator[Path]:
     """Create a service account for target discovery, and yield its token file."""
-    kubelets = monitoring.KUBELETS[0]
     cluster.kubectl("create", "serviceaccount", "-n", namespace, "prometheus")
-    for where in (namespace, kubelets):
+    for where in (namespace, watched):
         cluster.kubectl(
             "create", "rolebinding", "-n", where, f"{namespace}-prometheus", "--clusterrole=view",
             f"--serviceaccount={namespace}:prometheus",
@@ -107,10 +132,13 @@ def _create_reader_account(cluster: Cluster, namespace: str, token: Path) -> Ite
     try:
         yield token
     finally:
-        cluster.kubectl("delete", "rolebinding", "-n", kubelets, f"{namespace}-prometheus")
+        cluster.kubectl(
+            "delete", "rolebinding", "-n", watched, f"{namespace}-prometheus", "--ignore-not-found"
+        )
 
 
-def _resource(namespace: str, token: Path) -> dict[str, Any]:
+def _resource(namespace: str, token: Path, labels: dict[str, str]) -> dict[str, Any]:
+    selector = {"matchLabels": labels} if labels else {}
     here = {"matchLabels": {"kubernetes.io/metadata.name": namespace}}
     return {
         "apiVersion": "monitoring.coreos.com/v1",
@@ -120,9 +148,9 @@ def _resource(namespace: str, token: Path) -> dict[str, Any]:
             "replicas": 0,
             "version": VERSION,
             "evaluationInterval": "1s",
-            "serviceMonitorSelector": {},
+            "serviceMonitorSelector": selector,
             "serviceMonitorNamespaceSelector": here,
-            "ruleSelector": {},
+            "ruleSelector": selector,
             "ruleNamespaceSelector": here,
             # It runs outside of the cluster.
             "apiserverConfig": {

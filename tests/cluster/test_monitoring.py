@@ -62,19 +62,16 @@ def server(
 ) -> Iterator[Prometheus]:
     """Give a Prometheus on what the operator makes of that deployment."""
     folder = tmp_path_factory.mktemp("prometheus")
-    monitoring.start()
-    try:
-        with prometheus.run_prometheus(
-            deployed.cluster, deployed.namespace, folder, WAITS
-        ) as instance:
-            processes.wait(
-                "the first scrape",
-                lambda: bool(instance.query("redis_up == 1")),
-                seconds=SCRAPES_SECONDS,
-            )
-            yield instance
-    finally:
-        monitoring.stop()
+    with (
+        monitoring.run_operator(),
+        prometheus.run_prometheus(deployed.cluster, deployed.namespace, folder, WAITS) as instance,
+    ):
+        processes.wait(
+            "the first scrape",
+            lambda: bool(instance.query("redis_up == 1")),
+            seconds=SCRAPES_SECONDS,
+        )
+        yield instance
 
 
 def test_prometheus_accepts_the_operators_rule_files(deployed, server):

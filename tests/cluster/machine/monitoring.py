@@ -3,8 +3,12 @@
 Prometheus itself is Debian's. The operator also lists the kubelets for Prometheus, in a Service.
 """
 
+import contextlib
+import fcntl
 import json
 import urllib.request
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 from urllib.error import URLError
 
 from tests.cluster.machine import binaries, cluster, processes
@@ -14,6 +18,8 @@ MEMBER = "monitoring"
 ADDRESS = "127.0.0.1:23814"
 KUBELETS = ("kube-system", "kubelet")
 """Namespace and name of the Service that lists the kubelets."""
+USERS_LOCK = Path("/run/sturdis-monitoring.users")
+GATE_LOCK = Path("/run/sturdis-monitoring.gate")
 
 CATCH_ALL = {
     "apiVersion": "monitoring.coreos.com/v1",
@@ -22,6 +28,32 @@ CATCH_ALL = {
     "spec": {"replicas": 0, "serviceMonitorSelector": {}, "serviceMonitorNamespaceSelector": {}},
 }
 """Without it, a Prometheus of one test would fail `cluster.monitor` in the namespaces of others."""
+
+
+@contextlib.contextmanager
+def run_operator() -> Iterator[None]:
+    """Share the operator with parallel tests. The first starts it, and the last stops it."""
+    with USERS_LOCK.open("w") as users:
+        with GATE_LOCK.open("w") as gate:
+            fcntl.flock(gate, fcntl.LOCK_EX)
+            fcntl.flock(users, fcntl.LOCK_SH)
+            if not _is_healthy():
+                start()
+        try:
+            yield
+        finally:
+            with contextlib.suppress(BlockingIOError):
+                fcntl.flock(users, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                stop()
+
+
+def apply_catch_all(excluded: Sequence[str] = ()) -> None:
+    """Apply the Prometheus that selects every ServiceMonitor outside the excluded namespaces."""
+    rule = {"key": "kubernetes.io/metadata.name", "operator": "NotIn", "values": list(excluded)}
+    selector = {"matchExpressions": [rule]} if excluded else {}
+    spec = CATCH_ALL["spec"] | {"serviceMonitorNamespaceSelector": selector}
+    manifest = json.dumps(CATCH_ALL | {"spec": spec})
+    cluster.kubectl("apply", "--server-side", "--filename=-", given=manifest)
 
 
 def start() -> None:
@@ -36,7 +68,7 @@ def start() -> None:
     files = [f"--filename={file}" for file in definitions]
     cluster.kubectl("apply", "--server-side", *files)
     cluster.kubectl("wait", "--for=condition=Established", *files, "--timeout=60s")
-    cluster.kubectl("apply", "--server-side", "--filename=-", given=json.dumps(CATCH_ALL))
+    apply_catch_all()
     processes.spawn(
         "prometheus-operator", MEMBER, built / "prometheus-operator",
         f"--web.listen-address={ADDRESS}", f"--kubelet-service={'/'.join(KUBELETS)}",
