@@ -104,8 +104,8 @@ def test_the_printed_steps_restart_it_once_and_lose_no_job(cluster, tmp_path, re
         repository.spec.write_text(SPEC)
         render_result = sturdis("render", cwd=folder)
         assert render_result.returncode == 2
-        type_step(r"will find the jobs:\n +(sturdis apply .*)")
         type_step(r"kubectl .* annotate .*")
+        type_step(r"find\s+the\s+jobs:\n +(sturdis apply .*)")
         commit = repository.commit(SPEC, "--yes")
         type_step(r"kubectl apply -f .*")
         application.refresh()

@@ -112,6 +112,8 @@ def command(
         raise
     finally:
         line.end()
+    for warning in result.plan.warnings[len((progress.plan or result.plan).warnings) :]:
+        plan_screen.warn(output, warning)  # found after the confirmation
     if output.json:
         output.print_json(_result_to_dict(spec, result))
     elif not dry_run:
@@ -269,7 +271,11 @@ def _format_prepare_result(plan: "ApplyPlan") -> str:
     steps = "Next, render the manifests if you have not done so yet, then commit and push them."
     if any(step.action is Action.HAND_OVER for step in plan.steps):
         steps += " To keep three servers instead, run this command again with topology: sentinel."
-    return screen.join_sections(headline, screen.wrap_paragraph(steps))
+    check = screen.format_suggestion(
+        "After the rollout, check that the Services and Prometheus reach Redis:",
+        plan.commands.sturdis("verify"),
+    )
+    return screen.join_sections(headline, screen.wrap_paragraph(steps), check)
 
 
 def _format_result(spec: "Spec", applied: "ApplyResult") -> str:

@@ -383,3 +383,5 @@ class ClusterFacts(Struct, frozen=True):
     """Longhorn's node-down policy Setting. Only read if `pod.lostNodeSeconds` is set."""
     open_transaction: str | Unavailable = ""
     """The AOF transaction that is missing its EXEC, or an empty string if there is none."""
+    pods: Sequence[Manifest] | Unavailable = Unavailable("the pods were not read")
+    """All pods in the namespace."""

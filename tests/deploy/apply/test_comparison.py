@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from sturdis.deploy.apply import config_suggestions, preflight
-from sturdis.deploy.apply.comparison import collect, compare, secrets
+from sturdis.deploy.apply import config_suggestions
+from sturdis.deploy.apply.comparison import collect, compare, refusal, secrets
 from sturdis.deploy.apply.comparison.inventory import Admission, Inventory
 from sturdis.deploy.apply.comparison.server_config import ServerConfig, build_unavailable
 from sturdis.deploy.apply.facts import PodServerInfo
@@ -52,6 +52,13 @@ class OldDeployment:
             "ports": [{"port": 6379}],
         }
         self.live = {}
+        self.facts = {
+            "namespace": {"kind": "Namespace", "metadata": {"name": "redis"}},
+            "claim": make_claim()
+            | make_object("PersistentVolumeClaim", "data-redis-0", **make_claim()["spec"]),
+        }
+        self.metadata = {}
+        self.injected = []
         self.objects = []
         self.settings = dict(DEFAULTS)
         self.users = ["user default on nopass ~* &* +@all", "user retired off"]
@@ -88,12 +95,16 @@ class OldDeployment:
             Ref(STATEFUL_SET, "redis", "redis"): stateful_set,
             Ref(SERVICE, "redis", "redis"): make_object("Service", "redis", **self.service),
         }
+        for manifest in live.values():
+            manifest["metadata"].update(self.metadata)
+        pod = make_object("Pod", "redis-0", **copy.deepcopy(self.pod))
+        pod["metadata"]["labels"] = self.labels
+        pod["spec"]["containers"] += self.injected
         facts = make_empty_facts(
             spec,
-            namespace={"metadata": {}},
-            pod=make_object("Pod", "redis-0", **copy.deepcopy(self.pod)),
-            claim=make_claim(),
+            pod=pod,
             running=PodServerInfo(20 << 20),
+            **self.facts,
         )
         return replace(facts, live={ref: live.get(ref) for ref in facts.live})
 
@@ -106,6 +117,15 @@ class OldDeployment:
         facts = self.build_facts(spec)
         outcomes = compare.compare_deployments(spec, facts, server, inventory, is_gitops=True)
         return compare.summarize(spec, outcomes)
+
+    def assess(self, spec):
+        return config_suggestions.Assessment(spec, self.build_facts(spec), (), self.compare(spec))
+
+    def suggest(self, spec):
+        return config_suggestions.find_suggestion(self.assess(spec), self.assess)
+
+    def refuse(self, spec):
+        return refusal.build_refusal(self.assess(spec), self.suggest(spec))
 
     def list_blocking(self, *lines):
         return {difference.id for difference in self.compare(read_spec(*lines)).blocking}
@@ -176,10 +196,9 @@ def test_one_refusal_names_every_difference_and_its_lines_keep_what_can_be_kept(
     spec = read_spec(own_line)
     assert old.list_blocking(own_line) == set(chosen)
 
-    with pytest.raises(ClusterError) as refusal:
-        preflight.require_safe_change(spec, old.build_facts(spec), (), old.compare(spec))
+    error = old.refuse(spec)
 
-    error = refusal.value
+    assert isinstance(error, ClusterError)
     assert error.code == "cluster.unsafe_change"
     assert all(f"- {name}: " in error.why for name in chosen)
     assert PASSWORD not in error.why + error.do
@@ -197,7 +216,7 @@ def test_a_full_node_is_refused_until_the_limit_is_lowered():
     ]
     assert old.list_blocking() == {"nodes/memory"}
     spec = read_spec()
-    lines = config_suggestions.suggest_lines(spec, old.build_facts(spec), old.compare(spec))
+    lines = old.suggest(spec).lines
     assert old.list_blocking(*lines) == set()
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from sturdis.access.local import ports
 from sturdis.deploy.apply import takeover
-from sturdis.deploy.apply.comparison import server_config, settings, users
+from sturdis.deploy.apply.comparison import module_data, server_config, settings, users
 from sturdis.model.facts import Unavailable
 from sturdis.model.render import redis_conf
 from sturdis.model.spec import Engine, Spec
@@ -82,3 +82,31 @@ def test_exactly_the_customizations_are_reported(read_config):
     assert "NOAUTH" in locked.settings.reason
     assert isinstance(locked.clients, Unavailable)
     assert "too little free memory" in read_config(Spec(), memory_limit=1 << 20).reference.reason
+
+
+JSON_TYPE_ID = bytes.fromhex("07 01 6b 81 45e25238df912c03")
+"""The start of a JSON key in an RDB file."""
+
+
+@pytest.mark.parametrize(
+    ("content", "version", "expected"),
+    [
+        (b"REDIS0012\0\xff*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n", 80200, []),
+        (b"REDIS0012\0\xff", 20609, ["ReJSON"]),
+        (b"REDIS0012\0" + JSON_TYPE_ID, 80200, ["ReJSON"]),
+        (b"*4\r\n$8\r\nJSON.SET\r\n", 80200, ["ReJSON"]),
+        (None, 80200, ["ReJSON"]),
+    ],
+)
+def test_a_bundled_module_is_needed_unless_the_files_are_free_of_its_data(
+    content, version, expected, tmp_path
+):
+    """A shell function stands in for a server that has the module."""
+    folder = tmp_path / "the data"
+    (folder / "appendonlydir").mkdir(parents=True)
+    if content:
+        (folder / "appendonlydir/appendonly.aof.1.incr.aof").write_bytes(content)
+    stand_in = f"info() {{ echo info module:name=ReJSON,ver={version},api=1; }}; cli=info; info"
+    script = stand_in + module_data.build_script(str(folder))
+    output = subprocess.check_output(["sh", "-c", script], text=True)
+    assert server_config.parse(output).modules == expected

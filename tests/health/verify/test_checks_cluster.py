@@ -397,3 +397,13 @@ def test_a_headless_service_is_not_said_to_miss_its_pod():
     finding = get_check_finding(facts, "cluster.service")
     assert finding.title == "the Service has no stable IP address"
     assert "selects no pod" not in finding.why
+
+
+@pytest.mark.parametrize(("app", "verdict"), [("redis", Verdict.PASS), ("web", Verdict.WARN)])
+def test_another_redis_service_without_a_pod_is_reported(app, verdict):
+    routing = {"selector": {"app": "redis"}, "ports": [{"port": 6379}]}
+    facts = with_cluster(
+        services=[{"metadata": {"name": "legacy"}, "spec": routing}],
+        pods=[{"metadata": {"labels": {"app": app}}}],
+    )
+    assert get_check_finding(facts, "cluster.service").verdict is verdict

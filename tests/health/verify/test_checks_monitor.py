@@ -75,3 +75,10 @@ def test_selectors_or_labels_that_cannot_be_read_are_unknown():
 
 def test_a_cluster_without_any_prometheus_warns():
     assert check_monitor().verdict is Verdict.WARN
+
+
+@pytest.mark.parametrize(("selector", "verdict"), [({}, Verdict.PASS), (STACK, Verdict.WARN)])
+def test_alerts_that_prometheus_does_not_load_are_reported(selector, verdict):
+    prometheus = make_prometheus({}, {})
+    prometheus["spec"] |= {"ruleSelector": selector, "ruleNamespaceSelector": {}}
+    assert check_monitor(prometheus).verdict is verdict

@@ -29,6 +29,7 @@ from sturdis.model.render.metadata import FIELD_MANAGER
 from sturdis.model.render.redis_conf import APPLICATION_USER
 from sturdis.model.spec import Spec, value_types
 from sturdis.model.target import ClusterRequest
+from sturdis.text.redaction import redact_server_log
 
 WATCH_SECONDS = 30
 """Timeout of a single watch request. A longer watch is a series of requests."""
@@ -268,7 +269,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         # the container has restarted since, so try its current log
         if text.startswith(DELETED_LOG_PREFIX):
             return self.read_log(pod, container, lines=lines) if previous else ""
-        return text
+        return redact_server_log(text)
 
     def is_allowed(self, verb: str, kind: ResourceKind, namespace: str) -> bool:
         """Return whether RBAC allows a verb on a kind, or on a subresource such as pods/exec.
@@ -314,6 +315,29 @@ class Cluster(AbstractContextManager["Cluster"]):
             discovery = self._session.get_discovery_document(api_root_path(kind), "resources")
             return any(resource["name"] == kind.plural for resource in discovery["resources"])
         return False
+
+    def find_kind(self, group: str, version: str, name: str) -> ResourceKind | None:
+        """Look up a kind by its name, such as `Deployment`.
+
+        Raises:
+            ClusterError: The group is unavailable.
+        """
+        path = api_root_path(ResourceKind(group, version, name, ""))
+        with suppress_codes("cluster.not_found"):
+            for resource in self._session.get_discovery_document(path, "resources")["resources"]:
+                if resource["kind"] == name and "/" not in resource["name"]:
+                    return ResourceKind(
+                        group, version, name, resource["name"], resource["namespaced"]
+                    )
+        return None
+
+    def list_installed(self, kinds: Iterable[ResourceKind]) -> builtins.list[Manifest]:
+        """List objects in all namespaces, skipping the kinds that are not installed.
+
+        Raises:
+            ClusterError: The objects cannot be listed.
+        """
+        return [item for kind in filter(self.supports_kind, kinds) for item in self.list(kind)]
 
     def list_custom_groups(self) -> Sequence[tuple[str, str]]:
         """Return the name and preferred version of each API group that is not part of Kubernetes.

@@ -9,6 +9,9 @@ TRACKING_ID = "argocd.argoproj.io/tracking-id"
 INSTANCE_LABEL = "app.kubernetes.io/instance"
 """The annotation and label that Argo CD uses to track an Application's objects."""
 
+ARGO_INSTANCE_LABEL = "argocd.argoproj.io/instance"
+"""The tracking label that Argo CD's Helm chart configures instead."""
+
 ARGO_MANAGERS = ("argocd-controller", "argocd-application-controller")
 FLUX_MANAGERS = ("kustomize-controller", "helm-controller")
 FLUX_LABELS = ("kustomize.toolkit.fluxcd.io/name", "helm.toolkit.fluxcd.io/name")
@@ -39,6 +42,11 @@ def get_controller(manifest: Manifest) -> str:
     return ""
 
 
+def is_tracking_label(key: str) -> bool:
+    """Return whether a deployment tool sets a label on the objects that it manages."""
+    return key in (INSTANCE_LABEL, ARGO_INSTANCE_LABEL, "helm.sh/chart") or ".fluxcd.io/" in key
+
+
 def get_helm_release(manifest: Manifest) -> str:
     """Return the object's Helm release name, or an empty string if it has none."""
     return str((manifest["metadata"].get("annotations") or {}).get(HELM_RELEASE, ""))
@@ -59,6 +67,8 @@ def find_argocd_application(manifest: Manifest, applications: Collection[str]) -
     meta = manifest["metadata"]
     if tracking := (meta.get("annotations") or {}).get(TRACKING_ID):
         return str(tracking.partition(":")[0])
+    if instance := (meta.get("labels") or {}).get(ARGO_INSTANCE_LABEL):
+        return str(instance)
     if (instance := (meta.get("labels") or {}).get(INSTANCE_LABEL)) in applications:
         return str(instance)
     managers = {field["manager"] for field in meta.get("managedFields") or ()}

@@ -1,8 +1,8 @@
 """Suggest config changes that match an existing deployment before adopting it."""
 
-import json
-import re
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
@@ -10,52 +10,102 @@ import msgspec
 from sturdis.deploy.apply import pod_compatibility, takeover
 from sturdis.deploy.apply.comparison.difference import Comparison
 from sturdis.deploy.apply.facts import ApplyFacts
+from sturdis.errors import SturdisError
 from sturdis.model import spec as specs
 from sturdis.model.commands import Commands
 from sturdis.model.manifests import Manifest, get_storage_class
 from sturdis.model.render import metadata
-from sturdis.model.spec import MIN_STORAGE_FACTOR, Spec, overrides, rules
+from sturdis.model.spec import MIN_STORAGE_FACTOR, Spec, inline_yaml, overrides, rules
 from sturdis.text import units
 
-_PLAIN_SCALAR_PATTERN = re.compile(
-    r"(?!(?i:y|n|yes|no|on|off|true|false|null)$)[A-Za-z][-./\w]*|\d+([KMGT]i|m)", re.ASCII
-)
-"""Strings that need no quotes in YAML."""
+MAX_ROUNDS = 5
+"""One value can reveal the need for another, as a claim's name does for its size."""
 
 
-def suggest_lines(spec: Spec, facts: ApplyFacts, comparison: Comparison) -> list[str]:
-    """Return the config sections that match the running deployment, one per line.
+@dataclass(frozen=True)
+class Assessment:
+    """The result of all checks for one config."""
 
-    Each section includes its current values, so the line can replace the section in the file.
+    spec: Spec
+    facts: ApplyFacts
+    errors: Sequence[SturdisError]
+    comparison: Comparison
+    routed_services: frozenset[str] = frozenset()
+    """The Services that a takeover must keep working."""
+
+    @property
+    def problem_ids(self) -> set[str]:
+        """The codes and IDs of everything that prevents the change."""
+        return {error.code for error in self.errors} | {
+            item.id for item in self.comparison.blocking
+        }
+
+
+@dataclass(frozen=True)
+class Suggestion:
+    """Lines for the config file, and what the checks say once they are pasted."""
+
+    lines: Sequence[str]
+    result: Assessment
+
+
+Reassess = Callable[[Spec], Assessment]
+
+
+def find_suggestion(first: Assessment, reassess: Reassess | None) -> Suggestion:
+    """Return the config that matches the running deployment, after running the checks on it.
+
+    Without `reassess`, the config is only validated.
     """
-    current = overrides.flatten_settings(spec)
+    complete = _settle(first, reassess, has_optional=True)
+    if complete.result.problem_ids <= first.problem_ids:
+        return complete
+    minimal = _settle(first, reassess, has_optional=False)
+    return complete if complete.result.problem_ids <= minimal.result.problem_ids else minimal
+
+
+def _settle(first: Assessment, reassess: Reassess | None, *, has_optional: bool) -> Suggestion:
     changes: dict[str, Any] = {}
-    for config in (_suggest_requirements(spec, facts), *(d.config for d in comparison.blocking)):
-        changes = _merge_changes(current, changes, config)
-    for difference in comparison.differences:
-        # An optional value must neither undo a required one nor make the config invalid.
-        is_memory = any(key.startswith("memory.") for key in difference.config)
-        if difference.config and not (is_memory and "memory.limit" in changes):
-            merged = _merge_changes(current, changes, difference.config)
-            if _is_valid(spec, merged):
-                changes = merged
-    customized = dict(overrides.diff_settings(Spec(), spec))
-    customized["storage.size"] = spec.storage.size  # its default depends on the environment
-    unchanged = {key: value for key, value in customized.items() if key not in changes}
-    sections = overrides.unflatten_settings(changes | unchanged)
-    return [
-        f"{name}: {format_value(sections[name])}" for name in overrides.unflatten_settings(changes)
-    ]
+    latest = first
+    for _round in range(MAX_ROUNDS):
+        added = _collect_changes(latest, changes, has_optional=has_optional)
+        spec = overrides.apply_overrides(latest.spec, added)
+        if not added or spec == latest.spec:
+            break
+        changes |= added
+        if reassess is None:
+            break
+        latest = reassess(spec)
+    return Suggestion(inline_yaml.format_sections(first.spec, changes), latest)
 
 
-def _merge_changes(
-    current: overrides.Settings, changes: overrides.Settings, added: overrides.Settings
+def _collect_changes(
+    assessment: Assessment, earlier: overrides.Settings, *, has_optional: bool
 ) -> dict[str, Any]:
+    spec = assessment.spec
+    comparison = assessment.comparison
+    changes = _merge_if_valid(spec, {}, _suggest_requirements(spec, assessment.facts))
+    for difference in comparison.blocking:
+        changes = _merge_if_valid(spec, changes, difference.config)
+    for difference in comparison.differences if has_optional else ():
+        # An optional value must not undo a required one.
+        is_memory = any(key.startswith("memory.") for key in difference.config)
+        if not (is_memory and "memory.limit" in {*earlier, *changes}):
+            changes = _merge_if_valid(spec, changes, difference.config)
+    return changes
+
+
+def _merge_if_valid(
+    spec: Spec, changes: dict[str, Any], added: overrides.Settings
+) -> dict[str, Any]:
+    if not added:
+        return changes
+    current = overrides.flatten_settings(spec)
     merged = dict(changes)
     for key, value in added.items():
-        previous: Any = merged.get(key, current[key])
-        merged[key] = previous | value if isinstance(value, dict) else value
-    return merged
+        previous = merged.get(key, current[key])
+        merged[key] = previous | value if isinstance(previous, dict) else value
+    return merged if _is_valid(spec, merged) else changes
 
 
 def _is_valid(spec: Spec, changes: overrides.Settings) -> bool:
@@ -63,18 +113,6 @@ def _is_valid(spec: Spec, changes: overrides.Settings) -> bool:
         return not any(rules.find_violations(overrides.apply_overrides(spec, changes)))
     except msgspec.ValidationError:
         return False
-
-
-def format_value(value: Any) -> str:
-    """Format a value as YAML on a single line."""
-    if isinstance(value, dict):
-        entries = (f"{format_value(key)}: {format_value(item)}" for key, item in value.items())
-        return f"{{{', '.join(entries)}}}"
-    if isinstance(value, list):
-        return f"[{', '.join(map(format_value, value))}]"
-    if isinstance(value, str) and _PLAIN_SCALAR_PATTERN.fullmatch(value):
-        return value
-    return json.dumps(value, ensure_ascii=False)
 
 
 def format_merge_advice(lines: Sequence[str], commands: Commands) -> str:
@@ -114,12 +152,12 @@ def _suggest_storage_settings(
     if claim is None:
         return
     size = units.parse_bytes(claim["spec"]["resources"]["requests"]["storage"])
-    # A PVC that is too small for maxmemory must be expanded instead, as the error explains.
-    is_large_enough = size >= MIN_STORAGE_FACTOR * pod_compatibility.recommend_maxmemory(
-        spec, facts
-    )
-    if size != specs.storage_size(spec) and is_large_enough:
-        yield "storage.size", units.canonical_bytes(size)
+    config = pod_compatibility.fit_to_volume(spec, facts, size)
+    needed = MIN_STORAGE_FACTOR * pod_compatibility.recommend_maxmemory(spec, facts)
+    if not config and needed > specs.storage_size(spec):  # the PVC has to be expanded
+        yield "storage.size", f"{math.ceil(needed / (1 << 30))}Gi"
+    elif size != specs.storage_size(spec):
+        yield from config.items()
     desired_class = specs.storage_class(spec)
     if desired_class and desired_class != get_storage_class(claim):
         yield "storage.class", get_storage_class(claim) or None

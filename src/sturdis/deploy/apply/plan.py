@@ -123,6 +123,8 @@ class ApplyPlan:
     """Lines for the config file that avoid some of the differences."""
     routed_services: frozenset[str] = frozenset()
     """The Services that must have an endpoint again after a takeover."""
+    old_node: str = ""
+    """The node of the pod that a takeover replaces, which pulls the new images first."""
 
     @property
     def mutating_steps(self) -> Sequence[ApplyStep]:

@@ -285,3 +285,20 @@ def build_memory_config(spec: Spec, limit: int) -> dict[str, Any]:
     """Return the config values for a memory limit with the default maxmemory."""
     reset = {} if spec.memory.maxmemory is None else {"memory.maxmemory": None}
     return {"memory.limit": units.canonical_bytes(limit), **reset}
+
+
+def fit_to_volume(spec: Spec, facts: ApplyFacts, size: int) -> dict[str, Any]:
+    """Return the config values for a volume of this size, or nothing if the data needs more."""
+    config = {"storage.size": units.canonical_bytes(size)}
+    if size >= specs.MIN_STORAGE_FACTOR * recommend_maxmemory(spec, facts):
+        return config
+    max_limit = int(size / specs.MIN_STORAGE_FACTOR * 100 / specs.MAXMEMORY_PERCENT)
+    limit = max_limit // LIMIT_INCREMENT_BYTES * LIMIT_INCREMENT_BYTES
+    server = facts.running
+    if not isinstance(server, PodServerInfo):
+        return {}
+    # Behind a password the usage is unknown for now, and is checked once the Secret exists.
+    used = server.used_memory if isinstance(server.used_memory, int) else 1
+    if limit < compute_limit_for(used / TARGET_MEMORY_USAGE_RATIO):
+        return {}
+    return config | build_memory_config(spec, limit)

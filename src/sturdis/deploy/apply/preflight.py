@@ -1,12 +1,13 @@
 """Preflight checks that run before a deployment is applied."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from sturdis.access.kubernetes import owners
 from sturdis.access.kubernetes.pod_problems import is_restoring
-from sturdis.deploy.apply import pod_compatibility, takeover, topology
+from sturdis.deploy.apply import config_suggestions, pod_compatibility, takeover, topology
 from sturdis.deploy.apply.comparison import refusal
 from sturdis.deploy.apply.comparison.difference import Comparison
+from sturdis.deploy.apply.config_suggestions import Assessment
 from sturdis.deploy.apply.facts import ApplyFacts, PodServerInfo
 from sturdis.errors import ClusterError, SturdisError
 from sturdis.model import spec as specs
@@ -43,7 +44,8 @@ def _get_orphaned_pod(spec: Spec, facts: ApplyFacts) -> Manifest | None:
     return None if facts.stateful_set(spec) else facts.pod
 
 
-def _check_pvc_not_terminating(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
+def check_pvc_not_terminating(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
+    """Yield an error if only the running pod keeps the claim from being deleted."""
     if facts.claim is None or not facts.claim["metadata"].get("deletionTimestamp"):
         return
     read = ("tar", "-C", "/data", "-cf", "-", ".")
@@ -89,7 +91,10 @@ def run_preflight_checks(spec: Spec, facts: ApplyFacts, *, adopt: bool) -> None:
         DataError: `data.newer_server` if the new server could not read the data.
     """
     require_changeable(spec, facts, adopt=adopt)
-    require_safe_change(spec, facts, check_new_pod(spec, facts), Comparison())
+    checks = Assessment(spec, facts, tuple(check_new_pod(spec, facts)), Comparison())
+    suggestion = config_suggestions.find_suggestion(checks, None)
+    if error := refusal.build_refusal(checks, suggestion):
+        raise error
 
 
 def require_changeable(spec: Spec, facts: ApplyFacts, *, adopt: bool) -> None:
@@ -102,18 +107,6 @@ def require_changeable(spec: Spec, facts: ApplyFacts, *, adopt: bool) -> None:
         raise error
 
 
-def require_safe_change(
-    spec: Spec, facts: ApplyFacts, errors: Iterable[SturdisError], comparison: Comparison
-) -> None:
-    """Report all errors and blocking differences at once.
-
-    Raises:
-        SturdisError: `cluster.unsafe_change`, or the code of the first error.
-    """
-    if error := refusal.build_refusal(spec, facts, list(errors), comparison):
-        raise error
-
-
 def _iter_errors(spec: Spec, facts: ApplyFacts, *, adopt: bool) -> Iterator[SturdisError]:
     existing = {
         ref: manifest for ref, manifest in facts.live.items() if manifest and ref.kind != NAMESPACE
@@ -122,7 +115,7 @@ def _iter_errors(spec: Spec, facts: ApplyFacts, *, adopt: bool) -> Iterator[Stur
     yield from _check_gitops_ownership(spec, existing, facts)
     yield from _check_controller_ownership(existing, facts)
     yield from _check_pod_owner(spec, facts)
-    yield from _check_pvc_not_terminating(spec, facts)
+    yield from check_pvc_not_terminating(spec, facts)
     yield from _check_pending_restore(spec, facts)
     yield from takeover.check_bare_pod(spec, facts)
     yield from topology.check_adoptable(spec, facts)
@@ -318,11 +311,12 @@ def _claim_too_small_error(spec: Spec, facts: ApplyFacts, requested: int) -> Clu
     is_unmanaged = live is not None and not owners.is_managed_by_sturdis(live)
     grow = build_pvc_resize_command(spec, facts) if is_unmanaged else facts.commands.sturdis("grow")
     advice = f"expand the volume first, then apply again:\n  {grow}"
-    needed = specs.MIN_STORAGE_FACTOR * pod_compatibility.recommend_maxmemory(spec, facts)
-    if is_unmanaged and requested >= needed:
+    config = pod_compatibility.fit_to_volume(spec, facts, requested)
+    if is_unmanaged and config:
+        limit = f" and memory.limit: {config['memory.limit']}" if "memory.limit" in config else ""
         # The command is commented out, so that it is not run along with the other advice.
         advice = (
-            f"to keep the volume as it is, set storage.size: {units.canonical_bytes(requested)}. "
+            f"to keep the volume as it is, set storage.size: {config['storage.size']}{limit}. "
             f"Only if you need more space, expand it instead, which cannot be undone:\n  # {grow}"
         )
     return ClusterError(

@@ -11,24 +11,22 @@ from sturdis.access.kubernetes.pod_problems import DeploymentProblem, Deployment
 from sturdis.access.kubernetes.progress import RolloutProgress
 from sturdis.deploy.apply import (
     archiver,
-    config_suggestions,
+    assessment,
     endpoints,
+    image_pull,
     passwords,
     plan,
-    pod_compatibility,
     preflight,
     rewrite,
     takeover,
     topology,
 )
 from sturdis.deploy.apply import facts as apply_facts
-from sturdis.deploy.apply.comparison import collect, compare, secrets, settings
-from sturdis.deploy.apply.comparison.difference import Comparison, Outcome
 from sturdis.deploy.apply.deployment import LiveDeployment
 from sturdis.deploy.apply.facts import ApplyFacts
 from sturdis.deploy.apply.passwords import NewSecret
 from sturdis.deploy.apply.plan import ApplyPlan, ApplyStep
-from sturdis.errors import ClusterError
+from sturdis.errors import ClusterError, SturdisError
 from sturdis.model import liveness
 from sturdis.model import spec as specs
 from sturdis.model.render import hand_over, metadata
@@ -95,6 +93,7 @@ def apply(
         apply_plan = _build_plan(deployment, adopt=adopt, waits=seconds != 0)
         if not agree(apply_plan):
             return ApplyResult(apply_plan, done=False, serves=False, seconds=0.0)
+        apply_plan = _pull_images(deployment, apply_plan)
         start = time.monotonic()
         plan.execute(apply_plan, deployment, done)
         if seconds is None:
@@ -155,8 +154,9 @@ def prepare(
             *rewrite.iter_warnings(desired_spec, facts),
             *topology.iter_warnings(desired_spec, facts),
         ]
-        comparison, _services = _compare(deployment, facts, is_gitops=True)
-        _require_prepared(desired_spec, facts, comparison)
+        _require_preparable(desired_spec, facts)
+        checks, suggestion = assessment.require_safe(deployment, facts, is_gitops=True)
+        comparison = checks.comparison
         if takeover.is_pending(desired_spec, facts):
             _prepare_takeover(desired_spec, facts, steps, warnings)
         downtime = topology.describe_downtime(desired_spec, facts, steps)
@@ -168,55 +168,34 @@ def prepare(
             downtime=downtime,
             unchecked=unchecked,
             differences=comparison.differences,
-            suggested_config=config_suggestions.suggest_lines(desired_spec, facts, comparison),
+            suggested_config=suggestion.lines,
+            old_node=takeover.get_old_node(desired_spec, facts),
         )
         if not agree(apply_plan):
             return ApplyResult(apply_plan, done=False, serves=False, seconds=0.0)
+        apply_plan = _pull_images(deployment, apply_plan)
         start = time.monotonic()
         plan.execute(apply_plan, deployment, done)
         return ApplyResult(apply_plan, done=True, serves=False, seconds=time.monotonic() - start)
 
 
-def _compare(
-    deployment: LiveDeployment, facts: ApplyFacts, *, is_gitops: bool
-) -> tuple[Comparison, frozenset[str]]:
-    """Return the differences from what runs, and the Services that a takeover must keep working."""
-    cluster = deployment.cluster
-    spec = deployment.spec
-    is_takeover = takeover.is_pending(spec, facts)
-    outcomes: list[Outcome] = []
-    routed_services: frozenset[str] = frozenset()
-    if is_takeover or (facts.pod and spec.engine.settings):
-        server = collect.read_server_config(cluster, spec, facts)
-        outcomes += settings.check_extra_settings(spec, facts, server)
-    if is_takeover:
-        inventory = collect.read_inventory(cluster, spec, facts, is_gitops=is_gitops)
-        outcomes += compare.compare_deployments(spec, facts, server, inventory, is_gitops=is_gitops)
-        if isinstance(inventory.routed_services, frozenset):
-            routed_services = inventory.routed_services
-    if is_takeover or is_gitops:  # otherwise `apply` waits for the pods, and reports their problems
-        keys = {name: deployment.read_secret_keys(name) for name in secrets.find_references(spec)}
-        outcomes += secrets.check_secrets(spec, keys, is_takeover=is_takeover)
-    comparison = compare.summarize(spec, outcomes)
-    unchecked = (*pod_compatibility.describe_skipped_checks(spec, facts), *comparison.unchecked)
-    return replace(comparison, unchecked=unchecked), routed_services
-
-
-def _require_prepared(spec: Spec, facts: ApplyFacts, comparison: Comparison) -> None:
-    """Raise an error if the pods would not work once a GitOps tool has applied the manifests."""
+def _require_preparable(spec: Spec, facts: ApplyFacts) -> None:
+    """Raise an error if no config would make a sync safe."""
+    errors: list[SturdisError] = [*preflight.check_pvc_not_terminating(spec, facts)]
     if takeover.is_pending(spec, facts):
-        for error in (
-            *takeover.check_bare_pod(spec, facts),
-            *topology.check_adoptable(spec, facts),
-        ):
-            raise error
-        errors = [*preflight.check_new_pod(spec, facts)]
-    else:
-        errors = [
-            *pod_compatibility.check_compatibility(spec, facts),
-            *preflight.check_secrets(spec, facts),
-        ]
-    preflight.require_safe_change(spec, facts, errors, comparison)
+        errors += [*takeover.check_bare_pod(spec, facts), *topology.check_adoptable(spec, facts)]
+    if errors:
+        raise errors[0]
+
+
+def _pull_images(deployment: LiveDeployment, apply_plan: ApplyPlan) -> ApplyPlan:
+    """Pull the images for a takeover, and add what could not be checked to the plan."""
+    unchecked = image_pull.require_images(deployment.cluster, deployment.spec, apply_plan.old_node)
+    return replace(
+        apply_plan,
+        warnings=(*apply_plan.warnings, *unchecked),
+        unchecked=(*apply_plan.unchecked, *unchecked),
+    )
 
 
 def _prepare_takeover(
@@ -261,8 +240,8 @@ def _build_plan(deployment: LiveDeployment, *, adopt: bool, waits: bool) -> Appl
         deployment.missing(apply_facts.required_permissions(spec, facts)), commands
     )
     preflight.require_changeable(spec, facts, adopt=adopt)
-    comparison, routed_services = _compare(deployment, facts, is_gitops=False)
-    preflight.require_safe_change(spec, facts, preflight.check_new_pod(spec, facts), comparison)
+    checks, suggestion = assessment.require_safe(deployment, facts, is_gitops=False)
+    comparison = checks.comparison
     initial_steps = plan.plan_initial_steps(spec, deployment.objects, facts, adopt=adopt)
     steps = plan.append_pod_steps(
         spec, facts, [_dry_run_step(step, facts, deployment) for step in initial_steps]
@@ -290,8 +269,9 @@ def _build_plan(deployment: LiveDeployment, *, adopt: bool, waits: bool) -> Appl
         downtime=topology.describe_downtime(spec, facts, steps),
         unchecked=comparison.unchecked,
         differences=comparison.differences,
-        suggested_config=config_suggestions.suggest_lines(spec, facts, comparison),
-        routed_services=routed_services,
+        suggested_config=suggestion.lines,
+        old_node=takeover.get_old_node(spec, facts),
+        routed_services=checks.routed_services,
     )
 
 

@@ -47,6 +47,13 @@ def get_old_template(spec: Spec, facts: ApplyFacts) -> Manifest:
     return facts.pod or {}
 
 
+def get_old_node(spec: Spec, facts: ApplyFacts) -> str:
+    """Return the node of the running pod that a takeover replaces, or an empty string."""
+    if facts.pod and is_pending(spec, facts) and get_running_image(facts.pod):
+        return str(facts.pod["spec"].get("nodeName", ""))
+    return ""
+
+
 def is_server_pod(spec: Spec, pod: Manifest) -> bool:
     """Return whether a pod of any namespace is the one that a takeover replaces."""
     identity = (pod["metadata"]["namespace"], pod["metadata"]["name"])

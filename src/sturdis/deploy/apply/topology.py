@@ -205,7 +205,7 @@ def _suggest_stopping_backup(spec: Spec, facts: ApplyFacts, live: Manifest) -> s
         namespace, _, name = application.rpartition("_")
         annotate = commands.kubectl(
             "annotate", "--overwrite", "application", name or spec.name,
-            namespace=namespace or objects.ARGOCD_NAMESPACE,
+            namespace=namespace or spec.gitops.application_namespace,
         )  # fmt: skip
         pause = f"{annotate} {_PAUSE_ANNOTATION}=true"
         # Without a refresh, Argo CD could sync the previous commit from its cache.

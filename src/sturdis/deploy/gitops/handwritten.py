@@ -1,16 +1,17 @@
 """Detect handwritten manifests in the output directory on the first render."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 
 import yaml
 
+from sturdis.access.kubernetes import pruning
 from sturdis.deploy.gitops import previous_render, tree
 from sturdis.model.commands import Commands
-from sturdis.model.manifests import get_ref
-from sturdis.model.render import hand_over, objects
+from sturdis.model.manifests import Manifest, get_ref
+from sturdis.model.render import application_changes, hand_over, objects
 from sturdis.model.render.metadata import FIELD_MANAGER, MANAGED_BY_LABEL
-from sturdis.model.spec import Spec
+from sturdis.model.spec import Spec, inline_yaml
 
 DEPLOYMENT_KINDS = ("Application", "StatefulSet", "Deployment")
 """Kinds that indicate an existing deployment. An Application may point elsewhere."""
@@ -18,37 +19,44 @@ DEPLOYMENT_KINDS = ("Application", "StatefulSet", "Deployment")
 NEVER_PRUNED_KINDS = ("Application", "Namespace", "Kustomization")
 
 
-def find_problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Iterator[str]:
+def find_problems(
+    spec: Spec, texts: Iterable[str], commands: Commands, elsewhere: Mapping[str, str] | None = None
+) -> Iterator[str]:
     """Yield a problem with migration steps if syncing the new tree would disconnect clients.
 
     Args:
         spec: The deployment selected by the Application.
         texts: Existing YAML from the deployment's directory and its Application file.
         commands: Builds suggested commands for the deployment.
+        elsewhere: Other YAML files in the repository, by path.
     """
     existing = list(_parse_objects(texts))
-    deployment_labels = [labels for kind, _name, labels in existing if kind in DEPLOYMENT_KINDS]
-    if not deployment_labels or any(
-        labels.get(MANAGED_BY_LABEL) == FIELD_MANAGER for labels in deployment_labels
-    ):
+    deployments = [item for item in existing if item["kind"] in DEPLOYMENT_KINDS]
+    locations = [f"{tree.APPS_DIR}/{spec.name}"] if deployments else []
+    locations += [
+        path
+        for path, text in (elsewhere or {}).items()
+        if _find_namesake(spec, [text], "StatefulSet")
+    ]
+    if not locations or any(map(_is_rendered, deployments)):
         return
+    location = locations[0]
     rendered_refs = {str(get_ref(manifest)) for manifest in objects.deployment(spec).values()}
     names = {
-        f"{kind.lower()}/{name}"
-        for kind, name, _labels in existing
-        if kind not in NEVER_PRUNED_KINDS
+        f"{item['kind'].lower()}/{item['metadata']['name']}"
+        for item in existing
+        if item["kind"] not in NEVER_PRUNED_KINDS
     }
-    steps = [
-        f"check that the new server will find the jobs:\n  {commands.sturdis('apply', '--prepare')}"
-    ]
+    steps = []
     if pruned := sorted(names - rendered_refs):
-        annotate_command = commands.kubectl(
-            "annotate", *pruned, "argocd.argoproj.io/sync-options=Prune=false"
-        )
         steps.append(
-            "keep the sync from deleting these objects, "
-            f"including any PVC and its data:\n  {annotate_command}"
+            "keep the sync from deleting these objects, including any PVC and its data:\n"
+            f"  {pruning.build_protect_command(pruned, commands)}"
         )
+    steps.append(
+        "do not continue until this confirms that the sync deletes no data, and that the new "
+        f"server will find the jobs:\n  {commands.sturdis('apply', '--prepare')}"
+    )
     apply_hint = (
         f", then apply the Application:\n  kubectl apply -f {tree.APPS_DIR}/{spec.name}.yaml"
     )
@@ -57,18 +65,52 @@ def find_problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Itera
     )
     steps += hand_over.takeover_steps(spec, commands)
     yield (
-        f"{tree.APPS_DIR}/{spec.name} contains a deployment that Sturdis did not render. "
-        "Kubernetes "
+        f"{location} contains a deployment that Sturdis did not render. Kubernetes "
         "cannot change its StatefulSet's selector, so a sync alone would disconnect its clients\n"
         "follow these steps, which restart the server once and keep its jobs:\n"
         + hand_over.format_numbered_steps(steps)
     )
 
 
-def _parse_objects(texts: Iterable[str]) -> Iterator[tuple[str, str, dict[str, str]]]:
-    """Yield the kind, name and labels of each object."""
+def check_application(spec: Spec, texts: Iterable[str], repo_url: str) -> Iterator[str]:
+    """Yield a problem if the rendered Application lacks settings of a handwritten one."""
+    application = _find_namesake(spec, texts, "Application")
+    changes = []
+    with suppress(*previous_render.PARSE_ERRORS):
+        found = application_changes.find_changes(spec, application, repo_url) if application else ()
+        changes = [change for change in found if not change.is_intended]
+    if changes:
+        kept = {f"gitops.{change.name}": change.old for change in changes}
+        (line,) = inline_yaml.format_sections(spec, kept)
+        yield (
+            f"the rendered Application {spec.name} does not keep the settings of yours: "
+            + "; ".join(f"{change.name} {change}" for change in changes)
+            + f"\nto keep them, put this line in sturdis.yaml, and render again:\n  {line}"
+        )
+
+
+def _find_namesake(spec: Spec, texts: Iterable[str], kind: str) -> Manifest | None:
+    """Return the handwritten object that the rendered one of this kind would replace."""
+    for item in _parse_objects(texts):
+        meta = item["metadata"]
+        is_elsewhere = kind != "Application" and meta.get("namespace") not in (None, spec.namespace)
+        if (item["kind"], meta["name"]) == (kind, spec.name) and not (
+            is_elsewhere or _is_rendered(item)
+        ):
+            return item
+    return None
+
+
+def _is_rendered(manifest: Manifest) -> bool:
+    labels = manifest["metadata"].get("labels")
+    return isinstance(labels, dict) and labels.get(MANAGED_BY_LABEL) == FIELD_MANAGER
+
+
+def _parse_objects(texts: Iterable[str]) -> Iterator[Manifest]:
+    """Yield the objects in YAML files, skipping kustomizations, JSON patches and templates."""
     for text in texts:
-        with suppress(*previous_render.PARSE_ERRORS):  # also skips kustomizations and JSON patches
-            for document in filter(None, yaml.load_all(text, Loader=tree.YAML_LOADER)):
-                meta = document["metadata"]
-                yield str(document["kind"]), str(meta["name"]), dict(meta.get("labels") or {})
+        with suppress(*previous_render.PARSE_ERRORS):
+            for document in yaml.load_all(text, Loader=tree.YAML_LOADER):
+                match document:
+                    case {"kind": str(), "metadata": {"name": str()}}:
+                        yield document

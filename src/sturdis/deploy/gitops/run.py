@@ -133,9 +133,27 @@ def _find_takeover_problems(folder: Path, file: SpecFile, commands: Commands) ->
     commands = dataclasses.replace(
         commands, environment=environment, namespace=spec.namespace, spec_namespace=spec.namespace
     )
-    return handwritten.find_problems(
-        spec, _read_files(folder, [f"{root}.yaml", *paths]).values(), commands
-    )
+    texts = list(_read_files(folder, [f"{root}.yaml", *paths]).values())
+    elsewhere = dict(_read_tracked_manifests(folder, spec.name))
+    yield from handwritten.find_problems(spec, texts, commands, elsewhere)
+    if source := _find_git_source(file, folder):
+        all_texts = [*texts, *elsewhere.values()]
+        yield from handwritten.check_application(spec, all_texts, source.repo_url)
+
+
+def _read_tracked_manifests(folder: Path, name: str) -> Iterable[tuple[str, str]]:
+    """Yield the path and text of the files in Git that may deploy a server with this name."""
+    from sturdis.deploy.gitops.work_tree import find_work_tree
+
+    paths: list[Path] = []
+    with suppress(SpecError):  # Git is optional without an Application
+        if os.path.isdir(folder) and (work_tree := find_work_tree(folder)):  # noqa: PTH112
+            paths = work_tree.list_yaml_files()
+    for path in paths:
+        with suppress(OSError):
+            text = "" if path.is_symlink() else path.read_text(errors="replace")
+            if name in text and ("StatefulSet" in text or "Application" in text):
+                yield path.relative_to(folder.resolve()).as_posix(), text
 
 
 def _get_relative_spec_path(file: SpecFile, folder: Path) -> str:
@@ -279,12 +297,13 @@ def _select_environment(file: SpecFile, environment: str) -> SpecFile:
 
 def _find_git_source(file: SpecFile, folder: Path) -> GitSource | None:
     """Return the repository and path for the Argo CD Application, or None if disabled."""
-    if not file.base.spec.gitops.application:
+    gitops = tree.get_application_spec(file).gitops
+    if not gitops.application:
         return None
     from sturdis.deploy.gitops.work_tree import find_work_tree
 
     work_tree = find_work_tree(folder)
-    address = file.base.spec.gitops.repo_url or (work_tree.get_origin_url() if work_tree else None)
+    address = gitops.repo_url or (work_tree.get_origin_url() if work_tree else None)
     if address is None:
         raise SpecError(
             "spec.no_repository",

@@ -12,6 +12,7 @@ from typing import Any
 
 import yaml
 from msgspec import Struct
+from msgspec.structs import replace
 
 from sturdis.model import formats, manifests, servers
 from sturdis.model import spec as specs
@@ -20,6 +21,7 @@ from sturdis.model.render import metadata, objects, yamltext
 from sturdis.model.render.narrowing import get_stricter_policy_warnings
 from sturdis.model.render.objects import GitSource
 from sturdis.model.servers import ServerChange, ServerChangeVerdict
+from sturdis.model.spec import Spec
 from sturdis.model.spec.file import SpecFile
 
 APPS_DIR = "apps/infrastructure"
@@ -73,13 +75,22 @@ def render_tree(file: SpecFile, source: GitSource | None) -> FileTree:
             own_files[f"overlays/{environment}/{path}"] = text
     files = {f"{APPS_DIR}/{name}/{path}": text for path, text in own_files.items()}
     if source is not None:
-        application = objects.build_argocd_application(file.base.spec, source, deployed_path(file))
+        application = objects.build_argocd_application(
+            get_application_spec(file), source, deployed_path(file)
+        )
         files[f"{APPS_DIR}/{name}.yaml"] = _dump_yaml(application)
     if any(specs.storage_class(item.spec) == objects.STORAGE_CLASS_NAME for item in deployments):
         files[f"{SHARED_DIR}{objects.STORAGE_CLASS_NAME}.yaml"] = yamltext.dump_document(
             objects.build_storage_class(), SHARED_FILE_HEADER
         )
     return dict(sorted(files.items()))
+
+
+def get_application_spec(file: SpecFile) -> Spec:
+    """Return the base config, with the `gitops` section of the environment that is deployed."""
+    base = file.base.spec
+    deployed = file.environments.get(base.gitops.environment, file.base)
+    return replace(base, gitops=deployed.spec.gitops)
 
 
 def checksum_file_path(file: SpecFile) -> str:

@@ -37,6 +37,15 @@ class WorkTree(Struct, frozen=True):
         address = _run_git(self.place, "remote", "get-url", "origin")
         return _strip_credentials(address) if address else None
 
+    def list_yaml_files(self) -> list[Path]:
+        """Return the tracked YAML files below `place`.
+
+        Raises:
+            SpecError: `spec.work_tree` if a Git command failed.
+        """
+        names = _run_git(self.place, "ls-files", "-z", "--", "*.yaml", "*.yml") or ""
+        return [self.place / name for name in names.split("\0") if name]
+
 
 def find_work_tree(folder: Path) -> WorkTree | None:
     """Return the Git work tree that contains `folder`, which need not exist yet.

@@ -35,7 +35,8 @@ from sturdis.model.facts import (
     Unavailable,
     failed_search_coverage,
 )
-from sturdis.model.manifests import NAMESPACE, POD, SERVICE, Manifest, Ref, ResourceKind, get_ref
+from sturdis.model.manifests import NAMESPACE, POD, SERVICE, Manifest, Ref, get_ref
+from sturdis.model.prometheus_selection import PROMETHEUS_KINDS
 from sturdis.model.render import metadata, objects, workload
 from sturdis.model.render.workload import SERVER_UID
 from sturdis.model.spec import Spec
@@ -51,12 +52,6 @@ COMPONENT = "verify"
 TERMINAL_PHASES = ("Succeeded", "Failed")
 
 CONTAINER = "client"
-
-PROMETHEUS_KINDS = (
-    ResourceKind("monitoring.coreos.com", "v1", "Prometheus", "prometheuses"),
-    ResourceKind("monitoring.coreos.com", "v1alpha1", "PrometheusAgent", "prometheusagents"),
-)
-"""The Prometheus Operator resource kinds that select ServiceMonitors."""
 
 
 def ping_from_new_pod(
@@ -405,6 +400,7 @@ class ClusterTarget(PodConnection):
             wanted=self._deployment.wanted,
             live={ref: self._get_live_object(ref) for ref in map(get_ref, self._deployment.wanted)},
             services=self._list_services(),
+            pods=self._list_pods(),
             from_another_pod=self._ping_from_test_pod(),
             from_its_own_pod=local_ping,
             prometheuses=self._list_prometheus_objects(),
@@ -441,10 +437,7 @@ class ClusterTarget(PodConnection):
         if not self._spec.monitoring.service_monitor:
             return Unavailable("sturdis.yaml does not define a ServiceMonitor")
         try:
-            available_kinds = filter(self._cluster.supports_kind, PROMETHEUS_KINDS)
-            return tuple(
-                prometheus for kind in available_kinds for prometheus in self._cluster.list(kind)
-            )
+            return tuple(self._cluster.list_installed(PROMETHEUS_KINDS))
         except ClusterError as error:
             return _to_unavailable(error)
 
@@ -466,6 +459,12 @@ class ClusterTarget(PodConnection):
     def _list_services(self) -> tuple[Manifest, ...] | Unavailable:
         try:
             return tuple(self._cluster.list(SERVICE, self._spec.namespace))
+        except ClusterError as error:
+            return _to_unavailable(error)
+
+    def _list_pods(self) -> tuple[Manifest, ...] | Unavailable:
+        try:
+            return tuple(self._cluster.list(POD, self._spec.namespace))
         except ClusterError as error:
             return _to_unavailable(error)
 

@@ -96,10 +96,22 @@ def takeover_steps(spec: Spec, commands: Commands) -> tuple[str, ...]:
     """Return the steps to follow after rendered manifests have replaced handwritten ones."""
     orphan = commands.kubectl("delete", "statefulset", spec.name, "--cascade=orphan")
     prepare = commands.sturdis("apply", "--prepare")
+    verify = commands.sturdis("verify")
+    if not commands.context:  # it would check the local server
+        verify += ' --context "$(kubectl config current-context)"'
+    policy = spec.gitops.sync_policy
+    start = "start a sync, and " if policy is not None and "automated" not in policy else ""
     return (
-        f"wait until the sync fails on the StatefulSet, then delete the StatefulSet:\n  {orphan}",
+        (
+            f"{start}wait until the sync fails on the StatefulSet, then delete the StatefulSet:\n"
+            f"  {orphan}"
+        ),
         f"if the pod was replaced after you prepared it, label the new pod:\n  {prepare}",
         f"if Argo CD has stopped retrying, click Sync, or run:\n  argocd app sync {spec.name}",
+        (
+            "when the new pod is ready, check that the Services and Prometheus reach it:\n"
+            f"  {verify}"
+        ),
     )
 
 

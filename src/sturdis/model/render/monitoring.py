@@ -130,7 +130,7 @@ def build_prometheus_rule(spec: Spec) -> Manifest:
     rules = [alert.to_rule(spec.monitoring.runbook_url) for alert in build_alerts(spec)]
     group = {"name": f"{spec.namespace}.{spec.name}", "rules": rules}
     return manifests.PROMETHEUS_RULE.build_manifest(
-        metadata=metadata.build_metadata(spec, spec.name),
+        metadata=_build_metadata(spec),
         spec={"groups": [group]},
     )
 
@@ -555,7 +555,7 @@ def build_service_monitor(spec: Spec) -> Manifest:
     if metadata.is_replicated(spec):
         source_labels["node"] = "__meta_kubernetes_pod_node_name"
     return manifests.SERVICE_MONITOR.build_manifest(
-        metadata=metadata.build_metadata(spec, spec.name),
+        metadata=_build_metadata(spec),
         spec={
             "selector": {"matchLabels": metadata.build_labels(spec, metadata.HEADLESS_COMPONENT)},
             "endpoints": [
@@ -574,3 +574,8 @@ def build_service_monitor(spec: Spec) -> Manifest:
             ],
         },
     )
+
+
+def _build_metadata(spec: Spec) -> Manifest:
+    fields = metadata.build_metadata(spec, spec.name)
+    return fields | {"labels": fields["labels"] | spec.monitoring.labels}

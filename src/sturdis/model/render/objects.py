@@ -69,6 +69,11 @@ def ensure_sentinel_password(spec: Spec) -> Spec:
     return structs.replace(spec, access=access)
 
 
+def has_namespace(spec: Spec) -> bool:
+    """Return whether the deployment's manifests include its Namespace."""
+    return spec.gitops.include_namespace and spec.namespace != SHARED_NAMESPACE
+
+
 def deployment(spec: Spec) -> dict[str, Manifest]:
     """Return the deployment's manifests by file name, in apply order.
 
@@ -78,7 +83,7 @@ def deployment(spec: Spec) -> dict[str, Manifest]:
     spec = ensure_sentinel_password(spec)
     config = None if metadata.is_plain(spec) else workload.build_config_map(spec)
     by_file = {}
-    if spec.namespace != SHARED_NAMESPACE:
+    if has_namespace(spec):
         by_file["namespace.yaml"] = network.build_namespace(spec)
     if config is not None:
         by_file["configmap.yaml"] = config
@@ -155,8 +160,7 @@ def build_storage_class() -> Manifest:
     )
 
 
-ARGOCD_NAMESPACE = "argocd"
-"""The default namespace for Argo CD and its Applications."""
+SERVER_SIDE_APPLY = "ServerSideApply=true"
 
 
 class GitSource(Struct, frozen=True):
@@ -180,7 +184,7 @@ def build_argocd_application(spec: Spec, source: GitSource, path: str) -> Manife
         "kind": "Application",
         "metadata": {
             "name": spec.name,
-            "namespace": ARGOCD_NAMESPACE,
+            "namespace": spec.gitops.application_namespace,
             "labels": metadata.build_labels(spec) | spec.labels,
         },
         "spec": {
@@ -191,15 +195,20 @@ def build_argocd_application(spec: Spec, source: GitSource, path: str) -> Manife
                 "path": f"{source.folder}/{path}" if source.folder else path,
             },
             "destination": {
-                "server": "https://kubernetes.default.svc",
+                "server" if "://" in spec.gitops.cluster else "name": spec.gitops.cluster,
                 "namespace": spec.namespace,
             },
-            "syncPolicy": {
-                "automated": {"prune": True, "selfHeal": True},
-                "syncOptions": ["ServerSideApply=true"],
-            },
+            "syncPolicy": _build_sync_policy(spec),
         },
     }
+
+
+def _build_sync_policy(spec: Spec) -> Manifest:
+    policy = spec.gitops.sync_policy
+    if policy is None:
+        policy = {"automated": {"prune": True, "selfHeal": True}}
+    options = [option for option in policy.get("syncOptions", ()) if option != SERVER_SIDE_APPLY]
+    return policy | {"syncOptions": [*options, SERVER_SIDE_APPLY]}
 
 
 SERVER_CONTAINER_NAME = "redis"

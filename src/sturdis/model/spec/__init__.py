@@ -351,6 +351,13 @@ class Monitoring(Section, frozen=True):
     ] = ()
     thresholds: Annotated[Thresholds, Meta(description="When the alerts fire.")] = Thresholds()
     watch: Annotated[Watch, Meta(description="Notifications about incidents.")] = Watch()
+    labels: Annotated[
+        Labels,
+        Meta(
+            description="Extra labels for only the ServiceMonitor and the PrometheusRule. Default "
+            "none. They take precedence over the top-level labels."
+        ),
+    ] = msgspec.field(default_factory=dict)
 
 
 class Spec(Section, frozen=True):

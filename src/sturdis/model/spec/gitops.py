@@ -1,6 +1,6 @@
 """The `gitops` section of the config file."""
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
@@ -11,6 +11,9 @@ from sturdis.model.spec.value_types import (
     Section,
     Subdomain,
 )
+
+ARGOCD_NAMESPACE = "argocd"
+"""The default namespace for Argo CD and its Applications."""
 
 
 class GitOps(Section, frozen=True):
@@ -48,3 +51,34 @@ class GitOps(Section, frozen=True):
             description="Environment that the Argo CD Application deploys. Default prod.",
         ),
     ] = "prod"
+    cluster: Annotated[
+        str,
+        Meta(
+            pattern=VISIBLE_ASCII_PATTERN,
+            max_length=2048,
+            description="URL or Argo CD name of the destination cluster. Default: the cluster "
+            "that Argo CD runs in.",
+        ),
+    ] = "https://kubernetes.default.svc"
+    application_namespace: Annotated[
+        str,
+        Meta(
+            pattern=DNS_LABEL_PATTERN,
+            description="Namespace of the Application itself. Default argocd.",
+        ),
+    ] = ARGOCD_NAMESPACE
+    sync_policy: Annotated[
+        dict[str, Any] | None,
+        Meta(
+            description="The Application's syncPolicy, as in Argo CD. Use {} for manual syncs. "
+            "Sturdis adds the option ServerSideApply=true. Default: automated, with prune and "
+            "selfHeal."
+        ),
+    ] = None
+    include_namespace: Annotated[
+        bool,
+        Meta(
+            description="Whether the manifests include the Namespace. Default true. Set it to "
+            "false if something else deploys it. access.podSecurity then has no effect."
+        ),
+    ] = True

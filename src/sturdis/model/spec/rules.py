@@ -11,7 +11,7 @@ from msgspec import Struct
 from sturdis import errors
 from sturdis.model import ignore
 from sturdis.model.bullmq import expectations
-from sturdis.model.servers import REDIS_PORT
+from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
 from sturdis.model.spec import (
     MIN_STORAGE_FACTOR,
     Board,
@@ -318,8 +318,13 @@ def _check_durations(spec: Spec) -> Iterator[RuleViolation]:
 
 
 def _check_monitoring(spec: Spec) -> Iterator[RuleViolation]:
-    if spec.monitoring.exporter.port == REDIS_PORT:
-        what = f"port {REDIS_PORT} is already used by the server in the same pod"
+    port_users = {REDIS_PORT: "the server"}
+    if spec.access.tls_secret:
+        port_users[TLS_PORT] = "the server for TLS"
+    if spec.topology == "sentinel":
+        port_users[SENTINEL_PORT] = "the sentinel"
+    if (port := spec.monitoring.exporter.port) in port_users:
+        what = f"port {port} is already used by {port_users[port]} in the same pod"
         yield RuleViolation(("monitoring", "exporter", "port"), what)
     yield from _check_board(spec.monitoring.board)
     if spec.monitoring.watch.secret and spec.tools.image is None:
@@ -396,6 +401,7 @@ RESERVED_PREFIXES = ("sturdis/", "pod-security.kubernetes.io/")
 def _check_metadata(spec: Spec) -> Iterator[RuleViolation]:
     for path, entries, reserved in (
         (("labels",), spec.labels, RESERVED_LABELS),
+        (("monitoring", "labels"), spec.monitoring.labels, RESERVED_LABELS),
         (("annotations",), spec.annotations, RESERVED_LABELS),
         (("pod", "labels"), spec.pod.labels, RESERVED_POD_LABELS),
         (("pod", "annotations"), spec.pod.annotations, ()),
@@ -416,6 +422,8 @@ def _check_gitops(spec: Spec, environments: Collection[str]) -> Iterator[RuleVio
             "a password in the URL would be readable in Git; store it in an Argo CD Secret instead"
         )
         yield RuleViolation(("gitops", "repoURL"), what)
+    if not isinstance((spec.gitops.sync_policy or {}).get("syncOptions", []), list | tuple):
+        yield RuleViolation(("gitops", "syncPolicy", "syncOptions"), "expected a list")
     if environments and spec.gitops.environment not in environments:
         what = f'"{spec.gitops.environment}" is not a defined environment'
         yield RuleViolation(

@@ -3,7 +3,7 @@
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -13,7 +13,8 @@ from sturdis.deploy.apply.comparison.inventory import Admission, Inventory, form
 from sturdis.deploy.apply.facts import ApplyFacts, PodServerInfo
 from sturdis.model import spec as specs
 from sturdis.model.facts import Unavailable
-from sturdis.model.manifests import POD, Manifest, is_ready, matches_selector
+from sturdis.model.manifests import POD, Manifest, get_pod_template, is_ready, matches_selector
+from sturdis.model.render import objects
 from sturdis.model.spec import Spec
 from sturdis.model.spec.rules import MAX_MAXMEMORY_PERCENT
 from sturdis.text import units
@@ -78,6 +79,7 @@ def compute_usage(pod: Manifest | None, resource: str) -> float:
 
 def check_capacity(spec: Spec, facts: ApplyFacts, inventory: Inventory) -> Iterator[Outcome]:
     """Yield every reason why the new pod would not be created or would stay pending."""
+    inventory = _add_injected_containers(spec, facts, inventory)
     yield from _check_admission(inventory)
     yield from _check_nodes(inventory)
     allowances = [
@@ -92,6 +94,33 @@ def check_capacity(spec: Spec, facts: ApplyFacts, inventory: Inventory) -> Itera
         if round(allowance.needed - allowance.available, 3) > 0:
             yield _describe_shortage(spec, facts, allowance, max_limit)
     yield from _compare_memory(spec, facts, max_limit)
+
+
+def _add_injected_containers(spec: Spec, facts: ApplyFacts, inventory: Inventory) -> Inventory:
+    """Assume that the new pod gets the old pod's injected sidecars, if the dry run cannot say."""
+    if facts.pod is None:
+        return inventory
+    template = takeover.get_old_template(spec, facts)["spec"]
+    pod_spec = dict(inventory.rendered_pod["spec"])
+    for field in ("containers", "initContainers"):
+        declared = {container["name"] for container in template.get(field) or ()}
+        injected = [
+            item for item in facts.pod["spec"].get(field) or () if item["name"] not in declared
+        ]
+        pod_spec[field] = [*pod_spec.get(field, ()), *injected]
+    return replace(inventory, rendered_pod=inventory.rendered_pod | {"spec": pod_spec})
+
+
+def _list_new_companions(spec: Spec, facts: ApplyFacts) -> list[Manifest]:
+    """Return the backup, `watch` and proxy pods that would be created along with the server's."""
+    existing = {str(ref) for ref, live in facts.live.items() if live}
+    return [
+        template
+        for manifest in objects.deployment(spec).values()
+        if manifest["kind"] != "StatefulSet" and format_name(manifest) not in existing
+        if (template := get_pod_template(manifest))
+        for _replica in range(manifest["spec"].get("replicas", 1))
+    ]
 
 
 def _check_admission(inventory: Inventory) -> Iterator[Outcome]:
@@ -118,6 +147,7 @@ def _iter_quota_allowances(
     spec: Spec, facts: ApplyFacts, inventory: Inventory
 ) -> Iterator[Allowance]:
     others = [pod for pod in inventory.get_objects("Pod") if not takeover.is_server_pod(spec, pod)]
+    companions = _list_new_companions(spec, facts)
     for quota in inventory.get_objects("ResourceQuota"):
         scopes = set(quota["spec"].get("scopes") or ())
         applies = scopes <= MATCHING_QUOTA_SCOPES and not quota["spec"].get("scopeSelector")
@@ -129,13 +159,14 @@ def _iter_quota_allowances(
             if POD.plural not in inventory.unlisted:
                 # Until its next recount, a quota also includes failed attempts to create the pod.
                 by_others = min(by_others, sum(compute_usage(pod, resource) for pod in others))
+            reserved = sum(compute_usage(pod, resource) for pod in companions)
             if needed := compute_usage(inventory.new_pod, resource):
                 yield Allowance(
                     id=f"{format_name(quota)}/{resource}",
-                    source="the quota",
+                    source="the quota, less Sturdis' other pods," if reserved else "the quota",
                     resource=resource,
                     needed=needed,
-                    available=parse_quantity(hard) - max(0, by_others),
+                    available=parse_quantity(hard) - max(0, by_others) - reserved,
                 )
 
 

@@ -8,16 +8,24 @@ from typing import TypeVar
 
 from sturdis.access.kubernetes import errors, streams
 from sturdis.access.kubernetes.api import Cluster
+from sturdis.access.kubernetes.pruning import ObjectManager
 from sturdis.deploy.apply import endpoints, running_server, takeover
-from sturdis.deploy.apply.comparison import capacity, server_config
-from sturdis.deploy.apply.comparison.inventory import Admission, Inventory
+from sturdis.deploy.apply.comparison import (
+    applications,
+    capacity,
+    module_data,
+    secrets,
+    server_config,
+)
+from sturdis.deploy.apply.comparison.inventory import Admission, Inventory, Listing
 from sturdis.deploy.apply.comparison.server_config import ServerConfig
 from sturdis.deploy.apply.deployment import TERMINAL_POD_PHASES
-from sturdis.deploy.apply.facts import ApplyFacts
+from sturdis.deploy.apply.facts import ARGOCD_APPLICATION, ApplyFacts
 from sturdis.errors import ClusterError
 from sturdis.model import manifests
 from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import Manifest, Ref, ResourceKind
+from sturdis.model.prometheus_selection import POD_MONITOR, PROMETHEUS_KINDS
 from sturdis.model.render import metadata, network, objects, redis_conf
 from sturdis.model.spec import Spec
 
@@ -32,6 +40,19 @@ BUILT_IN_KINDS = (
     manifests.DAEMON_SET,
     manifests.CRON_JOB,
 )
+
+OUTSIDE_KINDS = (
+    manifests.SERVICE_MONITOR,
+    POD_MONITOR,
+    manifests.NETWORK_POLICY,
+    ResourceKind("cilium.io", "v2", "CiliumNetworkPolicy", "ciliumnetworkpolicies"),
+    ResourceKind(
+        "cilium.io", "v2", "CiliumClusterwideNetworkPolicy", "ciliumclusterwidenetworkpolicies"
+    ),
+    ResourceKind("crd.projectcalico.org", "v1", "NetworkPolicy", "networkpolicies"),
+    ResourceKind("crd.projectcalico.org", "v1", "GlobalNetworkPolicy", "globalnetworkpolicies"),
+)
+"""The kinds that can select the pod from outside its namespace."""
 
 VIOLATIONS_HEADING = "existing pods in namespace"
 """The start of the API server's warning that introduces the list of pods."""
@@ -58,6 +79,8 @@ def read_server_config(cluster: Cluster, spec: Spec, facts: ApplyFacts) -> Serve
     script = takeover.STDIN_LOGIN_SCRIPT + server_config.REFERENCE_SCRIPT
     if takeover.is_pending(spec, facts):
         script += server_config.RUNNING_SERVER_SCRIPT
+        volume = takeover.find_data_volume(pod["spec"])
+        script += module_data.build_script(takeover.get_data_mount_path(container, volume))
     limit = capacity.get_memory_limit(container)
     lines = [directive.line for directive in redis_conf.iter_extra_directives(spec)]
     try:
@@ -84,7 +107,17 @@ def read_inventory(
     """
     pod = build_new_pod(spec)
     listed, unlisted = _list_namespace(cluster, spec.namespace)
+    all_applications = _try_read(lambda: _list_applications(cluster))
+    tracked, unreadable = _read_tracked(cluster, spec, facts, all_applications)
+    live = facts.stateful_set(spec)
+    loses_dns_name = live and takeover.find_obsolete_dns_service(spec, facts, live)
     inventory = Inventory(
+        applications=all_applications,
+        tracked=tracked,
+        unreadable=unreadable,
+        prometheuses=_try_read(lambda: cluster.list_installed(PROMETHEUS_KINDS)),
+        outside_objects=_try_read(lambda: _list_outside(cluster, spec.namespace)),
+        config_maps=_try_read(lambda: cluster.list(manifests.CONFIG_MAP)) if loses_dns_name else (),
         rendered_pod=pod,
         objects=listed,
         unlisted=unlisted,
@@ -130,11 +163,50 @@ def _list_namespace(cluster: Cluster, namespace: str) -> tuple[list[Manifest], d
         items = _try_read(functools.partial(_list_active, cluster, kind, namespace))
         if isinstance(items, Unavailable):
             unlisted[kind.plural] = items.reason
-        elif kind in BUILT_IN_KINDS or all(kind.kind != other.kind for other in BUILT_IN_KINDS):
-            listed += items
-        else:  # such as Knative's Service, which has another schema
-            listed += [item | {"kind": f"{kind.kind}.{kind.group}"} for item in items]
+        else:
+            listed += [item | {"kind": _qualify_kind(kind)} for item in items]
     return listed, unlisted
+
+
+def _list_outside(cluster: Cluster, namespace: str) -> list[Manifest]:
+    items = cluster.list_installed(OUTSIDE_KINDS)
+    return [item for item in items if item["metadata"].get("namespace") != namespace]
+
+
+def _list_applications(cluster: Cluster) -> Listing:
+    if not cluster.supports_kind(ARGOCD_APPLICATION):
+        return Unavailable("Argo CD does not run in this cluster")
+    return cluster.list(ARGOCD_APPLICATION)
+
+
+def _read_tracked(
+    cluster: Cluster, spec: Spec, facts: ApplyFacts, all_applications: Listing
+) -> tuple[list[Manifest], dict[str, str]]:
+    """Return the values of `Inventory.tracked` and `Inventory.unreadable`."""
+    refs = [Ref(manifests.SECRET, name, spec.namespace) for name in secrets.find_references(spec)]
+    refs += [*secrets.find_pod_sources(facts.pod), Ref(manifests.NAMESPACE, spec.namespace)]
+    replaced = applications.find_application(all_applications, ObjectManager("Argo CD", spec.name))
+    find_kind = functools.cache(cluster.find_kind)
+    for entry in applications.list_resources(replaced):
+        if kind := find_kind(entry.get("group", ""), entry["version"], entry["kind"]):
+            refs.append(Ref(kind, entry["name"], entry.get("namespace", "")))
+    tracked = []
+    unreadable = {}
+    for ref in dict.fromkeys(refs):
+        manifest = _try_read(functools.partial(cluster.get, ref))
+        if isinstance(manifest, Unavailable):
+            unreadable[str(ref)] = manifest.reason
+        elif manifest:
+            tracked.append({"kind": _qualify_kind(ref.kind), "metadata": manifest["metadata"]})
+    return tracked, unreadable
+
+
+def _qualify_kind(kind: ResourceKind) -> str:
+    """Add the group to a kind such as Knative's Service, which has another schema."""
+    is_namesake = any(
+        kind.kind == other.kind and kind.group != other.group for other in BUILT_IN_KINDS
+    )
+    return f"{kind.kind}.{kind.group}" if is_namesake else kind.kind
 
 
 def _list_active(cluster: Cluster, kind: ResourceKind, namespace: str | None) -> list[Manifest]:
@@ -171,10 +243,14 @@ def _dry_run_policy(cluster: Cluster, spec: Spec) -> Sequence[str]:
 def _hash_passwords(cluster: Cluster, spec: Spec) -> dict[str, str]:
     ref = Ref(manifests.SECRET, spec.access.password_secret or "", spec.namespace)
     data = _read_data(cluster, ref) if ref.name else {}
+    if isinstance(data, Unavailable):  # `secrets` reports it
+        return {}
     return {key: hashlib.sha256(b64decode(value)).hexdigest() for key, value in data.items()}
 
 
-def _read_conf_files(cluster: Cluster, spec: Spec, facts: ApplyFacts) -> Iterator[str]:
+def _read_conf_files(
+    cluster: Cluster, spec: Spec, facts: ApplyFacts
+) -> Iterator[str | Unavailable]:
     pod_spec = takeover.get_old_template(spec, facts)["spec"]
     container = takeover.find_server_container(pod_spec) or {}
     mounted = {mount["name"] for mount in container.get("volumeMounts") or ()}
@@ -182,12 +258,15 @@ def _read_conf_files(cluster: Cluster, spec: Spec, facts: ApplyFacts) -> Iterato
         if volume["name"] in mounted and "configMap" in volume:
             ref = Ref(manifests.CONFIG_MAP, volume["configMap"]["name"], spec.namespace)
             paths = {item["key"]: item["path"] for item in volume["configMap"].get("items") or ()}
-            for key, text in _read_data(cluster, ref).items():
+            data = _read_data(cluster, ref)
+            if isinstance(data, Unavailable):
+                yield data
+                continue
+            for key, text in data.items():
                 if paths.get(key, key).endswith(".conf"):
                     yield text
 
 
-def _read_data(cluster: Cluster, ref: Ref) -> dict[str, str]:
-    """Return the data of a Secret or ConfigMap, which is empty if it cannot be read."""
-    manifest = _try_read(lambda: cluster.get(ref))
-    return dict(manifest.get("data") or {}) if isinstance(manifest, dict) else {}
+def _read_data(cluster: Cluster, ref: Ref) -> dict[str, str] | Unavailable:
+    """Return the data of a Secret or ConfigMap, which is empty if it does not exist."""
+    return _try_read(lambda: dict((cluster.get(ref) or {}).get("data") or {}))

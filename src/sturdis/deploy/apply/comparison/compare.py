@@ -7,9 +7,11 @@ from sturdis.deploy.apply import takeover
 from sturdis.deploy.apply.comparison import (
     capacity,
     dependents,
+    monitoring,
     overwritten,
     pod_spec,
     settings,
+    sync,
     users,
 )
 from sturdis.deploy.apply.comparison.difference import Comparison, Outcome, Unchecked
@@ -25,6 +27,7 @@ def compare_deployments(
     spec: Spec, facts: ApplyFacts, server: ServerConfig, inventory: Inventory, *, is_gitops: bool
 ) -> Iterator[Outcome]:
     """Yield the differences between a deployment that Sturdis did not render and its successor."""
+    yield from sync.SyncPrediction(spec, facts, inventory, is_gitops).iter_outcomes()
     yield from settings.compare_settings(spec, facts, server, inventory.conf_files)
     yield from settings.compare_commands(spec, server)
     yield from users.compare_users(spec, server, inventory.password_hashes)
@@ -36,6 +39,7 @@ def compare_deployments(
     yield from dependents.check_dns_name(spec, facts, inventory)
     yield from dependents.check_network_policy(spec, inventory, server)
     yield from overwritten.compare_objects(spec, facts)
+    yield from monitoring.check_monitoring(spec, facts, inventory)
     if is_gitops:  # `apply` itself never changes a namespace that it did not create
         yield from overwritten.compare_namespace(spec, facts, inventory)
     elif isinstance(inventory.routed_services, Unavailable):
@@ -49,7 +53,7 @@ def summarize(spec: Spec, outcomes: Iterable[Outcome]) -> Comparison:
     for outcome in outcomes:
         if isinstance(outcome, Unchecked):
             subjects.setdefault(outcome.reason, []).append(outcome.subject)
-        elif outcome.id in spec.takeover.accept:
+        elif outcome.can_accept and outcome.id in spec.takeover.accept:
             differences.append(replace(outcome, is_accepted=True, config={}))
         else:
             differences.append(outcome)

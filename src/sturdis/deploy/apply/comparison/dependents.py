@@ -12,12 +12,12 @@ from sturdis.deploy.apply.comparison import pod_spec, selectors
 from sturdis.deploy.apply.comparison.difference import Difference, Outcome, Unchecked
 from sturdis.deploy.apply.comparison.inventory import Inventory, format_name, get_labels
 from sturdis.deploy.apply.comparison.server_config import ServerConfig
-from sturdis.deploy.apply.config_suggestions import format_value
 from sturdis.deploy.apply.facts import ApplyFacts
 from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import Manifest, get_pod_template, matches_selector, selects_pod
 from sturdis.model.render import metadata, objects
 from sturdis.model.spec import Spec
+from sturdis.model.spec.inline_yaml import format_value
 from sturdis.model.spec.rules import RESERVED_POD_LABELS
 from sturdis.text.units import format_list
 
@@ -48,12 +48,35 @@ def compare_dependents(spec: Spec, facts: ApplyFacts, inventory: Inventory) -> I
         if manifest["kind"] == "Service" and selects_pod(manifest, old_pod):
             yield from _check_other_endpoints(spec, manifest)
     if lost := _find_lost_labels(get_labels(template), get_labels(new_pod)):
-        yield Difference(
-            "pod/labels",
-            f"the pod loses {format_value(lost)}, which objects in other namespaces may select",
-            is_blocking=False,
-            config={"pod.labels": lost},
-        )
+        yield from _check_lost_labels(inventory, old_labels, lost)
+
+
+def _check_lost_labels(
+    inventory: Inventory, old: Mapping[str, str], lost: dict[str, str]
+) -> Iterator[Outcome]:
+    """Check the policies outside the namespace, and the selectors that are written as text."""
+    outside = inventory.outside_objects
+    if isinstance(outside, Unavailable):
+        yield Unchecked("the policies and monitors outside the namespace", outside.reason)
+        outside = ()
+    new = get_labels(inventory.new_pod)
+    users = [
+        item for item in (*inventory.objects, *outside) if selectors.mentions_label(item, lost)
+    ]
+    users += [
+        item
+        for item in outside
+        if item["kind"] not in MONITORING_KINDS
+        for selector in selectors.find_pod_selectors(item)
+        if matches_selector(selector, old) and not matches_selector(selector, new)
+    ]
+    names = format_list(sorted(set(map(format_name, users))), 3) if users else "other tools"
+    yield Difference(
+        "pod/labels",
+        f"the pod loses {format_value(lost)}, which {names} may select",
+        is_blocking=bool(users),
+        config={"pod.labels": lost},
+    )
 
 
 def _find_lost_labels(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
@@ -159,20 +182,26 @@ def _check_other_endpoints(spec: Spec, service: Manifest) -> Iterator[Difference
         )
 
 
-def check_dns_name(spec: Spec, facts: ApplyFacts, inventory: Inventory) -> Iterator[Difference]:
-    """Yield a difference if a pod's spec contains the old pod's DNS name."""
+def check_dns_name(spec: Spec, facts: ApplyFacts, inventory: Inventory) -> Iterator[Outcome]:
+    """Yield a difference if a pod's spec or a ConfigMap contains the old pod's DNS name."""
     live = facts.stateful_set(spec)
     service = takeover.find_obsolete_dns_service(spec, facts, live) if live else ""
     if not service:
         return
     host = f"{metadata.pod_name(spec)}.{service}"
     clients = []
-    for pod in inventory.visible_pods:
-        namespace = pod["metadata"]["namespace"]
+    config_maps = inventory.config_maps
+    if isinstance(config_maps, Unavailable):
+        yield Unchecked(f"whether a ConfigMap contains {host}", config_maps.reason)
+        config_maps = ()
+    for item in (*inventory.visible_pods, *config_maps):
+        namespace = item["metadata"]["namespace"]
         name = host if namespace == spec.namespace else f"{host}.{spec.namespace}"
         pattern = rf"(?<![\w-]){re.escape(name)}(?![\w-])"
-        if not takeover.is_server_pod(spec, pod) and re.search(pattern, json.dumps(pod["spec"])):
-            clients.append(f"{namespace}/{pod['metadata']['name']}")
+        content = json.dumps(item.get("spec") or item.get("data"))
+        if not takeover.is_server_pod(spec, item) and re.search(pattern, content):
+            kind = "ConfigMap " if item["kind"] == "ConfigMap" else ""
+            clients.append(f"{kind}{namespace}/{item['metadata']['name']}")
     if clients:
         yield Difference(
             "pod/dnsName",

@@ -19,6 +19,8 @@ class Difference:
     advice: str = ""
     """What to do if config values cannot avoid it."""
     is_accepted: bool = False
+    can_accept: bool = True
+    """False if it puts the data at risk, so that `takeover.accept` does not apply."""
 
     def __str__(self) -> str:
         return f"{self.id}{' (accepted)' if self.is_accepted else ''}: {self.description}"

@@ -39,8 +39,19 @@ class Inventory:
     """The names of the Services that have the old pod as an endpoint."""
     password_hashes: Mapping[str, str] = field(default_factory=dict, repr=False)
     """The SHA-256 hash of each value in the password Secret."""
-    conf_files: Sequence[str] = field(default=(), repr=False)
+    conf_files: Sequence[str | Unavailable] = field(default=(), repr=False)
     """The contents of the .conf files in the ConfigMaps that the old server mounts."""
+    applications: Listing = ()
+    """The Argo CD Applications."""
+    tracked: Sequence[Manifest] = field(default=(), repr=False)
+    """The metadata of what the pods refer to, and of the replaced Application's objects."""
+    unreadable: Mapping[str, str] = field(default_factory=dict)
+    """The objects that are missing from `tracked`, each with the reason."""
+    prometheuses: Listing = ()
+    outside_objects: Listing = field(default=(), repr=False)
+    """The monitors and network policies outside the namespace."""
+    config_maps: Listing = field(default=(), repr=False)
+    """The ConfigMaps of all namespaces. Only read if the pod's DNS name changes."""
 
     @property
     def new_pod(self) -> Manifest:
@@ -56,6 +67,11 @@ class Inventory:
     def get_objects(self, *kinds: str) -> list[Manifest]:
         """Return the namespace's objects of the given kinds."""
         return [manifest for manifest in self.objects if manifest["kind"] in kinds]
+
+    def list_everywhere(self, *kinds: str) -> list[Manifest]:
+        """Like `get_objects`, but include `outside_objects`."""
+        outside = () if isinstance(self.outside_objects, Unavailable) else self.outside_objects
+        return [manifest for manifest in (*self.objects, *outside) if manifest["kind"] in kinds]
 
 
 def format_name(manifest: Manifest) -> str:

@@ -2,18 +2,18 @@
 
 from collections.abc import Iterator
 
-from sturdis.access.kubernetes import owners
+from sturdis.access.kubernetes import owners, pruning
 from sturdis.deploy.apply import takeover
 from sturdis.deploy.apply.comparison import dependents
 from sturdis.deploy.apply.comparison.difference import Difference, Outcome, Unchecked
 from sturdis.deploy.apply.comparison.inventory import Inventory, format_name, get_labels
-from sturdis.deploy.apply.config_suggestions import format_value
 from sturdis.deploy.apply.facts import ApplyFacts
 from sturdis.model import manifests
 from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import Manifest, get_ref
 from sturdis.model.render import metadata, network, objects, workload
 from sturdis.model.spec import Spec
+from sturdis.model.spec.inline_yaml import format_value
 from sturdis.text.units import format_list
 
 SERVICE_DEFAULTS = {"internalTrafficPolicy": "Cluster", "ipFamilyPolicy": "SingleStack"}
@@ -32,6 +32,13 @@ MONITORING_KEYS = {
     "PrometheusRule": "monitoring.rules",
 }
 
+STATEFUL_SET_DEFAULTS = {
+    "minReadySeconds": 0,
+    "updateStrategy": {"type": "RollingUpdate"},
+    "persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Retain", "whenScaled": "Retain"},
+}
+"""The other fields are requirements of a takeover, or have no effect on a single pod."""
+
 WORKLOAD_KINDS = ("Pod", "Deployment", "StatefulSet", "DaemonSet", "CronJob")
 
 POD_SECURITY_STRICTNESS = {"unset": 0, "privileged": 0, "baseline": 1, "restricted": 2}
@@ -46,9 +53,12 @@ def compare_objects(spec: Spec, facts: ApplyFacts) -> Iterator[Difference]:
     for rendered in objects.deployment(spec).values():
         ref = get_ref(rendered)
         live = facts.live.get(ref)
-        if live is None or _is_rendered(live) or ref.kind == manifests.STATEFUL_SET:
+        if live is None or _is_rendered(live):
             continue
-        if ref.kind == manifests.SERVICE:
+        yield from _compare_metadata(live, rendered)
+        if ref.kind == manifests.STATEFUL_SET:
+            yield from _compare_stateful_set(live, rendered)
+        elif ref.kind == manifests.SERVICE:
             yield from _compare_service(live, rendered, takeover.get_old_template(spec, facts))
         elif ref.kind == manifests.CONFIG_MAP and ref.name == workload.config_map_name(spec):
             yield Difference(
@@ -64,8 +74,7 @@ def compare_objects(spec: Spec, facts: ApplyFacts) -> Iterator[Difference]:
                 config={"access.networkPolicy": False, "access.clientNamespaces": []},
             )
         elif key := MONITORING_KEYS.get(ref.kind.kind):
-            text = f"is overwritten, unless you set {key}: false"
-            yield Difference(str(ref), text, is_blocking=False)
+            yield from _compare_monitoring(live, rendered, key)
         else:
             yield Difference(str(ref), "would be overwritten", advice="rename that object first")
 
@@ -91,16 +100,57 @@ def _compare_service(live: Manifest, rendered: Manifest, old_pod: Manifest) -> I
                 advice="add port 6379 to the Service if it is missing, with the same targetPort. "
                 f"Switch the clients to it, and then remove port {port['port']}",
             )
-    annotations = (live["metadata"].get("annotations") or {}).keys()
-    rendered_annotations = rendered["metadata"].get("annotations") or {}
-    if lost := annotations - {manifests.LAST_APPLIED, owners.TRACKING_ID, *rendered_annotations}:
-        text = f"the new Service does not define {format_list(sorted(lost), 5)}"
-        yield Difference(f"{name}/annotations", text, is_blocking=False)
+
+
+def _compare_metadata(live: Manifest, rendered: Manifest) -> Iterator[Difference]:
+    ignored = {manifests.LAST_APPLIED, owners.TRACKING_ID, pruning.PROTECTIONS["Argo CD"][0]}
+    for field in ("labels", "annotations"):
+        keys = {*(live["metadata"].get(field) or ())} - {*(rendered["metadata"].get(field) or ())}
+        if lost := sorted(key for key in keys - ignored if not owners.is_tracking_label(key)):
+            text = f"the new {live['kind']} does not define {format_list(lost, 5)}"
+            yield Difference(f"{format_name(live)}/{field}", text, is_blocking=False)
+
+
+def _compare_stateful_set(live: Manifest, rendered: Manifest) -> Iterator[Difference]:
+    planned = STATEFUL_SET_DEFAULTS | rendered["spec"]
+    for field in STATEFUL_SET_DEFAULTS:
+        old = live["spec"].get(field)
+        if old and any(manifests.find_drift(planned[field], old)):
+            text = f"changes from {format_value(old)} to {format_value(planned[field])}"
+            yield Difference(f"{format_name(live)}/{field}", text, is_blocking=False)
+
+
+def _compare_monitoring(live: Manifest, rendered: Manifest, key: str) -> Iterator[Difference]:
+    """Compare a ServiceMonitor or PrometheusRule. `monitoring` checks that it is still used."""
+    name = format_name(live)
+    old, new = (_flatten_monitoring_spec(manifest["spec"]) for manifest in (live, rendered))
+    text = f"is overwritten, unless you set {key}: false"
+    if changed := [field for field, value in old.items() if value != new.get(field)]:
+        text += f". This changes {format_list(changed, 8)}"
+    yield Difference(name, text, is_blocking=False)
+    if live["kind"] == "PrometheusRule" and (lost := sorted(old.keys() - new.keys())):
+        yield Difference(
+            f"{name}/rules",
+            f"the new object does not have {format_list(lost, 8)}",
+            advice="copy the rules that you want to keep to a PrometheusRule with another name, "
+            "and then accept this difference",
+        )
+
+
+def _flatten_monitoring_spec(spec: Manifest) -> Manifest:
+    """Return a PrometheusRule's rules by name, or the fields of a ServiceMonitor."""
+    if "groups" in spec:
+        rules = (rule for group in spec["groups"] for rule in group.get("rules") or ())
+        return {rule.get("alert") or rule.get("record"): rule for rule in rules}
+    fields = {name: value for name, value in spec.items() if name != "endpoints"}
+    for position, endpoint in enumerate(spec.get("endpoints") or ()):
+        fields |= {f"endpoints[{position}].{name}": value for name, value in endpoint.items()}
+    return fields
 
 
 def compare_namespace(spec: Spec, facts: ApplyFacts, inventory: Inventory) -> Iterator[Outcome]:
     """Yield what changes when a GitOps tool applies the rendered Namespace."""
-    if spec.namespace == objects.SHARED_NAMESPACE or facts.namespace is None:
+    if not objects.has_namespace(spec) or facts.namespace is None:
         return
     if isinstance(facts.namespace, Unavailable):
         yield Unchecked("the namespace's Pod Security level", facts.namespace.reason)
@@ -109,7 +159,8 @@ def compare_namespace(spec: Spec, facts: ApplyFacts, inventory: Inventory) -> It
     current = labels.get(network.POD_SECURITY_LABEL, "unset")
     if current != spec.access.pod_security:
         yield from _compare_pod_security(spec, inventory, current)
-    ignored_labels = {network.NAMESPACE_LABEL, network.POD_SECURITY_LABEL, owners.INSTANCE_LABEL}
+    ignored_labels = {network.NAMESPACE_LABEL, network.POD_SECURITY_LABEL}
+    ignored_labels.update(filter(owners.is_tracking_label, labels))
     lost = labels.keys() - ignored_labels - get_labels(network.build_namespace(spec)).keys()
     if lost and owners.detect_gitops_tool(facts.namespace, facts.applications):
         yield Difference(

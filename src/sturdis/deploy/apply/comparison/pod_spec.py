@@ -9,9 +9,9 @@ from typing import Any
 from sturdis.deploy.apply import takeover
 from sturdis.deploy.apply.comparison import capacity
 from sturdis.deploy.apply.comparison.difference import Difference
-from sturdis.deploy.apply.config_suggestions import format_value
 from sturdis.model.manifests import SECRET_HINT_PATTERN, Manifest
 from sturdis.model.spec import Spec
+from sturdis.model.spec.inline_yaml import format_value
 from sturdis.model.spec.server_settings import matches_any
 
 API_SERVER_DEFAULTS = {
@@ -113,8 +113,7 @@ def _compare_server_container(
     if old["image"] != new["image"]:
         yield Difference(
             "pod/image",
-            f"changes from {old['image']} to {new['image']}. Sturdis does not check that the "
-            "nodes can pull it",
+            f"changes from {old['image']} to {new['image']}",
             is_blocking=False,
         )
     if ports := [str(port["hostPort"]) for port in old.get("ports") or () if port.get("hostPort")]:

@@ -1,5 +1,7 @@
 """Find the label selectors in Kubernetes objects."""
 
+import json
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -27,6 +29,17 @@ def find_pod_selectors(manifest: Manifest) -> list[Mapping[str, Any]]:
     if manifest["kind"] == "ServiceMonitor":  # it selects Services
         return []
     return list(_iter_selectors(spec))
+
+
+def mentions_label(manifest: Manifest, labels: Mapping[str, str]) -> bool:
+    """Return whether a text selector, such as Calico's `app == 'redis'`, uses one of the labels."""
+    texts = re.findall(r'"selector": "((?:[^"\\]|\\.)*)"', json.dumps(manifest.get("spec")))
+    word_sets = [set(re.findall(r"[-./\w]+", text)) for text in texts]
+    return any(
+        key in words and (value in words or "has" in words)
+        for words in word_sets
+        for key, value in labels.items()
+    )
 
 
 def _iter_selectors(value: Any) -> Iterator[Mapping[str, Any]]:

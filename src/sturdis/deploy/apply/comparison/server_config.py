@@ -11,7 +11,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from sturdis.model import replies
+from sturdis.deploy.apply.comparison import module_data
+from sturdis.model import modules, replies
 from sturdis.model.facts import Unavailable
 from sturdis.model.spec.server_settings import SECRET_SETTINGS, matches_any
 
@@ -54,8 +55,6 @@ ask users ACL LIST
 
 HIDDEN_VALUE = "(not shown)"
 
-BUILT_IN_MODULES = ("vectorset", "lua")
-
 
 @dataclass(frozen=True)
 class ServerConfig:
@@ -71,6 +70,7 @@ class ServerConfig:
     """The commands that are disabled or renamed."""
     command_calls: Mapping[str, int] = field(default_factory=dict)
     modules: Sequence[str] = ()
+    """The modules that the append-only file may need."""
     rejected_setting: str = ""
     """The binary's error message if it does not start with `engine.settings`."""
 
@@ -91,7 +91,6 @@ def parse(text: str) -> ServerConfig:
     output = {label: "\n".join(lines).strip() for label, lines in sections.items()}
     info = output.get("info", "")
     reference = _parse_settings(output.get("reference", ""))
-    modules = re.findall(r"(?m)^module:name=([^,]+)", info)
     calls = re.findall(r"(?m)^cmdstat_(\S+):calls=(\d+)", info)
     return ServerConfig(
         settings=_parse_settings(output.get("settings", "")),
@@ -102,9 +101,17 @@ def parse(text: str) -> ServerConfig:
             reference if isinstance(reference, Unavailable) else _find_renamed_commands(output)
         ),
         command_calls={name: int(count) for name, count in calls},
-        modules=sorted(name for name in modules if name not in BUILT_IN_MODULES),
+        modules=_find_needed_modules(info, output.get("module-data", "")),
         rejected_setting=_parse_rejection(output.get("rejected", "")),
     )
+
+
+def _find_needed_modules(info: str, search_result: str) -> list[str]:
+    pairs = re.findall(r"(?m)^module:name=([^,]+),ver=(\d+)", info)
+    versions = {name: int(version) for name, version in pairs}
+    if search_result == module_data.NOT_FOUND:
+        return modules.find_required_modules(versions, has_search_data=False)
+    return sorted(versions.keys() - modules.BUILT_IN_MODULES)
 
 
 def _parse_rejection(message: str) -> str:

@@ -70,7 +70,10 @@ def check_extra_settings(spec: Spec, facts: ApplyFacts, server: ServerConfig) ->
 
 
 def compare_settings(
-    spec: Spec, facts: ApplyFacts, server: ServerConfig, conf_files: Sequence[str] = ()
+    spec: Spec,
+    facts: ApplyFacts,
+    server: ServerConfig,
+    conf_files: Sequence[str | Unavailable] = (),
 ) -> Iterator[Outcome]:
     """Yield every setting that would change."""
     current = server.settings
@@ -78,7 +81,14 @@ def compare_settings(
         yield Unchecked(
             "the server's settings outside its arguments and ConfigMaps", current.reason
         )
-        current = _read_declared_settings(spec, facts, conf_files)
+        if unread := [item.reason for item in conf_files if isinstance(item, Unavailable)]:
+            yield Difference(
+                "settings",
+                f"are unknown, because the server's ConfigMap cannot be read either: {unread[0]}",
+                advice="run this command as a user who can read that ConfigMap",
+            )
+        texts = [item for item in conf_files if isinstance(item, str)]
+        current = _read_declared_settings(spec, facts, texts)
         yield from _check_unknown_password(spec, facts, current)
     reference = server.reference
     if isinstance(reference, Unavailable):
@@ -174,7 +184,8 @@ def compare_commands(spec: Spec, server: ServerConfig) -> Iterator[Outcome]:
             "modules",
             f"the new server does not load {', '.join(server.modules)}. It cannot start if the "
             "append-only file contains their data or commands",
-            advice="BullMQ needs no modules. To leave this server and its files unchanged, move "
+            advice="BullMQ needs no modules. If you have deleted their data, run BGREWRITEAOF. "
+            "To leave this server and its files unchanged, move "
             "the jobs to a new deployment instead (see docs/migrate.md)",
         )
     if isinstance(server.renamed_commands, Unavailable):

@@ -403,6 +403,13 @@ def _check_service(spec: Spec, facts: ServerFacts) -> CheckResult:
         problem = problem or f" has no endpoint for the server, because {name} is not ready"
     if problem:
         return fail_result(f"service {spec.name}{problem}", _suggest_routing_fix(spec, cluster))
+    if not is_proxied and (stranded := _find_stranded_services(cluster)):
+        show = cluster.commands.kubectl("get", "service", *stranded, "-o", "wide")
+        return warn_result(
+            f"these Services for port {REDIS_PORT} select no pod: {', '.join(stranded)}",
+            make_step("if clients use them, add the labels that they select to pod.labels", show),
+            problem="another Redis Service has no endpoint",
+        )
     if service["spec"].get("clusterIP") == "None":
         return _warn_about_headless_service(spec, cluster)
     if is_proxied:
@@ -415,6 +422,24 @@ def _check_service(spec: Spec, facts: ServerFacts) -> CheckResult:
             f"{summary} instead of the master, so clients must support Sentinel", apply
         )
     return pass_result(summary)
+
+
+def _find_stranded_services(cluster: ClusterFacts) -> list[str]:
+    """Return the user's own Redis Services that have lost their pod, as after a takeover."""
+    if isinstance(cluster.services, Unavailable) or isinstance(cluster.pods, Unavailable):
+        return []
+    return [
+        service["metadata"]["name"]
+        for service in cluster.services
+        if service["spec"].get("selector")
+        if (service["metadata"].get("labels") or {}).get(metadata.MANAGED_BY_LABEL)
+        != metadata.FIELD_MANAGER
+        if any(
+            REDIS_PORT in (port["port"], port.get("targetPort"))
+            for port in service["spec"].get("ports", ())
+        )
+        if not any(selects_pod(service, pod) for pod in cluster.pods)
+    ]
 
 
 def _warn_about_headless_service(spec: Spec, cluster: ClusterFacts) -> CheckResult:

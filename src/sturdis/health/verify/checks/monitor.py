@@ -15,8 +15,16 @@ from sturdis.health.verify.checks.check import (
     unknown_result,
     warn_result,
 )
+from sturdis.model import prometheus_selection
 from sturdis.model.facts import ClusterFacts, NotVisible, ServerFacts, Unavailable
-from sturdis.model.manifests import SERVICE_MONITOR, Manifest, Ref, matches_selector, selects_pod
+from sturdis.model.manifests import (
+    PROMETHEUS_RULE,
+    SERVICE_MONITOR,
+    Manifest,
+    Ref,
+    matches_selector,
+    selects_pod,
+)
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Spec
 from sturdis.model.steps import make_step
@@ -79,12 +87,12 @@ def _check_prometheus(
     """
     own_namespace = prometheus["metadata"]["namespace"]
     spec = prometheus.get("spec") or {}
-    name = f"{prometheus['kind']} {own_namespace}/{prometheus['metadata']['name']}"
-    selector = spec.get("serviceMonitorSelector")
+    name = prometheus_selection.format_instance(prometheus)
+    selector = prometheus_selection.get_selector(prometheus, SERVICE_MONITOR.kind)
     if selector is None:
         summary = f"{name} has no serviceMonitorSelector, so it selects no ServiceMonitor"
         return fail_result(summary, f"set serviceMonitorSelector in {name}")
-    if not matches_selector(selector, monitor["metadata"].get("labels") or {}):
+    if not prometheus_selection.selects_labels(prometheus, monitor):
         summary = f"{name} only selects ServiceMonitors labeled {describe_selector(selector)}"
         apply = cluster.commands.sturdis("apply")
         advice = make_step(
@@ -112,8 +120,8 @@ def _check_prometheus(
             make_step("check the namespace's labels", show),
         )
     visible_labels = {} if isinstance(labels, Unavailable) else labels
-    if namespace_selector and not matches_selector(
-        namespace_selector, {**visible_labels, NAME_LABEL: namespace}
+    if namespace_selector and not prometheus_selection.selects_namespace(
+        prometheus, SERVICE_MONITOR.kind, namespace, visible_labels
     ):
         return fail_result(
             f"{name} only looks in namespaces labeled {describe_selector(namespace_selector)}",
@@ -158,8 +166,7 @@ def _check_scrape_path(
     services = require_fact(cluster.services, show)
     apply = suggest_redeploy(cluster)
     namespace_selector = monitor["spec"].get("namespaceSelector", {})
-    namespaces = namespace_selector.get("matchNames") or [spec.namespace]
-    if not namespace_selector.get("any") and spec.namespace not in namespaces:
+    if not prometheus_selection.watches_namespace(monitor, spec.namespace):
         summary = f"{ref} only looks in namespace {', '.join(namespace_selector['matchNames'])}"
         return fail_result(summary, apply)
     selector = monitor["spec"].get("selector", {})
@@ -176,8 +183,44 @@ def _check_scrape_path(
         return ports
     selection = check_monitor_selected(monitor, spec.namespace, cluster)
     if selection.verdict is Verdict.PASS:
-        return ports.revise(evidence=(selection.explanation.summary,))
+        unloaded = _check_rules_selected(spec, monitor, cluster)
+        return unloaded or ports.revise(evidence=(selection.explanation.summary,))
     return selection
+
+
+def _check_rules_selected(
+    spec: Spec, monitor: Manifest, cluster: ClusterFacts
+) -> CheckResult | None:
+    """Return a warning if the instances that scrape Redis load other rules, but not ours."""
+    rules = cluster.live.get(Ref(PROMETHEUS_RULE, spec.name, spec.namespace))
+    labels = cluster.namespace_labels
+    if (
+        not isinstance(rules, dict)
+        or isinstance(labels, Unavailable)
+        or isinstance(cluster.prometheuses, Unavailable)
+    ):
+        return None
+
+    def selects(prometheus: Manifest, manifest: Manifest) -> bool:
+        return prometheus_selection.selects_labels(
+            prometheus, manifest
+        ) and prometheus_selection.selects_namespace(
+            prometheus, manifest["kind"], spec.namespace, labels
+        )
+
+    if any(selects(prometheus, rules) for prometheus in cluster.prometheuses):
+        return None
+    for prometheus in cluster.prometheuses:
+        selector = prometheus_selection.get_selector(prometheus, PROMETHEUS_RULE.kind)
+        if selector is not None and selects(prometheus, monitor):
+            return warn_result(
+                f"{prometheus_selection.format_instance(prometheus)} scrapes Redis, but does not "
+                f"select its alerts. It requires these labels: {describe_selector(selector)}",
+                "add the labels to `monitoring.labels` in sturdis.yaml, and check that its "
+                f"ruleNamespaceSelector includes the namespace {spec.namespace}",
+                problem="Prometheus does not load the alerts",
+            )
+    return None
 
 
 def _check_monitored_ports(

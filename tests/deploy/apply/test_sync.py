@@ -1,0 +1,294 @@
+"""A takeover predicts what the deployment tools and Prometheus will do."""
+
+import json
+import random
+import re
+
+import pytest
+
+from sturdis.deploy.apply import config_suggestions, preflight
+from sturdis.deploy.apply.comparison import secrets
+from sturdis.deploy.apply.comparison.server_config import build_unavailable
+from sturdis.deploy.gitops import handwritten
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Unavailable
+from sturdis.model.manifests import (
+    LAST_APPLIED,
+    PROMETHEUS_RULE,
+    SERVICE_MONITOR,
+    Ref,
+    matches_selector,
+)
+from sturdis.model.render import objects
+from tests.deploy.apply.test_comparison import OldDeployment, make_object, read_spec
+
+pytestmark = pytest.mark.pure
+
+SYNC_OPTIONS = "argocd.argoproj.io/sync-options"
+REPOSITORY = "https://git.example/team.git"
+SECURED = "access: {passwordSecret: login}"
+
+
+def track(manifest, application):
+    manifest["metadata"]["annotations"] = {"argocd.argoproj.io/tracking-id": f"{application}:x"}
+    return manifest
+
+
+def make_application(name="redis"):
+    application = objects.build_argocd_application(
+        read_spec(), objects.GitSource(REPOSITORY), "k8s"
+    )
+    return application | {"metadata": {"name": name, "namespace": "argocd"}}
+
+
+def deploy_with(application):
+    old = OldDeployment()
+    track({"metadata": old.metadata}, application["metadata"]["name"])
+    old.inventory |= {"applications": [application], "tracked": []}
+    return old
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_the_printed_command_protects_exactly_the_objects_that_could_be_pruned(seed):
+    rng = random.Random(seed)  # noqa: S311
+    old = deploy_with(make_application())
+    secret = make_object("Secret", "login")
+    sealed = make_object("SealedSecret", "login")
+    sealed["metadata"]["uid"] = "1"
+    secret["metadata"]["ownerReferences"] = [{"kind": "SealedSecret", "uid": "1"}]
+    candidates = {
+        "persistentvolumeclaim/data-redis-0": old.facts["claim"],
+        "persistentvolumeclaim/uploads": make_object("PersistentVolumeClaim", "uploads"),
+        "secret/login": secret,
+        "sealedsecret/login": sealed,
+    }
+    old.inventory["tracked"] = list(candidates.values())
+    at_risk = rng.sample(sorted(candidates), rng.randint(1, len(candidates)))
+    for name, manifest in candidates.items():
+        track(manifest, "redis" if name in at_risk else "unrelated")
+
+    error = old.refuse(read_spec(SECURED, "takeover: {accept: [prune/required]}"))
+
+    ((names, value),) = re.findall(rf"annotate --overwrite (.*) {SYNC_OPTIONS}=(\S+)", error.do)
+    assert sorted(names.split()) == sorted(at_risk)
+    for name in at_risk:
+        assert old.list_blocking(SECURED) == {"prune/required"}
+        candidates[name]["metadata"]["annotations"][SYNC_OPTIONS] = value
+    assert old.list_blocking(SECURED) == set()
+
+
+def test_another_workload_of_the_replaced_application_is_only_pruned_if_accepted():
+    old = deploy_with(make_application())
+    old.inventory["tracked"] = [track(make_object("Deployment", "web"), "redis")]
+    assert old.list_blocking() == {"prune/others"}
+    assert old.list_blocking("takeover: {accept: [prune/others]}") == set()
+
+
+def test_an_annotation_that_argo_cd_would_revert_is_no_protection():
+    old = deploy_with(make_application())
+    in_git = {"metadata": {"annotations": {SYNC_OPTIONS: "Validate=false"}}}
+    annotations = track(old.facts["claim"], "redis")["metadata"]["annotations"]
+    annotations |= {SYNC_OPTIONS: "Prune=false", LAST_APPLIED: json.dumps(in_git)}
+    assert "to the manifests of persistentvolumeclaim/" in old.refuse(read_spec()).do
+
+
+@pytest.mark.parametrize(
+    ("marks", "key", "value", "writer"),
+    [
+        (
+            {"labels": {"kustomize.toolkit.fluxcd.io/name": "apps"}},
+            "kustomize.toolkit.fluxcd.io/prune",
+            "disabled",
+            "kustomize-controller",
+        ),
+        (
+            {"annotations": {"meta.helm.sh/release-name": "cache"}},
+            "helm.sh/resource-policy",
+            "keep",
+            "helm",
+        ),
+    ],
+)
+def test_flux_and_helm_need_the_protection_in_their_own_manifests(marks, key, value, writer):
+    old = OldDeployment()
+    old.metadata = marks
+    claim = old.facts["claim"]["metadata"]
+    claim |= marks
+    assert f"{key}: {value}" in old.refuse(read_spec()).do
+
+    claim["annotations"] = claim.get("annotations", {}) | {key: value}
+    fields = {"f:metadata": {"f:annotations": {f"f:{key}": {}}}}
+    claim["managedFields"] = [{"manager": "kubectl-annotate", "fieldsV1": fields}]
+    assert old.list_blocking() == {"prune/required"}
+
+    claim["managedFields"].append({"manager": writer, "fieldsV1": fields})
+    assert old.list_blocking() == set()
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"), [("OutOfSync", set()), ("Unknown", {"application/shop"})]
+)
+def test_another_application_has_to_release_the_objects(status, expected):
+    shop = make_application("shop")
+    old = deploy_with(shop)
+    assert old.list_blocking() == {"application/shop", "prune/required"}
+
+    old.metadata["annotations"][SYNC_OPTIONS] = "Prune=false"
+    assert old.list_blocking() == {"application/shop"}
+
+    entry = {"name": "redis", "namespace": "redis", "requiresPruning": True, "status": status}
+    shop["status"] = {"resources": [entry | {"kind": kind} for kind in ("Service", "StatefulSet")]}
+    assert old.list_blocking() == expected
+
+
+def test_a_namespace_of_another_application_is_not_rendered():
+    old = deploy_with(make_application())
+    track(old.facts["namespace"], "namespaces")
+    lines = old.suggest(read_spec()).lines
+    assert old.list_blocking(*lines) == set()
+    assert "namespace.yaml" not in objects.deployment(read_spec(*lines))
+
+
+def test_an_unrelated_application_with_the_same_name_is_not_overwritten():
+    old = OldDeployment()
+    staging = {"kind": "StatefulSet", "namespace": "staging", "name": "redis"}
+    old.inventory["applications"] = [make_application() | {"status": {"resources": [staging]}}]
+    assert old.list_blocking() == {"application/redis"}
+
+
+@pytest.mark.parametrize("route", ["prepare", "render"])
+@pytest.mark.parametrize("seed", range(15))
+def test_the_suggested_lines_keep_the_settings_of_the_application(seed, route):
+    rng = random.Random(seed)  # noqa: S311
+    application = make_application()
+    application["metadata"]["namespace"] = rng.choice(["argocd", "gitops"])
+    settings = application["spec"]
+    settings["project"] = rng.choice(["default", "infra"])
+    settings["source"]["targetRevision"] = rng.choice(["HEAD", "master", "1.20", "release/2"])
+    cluster = rng.choice([{"name": "in-cluster"}, {"server": "https://workloads.example"}])
+    settings["destination"] = cluster | {"namespace": "redis"}
+    policies = [{}, {"automated": {}}, {"automated": {"prune": True}, "retry": {"limit": 2}}]
+    settings["syncPolicy"] = rng.choice(policies) | {"syncOptions": ["ServerSideApply=true"]}
+
+    if route == "prepare":
+        lines = deploy_with(application).suggest(read_spec()).lines
+    else:
+        (problem,) = handwritten.check_application(
+            read_spec(), [json.dumps(application)], REPOSITORY
+        )
+        lines = [problem.splitlines()[-1].strip()]
+
+    new = objects.build_argocd_application(read_spec(*lines), objects.GitSource(REPOSITORY), "k8s")
+    assert new["spec"] == settings
+    assert new["metadata"]["namespace"] == application["metadata"]["namespace"]
+
+
+def test_render_finds_a_handwritten_stateful_set_in_another_directory():
+    files = {"k8s/redis.yaml": json.dumps(make_object("StatefulSet", "redis"))}
+    (problem,) = handwritten.find_problems(read_spec(), [], Commands(), files)
+    assert problem.startswith("k8s/redis.yaml contains")
+    assert "sturdis verify --context" in problem.splitlines()[-1]
+    assert not [*handwritten.find_problems(read_spec("namespace: other"), [], Commands(), files)]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_prometheus_selects_the_new_objects_once_the_lines_are_pasted(seed):
+    rng = random.Random(seed)  # noqa: S311
+    key = rng.choice(["release", "tier", "app"])  # the pod has the last two, with other values
+    selector = rng.choice(
+        [
+            {"matchLabels": {key: "stack"}},
+            {"matchExpressions": [{"key": key, "operator": "In", "values": ["other", "stack"]}]},
+            {"matchExpressions": [{"key": key, "operator": "Exists"}]},
+        ]
+    )
+    old = OldDeployment()
+    monitor = make_object(
+        "ServiceMonitor", rng.choice(["redis", "metrics"]), endpoints=[{"port": "metrics"}]
+    )
+    monitor["metadata"]["labels"] = {key: "stack"}
+    old.objects.append(monitor)
+    old.live[Ref(SERVICE_MONITOR, monitor["metadata"]["name"], "redis")] = monitor
+    old.add(
+        "Service", "metrics", selector={"app": "redis"}, ports=[{"name": "metrics", "port": 9121}]
+    )
+    prometheus = make_object(
+        "Prometheus", "main", serviceMonitorSelector=selector, ruleSelector=selector
+    )
+    old.inventory["prometheuses"] = rng.choice([[prometheus], [], Unavailable("forbidden")])
+
+    lines = old.suggest(read_spec()).lines
+
+    assert old.list_blocking(*lines) == set()
+    rendered = objects.deployment(read_spec(*lines))
+    for name in ("servicemonitor.yaml", "prometheusrule.yaml"):
+        assert matches_selector(selector, rendered[name]["metadata"]["labels"])
+
+
+def test_an_alert_that_would_be_overwritten_is_named():
+    old = OldDeployment()
+    rules = make_object("PrometheusRule", "redis", groups=[{"rules": [{"alert": "OurOwnAlert"}]}])
+    old.live[Ref(PROMETHEUS_RULE, "redis", "redis")] = rules
+    assert "does not have OurOwnAlert" in old.refuse(read_spec()).why
+
+
+@pytest.mark.parametrize("size", ["256Mi", "1G", "1Gi", "1500Mi", "8Gi", "40Gi"])
+@pytest.mark.parametrize("limit", ["128Mi", "4Gi"])
+def test_the_suggested_lines_fit_the_existing_volume(size, limit):
+    old = OldDeployment()
+    old.container["resources"]["limits"] = {"memory": limit}
+    old.facts["claim"]["spec"]["resources"]["requests"]["storage"] = size
+
+    spec = read_spec(*old.suggest(read_spec()).lines)
+
+    assert [error.what for error in preflight.check_new_pod(spec, old.build_facts(spec))] == []
+
+
+def test_a_problem_that_the_suggested_lines_cause_is_solved_in_the_same_lines():
+    old = OldDeployment()
+    old.add_taint()  # hides that the node is too small
+    old.node["status"]["allocatable"]["memory"] = "600Mi"
+    unchecked = config_suggestions.find_suggestion(old.assess(read_spec()), None)
+    assert old.list_blocking(*unchecked.lines) == {"nodes/memory"}
+    assert old.list_blocking(*old.suggest(read_spec()).lines) == set()
+
+
+def test_an_injected_sidecar_counts_toward_the_quota():
+    old = OldDeployment()
+    old.add_quota("1056Mi")
+    old.injected = [{"name": "mesh", "resources": {"requests": {"memory": "128Mi"}}}]
+    assert old.list_blocking() == {"resourcequota/team/requests.memory"}
+
+
+def test_an_unreadable_config_map_is_not_taken_for_an_empty_one():
+    old = OldDeployment()
+    old.inventory["conf_files"] = [Unavailable("forbidden")]
+    comparison = old.compare(read_spec(), build_unavailable(Unavailable("CONFIG is disabled")))
+    assert "settings" in {item.id for item in comparison.blocking}
+
+
+@pytest.mark.parametrize(
+    "rule", [{"selector": "app == 'redis'"}, {"podSelector": {"matchLabels": {"app": "redis"}}}]
+)
+def test_a_policy_outside_the_namespace_requires_the_old_labels(rule):
+    old = OldDeployment()
+    old.inventory["outside_objects"] = [make_object("NetworkPolicy", "workers", egress=[rule])]
+    assert old.list_blocking() == {"pod/labels"}
+    assert old.list_blocking(*old.suggest(read_spec()).lines) == set()
+
+
+def test_the_old_dns_name_is_found_in_a_config_map():
+    old = OldDeployment()
+    old.inventory["config_maps"] = [
+        make_object("ConfigMap", "web") | {"data": {"HOST": "redis-0.db"}}
+    ]
+    assert old.list_blocking() == {"pod/dnsName"}
+
+
+@pytest.mark.parametrize("is_takeover", [False, True])
+def test_a_secret_may_arrive_with_the_sync_unless_its_password_must_be_tested(is_takeover):
+    spec = read_spec(SECURED, "takeover: {accept: [secret/login]}")
+    old = OldDeployment()
+    old.facts["secret_keys"] = None
+    facts = secrets.defer_accepted(spec, old.build_facts(spec), is_takeover=is_takeover)
+    assert any(preflight.check_secrets(spec, facts)) == is_takeover
