@@ -30,6 +30,7 @@ CODES: Mapping[str, str] = {
     "server.unknown": "the binary is neither Redis nor Valkey",
     "server.too_old": "the server is older than Redis 7.0",
     "server.not_ready": "the server did not start in time",
+    "server.misconfigured": "the server did not apply its config file",
     "server.exited": "the server exited",
     "server.no_memory": "there is not enough memory for a temporary server",
     "data.locked": "another server is using the data directory",

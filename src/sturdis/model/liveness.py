@@ -111,6 +111,10 @@ error."""
 LOADING_REPLY_PREFIX = "-LOADING"
 """Reply prefix returned while the server is loading its dataset."""
 
+MAX_CLIENTS_REPLY_PREFIX = "-ERR max number of clients"
+"""What a server at `maxclients` sends before it closes a new connection. It still serves its
+established clients."""
+
 
 def is_ready_reply(reply: str) -> bool:
     """Return whether a PING reply indicates readiness. Any reply indicates liveness."""

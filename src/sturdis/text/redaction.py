@@ -30,6 +30,15 @@ _BARE_CREDENTIAL_PATTERN = re.compile(
     r"""(?<![^\s'"(=])(?!\S*:[/\\]|\S*…@)[^\s'"(]\S*@(?=[\w.-]+:[0-9]+\b|localhost|\[|[0-9.]{7})"""
 )
 
+_REJECTED_DIRECTIVE_PATTERN = re.compile(
+    r"(>>> '(?:sentinel )?(?:[\w-]*pass|masterauth|primaryauth|user) ).*", re.IGNORECASE
+)
+
+
+def redact_server_log(text: str) -> str:
+    """Mask the passwords in a server's log, which quotes any config line that it rejects."""
+    return _REJECTED_DIRECTIVE_PATTERN.sub(rf"\1{MASK}'", text)
+
 
 def redact_passwords(text: str, *, keep_users: bool = False, typed: Iterable[str] = ()) -> str:
     """Mask the passwords in any addresses in `text`, which may include raw user input.

@@ -30,6 +30,7 @@ from sturdis.model.commands import DEFAULT_COMMANDS, shell_command
 from sturdis.model.render import redis_conf
 from sturdis.model.servers import ServerRecord
 from sturdis.text.invocation import sturdis
+from sturdis.text.redaction import redact_server_log
 from sturdis.text.units import format_list
 
 AOF_FOLDER = guard.AOF_DIRNAME
@@ -503,6 +504,6 @@ def read_log_tail(folder: Path) -> str:
         with os.fdopen(log, "rb") as file:
             size = file.seek(0, 2)
             file.seek(max(0, size - LOG_TAIL_BYTES))
-            return file.read().decode(errors="replace")
+            return redact_server_log(file.read().decode(errors="replace"))
     except OSError:
         return ""

@@ -11,7 +11,7 @@ from typing import BinaryIO
 
 from sturdis.access.local import files
 from sturdis.errors import PortError
-from sturdis.model import replies
+from sturdis.model import liveness, replies
 
 REPLY_TIMEOUT_SECONDS = 1.0
 """Timeout for each reply while a server is starting."""
@@ -54,7 +54,12 @@ class _Connection(contextlib.AbstractContextManager["_Connection"]):
         self._socket.close()
 
     def send_command(self, command: bytes) -> str:
-        self._socket.sendall(command)
+        # A server at maxclients may already have replied and closed the connection.
+        with contextlib.suppress(BrokenPipeError, ConnectionResetError):
+            self._socket.sendall(command)
+        return self.read_reply()
+
+    def read_reply(self, errors: str = "replace") -> str:
         line = self._reader.readline(MAX_REPLY_LINE_BYTES).decode(errors="replace").rstrip("\r\n")
         if not line:
             raise ConnectionError("the connection was closed without a reply")
@@ -63,7 +68,7 @@ class _Connection(contextlib.AbstractContextManager["_Connection"]):
         size = int(line[1:]) if line[1:].isdecimal() else MAX_BULK_REPLY_BYTES + 1
         if size > MAX_BULK_REPLY_BYTES:  # Any program may be listening on the port.
             raise ConnectionError("the reply is not a valid Redis reply")
-        return self._reader.read(size + 2).decode(errors="replace")
+        return self._reader.read(size + 2).decode(errors=errors)
 
 
 def ping_port(host: str, port: int, *, seconds: float = REPLY_TIMEOUT_SECONDS) -> str:
@@ -79,8 +84,37 @@ def ping_port(host: str, port: int, *, seconds: float = REPLY_TIMEOUT_SECONDS) -
 def ping(place: ProbeAddress, *, seconds: float) -> str:
     """Like `ping_port`, but authenticate first."""
     with _Connection(place.host, place.port, seconds, place.socket) as connection:
-        _log_in(connection, place)
+        reply = _log_in(connection, place)
+        if reply.startswith(liveness.MAX_CLIENTS_REPLY_PREFIX):
+            return reply
         return connection.send_command(b"PING\r\n")
+
+
+def try_password(address: ProbeAddress) -> str:
+    """Return the reply to AUTH, which is `+OK` only if the server requires this password.
+
+    Raises:
+        OSError: The server is unreachable, or at `maxclients`.
+    """
+    with _Connection(address.host, address.port, REPLY_TIMEOUT_SECONDS, address.socket) as conn:
+        reply = _log_in(conn, address)
+    if reply.startswith(liveness.MAX_CLIENTS_REPLY_PREFIX):
+        raise ConnectionError(reply)
+    return reply
+
+
+def read_setting(address: ProbeAddress, name: str) -> str:
+    """Return the value of a server setting.
+
+    Raises:
+        OSError: The server is unreachable, or did not return the setting.
+    """
+    with _Connection(address.host, address.port, REPLY_TIMEOUT_SECONDS, address.socket) as conn:
+        _log_in(conn, address)
+        if (reply := conn.send_command(f"CONFIG GET {name}\r\n".encode())) != "*2":
+            raise ConnectionError(reply)
+        conn.read_reply()  # the name
+        return conn.read_reply(errors="surrogateescape").removesuffix("\r\n")
 
 
 def server_info(place: ProbeAddress, *more: str) -> dict[str, str]:
@@ -118,14 +152,18 @@ def uses_config_file(info: dict[str, str], conf: Path) -> bool:
     Another program may have taken the port before the server started.
     """
     expected_path = str(conf).encode(errors="surrogateescape").decode(errors="replace")
-    return info.get("config_file") == expected_path
+    reported_path = info.get("config_file", "")
+    with contextlib.suppress(OSError, ValueError):  # It may have been started through a link.
+        return reported_path == expected_path or conf.samefile(reported_path)
+    return False
 
 
-def _log_in(connection: _Connection, address: ProbeAddress) -> None:
-    if address.password is not None:
-        args = (b"AUTH", address.password.encode())
-        payload = b"".join(b"$%d\r\n%s\r\n" % (len(arg), arg) for arg in args)
-        connection.send_command(b"*%d\r\n%s" % (len(args), payload))
+def _log_in(connection: _Connection, address: ProbeAddress) -> str:
+    if address.password is None:
+        return ""
+    args = (b"AUTH", address.password.encode())
+    payload = b"".join(b"$%d\r\n%s\r\n" % (len(arg), arg) for arg in args)
+    return connection.send_command(b"*%d\r\n%s" % (len(args), payload))
 
 
 MAX_SOCKET_PATH_BYTES = 100
@@ -140,8 +178,12 @@ def choose_socket_path(folder: Path, port: int) -> str:
             directory in /tmp.
         port: The server's port, used in the socket name.
     """
-    fallback_dir = Path("/tmp", f"sturdis-{os.geteuid()}")  # noqa: S108  used only if it is ours alone
-    return _try_socket_path(folder, port) or _try_socket_path(fallback_dir, port)
+    return _try_socket_path(folder, port) or _try_socket_path(get_fallback_dir(), port)
+
+
+def get_fallback_dir() -> Path:
+    """Return a directory with a short, plain path. Check that it is private before using it."""
+    return Path("/tmp", f"sturdis-{os.geteuid()}")  # noqa: S108
 
 
 def _try_socket_path(folder: Path, port: int) -> str:

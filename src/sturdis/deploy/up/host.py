@@ -14,7 +14,7 @@ from types import FrameType, MappingProxyType
 
 from msgspec.structs import replace
 
-from sturdis.access.local import aof_guard, ports
+from sturdis.access.local import aof_guard, data_folder, ports
 from sturdis.access.local import process as local_process
 from sturdis.access.local.data_folder import DataFolder, LockHolder
 from sturdis.access.local.ports import (
@@ -26,7 +26,7 @@ from sturdis.access.local.ports import (
 )
 from sturdis.access.local.process import AdoptedProcess, ServerProcess
 from sturdis.access.local.signals import STOP_SIGNALS
-from sturdis.deploy.up import snapshot
+from sturdis.deploy.up import conf_path, readback, snapshot
 from sturdis.deploy.up.command import UserCommand
 from sturdis.deploy.up.supervisor import (
     Action,
@@ -105,6 +105,8 @@ class ServerRunner:
         self.note = ""
         """Optional note about the data, shown when the server is ready."""
         self._stop_probing = threading.Event()
+        self._conf_path = folder.conf
+        self._mismatches: list[str] = []
 
     @property
     def data(self) -> str:
@@ -123,6 +125,7 @@ class ServerRunner:
         """
         self._stop_probing.set()  # Stops the probes of the previous start.
         self._stop_probing = threading.Event()
+        self._mismatches = []
         orphan_pid = self._folder.left_behind
         adopted = AdoptedProcess(orphan_pid) if orphan_pid is not None and life == 1 else None
         repair_result = None if adopted else self._before_start(life)
@@ -132,15 +135,43 @@ class ServerRunner:
             LockHolder(os.getpid(), process.pid, address, self.place.socket)
         )
         _start_thread(lambda: self.events.put(ServerExited(life, process.wait())))
-        _start_thread(
-            run_probe_loop,
-            self.place,
-            life,
-            self._probe_interval,
-            self.events.put,
-            self._stop_probing,
-        )
+        _start_thread(self._probe, process, life, self._stop_probing)
         return repair_result
+
+    def _probe(self, process: ServerProcess, life: int, stop: threading.Event) -> None:
+        def confirm_settings() -> bool:
+            # An adopted server may hold jobs that exist only in its memory, so it is never killed.
+            if isinstance(process, AdoptedProcess):
+                return True
+            mismatches = readback.find_mismatches(self.place)
+            if mismatches and not stop.is_set():
+                self._mismatches = mismatches
+                stop.set()
+                # SIGTERM could make it save over the data. The binary may be a wrapper script.
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+            return mismatches == []
+
+        run_probe_loop(
+            self.place, life, self._probe_interval, self.events.put, stop, confirm=confirm_settings
+        )
+
+    def wait_for_event(self) -> Event:
+        """Return the next event.
+
+        Raises:
+            ServerError: `server.misconfigured` if the server was killed for its settings.
+        """
+        event = self.events.get()
+        if isinstance(event, ServerExited) and self._mismatches:
+            raise ServerError(
+                "server.misconfigured",
+                f"the server did not apply {self._folder.conf}, so it was stopped without saving",
+                why=", and ".join(self._mismatches),
+                do=f"check whether {self._server.path} is a script that overrides settings, or "
+                f"specify another binary:\n  {sturdis()} up --server PATH",
+            )
+        return event
 
     def _run_aof_guard(self, start_count: int) -> GuardResult | None:
         repair_result = aof_guard.check_and_repair(self._folder, self._server)
@@ -149,7 +180,9 @@ class ServerRunner:
         return repair_result
 
     def _spawn_server(self, start_count: int) -> ServerProcess:
-        command = [self._server.path, str(self._folder.conf), *self._arguments]
+        self._conf_path = conf_path.make_literal_path(self._folder.conf)
+        # Without its config, a server that is stopped early would save over an existing snapshot.
+        command = [self._server.path, str(self._conf_path), "--save", "", *self._arguments]
         try:
             with self._folder.open_log(again=start_count > 1) as log:
                 return local_process.start(
@@ -211,12 +244,8 @@ class ServerRunner:
 
     def read_log_tail(self) -> str:
         """Return the last lines of the server's log."""
-        with contextlib.suppress(OSError):
-            with self._folder.log.open("rb") as log:
-                log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))
-                lines = log.read().decode(errors="replace").splitlines()
-            return "\n".join([line for line in lines if line.strip()][-LOG_TAIL_LINES:])
-        return ""
+        lines = data_folder.read_log_tail(self._folder.path)[-LOG_TAIL_BYTES:].splitlines()
+        return "\n".join([line for line in lines if line.strip()][-LOG_TAIL_LINES:])
 
     def close(self) -> None:
         """Send SIGTERM to all processes, then SIGKILL if they do not exit in time."""
@@ -224,6 +253,7 @@ class ServerRunner:
         if self._process is not None:
             local_process.stop_process(self._process)
         self._stop_probing.set()
+        conf_path.remove_link(self._folder.conf, self._conf_path)
 
 
 def _start_thread(target: Callable[..., None], *args: object) -> None:
@@ -242,15 +272,21 @@ ProbeCallback = Callable[[ProbeReply | ProbeTimedOut | LoadProgressEvent], None]
 
 
 def run_probe_loop(
-    place: ProbeAddress, life: int, every: float, emit: ProbeCallback, stop: threading.Event
+    place: ProbeAddress,
+    life: int,
+    every: float,
+    emit: ProbeCallback,
+    stop: threading.Event,
+    *,
+    confirm: Callable[[], bool] = lambda: True,
 ) -> None:
     """Probe the server with PING until `stop` is set. `life` is the server's start count.
 
     Probes are frequent until the server is ready. After that, `every` is both the probe interval
-    and the reply timeout, in seconds.
+    and the reply timeout, in seconds. The server is not reported as ready until `confirm` passes.
     """
     delay = MIN_PROBE_SECONDS
-    while not (ready := _probe_start(place, life, emit)) and not stop.wait(delay):
+    while not (ready := _probe_start(place, life, emit, confirm)) and not stop.wait(delay):
         delay = min(delay * 1.1, MAX_PROBE_SECONDS)
     delay = every
     while ready and not stop.wait(delay):
@@ -262,8 +298,11 @@ def run_probe_loop(
         delay = max(0.0, every - (time.monotonic() - started_at))
 
 
-def _probe_start(address: ProbeAddress, start_count: int, emit: ProbeCallback) -> bool:
+def _probe_start(
+    address: ProbeAddress, start_count: int, emit: ProbeCallback, confirm: Callable[[], bool]
+) -> bool:
     """Probe a starting server once; return whether it is ready."""
+    is_confirmed = confirm()
     try:
         reply = ping(address, seconds=REPLY_TIMEOUT_SECONDS)
         if not reply.startswith((*liveness.READY_REPLY_PREFIXES, liveness.LOADING_REPLY_PREFIX)):
@@ -272,7 +311,7 @@ def _probe_start(address: ProbeAddress, start_count: int, emit: ProbeCallback) -
         info = server_info(address)
     except (OSError, ValueError):
         return False
-    if not uses_config_file(info, address.conf):
+    if not is_confirmed or not uses_config_file(info, address.conf):
         return False
     if total := int(info.get("loading_total_bytes", 0)):
         emit(LoadProgressEvent(start_count, int(info.get("loading_loaded_bytes", 0)), total))

@@ -43,7 +43,7 @@ def run_server(
         The command's exit status (128 + n for signal n), or 0 without a command.
 
     Raises:
-        ServerError: `server.not_ready` or `server.exited`.
+        ServerError: `server.not_ready`, `server.misconfigured` or `server.exited`.
         DataError: The data is unsafe to load, on the first start or a restart.
     """
     state, actions = supervisor.start_run(limits, command_wanted=bool(host.command.words))
@@ -51,7 +51,7 @@ def run_server(
         with host.handle_signals():
             _perform_actions(actions, host, ready, notify)
             while not state.is_finished:
-                state, actions = supervisor.handle_event(state, host.events.get())
+                state, actions = supervisor.handle_event(state, host.wait_for_event())
                 _perform_actions(actions, host, ready, notify)
     finally:
         host.close()

@@ -348,7 +348,7 @@ def _on_running_server_event(state: RunState, event: ServerEvent) -> Transition:
         case StartTimedOut(), RunPhase.STARTING if not state.served:
             return _stop(state, EndReason.NOT_READY)
         case StartTimedOut(), RunPhase.STARTING:
-            return _restart(state, SendNotice(RestartTimedOut(state.limits.start)))
+            return _on_restart_timeout(state)
         case StopTimedOut(), RunPhase.STOPPING | RunPhase.REPLACING:
             return state, (KillServer(),)
         case ServerStable(), RunPhase.SERVING:
@@ -396,6 +396,15 @@ def _on_probe_timeout(state: RunState) -> Transition:
         return new_state, ()
     seconds = state.limits.probe * state.limits.silent_probes
     return _restart(new_state, SendNotice(Unresponsive(seconds)))
+
+
+def _on_restart_timeout(state: RunState) -> Transition:
+    # Clients can take every connection before the first probe does. Forgetting the reply makes the
+    # server prove again that it is alive.
+    if state.reply.startswith(liveness.MAX_CLIENTS_REPLY_PREFIX):
+        timer = ScheduleEvent(state.limits.start, StartTimedOut(state.life))
+        return replace(state, reply="+PONG"), (timer,)
+    return _restart(state, SendNotice(RestartTimedOut(state.limits.start)))
 
 
 def _restart(state: RunState, reason: SendNotice) -> Transition:

@@ -212,3 +212,12 @@ def is_intact(text: str) -> bool:
     return "\0" not in text and all(
         re.search(line, text, re.MULTILINE) for line in REQUIRED_LINE_PATTERNS
     )
+
+
+_PASSWORD_LINE_PATTERN = re.compile(r"(?m)^(sentinel (?:auth-pass \S+|sentinel-pass)) .*")
+
+
+def requote_passwords(text: str, password: str) -> str:
+    """Make a sentinel.conf loadable again. Sentinel drops the quotes when it rewrites the file."""
+    quoted = redis_conf.quote_argument(password)
+    return _PASSWORD_LINE_PATTERN.sub(lambda line: f"{line[1]} {quoted}", text)

@@ -306,7 +306,10 @@ class _MemberFactory:
 
         def write_conf(life: int) -> None:
             # Without its config, a sentinel would listen on all interfaces with no password.
-            if folder.recreate() or life == 1 or not self._is_intact(folder.conf):
+            text = "" if folder.recreate() or life == 1 else self._read_conf(folder.conf)
+            if sentinel_conf.is_intact(text):
+                folder.replace_conf(sentinel_conf.requote_passwords(text, self.password))
+            else:
                 deployment.record_server_binary(folder, self.offer)
                 folder.write_conf(
                     sentinel_conf.render_sentinel_conf(self._build_sentinel_setup(folder, identity))
@@ -322,10 +325,10 @@ class _MemberFactory:
         )
         return self._create_member(folder, host, ServerTimeouts())
 
-    def _is_intact(self, conf: Path) -> bool:
+    def _read_conf(self, conf: Path) -> str:
         with suppress(OSError):
-            return sentinel_conf.is_intact(conf.read_text(errors="replace"))
-        return False
+            return conf.read_bytes().decode(errors="surrogateescape")
+        return ""
 
     def _build_sentinel_setup(self, folder: DataFolder, identity: SentinelPeer) -> SentinelSetup:
         master = self.watch.master.port

@@ -6,9 +6,9 @@ A stamp records the replication progress, so that stopped servers can be compare
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 
 from sturdis.access.redis.client import RedisConnection
+from sturdis.access.redis.connection_errors import MAX_CLIENTS_ERROR_PREFIX
 from sturdis.errors import SturdisError
 from sturdis.model import replies
 from sturdis.model.address import Address
@@ -102,22 +102,24 @@ class MasterWatchdog:
                 watched = self.master
                 polled_at = time.monotonic()
             ticks = cpu_ticks()
-            with (
-                suppress(SturdisError),
-                RedisConnection(watched, reply_seconds=REPLY_TIMEOUT_SECONDS) as conn,
-            ):
-                while watched == self.master:
-                    is_last = self._closing.wait(POLL_SECONDS)
-                    ticks = cpu_ticks()
-                    if is_answered:
-                        polled_at = time.monotonic()
-                        is_answered = False
-                    is_answered = self._write_stamp(conn, is_last=is_last)
-                    if is_last:
-                        return
-                    if not is_answered:  # sentinels also treat BUSY as a failure
-                        ticks = None
-                        break
+            try:
+                with RedisConnection(watched, reply_seconds=REPLY_TIMEOUT_SECONDS) as conn:
+                    while watched == self.master:
+                        is_last = self._closing.wait(POLL_SECONDS)
+                        ticks = cpu_ticks()
+                        if is_answered:
+                            polled_at = time.monotonic()
+                            is_answered = False
+                        is_answered = self._write_stamp(conn, is_last=is_last)
+                        if is_last:
+                            return
+                        if not is_answered:  # sentinels also treat BUSY as a failure
+                            ticks = None
+                            break
+            except SturdisError as error:
+                # Only a running server can reject a connection.
+                if error.server_text.startswith(MAX_CLIENTS_ERROR_PREFIX):
+                    polled_at = time.monotonic()
             self.is_idle = ticks is not None and ticks == cpu_ticks()
             if should_fence(time.monotonic() - polled_at, self.down_after, is_idle=self.is_idle):
                 fence(watched)
