@@ -23,6 +23,7 @@ from tests.support.failovers import sentinel_group
 from tests.support.http_servers import http_request
 from tests.support.running import error_code, run_local_server, sturdis
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
+from tests.support.special_text import generate_password
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("older-bullmq")]
 
@@ -206,3 +207,23 @@ def test_up_serves_the_board_or_says_what_is_missing(tmp_path):
         os.chdir(folder)
     with pytest.raises(urllib.error.URLError):
         http_request(url)
+
+
+@pytest.mark.slow
+def test_pod_sends_the_server_password_unchanged(tmp_path):
+    password = f"{generate_password('board')} \n"
+    (tmp_path / "redis").write_text(password)
+    (tmp_path / "page").write_text("page")
+    with start_server(tmp_path / "data") as server:
+        server.call("HSET", "bull:mails:meta", "version", "bullmq:5.1.0")
+        server.call("CONFIG", "SET", "requirepass", password)
+        redis = {"host": LOOPBACK, "port": server.port, "hasPassword": True}
+        environ = make_pod_environment(redis, tmp_path)
+        with subprocess.Popen(
+            board.build_command(MODULES), env=environ, stdout=subprocess.PIPE
+        ) as process:
+            try:
+                url = f"http://{LOOPBACK}:{int(process.stdout.readline())}/jobs/api/queues"
+                wait_until(lambda: "mails" in http_request(url, password="page")[1], "the queue")
+            finally:
+                process.terminate()

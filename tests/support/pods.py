@@ -23,9 +23,10 @@ from sturdis.model.spec import Spec
 from sturdis.model.spec.failover import Failover
 from tests.support import shells
 from tests.support.servers import wait_until
+from tests.support.special_text import generate_password
 
 HOSTS = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
-PASSWORD = "of sturdis"
+PASSWORD = f"{generate_password('pods')}\nsecond line\n"
 
 FAILOVER_SECONDS = 600
 """Longer than a test waits: no failover comes unless the probes lower the sentinels' setting."""

@@ -17,6 +17,7 @@ from tests.support.compose_services import compose_config, engine, load_project
 from tests.support.keys import Key
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
+from tests.support.special_text import generate_password
 
 pytestmark = pytest.mark.tier("compose")
 
@@ -308,3 +309,13 @@ def test_the_jobs_survive_both_changes_of_profile(tmp_path):
             synced = "printf 'set a 1\\nwaitaof 1 0 0\\n' | redis-cli"
             docker.run(model, "redis", "sh", "-c", synced)
             docker.kill("redis")
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_passes_any_password_unchanged(seed, tmp_path):
+    password = f"{generate_password(seed)}\n"
+    quoted = json.dumps(password, ensure_ascii=False).replace("$", "$$")
+    render(tmp_path, CLOSED, **{name: quoted for name in VARIABLES if name.endswith("_PASSWORD")})
+    services = load_project(tmp_path)["services"]
+    assert services["redis"]["environment"]["REDISCLI_AUTH"] == password
+    assert services["redis-exporter"]["environment"]["REDIS_PASSWORD"] == password

@@ -20,6 +20,10 @@ def test_busy_master_stays_and_dead_master_is_replaced(tmp_path):
         master.delete()
         others = [pod for pod in pods if pod is not master]
         wait_until(lambda: "master" in [pod.info().get("role") for pod in others], "a failover")
+        for pod in others:  # Each sentinel has rewritten its config, including the password.
+            pod.containers["sentinel.sh"].kill()
+        master.start()
+        wait_until_settled(pods)
 
 
 @pytest.mark.slow

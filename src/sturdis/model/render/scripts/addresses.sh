@@ -11,5 +11,5 @@ case $ADDRESSES in
 esac
 # A password is quoted for a configuration file, and never an argument of a program.
 quoted() {
-  printf '"%s"' "$(printf %s "$1" | sed 's/[\\"]/\\&/g')"
+  printf '"%s"' "$(printf '%s\n' "$1" | sed 's/[\\"]/\\&/g; $!s/$/\\n/' | tr -d '\n')"
 }

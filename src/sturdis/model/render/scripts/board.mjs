@@ -33,7 +33,7 @@ async function firstLine() {
 
 // Returns a password that is kept in the folder `passwords`; it may change while the page is served.
 function password(name) {
-  return readFileSync(join(passwords, name), 'utf8').trimEnd();
+  return readFileSync(join(passwords, name), 'utf8');
 }
 
 function digest(text) {
@@ -44,7 +44,7 @@ function digest(text) {
 function guard(request, response, next) {
   const credentials = request.get('authorization')?.match(/^Basic (.+)$/i)?.[1] ?? '';
   const given = Buffer.from(credentials, 'base64').toString().replace(/^[^:]*:/, '');
-  const wanted = password('page');
+  const wanted = password('page').trimEnd(); // nobody can type a trailing newline
   if (!wanted || !timingSafeEqual(digest(given), digest(wanted))) {
     response.set('WWW-Authenticate', 'Basic realm="bull-board", charset="UTF-8"').sendStatus(401);
   } else if (request.method !== 'GET' && request.get('sec-fetch-site') === 'cross-site') {

@@ -5,9 +5,13 @@
 # take_over_conf FILE: prints it as it is now.
 take_over_conf() {
   awk -v addresses="$ADDRESSES" '
-    BEGIN { split(addresses, address, " ") }
+    BEGIN {
+      split(addresses, address, " ")
+      # A sentinel writes the password without quotes, even if it has several lines.
+      for (n = split(ENVIRON["STURDIS_PASSWORD"], part, "\n"); n > 1; n--) spilled[part[n]] = 1
+    }
     NR == FNR { if ($1 == "#" && $2 == "address") renewed[$4] = address[$3 + 1]; next }
-    /^sentinel (auth-user|auth-pass|sentinel-user|sentinel-pass) / { next }
+    /^sentinel (auth-user|auth-pass|sentinel-user|sentinel-pass) / || ($0 in spilled) { next }
     { for (i = 1; i <= NF; i++) if ($i in renewed) $i = renewed[$i]; print }
   ' "$1" "$1"
   password=$(quoted "$STURDIS_PASSWORD")
