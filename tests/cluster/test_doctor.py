@@ -88,7 +88,12 @@ def test_manual_setting_is_reported_with_an_undo_command(changed):
     # What is told to be typed mends it.
     for finding in report.findings:
         if finding["id"] != "persistence.fsync":
-            (command,) = extract_commands(finding["do"])
+            *backups, command = extract_commands(finding["do"])
+            assert len(backups) == (finding["id"] == "persistence.appendonly")
+            for backup in backups:
+                script = f"{backup} && rm -r appendonlydir.copy"
+                in_pod = ("exec", "-n", changed.namespace, POD, "-c", "redis", "--", "sh", "-c")
+                assert changed.cluster.try_kubectl(*in_pod, script).returncode == 0
             result = sturdis(*command.split()[1:])
             assert result.returncode == 0, finding["do"] + result.stderr
     assert doctor(changed).ids == set()

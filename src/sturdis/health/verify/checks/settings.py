@@ -189,8 +189,6 @@ def _suggest_config_set(facts: ServerFacts, values: Mapping[str, str]) -> Steps:
     """Return advice on changing settings on this server only."""
     command = _build_config_set(facts, values)
     set_now = make_step(f"set {' and '.join(values)} on the running server", command)
-    if is_sturdis_managed(facts):
-        return collect_steps(set_now)
     if "appendonly" in values:
         if shares_files(facts):
             return collect_steps(
@@ -224,6 +222,8 @@ def _suggest_config_set(facts: ServerFacts, values: Mapping[str, str]) -> Steps:
                 enable_command,
             ),
         )
+    if is_sturdis_managed(facts):
+        return collect_steps(set_now)
     return keep_together(set_now, suggest_persisting_settings(facts, values))
 
 
@@ -246,6 +246,16 @@ def _suggest_manual_aof_setup(facts: ServerFacts, command: str) -> Steps:
         f"{shell_command('cd', config.get('dir', 'DIR'))} && for f in {names}; do "
         'test ! -e "$f" || test -e "$f.copy" || cp -a "$f" "$f.copy"; done'
     )
+    if is_sturdis_managed(facts):  # It restarts with the AOF on, so it would not load a snapshot.
+        return keep_together(
+            make_step(
+                "turning it on replaces any append-only file that the server already has. First "
+                "back that up, in the server's pod or container. Move away older .copy files "
+                "before you run this",
+                backup_command,
+            ),
+            make_step("turn on the append-only file", command),
+        )
     return keep_together(
         make_step(
             (
