@@ -90,3 +90,11 @@ def test_changes_nothing_without_the_backup(tmp_path):
     before = damaged.read_files(data)
     assert error_code(undo(data)) == "data.no_copy"
     assert damaged.read_files(data) == before
+
+
+@pytest.mark.tier("proc")
+@pytest.mark.parametrize("name", ["data", "data/appendonlydir", "missing"])
+def test_refused_undo_suggests_undo(name, tmp_path):
+    with start_server(tmp_path / "data", "--appendonly", "yes"):
+        advice = undo(tmp_path / name).stderr
+    assert advice.count("sturdis repair ") == advice.count("sturdis repair --undo ") > 0

@@ -34,7 +34,12 @@ from sturdis.model.servers import ServerRecord
 from sturdis.text.invocation import sturdis
 
 
-def require_folder(path: Path) -> FolderScan:
+def _format_command(path: Path | str, *, undo: bool) -> str:
+    options = ("--undo",) if undo else ()
+    return DEFAULT_COMMANDS.sturdis("repair", *options, str(path))
+
+
+def require_folder(path: Path, *, undo: bool = False) -> FolderScan:
     """Check that the path is a directory with an AOF, and that no server is using it.
 
     Raises:
@@ -46,23 +51,20 @@ def require_folder(path: Path) -> FolderScan:
             "data.no_folder",
             f"{path} {'is not a directory' if path.exists() else 'does not exist'}",
             why="repair needs the data directory, which contains appendonlydir/",
-            do=f"pass the directory from the server's `dir` setting:\n  {sturdis()} repair DIR",
+            do="pass the directory from the server's `dir` setting:\n  "
+            + _format_command("DIR", undo=undo),
         )
     if data_folder.is_sentinel_dir(path):
-        raise _sentinel_folder_error(path)
+        raise _sentinel_folder_error(path, undo=undo)
     directory_scan = inspect_folder(path)
-    legacy_formats.ensure_no_running_server(
-        directory_scan, DEFAULT_COMMANDS.sturdis("repair", str(path))
-    )
+    legacy_formats.ensure_no_running_server(directory_scan, _format_command(path, undo=undo))
     if not (path / guard.AOF_DIRNAME).is_dir():
-        legacy_formats.reject_legacy_formats(
-            directory_scan, DEFAULT_COMMANDS.sturdis("repair", str(path))
-        )
-        raise missing_aof_error(path)
+        legacy_formats.reject_legacy_formats(directory_scan, _format_command(path, undo=undo))
+        raise missing_aof_error(path, undo=undo)
     return directory_scan
 
 
-def _sentinel_folder_error(path: Path) -> DataError:
+def _sentinel_folder_error(path: Path, *, undo: bool) -> DataError:
     """Build the error for a Sentinel directory, whose servers must be repaired separately."""
     doctor_command = DEFAULT_COMMANDS.sturdis("doctor", "--data", str(path))
     return DataError(
@@ -72,11 +74,11 @@ def _sentinel_folder_error(path: Path) -> DataError:
         do="check the data of each server:\n"
         f"  {doctor_command}\n"
         "Then repair one server at a time:\n"
-        f"  {DEFAULT_COMMANDS.sturdis('repair', str(path / 'server-N'))}",
+        f"  {_format_command(path / 'server-N', undo=undo)}",
     )
 
 
-def missing_aof_error(path: Path) -> DataError:
+def missing_aof_error(path: Path, *, undo: bool = False) -> DataError:
     """Build the error for a directory that has no append-only file."""
     listing = ", ".join(sorted(list_names(path))[: data_folder.MAX_NAMES_SHOWN]) or "nothing"
     is_aof_folder = path.name == guard.AOF_DIRNAME
@@ -85,18 +87,20 @@ def missing_aof_error(path: Path) -> DataError:
         f"no Redis or Valkey append-only file found in {path}",
         why=f"it has no {guard.AOF_DIRNAME}/ with a base or incremental file. "
         f"It contains {listing}",
-        do=f"pass the parent directory:\n  {DEFAULT_COMMANDS.sturdis('repair', str(path.parent))}"
+        do=f"pass the parent directory:\n  {_format_command(path.parent, undo=undo)}"
         if is_aof_folder
-        else f"pass the directory from the server's `dir` setting:\n  {sturdis()} repair DIR",
+        else "pass the directory from the server's `dir` setting:\n  "
+        + _format_command("DIR", undo=undo),
     )
 
 
-def require_unused_folder(path: Path, *, but: int | None = None) -> None:
+def require_unused_folder(path: Path, *, but: int | None = None, undo: bool = False) -> None:
     """Raise an error if another process has locked the directory or has a file open in it.
 
     Args:
         path: The data directory.
         but: A PID to ignore, used once this process holds the locks.
+        undo: Whether the error should suggest `--undo`.
 
     Raises:
         DataError: `data.locked`.
@@ -104,10 +108,12 @@ def require_unused_folder(path: Path, *, but: int | None = None) -> None:
     if but is None:
         for name in (data_folder.UP_LOCK_FILENAME, data_folder.LOCK_FILENAME):
             if data_folder.is_locked(path / name):
-                raise folder_in_use_error(path, f"another process has locked {path / name}")
+                raise folder_in_use_error(
+                    path, f"another process has locked {path / name}", undo=undo
+                )
     user = _find_process_using(path.resolve(), but or os.getpid())
     if user is not None:
-        raise folder_in_use_error(path, f"process {user[0]} has {user[1]} open")
+        raise folder_in_use_error(path, f"process {user[0]} has {user[1]} open", undo=undo)
 
 
 def _find_process_using(path: Path, own_pid: int) -> tuple[str, str] | None:
@@ -127,7 +133,7 @@ def _find_process_using(path: Path, own_pid: int) -> tuple[str, str] | None:
     return None
 
 
-def folder_in_use_error(path: Path, why: str) -> DataError:
+def folder_in_use_error(path: Path, why: str, *, undo: bool = False) -> DataError:
     """Build the error for a directory that is in use by a server or another repair."""
     return DataError(
         "data.locked",
@@ -135,7 +141,7 @@ def folder_in_use_error(path: Path, why: str) -> DataError:
         why=why,
         do="stop the server that uses it (on Kubernetes, scale the StatefulSet to 0), then try "
         "again:\n"
-        "  " + DEFAULT_COMMANDS.sturdis("repair", str(path)),
+        "  " + _format_command(path, undo=undo),
     )
 
 
@@ -163,7 +169,7 @@ def translate_write_errors(
         yield
 
 
-def read_only_folder_error(path: Path) -> DataError:
+def read_only_folder_error(path: Path, *, undo: bool = False) -> DataError:
     """Build the error for a directory that is not writable."""
     return DataError(
         "data.not_writable",
@@ -171,19 +177,18 @@ def read_only_folder_error(path: Path) -> DataError:
         why="it is read-only, or belongs to another user",
         do="check its permissions, or repair a copy. To see the plan without changing "
         "anything:\n"
-        f"  {sturdis()} repair DIR --dry-run",
+        f"  {_format_command('DIR', undo=undo)} --dry-run",
     )
 
 
-def files_changed_error(path: Path) -> DataError:
+def files_changed_error(path: Path, *, undo: bool = False) -> DataError:
     """Build the error for files that changed after the repair was planned."""
     return DataError(
         "data.changed",
         f"{path} changed after the repair was planned",
         why="a file's size or modification time is different. A server may have used the "
         "directory in the meantime",
-        do="run the repair again to get a new plan:\n  "
-        f"{DEFAULT_COMMANDS.sturdis('repair', str(path))}",
+        do=f"run the repair again to get a new plan:\n  {_format_command(path, undo=undo)}",
     )
 
 
@@ -219,12 +224,14 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
     Args:
         path: The directory that contains `appendonlydir/`.
         keep: The backup path. Defaults to a sibling of the directory.
+        undo: Whether a repair is being undone, so that errors suggest `--undo`.
     """
 
-    def __init__(self, path: Path, keep: Path | None = None) -> None:
+    def __init__(self, path: Path, keep: Path | None = None, *, undo: bool = False) -> None:
         self.path = path.absolute()
         self.parts = self.path / guard.AOF_DIRNAME
         self.keep = keep.absolute() if keep else copies.choose_backup_path(self.path)
+        self._undo = undo
         self.newer = ""
         """Warning about newer data found next to the AOF, or an empty string."""
         self._mapped: list[mmap.mmap] = []
@@ -247,8 +254,10 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         """
         with translate_read_errors(self.path):
             markers.require_readable(self.path)
-            self.newer = legacy_formats.describe_conflicting_data(require_folder(self.path))
-            require_unused_folder(self.path)
+            self.newer = legacy_formats.describe_conflicting_data(
+                require_folder(self.path, undo=self._undo)
+            )
+            require_unused_folder(self.path, undo=self._undo)
             self._file_stats = self._stat_files()
 
     def inspect(self) -> FolderContents:
@@ -359,7 +368,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             raise copies.backup_exists_error(self.keep)
         for path in (self.path, self.parts):
             if not os.access(path, os.W_OK | os.X_OK) or os.statvfs(path).f_flag & os.ST_RDONLY:
-                raise read_only_folder_error(path)
+                raise read_only_folder_error(path, undo=self._undo)
 
     def has_interrupted_repair(self) -> bool:
         """Return whether an earlier repair was interrupted."""
@@ -382,7 +391,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 except BlockingIOError as error:
                     raise folder_in_use_error(
-                        self.path, f"another process has locked {name}"
+                        self.path, f"another process has locked {name}", undo=self._undo
                     ) from error
             locks = (
                 self.path / data_folder.UP_LOCK_FILENAME,
@@ -390,11 +399,11 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
             )
             copies.copy_ownership(self.path, *locks)
             self._require_unchanged()
-        require_unused_folder(self.path, but=os.getpid())
+        require_unused_folder(self.path, undo=self._undo, but=os.getpid())
 
     def _require_unchanged(self) -> None:
         if self._stat_files() != self._file_stats:
-            raise files_changed_error(self.path)
+            raise files_changed_error(self.path, undo=self._undo)
 
     def finish_or_roll_back(self) -> bool:
         """Finish an interrupted repair, or roll it back.

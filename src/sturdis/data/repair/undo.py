@@ -52,7 +52,7 @@ def undo(
         FormatError: `format.newer`.
     """
     keep = keep or copies.choose_backup_path(data.absolute(), "undo")
-    with signals.interrupt_on_signal(), RepairFolder(data, keep) as folder:
+    with signals.interrupt_on_signal(), RepairFolder(data, keep, undo=True) as folder:
         folder.record_file_stats()
         folder.require_writable()
         if folder.has_interrupted_repair():
