@@ -24,12 +24,13 @@ from tests.support.contents import read_value
 from tests.support.running import sturdis
 from tests.support.scrapes import assert_new_exporter_is_never_refused
 from tests.support.servers import LOOPBACK, is_responding, wait_until, wait_until_written
+from tests.support.special_text import generate_password
 
 PASSWORDS = {
     "REDISCLI_AUTH": "s3cret \"$(id)' \\n #\nuser x on nopass",
     "PREVIOUS_PASSWORD": "s3cret of before",
     "STURDIS_PASSWORD": "s3cret of sturdis",
-    "EXPORTER_PASSWORD": "s3cret of the exporter",
+    "EXPORTER_PASSWORD": f"{generate_password('exporter')}\n",
 }
 
 
@@ -121,8 +122,8 @@ def test_only_plain_rejects_proxy_keys_without_effect():
 class Container:
     """The server's container on this machine, with a port and a folder of its own."""
 
-    def __init__(self, server, shell_name, folder, secret):
-        engine = Engine(kind=binaries.inspect(server).product)
+    def __init__(self, server, shell_name, folder, secret, settings=()):
+        engine = Engine(kind=binaries.inspect(server).product, settings=dict(settings))
         self.spec = Spec(profile="plain", engine=engine, access=Access(password_secret=secret))
         pod = objects.deployment(self.spec)["statefulset.yaml"]["spec"]["template"]["spec"]
         self.manifest = pod["containers"][0]
@@ -321,6 +322,24 @@ def test_only_a_torn_file_is_loaded_twice_and_damage_is_left_alone(server, shell
     with container.start() as failing_process:
         assert failing_process.wait(60) != 0
     assert increment.read_bytes() == damaged
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("server", "shell"), shells.IMAGES)
+def test_starts_after_a_torn_write_with_custom_settings(server, shell, tmp_path):
+    text = 'engine: {settings: {replica-serve-stale-data: "no", maxmemory-clients: 10%}}'
+    settings = read(text).base.spec.engine.settings
+    container = Container(server, shell, tmp_path, secret=None, settings=settings)
+    with container.running(), container.link() as conn:
+        conn.call("SET", "kept", 1)
+        conn.call("SET", "torn", 1)
+        wait_until_written(conn)
+    (increment,) = tmp_path.glob("appendonlydir/*.incr.aof")
+    os.truncate(increment, increment.stat().st_size - 3)
+    with container.running(), container.link() as conn:
+        assert conn.call("KEYS", "*") == (b"kept",)
+        for name, value in settings.items():
+            assert conn.call("CONFIG", "GET", name)[1].decode() == value
 
 
 ADD_WHILE_FULL = """

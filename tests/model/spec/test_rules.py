@@ -227,3 +227,12 @@ def test_suggested_size_is_sufficient(maxmemory):
     fixed_spec = Spec(memory=small.memory, storage=Storage(size=suggested_size))
     assert not list(rules.find_violations(fixed_spec))
     assert suggested_size < maxmemory * 3 + (1 << 30)
+
+
+@pytest.mark.parametrize(
+    ("port", "feature"), [(6380, "access: {tlsSecret: tls}"), (26379, "topology: sentinel")]
+)
+def test_rejects_an_exporter_port_only_if_the_pod_uses_it(port, feature):
+    text = f"monitoring: {{exporter: {{port: {port}}}}}\n"
+    assert file.read(text, source="sturdis.yaml").base.spec.monitoring.exporter.port == port
+    assert f"port {port} is already used" in str(get_validation_errors(text + feature))

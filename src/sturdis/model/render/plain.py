@@ -83,7 +83,7 @@ trap exit TERM
 for file in %(data)s/appendonlydir/*.incr.aof; do
   if [ -s "$file" ] && ! %(kind)s-check-aof "$file" >/dev/null; then
     serve "$@" --port 0 --unixsocket %(socket)s --replicaof 127.0.0.1 0 \\
-      --auto-aof-rewrite-percentage 0%(no_tls)s &
+      --auto-aof-rewrite-percentage 0%(overrides)s &
     until %(kind)s-cli -s %(socket)s ping 2>&1 | grep -q PONG; do
       kill -0 $! 2>/dev/null && sleep 0.1 || exit 1
     done
@@ -107,12 +107,14 @@ def build_command(spec: Spec, setup: ServerSetup) -> list[str]:
     script = f'serve() {{ exec {server} "$@"; }}\n'
     if spec.access.password_secret:
         script = _render_serve_function(server)
-    no_tls = " --tls-port 0" if setup.certificate else ""
+    overrides = " --tls-port 0" if setup.certificate else ""
+    if any(name.endswith("-serve-stale-data") for name in spec.engine.settings):
+        overrides += " --replica-serve-stale-data yes"  # or the first load never replies PONG
     script += START_SCRIPT_TEMPLATE % {
         "kind": kind,
         "data": setup.folder,
         "socket": SOCKET_PATH,
-        "no_tls": no_tls,
+        "overrides": overrides,
     }
     return ["sh", "-c", script, server, *settings]
 

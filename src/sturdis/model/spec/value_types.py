@@ -65,7 +65,7 @@ QUEUE_NAME_PATTERN = "^[^:]+$"
 
 SETTING_NAME_PATTERN = "^[a-z][-_a-z0-9]{0,63}$"
 
-SETTING_VALUE_PATTERN = "^[-A-Za-z0-9 _.,:/*+!@$]{0,512}$"
+SETTING_VALUE_PATTERN = "^[-A-Za-z0-9 _.,:/*+!@$%]{0,512}$"
 """Excludes the characters that Kubernetes, Helm or redis.conf would interpret."""
 
 ByteQuantity = (
