@@ -19,12 +19,13 @@ from sturdis.model.render import haproxy_conf, metadata
 from sturdis.model.spec import Spec
 from sturdis.model.spec.failover import Failover
 from tests.support.servers import WAIT_TIMEOUT_SECONDS, wait_until
+from tests.support.special_text import generate_password
 
 pytestmark = [pytest.mark.tier(name) for name in ("redis-server", "haproxy", "loopback-range")]
 
 SPEC = Spec(topology="sentinel", failover=Failover(8))
 NAME = metadata.master_name(SPEC)
-PASSWORD = 'with blank, "quote", $dollar and %[percent]'
+PASSWORD = f"{generate_password('proxy')}\n"
 PROXY = "127.0.0.1"
 HOSTS = ("127.0.0.2", "127.0.0.21", "127.0.0.22")
 """The first is a prefix of the others."""
@@ -189,3 +190,24 @@ def test_proxy_with_a_rejected_password_requests_a_restart(rig):
     rig.connect(HOSTS[1]).socket.close()
     call(HOSTS[1], rig.port, "ACL", "SETUSER", "sturdis", "resetpass", ">another")
     wait_until(lambda: rig.health(haproxy_conf.ALIVE_PATH) == 503, "the probe to fail")
+
+
+@pytest.mark.slow
+def test_master_at_maxclients_keeps_its_clients_until_it_is_replaced(rig):
+    with rig.connect(HOSTS[1]) as client, Client(HOSTS[2], rig.port) as other:
+
+        def read_counter(name):
+            reply = client.call("INFO", "stats")
+            assert reply, "the proxy closed the connection"
+            return int(reply.partition(f"{name}:")[2].split()[0])
+
+        for connection in (client, other):
+            connection.call("CONFIG", "SET", "maxclients", 1)
+        wait_until(lambda: read_counter("rejected_connections") > 10, "rejected checks")
+        client.call("CONFIG", "SET", "maxclients", 100)
+        accepted = read_counter("total_connections_received")
+        wait_until(lambda: read_counter("total_connections_received") > accepted + 6, "checks")
+        assert call(PROXY, rig.port, "PING") == "+PONG\r\n", "a full server without votes is up"
+        client.call("CONFIG", "SET", "maxclients", 1)
+        rig.name(HOSTS[0], *HOSTS[:2])
+        wait_until(lambda: not client.server(), "the former master's connection to end")

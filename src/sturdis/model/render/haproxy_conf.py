@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from sturdis.model import liveness
 from sturdis.model import spec as specs
 from sturdis.model.render import metadata
 from sturdis.model.render.redis_conf import STURDIS_USER
@@ -224,11 +225,26 @@ _LOGIN_CHECK = f"""\
   tcp-check expect min-recv 1 string +OK"""
 
 
-def _render_role_check(spec: Spec) -> str:
+_IS_NAMED = f"srv_name,nbsrv,div({QUORUM}),bool"
+_IS_SETTLED = "srv_name,concat(-settled),nbsrv"
+
+
+def _render_rejection(text: str, *, unless: str) -> str:
+    """Return a rule that fails if the reply has `text`. Checks have no `if`, so the text varies."""
+    return f"tcp-check expect min-recv 1 ! string-lf %[{unless},iif(no-such-reply,{text})]"
+
+
+def _render_role_check(spec: Spec, request: str, pattern: str) -> str:
+    """Return a check for a master whose reply to `ECHO request` matches `pattern`."""
+    is_master = rf"^[+]OK\r\n[*]3\r\n.6\r\nmaster\r\n[^@]*({pattern})"
     return rf"""  timeout check {master_timeout(specs.max_script_seconds(spec))}
-{_LOGIN_CHECK}
-  tcp-check send ROLE\r\n
-  tcp-check expect min-recv 1 string $6\r\nmaster\r\n"""
+{_CONNECT_CHECK}
+  # One request, because a server at maxclients replies only once. The sentinels then decide alone.
+  {_AUTH_CHECK}ROLE\r\nECHO\ named=%[{_IS_NAMED}];{request}\r\n
+  tcp-check expect min-recv 1 rstring "{is_master}|^{liveness.MAX_CLIENTS_REPLY_PREFIX}"
+  {_render_rejection("-ERR", unless=_IS_NAMED)}
+  # A server that was frozen echoes votes that it may have lost since.
+  {_render_rejection("named=1", unless=_IS_NAMED)}"""
 
 
 def _build_vote_check(spec: Spec) -> tuple[str, str]:
@@ -247,9 +263,7 @@ def _render_settled_backend(spec: Spec, number: int) -> str:
     (counts, elected) = _build_vote_check(spec)
     return rf"""# Up: {pod} has been master for so long that other proxies have left the former one.
 backend {pod}-settled
-{_render_role_check(spec)}
-  tcp-check send-lf ECHO\ {counts}\r\n
-  tcp-check expect min-recv 1 rstring {elected}
+{_render_role_check(spec, counts, elected)}
   server {pod} {_pod_address(number, REDIS_PORT)} check rise 2 fastinter {HANDOVER_DELAY_MS}
 """
 
@@ -261,16 +275,15 @@ def _render_master_backend(spec: Spec) -> str:
     member = "|".join(f"${{{address_variable(number)}}}" for number in numbers)
     follower = f"ip=({member}),port=[0-9]+,state=online,offset=[0-9]+,lag=[01][^0-9][^@]*"
     followed = f"({follower}){{{len(numbers) - 1}}}"
-    settled = "settled=%[srv_name,concat(-settled),nbsrv]"
+    request = rf"settled=%[{_IS_SETTLED}];{counts}\r\nINFO\ replication"
     options = f" downinter {CHECK_INTERVAL_MS // 2} on-marked-down shutdown-sessions"
     return rf"""# Up: a server that says that it is master, has settled, and that most sentinels
 # name; or a single server that they have not replaced; or a master that all other servers follow,
 # as after a hand-over. A check can only judge a reply, so the server echoes the counts; the backend
 # with a server's name counts its votes.
 backend master
-{_render_role_check(spec)}
-  tcp-check send-lf ECHO\ {settled};{counts}\r\nINFO\ replication\r\n
-  tcp-check expect min-recv 1 rstring "settled=1[^@]*({elected})|{followed}"
+{_render_role_check(spec, request, f"settled=1[^@]*({elected})|{followed}")}
+  {_render_rejection("-ERR", unless=_IS_SETTLED)}
 {_render_server_lines(spec, REDIS_PORT, options)}
 # Up: the first pod runs a single server, as it does while the topology is being changed.
 backend single
