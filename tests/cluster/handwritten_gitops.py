@@ -67,7 +67,7 @@ class GitOpsDeployment:
         return cls(
             server=server,
             profile=deal(seed, "profile", ("plain", "full")),
-            is_namespace_in_git=deal(seed, "namespace"),
+            is_namespace_in_git=deal(seed, "Namespace in Git"),
             is_secret_in_git=deal(seed, "secret", (False, True, True)),
             is_shared=is_shared,
             parent_directory=deal(seed, "directory", ("apps/infrastructure", "k8s")),

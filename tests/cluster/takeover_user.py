@@ -112,8 +112,10 @@ class TakeoverUser:
     def _follow_refusal(self, output):
         for command in find_commands(output, r"(.*\| )?kubectl "):
             self.run_command(command)
-        if step := re.search(r"(?is)remove (?:\w+ )?manifests.*?(?=\n *\d\. |\Z)", output):
-            self._hand_over(re.findall(r"\w+/[-\w]+", step[0]))
+        if "- prune/required:" in output:
+            return  # the first hand-over step is to repeat the command until this is gone
+        if step := re.search(r"Remove (.*) from the manifests of", output):
+            self._hand_over(re.findall(r"\w+/[-\w]+", step[1]))
 
     def _hand_over(self, refs):
         removed = [ref for ref in refs if self.manifests.pop(ref, None)]
