@@ -5,7 +5,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from sturdis.data.archive.ownership.records import OWNER_OBJECT
+from sturdis.data.archive import lease
+from sturdis.data.archive.ownership.records import OWNER_OBJECT, DeploymentRecords
 from sturdis.data.archive.stores.opening import open_store
 from tests.cli.protect.environments import REFUSAL, Environment
 from tests.support.archives import SETTINGS
@@ -78,8 +79,10 @@ def test_production_reclaims_the_backup_from_an_unrecognized_copy(create, store,
     if not has_owner:  # as in a backup of version 0.6.0
         store.remove(OWNER_OBJECT)
     copy = create("copy")  # indistinguishable from a restart of production's host
-    copy.deploy()
+    copy.deploy(STURDIS_KEEP="1d")
     wait_for_jobs(copy, jobs)
+    assert "the shorter retention does not apply yet" in copy.instance.log
+    assert lease.read(store).proofs.keep_ms == 30 * 86_400_000
     copy.add_jobs(5)
 
     production.deploy()
@@ -119,3 +122,21 @@ def test_restores_nothing_into_an_older_snapshot_under_another_name(create, stor
     environment.crash_redis()
     environment.deploy(STURDIS_NAME="staging").wait_for_log("so it may be a copy")
     assert environment.list_jobs() == saved_jobs
+    run_id = environment.redis.info("server")["run_id"]
+    assert DeploymentRecords(store).read_owner().doubtful_run_ids == (run_id,)
+
+
+@pytest.mark.parametrize("exports", MODES)
+def test_refuses_a_copy_that_first_starts_while_production_is_redeployed(create, store):
+    production = create("production")
+    copy = create("copy")
+    start_with_jobs(production, store)
+    production.instance.stop()
+    copy.crash_redis()  # so that the two servers were never seen running at once
+
+    copy.deploy().wait_for_log("for another backup process to exit")
+    production.deploy()
+
+    copy.instance.wait_for_log(REFUSAL)
+    production.wait_for_backup(store)
+    assert copy.list_jobs() == []

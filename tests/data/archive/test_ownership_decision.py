@@ -92,7 +92,21 @@ SEEDED = {"address": "other:6379", "inherited_ids": ("owner",)}
 PROMOTED = {**SEEDED, **OVERLAPPING, "was_replica": True}
 ON_RAILWAY = {"owner": replace(OWNER, environments=("production",))}
 
+STOPPED = {"has_left_server": True, "owner": replace(OWNER, boot_id="1")}
+RESTORING = {"restores": True, "boot_id": "1", "booted_ms": 1}
+LATER = {"waited_seconds": 30}
+
 SITUATIONS = {
+    "start while the owner may be redeploying": (RESTORING, STOPPED, "wait"),
+    "the same without automatic restores": ({}, STOPPED, "admit"),
+    "restart once the owner stays away": (RESTORING, STOPPED | LATER, "admit"),
+    "the same on another machine": (RESTORING | {"boot_id": "2"}, STOPPED | LATER, "wait"),
+    "the same after a reboot": (
+        RESTORING | {"boot_id": "2", "booted_ms": NOW},
+        STOPPED | LATER,
+        "admit",
+    ),
+    "restart after a crash of both": (RESTORING, {}, "admit"),
     "restart": ({}, {}, "admit"),
     "restart while the copy answers": ({}, {"copies": [COPY]}, "admit"),
     "restart while the copy is silent": ({}, {"silent_copies": [COPY]}, "unknown"),
@@ -137,3 +151,21 @@ def test_decides_typical_situations(situation):
     fields, facts, action = SITUATIONS[situation]
     evidence = OwnershipEvidence(**{"owner": OWNER, "answer": "none"} | facts)
     assert decide(identify("new", **fields), evidence).action == action
+
+
+@pytest.mark.parametrize(
+    ("name", "facts", "action"),
+    [
+        ("shop", {}, "admit"),
+        ("staging", {}, "wait"),
+        ("staging", {"waited_seconds": MAX_OVERLAP_SECONDS}, "copy"),
+        ("store", {"answer": "none"}, "admit"),
+        ("store", {"predecessor": DeploymentIdentity(name="store")}, "admit"),
+    ],
+)
+def test_decides_by_name_if_the_server_hides_its_ids(name, facts, action):
+    defaults = {"owner": DeploymentIdentity(name="shop"), "answer": "server up"}
+    assert (
+        decide(DeploymentIdentity(name=name), OwnershipEvidence(**defaults | facts)).action
+        == action
+    )

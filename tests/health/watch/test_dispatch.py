@@ -52,14 +52,20 @@ class StandInPager:
 
 
 @contextmanager
-def start_dispatcher(path, *destinations, start=0, is_partial=False):
+def start_dispatcher(path, *destinations, start=0, is_partial=False, is_copy=False):
     """Yield a function that makes rounds with some findings, and returns what they tell."""
     with StateFolder(path) as folder:
         state = folder.load("server")
         state.is_partial = is_partial
         minutes = iter(range(start + 1, 10_000))
         dispatcher = Dispatcher(
-            destinations, None, DeploymentLabels(), folder=folder, state=state, warn=print
+            destinations,
+            None,
+            DeploymentLabels(),
+            folder=folder,
+            state=state,
+            warn=print,
+            is_copy=lambda: is_copy,
         )
         samples = [QueueSamples(QueueSample(queue), QueueSample(queue)) for queue in QUEUES]
 
@@ -107,6 +113,17 @@ def test_watcher_without_the_stored_state_resolves_no_other_incidents(tmp_path):
     with start_dispatcher(tmp_path / "production", pager) as rounds:
         rounds(2, MAILS)
     with start_dispatcher(tmp_path / "copy", pager, is_partial=True) as rounds:
+        rounds(WARMUP_CHECKS + 2)
+    assert list(pager.open.values()) == ["mails"]
+
+
+@pytest.mark.parametrize("state", ["copy", "production"])
+def test_refused_copy_does_not_resolve_the_incidents_of_production(tmp_path, state):
+    pager = StandInPager()
+    with start_dispatcher(tmp_path / "production", pager) as rounds:
+        rounds(2, MAILS)
+    with start_dispatcher(tmp_path / state, pager, start=100, is_copy=True) as rounds:
+        rounds(2, MAILS)
         rounds(WARMUP_CHECKS + 2)
     assert list(pager.open.values()) == ["mails"]
 

@@ -8,16 +8,16 @@ from threading import Event
 
 from sturdis.access import deadline
 from sturdis.access.connect.server import at_address
-from sturdis.access.local import signals
+from sturdis.access.local import clock, signals
 from sturdis.cli.archive.notices import make_notice_printer
 from sturdis.cli.shared.output import Output
-from sturdis.data.archive import notices
+from sturdis.data.archive import lease, notices
 from sturdis.data.archive.ownership import decision, observing
 from sturdis.data.archive.ownership.admission import Admission
 from sturdis.data.archive.ownership.keeper import OwnerKeeper
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.errors import OK, ArchiveError
+from sturdis.errors import OK, ArchiveError, suppress_codes
 from sturdis.model.target import TargetRequest
 
 EXIT_SECONDS = 3.0
@@ -32,6 +32,7 @@ def own_backup(
     stop: Event,
     *,
     adopt: bool,
+    restores: bool,
     supervisor: Callable[[object], None] | None,
 ) -> Iterator[OwnerKeeper | None]:
     """Own the backup during the block. Yield None if the process is stopped before that.
@@ -43,7 +44,7 @@ def own_backup(
     """
     store = open_store(address)
     server = at_address(target, reads_only=True)
-    labels = observing.read_labels(os.environ, None, adopt=adopt)
+    labels = observing.read_labels(os.environ, None, adopt=adopt, restores=restores)
     admission = Admission(server, store, labels, stop)
     keeper: OwnerKeeper | None = None
 
@@ -82,6 +83,28 @@ def own_backup(
             yield keeper
     if keeper.is_displaced:
         raise admission.build_error(decision.RAN_ALONGSIDE)
+
+
+def limit_pruning(output: Output, keeper: OwnerKeeper, address: str, keep: float) -> float | None:
+    """Return the retention to use, which a possible copy must not shorten. None keeps everything.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    if clock.now_ms() - keeper.record.succeeded_ms > decision.PROBATION_MS:
+        return keep
+    stored = None
+    with suppress_codes("archive.key"):
+        stored = lease.read(open_store(address))
+    if not (stored and stored.proofs) or 0 < stored.proofs.keep_ms <= round(1000 * keep):
+        return keep
+    output.warning(
+        "the shorter retention does not apply yet",
+        why="Redis and the backup process were replaced together, so this may be a copy of "
+        "another deployment",
+        do="restart only the backup process after a day",
+    )
+    return stored.proofs.keep_ms / 1000 or None
 
 
 def run_until_stopped(

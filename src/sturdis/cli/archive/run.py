@@ -187,10 +187,6 @@ def run_command(
 
     ctx = click.get_current_context()
     _reject_ineffective_options(ctx.params)
-    policy = MaintenancePolicy(
-        options.pop("keep"), options.pop("snapshot_every"), options.pop("server")
-    )
-    maintenance = None if options.pop("no_snapshots") else policy
     metrics = options.pop("metrics")
     full_every = options.pop("full_every")
     thrifty = options.pop("thrifty")
@@ -203,11 +199,13 @@ def run_command(
     target = source.server(output, "run")
     stop = options["stop"] = Event()
     with ExitStack() as stack:
-        restorer = _start_companions(
-            stack, output, source.store, target, policy=policy, options=options
-        )
+        restorer = _start_companions(stack, output, source.store, target, options)
         if stop.is_set():
             return
+        policy = MaintenancePolicy(
+            options.pop("keep"), options.pop("snapshot_every"), options.pop("server")
+        )
+        maintenance = None if options.pop("no_snapshots") else policy
         if not exports and _try_replication_mode(output, source, maintenance, options):
             return
         from sturdis.cli.archive import exports as archive_exports
@@ -236,11 +234,9 @@ def _start_companions(
     output: Output,
     store: str,
     target: "TargetRequest",
-    *,
-    policy: "MaintenancePolicy",
     options: dict[str, Any],
 ) -> "AutoRestorer | None":
-    """Start the restorer, claim the backup, and add the `listener` for both to `options`."""
+    """Start the restorer, claim the backup, and update `options` with the outcome."""
     from sturdis.cli.archive import lifetime
 
     supervisor = click.get_current_context().meta.get(LISTENER_KEY)
@@ -252,16 +248,26 @@ def _start_companions(
         from sturdis.cli.archive.auto_restore import run_auto_restorer
 
         restorer = stack.enter_context(
-            run_auto_restorer(output, target, store, policy.server, max_unobserved=max_unobserved)
+            run_auto_restorer(
+                output, target, store, options["server"], max_unobserved=max_unobserved
+            )
         )
     if options["serve"] is None:  # otherwise the backup's marker names its only server
         ownership = lifetime.own_backup(
-            output, target, store, options["stop"], adopt=options["adopt"], supervisor=supervisor
+            output,
+            target,
+            store,
+            options["stop"],
+            adopt=options["adopt"],
+            restores=options["auto_restore"],
+            supervisor=supervisor,
         )
         keeper = stack.enter_context(ownership)
         options["adopt"] |= keeper is not None and keeper.has_reclaimed
     if keeper and restorer:
-        restorer.doubtful_run_ids = keeper.doubtful_run_ids
+        restorer.doubtful_run_ids = keeper.record.doubtful_run_ids
+    if keeper and options["keep"]:
+        options["keep"] = lifetime.limit_pruning(output, keeper, store, options["keep"])
 
     def listener(notice: object) -> None:
         if keeper:

@@ -165,7 +165,13 @@ class Watcher(AbstractContextManager["Watcher"]):
         self._routine = DoctorSession(error_texts=settings.error_texts, guide=observer)
         deployment = settings.deployment
         self._dispatcher = Dispatcher(
-            destinations, heartbeat, deployment, folder=self.folder, state=self._state, warn=warn
+            destinations,
+            heartbeat,
+            deployment,
+            folder=self.folder,
+            state=self._state,
+            warn=warn,
+            is_copy=lambda: bool(settings.backup_process and settings.backup_process.refusal),
         )
         self._critical_findings: list[Diagnosis] = []
         """Critical `doctor` findings, before the alert rules are applied."""

@@ -170,6 +170,7 @@ class Admission:
             silent_copies=[copy.deployment for copy in copies if copy.answered_token not in tokens],
             may_copies_answer=not is_final,
             waited_seconds=time.monotonic() - self._started_at,
+            has_left_server=bool(stored and stored.is_server_up and not stored.processes),
         )
 
     def _ask(self, source: DeploymentIdentity) -> OwnershipVerdict:
@@ -195,9 +196,11 @@ class Admission:
         candidate = self._candidate
         # The backup process has its own handover for these.
         is_promoted = candidate.was_replica and decision.is_descendant(candidate, evidence)
-        if candidate.adopts or is_promoted:
+        if candidate.adopts or is_promoted or not candidate.run_ids:
             return decision.ADMIT
         if not observing.is_older_version_running(self._store, self._server, self._stop):
+            if candidate.restores and 1000 * evidence.waited_seconds < decision.REDEPLOYMENT_MS:
+                return decision.WAIT
             self.unrecorded_owner = replace(evidence.source, address=candidate.address)
             return decision.ADMIT
         source = observing.read_source(self._store)

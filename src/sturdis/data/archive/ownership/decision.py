@@ -16,7 +16,13 @@ COPY_ACTIVE_MS = 15 * 60_000
 """A copy that the owner has outlived by this long no longer casts doubt on a restart."""
 
 REDEPLOYMENT_MS = 20_000
-"""How long the owner has to come back before a server that ran next to it can succeed it."""
+"""How long the owner has to come back before a possible copy can succeed it."""
+
+REMOTE_REDEPLOYMENT_MS = 120_000
+"""The same for a successor on another machine, which is more likely to be a copy."""
+
+PROBATION_MS = 24 * 3_600_000
+"""How long a successor that may be a copy cannot shorten the backup's retention."""
 
 MAX_OVERLAP_SECONDS = 180.0
 """How long the backup process of a replaced master is expected to keep running."""
@@ -38,6 +44,11 @@ class DeploymentIdentity(Struct, frozen=True, kw_only=True):
     started_ms: int = 0
     has_saved_data: bool = False
     seen_ms: int = 0
+    restores: bool = False
+    """Whether automatic restores are on."""
+    boot_id: str = ""
+    booted_ms: int = 0
+    """When the machine of the backup process started."""
 
     def has_server_of(self, other: "DeploymentIdentity") -> bool:
         """Return whether both have the same server process, or a master and its replica."""
@@ -75,6 +86,8 @@ class OwnershipEvidence(Struct, frozen=True, kw_only=True):
     silent_copies: Sequence[DeploymentIdentity] = ()
     may_copies_answer: bool = False
     waited_seconds: float = 0.0
+    has_left_server: bool = False
+    """Whether the owner's backup process was stopped while its server was up."""
 
 
 class OwnershipVerdict(NamedTuple):
@@ -113,14 +126,26 @@ def decide(candidate: DeploymentIdentity, evidence: OwnershipEvidence) -> Owners
         return OTHER_ENVIRONMENT
     if any(_is_same_copy(candidate, copy, owner) for copy in evidence.copies):
         return RAN_ALONGSIDE
-    # Some proxies hide all IDs, which leaves only the address.
-    if candidate.has_server_of(evidence.source) or not candidate.run_ids:
+    if candidate.has_server_of(evidence.source):
         return ADMIT
+    if not candidate.run_ids:
+        return _decide_by_labels(candidate, evidence)
     if evidence.answer == "pending":
         return WAIT
     if evidence.answer == "none":
         return _decide_without_owner(candidate, evidence)
     return _decide_next_to_owner(candidate, evidence)
+
+
+def _decide_by_labels(
+    candidate: DeploymentIdentity, evidence: OwnershipEvidence
+) -> OwnershipVerdict:
+    """Decide behind a proxy that hides the IDs. After a rename, the old instance stops."""
+    known = filter(None, (evidence.owner, evidence.predecessor))
+    if evidence.answer == "none" or any(candidate.name == other.name for other in known):
+        return ADMIT
+    is_overdue = evidence.answer != "pending" and evidence.waited_seconds >= MAX_OVERLAP_SECONDS
+    return RAN_ALONGSIDE if is_overdue else WAIT
 
 
 def _is_adopting(candidate: DeploymentIdentity, evidence: OwnershipEvidence) -> bool:
@@ -230,4 +255,15 @@ def _decide_without_owner(
     else:
         may_be_copy = 0 < candidate.started_ms < owner.seen_ms
     absent_ms = max(candidate.seen_ms - owner.seen_ms, 1000 * evidence.waited_seconds)
-    return WAIT if may_be_copy and absent_ms < REDEPLOYMENT_MS else ADMIT
+    grace_ms = REDEPLOYMENT_MS if may_be_copy else 0
+    # So does a restart of both. It only has to wait if it could receive the owner's jobs.
+    if candidate.restores and evidence.has_left_server and not candidate.was_replica:
+        is_remote = _is_on_other_machine(candidate, owner)
+        grace_ms = REMOTE_REDEPLOYMENT_MS if is_remote else REDEPLOYMENT_MS
+    return WAIT if absent_ms < grace_ms else ADMIT
+
+
+def _is_on_other_machine(candidate: DeploymentIdentity, owner: DeploymentIdentity) -> bool:
+    """Return whether the two machines were up at once, which rules out a reboot."""
+    has_other_id = owner.boot_id not in ("", candidate.boot_id)
+    return has_other_id and 0 < candidate.booted_ms < owner.seen_ms

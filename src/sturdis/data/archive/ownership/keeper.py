@@ -53,8 +53,8 @@ class OwnerKeeper:
         self._refresh_ms = 0
         self._has_synced = False
         self.is_displaced = False
-        self.doubtful_run_ids: tuple[str, ...] = ()
-        """The server, if it may be a copy that was seeded with the owner's data."""
+        self.record = DeploymentRecord(deployment)
+        """The owner's record, as this process last wrote it."""
         self.has_reclaimed = False
         """Whether the newest restore point may be a copy's, which has to be adopted."""
 
@@ -65,13 +65,6 @@ class OwnerKeeper:
             ArchiveError: `archive.store`.
         """
         stored = self._records.read_owner()
-        is_takeover = stored and not self._is_ours(stored.deployment)
-        if (
-            stored
-            and is_takeover
-            and decision.may_be_named_copy(stored.deployment, self._deployment)
-        ):
-            self.doubtful_run_ids = self._deployment.run_ids
         if stored is None and unrecorded_owner:
             stored = DeploymentRecord(unrecorded_owner)
         self._write(stored, self._answered_token, is_server_up=True)
@@ -172,14 +165,17 @@ class OwnerKeeper:
         environments = labels.environments and merge_ids(
             stored.deployment.environments, labels.environments
         )
-        record = DeploymentRecord(
+        if not deployment.run_ids and labels.name != stored.deployment.name:
+            stored = replace(stored, predecessor=stored.deployment)  # only its name identifies it
+        record = replace(
+            stored,
             deployment=replace(deployment, name=labels.name, environments=environments),
             answered_token=token,
             is_server_up=is_server_up,
             processes=others if is_last else merge_ids(others, (self._process_id,)),
-            predecessor=stored.predecessor,
         )
         self._records.write_owner(record)
+        self.record = record
         self._recorded = deployment
         self._answered_token = token
         self._refresh_ms = clock.now_ms() + records.REFRESH_MS
@@ -192,8 +188,12 @@ class OwnerKeeper:
             self.has_reclaimed = True
             self._records.add_copy(stored.deployment)
             return DeploymentRecord(self._deployment)
+        record = DeploymentRecord(self._deployment)
+        has_labels = stored.deployment.seen_ms > 0  # older versions recorded none
+        if has_labels and decision.may_be_named_copy(stored.deployment, self._deployment):
+            record = replace(record, doubtful_run_ids=self._deployment.run_ids)
         if not decision.may_return(stored.deployment, self._deployment):
-            return DeploymentRecord(self._deployment)
+            return record
         # A copy can restart several times before the owner returns.
         earlier = stored.predecessor or DeploymentIdentity()
         owner = stored.deployment
@@ -202,4 +202,4 @@ class OwnerKeeper:
             # Older versions did not store a run ID in replication mode.
             replication_ids=earlier.replication_ids if owner.run_ids else owner.replication_ids,
         )
-        return DeploymentRecord(self._deployment, predecessor=predecessor)
+        return replace(record, predecessor=predecessor, succeeded_ms=clock.now_ms())

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 from threading import Event
 
 from msgspec.structs import replace
@@ -33,14 +34,29 @@ NAME_VARIABLE = "STURDIS_NAME"
 MAX_HEARTBEAT_WAIT_MS = 60_000
 
 
-def read_labels(environ: Mapping[str, str], name: str | None, *, adopt: bool) -> DeploymentIdentity:
+def read_labels(
+    environ: Mapping[str, str], name: str | None, *, adopt: bool, restores: bool = False
+) -> DeploymentIdentity:
     """Return the part of this deployment's identity that comes from its settings."""
     environment_ids = (unwrap(environ.get(variable, "")) for variable in ENVIRONMENT_ID_VARIABLES)
+    boot_id, booted_ms = _read_boot()
     return DeploymentIdentity(
         name=name or unwrap(environ.get(NAME_VARIABLE, "")),
         environments=tuple(filter(None, environment_ids))[:1],
         adopts=adopt,
+        restores=restores,
+        boot_id=boot_id,
+        booted_ms=booted_ms,
     )
+
+
+def _read_boot() -> tuple[str, int]:
+    """Return this machine's boot ID and boot time, which all of its containers share."""
+    with suppress(OSError, ValueError):
+        uptime_seconds = float(Path("/proc/uptime").read_text().partition(" ")[0])
+        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return boot_id, clock.now_ms() - round(1000 * uptime_seconds)
+    return "", 0
 
 
 def observe(server: ConnectedServer, labels: DeploymentIdentity) -> DeploymentIdentity:

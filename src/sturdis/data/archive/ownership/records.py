@@ -47,6 +47,10 @@ class DeploymentRecord(Struct, frozen=True):
     processes: tuple[str, ...] = ()
     """The owner's backup processes that have not recorded their exit."""
     predecessor: DeploymentIdentity | None = None
+    succeeded_ms: int = 0
+    """When the owner took the place of `predecessor`."""
+    doubtful_run_ids: tuple[str, ...] = ()
+    """The server, if it may be a copy that was seeded with the previous owner's data."""
     format: int = formats.FIRST_VERSION
 
 

@@ -75,6 +75,7 @@ class Dispatcher:
         folder: The state directory.
         state: The watcher state, which is modified in place.
         warn: Called with a warning when delivery or saving fails.
+        is_copy: Returns whether another deployment has the same address and settings.
     """
 
     def __init__(
@@ -86,7 +87,9 @@ class Dispatcher:
         folder: StateFolder,
         state: WatchState,
         warn: Callable[[str], None],
+        is_copy: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_copy = is_copy
         self._destinations = destinations
         self._heartbeat = heartbeat
         self._deployment = deployment
@@ -187,7 +190,8 @@ class Dispatcher:
 
     def _get_dedup_key(self, incident: str) -> str:
         """Return an incident's deduplication key, which all watchers of a server share."""
-        return fingerprint(f"{self._state.target} {self._deployment.name} {incident}")
+        suffix = " copy" if self._is_copy() else ""
+        return fingerprint(f"{self._state.target} {self._deployment.name} {incident}{suffix}")
 
     def deliver(self, stop: Event | None = None) -> bool:
         """Send each destination its queued notices, and return whether all succeeded.
@@ -267,6 +271,10 @@ class Dispatcher:
             state.outbox[key] = [*filter(incidents.get_incident_name, state.outbox[key])]
             self._save()
         opened = dict(state.incidents[key])
+        if self._is_copy():  # it must not resolve the incidents in production's stored state
+            opened = {
+                name: value for name, value in opened.items() if value == self._get_dedup_key(name)
+            }
         triggers = []
         for incident, notices in by_incident.items():
             dedup_key = opened.get(incident) or self._get_dedup_key(incident)
