@@ -47,15 +47,9 @@ def test_keeps_data_with_any_path_and_password(server, tmp_path, request):
 @pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server", SERVERS)
-@pytest.mark.parametrize("has_escapes", [False, pytest.param(True, marks=pytest.mark.thorough)])
-def test_sentinel_restarts_after_failover_with_any_path_and_password(
-    has_escapes, server, tmp_path, request
-):
+def test_sentinel_restarts_after_failover_with_any_path_and_password(server, tmp_path, request):
     data = tmp_path / generate_name(request.node.name)
-    # Some versions quote a password with escapes when they rewrite it, but not one with spaces.
     password = f"<{generate_password(request.node.name)}>"
-    if not has_escapes:
-        password = "".join(char for char in password if char.isascii() and char not in '"\\')
     with deployment(data, "--server", server, *write_password(tmp_path, password)) as group:
         group.call("SET", "job", "kept")
         group.wait_for_replicas(2)
