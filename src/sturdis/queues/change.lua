@@ -1,13 +1,16 @@
 -- Changes jobs that are still in the expected state, with the same result as BullMQ's Queue.clean,
 -- Job.remove, Job.retry and Job.promote. See docs/decisions/queues.md#changes.
 -- ARGV, after the arguments of queue.lua: the action; an option; the state key; the export file's name,
--- if the jobs would run again when restored; for a list, the range of offsets from its tail; the job IDs.
+-- if the jobs would run again when restored; for a list, the range of offsets from its tail; the fields
+-- that fingerprints cover; `SCORE/FINGERPRINT;` for each job, as it was planned; the job IDs.
 -- Instead of IDs, `clean` accepts a range of ranks, with the maximum score in place of the file.
 -- Options: `begin` records the file, `preview` writes nothing, and `reset` clears the attempts on retry.
+-- A trailing `?` says that the major version is only a guess.
 -- Returns the IDs that were changed, that are not jobs, that were not found, and that were skipped
 -- (each followed by the reason), and the error that stopped the script, if any.
-local action, option, part, file = ARGV[3], ARGV[4], ARGV[5], ARGV[6]
-local first, last, FIRST_ID = tonumber(ARGV[7]), tonumber(ARGV[8]), 9
+local action, option, part, file = ARGV[3], ARGV[4]:match("%a*"), ARGV[5], ARGV[6]
+local is_release_unknown = not recorded and (version == 5 or option ~= ARGV[4])
+local first, last, FIRST_ID = tonumber(ARGV[7]), tonumber(ARGV[8]), 11
 local state = base .. part
 local is_list = part == "wait" or part == "paused"
 local is_removal = action == "clean" or action == "remove"
@@ -87,10 +90,23 @@ local function locate()
   return positions
 end
 
+local TIMESTAMP, PARENT, DEDUPLICATION, FIRST_COMPARED = 1, 2, 3, 4
+local field_names = {"timestamp", "parentKey", "deid"}
+for name in ARGV[9]:gmatch("%S+") do table.insert(field_names, name) end
+local next_planned = ARGV[10]:gmatch("([^/]*)/([^;]*);")
+
+-- Returns whether a job is the one in the plan, and has neither run nor been moved since.
+local function is_as_planned(fields, position, score, fingerprint)
+  if not is_list and tonumber(score) and tonumber(score) ~= tonumber(position) then return false end
+  if not fingerprint or fingerprint == "" then return true end
+  for index = FIRST_COMPARED, #field_names do fields[index] = fields[index] or "" end
+  return redis.sha1hex(table.concat(fields, "|", FIRST_COMPARED)):sub(1, #fingerprint) == fingerprint
+end
+
 -- Returns the fields that determine how to change a job, or nil if the key is not a job.
 -- A stray `meta` entry in a state must not cause the queue's settings to be deleted.
 local function read(id, job)
-  local fields = redis.pcall("HMGET", job, "timestamp", "parentKey", "deid")
+  local fields = redis.pcall("HMGET", job, unpack(field_names))
   if fields.err and not fields.err:find("WRONGTYPE", 1, true) then error(fields.err, 0) end
   if fields.err or id == "meta" or not fields[1] and call("EXISTS", job) == 1 then return end
   if fields[2] and not is_allowed("EXISTS", fields[2]) then
@@ -98,32 +114,50 @@ local function read(id, job)
   end
   return fields
 end
-local TIMESTAMP, PARENT, DEDUPLICATION = 1, 2, 3
 
 -- The parent of a flow would go on without a child that it waits for.
 local function is_awaited(job, parent)
   return parent and call("SISMEMBER", parent .. ":dependencies", job) == 1
 end
 
-local byte, R = string.byte, string.byte("r")
+local function is_pending(id)
+  return call("ZSCORE", base .. "delayed", id) or call("ZSCORE", base .. "prioritized", id)
+    or call("EXISTS", base .. id .. ":lock") == 1 or call("LPOS", (waiting_list()), id)
+end
 
 -- A scheduler ends if its next job is removed, and skips a time if that runs early.
-local function is_scheduled(id, job)
-  if byte(id) ~= R or id:sub(1, 7) ~= "repeat:" then return false end  -- `sub` makes a new string
-  local scheduler = call("HGET", job, "rjk")
-  if scheduler and id:sub(1, #scheduler + 8) == "repeat:" .. scheduler .. ":" then
-    local at = call("ZSCORE", base .. "repeat", scheduler)
-    return at and id == "repeat:" .. scheduler .. ":" .. at
+local function is_next_job(id, job)
+  local due, scheduler = find_scheduled_run(id)
+  if not due then return false end
+  if not scheduler then  -- Bull schedules the next job when it starts this one
+    return call("ZCOUNT", base .. "repeat", due, due) > 0 and call("HEXISTS", job, "processedOn") == 0
   end
-  -- of Bull, and of BullMQ before 5
-  return id:find("^repeat:.+:%d+$") and call("HEXISTS", job, "finishedOn") == 0
+  if tonumber(call("ZSCORE", base .. "repeat", scheduler)) ~= tonumber(due) then return false end
+  -- An upsert can reuse the hash of a job that has finished.
+  return part ~= "completed" and part ~= "failed" or is_pending(id)
+end
+
+-- Returns the writes that clear a child's result from its parent, so that the parent waits for it again.
+local function find_outcomes(job, parent)
+  local found = {}
+  if not parent or call("EXISTS", parent) == 0 then return found end
+  local ended = parent .. (part == "failed" and ":failed" or ":processed")
+  if call("HEXISTS", ended, job) == 1 then
+    local behavior = part == "failed" and "retry_relinks_ignored_child" or "retry_relinks_child"
+    table.insert(found, {"HDEL", ended, job, behavior = behavior})
+  end
+  if part == "failed" and call("ZSCORE", parent .. ":unsuccessful", job) then
+    table.insert(found, {"ZREM", parent .. ":unsuccessful", job, behavior = "retry_relinks_child"})
+  end
+  return found
 end
 
 -- Returns the reason to skip a job, or nil.
 local function get_skip_reason(id, job, fields)
   if not (is_removal or fields[TIMESTAMP]) then return "data" end
   if is_removal and is_awaited(job, fields[PARENT]) then return "parent" end
-  if action ~= "retry" and is_scheduled(id, job) then return "scheduler" end
+  if action ~= "retry" and is_next_job(id, job) then return "scheduler" end
+  if action == "retry" and is_release_unknown and #find_outcomes(job, fields[PARENT]) > 0 then return "version" end
 end
 
 -- Appends the jobs' log and flow keys to `own`. `bull:a:b:failed` may instead belong to the queue `b`
@@ -238,25 +272,13 @@ local function remove(leaving)
   write("DEL", removed.jobs[1])  -- checking permissions for each key would cost as much as deleting it
   annotate_write({decides = true, run = function() return try_call("DEL", unpack(removed.jobs)) end})
   if #removed.keys > 0 then write("DEL", unpack(removed.keys)) end
-  if call("TYPE", base .. "priority").ok == "zset" then  -- of BullMQ 3 and Bull
-    write("ZREM", base .. "priority", unpack(leaving))
-  end
+  unindex(leaving)
   if action == "clean" then
     emit_event("cleaned", "count", #leaving)
   else
     for _, id in ipairs(leaving) do emit_event("removed", "jobId", id, "prev", part) end
   end
   return apply()
-end
-
--- BullMQ 3 keeps jobs with a priority in `wait`, in their order.
-local function insert_by_priority(list, id, priority)
-  local behind = call("LLEN", list) - call("ZCOUNT", base .. "priority", 0, priority)
-  local before = call("LINDEX", list, behind)
-  write("ZADD", base .. "priority", priority, id)
-  undo_by("ZREM", base .. "priority", id)
-  if before then write("LINSERT", list, "BEFORE", before, id) else write("RPUSH", list, id) end
-  undo_by("LREM", list, 1, id)
 end
 
 -- Enqueues a job. Returns the wait list, and the marker in it that a promotion makes obsolete.
@@ -266,42 +288,18 @@ local function enqueue(id, job, push)
   local head = action == "promote" and not is_bull and call("LINDEX", list, 0)
   local outdated = head and head:sub(1, 2) == "0:" and head  -- it woke workers for a delayed job
   if outdated then length = length - 1 end
-  if priority == 0 or action == "retry" and version > 0 and version < 6 then
-    write(push, list, id)  -- until BullMQ 6 a retried job loses its priority
-    undo_by("LREM", list, push == "LPUSH" and 1 or -1, id)
-    length = length + 1
-  elseif version == 3 or is_bull then
-    insert_by_priority(list, id, priority)
-  else
-    local count = (tonumber(call("GET", base .. "pc")) or 0) + 1
-    write("INCR", base .. "pc")
-    write("ZADD", base .. "prioritized", priority * 0x100000000 + count % 0x100000000, id)
-    undo_by("ZREM", base .. "prioritized", id)
-  end
-  if is_open then wake(length == 0) end
+  if action == "retry" and not has("retry_keeps_priority") then priority = 0 end
+  local is_listed = push_job(list, id, priority, push, undo_by)
+  if is_open then wake(length == 0 and not is_listed) end
   return list, outdated
 end
 
--- Returns the writes that clear a child's result from its parent, so that the parent waits for it again.
-local function outcomes(job, parent)
-  local found = {}
-  if not parent or version > 0 and version < 5 or call("EXISTS", parent) == 0 then return found end
-  local ended = parent .. (part == "failed" and ":failed" or ":processed")
-  if call("HEXISTS", ended, job) == 1 then table.insert(found, {"HDEL", ended, job}) end
-  if part == "failed" and call("ZSCORE", parent .. ":unsuccessful", job) then
-    table.insert(found, {"ZREM", parent .. ":unsuccessful", job})
-  end
-  return found
-end
-
-local function is_lifo(job)
-  local is_json, options = pcall(cjson.decode, call("HGET", job, "opts"))
-  return is_json and type(options) == "table" and options.lifo == true
-end
-
 local function retry(id, job, fields, score)
-  local parent, forgetting = fields[PARENT], outcomes(job, fields[PARENT])
-  enqueue(id, job, is_lifo(job) and "RPUSH" or "LPUSH")
+  local parent, forgetting = fields[PARENT], {}
+  for _, outcome in ipairs(find_outcomes(job, parent)) do
+    if has(outcome.behavior) then table.insert(forgetting, outcome) end
+  end
+  enqueue(id, job, read_options(job).lifo == true and "RPUSH" or "LPUSH")
   if #forgetting > 0 and not is_awaited(job, parent) then
     write("SADD", parent .. ":dependencies", job)
     undo_by("SREM", parent .. ":dependencies", job)
@@ -354,7 +352,9 @@ local function change_all()
   for index, id in ipairs(ids) do
     local job = base .. id
     local fields = positions[index] and read(id, job)
-    local why = fields and get_skip_reason(id, job, fields)
+    local score, fingerprint = next_planned()
+    local why = fields and not is_as_planned(fields, positions[index], score, fingerprint) and "changed"
+      or fields and get_skip_reason(id, job, fields)
     if not positions[index] then
       absent[#absent + 1] = id  -- a worker or another person was faster
     elseif not fields then

@@ -67,6 +67,7 @@ class JobChangePlan(Struct, frozen=True):
     """Whether to reset the attempt counter of retried jobs."""
     states: Sequence[str] = ()
     """The states that were searched."""
+    is_release_guessed: bool = False
 
 
 def plan_change(
@@ -100,7 +101,7 @@ def plan_change(
     unchanged: dict[bytes, str] = {}
     matches = find.find_jobs(link, queue, search, searched=searched, unevaluated=unevaluated)
     selected = find.build_selection(
-        find.filter_changeable(link, queue, action, found=matches, stayed=unchanged)
+        find.filter_changeable(link, queue, action, found=matches, stayed=unchanged), search
     )
     skipped = _find_skipped_jobs(link, queue, search, [unchanged, *selected.places.values()])
     if skipped and not (selected.count or unchanged):
@@ -121,6 +122,9 @@ def plan_change(
         stayed=unchanged,
         resets_attempts=resets_attempts,
         states=search.states,
+        is_release_guessed=action == "retry"
+        and not release
+        and version_detection.is_ambiguous(link, queue),
     )
 
 
@@ -187,6 +191,8 @@ def apply_plan(
         export=export,
         release=wanted.release,
         resets_attempts=wanted.resets_attempts,
+        fingerprints=wanted.selected.fingerprints,
+        is_release_guessed=wanted.is_release_guessed,
     )
     for step in change.steps(positions):
         for job in (*step.changed, *step.reasons):

@@ -13,6 +13,7 @@ from sturdis.access.bullmq.lists import MAX_WINDOW_SIZE, ListCursor
 from sturdis.access.redis import budget
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.errors import TargetError
+from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.replies import Reply, as_byte_strings, as_text
 from sturdis.queues import lookup
@@ -30,6 +31,9 @@ EXPORT_BATCH_SIZE = 500
 INITIAL_OFFSET_MARGIN = 64
 """Initial margin around a job's list offset, since workers shift the list after it is read."""
 
+MAX_COMPARED_BYTES = 512 << 10
+"""How much of the jobs' content one script call compares with the plan."""
+
 Action = Literal["clean", "remove", "retry", "promote"]
 """These correspond to BullMQ's Queue.clean, Job.remove, Job.retry and Job.promote."""
 
@@ -37,8 +41,23 @@ SKIP_REASONS = {
     b"parent": "awaited by a parent",
     b"scheduler": "next job of a scheduler",
     b"data": "without data",
+    b"changed": "changed or replaced since the plan",
+    b"version": "a child of an unknown BullMQ version, so call job.retry() instead",
 }
 """Maps the script's reason codes for leaving a job unchanged to readable text."""
+
+
+class JobFingerprints(Struct):
+    """What the jobs looked like in the plan. The script skips a job that differs."""
+
+    fields: Sequence[bytes] = ()
+    by_id: dict[bytes, bytes] = {}
+    max_bytes: int = 1
+
+    def add(self, job: reader.RawJob) -> None:
+        """Record a job that was read with at least `fields`."""
+        self.by_id[job.id] = identity.compute_fingerprint(job.fields, self.fields)
+        self.max_bytes = max(self.max_bytes, sum(map(len, job.fields.values())))
 
 
 class ChangeBatchResult(Struct, frozen=True):
@@ -99,7 +118,7 @@ def preview(
     """
     part = lists.STATES_BY_NAME[state].part
     return _parse_batch_result(
-        scripts.run(link, "change", queue, 0, action, "preview", part, "", 0, 0, *ids)
+        scripts.run(link, "change", queue, 0, action, "preview", part, "", 0, 0, "", "", *ids)
     )
 
 
@@ -124,7 +143,7 @@ def clean_oldest(
     """
     ranks = (skipped, skipped + CLEAN_BATCH_SIZE - 1)
     step = _parse_batch_result(
-        scripts.run(link, "change", queue, 0, "clean", "", state, f"({before_ms}", *ranks)
+        scripts.run(link, "change", queue, 0, "clean", "", state, f"({before_ms}", *ranks, "", "")
     )
     if not step.changed:
         require_success(link, "clean", queue, step)
@@ -171,6 +190,9 @@ class JobChanger:
     release: int = 0
     resets_attempts: bool = False
     """Whether to reset the attempt counter of retried jobs."""
+    fingerprints: JobFingerprints = field(default_factory=JobFingerprints)
+    is_release_guessed: bool = False
+    _scores: Mapping[bytes, bytes] = field(default_factory=dict, init=False)
     _state: str = field(default="", init=False)
     _is_recorded: bool = field(default=False, init=False)
     """Whether the export ID has been added to the queue's removal record."""
@@ -190,6 +212,7 @@ class JobChanger:
                 self._run_script("begin", ())
                 self._is_recorded = True
             is_list = lists.STATES_BY_NAME[self._state].count == "LLEN"
+            self._scores = {} if is_list else jobs
             try:
                 for step in (
                     self._change_list_jobs(jobs) if is_list else self._change_sorted_set_jobs(jobs)
@@ -208,6 +231,11 @@ class JobChanger:
         would_run = self.action == "remove" and self._state not in FINISHED_STATES
         return self.export.name if would_run and self.export.path is not None else ""
 
+    @property
+    def _batch_size(self) -> int:
+        limit = CLEAN_BATCH_SIZE if self.action == "clean" else BATCH_SIZE
+        return max(1, min(limit, MAX_COMPARED_BYTES // self.fingerprints.max_bytes))
+
     def _change_sorted_set_jobs(
         self, positions: Mapping[bytes, bytes]
     ) -> Iterator[ChangeBatchResult]:
@@ -215,12 +243,11 @@ class JobChanger:
         ordered = sorted(
             positions, key=lambda job: (float(positions[job] or 0), positions[job] and job)
         )
-        batch_size = CLEAN_BATCH_SIZE if self.action == "clean" else BATCH_SIZE
         for start in range(0, len(ordered), EXPORT_BATCH_SIZE):
             batch = {job: positions[job] for job in ordered[start : start + EXPORT_BATCH_SIZE]}
             self._save(batch)
             ids = iter(batch)
-            while chunk := [*islice(ids, batch_size)]:
+            while chunk := [*islice(ids, self._batch_size)]:
                 step = self._run(chunk)
                 self._mark_unchanged(chunk)
                 yield step
@@ -235,7 +262,7 @@ class JobChanger:
         pending = set(positions)
         margin = INITIAL_OFFSET_MARGIN
         while pending:
-            if not (offsets := cursor.read(pending, BATCH_SIZE)):
+            if not (offsets := cursor.read(pending, self._batch_size)):
                 step = ChangeBatchResult((), ())
             else:
                 self._save({job: positions[job] for job in offsets if job not in self._saved})
@@ -285,13 +312,19 @@ class JobChanger:
     def _run_script(
         self, option: str, ids: Sequence[bytes], first: int = 0, last: int = 0
     ) -> Reply:
+        fingerprints = self.fingerprints.by_id
+        planned = (
+            b"%b/%b;" % (self._scores.get(job, b""), fingerprints.get(job, b"")) for job in ids
+        )
         task = (
             self.action,
-            option,
+            f"{option}?" if self.is_release_guessed else option,
             lists.STATES_BY_NAME[self._state].part,
             self._export_id,
             first,
             last,
+            b" ".join(self.fingerprints.fields),
+            b"".join(planned),
         )
         return scripts.run(self.link, "change", self.queue, self.release, *task, *ids)
 

@@ -252,6 +252,8 @@ def _write_metrics(exporter: JobExporter, queue: Queue, existing: Sequence[Reply
 def _write_settings(exporter: JobExporter, queue: Queue, replies: Sequence[Reply]) -> None:
     meta, is_bull_paused, counter = replies
     settings = to_fields(meta)
+    if exporter.majors[queue] == LEGACY_BULL_VERSION and not isinstance(is_bull_paused, bytes):
+        settings.pop("paused", None)  # Bull before 3.18 leaves it when it resumes
     line = QueueLine(
         kind="queue",
         major=exporter.majors[queue],

@@ -15,10 +15,11 @@ from sturdis.access.bullmq.reader import RawJob
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
+from sturdis.model.bullmq.identity import IDENTITY_FIELDS
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.signature import compute_signature, extract_headline, signature_id
 from sturdis.queues import changes, data_filter, lookup
-from sturdis.queues.changes import Action
+from sturdis.queues.changes import Action, JobFingerprints
 from sturdis.queues.data_filter import DataFilter, FilterEvaluationError
 from sturdis.queues.reason_filter import matches_reason
 from sturdis.queues.undo_file import UndoFile
@@ -29,8 +30,11 @@ SEARCH_BATCH_SIZE = 200
 
 Kept small to avoid delaying other clients. See `python -m bench.find`."""
 
-BASE_FIELDS = (b"timestamp", b"finishedOn", b"name", b"failedReason", b"parentKey")
+BASE_FIELDS = (b"timestamp", b"finishedOn", b"name", b"failedReason", b"parentKey", b"processedOn")
 """Hash fields that are always read. `data` is read only if a filter needs it."""
+
+PLANNED_FIELDS = (*IDENTITY_FIELDS, b"processedOn")
+"""The fields that must not change between a plan and its execution, whatever the filters are."""
 
 
 class JobSearch(Struct, frozen=True):
@@ -77,8 +81,6 @@ class JobSearch(Struct, frozen=True):
     def fields(self) -> tuple[bytes, ...]:
         """The job fields required by the search."""
         extra_fields = {b"data"} if self.data or self.contains else set()
-        if self._has_time_range:
-            extra_fields.add(b"processedOn")
         return (
             *BASE_FIELDS,
             *extra_fields.union(self.where.fields if self.where else ()) - {*BASE_FIELDS},
@@ -303,6 +305,7 @@ class JobSelection(Struct, frozen=True):
     """Each job's position (see `RawJob.place`), by state and then by id."""
     reasons: Counter[str]
     """Number of jobs per error signature, keyed by the headline of the first such error."""
+    fingerprints: JobFingerprints = field(default_factory=JobFingerprints)
 
     @property
     def count(self) -> int:
@@ -310,16 +313,20 @@ class JobSelection(Struct, frozen=True):
         return sum(map(len, self.places.values()))
 
 
-def build_selection(found: Iterable[JobMatch]) -> JobSelection:
-    """Collect the IDs and failure reasons of the matching jobs."""
+def build_selection(found: Iterable[JobMatch], search: JobSearch | None = None) -> JobSelection:
+    """Collect the matching jobs. With `search`, the fields that it filters must not change."""
+    filtered_fields = search.fields[len(BASE_FIELDS) :] if search else ()
+    fingerprints = JobFingerprints((*PLANNED_FIELDS, *filtered_fields))
     positions: dict[str, dict[bytes, bytes]] = {}
     reasons: Counter[str] = Counter()
     examples: dict[str, str] = {}
     for match in found:
         positions.setdefault(match.state, {})[match.job.id] = match.job.place
+        if match.job.is_genuine:
+            fingerprints.add(match.job)
         if error := get_failed_reason(match.job):
             reasons[examples.setdefault(compute_signature(error), extract_headline(error))] += 1
-    return JobSelection(positions, reasons)
+    return JobSelection(positions, reasons, fingerprints)
 
 
 def is_version_dependent(link: RedisConnection, queue: Queue, selected: JobSelection) -> bool:
@@ -385,6 +392,11 @@ def change_selected_jobs(
         TargetError: The server rejected a batch or the connection was lost.
     """
     steps = changes.JobChanger(
-        link=link, action=action, queue=queue, export=export, release=release
+        link=link,
+        action=action,
+        queue=queue,
+        export=export,
+        release=release,
+        fingerprints=selected.fingerprints,
     ).steps(selected.places)
     yield from accumulate(len(step.changed) for step in steps)

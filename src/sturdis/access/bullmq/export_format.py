@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 
 from sturdis.model import formats
 from sturdis.model.bullmq import layout
-from sturdis.model.bullmq.keys import RESERVED_SUFFIXES, STATES
+from sturdis.model.bullmq.keys import MAX_NUMERIC_ID_DIGITS, RESERVED_SUFFIXES, STATES
 from sturdis.model.bullmq.layout import KeyRole
 from sturdis.model.bullmq.text import to_bytes as to_bytes  # noqa: PLC0414  part of the format
 from sturdis.model.bullmq.text import to_text as to_text  # noqa: PLC0414  part of the format
@@ -44,6 +44,9 @@ _MIN_DETAILS_BY_ACTION = {
 
 LIST_STATES = tuple(state.name for state in STATES if state.count == "LLEN")
 SORTED_SET_STATES = tuple(state.name for state in STATES if state.count == "ZCARD")
+
+PRIORITY_UNIT = 1 << 32
+"""Priority multiplier. A `prioritized` score is `priority * PRIORITY_UNIT + pc`."""
 
 MAX_LINE_BYTES = 8 << 30
 """Redis accepts commands of up to 1 GiB, and JSON escaping can expand each byte to six."""
@@ -374,3 +377,9 @@ def _validate_key(line: KeyLine) -> str:
         size == 1 if kind.type == "string" else size and (kind.type == "list" or size % 2 == 0)
     )
     return "" if is_valid else f"`values` is not valid for a {kind.type}"
+
+
+def get_priority(job: JobLine) -> int:
+    """Return a job's priority, or 0 if it has none."""
+    value = job.fields.get("priority", "")
+    return int(value[:MAX_NUMERIC_ID_DIGITS]) if value.isascii() and value.isdigit() else 0

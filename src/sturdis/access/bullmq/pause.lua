@@ -12,7 +12,7 @@ local function pause()
   noted.after = last and last[1] or "0-0"
   write("DEL", marker)  -- allowed when memory is full, after which Redis allows all other writes
   write("HSET", meta, field, cjson.encode(noted))  -- a full Dragonfly refuses this, before jobs move
-  if version < 6 and call("EXISTS", wait) == 1 then
+  if not has("pause_in_place") and call("EXISTS", wait) == 1 then
     if call("EXISTS", paused) == 1 then return "BOTH lists have jobs" end
     write("RENAME", wait, paused)
   end
@@ -52,8 +52,8 @@ local function resume()
   local prioritized = call("ZCARD", base .. "prioritized")
   local next_delayed = call("ZRANGE", base .. "delayed", 0, 0, "WITHSCORES")[2]
   if waiting + held + prioritized > 0 then
-    if version ~= 3 then wake(waiting + held == 0) end
-  elseif next_delayed and (version == 0 or version > 4) then
+    wake(waiting + held == 0)
+  elseif next_delayed and has("marker_key") then
     write("ZADD", marker, tonumber(next_delayed) / 0x1000, "1")
   end
   write("XADD", events, "*", "event", "resumed")

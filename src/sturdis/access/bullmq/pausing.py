@@ -15,7 +15,7 @@ from sturdis.model.replies import ErrorReply
 RESTORE_REASON_PREFIX = "restored from "
 """Identifies a restore to releases without `PauseRecord.by_restore`, so it must not change."""
 
-IN_PLACE_PAUSE_VERSION = 6
+IN_PLACE_PAUSE_VERSION = dialects.FIRST_RELEASES["pause_in_place"][0]
 """The first BullMQ major version that keeps a paused queue's jobs in `wait`."""
 
 

@@ -14,6 +14,7 @@ from sturdis.access.bullmq.export_format import (
     FULL_EXPORT_REASON,
     LIST_STATES,
     MAX_LINE_BYTES,
+    PRIORITY_UNIT,
     BadLineError,
     ExportFooter,
     ExportHeader,
@@ -24,11 +25,12 @@ from sturdis.access.bullmq.export_format import (
     QueueRecord,
     SchedulerLine,
     UnchangedJobsLine,
+    get_priority,
     to_bytes,
 )
 from sturdis.access.bullmq.gzipped import open_decompressed
 from sturdis.errors import UsageError
-from sturdis.model.bullmq.keys import MAX_COUNTER_DIGITS, MAX_NUMERIC_ID_DIGITS
+from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.queues import Queue
 from sturdis.text.invocation import sturdis
 
@@ -38,9 +40,6 @@ CHUNK_BYTES = 1 << 20
 
 MAX_LINE_ERRORS = 100
 """Maximum number of invalid lines for which the error is recorded."""
-
-PRIORITY_UNIT = 1 << 32
-"""Priority multiplier. A `prioritized` score is `priority * PRIORITY_UNIT + pc`."""
 
 
 class KeptJobs(Struct, frozen=True):
@@ -106,12 +105,6 @@ def get_line_queue(line: QueueRecord) -> Queue:
     """Return a line's queue. As in `ExportSummary`, `db` is None for database 0."""
     db = get_source_db(line)
     return Queue(line.prefix, line.queue, line.db if db is None else db or None)
-
-
-def get_priority(job: JobLine) -> int:
-    """Return a job's priority, or 0 if it has none."""
-    value = job.fields.get("priority", "")
-    return int(value[:9]) if value.isascii() and value.isdigit() else 0
 
 
 def read_summary(path: Path) -> ExportSummary:
@@ -190,18 +183,17 @@ def _add_job(saved: ExportSummary, queue: Queue, job: JobLine) -> None:
     saved.releases[queue] = job.major or job.release or 0
     if job.state in LIST_STATES and get_priority(job):
         saved.in_turn.add(queue)
-    _update_last_id(saved, queue, job.id)
+    _update_last_id(saved, queue, job.id, job.fields.get("opts"))
     if job.deduplication:  # a job deferred behind this one has already been assigned an ID
         held = dict(zip(job.deduplication[2::2], job.deduplication[3::2], strict=False))
-        _update_last_id(saved, queue, held.get("jid", ""))
+        _update_last_id(saved, queue, held.get("jid", ""), held.get("opts"))
     if job.state == "prioritized" and not job.place.endswith("inf"):
         counter = int(float(job.place)) % PRIORITY_UNIT
         saved.last_priorities[queue] = max(saved.last_priorities[queue], counter)
 
 
-def _update_last_id(saved: ExportSummary, queue: Queue, job_id: str) -> None:
-    is_number = job_id.isascii() and job_id.isdigit() and len(job_id) <= MAX_NUMERIC_ID_DIGITS
-    if is_number and saved.last_ids[queue] < int(job_id) < 10**MAX_COUNTER_DIGITS:
+def _update_last_id(saved: ExportSummary, queue: Queue, job_id: str, options: str | None) -> None:
+    if identity.is_generated(job_id, options) and saved.last_ids[queue] < int(job_id):
         saved.last_ids[queue] = int(job_id)
 
 

@@ -13,8 +13,10 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.bullmq.export_format import JobLine
-from sturdis.model.bullmq.queues import FINISHED_STATES
+from sturdis.access.bullmq.export_format import PRIORITY_UNIT, JobLine, get_priority
+from sturdis.model.bullmq import dialects, identity
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES
+from sturdis.model.replies import as_int
 
 INTERRUPTED_MESSAGE = "deleted while a worker was running it; its outcome is unknown"
 """The `failedReason` of a job that is restored as failed, so that it does not run twice."""
@@ -44,6 +46,7 @@ _DEFERRED_JOB_FIELDS = {
     "opts": "opts",
     "pk": "parentKey",
     "pd": "parent",
+    "rjk": "rjk",
 }
 """Maps the fields of a job deferred by BullMQ to their names in a job hash."""
 
@@ -117,10 +120,11 @@ def prepare_for_restore(job: JobLine, fate: RestoreDecision, time_ms: int) -> Jo
     return job
 
 
-def extract_deferred_job(job: JobLine) -> JobLine | None:
+def extract_deferred_job(job: JobLine, time_ms: int = 0) -> JobLine | None:
     """Return the job that `keepLastIfActive` holds back until this one has finished, if any.
 
     BullMQ adds it when a worker finishes the job. If a restore fails the job, it must do the same.
+    `time_ms` is the time of that failure, from which a delay counts.
     """
     items = job.deduplication[2:]
     stored = dict(zip(items[::2], items[1::2], strict=True))
@@ -129,8 +133,10 @@ def extract_deferred_job(job: JobLine) -> JobLine | None:
     fields = {name: stored[key] for key, name in _DEFERRED_JOB_FIELDS.items() if key in stored}
     # Its id and timestamp must be the same in every restore, so that it is restored only once.
     fields["timestamp"] = job.fields.get("processedOn") or job.fields["timestamp"]
-    fields |= {"delay": "0", "priority": "0", "deid": job.deduplication[0]}
-    return JobLine(
+    options = identity.parse_options(stored.get("opts"))
+    fields |= {name: str(options.get(name) or 0) for name in ("delay", "priority")}
+    fields["deid"] = job.deduplication[0]
+    deferred = JobLine(
         format=job.format,
         file=job.file,
         reason=job.reason,
@@ -144,6 +150,20 @@ def extract_deferred_job(job: JobLine) -> JobLine | None:
         fields=fields,
         deduplication=[job.deduplication[0], "-1"],
     )
+    return _enqueue(deferred, time_ms)
+
+
+def _enqueue(job: JobLine, time_ms: int) -> JobLine:
+    """Return a job in the state that BullMQ gives it once nothing holds it back."""
+    delay = job.fields.get("delay", "").partition(".")[0]
+    if delay.isdecimal() and int(delay):
+        start_ms = time_ms or as_int(job.fields["timestamp"].encode())
+        score = (start_ms + int(delay)) * DELAY_SCORE_MULTIPLIER
+        return replace(job, state="delayed", place=str(score))
+    priority = get_priority(job)
+    if priority and dialects.has_behavior(job.major, "prioritized_set"):
+        return replace(job, state="prioritized", place=str(priority * PRIORITY_UNIT))
+    return replace(job, state="waiting", place="")
 
 
 def as_failed(job: JobLine, reason: str, time_ms: int) -> JobLine:
@@ -154,8 +174,8 @@ def as_failed(job: JobLine, reason: str, time_ms: int) -> JobLine:
     return replace(job, state="failed", place=str(time_ms), fields=fields)
 
 
-def apply_child_results(parent: JobLine, results: Mapping[str, str]) -> JobLine:
-    """Update a parent to stop waiting for children that completed and were removed."""
+def apply_child_results(parent: JobLine, results: Mapping[str, str], time_ms: int = 0) -> JobLine:
+    """Update a parent to stop waiting for children that completed by `time_ms`."""
     if not results:
         return parent
     waiting = [child for child in parent.dependencies if child not in results]
@@ -163,4 +183,4 @@ def apply_child_results(parent: JobLine, results: Mapping[str, str]) -> JobLine:
     parent = replace(parent, dependencies=waiting, processed=processed)
     if waiting or parent.state != "waiting-children":
         return parent
-    return replace(parent, state="waiting", place="")
+    return _enqueue(parent, time_ms)

@@ -10,6 +10,7 @@ from typing import Literal
 from sturdis.access.redis.client import RedisConnection, RefusedError, ReplyTooLargeError
 from sturdis.access.redis.cluster import ClusterLink
 from sturdis.errors import TargetError
+from sturdis.model.bullmq.dialects import FIRST_RELEASES
 from sturdis.model.bullmq.keys import PART_TYPES, STATES
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import ErrorReply, Reply, as_text
@@ -29,12 +30,16 @@ ScriptName = Literal[
 
 
 def _render_key_tables() -> bytes:
-    """Return BullMQ's keys as Lua tables, so that the scripts need no copy of their own."""
+    """Return BullMQ's keys and versions as Lua tables, so that the scripts need no copy."""
     states = sorted(STATES, key=lambda state: state.precedence)
     tables = {
         "LIST_STATES": [f'"{state.part}"' for state in states if state.count == "LLEN"],
         "SORTED_STATES": [f'"{state.part}"' for state in states if state.count == "ZCARD"],
         "JOB_KEY_TYPES": [f'[":{name}"] = "{key_type}"' for name, key_type in PART_TYPES.items()],
+        "FIRST_RELEASES": [
+            f"{name} = {major}{minor:03}{patch:03}"
+            for name, (major, minor, patch) in FIRST_RELEASES.items()
+        ],
     }
     lines = (f"local {name} = {{{', '.join(items)}}}" for name, items in tables.items())
     return "\n".join(lines).encode()

@@ -37,6 +37,12 @@ def detect_pause_version(link: RedisConnection, queue: Queue, asked: int | None 
     return asked or dialects.select_pause_version(versions)
 
 
+def is_ambiguous(link: RedisConnection, queue: Queue) -> bool:
+    """Return whether several major versions fit a queue that does not record its library."""
+    snapshot, versions = _find_possible_versions(link, queue)
+    return len(versions) > 1 and not snapshot.release
+
+
 def _find_possible_versions(
     link: RedisConnection, queue: Queue
 ) -> tuple[QueueSnapshot, tuple[int, ...]]:

@@ -16,6 +16,24 @@ FIRST_VERSIONED_MINOR = {3: 16, 4: 18, 5: 21}
 
 A lower recorded version must therefore come from a port."""
 
+FIRST_RELEASES = {
+    # Prioritized jobs are in their own sorted set, and not in the wait list.
+    "prioritized_set": (4, 0, 0),
+    # Idle workers block on the `marker` key.
+    "marker_key": (5, 0, 0),
+    # `failParentOnFailure` enqueues the parent with a `defa` field, and a worker then fails it.
+    "deferred_failure": (5, 49, 2),
+    # Retrying a child makes its parent wait for it again.
+    "retry_relinks_child": (5, 58, 2),
+    # That includes a child whose failure the parent has ignored.
+    "retry_relinks_ignored_child": (5, 79, 2),
+    # A paused queue keeps its jobs in `wait`.
+    "pause_in_place": (6, 0, 0),
+    # A retried job keeps its priority.
+    "retry_keeps_priority": (6, 3, 15),
+}
+"""The differences between BullMQ versions that our scripts follow. Bull has none of these."""
+
 
 class VersionHints(Struct, frozen=True):
     """Keys and fields that indicate which major BullMQ version has used a queue."""
@@ -34,6 +52,11 @@ class VersionHints(Struct, frozen=True):
     """Whether the `paused` list has jobs (BullMQ 5 and earlier)."""
     waits_while_paused: bool = False
     """Whether a paused queue keeps its jobs in `wait` (BullMQ 6 and later)."""
+
+
+def has_behavior(major: int, behavior: str) -> bool:
+    """Return whether every release of a major version has a behavior. 0 stands for the newest."""
+    return not major or (major, 0, 0) >= FIRST_RELEASES[behavior]
 
 
 def parse_major_version(version: str) -> int:

@@ -441,6 +441,8 @@ class QueueProblem(Struct, frozen=True):
     """IDs of the failed children in `related` that the example jobs are waiting for."""
     first: str = ""
     """The unescaped name of the first example, which may not be safe to print."""
+    activity: str = ""
+    """The fingerprint of an abandoned queue, which is only deleted while it still matches."""
 
     @property
     def ids(self) -> tuple[str, str]:

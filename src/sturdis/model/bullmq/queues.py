@@ -359,7 +359,8 @@ def parse_snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
     has_bull_jobs = as_int(counter) > 0 and not (has_settings or as_int(events))
     counts, next_waiting = parse_job_counts(rest, has_markers=not has_bull_jobs)
     paused_by_bull = isinstance(bull_pause, bytes)
-    is_paused = paused is not None or paused_by_bull
+    # Bull before 3.18 leaves the field in `meta` when it resumes.
+    is_paused = paused_by_bull or (paused is not None and not has_bull_jobs)
     note = pause if is_paused and isinstance(pause, bytes) else b""
     older: tuple[tuple[Reply, str], ...] = (
         (counts.get("paused"), "{} jobs in the list of a paused queue (before BullMQ 6)"),

@@ -131,6 +131,8 @@ def inspect_queue_keys(checked: CheckedQueue, suffixes: Sequence[bytes]) -> Iter
             )
         elif suffix == b"paused":
             flags = [("HEXISTS", key("meta"), "paused"), ("EXISTS", key("meta-paused"))]
+            if checked.snapshot.is_bull:  # it ignores the field, which may be outdated
+                flags[0] = flags[1]
             reads = [*flags, ("LLEN", key(suffix)), ("LINDEX", key(suffix), -1), *flags]
             *before, length, last, by_bullmq, by_bull = execute_pipeline(link, reads)
             ends_in_marker = isinstance(last, bytes) and not strip_markers(

@@ -24,6 +24,7 @@ from sturdis.model.bullmq.queues import (
 )
 from sturdis.model.bullmq.text import escape_unprintable, to_text
 from sturdis.model.replies import Reply, as_int, as_text
+from sturdis.queues.check import activity
 from sturdis.queues.check.database import LAST_ROUND, DatabaseCheck
 from sturdis.queues.check.index import QueueFinding
 from sturdis.queues.check.keys import (
@@ -180,10 +181,16 @@ def _find_abandoned_queues(
             continue
         if isinstance(newest, bytes):
             last_ms = max(last_ms, as_int(check.link.call("HGET", queue.key(newest), "timestamp")))
+        fingerprint = activity.read_fingerprint(check.link, queue)
+        recent_ms = now_ms - ABANDONED_AFTER_MS
+        if not latest and last_ms <= recent_ms:  # Bull has no events
+            last_ms = max(last_ms, activity.find_newest_waiting_ms(check.link, queue, recent_ms))
         if last_ms and now_ms - last_ms >= ABANDONED_AFTER_MS:
             span = format_duration((now_ms - last_ms) / 1000)
             evidence = f"no worker is connected, and the last activity was {span} ago"
-            yield QueueProblem(ProblemKind.QUEUE_ABANDONED, queue, 1, evidence=evidence)
+            yield QueueProblem(
+                ProblemKind.QUEUE_ABANDONED, queue, 1, evidence=evidence, activity=fingerprint
+            )
 
 
 def _parse_score(reply: Reply) -> int:

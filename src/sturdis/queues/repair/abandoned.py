@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from sturdis.access.bullmq import events, scripts
+from sturdis.access.bullmq import scripts
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import (
     RedisConnection,
@@ -17,6 +17,7 @@ from sturdis.model.bullmq.keys import RESERVED_SUFFIXES, KeyKind
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import as_text
 from sturdis.queues import export_run
+from sturdis.queues.check import activity
 from sturdis.queues.check.run import CheckSession
 
 SCAN_PAGE_SIZE = 200
@@ -33,7 +34,7 @@ def export_path(repair_export: Path | None, number: int) -> Path | None:
 def delete_queue(checked: CheckSession, queue: Queue, export: Path | None) -> bool:
     """Delete the keys known to belong to a queue.
 
-    Stop and return False if the queue becomes active again.
+    Stop and return False if the queue has been used since the check.
 
     Raises:
         OutputError: The export cannot be written. Nothing is deleted in this case.
@@ -49,7 +50,10 @@ def delete_queue(checked: CheckSession, queue: Queue, export: Path | None) -> bo
             )
         ):
             return False  # with a `keyPrefix`, their jobs would be among these keys
-        stamp = _read_activity_fingerprint(conn, queue)
+        stamp = activity.read_fingerprint(conn, queue)
+    planned = (problem.activity for problem in checked.report.problems if problem.queue == queue)
+    if any(fingerprint not in ("", stamp) for fingerprint in planned):
+        return False
     if export is not None:
         export_run.export(checked.masters.entry, export, [queue])
     with keyspace.using_database(conn, queue.db):
@@ -58,13 +62,6 @@ def delete_queue(checked: CheckSession, queue: Queue, export: Path | None) -> bo
             if not all(scripts.run_repair_script(conn, "repair", queue, 0, "delete", 0, *case)):
                 return False
     return True
-
-
-def _read_activity_fingerprint(conn: RedisConnection, queue: Queue) -> bytes:
-    """Return the ID counter and last event ID, joined in the format that fix.lua expects."""
-    (counter,) = execute_pipeline(conn, [("GET", queue.key("id"))])
-    last = events.read_last_id(conn, queue).encode()
-    return b"%s|%s" % (counter if isinstance(counter, bytes) else b"", last)
 
 
 def _iter_deletable_keys(

@@ -8,10 +8,11 @@ from itertools import chain, islice
 
 from msgspec import Struct, field
 
-from sturdis.access.bullmq import flows, reader
+from sturdis.access.bullmq import events, flows, reader
 from sturdis.access.bullmq.export_format import SORTED_SET_STATES, SavedKey, to_bytes, to_text
 from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline
 from sturdis.model.bullmq import invariants, layout, schedulers
+from sturdis.model.bullmq.events import STATE_CHANGE_EVENTS
 from sturdis.model.bullmq.layout import RedisType
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue
@@ -134,6 +135,15 @@ def add_entries(
         for case, score in zip(cases, scores if isinstance(scores, tuple) else (), strict=False):
             if score is not None:
                 case.entries.append((part, as_text(score)))
+
+
+def read_due_times(link: RedisConnection, queue: Queue) -> dict[bytes, str]:
+    """Return when each job is due, in Unix ms, according to its last event."""
+    due_times = {}
+    for event in events.read(link, queue):
+        if event.job is not None and event.kind in STATE_CHANGE_EVENTS:
+            due_times[event.job] = to_text(event.detail) if event.kind == "delayed" else "0"
+    return due_times
 
 
 def build_duplicate_cases(

@@ -46,6 +46,7 @@ local function delete_job(id, exported)
     if exported:find(part, 1, true) then keys[#keys + 1] = base .. id .. part end
   end
   write("UNLINK", unpack(keys))
+  unindex({id})
 end
 
 local function end_deduplication(id)
@@ -56,7 +57,7 @@ end
 
 local function announce_delayed(id, due)
   local _, is_open = waiting_list()
-  if is_open and (version == 0 or version > 4) then write("ZADD", marker, 0, "0") end
+  if is_open and has("marker_key") then write("ZADD", marker, 0, "0") end
   emit_event("delayed", "jobId", id, "delay", string.format("%.0f", due))
 end
 
@@ -71,24 +72,18 @@ local function enter(part, score, id)
 end
 
 -- Schedules a job to run at `due`. The optional `leave` removes it from its current state.
--- Before BullMQ 4, the job is enqueued without its priority.
-local function enqueue(id, due, leave)
+local function enqueue(id, due, push, leave)
   if settings[1] and version == 0 and call("EXISTS", base .. "paused", base .. "wait") == 0 then
     error("PAUSED and it is not known by which release of BullMQ", 0)
   end
   mark(id)
   local list, is_open = waiting_list()
   local is_due = due <= tonumber(now)
-  local priority = version > 3 and tonumber(call("HGET", base .. id, "priority")) or 0
+  local priority = version > 0 and tonumber(call("HGET", base .. id, "priority")) or 0
   if not is_due then
     enter("delayed", due * 0x1000, id)
-  elseif priority > 0 then
-    local count = (tonumber(call("GET", base .. "pc")) or 0) + 1
-    write("INCR", base .. "pc")
-    enter("prioritized", priority * 0x100000000 + count % 0x100000000, id)
   else
-    write("LPUSH", list, id)
-    undo_by("LPOP", list)
+    push_job(list, id, priority, push, undo_by)
   end
   if leave then leave() end
   mark_commit_point()
@@ -110,14 +105,24 @@ function fixes.drop(id, stamp, details)
   return true
 end
 
-function fixes.requeue(id, stamp)
+-- The hash has a job's delay, but not always its start. If in doubt, a job runs late rather than early.
+local function estimate_due(job)
+  local added, delay, started = unpack(call("HMGET", job, "timestamp", "delay", "processedOn"))
+  delay = tonumber(delay) or 0
+  if delay == 0 then return 0 end
+  local is_original = not started and delay == tonumber(read_options(job).delay)
+  return delay + (is_original and tonumber(added) or now)
+end
+
+-- Details: the time at which the job is due, if its events show it.
+function fixes.requeue(id, stamp, details)
   if not is_unchanged(id, stamp) or has_state(id) then return end
   if call("SCARD", base .. id .. ":dependencies") > 0 then
     mark(id)
     enter("waiting-children", now, id)
   else
-    local added, wait_ms = unpack(call("HMGET", base .. id, "timestamp", "delay"))
-    enqueue(id, (tonumber(added) or 0) + (tonumber(wait_ms) or 0))
+    local push = read_options(base .. id).lifo == true and "RPUSH" or "LPUSH"
+    enqueue(id, tonumber(details[1]) or estimate_due(base .. id), push)
   end
   return true
 end
@@ -156,7 +161,6 @@ function fixes.unlist(id, stamp, details)
     if #offsets == 0 then return end
     for _, offset in ipairs(offsets) do write("LSET", window.key, -offset - 1, TOMBSTONE) end
     window.removed = window.removed + #offsets
-    if call("TYPE", base .. "priority").ok == "zset" then write("ZREM", base .. "priority", id) end
   elseif call("ZSCORE", base .. part, id) then
     write("ZREM", base .. part, id)
   else
@@ -244,7 +248,7 @@ local function stop_waiting(id, stamp, children, only)
     forget_ended()
     return #ended > 0
   end
-  enqueue(id, now + (tonumber(call("HGET", parent, "delay")) or 0), function()
+  enqueue(id, now + (tonumber(call("HGET", parent, "delay")) or 0), "RPUSH", function()
     forget_ended()
     write("ZREM", base .. "waiting-children", id)
   end)
@@ -334,13 +338,12 @@ function fixes.move(id, stamp, details)
   return true
 end
 
--- Deletes keys of an abandoned queue. The stamp is its counter and last event; details: the suffixes.
+-- Deletes keys of an abandoned queue. The stamp is from check/activity.py; details: the suffixes.
 function fixes.delete(_, stamp, suffixes)
   local event = call("XREVRANGE", events, "+", "-", "COUNT", 1)[1]
-  if (call("GET", base .. "id") or "") .. "|" .. (event and event[1] or "") ~= stamp
-    or call("EXISTS", base .. "stalled-check") == 1 then
-    return
-  end
+  local activity = {call("GET", base .. "id") or "", event and event[1] or ""}
+  for _, part in ipairs({"wait", "paused"}) do table.insert(activity, call("LLEN", base .. part)) end
+  if table.concat(activity, "|") ~= stamp or call("EXISTS", base .. "stalled-check") == 1 then return end
   for index, suffix in ipairs(suffixes) do suffixes[index] = base .. suffix end
   if #suffixes > 0 then write("UNLINK", unpack(suffixes)) end  -- at once, so no job loses only a part
   return true

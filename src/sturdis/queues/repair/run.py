@@ -119,6 +119,9 @@ def repair(
                 release=major,
                 now_ms=now_ms,
                 ledger=ledger,
+                due_times=repair_cases.read_due_times(link, queue)
+                if step.action == "requeue"
+                else {},
             )
             for fixed in fixer.run(outcome.parents):
                 outcome.fixed += fixed
@@ -170,6 +173,7 @@ class _Fixer(Struct, frozen=True):
     release: int
     now_ms: int
     ledger: _SkippedFixTracker
+    due_times: dict[bytes, str]
 
     @property
     def queue(self) -> Queue:
@@ -233,6 +237,11 @@ class _Fixer(Struct, frozen=True):
                 cases = repair_cases.build_restart_cases(link, queue, findings, self.now_ms)
             case "move":
                 cases = repair_cases.build_displaced_job_cases(link, queue, findings)
+            case "requeue":
+                cases = (
+                    RepairCase(finding.name, finding.stamp, [self.due_times.get(finding.name, "")])
+                    for finding in findings
+                )
             case _:
                 cases = (RepairCase(finding.name, finding.stamp) for finding in findings)
         return [*cases]

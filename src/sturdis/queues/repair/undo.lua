@@ -87,12 +87,21 @@ local function put_back(fix)
 end
 
 -- Returns `repaired` if the repair has touched a job that no worker has started since, `untouched` if
--- it has not or that is undone, and nothing if the job has run or is gone.
-local function progress_since(id, at)
-  local added, repaired, started = unpack(call("HMGET", base .. id, "timestamp", "repairedOn", "processedOn"))
+-- it has not or that is undone, and nothing if the job may have run or is gone. `stamp` is optional.
+local function progress_since(id, at, stamp)
+  local job = base .. id
+  local live = call("HMGET", job, "timestamp", "repairedOn", "processedOn", "finishedOn", "atm", "attemptsMade")
+  local added, repaired, started, finished = unpack(live)
   if not added then return end
   if repaired ~= at then return "untouched" end
-  if (tonumber(started) or 0) < tonumber(at) and not call("LPOS", base .. "active", id) then return "repaired" end
+  if (tonumber(started) or 0) >= tonumber(at) or finished and finished ~= at then return end
+  -- A retry deletes `processedOn`, so only an unchanged count of attempts rules out a run.
+  local attempts = tonumber(live[5] or live[6]) or 0
+  if not started and (attempts > 0 or call("HEXISTS", job, "stacktrace") == 1) then
+    local is_unchanged = stamp and stamp_of(job):match(".*|") == stamp:match(".*|")
+    if attempts == 0 or not is_unchanged then return end
+  end
+  if not call("LPOS", base .. "active", id) then return "repaired" end
 end
 
 -- Takes a job out of the state that the repair put it in, unless that is `kept`.
@@ -125,7 +134,7 @@ undo.unlist = undo.drop
 function undo.single(fix) return stamp_of(base .. fix.name) == fix.stamp and put_back(fix) end
 
 function undo.requeue(fix)
-  local progress = progress_since(fix.name, fix.at)
+  local progress = progress_since(fix.name, fix.at, fix.stamp)
   if progress == "repaired" then
     take_out(fix.name)
     write("HDEL", base .. fix.name, "repairedOn")
@@ -152,20 +161,33 @@ local function wait_again(fix)
   take_out(fix.name, "waiting-children")
 end
 
+-- Returns whether a child has completed since the repair. Its parent cannot wait for it again.
+local function has_completed_since(fix, child)
+  local parent = base .. fix.name
+  local live = redis.pcall("HMGET", child, "parentKey", "finishedOn", "returnvalue")
+  if live[1] == parent then return live[3] and (tonumber(live[2]) or 0) > tonumber(fix.at) end
+  return action == "release" and call("HEXISTS", parent .. ":processed", child) == 1
+end
+
 -- Details: the children that the parent no longer waits for.
 function undo.release(fix)
   local parent = base .. fix.name
   if call("HGET", parent, "timestamp") ~= fix.stamp then return end
   local is_repaired = progress_since(fix.name, fix.at) == "repaired"
   if not (is_repaired or call("ZSCORE", base .. "waiting-children", fix.name)) then return end
+  local children = {}
   for _, child in ipairs(fix.details) do
+    if not has_completed_since(fix, child) then table.insert(children, child) end
+  end
+  if #children == 0 and #fix.details > 0 then return end
+  for _, child in ipairs(children) do
     if call("SISMEMBER", parent .. ":dependencies", child) == 0 then
       write("SADD", parent .. ":dependencies", child)
       undo_by("SREM", parent .. ":dependencies", child)
     end
   end
   if is_repaired then wait_again(fix) end
-  for _, child in ipairs(fix.details) do
+  for _, child in ipairs(children) do
     for _, ended in ipairs({parent .. ":processed", parent .. ":failed"}) do
       local result = call("HGET", ended, child)
       if result then
@@ -175,7 +197,7 @@ function undo.release(fix)
     end
   end
   if is_repaired then write("HDEL", parent, "repairedOn") end
-  return true
+  return #children == #fix.details
 end
 undo.collect = undo.release
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq.export_format import LIST_STATES, JobLine, KeyLine
 from sturdis.access.bullmq.restore_file import get_line_queue
-from sturdis.model.bullmq import layout
+from sturdis.model.bullmq import identity, layout
 from sturdis.model.bullmq.queues import Queue
 
 JobKey = tuple[int | None, str]
@@ -45,12 +45,7 @@ def get_job_key(job: JobLine) -> JobKey:
 
 def has_generated_id(job: JobLine) -> bool:
     """Return whether a job's id came from the queue's counter, rather than from `jobId`."""
-    if not (job.id.isascii() and job.id.isdigit()):
-        return False
-    try:
-        return json.loads(job.fields.get("opts", "{}")).get("jobId") in (None, "")
-    except (AttributeError, ValueError, RecursionError):
-        return True
+    return identity.is_generated(job.id, job.fields.get("opts"))
 
 
 def find_conflicting_flow_jobs(

@@ -17,10 +17,11 @@ from sturdis.access.bullmq.export_format import (
     KeyLine,
     QueueLine,
     SchedulerLine,
+    get_priority,
     to_bytes,
 )
 from sturdis.access.bullmq.reader import DEDUPLICATION, EXTRA_KEY_SUFFIXES
-from sturdis.access.bullmq.restore_file import get_line_queue, get_priority
+from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.access.local import clock
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection

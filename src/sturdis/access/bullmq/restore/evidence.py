@@ -9,6 +9,7 @@ from sturdis.access.bullmq.export_format import SORTED_SET_STATES, JobLine, to_b
 from sturdis.access.bullmq.restore.destination import DestinationQueue, RestoreEntry
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import execute_pipeline
+from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.changes import merge_events
 
 _STATES_BY_EVENT = {
@@ -31,7 +32,7 @@ class RemovalEvidence:
 
     def was_deleted(self, job: JobLine) -> bool | None:
         """Return whether a job was deleted in its saved state; None if there is no evidence."""
-        if job.id.startswith("repeat:"):  # its scheduler has replaced it
+        if identity.find_scheduled_run(job.id, job.fields):  # its scheduler has replaced it
             return False
         link = self._destination.link
         queue = self._destination.queue

@@ -103,7 +103,7 @@ local function classify(job)
     local locked, completed = call("EXISTS", base .. id .. ":lock"), call("HEXISTS", base .. id, "returnvalue")
     return table.concat({"unscored", stamp, locked, completed}, " ")
   end
-  if is_used and id:find("^repeat:") then return "present" end  -- its scheduler has added it again
+  if is_used and find_scheduled_run(id) then return "present" end  -- its scheduler has added it again
   if not are_ids_free and is_same(alias_of(job), job) then
     return is_plan and not former_id(job) and "renamed" or "present"
   end
@@ -116,7 +116,7 @@ local function classify(job)
     return "duplicate"
   end
   if are_ids_free or not is_used and call("EXISTS", base .. id) == 0 then
-    return id:find("^%d+$") and is_held(id) and "conflict" or "back"
+    return is_held(id) and "conflict" or "back"
   end
   if not is_stub(id) then return "conflict" end
   return is_plan and "back" or "stub"
@@ -155,14 +155,22 @@ local function expire(id, first, last)
   end
 end
 
+-- Returns whether the job at a child's key still is that child, and not another with its ID.
+local function is_child_of(job, child, parent_key)
+  if parent_key == base .. job.id then return true end
+  if parent_key ~= base .. alias_of(job) then return false end
+  -- Another flow may have taken both IDs.
+  local links = call("SISMEMBER", parent_key .. ":dependencies", child)
+    + call("HEXISTS", parent_key .. ":processed", child) + call("HEXISTS", parent_key .. ":failed", child)
+  return links == 0 and not call("ZSCORE", parent_key .. ":unsuccessful", child)
+end
+
 -- A child that is still on the server has to report to its parent's new id.
 local function repoint(job, child, live)
   local former = former_id(job)
   if not former or live[5] ~= base .. former then return end
   local is_json, parent = pcall(cjson.decode, live[4])
-  if not is_json or type(parent) ~= "table" or call("SISMEMBER", live[5] .. ":dependencies", child) == 1 then
-    return
-  end
+  if not is_json or type(parent) ~= "table" then return end
   parent.id = job.id
   write("HSET", child, "parentKey", base .. job.id, "parent", cjson.encode(parent))
 end
@@ -174,7 +182,7 @@ local function await(parent, child, results)
   local job = base .. parent.id
   local fields = {"finishedOn", "returnvalue", "failedReason", "parent", "parentKey", "timestamp"}
   local live = is_allowed("EXISTS", child) and redis.pcall("HMGET", child, unpack(fields)) or {}
-  if not live[6] then  -- it is gone, or only a stub
+  if not (live[6] and is_child_of(parent, child, live[5])) then  -- it is gone, or only a stub
     live = {}
     -- A child records its outcome under the parent's keys even if the parent's hash is gone.
     for _, part in ipairs({":processed", ":failed"}) do
@@ -191,7 +199,7 @@ local function await(parent, child, results)
   end
   local is_json, policy = pcall(cjson.decode, live[1] and live[4] or "")
   if not is_json or type(policy) ~= "table" then policy = {} end
-  if policy.fpof == true and (version == 0 or version > 4) and tonumber(live[1]) then
+  if policy.fpof == true and has("deferred_failure") and tonumber(live[1]) then
     write("ZADD", job .. ":unsuccessful", live[1], child)
     write("HSET", job, "defa", "child " .. child .. " failed")
     return "release"
@@ -321,7 +329,7 @@ end
 local function place_job(job)
   if job.part == "wait" then
     waiting[#waiting + 1] = job
-    if job.priority > 0 and (is_bull or version == 3) then
+    if job.priority > 0 and not has("prioritized_set") then
       write_later("ZADD", base .. "priority", job.priority, job.id)
     end
   elseif job.part ~= "" then
@@ -337,6 +345,13 @@ local function enqueue(job)
   else
     write("RPUSH", list, job.id)  -- the job ahead is gone, so this one is next
   end
+end
+
+local function get_saved_field(fields, name)
+  for at = fields.first, fields.last, 2 do
+    if ARGV[at] == name then return ARGV[at + 1] end
+  end
+  return nil
 end
 
 -- Collects the writes for a job, and returns its verdict.
@@ -370,7 +385,10 @@ local function restore(job)
   end
   if is_released and job.part == "waiting-children" then
     job.part, job.place = "wait", ""
-    if job.priority > 0 and not is_bull and version ~= 3 then
+    local delay = tonumber(get_saved_field(keys[1], "delay")) or 0
+    if delay > 0 then
+      job.part, job.place = "delayed", string.format("%d", (now + delay) * 0x1000)
+    elseif job.priority > 0 and has("prioritized_set") then
       job.part, job.place = "prioritized", string.format("%d", job.priority * 0x100000000)
     end
   end

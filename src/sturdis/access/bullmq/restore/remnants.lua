@@ -46,7 +46,7 @@ function actions.link()
     or call("ZSCORE", parent .. ":unsuccessful", saved) then
     return "done"  -- it has the outcome of an earlier run
   end
-  local is_another = id:find("^%d+$") and added and (tonumber(live[1]) or 0) > added
+  local is_another = added and (tonumber(live[1]) or 0) > added and has_generated_id(id, read_options(parent))
   if not live[1] or is_another then return "gone" end
   if call("ZSCORE", prefix .. "failed", id) then write("SADD", dependencies, child) end  -- for its retry
   if live[2] or not hold_back(prefix, id, live[1]) then return "gone" end

@@ -32,7 +32,7 @@ if action == "settings" then
     if is_wanted and call("HEXISTS", meta, name) == 0 then write("HSET", meta, name, value) end
   end
   if pauses and is_bull then write("SET", base .. "meta-paused", 1) end
-  if pauses and version > 0 and version < 6 and call("LLEN", base .. "wait") > 0 then
+  if pauses and not has("pause_in_place") and call("LLEN", base .. "wait") > 0 then
     write("RENAMENX", base .. "wait", base .. "paused")
   end
   if is_plan then return pauses and "pause" or #writes > 0 and "settings" or "" end

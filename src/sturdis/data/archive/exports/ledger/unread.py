@@ -8,8 +8,7 @@ from the result.
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import rules
-from sturdis.access.bullmq.export_format import JobLine
-from sturdis.access.bullmq.restore_file import PRIORITY_UNIT, get_priority
+from sturdis.access.bullmq.export_format import PRIORITY_UNIT, JobLine, get_priority
 from sturdis.data.archive.exports.journal.segments import JournalBlock
 from sturdis.model.bullmq.events import TERMINAL_EVENTS, event_sort_key
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER

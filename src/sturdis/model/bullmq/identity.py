@@ -1,0 +1,73 @@
+"""Defines what identifies a job. See docs/decisions/queues.md#identity.
+
+An ID does not: counters restart, and applications reuse custom IDs, which can have any shape. So
+the kind of a job's ID and its scheduler are read from its hash. queue.lua has the same rules.
+"""
+
+import hashlib
+import json
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+from sturdis.model.bullmq.keys import MAX_COUNTER_DIGITS
+
+IDENTITY_FIELDS = (b"timestamp", b"name")
+"""The fields that distinguish jobs with the same ID."""
+
+FINGERPRINT_LENGTH = 12
+
+
+class ScheduledRun(NamedTuple):
+    """The run of a scheduler or repeatable job that a job stands for."""
+
+    scheduler: str
+    """The member of the queue's `repeat` set, or empty if the library does not record it."""
+    due_ms: int
+    """The score that the scheduler has while this is its next job."""
+
+
+def parse_options(options: str | bytes | None) -> dict[str, Any]:
+    """Parse a job's `opts` field. The result is empty if it is missing or damaged."""
+    try:
+        parsed = json.loads(options or "{}")
+    except (ValueError, RecursionError):
+        return {}
+    return parsed if isinstance(parsed, dict) else {}
+
+
+def may_be_generated(job_id: str | bytes) -> bool:
+    """Return whether a counter can produce an ID. Only use this if the job's hash is unknown."""
+    is_number = job_id.isascii() and job_id.isdigit() and len(job_id) <= MAX_COUNTER_DIGITS
+    return is_number and job_id[:1] not in ("0", b"0")
+
+
+def is_generated(job_id: str | bytes, options: str | bytes | None) -> bool:
+    """Return whether an ID came from the queue's counter, and not from the `jobId` option.
+
+    A later job with the same custom ID does the same work. One with the same generated ID does not.
+    """
+    if not may_be_generated(job_id):
+        return False
+    # Most jobs have no such option, and searching is much faster than parsing.
+    may_have_option = (
+        b"jobId" in options if isinstance(options, bytes) else "jobId" in (options or "")
+    )
+    return not may_have_option or parse_options(options).get("jobId") in (None, "")
+
+
+def find_scheduled_run(job_id: str, fields: Mapping[str, str]) -> ScheduledRun | None:
+    """Return the run that a job was created for, or None if no scheduler has created it."""
+    due = job_id.rpartition(":")[2]
+    if not (job_id.startswith("repeat:") and due.isascii() and due.isdigit()):
+        return None
+    repeat = parse_options(fields.get("opts")).get("repeat")
+    scheduler = fields.get("rjk")
+    if not scheduler and isinstance(repeat, dict):
+        scheduler = str(repeat.get("key") or "")
+    return None if scheduler is None else ScheduledRun(scheduler, int(due[:18]))
+
+
+def compute_fingerprint(fields: Mapping[bytes, bytes], names: Iterable[bytes]) -> bytes:
+    """Return a digest of some of a job's fields, for a script to check that they are unchanged."""
+    content = b"|".join([fields.get(name, b"") for name in names])
+    return hashlib.sha1(content, usedforsecurity=False).hexdigest()[:FINGERPRINT_LENGTH].encode()
