@@ -268,7 +268,11 @@ def test_an_unreadable_config_map_is_not_taken_for_an_empty_one():
 
 
 @pytest.mark.parametrize(
-    "rule", [{"selector": "app == 'redis'"}, {"podSelector": {"matchLabels": {"app": "redis"}}}]
+    "rule",
+    [
+        {"selector": "app == 'redis'"},
+        {"to": [{"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "redis"}}}]},
+    ],
 )
 def test_a_policy_outside_the_namespace_requires_the_old_labels(rule):
     old = OldDeployment()

@@ -92,12 +92,14 @@ def _check_name_is_free(spec: Spec, applications: Listing) -> Iterator[Differenc
 
 
 def _compare_settings(spec: Spec, application: Manifest) -> Iterator[Difference]:
-    repo_url = spec.gitops.repo_url or "your origin remote"
+    repo_url = spec.gitops.repo_url or ""
     for change in application_changes.find_changes(spec, application, repo_url):
+        text = str(change)
+        if change.name == "repoURL" and not change.is_intended:  # only `render` knows the remote
+            text = f"is {change.old}. `render` uses the URL of your origin remote, which may differ"
         yield Difference(
             f"gitops/{change.name}",
-            str(change),
-            # Only `render` knows the remote, which is usually the same repository.
+            text,
             is_blocking=not change.is_intended and change.name != "repoURL",
             config={} if change.is_intended else {f"gitops.{change.name}": change.old},
         )

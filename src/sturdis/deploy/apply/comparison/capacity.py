@@ -272,12 +272,15 @@ def _describe_shortage(
         return Difference(allowance.id, text, advice=f"make more available{alternative}")
     text += ". The pod requests all of memory.limit, plus memory for the exporter"
     used = facts.running.used_memory if isinstance(facts.running, PodServerInfo) else None
-    if not isinstance(used, int):
+    container = takeover.find_server_container(takeover.get_old_template(spec, facts)["spec"])
+    if not isinstance(used, int) and not 0 < get_memory_limit(container or {}) <= max_limit:
         advice = "make more memory available, or lower memory.limit if the data still fits"
         return Difference(allowance.id, text, advice=advice)
-    minimum = pod_compatibility.compute_limit_for(
-        used / pod_compatibility.TARGET_MEMORY_USAGE_RATIO
-    )
+    minimum = get_memory_limit(container or {})
+    if isinstance(used, int):
+        minimum = pod_compatibility.compute_limit_for(
+            used / pod_compatibility.TARGET_MEMORY_USAGE_RATIO
+        )
     if minimum > max_limit:
         advice = (
             "make more memory available, because the data needs a memory.limit of "

@@ -67,10 +67,14 @@ def _check_lost_labels(
         item
         for item in outside
         if item["kind"] not in MONITORING_KINDS
-        for selector in selectors.find_pod_selectors(item)
+        for selector in selectors.find_cross_namespace_selectors(item)
         if matches_selector(selector, old) and not matches_selector(selector, new)
     ]
-    names = format_list(sorted(set(map(format_name, users))), 3) if users else "other tools"
+    places = {
+        f"{format_name(item)} in {item['metadata'].get('namespace', 'the cluster')}"
+        for item in users
+    }
+    names = format_list(sorted(places), 3) if users else "other tools"
     yield Difference(
         "pod/labels",
         f"the pod loses {format_value(lost)}, which {names} may select",

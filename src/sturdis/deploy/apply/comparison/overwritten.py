@@ -162,12 +162,23 @@ def compare_namespace(spec: Spec, facts: ApplyFacts, inventory: Inventory) -> It
     ignored_labels = {network.NAMESPACE_LABEL, network.POD_SECURITY_LABEL}
     ignored_labels.update(filter(owners.is_tracking_label, labels))
     lost = labels.keys() - ignored_labels - get_labels(network.build_namespace(spec)).keys()
+    lost -= _list_manual_labels(facts.namespace)
     if lost and owners.detect_gitops_tool(facts.namespace, facts.applications):
         yield Difference(
             "namespace/labels",
             f"the sync may remove these labels from the namespace: {', '.join(sorted(lost))}",
-            advice="if a policy or service mesh depends on them, add them to labels",
+            config={"gitops.includeNamespace": False},
         )
+
+
+def _list_manual_labels(manifest: Manifest) -> set[str]:
+    """Return the labels that a sync keeps, because they were set with `kubectl label`."""
+    return {
+        field.removeprefix("f:")
+        for entry in manifest["metadata"].get("managedFields") or ()
+        if entry["manager"] == "kubectl-label"
+        for field in (entry.get("fieldsV1") or {}).get("f:metadata", {}).get("f:labels", ())
+    }
 
 
 def _compare_pod_security(spec: Spec, inventory: Inventory, current: str) -> Iterator[Outcome]:

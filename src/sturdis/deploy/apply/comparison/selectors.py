@@ -31,6 +31,16 @@ def find_pod_selectors(manifest: Manifest) -> list[Mapping[str, Any]]:
     return list(_iter_selectors(spec))
 
 
+def find_cross_namespace_selectors(manifest: Manifest) -> list[Mapping[str, Any]]:
+    """Return the selectors that can match a pod outside the object's own namespace."""
+    spec = manifest.get("spec") or {}
+    if manifest["kind"] != "NetworkPolicy":
+        return find_pod_selectors(manifest)
+    rules = (*(spec.get("ingress") or ()), *(spec.get("egress") or ()))
+    peers = (peer for rule in rules for peer in rule.get("from") or rule.get("to") or ())
+    return list(_iter_selectors([peer for peer in peers if "namespaceSelector" in peer]))
+
+
 def mentions_label(manifest: Manifest, labels: Mapping[str, str]) -> bool:
     """Return whether a text selector, such as Calico's `app == 'redis'`, uses one of the labels."""
     texts = re.findall(r'"selector": "((?:[^"\\]|\\.)*)"', json.dumps(manifest.get("spec")))
