@@ -526,7 +526,7 @@ def test_restored_parent_gets_result_of_a_finished_child(link, tmp_path):
     fail(link, queue, "1")
     for child in ("7", "8"):
         link.call("SADD", queue.key("1:dependencies"), f"bull:children:{child}")
-        link.call("HSET", f"bull:children:{child}", "timestamp", 1)
+        link.call("HSET", f"bull:children:{child}", "timestamp", 1, "parentKey", queue.key("1"))
     with UndoFile(file) as export:
         list(
             changes.change_jobs(

@@ -1,0 +1,119 @@
+"""A write leaves alone what the application has changed since the plan or the repair."""
+
+import pytest
+
+from sturdis.access.local.clock import now_ms
+from sturdis.model.bullmq.problems import ProblemKind
+from sturdis.model.bullmq.queues import Queue
+from sturdis.queues import change_rules
+from sturdis.queues.find import JobSearch
+from sturdis.queues.repair.plan import RepairChoices
+from tests.support import empty_server
+from tests.support.queue_exports import dump_exported_keys
+from tests.support.queue_repairs import add, count_problems, fix, undo
+
+pytestmark = pytest.mark.tier("embedded")
+
+started = empty_server.started
+link = empty_server.link
+
+QUEUE = Queue("bull", "q")
+DAY_MS = 86_400_000
+
+
+@pytest.mark.parametrize("action", ["remove", "promote"])
+@pytest.mark.parametrize(
+    "change",
+    [
+        ("HINCRBY", "bull:q:order", "timestamp", 1),
+        ("HSET", "bull:q:order", "data", '{"plan":"paid"}'),
+        ("HSET", "bull:q:order", "processedOn", 5),
+        ("ZINCRBY", "bull:q:delayed", 1, "order"),
+    ],
+    ids=["replaced", "updated", "attempted", "rescheduled"],
+)
+def test_a_job_that_differs_from_the_plan_is_skipped(link, tmp_path, action, change):
+    for job in ("order", "other"):
+        add(link, job, "delayed", data='{"plan":"trial"}')
+    plan = change_rules.plan_change(link, QUEUE, action, JobSearch(["delayed"], contains=["trial"]))
+    link.call(*change)
+
+    skipped = {}
+    assert change_rules.execute(link, plan, tmp_path / "undo", server="", stayed=skipped) == 1
+
+    assert skipped == {b"order": "changed or replaced since the plan"}
+    assert link.call("ZRANGE", "bull:q:delayed", 0, -1) == (b"order",)
+
+
+@pytest.mark.parametrize(("release", "retried"), [(None, 0), (5, 0), (6, 1)])
+def test_a_finished_child_is_not_retried_if_the_release_is_unknown(link, release, retried):
+    add(link, "parent")
+    add(link, "child", "failed", parentKey="bull:q:parent", atm=1)
+    link.call("HSET", "bull:q:parent:failed", "bull:q:child", "down")
+    link.call("HDEL", "bull:q:meta", "version")
+    plan = change_rules.plan_change(link, QUEUE, "retry", JobSearch(["failed"]), release=release)
+
+    skipped = {}
+    assert change_rules.execute(link, plan, None, server="", stayed=skipped) == retried
+
+    assert retried or "job.retry()" in skipped[b"child"]
+
+
+def test_a_queue_that_gets_a_job_after_the_check_is_not_deleted(link, tmp_path):
+    add(link, 1, timestamp=1)
+    choices = RepairChoices(abandoned=True)
+    fixed = fix(link, tmp_path / "undo", choices, lambda: add(link, 2), names=[QUEUE])
+    assert fixed == {ProblemKind.QUEUE_ABANDONED: 0}
+    assert link.call("LLEN", "bull:q:wait") == 2
+
+
+@pytest.mark.parametrize("position", range(3))
+def test_a_bull_queue_with_a_new_job_anywhere_in_its_list_is_not_abandoned(link, position):
+    for number in range(3):
+        add(link, number + 1, timestamp=now_ms() if number == position else 1)
+    link.call("DEL", "bull:q:meta")
+    assert count_problems(link) == {}
+
+
+@pytest.mark.parametrize("attempts", [("atm", 1), ()], ids=["counted", "reset"])
+def test_undoing_a_requeue_keeps_a_job_that_has_failed_and_been_retried(link, tmp_path, attempts):
+    add(link, 1, state="")
+    assert fix(link, tmp_path / "undo") == {ProblemKind.JOB_LOST: 1}
+    link.call("HSET", "bull:q:1", "stacktrace", "[]", *attempts)
+    undo(link, tmp_path / "undo")
+    assert link.call("LRANGE", "bull:q:wait", 0, -1) == (b"1",)
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_undoing_a_release_keeps_the_result_of_a_retried_child(link, tmp_path, is_removed):
+    add(link, "parent", "waiting-children")
+    add(link, "child", "failed", parentKey="bull:q:parent", finishedOn=5, failedReason="down")
+    link.call("SADD", "bull:q:parent:dependencies", "bull:q:child")
+    assert fix(link, tmp_path / "undo") == {ProblemKind.CHILD_FAILED: 1}
+    link.call("DEL", "bull:q:failed", "bull:q:parent:failed", "bull:q:child")
+    link.call("HSET", "bull:q:parent:processed", "bull:q:child", 7)
+    if not is_removed:
+        add(
+            link,
+            "child",
+            "completed",
+            parentKey="bull:q:parent",
+            finishedOn=now_ms() + 1,
+            returnvalue=7,
+        )
+    before = dump_exported_keys(link)
+
+    undo(link, tmp_path / "undo")
+
+    assert dump_exported_keys(link) == before
+
+
+@pytest.mark.parametrize("has_event", [True, False])
+def test_a_requeued_job_does_not_run_before_its_changed_delay(link, tmp_path, has_event):
+    due_ms = now_ms() + DAY_MS
+    add(link, 1, state="", timestamp=now_ms() - 3 * DAY_MS, delay=DAY_MS, opts='{"delay":5}')
+    if has_event:
+        link.call("XADD", "bull:q:events", "*", "event", "delayed", "jobId", 1, "delay", due_ms)
+    fix(link, tmp_path / "undo")
+    latest_ms = due_ms if has_event else now_ms() + DAY_MS
+    assert due_ms <= int(float(link.call("ZSCORE", "bull:q:delayed", 1))) >> 12 <= latest_ms
