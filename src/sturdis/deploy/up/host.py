@@ -14,7 +14,7 @@ from types import FrameType, MappingProxyType
 
 from msgspec.structs import replace
 
-from sturdis.access.local import aof_guard, data_folder, ports
+from sturdis.access.local import aof_guard, conf_path, data_folder, ports
 from sturdis.access.local import process as local_process
 from sturdis.access.local.data_folder import DataFolder, LockHolder
 from sturdis.access.local.ports import (
@@ -26,7 +26,7 @@ from sturdis.access.local.ports import (
 )
 from sturdis.access.local.process import AdoptedProcess, ServerProcess
 from sturdis.access.local.signals import STOP_SIGNALS
-from sturdis.deploy.up import conf_path, readback, snapshot
+from sturdis.deploy.up import readback, snapshot
 from sturdis.deploy.up.command import UserCommand
 from sturdis.deploy.up.supervisor import (
     Action,

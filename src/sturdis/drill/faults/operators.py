@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 
-from sturdis.access.local import ports
+from sturdis.access.local import conf_path, ports
 from sturdis.access.local.clock import wait_for
 from sturdis.access.redis.client import RedisConnection
 from sturdis.deploy.up.sentinel import layout
@@ -124,7 +124,9 @@ def _start_sentinel(workshop: ProcessLauncher, name: str, master: int, port: int
         f"sentinel monitor mymaster {ports.LOOPBACK} {master} 2\n"
         "sentinel down-after-milliseconds mymaster 1000\n"
     )
-    sentinel = BareServer(workshop, name, str(conf), "--sentinel", port=port)
+    sentinel = BareServer(
+        workshop, name, str(conf_path.make_literal_path(conf)), "--sentinel", port=port
+    )
     wait_or_raise(sentinel.is_responsive, TIMEOUT_SECONDS, "a Sentinel to start")
     return sentinel
 

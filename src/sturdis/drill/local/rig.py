@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from sturdis.access.local import aof_guard, binaries, data_folder, ports, process
+from sturdis.access.local import aof_guard, binaries, conf_path, data_folder, ports, process
 from sturdis.access.redis.client import RedisConnection
 from sturdis.drill import journal as journals
 from sturdis.drill.events import ServerKilled, ServerRecovered
@@ -103,6 +103,8 @@ class ServerRig(AbstractContextManager["ServerRig"]):
             self._folder = stack.enter_context(
                 contextlib.closing(data_folder.open_folder(self.data))
             )
+            self._conf_path = conf_path.make_literal_path(self._folder.conf)
+            stack.callback(conf_path.remove_link, self._folder.conf, self._conf_path)
             self.server = servers.choose_server(binaries.iter_candidates(plan.server, None)).server
             self.shim = Shim(folder / "shim", self.data) if plan.preload else None
             self.address = Address(ports.LOOPBACK, ports.free_port())
@@ -172,7 +174,7 @@ class ServerRig(AbstractContextManager["ServerRig"]):
         if self.shim:
             self.shim.refresh_records(durable=False)
         limits = _build_command_prefix(self.cgroup, self.plan.file_limit, environ)
-        command = [*limits, self.server.path, str(self._folder.conf)]
+        command = [*limits, self.server.path, str(self._conf_path)]
         with self._folder.open_log(again=self._round > 0) as log:
             lock = self._folder.lock_for_server()
             self._process = process.start(command, self.data, log, [lock])

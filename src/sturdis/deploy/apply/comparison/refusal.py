@@ -53,9 +53,7 @@ def _format_items(differences: Iterable[Difference]) -> list[str]:
 def _list_revealed(before: Assessment, after: Assessment) -> list[str]:
     known = {(error.what, error.why) for error in before.errors}
     errors = (error for error in after.errors if (error.what, error.why) not in known)
-    blocking = (
-        item for item in after.comparison.blocking if item not in before.comparison.blocking
-    )
+    blocking = (item for item in after.comparison.blocking if item.id not in before.problem_ids)
     return [*(f"- {error.what}: {error.why}" for error in errors), *_format_items(blocking)]
 
 
