@@ -5,6 +5,7 @@ import contextlib
 import json
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
@@ -27,6 +28,8 @@ from sturdis.model.address import Address, Sentinels, Tls
 from sturdis.model.target import ClusterRequest
 from tests.cluster import charts, pods
 from tests.cluster.applying import REDIS, ApplyRunner
+from tests.cluster.machine.places import get_node
+from tests.cluster.node_faults import allow_all_nodes, suspend_process
 from tests.support import loads
 from tests.support.running import STURDIS
 from tests.support.servers import wait_until
@@ -201,6 +204,82 @@ def test_clients_are_redirected_and_back(hand_written, tmp_path, report_metrics)
     assert "already points to the new server, pod/redis-0" in hand_written.run("--confirm").stderr
     services = {service["metadata"]["name"] for service in applying.get("services")["items"]}
     assert services == {"queue", "redis", "redis-headless"}
+
+
+SLOW_NODE_CLIENT = """
+const { Queue, Worker, FlowProducer } = require('/app/node_modules/bullmq');
+const Redis = require('/app/node_modules/ioredis');
+const isBusy = process.argv[1] === 'busy';
+const connection = { host: 'queue', ...(isBusy && {
+  retryStrategy: (times) => Math.min(times * 50, 500),
+  reconnectOnError: (error) => (error.message.includes('READONLY') ? 2 : false),
+}) };
+const quiet = (client) => client.on('error', () => {});
+const client = isBusy && quiet(new Redis({ ...connection, maxRetriesPerRequest: null }));
+const queue = quiet(new Queue('mails', { connection: client || connection }));
+const flows = isBusy && quiet(new FlowProducer({ connection }));
+const add = () => Promise.all([
+  queue.add('mail', {}), flows && flows.add({ name: 'flow', queueName: 'mails' }),
+]);
+const report = (error) => console.log(error.message, `${error.previousErrors ?? ''}`);
+queue.waitUntilReady().then(() => {
+  if (isBusy) {
+    quiet(new Worker('mails', async () => {}, { connection }));
+    setInterval(() => add().catch(report), 200);
+    let closes = 0;
+    client.on('close', () => {
+      if (++closes === 3) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2000);
+    });
+  }
+  process.on('SIGUSR2', () => add().then(() => console.log('added'), report)
+    .then(() => console.log('finished')));
+  console.log('ready');
+});
+"""
+
+
+def find_kube_proxy(node: str) -> int:
+    """Return the process id of a node's kube-proxy."""
+    pids = subprocess.check_output(("ip", "netns", "pids", get_node(node).namespace), text=True)
+    for pid in pids.split():
+        with contextlib.suppress(OSError):
+            if Path(f"/proc/{pid}/comm").read_text() == "kube-proxy\n":
+                return int(pid)
+    raise AssertionError(f"{node} has no kube-proxy")
+
+
+@pytest.mark.alone
+@pytest.mark.usefixtures("machine")
+@pytest.mark.parametrize(
+    ("client", "delay"), [pytest.param("idle", 6, marks=pytest.mark.thorough), ("busy", 7)]
+)
+def test_moves_clients_of_a_node_with_a_slow_kube_proxy(
+    hand_written, client, delay, report_metrics
+):
+    applying = hand_written.applying
+    node = "node4"
+    allow_all_nodes(applying.cluster, applying.namespace)
+    command = ("node", "-e", SLOW_NODE_CLIENT, client)
+    container = pods.container("app", "cluster.test/bullmq-node:1", *command)
+    applying.cluster.apply(pods.pod("app", container, nodeName=node), namespace=applying.namespace)
+    applying.cluster.wait_ready(applying.namespace, "app")
+    wait_until(lambda: "ready" in applying.kubectl("logs", "app"), "the client is connected")
+
+    def is_redirected() -> bool:
+        return bool(applying.get("service", "queue")["spec"]["ports"][0]["targetPort"] != 6379)
+
+    with ThreadPoolExecutor() as background, suspend_process(find_kube_proxy(node)):
+        move = background.submit(hand_written.migrate, "--forward")
+        wait_until(lambda: move.done() or is_redirected(), "the cutover")
+        time.sleep(delay)  # The duration of the fault.
+        resumed_at = time.monotonic()
+    report_metrics(f"migrate, {client}: ended {time.monotonic() - resumed_at:.1f}s after the fault")
+    assert move.result()["astray"] == []
+    applying.kubectl("exec", "app", "--", "node", "-e", "process.kill(1, 'SIGUSR2')")
+    wait_until(lambda: "finished" in applying.kubectl("logs", "app"), "the last add")
+    log = applying.kubectl("logs", "app")
+    assert "READONLY" not in log
+    assert "added" in log.splitlines()
 
 
 @pytest.mark.thorough

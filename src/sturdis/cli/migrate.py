@@ -160,7 +160,7 @@ def command(
             spec=spec,
         )
         progress.print_result(result)
-    return 1 if result.strays or result.astray else 0
+    return 1 if (result.strays or result.astray) and not dry_run else 0
 
 
 def _resolve_new_server(
@@ -410,7 +410,10 @@ def _format_result(result: "MigrationResult") -> str:
         current, previous = previous, current
     name = plan.pod if plan.pod and previous == plan.source else previous
     if not result.done:
-        return screen.format_headline(f"Nothing to do: {current} already accepts writes.")
+        return screen.join_sections(
+            screen.format_headline(f"Nothing to do: {current} already accepts writes."),
+            screen.join_lines(*_format_warnings(result, name)),
+        )
     server_label = (
         f"The old server, now on port {result.spare_port}," if result.spare_port else name
     )
@@ -420,21 +423,19 @@ def _format_result(result: "MigrationResult") -> str:
         ),
         f"Writes were paused for {result.paused:.2f}s." if result.paused else "",
     )
-    color = "yellow" if result.strays or result.astray else "green"
+    color = "yellow" if result.strays or result.astray or result.restart_warnings else "green"
     return screen.join_sections(
         screen.join_lines(
             screen.format_headline(f"{_RESULT_LABELS[goal]}: {current} accepts writes.", color),
             details,
         ),
-        screen.join_lines(
-            *_format_warnings(result, name, is_forgetful=previous in result.forgetful)
-        ),
+        screen.join_lines(*_format_warnings(result, name)),
         _format_next_steps(result) if goal == "move" else "",
     )
 
 
-def _format_warnings(result: "MigrationResult", name: str, *, is_forgetful: bool) -> Iterator[str]:
-    """Yield warnings about the remaining risks on the previous server, `name`."""
+def _format_warnings(result: "MigrationResult", name: str) -> Iterator[str]:
+    """Yield warnings about the remaining risks. `name` is the previous server."""
     if result.strays:
         yield screen.format_problem(
             "warning",
@@ -452,15 +453,12 @@ def _format_warnings(result: "MigrationResult", name: str, *, is_forgetful: bool
             "",
             f"clients are still connected to {name}: {format_list(result.astray, 5)}",
             fix="check that they use the redirected Service, then restart them. They may use "
-            "another address, or their node may be slow to apply changes to Services",
+            "another address, or their node may be slow to apply changes to Services"
+            if result.plan.forwards
+            else "restart them with the address of the server that accepts writes",
         )
-    if is_forgetful:
-        yield screen.format_problem(
-            "warning",
-            "",
-            f"if {name} restarts, it will accept writes, and its old jobs could run again",
-            fix="make sure that no worker can connect to it",
-        )
+    for warning in result.restart_warnings:
+        yield screen.format_problem("warning", "", warning.what, why=warning.why, fix=warning.fix)
 
 
 def _format_next_steps(result: "MigrationResult") -> str:
@@ -499,6 +497,10 @@ def _result_to_dict(result: "MigrationResult") -> dict[str, object]:
         "left_behind": result.strays,
         "astray": list(result.astray),
         "forgetful": list(result.forgetful),
+        "restart_warnings": [
+            {"what": warning.what, "why": warning.why, "fix": warning.fix}
+            for warning in result.restart_warnings
+        ],
         "changes": [" ".join(change) for change in plan.changes],
         "copies": plan.survey.uses_copy,
         "replicas": plan.survey.replicas[0],

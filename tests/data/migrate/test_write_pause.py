@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from sturdis.data.migrate.cluster_environment import drain_clients
+from sturdis.data.migrate.drain import drain_clients
 from sturdis.data.migrate.server import MigrationServer
 from sturdis.model.address import Address
 from tests.support.servers import LOOPBACK, WAIT_TIMEOUT_SECONDS, start_server, wait_until

@@ -1,8 +1,8 @@
 """Manages the Kubernetes Services for clients and the old server during a migration."""
 
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from sturdis.access.kubernetes import rbac
 from sturdis.access.kubernetes.api import Cluster
@@ -10,6 +10,7 @@ from sturdis.access.kubernetes.rbac import Permission
 from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.migrate import preflight, services
+from sturdis.data.migrate.drain import count_hosts, drain_clients
 from sturdis.data.migrate.environment import MigrationEnvironment
 from sturdis.data.migrate.forward import require_replication
 from sturdis.data.migrate.old_pod import OldServer, get_pod_ref
@@ -23,25 +24,20 @@ from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec
 from sturdis.text.units import format_list
 
+if TYPE_CHECKING:
+    from collections import Counter
+
 CA_CERT_SETTING = "tls-ca-cert-file"
 """The setting that a server needs in order to replicate from a master over TLS."""
 
 READY_TIMEOUT_SECONDS = 60.0
 """Seconds to wait for a synced pod to become ready. Most Services route only to ready pods."""
 
-QUIET_SECONDS = 1.5
-"""How long to wait for clients to reconnect. BullMQ reconnects after one second."""
-
-MAX_DISCONNECT_SECONDS = 30.0
-"""Maximum time to spend disconnecting clients that keep reconnecting while writes are paused."""
-
 PROPAGATION_SECONDS = 1.2
 """Time for nodes to apply a Service change and be ready for the next one.
 
 kube-proxy syncs at most once a second (--iptables-min-sync-period).
 """
-
-POLL_SECONDS = 0.1
 
 
 class ClusterEnvironment(MigrationEnvironment):
@@ -70,6 +66,7 @@ class ClusterEnvironment(MigrationEnvironment):
     ) -> None:
         self._cluster = cluster
         self._old_pod = found
+        self._client_hosts: Counter[str] | None = None
         super().__init__(old, new)
         self._pods = {
             old: get_pod_ref(found.pod),
@@ -284,6 +281,8 @@ class ClusterEnvironment(MigrationEnvironment):
         self._service, _old_server_service = self._old_pod.get_services()
         self._apply_routing(self._closed_route)
         clock.sleep(PROPAGATION_SECONDS)
+        clients = preflight.parse_clients(_leader.list_clients(), CLIENT_NAME)
+        self._client_hosts = count_hosts(client.address for client in clients)
 
     def send_to(self, server: MigrationServer) -> None:
         """Point the clients' Service at a server."""
@@ -301,25 +300,6 @@ class ClusterEnvironment(MigrationEnvironment):
         self._service, _old_server_service = (
             self._old_pod.get_services()
         )  # it may have been modified concurrently
-        self._apply_routing(self._routes[self.new if server is self.old else self.old])
-        return drain_clients(server)
-
-
-def drain_clients(server: MigrationServer) -> Sequence[str]:
-    """Disconnect clients repeatedly, and return the addresses that keep reconnecting.
-
-    Clients reconnect until their node applies the Service change. Writes stay paused until then,
-    because BullMQ does not resend a flow that was rejected with READONLY.
-    """
-    started_at = last_disconnect_at = time.monotonic()
-    while True:
-        server.renew_pause()
-        now = time.monotonic()
-        if clients := preflight.parse_clients(server.list_clients(), CLIENT_NAME):
-            if now - started_at > MAX_DISCONNECT_SECONDS:
-                return [client.address for client in clients]
-            server.disconnect_clients()
-            last_disconnect_at = time.monotonic()
-        elif now - last_disconnect_at >= QUIET_SECONDS:
-            return ()
-        clock.sleep(POLL_SECONDS)
+        destination = self.new if server is self.old else self.old
+        self._apply_routing(self._routes[destination])
+        return drain_clients(server, destination, self._client_hosts)

@@ -16,7 +16,15 @@ from sturdis.access.local import clock
 from sturdis.access.redis import backlog
 from sturdis.access.redis.client import REPLY_TIMEOUT_SECONDS
 from sturdis.access.redis.external_writes import ExternalWriteTracker
-from sturdis.data.migrate import comparison, contents, inventory, rollback_preflight, server_state
+from sturdis.data.migrate import (
+    comparison,
+    contents,
+    drain,
+    inventory,
+    rollback_preflight,
+    server_state,
+    sync_progress,
+)
 from sturdis.data.migrate.clients import WAIT_SECONDS, ManualClientSwitch
 from sturdis.data.migrate.plan import (
     MigrationGoal,
@@ -28,6 +36,7 @@ from sturdis.data.migrate.plan import (
     StepKind,
 )
 from sturdis.data.migrate.replicas import resume_failovers, wait_for_replicas
+from sturdis.data.migrate.restarts import RewriteOutcome
 from sturdis.data.migrate.server import (
     MARKER_KEY,
     MAX_BACKLOG_BYTES,
@@ -36,11 +45,12 @@ from sturdis.data.migrate.server import (
     MigrationServer,
 )
 from sturdis.data.migrate.server_state import ServerState
+from sturdis.data.migrate.sync_progress import MAX_SYNC_ATTEMPTS, SyncProgress
 from sturdis.data.shared import functions, key_copy
 from sturdis.errors import MigrateError, SturdisError
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.replies import get_int_field
-from sturdis.text.units import human_bytes, pluralize
+from sturdis.text.units import pluralize
 
 if TYPE_CHECKING:
     from sturdis.model.bullmq.queues import Queue
@@ -56,9 +66,6 @@ STALL_TIMEOUT_SECONDS = 60.0
 
 The target is unresponsive while resolving the source's hostname, and each lost DNS query adds 5s.
 The source is unresponsive while it forks."""
-
-MAX_SYNC_ATTEMPTS = 3
-"""Maximum number of full syncs before the migration gives up."""
 
 CATCH_UP_SECONDS = 5.0
 """Seconds to wait for the last writes to reach the replica."""
@@ -95,6 +102,7 @@ class Handover:
         tell: Called with progress messages.
         grace: Seconds allowed for clients to read pending replies.
         copies: Whether to copy keys even if replication is possible.
+        stall_seconds: How long a sync may make no progress.
     """
 
     def __init__(
@@ -106,7 +114,10 @@ class Handover:
         *,
         grace: float = GRACE_SECONDS,
         copies: bool = False,
+        stall_seconds: float = STALL_TIMEOUT_SECONDS,
     ) -> None:
+        self._stall_seconds = stall_seconds
+        self._reconnect_deadline = 0.0
         self._grace = grace
         self._force_copy = copies
         self._servers = {Side.SOURCE: source, Side.TARGET: target}
@@ -125,6 +136,8 @@ class Handover:
         """How long writes were paused, in seconds."""
         self.forgetful: tuple[MigrationServer, ...] = ()
         """Servers whose replication role will not survive a restart."""
+        self.rewrites: dict[Side, RewriteOutcome] = {}
+        """The result of saving each server's role to its config file."""
         self.astray: tuple[str, ...] = ()
         """Addresses of clients that are still connected to the former master."""
         self.still_open = False
@@ -191,6 +204,16 @@ class Handover:
         if goal is not MigrationGoal.ABORT:
             wait_for_replicas(self._servers[Side.TARGET], self.replicas, self._on_progress)
 
+    def find_remaining_clients(self, goal: MigrationGoal) -> tuple[str, ...]:
+        """Return the addresses of the application clients on the former master, if there is one."""
+        master, former_master = self._get_servers(goal.writer)
+        with self._reply_timeouts():
+            role = server_state.determine_role(former_master.inspect(), master.inspect())
+            if role is not MigrationRole.CLOSED:
+                return ()
+            clock.sleep(max(0.0, self._reconnect_deadline - time.monotonic()))
+            return drain.find_remaining_clients(former_master)
+
     def _resume_paused_clients(self) -> None:
         if self._paused_side is None:
             return
@@ -247,7 +270,7 @@ class Handover:
         server.write_marker(_read_marker(other, copying=True, is_left=False))
 
     def _wait_for_sync(self, side: Side) -> None:
-        """Wait until the replica has completed its initial sync.
+        """Wait until the replica has completed its initial sync, and has written its AOF.
 
         On a MigrateError, stop the follower's replication and re-raise. Otherwise it would keep
         asking for full syncs, and each may make the leader fork.
@@ -260,21 +283,24 @@ class Handover:
             raise
 
     def _monitor_sync(self, follower: MigrationServer, leader: MigrationServer) -> None:
-        last_stage = ""
+        previous = SyncProgress()
         last_progress_at = time.monotonic()
         max_syncs = get_int_field(leader.inspect().info, "sync_full") + MAX_SYNC_ATTEMPTS
         for observation, sender in self._poll_both(follower, leader):
-            if server_state.evaluate_status(observation, sender).is_synced:
+            is_synced = server_state.evaluate_status(observation, sender).is_synced
+            if is_synced and not sync_progress.is_writing_aof(observation):
                 return
             if observation.is_master:
                 raise _unexpected_promotion_error(follower, leader)
-            stage = _format_sync_progress(observation, sender)
+            stage = sync_progress.format_progress(observation, sender)
             self._on_progress(stage)
-            if stage != last_stage:
-                last_stage = stage
+            progress = sync_progress.measure_progress(observation, sender)
+            if progress.has_advanced_from(previous):
                 last_progress_at = time.monotonic()
-            if time.monotonic() - last_progress_at > STALL_TIMEOUT_SECONDS:
-                raise _not_synced_error(follower, leader, stage)
+            previous = progress
+            if time.monotonic() - last_progress_at > self._stall_seconds:
+                why = f"no progress for {self._stall_seconds:.0f}s while {stage}"
+                raise _not_synced_error(follower, leader, why)
             if get_int_field(sender.info, "sync_full") > max_syncs:
                 raise _too_many_syncs_error(follower, leader)
 
@@ -292,6 +318,8 @@ class Handover:
             server_state.determine_role(follower.inspect(), leader.inspect())
             is MigrationRole.FOLLOWER
         )
+        if is_replicating:  # A quick or resumed sync has no SYNC step to wait for the AOF.
+            self._wait_for_sync(side.other)
         if is_replicating and side is Side.SOURCE:
             wait_for_replicas(self._servers[Side.TARGET], self.replicas, self._on_progress)
         mismatched_keys = (
@@ -311,6 +339,7 @@ class Handover:
         self._paused_side = side
         with self._reply_timeouts():  # Re-enter for the shorter timeout, now that clients wait.
             self._clients.hold(leader)
+            self._expect_reconnections(leader)
             self._paused_at = time.monotonic()
             leader.pause_and_disconnect(MAX_PAUSE_SECONDS, self._grace)
             self._wait_for_catch_up(follower, leader)
@@ -324,6 +353,11 @@ class Handover:
             raise _catch_up_timeout_error(leader)
         if difference:
             raise _data_mismatch_error(leader, follower, difference)
+
+    def _expect_reconnections(self, server: MigrationServer) -> None:
+        """Delay the final check until clients that are about to be disconnected can be back."""
+        if drain.list_possible_clients(server):
+            self._reconnect_deadline = time.monotonic() + self._grace + drain.QUIET_SECONDS
 
     def _find_mismatched_keys(self) -> Sequence[comparison.DatabaseKey]:
         """Return the keys whose values differ, if the servers run different versions."""
@@ -434,6 +468,7 @@ class Handover:
         if side is Side.SOURCE:
             server.restore_port()
         if server_state.determine_role(other.inspect(), server.inspect()) is MigrationRole.CLOSED:
+            self._expect_reconnections(other)
             other.disconnect_clients()
         paused_side = self._paused_side
         self._paused_side = None
@@ -449,8 +484,13 @@ class Handover:
         self.still_open = (
             not is_read_only and former_master.note is not None and former_master.note.is_left
         )
-        affected_servers = (server, other) if is_read_only else (server,)
-        self.forgetful = tuple(member for member in affected_servers if not member.persist_role())
+        sides = (side, side.other) if is_read_only else (side,)
+        self.rewrites = {member: self._servers[member].rewrite_config() for member in sides}
+        self.forgetful = tuple(
+            self._servers[member]
+            for member, outcome in self.rewrites.items()
+            if outcome is not RewriteOutcome.SAVED
+        )
 
     def _remove_marker(self, side: Side) -> None:
         server = self._servers[side]
@@ -535,19 +575,6 @@ def _early_writes_error(
         f"Add those jobs to {source}, which accepts writes again.\n"
         f"Then empty {server} and run the same command again",
     )
-
-
-def _format_sync_progress(follower: ServerState, leader: ServerState) -> str:
-    """Describe the progress of a follower's full sync."""
-    bytes_left = int(follower.info.get("master_sync_left_bytes", "-1"))
-    if follower.info.get("master_sync_in_progress") == "1" and bytes_left > 0:
-        return f"transferring data: {human_bytes(bytes_left)} left"
-    if follower.info.get("loading") == "1":
-        return f"loading the transferred data: {follower.info.get('loading_loaded_perc', '0')}%"
-    replica = leader.find_replica(follower)
-    if replica is None:
-        return "waiting for the replica to connect"
-    return f"preparing the data for replication ({replica.get('state', 'unknown')})"
 
 
 def _not_synced_error(follower: MigrationServer, leader: MigrationServer, why: str) -> MigrateError:

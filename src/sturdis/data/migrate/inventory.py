@@ -10,6 +10,7 @@ from sturdis.data.migrate.compatibility import Inventory, UnsupportedKeys
 from sturdis.data.migrate.server_state import ServerState
 from sturdis.data.shared import key_copy
 from sturdis.model import replies, servers
+from sturdis.model.facts import Unavailable
 from sturdis.model.replies import ErrorReply, as_int, as_text, decode_strings
 from sturdis.text.units import make_printable
 
@@ -28,8 +29,17 @@ REWRITTEN_COMMANDS = frozenset(
 
 
 def read_module_versions(link: RedisConnection) -> Mapping[str, int]:
+    """Return the version of each module, or nothing if the modules cannot be listed."""
+    versions = list_modules(link)
+    return {} if isinstance(versions, Unavailable) else versions
+
+
+def list_modules(conn: RedisConnection) -> Mapping[str, int] | Unavailable:
     """Read module versions from INFO, because providers often block MODULE LIST."""
-    lines = re.findall(r"(?m)^module:(\S+)", as_text(link.call("INFO", "modules")))
+    text = as_text(conn.call("INFO", "modules"))
+    lines = re.findall(r"(?m)^module:(\S+)", text)
+    if not lines and "# Modules" not in text:
+        return Unavailable("INFO has no section for modules")
     return {
         module["name"]: replies.get_int_field(module, "ver")
         for module in map(replies.parse_subfields, lines)

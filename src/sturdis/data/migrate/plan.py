@@ -49,6 +49,11 @@ class MigrationGoal(Enum):
     CONFIRM = "confirm"
     """Finalize the migration, after which it cannot be rolled back."""
 
+    @property
+    def writer(self) -> "Side":
+        """The server that accepts writes once this goal is reached."""
+        return Side.SOURCE if self is MigrationGoal.ABORT else Side.TARGET
+
 
 class Side(Enum):
     """Identifies the source or target server."""
@@ -257,8 +262,7 @@ def is_goal_reached(goal: MigrationGoal, seen: MigrationState) -> bool:
     Raises:
         MigrateError: Same as `next_step`.
     """
-    side = Side.SOURCE if goal is MigrationGoal.ABORT else Side.TARGET
-    return next_step(goal, replace(seen, sent_to=side)) is None
+    return next_step(goal, replace(seen, sent_to=goal.writer)) is None
 
 
 def _plan_handover(pair: MigrationState, to: Side) -> MigrationStep | None:

@@ -9,7 +9,7 @@ from sturdis.data.migrate import compatibility, server_state
 from sturdis.data.migrate.compatibility import DataTransfer, Inventory
 from sturdis.data.migrate.server_state import ServerState
 from sturdis.errors import MigrateError
-from sturdis.model import replies, servers
+from sturdis.model import modules, replies, servers
 from sturdis.model.address import LOOPBACK_HOSTS
 from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.bullmq.queues import QueueSnapshot
@@ -27,10 +27,10 @@ MEMORY_HEADROOM_FACTOR = 1.1
 MIN_SOURCE_VERSION = (6, 2, 0)
 """The first Redis version that supports CLIENT PAUSE WRITE."""
 
-MONITORING_COMMANDS = (
-    "auth", "client", "command", "config", "function", "hello", "info", "null", "ping", "role",
-    "slowlog",
-)  # fmt: skip
+ADMIN_COMMANDS = ("command", "config", "function", "role", "slowlog")
+"""Commands that monitoring tools send, but producers and workers do not."""
+
+MONITORING_COMMANDS = (*ADMIN_COMMANDS, "auth", "client", "hello", "info", "null", "ping")
 """Commands that identify monitoring clients, such as exporters, probes and redis-cli."""
 
 HANDSHAKE_COMMANDS = ("auth", "client", "hello", "info")
@@ -116,7 +116,15 @@ UNKNOWN_ADDRESS = "unknown"
 
 def parse_clients(listed_clients: str, own_name: str) -> tuple[ApplicationClient, ...]:
     """Parse CLIENT LIST output, and return the possible producers and workers."""
-    job_clients = []
+    return tuple(
+        ApplicationClient(fields.get("addr", ""), fields.get("name", ""))
+        for fields in iter_connections(listed_clients, own_name)
+        if not _is_monitoring_client(fields)
+    )
+
+
+def iter_connections(listed_clients: str, own_name: str) -> Iterator[Mapping[str, str]]:
+    """Yield the fields of each connection, except for replication, Sentinel and this process."""
     lines = listed_clients.splitlines()
     connections = [dict(word.partition("=")[::2] for word in line.split(" ")) for line in lines]
     data_ports = {
@@ -133,11 +141,14 @@ def parse_clients(listed_clients: str, own_name: str) -> tuple[ApplicationClient
             fields.get("name") != own_name
             and not (uses_other_port or "http" in fields)
             and not fields.get("name", "").startswith(SENTINEL_NAME_PREFIX)
-            and not _is_monitoring_client(fields)
             and not set(fields.get("flags", "")).intersection(IGNORED_CLIENT_FLAGS)
         ):
-            job_clients.append(ApplicationClient(fields.get("addr", ""), fields.get("name", "")))
-    return tuple(job_clients)
+            yield fields
+
+
+def get_last_command(fields: Mapping[str, str]) -> str:
+    """Return a connection's last command in lower case, without its subcommand."""
+    return fields.get("cmd", "").partition("|")[0].lower()
 
 
 def _get_local_port(fields: Mapping[str, str]) -> str:
@@ -145,7 +156,7 @@ def _get_local_port(fields: Mapping[str, str]) -> str:
 
 
 def _is_monitoring_client(fields: Mapping[str, str]) -> bool:
-    command = fields.get("cmd", "").partition("|")[0].lower()
+    command = get_last_command(fields)
     age, idle = (replies.get_int_field(fields, name) for name in ("age", "idle"))
     is_idle_since_handshake = command in HANDSHAKE_COMMANDS and idle > 0 and age - idle <= 1
     is_ours = fields.get("name") == replies.CLIENT_NAME
@@ -337,6 +348,11 @@ def iter_warnings(survey: PreflightFacts) -> Iterator[str]:
             else "it restarts. Do not restart it after the migration"
         )
         yield f"the old server has no configuration file, so it will accept writes again if {event}"
+    elif not modules.is_config_rewrite_safe(survey.source.modules):
+        yield (
+            "the old server loads modules, so its configuration file cannot be updated safely. It "
+            "will accept writes again if it restarts"
+        )
 
 
 def _iter_target_warnings(facts: PreflightFacts) -> Iterator[str]:

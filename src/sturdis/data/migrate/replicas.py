@@ -5,7 +5,9 @@ import time
 from collections.abc import Callable
 
 from sturdis.data.migrate.server import MigrationServer
+from sturdis.data.migrate.sync_progress import MAX_SYNC_ATTEMPTS
 from sturdis.errors import MigrateError
+from sturdis.model.replies import get_int_field
 
 STALL_TIMEOUT_SECONDS = 60.0
 """Maximum time to wait without progress."""
@@ -20,13 +22,16 @@ def wait_for_replicas(server: MigrationServer, replicas: int, tell: Callable[[st
     Raises:
         MigrateError: `migrate.not_synced`.
     """
-    offset = server.inspect().replication_offset
+    initial = server.inspect()
+    offset = initial.replication_offset
+    max_syncs = get_int_field(initial.info, "sync_full") + replicas * MAX_SYNC_ATTEMPTS
     last_progress_at = time.monotonic()
     pause = threading.Event()
     while (synced_count := (observation := server.inspect()).count_replicas_at(offset)) < replicas:
         stage = f"waiting for the replicas of {server}: {synced_count} of {replicas} in sync"
         tell(stage)
-        if any(replica.get("state") != "online" for replica in observation.replicas):
+        is_syncing = any(replica.get("state") != "online" for replica in observation.replicas)
+        if is_syncing and get_int_field(observation.info, "sync_full") <= max_syncs:
             last_progress_at = time.monotonic()  # the server's own repl-timeout limits a transfer
         if time.monotonic() - last_progress_at > STALL_TIMEOUT_SECONDS:
             raise MigrateError(

@@ -9,7 +9,15 @@ from msgspec import structs
 from sturdis.access.connect.server import connect_resolved, locate
 from sturdis.access.local import clock, signals
 from sturdis.access.redis.client import RefusedError
-from sturdis.data.migrate import contents, inventory, plan, preflight, rollback_preflight, trial_job
+from sturdis.data.migrate import (
+    contents,
+    inventory,
+    plan,
+    preflight,
+    restarts,
+    rollback_preflight,
+    trial_job,
+)
 from sturdis.data.migrate.clients import WAIT_SECONDS, ManualClientSwitch
 from sturdis.data.migrate.environment import MigrationEnvironment
 from sturdis.data.migrate.forward import (
@@ -93,6 +101,8 @@ class MigrationResult:
     """Addresses of clients that are still connected to the former master."""
     spare_port: int = 0
     """The old server's temporary port during forwarding, or 0 if not forwarding."""
+    restart_warnings: tuple[restarts.RestartWarning, ...] = ()
+    """What a restart of either server would break, and how to prevent it."""
 
 
 def migrate(
@@ -213,9 +223,11 @@ def _execute_plan(
     confirm: Callable[[MigrationPlan], bool],
     environment: MigrationEnvironment,
 ) -> MigrationResult:
-    if not migration_plan.is_done:
-        environment.refuse_unallowed(migration_plan.goal)
-    if migration_plan.is_done or not confirm(migration_plan):
+    if migration_plan.is_done:
+        remaining = handover.find_remaining_clients(migration_plan.goal)
+        return MigrationResult(migration_plan, done=False, astray=remaining)
+    environment.refuse_unallowed(migration_plan.goal)
+    if not confirm(migration_plan):
         return MigrationResult(migration_plan, done=False)
     if migration_plan.begins:  # The trial job writes, so it runs only after the plan is confirmed.
         trial_job.run_test_job(environment.new.link, environment.job_address, migration_plan.survey)
@@ -234,8 +246,23 @@ def _execute_plan(
         strays=stray_count,
         forgetful=unpersisted_servers,
         still_open=handover.still_open,
-        astray=handover.astray,
+        astray=handover.astray or handover.find_remaining_clients(migration_plan.goal),
+        restart_warnings=tuple(_check_restarts(migration_plan.goal, handover, environment)),
     )
+
+
+def _check_restarts(
+    goal: MigrationGoal, handover: Handover, environment: MigrationEnvironment
+) -> Iterator[restarts.RestartWarning]:
+    for side, outcome in handover.rewrites.items():
+        server = environment.old if side is Side.SOURCE else environment.new
+        name = environment.pod if environment.pod and side is Side.SOURCE else str(server)
+        if side is goal.writer:
+            settings = server.get_settings(*restarts.PERSISTENCE_SETTINGS)
+            yield from restarts.check_master(name, outcome, settings)
+        else:
+            spare_port = 0 if server.port == server.usual.port else server.port
+            yield from restarts.check_former_master(name, outcome, spare_port)
 
 
 def run_handover(goal: MigrationGoal, live: Handover) -> int:

@@ -17,10 +17,11 @@ from sturdis.access.redis.dragonfly import emulates_cluster
 from sturdis.data.migrate import inventory, preflight, server_state, trial_job
 from sturdis.data.migrate.compatibility import Inventory
 from sturdis.data.migrate.plan import MigrationMarker
+from sturdis.data.migrate.restarts import RewriteOutcome
 from sturdis.data.migrate.server_state import UNREACHABLE_MASTER, ServerState
 from sturdis.data.shared import functions
 from sturdis.errors import MigrateError, TargetError
-from sturdis.model import formats, servers
+from sturdis.model import formats, modules, servers
 from sturdis.model.address import Address
 from sturdis.model.facts import Unavailable
 from sturdis.model.replies import ErrorReply, Reply, as_text, decode_strings, get_int_field
@@ -441,8 +442,19 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         self.change_port(self.usual.port)
 
     def persist_role(self) -> bool:
-        """Save the role with CONFIG REWRITE, and return whether that succeeded."""
-        return not isinstance(self.link.call("CONFIG", "REWRITE"), ErrorReply)
+        """Save the role to the config file if that is safe, and return whether it was saved."""
+        return self.rewrite_config() is RewriteOutcome.SAVED
+
+    def rewrite_config(self) -> RewriteOutcome:
+        """Send CONFIG REWRITE, unless it could make the server unable to start."""
+        if self.inspect().info.get("config_file") == "":
+            return RewriteOutcome.NO_FILE
+        loaded = inventory.list_modules(self.link)
+        if not modules.is_config_rewrite_safe(loaded):
+            is_unknown = isinstance(loaded, Unavailable)
+            return RewriteOutcome.UNKNOWN_MODULES if is_unknown else RewriteOutcome.HAS_MODULES
+        reply = self.link.call("CONFIG", "REWRITE")
+        return RewriteOutcome.REFUSED if isinstance(reply, ErrorReply) else RewriteOutcome.SAVED
 
     def _get_endpoint(self, fields: Mapping[str, str]) -> tuple[str, int]:
         if self._route is not None:

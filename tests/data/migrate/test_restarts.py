@@ -1,0 +1,77 @@
+"""Both servers start again after a migration, with their data and their roles."""
+
+import json
+import re
+import subprocess
+
+import pytest
+
+from sturdis.model.facts import Unavailable
+from sturdis.model.modules import is_config_rewrite_safe
+from sturdis.model.replies import as_text
+from tests import matrix
+from tests.support.moves import NO_SYNC_DELAY, migrate, two_servers
+from tests.support.servers import start_server
+
+MODULE_SOURCE = """
+int RedisModule_OnLoad(void **ctx) {
+    int (*get_api)(const char *, void *) = ctx[0];
+    int (*is_name_busy)(const char *);
+    void (*set_attributes)(void *, const char *, int, int);
+    get_api("RedisModule_IsModuleNameBusy", &is_name_busy);
+    get_api("RedisModule_SetModuleAttribs", &set_attributes);
+    if (is_name_busy("example")) return 1;
+    set_attributes(ctx, "example", 1, 1);
+    return 0;
+}
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.in_turns
+@pytest.mark.tier("compiler")
+@pytest.mark.parametrize("has_module", [True, False])
+@pytest.mark.parametrize(
+    "server",
+    [
+        pytest.param(row.server, marks=pytest.mark.tier(row.tier), id=str(row))
+        for row in matrix.ROWS
+    ],
+)
+def test_both_servers_restart_in_their_roles(server, has_module, tmp_path):
+    module = tmp_path / "example.so"
+    compiler = ("cc", "-shared", "-fPIC", "-xc", "-", "-o", module)
+    subprocess.run(compiler, input=MODULE_SOURCE, text=True, check=True)
+    options = ("--appendonly", "yes", *(("--loadmodule", str(module)) if has_module else ()))
+
+    def start(name):
+        config = tmp_path / f"{name}.conf"
+        config.touch()
+        wrapper = ("sh", "-c", f'exec "$0" "{config}" "$@"')
+        return start_server(
+            tmp_path / name, *NO_SYNC_DELAY, *options, server=server, before=wrapper
+        )
+
+    with start("old") as old, start("new") as new:
+        old.call("SET", "moved", 1)
+        result = migrate(old, new, "--json", "--grace", "0")
+        assert result.returncode == 0, result.stderr
+        assert migrate(old, new, "--confirm").returncode == 0
+    warnings = json.loads(result.stdout)["restart_warnings"]
+    assert len(warnings) == (2 if has_module else 0)
+    with (tmp_path / "old.conf").open("a") as config:
+        config.writelines(re.findall(r"add `(.*?)`", result.stdout))
+    with start("old") as old, start("new") as new:
+        assert new.call("INCR", "moved") == 2
+        assert old.call("GET", "moved") == b"1"
+        assert as_text(old.call("INCR", "moved")).startswith("READONLY")
+
+
+@pytest.mark.tier("embedded")
+def test_warns_if_the_new_server_has_no_persistence(tmp_path):
+    with two_servers(tmp_path) as (old, new):
+        assert f"{new.port} restarts, it will lose jobs" in migrate(old, new, "--copy").stdout
+
+
+def test_rewrite_is_unsafe_if_modules_are_unknown():
+    assert not is_config_rewrite_safe(Unavailable("denied"))
