@@ -1,23 +1,14 @@
-"""A pytest plugin that accounts for every collected test, so that CI runs each exactly once.
-
-It also decides which failed cluster tests may be rerun; see docs/decisions/tests.md#reruns.
-"""
+"""A pytest plugin that accounts for every collected test, so that CI runs each exactly once."""
 
 from pathlib import Path
 
 import pytest
-
-MAX_FAILED_FILES = 8
-"""Failures in more files than this are not treated as flaky."""
 
 SKIPPED_PROPERTY = "left out"
 """The report property naming the missing dependency of a skipped test or example."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--note-failed", type=Path, help="write the failed tests' files here, if a rerun may follow"
-    )
     parser.addoption("--note-passed", type=Path, help="add the tests that passed in full here")
     parser.addoption("--without-passed", type=Path, help="leave out the tests that are listed here")
 
@@ -53,7 +44,6 @@ class OutcomeTracker:
     def __init__(self) -> None:
         self.collected: set[str] = set()
         self.ended: set[str] = set()
-        self.failed: set[str] = set()
         self.passed: set[str] = set()
         self.partial_files: set[str] = set()
         self.inexcusable: list[str] = []
@@ -77,8 +67,6 @@ class OutcomeTracker:
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.when == "call" or not report.passed:
             self.ended.add(report.nodeid)
-        if report.failed:
-            self.failed.add(report.nodeid)
         # pytest reports an expected failure as a skip, but it has run and need not run again.
         if not report.passed and not hasattr(report, "wasxfail"):
             self.passed.discard(get_test_name(report))
@@ -98,15 +86,8 @@ class OutcomeTracker:
             )
             with note.open("a") as file:
                 file.writelines(f"{name}\n" for name in sorted(in_full))
-        files = sorted({*map(get_test_file, self.failed)})
-        if len(files) > MAX_FAILED_FILES:
-            self.inexcusable.append(f"tests failed in {len(files)} files")
         if self.inexcusable:
             session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED
-        elif session.exitstatus == pytest.ExitCode.TESTS_FAILED and (
-            note := session.config.getoption("note_failed")
-        ):
-            note.write_text(" ".join(files))
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         for reason in self.inexcusable:

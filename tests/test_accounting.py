@@ -1,4 +1,4 @@
-"""Tests that CI runs each test once and retries only cluster tests."""
+"""Tests that CI runs each test once."""
 
 import os
 import subprocess
@@ -7,8 +7,6 @@ import sys
 import pytest
 
 from tests.tiers import ROOT
-
-CLUSTER_TESTS = (ROOT / ".ci/cluster-tests", "single")
 
 HELPERS = """
 import os, pathlib, pytest
@@ -23,14 +21,13 @@ def is_first_run():
 """
 
 
-def run_step(folder, command=CLUSTER_TESTS, **files):
+def run_step(folder, command=("make", "test"), **files):
     """Return the status of the step, its output, and the tests in the order that they ran."""
     for name, tests in files.items():
         (folder / f"test_{name}.py").write_text(HELPERS + tests)
     options = "-q --disable-plugin-autoload -p xdist -n 2 --dist loadfile --basetemp temp"
     (folder / "Makefile").write_text(
-        f"test test-cluster:\n\t@{sys.executable} -m pytest -p tests.accounting {options} "
-        "$(ONLY) $(ARGS)\n"
+        f"test:\n\t@{sys.executable} -m pytest -p tests.accounting {options} $(ARGS)\n"
     )
     (folder / "ran").touch()
     result = subprocess.run(
@@ -43,21 +40,6 @@ def run_step(folder, command=CLUSTER_TESTS, **files):
         check=False,
     )
     return result.returncode, result.stdout, (folder / "ran").read_text().split()
-
-
-@pytest.mark.slow
-def test_failure_on_the_cluster_is_excused_by_rerunning_its_file(tmp_path):
-    noisy = """
-def test_z(): note("z")
-def test_noisy(): note("noisy"); assert not is_first_run()
-def test_a(): note("a")
-"""
-    status, _output, executed_tests = run_step(
-        tmp_path, noisy=noisy, other='def test_other(): note("other")'
-    )
-    assert status == 0
-    assert executed_tests.count("other") == 1
-    assert [name for name in executed_tests if name != "other"] == ["z", "noisy", "a"] * 2
 
 
 @pytest.mark.slow
@@ -90,14 +72,14 @@ def test_skipped(): note("skipped"); pytest.skip()
             id="dies once",
         ),
         pytest.param(
-            "def test_a(): assert not is_first_run(); os._exit(0)\ndef test_b(): pass",
+            "def test_a(): os._exit(0)\ndef test_b(): pass",
             "a test process died",
-            id="ends the rerun with status 0",
+            id="exits with status 0",
         ),
         pytest.param("def test_a(:", "could not be collected", id="is not collected"),
     ],
 )
-def test_nothing_else_is_excused(tmp_path, tests, reason):
+def test_failed_or_incomplete_run_fails(tmp_path, tests, reason):
     status, output, _executed_tests = run_step(tmp_path, it=tests, other="def test_other(): pass")
     assert status != 0
     assert reason in output

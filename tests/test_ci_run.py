@@ -102,7 +102,7 @@ def test_selecting_cluster_tests_starts_cluster(run):
 
 def test_cluster_tests_do_not_run_if_cluster_fails_to_start(run, tmp_path):
     result = run(".ci/run --keep-going", failing=["make cluster"])
-    assert "cluster-tests" not in (tmp_path / "calls").read_text()
+    assert "make test-cluster" not in (tmp_path / "calls").read_text()
     assert "--only 'cluster tests with Sentinel'" in result.stdout
 
 
