@@ -271,3 +271,15 @@ def test_manually_grown_claim_recreates_statefulset_and_keeps_the_pod(applying):
     assert template["spec"]["resources"]["requests"]["storage"] == "2Gi"
     assert applying.redis("get", "kept") == "yes"
     assert applying.get("pod", "redis-0")["metadata"]["uid"] == pod
+
+
+def test_an_image_that_cannot_be_pulled_leaves_the_old_pod_running(applying):
+    deploy_manually(applying, size="2Gi")
+    exporter = {"image": "127.0.0.1:1/missing:1"}
+    applying.spec(storage={"size": "2Gi"}, monitoring={"exporter": exporter})
+
+    result = applying.run("--adopt", "--yes")
+
+    assert f"cannot pull {exporter['image']}" in result.stderr
+    assert result.returncode == 18
+    assert applying.redis("get", "kept").strip() == "yes"

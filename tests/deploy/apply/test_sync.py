@@ -296,3 +296,25 @@ def test_a_secret_may_arrive_with_the_sync_unless_its_password_must_be_tested(is
     old.facts["secret_keys"] = None
     facts = secrets.defer_accepted(spec, old.build_facts(spec), is_takeover=is_takeover)
     assert any(preflight.check_secrets(spec, facts)) == is_takeover
+
+
+def test_the_kustomization_of_a_helm_release_can_prune_the_claim():
+    old = OldDeployment()
+    old.metadata = {"annotations": {"meta.helm.sh/release-name": "cache"}}
+    old.facts["claim"]["metadata"]["labels"] = {"kustomize.toolkit.fluxcd.io/name": "apps"}
+    assert old.list_blocking("gitops: {application: false}") == {"prune/required"}
+
+
+def test_helm_must_keep_a_stateful_set_that_owns_its_claim():
+    old = OldDeployment()
+    old.metadata = {"annotations": {"meta.helm.sh/release-name": "cache"}, "uid": "1"}
+    assert old.list_blocking() == set()
+    old.facts["claim"]["metadata"]["ownerReferences"] = [{"kind": "StatefulSet", "uid": "1"}]
+    assert old.list_blocking() == {"prune/required"}
+
+
+@pytest.mark.parametrize("applications", [[], Unavailable("forbidden")])
+def test_an_application_that_cannot_be_read_has_to_be_accepted(applications):
+    old = deploy_with(make_application())
+    old.inventory["applications"] = applications
+    assert old.list_blocking() == {"gitops/settings"}

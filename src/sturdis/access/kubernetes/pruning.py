@@ -1,6 +1,7 @@
 """Knows who would delete an object once its manifest is gone, and how to prevent that."""
 
 import json
+import re
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Literal, NamedTuple
@@ -17,6 +18,9 @@ PROTECTIONS: dict[Tool, tuple[str, str]] = {
     "Helm": ("helm.sh/resource-policy", "keep"),
 }
 """The annotation that keeps each tool from deleting an object."""
+
+_OWN_WRITER_PATTERN = re.compile("helm|kustomize-controller|flux-client-side-apply|pulumi")
+"""The field managers of Flux, of Helm, and of the tools that embed Helm."""
 
 _UNITS: dict[Tool, str] = {"Argo CD": "Application", "Flux": "Kustomization", "Helm": "release"}
 
@@ -52,7 +56,7 @@ def is_protected(manifest: Manifest, tool: Tool) -> bool:
         return _disables_pruning(current) and not must_protect_in_source(manifest, tool)
     # Flux reverts what kubectl has set, and `helm uninstall` only reads the release's manifests.
     writers = _list_writers(manifest, key)
-    is_temporary = bool(writers) and all(writer.startswith("kubectl") for writer in writers)
+    is_temporary = bool(writers) and not any(map(_OWN_WRITER_PATTERN.search, writers))
     has_label = tool == "Flux" and (meta.get("labels") or {}).get(key) == value
     return has_label or (current == value and not is_temporary)
 

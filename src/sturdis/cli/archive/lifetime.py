@@ -96,7 +96,8 @@ def limit_pruning(output: Output, keeper: OwnerKeeper, address: str, keep: float
     stored = None
     with suppress_codes("archive.key"):
         stored = lease.read(open_store(address))
-    if not (stored and stored.proofs) or 0 < stored.proofs.keep_ms <= round(1000 * keep):
+    previous_ms = stored.proofs.keep_ms if stored and stored.proofs else 0
+    if 0 < previous_ms <= round(1000 * keep):
         return keep
     output.warning(
         "the shorter retention does not apply yet",
@@ -104,7 +105,7 @@ def limit_pruning(output: Output, keeper: OwnerKeeper, address: str, keep: float
         "another deployment",
         do="restart only the backup process after a day",
     )
-    return stored.proofs.keep_ms / 1000 or None
+    return previous_ms / 1000 or None
 
 
 def run_until_stopped(

@@ -98,11 +98,14 @@ def find_remaining_clients(server: MigrationServer) -> tuple[str, ...]:
         clock.sleep(POLL_SECONDS)
         current = list_possible_clients(server)
         staying = {address: current[address] for address in staying if address in current}
+    if staying and "errorstat_READONLY" in server.inspect().info:
+        return tuple(staying)  # a health check's PING can hide the client whose write was rejected
     return tuple(address for address, fields in staying.items() if not _is_polling(fields))
 
 
 def _is_polling(fields: Mapping[str, str]) -> bool:
     command = preflight.get_last_command(fields)
-    is_idle = replies.get_int_field(fields, "idle") >= MIN_IDLE_SECONDS
-    # An idle BullMQ client's last command is INFO.
-    return command == "ping" or (command == "info" and not is_idle)
+    age, idle = (replies.get_int_field(fields, name) for name in ("age", "idle"))
+    # An idle BullMQ client's last command is the INFO that it sent when it connected.
+    is_idle_since_connecting = idle >= MIN_IDLE_SECONDS and age - idle <= MIN_IDLE_SECONDS
+    return command == "ping" or (command == "info" and not is_idle_since_connecting)

@@ -25,7 +25,7 @@ def require_safe(
     """
 
     def reassess(spec: Spec) -> Assessment:
-        changed = LiveDeployment(deployment.cluster, spec)
+        changed = deployment.with_spec(spec)
         return _assess(changed, changed.add_topology_facts(changed.look()), is_gitops=is_gitops)
 
     assessment = _assess(deployment, facts, is_gitops=is_gitops)

@@ -177,6 +177,10 @@ class LiveDeployment:
         self.objects = (*namespaces, *secrets, *rest)
         """The manifests, in apply order."""
 
+    def with_spec(self, spec: Spec) -> "LiveDeployment":
+        """Return the same deployment with another config."""
+        return LiveDeployment(self.cluster, spec, self._secret)
+
     def version(self) -> tuple[int, int]:
         """Return the major and minor version of the API server.
 

@@ -23,7 +23,7 @@ def require_images(cluster: Cluster, spec: Spec, node_name: str) -> list[str]:
     Raises:
         ClusterError: `cluster.unsafe_change` if a pull fails.
     """
-    if not node_name:
+    if not node_name or "pod/image" in spec.takeover.accept:
         return []
     pod = _build_test_pod(spec, node_name, _list_cached_images(cluster, node_name))
     if not pod["spec"]["containers"]:
@@ -98,5 +98,6 @@ def _require_pullable(container: Manifest, node_name: str) -> None:
             "cluster.unsafe_change",
             f"node {node_name} cannot pull {container['image']}, so nothing was changed",
             why=waiting.get("message") or waiting["reason"],
-            do="correct the image in sturdis.yaml, or add the registry's Secret to pod.pullSecrets",
+            do="correct the image in sturdis.yaml, or add the registry's Secret to "
+            "pod.pullSecrets. To skip this check, add pod/image to takeover.accept",
         )

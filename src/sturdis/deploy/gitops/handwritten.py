@@ -33,11 +33,7 @@ def find_problems(
     existing = list(_parse_objects(texts))
     deployments = [item for item in existing if item["kind"] in DEPLOYMENT_KINDS]
     locations = [f"{tree.APPS_DIR}/{spec.name}"] if deployments else []
-    locations += [
-        path
-        for path, text in (elsewhere or {}).items()
-        if _find_namesake(spec, [text], "StatefulSet")
-    ]
+    locations += _find_other_locations(spec, elsewhere or {})
     if not locations or any(map(_is_rendered, deployments)):
         return
     location = locations[0]
@@ -89,14 +85,23 @@ def check_application(spec: Spec, texts: Iterable[str], repo_url: str) -> Iterat
         )
 
 
+def _find_other_locations(spec: Spec, files: Mapping[str, str]) -> Iterator[str]:
+    """Yield the files that deploy a handwritten StatefulSet with this name and namespace."""
+    namespaces: list[str | None] = [spec.namespace]
+    for item in _parse_objects(files.values()):
+        match item:
+            case {"spec": {"destination": {"namespace": spec.namespace}}}:
+                namespaces.append(None)  # an Application supplies it
+    for path, text in files.items():
+        namesake = _find_namesake(spec, [text], "StatefulSet")
+        if namesake and namesake["metadata"].get("namespace") in namespaces:
+            yield path
+
+
 def _find_namesake(spec: Spec, texts: Iterable[str], kind: str) -> Manifest | None:
-    """Return the handwritten object that the rendered one of this kind would replace."""
+    """Return a handwritten object that has the deployment's name."""
     for item in _parse_objects(texts):
-        meta = item["metadata"]
-        is_elsewhere = kind != "Application" and meta.get("namespace") not in (None, spec.namespace)
-        if (item["kind"], meta["name"]) == (kind, spec.name) and not (
-            is_elsewhere or _is_rendered(item)
-        ):
+        if (item["kind"], item["metadata"]["name"]) == (kind, spec.name) and not _is_rendered(item):
             return item
     return None
 

@@ -152,7 +152,7 @@ def _read_tracked_manifests(folder: Path, name: str) -> Iterable[tuple[str, str]
     for path in paths:
         with suppress(OSError):
             text = "" if path.is_symlink() else path.read_text(errors="replace")
-            if name in text and ("StatefulSet" in text or "Application" in text):
+            if (name in text and "StatefulSet" in text) or "argoproj.io" in text:
                 yield path.relative_to(folder.resolve()).as_posix(), text
 
 

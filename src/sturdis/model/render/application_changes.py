@@ -37,8 +37,10 @@ def find_changes(spec: Spec, old: Manifest, repo_url: str) -> Iterator[Applicati
     for name, value in _read_settings(old).items():
         if value is None or value == new[name]:
             continue
-        # A pinned commit cannot contain the rendered files.
-        is_pinned = name == "revision" and bool(re.fullmatch("[0-9a-f]{40}", value))
+        # A commit or a version tag cannot contain the rendered files.
+        is_pinned = name == "revision" and bool(
+            re.fullmatch(r"[0-9a-f]{40}|v?\d+\.\d+\.\d+", value)
+        )
         yield ApplicationChange(name, value, new[name], is_pinned or f"gitops.{name}" in customized)
 
 

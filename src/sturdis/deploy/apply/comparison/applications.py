@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from sturdis.access.kubernetes import owners, pruning
 from sturdis.access.kubernetes.pruning import ObjectManager
-from sturdis.deploy.apply.comparison.difference import Difference, Outcome, Unchecked
+from sturdis.deploy.apply.comparison.difference import Difference, Outcome
 from sturdis.deploy.apply.comparison.inventory import Inventory, Listing
 from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import Manifest
@@ -55,8 +55,7 @@ def compare_applications(
         return
     listed = inventory.applications
     current = next((manager for manager in managers if manager.tool == "Argo CD"), None)
-    if not any(is_replaced(spec, manager) for manager in managers):
-        yield from _check_name_is_free(spec, listed)
+    yield from _check_name_is_free(spec, listed)
     if current is None:
         for manager in managers[:1]:
             yield Difference(
@@ -71,7 +70,12 @@ def compare_applications(
             yield from _check_replacement(application)
     else:
         reason = listed.reason if isinstance(listed, Unavailable) else "it is not in this cluster"
-        yield Unchecked(f"the settings and the other objects of {current}", reason)
+        yield Difference(
+            "gitops/settings",
+            f"could not read {current}: {reason}",
+            advice="copy its project, branch, cluster and sync policy to the keys under gitops, "
+            "and protect anything else that it deploys. Then accept this difference",
+        )
 
 
 def _check_name_is_free(spec: Spec, applications: Listing) -> Iterator[Difference]:

@@ -4,11 +4,11 @@ import functools
 import hashlib
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
 from typing import TypeVar
 
 from sturdis.access.kubernetes import errors, streams
 from sturdis.access.kubernetes.api import Cluster
-from sturdis.access.kubernetes.pruning import ObjectManager
 from sturdis.deploy.apply import endpoints, running_server, takeover
 from sturdis.deploy.apply.comparison import (
     applications,
@@ -185,13 +185,20 @@ def _read_tracked(
     """Return the values of `Inventory.tracked` and `Inventory.unreadable`."""
     refs = [Ref(manifests.SECRET, name, spec.namespace) for name in secrets.find_references(spec)]
     refs += [*secrets.find_pod_sources(facts.pod), Ref(manifests.NAMESPACE, spec.namespace)]
-    replaced = applications.find_application(all_applications, ObjectManager("Argo CD", spec.name))
-    find_kind = functools.cache(cluster.find_kind)
-    for entry in applications.list_resources(replaced):
-        if kind := find_kind(entry.get("group", ""), entry["version"], entry["kind"]):
-            refs.append(Ref(kind, entry["name"], entry.get("namespace", "")))
-    tracked = []
     unreadable = {}
+    find_kind = functools.cache(cluster.find_kind)
+    visible = () if isinstance(all_applications, Unavailable) else all_applications
+    namesakes = (item for item in visible if item["metadata"]["name"] == spec.name)
+    for entry in chain.from_iterable(map(applications.list_resources, namesakes)):
+        kind = _try_read(
+            functools.partial(find_kind, entry.get("group", ""), entry["version"], entry["kind"])
+        )
+        if isinstance(kind, Unavailable):
+            unreadable[f"{entry['kind'].lower()}/{entry['name']}"] = kind.reason
+        elif kind:
+            refs.append(Ref(kind, entry["name"], entry.get("namespace", "")))
+    claims = _try_read(lambda: cluster.list(manifests.CLAIM, spec.namespace))
+    tracked = [] if isinstance(claims, Unavailable) else claims
     for ref in dict.fromkeys(refs):
         manifest = _try_read(functools.partial(cluster.get, ref))
         if isinstance(manifest, Unavailable):

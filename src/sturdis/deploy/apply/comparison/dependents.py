@@ -59,14 +59,15 @@ def _check_lost_labels(
     if isinstance(outside, Unavailable):
         yield Unchecked("the policies and monitors outside the namespace", outside.reason)
         outside = ()
-    new = get_labels(inventory.new_pod)
+    namespace = {selectors.CILIUM_NAMESPACE_LABEL: inventory.rendered_pod["metadata"]["namespace"]}
+    old = {**old, **namespace}
+    new = get_labels(inventory.new_pod) | namespace
     users = [
         item for item in (*inventory.objects, *outside) if selectors.mentions_label(item, lost)
     ]
     users += [
         item
         for item in outside
-        if item["kind"] not in MONITORING_KINDS
         for selector in selectors.find_cross_namespace_selectors(item)
         if matches_selector(selector, old) and not matches_selector(selector, new)
     ]

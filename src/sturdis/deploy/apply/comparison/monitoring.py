@@ -38,19 +38,17 @@ def check_monitoring(spec: Spec, facts: ApplyFacts, inventory: Inventory) -> Ite
                 f"{format_name(scraping[0])} would no longer find the exporter",
                 config={"monitoring.serviceMonitor": True},
             )
+    has_known_collector = False
     if not isinstance(inventory.prometheuses, Unavailable):
         for prometheus in inventory.prometheuses:
             selected = [item for item in current if _selects(spec, facts, prometheus, item)]
             for manifest in planned if selected else ():
+                has_known_collector = True
                 yield from _check_selected(spec, facts, prometheus, manifest, selected)
-    if current and planned and not _has_known_collector(inventory):
+    if current and planned and not has_known_collector:
         if isinstance(inventory.prometheuses, Unavailable):
             yield Unchecked("what Prometheus selects", inventory.prometheuses.reason)
         yield from _compare_labels(spec, facts, current, planned[0])
-
-
-def _has_known_collector(inventory: Inventory) -> bool:
-    return not isinstance(inventory.prometheuses, Unavailable) and bool(inventory.prometheuses)
 
 
 def _finds_pod(spec: Spec, monitor: Manifest, services: Sequence[Manifest], pod: Manifest) -> bool:

@@ -112,6 +112,13 @@ def _compare_metadata(live: Manifest, rendered: Manifest) -> Iterator[Difference
 
 
 def _compare_stateful_set(live: Manifest, rendered: Manifest) -> Iterator[Difference]:
+    key = pruning.PROTECTIONS["Argo CD"][0]
+    if "Force=true" in (live["metadata"].get("annotations") or {}).get(key, ""):
+        yield Difference(
+            f"{format_name(live)}/force",
+            "has the sync option Force=true, so Argo CD may delete it along with all that it owns",
+            advice="remove that option first",
+        )
     planned = STATEFUL_SET_DEFAULTS | rendered["spec"]
     for field in STATEFUL_SET_DEFAULTS:
         old = live["spec"].get(field)

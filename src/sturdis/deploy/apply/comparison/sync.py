@@ -6,10 +6,9 @@ from dataclasses import dataclass
 from sturdis.access.kubernetes import owners, pruning
 from sturdis.access.kubernetes.pruning import ObjectManager
 from sturdis.deploy.apply.comparison import applications, secrets
-from sturdis.deploy.apply.comparison.difference import Difference, Outcome, Unchecked
+from sturdis.deploy.apply.comparison.difference import Difference, Outcome
 from sturdis.deploy.apply.comparison.inventory import Inventory, format_name, get_labels
 from sturdis.deploy.apply.facts import ApplyFacts
-from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import hand_over, metadata, objects
 from sturdis.model.spec import Spec
@@ -58,8 +57,18 @@ class SyncPrediction:
         return sorted(existing, key=lambda manifest: manifest["kind"] != "StatefulSet")
 
     def _list_affected_managers(self) -> list[ObjectManager]:
-        found = (self._find_managers(manifest) for manifest in self._list_overwritten())
-        return list(dict.fromkeys(manager for managers in found for manager in managers))
+        """Return the managers whose source may change, starting with the StatefulSet's."""
+        affected = [
+            manager for item in self._list_overwritten() for manager in self._find_managers(item)
+        ]
+        # Flux deploys a Helm release from a Kustomization, which can have the claim too.
+        has_release = self.is_gitops and any(manager.tool == "Helm" for manager in affected)
+        for item in (self.facts.claim, self.facts.namespace, *self.inventory.tracked):
+            for manager in self._find_managers(item) if isinstance(item, dict) else ():
+                is_replaced = self.is_gitops and applications.is_replaced(self.spec, manager)
+                if is_replaced or (has_release and manager.tool == "Flux"):
+                    affected.append(manager)
+        return list(dict.fromkeys(affected))
 
     def _is_successor(self, manager: ObjectManager) -> bool:
         """Return whether a manager will deploy the rendered manifests."""
@@ -88,9 +97,10 @@ class SyncPrediction:
             owner["uid"]
             for item in required
             for owner in item["metadata"].get("ownerReferences") or ()
-            if owner["kind"] != "StatefulSet"  # it is deleted without its dependents
+            # The steps for Argo CD delete the StatefulSet without its dependents.
+            if owner["kind"] != "StatefulSet" or manager.tool != "Argo CD"
         }
-        known = (*self.inventory.objects, *self.inventory.tracked)
+        known = (*self._list_overwritten(), *self.inventory.objects, *self.inventory.tracked)
         return required + [item for item in known if item["metadata"].get("uid") in owner_ids]
 
     def _list_dropped(self, manager: ObjectManager) -> list[Manifest]:
@@ -145,7 +155,7 @@ class SyncPrediction:
             advice += (
                 f". Add the annotation `{annotation}` to the manifests of "
                 f"{_join_names(in_source)}, and deploy that change on its own. Setting it with "
-                "kubectl is not enough"
+                "kubectl is not enough, so first remove it if you have done that"
             )
         if manager.tool == "Helm":
             advice += f". If an object has left the release, remove its {owners.HELM_RELEASE}"
@@ -167,9 +177,6 @@ class SyncPrediction:
             return
         listed = self.inventory.applications
         is_visible = applications.find_application(listed, manager) is not None
-        if not is_visible and manager.name and not isinstance(listed, Unavailable):
-            yield Unchecked(f"that {manager} has released the objects", "it is not in this cluster")
-            return
         confirm = "wait until Argo CD has seen that commit"
         if not is_visible:
             confirm += ". Sturdis cannot read the Application, so then accept this difference"
