@@ -12,6 +12,16 @@ services:
       STURDIS_COMMAND: docker compose -p ${COMPOSE_PROJECT_NAME} exec sturdis sturdis
     networks: [default]  # a network that Redis is on
     ports: ["127.0.0.1:9180:9180"]
+    healthcheck:  # passes once any automatic restore has ended
+      test:
+        - CMD
+        - python3
+        - -c
+        - >-
+          import http.client; c = http.client.HTTPConnection("127.0.0.1", 9180);
+          c.request("GET", "/readyz"); raise SystemExit(c.getresponse().status != 200)
+      interval: 10s
+      retries: 40
     mem_limit: 1g  # see docs/protect.md#memory
     stop_grace_period: 15s
     init: true

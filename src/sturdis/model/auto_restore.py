@@ -114,3 +114,9 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
                 "Check for queues that were paused in that data."
             )
         return sentences
+
+
+class ServerChecked(Struct, frozen=True):
+    """The automatic restore into a server process has ended, or was not needed."""
+
+    run_id: str

@@ -215,3 +215,14 @@ def test_pod_avoids_the_node_of_the_example_redis():
     (rule,) = rules["preferredDuringSchedulingIgnoredDuringExecution"]
     labels = rule["podAffinityTerm"]["labelSelector"]["matchLabels"]
     assert labels.items() <= redis["spec"]["template"]["metadata"]["labels"].items()
+
+
+@pytest.mark.tier("compose")
+def test_a_service_can_depend_on_the_health_check(project):
+    add_sturdis(project)
+    (dependency,) = read_guide_lines("depends_on:")
+    override = (*read_guide_lines("include:"), f"services: {{worker: {{image: w, {dependency}}}}}")
+    (project / "compose.production.yaml").write_text("\n".join(override))
+    services = load_project(project)["services"]
+    assert services["worker"]["depends_on"]["sturdis"]["condition"] == "service_healthy"
+    assert "/readyz" in services["sturdis"]["healthcheck"]["test"][-1]

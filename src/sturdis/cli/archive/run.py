@@ -264,6 +264,8 @@ def _start_companions(
         )
         keeper = stack.enter_context(ownership)
         options["adopt"] |= keeper is not None and keeper.has_reclaimed
+    if restorer and supervisor:
+        restorer.on_checked = supervisor
     if keeper and restorer:
         restorer.doubtful_run_ids = keeper.record.doubtful_run_ids
     if keeper and options["keep"]:

@@ -73,6 +73,8 @@ class BackupSupervisor:
         self.failure: ProcessFailure | None = None
         self.has_started = Event()
         self.refusal: ProcessFailure | None = None
+        self.checked_run_id = ""
+        """The last server process whose automatic restore has ended, or was not needed."""
 
     @property
     def settings_summary(self) -> str:
@@ -178,7 +180,9 @@ class BackupSupervisor:
     def _record_progress(self, progress: BackupProgress) -> ProcessFailure | None:
         """Update the state, and return the failure that would explain an exit."""
         code, reason = progress.code, progress.reason
-        if not code:
+        if progress.checked_run_id:
+            self.checked_run_id = progress.checked_run_id
+        elif not code:
             self.failure = self.refusal = None
             self._retry_seconds = MIN_RETRY_SECONDS
             self.has_started.set()

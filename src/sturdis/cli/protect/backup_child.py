@@ -25,6 +25,7 @@ from sturdis.cli.shared import debug
 from sturdis.cli.shared.output import Output
 from sturdis.errors import OK, SturdisError
 from sturdis.model import commands
+from sturdis.model.auto_restore import ServerChecked
 from sturdis.text import invocation
 from sturdis.text.redaction import redact_passwords
 
@@ -54,6 +55,8 @@ class BackupProgress(Struct, frozen=True):
     reason: str = ""
     fix: str = ""
     state: ProcessState = "exited"
+    checked_run_id: str = ""
+    """If set, the line only says that the restorer has finished with this server process."""
 
 
 def main() -> int:
@@ -84,6 +87,8 @@ def main() -> int:
         elif isinstance(notice, BackupInterrupted) and notice.code in EXPLAINED_CODES:
             reason = redact_passwords(f"{notice.what}: {notice.why}")
             report(BackupProgress(notice.code, reason, state="retrying"))
+        elif isinstance(notice, ServerChecked):
+            report(BackupProgress(checked_run_id=notice.run_id))
         elif isinstance(notice, SturdisError):
             report(_describe_error(notice))
 

@@ -12,9 +12,11 @@ from sturdis.access.local import clock, signals
 from sturdis.cli.protect.alerts import AlertSupervisor
 from sturdis.cli.protect.backup import BackupSupervisor
 from sturdis.cli.protect.config import ProtectConfig
+from sturdis.cli.protect.readiness import RestoreReadiness
 from sturdis.cli.shared.output import Output
 from sturdis.errors import OK, SturdisError
 from sturdis.health.watch.page.server import PASSWORD_ENV_VAR, DashboardServer
+from sturdis.health.watch.remote.identity import read_info
 from sturdis.health.watch.service import WatchService
 
 FIRST_CHECK_DELAY_SECONDS = 15.0
@@ -68,10 +70,13 @@ def run_service(output: Output, config: ProtectConfig) -> int:
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, lambda number, _frame: received_signals.append(number))
 
+    is_ready = _create_readiness_check(config, backup)
     with service:
         if backup:
             _start_thread(backup.run)
-        _start_thread(lambda: _serve_dashboard(output, service, config.options.listen, stop))
+        _start_thread(
+            lambda: _serve_dashboard(output, service, config.options.listen, stop, is_ready)
+        )
         alerts = _start_thread(run_alerts)
         while not received_signals:
             stop.wait(SIGNAL_POLL_SECONDS)
@@ -90,6 +95,15 @@ def run_service(output: Output, config: ProtectConfig) -> int:
     return OK
 
 
+def _create_readiness_check(
+    config: ProtectConfig, backup: BackupSupervisor | None
+) -> Callable[[], bool]:
+    if not (backup and config.options.auto_restore):
+        return lambda: True
+    target = replace(config.target, on_eviction_risk=None)
+    return RestoreReadiness(backup, lambda: read_info(target, None).get("run_id", "")).is_ready
+
+
 def _start_thread(work: Callable[[], None]) -> Thread:
     """Start a daemon thread, so that a request that hangs cannot delay the exit."""
     thread = Thread(target=work, daemon=True)
@@ -98,14 +112,20 @@ def _start_thread(work: Callable[[], None]) -> Thread:
 
 
 def _serve_dashboard(
-    output: Output, service: WatchService, listen: tuple[str, int], stop: Event
+    output: Output,
+    service: WatchService,
+    listen: tuple[str, int],
+    stop: Event,
+    is_ready: Callable[[], bool],
 ) -> None:
     """Serve the dashboard as soon as its port is free. The previous instance may still hold it."""
     password = os.environ.get(PASSWORD_ENV_VAR)
     has_warned = False
     while not stop.is_set():
         try:
-            with DashboardServer(service, *listen, password, allow_health_only=True) as dashboard:
+            with DashboardServer(
+                service, *listen, password, allow_health_only=True, is_ready=is_ready
+            ) as dashboard:
                 if dashboard.is_health_only:
                     output.info(
                         f"Only {dashboard.url}healthz is served. For the dashboard, set "

@@ -23,7 +23,7 @@ from sturdis.data.restore.auto.decision import ServerProcessInfo
 from sturdis.data.restore.auto.observer import POLL_SECONDS, RestartObserver
 from sturdis.data.restore.auto.restoring import AutoRestoreProgress
 from sturdis.errors import SturdisError
-from sturdis.model.auto_restore import AutoRestore
+from sturdis.model.auto_restore import AutoRestore, ServerChecked
 from sturdis.text import units
 from sturdis.text.logs import Logger
 
@@ -101,6 +101,7 @@ class AutoRestorer:
         self.is_restoring = False
         self.doubtful_run_ids: tuple[str, ...] = ()
         """Server processes that may belong to a copy of the deployment."""
+        self.on_checked: Callable[[ServerChecked], None] = lambda _notice: None
 
     def on_notice(self, notice: object) -> None:
         """Handle a notification from the backup process. May be called from any thread."""
@@ -154,6 +155,8 @@ class AutoRestorer:
                 return
             except SturdisError as error:
                 logger.debug("retrying the automatic restore after %s", error)
+            if facts.run_id == self._handled_run_id:
+                self.on_checked(ServerChecked(facts.run_id))
 
     def _checkpoint(self) -> None:
         if self._stop.is_set():

@@ -6,7 +6,7 @@ import ipaddress
 import socket
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, suppress
 from email.message import Message
@@ -50,6 +50,7 @@ class DashboardServer(AbstractContextManager["DashboardServer"]):
         port: The port to listen on, or 0 to pick a free port.
         password: The HTTP Basic auth password. Any username is accepted.
         allow_health_only: Without a password, serve only /healthz on a non-loopback host.
+        is_ready: Answers /readyz, which needs no password either.
 
     Raises:
         UsageError: A non-loopback host was given without a password (`usage`).
@@ -64,10 +65,11 @@ class DashboardServer(AbstractContextManager["DashboardServer"]):
         password: str | None = None,
         *,
         allow_health_only: bool = False,
+        is_ready: Callable[[], bool] = lambda: True,
     ) -> None:
         host = host.strip("[]")
         listener = _listen(host, port, may_be_public=bool(password) or allow_health_only)
-        self._server = _Server(listener, watcher, password)
+        self._server = _Server(listener, watcher, password, is_ready)
         self.is_health_only = self._server.is_health_only
         url_host = f"[{host}]" if ":" in host else host
         self.url = f"http://{url_host}:{listener.getsockname()[1]}/"
@@ -119,11 +121,16 @@ def _listen(host: str, port: int, *, may_be_public: bool) -> socket.socket:
 
 
 class _Server(MetricsServer):
-    open_paths = ("/healthz",)
+    open_paths = ("/healthz", "/readyz")
 
     def __init__(
-        self, listener: socket.socket, source: Watcher | WatchService, password: str | None
+        self,
+        listener: socket.socket,
+        source: Watcher | WatchService,
+        password: str | None,
+        is_ready: Callable[[], bool],
     ) -> None:
+        self._is_ready = is_ready
         super().__init__(listener, self._collect_samples)
         self._source = source
         # Even a local client may be a reverse proxy, so the peer's address is not trusted.
@@ -163,7 +170,8 @@ class _Server(MetricsServer):
             # A standby is healthy: the platform waits for that before it stops the old instance.
             watcher = self._watcher
             is_stuck = watcher is not None and is_stale(watcher.view, time.time())
-            status = HTTPStatus.SERVICE_UNAVAILABLE if is_stuck else HTTPStatus.OK
+            is_ok = self._is_ready() if path == "/readyz" else not is_stuck
+            status = HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE
             return Response(status, f"{status.phrase}\n".encode(), {HEALTH_HEADER: "1"})
         return self._renderer.submit(self._render, path, query).result()
 
