@@ -129,6 +129,11 @@ class SchedulerLine(QueueRecord, kw_only=True):
     """The next due time (the score in `repeat`), as Unix time in milliseconds."""
     fields: Mapping[str, str]
 
+    @property
+    def due_ms(self) -> int:
+        """`next` as a number, or 0 if it is infinite."""
+        return layout.parse_due_time(self.next)
+
 
 class KeyLine(QueueRecord, kw_only=True):
     """A metrics or deduplication key."""

@@ -7,7 +7,7 @@ The invariant: a job that is known to have run, or to have been running, does no
 the user asks for it. The exception is a scheduler's next job, without which the scheduler stops.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Literal
 
 from msgspec import Struct
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from sturdis.access.bullmq.export_format import PRIORITY_UNIT, JobLine, get_priority
 from sturdis.model.bullmq import dialects, identity
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES
+from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.replies import as_int
 
 INTERRUPTED_MESSAGE = "deleted while a worker was running it; its outcome is unknown"
@@ -75,6 +76,14 @@ class MissingJobFacts(Struct, frozen=True, gc=False):
     """Whether this is a scheduler's next job, which must run for the scheduler to continue."""
 
 
+class ChildCompletion(Struct, frozen=True, gc=False):
+    """A child job that completed after its parent was saved."""
+
+    key: str
+    result: str
+    time_ms: int
+
+
 def classify_missing_job(known: MissingJobFacts, policy: RestorePolicy) -> RestoreDecision:
     """Decide whether a job is restored, and if not, why."""
     reason = known.explained
@@ -100,13 +109,13 @@ def classify_missing_job(known: MissingJobFacts, policy: RestorePolicy) -> Resto
     return "lost"
 
 
-def is_custom_job_id(job: str) -> bool:
+def is_custom_job_id(job: str, options: str | None = None) -> bool:
     """Check for a custom job ID, which makes a later job with the same ID a duplicate.
 
     Auto-generated IDs are not reliable for this, because they restart at 1 after a queue is
     deleted.
     """
-    return not job.isdecimal()
+    return not identity.is_generated(job, options)
 
 
 def prepare_for_restore(job: JobLine, fate: RestoreDecision, time_ms: int) -> JobLine:
@@ -161,7 +170,7 @@ def _enqueue(job: JobLine, time_ms: int) -> JobLine:
         score = (start_ms + int(delay)) * DELAY_SCORE_MULTIPLIER
         return replace(job, state="delayed", place=str(score))
     priority = get_priority(job)
-    if priority and dialects.has_behavior(job.major, "prioritized_set"):
+    if priority and dialects.has_behavior(job.major or job.release or 0, "prioritized_set"):
         return replace(job, state="prioritized", place=str(priority * PRIORITY_UNIT))
     return replace(job, state="waiting", place="")
 
@@ -172,6 +181,20 @@ def as_failed(job: JobLine, reason: str, time_ms: int) -> JobLine:
     if "parentKey" not in fields:  # a parent would act on the failure of a finished child
         fields["finishedOn"] = str(time_ms)
     return replace(job, state="failed", place=str(time_ms), fields=fields)
+
+
+def get_waiting_since_ms(parent: JobLine) -> int:
+    """Return when a parent began to wait. A job that ended earlier is not a pending child of it."""
+    score = parent.place if parent.state == "waiting-children" else ""
+    return max(as_int(to_bytes(text)) for text in (parent.fields["timestamp"], score))
+
+
+def apply_completions(parent: JobLine, children: Iterable[ChildCompletion]) -> JobLine:
+    """Give a parent its children's results. Its delay counts from the last completion."""
+    if not (completed := [*children]):
+        return parent
+    results = {child.key: child.result for child in completed}
+    return apply_child_results(parent, results, max(child.time_ms for child in completed))
 
 
 def apply_child_results(parent: JobLine, results: Mapping[str, str], time_ms: int = 0) -> JobLine:

@@ -7,6 +7,7 @@ from functools import cached_property
 from itertools import islice
 
 from sturdis.access.bullmq import events
+from sturdis.access.bullmq.next_jobs import NextJobFinder
 from sturdis.access.redis.client import Connection, RefusedError, execute_batches, execute_pipeline
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.problems import ProblemKind
@@ -64,6 +65,7 @@ def read_schedulers(
     queue: Queue,
     members: Sequence[bytes],
     runs: SchedulerRunHistory | None = None,
+    finder: NextJobFinder | None = None,
 ) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
     """Yield each scheduler with its current job, skipping any that advanced during the read.
 
@@ -78,7 +80,7 @@ def read_schedulers(
     templates = execute_pipeline(
         link, [("HGETALL", queue.key(layout.SCHEDULED_JOB_PREFIX + member)) for member in before]
     )
-    candidates = [[*layout.next_job_ids(member, due)] for member, due in before.items()]
+    candidates = (finder or NextJobFinder(link, queue)).find_ids(before).values()
     replies = execute_batches(
         link, ([("HMGET", queue.key(job), *_JOB_FIELDS) for job in ids] for ids in candidates)
     )
@@ -138,7 +140,7 @@ def read_due_times(link: Connection, queue: Queue, names: Sequence[bytes]) -> di
     (scores,) = execute_pipeline(link, [("ZMSCORE", queue.key("repeat"), *names)])
     pairs = zip(names, scores if isinstance(scores, tuple) else (), strict=False)
     return {
-        name: int(float(score))
+        name: layout.parse_due_time(score)
         for name, score in pairs
         if isinstance(score, bytes) and not score.endswith(b"inf")
     }

@@ -9,6 +9,7 @@ from itertools import islice
 
 from msgspec import Struct
 
+from sturdis.access.bullmq.next_jobs import NextJobFinder
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
@@ -166,7 +167,7 @@ def _has_no_next_job(link: RedisConnection, queue: Queue, scheduler: bytes) -> b
     (score,) = execute_pipeline(link, [("ZSCORE", queue.key("repeat"), scheduler)])
     if not isinstance(score, bytes):
         return False
-    ids = layout.next_job_ids(scheduler, int(float(score)))
+    ids = NextJobFinder(link, queue).find_ids({scheduler: layout.parse_due_time(score)})[scheduler]
     hashes = execute_pipeline(
         link, [("HMGET", queue.key(job), "timestamp", "finishedOn") for job in ids]
     )

@@ -17,6 +17,7 @@ from sturdis.data.archive import layout
 from sturdis.data.archive.rollbacks import SnapshotCutoff
 from sturdis.errors import UsageError
 from sturdis.model import address, commands
+from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.changes import find_finished_jobs
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.layout import SCHEDULED_JOB_PREFIX
@@ -102,16 +103,16 @@ class LostQueue(Struct, omit_defaults=True):
         """The number of jobs that are still missing."""
         return sum(self.by_timestamp.values()) + len(self.by_id) + len(self.schedulers)
 
-    def add(self, job: bytes, timestamp: int) -> None:
-        """Count a job as lost."""
-        if scheduler := get_scheduler_prefix(job):
-            self.schedulers.add(scheduler)
+    def add(self, job: bytes, timestamp: int, *, is_ordinary: bool = False) -> None:
+        """Count a job as lost. `is_ordinary` means that no scheduler has created it."""
+        if get_scheduler_prefix(job):
+            self.add_by_id(job, timestamp, is_ordinary=is_ordinary)
         else:
             self.by_timestamp[timestamp] = self.by_timestamp.get(timestamp, 0) + 1
 
-    def add_by_id(self, job: bytes, timestamp: int) -> None:
+    def add_by_id(self, job: bytes, timestamp: int, *, is_ordinary: bool = False) -> None:
         """Count a job as lost by its id, independently of others with the same timestamp."""
-        if scheduler := get_scheduler_prefix(job):
+        if not is_ordinary and (scheduler := get_scheduler_prefix(job)):
             self.schedulers.add(scheduler)
         else:
             self.by_id[get_original_id(job, timestamp)] = timestamp
@@ -120,13 +121,12 @@ class LostQueue(Struct, omit_defaults=True):
         """Record that the server has a job, so that it is no longer missing."""
         if scheduler := get_scheduler_prefix(job):
             self.schedulers.discard(scheduler)
-            return
         saved = (get_original_id(job, timestamp), timestamp)
         if saved in self.marks.staged:
             return
         if self.by_id.get(saved[0]) == timestamp:
             del self.by_id[saved[0]]
-        if timestamp not in self.by_timestamp or saved in self.counted:
+        if scheduler or timestamp not in self.by_timestamp or saved in self.counted:
             return
         self.counted.add(saved)
         self.by_timestamp[timestamp] -= 1
@@ -150,9 +150,15 @@ def get_original_id(job: bytes, timestamp: int) -> bytes:
     return job.removesuffix(b"-%d" % timestamp)
 
 
-def get_scheduler_prefix(job: bytes) -> bytes:
-    """Return the `repeat:NAME` prefix of a scheduled job's ID, or b"" for other jobs."""
-    return job.rpartition(b":")[0] if job.startswith(SCHEDULED_JOB_PREFIX) else b""
+def get_scheduler_prefix(job: bytes, fields: Mapping[str, str] | None = None) -> bytes:
+    """Return the `repeat:NAME` prefix of a scheduled job's ID, or b"" for other jobs.
+
+    Without the job's `fields`, a custom ID that starts with `repeat:` also has a prefix.
+    """
+    if not job.startswith(SCHEDULED_JOB_PREFIX):
+        return b""
+    is_ordinary = fields and not identity.find_scheduled_run(to_text(job), fields)
+    return b"" if is_ordinary else job.rpartition(b":")[0]
 
 
 def parse_restore_marker(mark: bytes) -> tuple[bytes, int] | None:

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from sturdis.access.bullmq.export_format import JobLine
 from sturdis.model import replies
-from sturdis.model.bullmq.keys import MAX_COUNTER_DIGITS
+from sturdis.model.bullmq import identity
 
 MAX_CLOCK_SKEW_MS = 5_000
 """Allowed clock skew, since job timestamps come from the producer's clock."""
@@ -100,7 +100,7 @@ def get_held_job(event: Mapping[bytes, bytes]) -> bytes | None:
     lost.
     """
     job = event.get(b"deduplicatedJobId", b"")
-    return job if job.isdigit() else None
+    return job if identity.may_be_generated(job) else None
 
 
 def find_start_ms(info: Mapping[str, str], now_ms: int) -> int | None:
@@ -134,7 +134,6 @@ def _was_replica(info: Mapping[str, str]) -> bool:
 
 def identify_job(job: JobLine) -> tuple[int, int]:
     """Return the `number` and `timestamp` of an exported job."""
-    is_number = job.id.isdecimal() and len(job.id) <= MAX_COUNTER_DIGITS
-    is_generated = is_number and '"jobId"' not in job.fields.get("opts", "")
+    is_generated = identity.is_generated(job.id, job.fields.get("opts"))
     timestamp = job.fields["timestamp"]
     return int(job.id) if is_generated else 0, int(timestamp) if timestamp.isdecimal() else 0

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
+from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.events import STATE_CHANGE_EVENTS, TERMINAL_EVENTS, Event, event_sort_key
 from sturdis.model.bullmq.text import to_bytes, to_text
 
@@ -26,6 +27,11 @@ class JobChange(Struct, omit_defaults=True, gc=False):
     """The job's auxiliary keys, such as logs, keyed by export field name."""
     place: str | None = None
     """The job's score: empty for a list, or None if the job was not found in its state."""
+
+    @property
+    def may_have_generated_id(self) -> bool:
+        """Whether the ID came from the counter. If the job was not read, any number may have."""
+        return identity.is_generated(self.id, self.fields.get("opts") if self.fields else None)
 
 
 def merge_events(

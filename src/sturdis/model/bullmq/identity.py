@@ -9,7 +9,9 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
+from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.keys import MAX_COUNTER_DIGITS
+from sturdis.model.bullmq.text import to_bytes, to_text
 
 IDENTITY_FIELDS = (b"timestamp", b"name")
 """The fields that distinguish jobs with the same ID."""
@@ -65,6 +67,41 @@ def find_scheduled_run(job_id: str, fields: Mapping[str, str]) -> ScheduledRun |
     if not scheduler and isinstance(repeat, dict):
         scheduler = str(repeat.get("key") or "")
     return None if scheduler is None else ScheduledRun(scheduler, int(due[:18]))
+
+
+def decode_scheduler_fields(fields: Mapping[bytes, bytes]) -> dict[str, str]:
+    """Return the fields of a raw job hash that `find_scheduled_run` reads."""
+    return {name.decode(): to_text(fields[name]) for name in (b"rjk", b"opts") if name in fields}
+
+
+def may_hash_job_ids(scheduler: bytes) -> bool:
+    """Return whether BullMQ 5 may build a scheduler's job IDs from their name and `data.id`."""
+    return scheduler.count(b":") > 1
+
+
+class NextJobIndex:
+    """Gives the possible IDs of a scheduler's jobs, including those that cannot be derived.
+
+    It learns those from any job of the scheduler, since the IDs differ only in their time.
+    """
+
+    def __init__(self) -> None:
+        self._prefixes: dict[bytes, set[bytes]] = {}
+
+    def add(self, job_id: str, fields: Mapping[str, str]) -> None:
+        """Learn from a job, which may be of any kind."""
+        run = find_scheduled_run(job_id, fields) if "rjk" in fields else None
+        if run and may_hash_job_ids(scheduler := to_bytes(run.scheduler)):
+            self._prefixes.setdefault(scheduler, set()).add(to_bytes(job_id.rpartition(":")[0]))
+
+    def get_prefixes(self, scheduler: bytes) -> list[bytes]:
+        """Return the learned IDs of a scheduler's jobs, without their time."""
+        return sorted(self._prefixes.get(scheduler, ()))
+
+    def get_ids(self, scheduler: bytes, due_ms: int) -> list[bytes]:
+        """Return the IDs that a scheduler's job for this time can have."""
+        learned = (b"%b:%d" % (prefix, due_ms) for prefix in self.get_prefixes(scheduler))
+        return [*dict.fromkeys((*layout.next_job_ids(scheduler, due_ms), *learned))]
 
 
 def compute_fingerprint(fields: Mapping[bytes, bytes], names: Iterable[bytes]) -> bytes:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from msgspec import DecodeError, json
 
-from sturdis.model.bullmq.keys import MAX_COUNTER_DIGITS
+from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue, queue_from_base
 from sturdis.model.bullmq.text import to_bytes
@@ -109,10 +109,7 @@ def diagnose_job(job: JobFacts) -> ProblemKind | None:
 
 def is_counter_assigned_id(job_id: bytes, counter: int) -> bool:
     """Return whether an ID is a number that the counter has already assigned."""
-    is_number = (
-        job_id.isdigit() and len(job_id) <= MAX_COUNTER_DIGITS and not job_id.startswith(b"0")
-    )
-    return is_number and int(job_id) <= counter
+    return identity.may_be_generated(job_id) and int(job_id) <= counter
 
 
 def id_matches_options(job_id: bytes, options: bytes) -> bool:
@@ -121,8 +118,8 @@ def id_matches_options(job_id: bytes, options: bytes) -> bool:
         custom_id = json.decode(options, type=dict[str, object]).get("jobId")
     except (DecodeError, UnicodeDecodeError):
         return False
-    if custom_id is None:
-        return is_counter_assigned_id(job_id, 10**MAX_COUNTER_DIGITS) or bool(
+    if custom_id in (None, ""):
+        return identity.is_generated(job_id, options) or bool(
             _FLOW_JOB_ID_PATTERN.fullmatch(job_id)
         )
     return str(custom_id).encode() == job_id

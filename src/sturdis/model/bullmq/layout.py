@@ -5,6 +5,7 @@ such as `order:7:logs` could also be a job ID. The only way to tell is to inspec
 """
 
 import hashlib
+import math
 import re
 from collections.abc import Iterable, Iterator, Mapping
 
@@ -20,12 +21,14 @@ __all__ = [
     "KeyOwnerIndex",
     "KeyRole",
     "RedisType",
+    "build_hashed_job_id",
     "classify",
     "classify_job_key",
     "extract_scheduler_id",
     "iter_key_splits",
     "may_be_job_key",
     "next_job_ids",
+    "parse_due_time",
 ]  # fmt: skip
 
 
@@ -107,11 +110,18 @@ class KeyOwnerIndex:
         return None
 
 
+def parse_due_time(score: str | bytes) -> int:
+    """Convert a scheduler's score to Unix time in ms, or to 0 if it is empty or infinite."""
+    due = float(score or 0)
+    return int(due) if math.isfinite(due) else 0
+
+
 def next_job_ids(scheduler: bytes, due_ms: int) -> Iterator[bytes]:
     """Yield the possible IDs of a scheduler's next job across library versions.
 
     Job schedulers embed their own ID in the job ID. Repeatable jobs in Bull and in BullMQ before
-    5.10 are named `name:jobId:endDate:tz:pattern` and embed a digest instead.
+    5.10 are named `name:jobId:endDate:tz:pattern` and embed a digest instead. Some IDs cannot be
+    derived: see `identity.NextJobIndex`.
     """
     yield b"repeat:%s:%d" % (scheduler, due_ms)
     fields = scheduler.split(b":")
@@ -120,6 +130,11 @@ def next_job_ids(scheduler: bytes, due_ms: int) -> Iterator[bytes]:
             stem = b":".join(parts[:split]) + b":".join(parts[split:])
             for separator in (b"", b":"):  # BullMQ, Bull
                 yield b"repeat:%s:%d" % (_md5(stem + separator + _md5(scheduler)), due_ms)
+
+
+def build_hashed_job_id(scheduler: bytes, name: bytes, due_ms: int) -> bytes:
+    """Return the ID that `identity.may_hash_job_ids` describes, for job data without an `id`."""
+    return b"repeat:%s:%d" % (_md5(name + _md5(scheduler)), due_ms)
 
 
 def _md5(data: bytes) -> bytes:

@@ -5,16 +5,18 @@ from itertools import islice
 
 from sturdis.access.bullmq import flows, schedulers
 from sturdis.access.bullmq.lists import strip_markers
+from sturdis.access.bullmq.next_jobs import NextJobFinder
 from sturdis.access.bullmq.reader import scan_members
 from sturdis.access.redis import budget
 from sturdis.access.redis.client import execute_batches, execute_pipeline
-from sturdis.model.bullmq import bullmq_versions, invariants, layout
+from sturdis.model.bullmq import bullmq_versions, identity, invariants, layout
 from sturdis.model.bullmq import schedulers as model
 from sturdis.model.bullmq.failures import format_error_line
 from sturdis.model.bullmq.invariants import JobFields
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.schedulers import ScheduledJob, Scheduler
-from sturdis.model.replies import as_byte_strings, as_int, as_text
+from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.replies import Reply, as_byte_strings, as_int, as_text
 from sturdis.queues.check import evidence as check_evidence
 from sturdis.queues.check.index import BATCH_SIZE, QueueFinding
 from sturdis.queues.check.jobs import build_fields_command, parse_job_fields
@@ -160,10 +162,18 @@ def inspect_schedulers(
     matched_ids = {job.id for _scheduler, job in running}
     (active,) = execute_pipeline(checked.link, [("LRANGE", checked.queue.key("active"), 0, 999)])
     is_adding = any(job.startswith(layout.SCHEDULED_JOB_PREFIX) for job in as_byte_strings(active))
+    unmatched = {
+        due_ms: _group_unmatched_jobs(checked, due_ms, matched_ids)
+        for due_ms in {
+            scheduler.due_ms for scheduler, _last in jobless if not scheduler.has_template
+        }
+    }
     for scheduler, last in jobless:
         if not scheduler.has_template and is_adding and scheduler.due_ms > now_ms:
             continue  # older versions advance the time first and add the job in a second call
-        if job := _find_job_by_due_time(checked, scheduler, matched_ids):
+        if job := _find_job_by_due_time(
+            checked, scheduler, unmatched.get(scheduler.due_ms, {}), matched_ids
+        ):
             running.append((scheduler, job))
         elif kind := model.diagnose_scheduler(scheduler, last, now_ms):
             yield _build_scheduler_finding(
@@ -188,6 +198,7 @@ def _read_schedulers(
 ) -> Iterator[tuple[Scheduler, ScheduledJob | None]]:
     visited: set[bytes] = set()
     runs = schedulers.SchedulerRunHistory(checked.link, checked.queue, MAX_EVENT_PAGES)
+    finder = NextJobFinder(checked.link, checked.queue)
     for page in scan_members(checked.link, checked.queue.key(b"repeat")):
         if is_sample and len(visited) >= MAX_SAMPLED_SCHEDULERS:
             checked.is_covered = False
@@ -197,7 +208,7 @@ def _read_schedulers(
         for start in range(0, len(members), BATCH_SIZE):
             batch = members[start : start + BATCH_SIZE]
             for scheduler, job in schedulers.read_schedulers(
-                checked.link, checked.queue, batch, runs
+                checked.link, checked.queue, batch, runs, finder
             ):
                 if (
                     job
@@ -214,13 +225,37 @@ def _iter_jobs_due_at(checked: CheckedQueue, due_ms: int) -> Iterator[bytes]:
     return checked.index.iter_scheduled_jobs(checked.queue, due_ms, due_ms)
 
 
+def _parse_run(job: bytes, values: Sequence[Reply]) -> identity.ScheduledRun | None:
+    """Return a job's run, given its `rjk` and `opts` fields."""
+    pairs = zip(("rjk", "opts"), values, strict=True)
+    fields = {name: to_text(value) for name, value in pairs if isinstance(value, bytes)}
+    return identity.find_scheduled_run(to_text(job), fields)
+
+
+def _group_unmatched_jobs(
+    checked: CheckedQueue, due_ms: int, matched_ids: set[bytes]
+) -> dict[bytes, list[bytes]]:
+    """Group the other jobs due at a time by their scheduler, which is empty if not recorded."""
+    groups: dict[bytes, list[bytes]] = {}
+    unmatched = (job for job in _iter_jobs_due_at(checked, due_ms) if job not in matched_ids)
+    while ids := [*islice(unmatched, BATCH_SIZE)]:
+        reads = [("HMGET", checked.queue.key(job), "rjk", "opts") for job in ids]
+        for job, values in zip(ids, execute_pipeline(checked.link, reads), strict=True):
+            if isinstance(values, tuple) and (run := _parse_run(job, values)):
+                groups.setdefault(to_bytes(run.scheduler) if values[0] else b"", []).append(job)
+    return groups
+
+
 def _find_job_by_due_time(
-    checked: CheckedQueue, scheduler: Scheduler, matched_ids: set[bytes]
+    checked: CheckedQueue,
+    scheduler: Scheduler,
+    unmatched: dict[bytes, list[bytes]],
+    matched_ids: set[bytes],
 ) -> ScheduledJob | None:
     """Find a legacy repeatable's next job by due time when its ID cannot be derived."""
     if scheduler.has_template:
         return None
-    same_time = _iter_jobs_due_at(checked, scheduler.due_ms)
+    same_time = unmatched.get(scheduler.id) or unmatched.get(b"", [])
     ids = [*islice((job for job in same_time if job not in matched_ids), BATCH_SIZE)]
     for job in schedulers.read_jobs(checked.link, checked.queue, ids):
         if not job.is_finished:
@@ -267,7 +302,7 @@ def _find_stray_jobs(
         batches = (
             [
                 ("ZSCORE", key("delayed"), job),
-                ("HMGET", key(job), "timestamp", "processedOn", "rjk"),
+                ("HMGET", key(job), "timestamp", "processedOn", "rjk", "opts"),
                 ("ZCOUNT", key("repeat"), model.extract_due_time(job), model.extract_due_time(job)),
             ]
             for job in ids
@@ -276,6 +311,8 @@ def _find_stray_jobs(
             ids, execute_batches(link, batches), strict=True
         ):
             if not (score and isinstance(fields, tuple) and fields[0]) or fields[1]:
+                continue
+            if not _parse_run(job, fields[2:]):
                 continue
             if fields[2]:
                 (due,) = execute_pipeline(link, [("ZSCORE", key("repeat"), fields[2])])

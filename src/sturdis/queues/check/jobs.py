@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from sturdis.access.redis.client import execute_batches, execute_pipeline
-from sturdis.model.bullmq import invariants, layout
+from sturdis.model.bullmq import identity, invariants, layout
 from sturdis.model.bullmq.invariants import JobFacts, JobFields
 from sturdis.model.bullmq.keys import RESERVED_SUFFIXES
 from sturdis.model.bullmq.problems import ProblemKind
@@ -281,7 +281,7 @@ def inspect_high_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[Qu
         checked.link, [("HGET", key(job), "opts") for job in ids_above_counter]
     )
     for job, options in zip(ids_above_counter, replies, strict=True):
-        if isinstance(options, bytes) and b'"jobId"' not in options:
+        if isinstance(options, bytes) and identity.is_generated(job, options):
             yield QueueFinding(
                 ProblemKind.COUNTER_BEHIND, job, evidence=f"the ID counter is at {as_int(counter)}"
             )

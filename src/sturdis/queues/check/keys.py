@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from sturdis.access.redis import budget, fallbacks
 from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline
-from sturdis.model.bullmq import invariants, layout
-from sturdis.model.bullmq.keys import MAX_COUNTER_DIGITS, RESERVED_SUFFIXES
+from sturdis.model.bullmq import identity, invariants, layout
+from sturdis.model.bullmq.keys import RESERVED_SUFFIXES
 from sturdis.model.bullmq.layout import KeyKind, KeyRole
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue, iter_candidate_queues
@@ -188,7 +188,11 @@ class KeyClassifier:
         ):
             suffix = key.removeprefix(queue.key(b""))
             is_job = isinstance(fields, tuple) and None not in fields
-            is_log = kind == b"list" and suffix.endswith(b":logs") and suffix[:-5].isdigit()
+            is_log = (
+                kind == b"list"
+                and suffix.endswith(b":logs")
+                and identity.may_be_generated(suffix[:-5])
+            )
             if ttl != -1 or not (is_job or is_log):
                 self._add_non_queue_key(key, size)
                 continue
@@ -319,7 +323,8 @@ class KeyClassifier:
                 suspects.append((job, 0))
             if parent in missing_parents and job_states[0] not in FINISHED_STATES:
                 suspects.append((job, 0))
-            if is_job and job.isdigit() and len(job) <= MAX_COUNTER_DIGITS and int(job) > counter:
+            # `inspect_high_ids` reads the options.
+            if is_job and identity.may_be_generated(job) and int(job) > counter:
                 above_counter.append((job, 0))
         self._add_suspects(queue, SuspectKind.JOB, suspects)
         self._add_suspects(queue, SuspectKind.HIGH_ID, above_counter)

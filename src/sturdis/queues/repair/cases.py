@@ -10,6 +10,7 @@ from msgspec import Struct, field
 
 from sturdis.access.bullmq import events, flows, reader
 from sturdis.access.bullmq.export_format import SORTED_SET_STATES, SavedKey, to_bytes, to_text
+from sturdis.access.bullmq.next_jobs import NextJobFinder
 from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline
 from sturdis.model.bullmq import invariants, layout, schedulers
 from sturdis.model.bullmq.events import STATE_CHANGE_EVENTS
@@ -214,16 +215,19 @@ def build_deduplication_cases(found: Sequence[QueueFinding]) -> list[RepairCase]
     ]
 
 
+def _find_next_job_ids(
+    conn: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
+) -> dict[bytes, list[bytes]]:
+    due_times = {finding.name: int(finding.stamp) for finding in found}
+    return NextJobFinder(conn, queue).find_ids(due_times)
+
+
 def build_dead_scheduler_cases(
     link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
 ) -> list[RepairCase]:
     """Return cases for dead schedulers, with their hashes and possible next job IDs."""
-    cases = [
-        RepairCase(
-            finding.name, finding.stamp, [*layout.next_job_ids(finding.name, int(finding.stamp))]
-        )
-        for finding in found
-    ]
+    next_ids = _find_next_job_ids(link, queue, found)
+    cases = [RepairCase(finding.name, finding.stamp, next_ids[finding.name]) for finding in found]
     _add_keys(
         link, queue, "hash", [(case, layout.SCHEDULED_JOB_PREFIX + case.name) for case in cases]
     )
@@ -236,8 +240,9 @@ def build_restart_cases(
 ) -> Iterator[RepairCase]:
     """Yield a replacement job for each dead scheduler, based on its last job or template."""
     (version,) = execute_pipeline(link, [("HGET", queue.key("meta"), "version")])
+    next_ids = _find_next_job_ids(link, queue, found)
     for finding in found:
-        ids = [*layout.next_job_ids(finding.name, int(finding.stamp))]
+        ids = next_ids[finding.name]
         keys = (queue.key(suffix) for suffix in (layout.SCHEDULED_JOB_PREFIX + finding.name, *ids))
         scheduler_fields, *jobs = map(
             as_mapping, execute_pipeline(link, [("HGETALL", key) for key in keys])

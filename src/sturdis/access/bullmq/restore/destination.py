@@ -20,12 +20,14 @@ from sturdis.access.bullmq.export_format import (
     get_priority,
     to_bytes,
 )
+from sturdis.access.bullmq.next_jobs import NextJobFinder
 from sturdis.access.bullmq.reader import DEDUPLICATION, EXTRA_KEY_SUFFIXES
 from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.access.local import clock
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.identity import NextJobIndex
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.replies import Command, ErrorReply, Reply, as_int, as_text, decode_strings
 from sturdis.model.slots import extract_hash_tag
@@ -356,17 +358,31 @@ class DestinationQueue(Struct, frozen=True):
             arguments += _flatten_pairs(line.fields.items())
         return as_int(self.run("restore_queue", self._format_action("schedulers"), *arguments))
 
-    def find_superseded_jobs(self, lines: Sequence[SchedulerLine]) -> Iterator[bytes]:
+    def find_superseded_jobs(
+        self, lines: Sequence[SchedulerLine], saved_jobs: NextJobIndex | None = None
+    ) -> Iterator[bytes]:
         """Yield the IDs of saved jobs that their scheduler has since replaced."""
-        commands = [("ZSCORE", self.queue.key("repeat"), to_bytes(line.id)) for line in lines]
+        saved_jobs = saved_jobs or NextJobIndex()
+        saved = {to_bytes(line.id): line.due_ms for line in lines}
         with keyspace.using_database(self.link, self.queue.db):
-            for line, score in zip(lines, self.link.call_all(commands), strict=True):
-                name = to_bytes(line.id)
-                saved = int(float(line.next))
-                if isinstance(score, bytes) and (due := int(float(score))) != saved:
-                    keys = map(self.queue.key, layout.next_job_ids(name, due))
-                    if 1 in self.link.call_all([("EXISTS", key) for key in keys]):
-                        yield from layout.next_job_ids(name, saved)
+            scores = self.link.call_all(
+                [("ZSCORE", self.queue.key("repeat"), name) for name in saved]
+            )
+            due_times = {
+                name: layout.parse_due_time(score)
+                for name, score in zip(saved, scores, strict=True)
+                if isinstance(score, bytes)
+            }
+            finder = NextJobFinder(self.link, self.queue, saved_jobs)
+            candidates = finder.find_ids(due_times)
+            ids = [*chain(*candidates.values())]
+            counts = (
+                self.link.call_all([("EXISTS", self.queue.key(job)) for job in ids]) if ids else ()
+            )
+        live = {job for job, count in zip(ids, counts, strict=True) if count == 1}
+        for name, next_ids in candidates.items():
+            if live.intersection(next_ids):
+                yield from (job for job in saved_jobs.get_ids(name, saved[name]) if job not in live)
 
     def write_keys(self, lines: Sequence[KeyLine]) -> int:
         """Add any missing keys that have not expired, and return the number added."""

@@ -39,6 +39,7 @@ from sturdis.access.bullmq.restore_file import ExportSummary, get_line_queue
 from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import execute_pipeline
+from sturdis.model.bullmq.identity import NextJobIndex
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 
 Verdict = Literal[
@@ -138,6 +139,7 @@ class JobComparison:
         """The ID mapping that `read_entry` applies to parents, children and predecessors."""
         self._results: dict[int, list[str]] = {}
         """Results of completed and removed children, keyed by the parent's file offset."""
+        self.next_jobs = NextJobIndex()
 
     def select_rows(self, columns: str, condition: str, *values: object) -> Iterator[Any]:
         """Yield the columns of the jobs that meet a condition."""
@@ -218,7 +220,9 @@ class JobComparison:
                 number = self.queues.index(queue)
                 rows = [
                     (number, job)
-                    for job in stuck.find_finished_next_jobs(self.targets[queue], line)
+                    for job in stuck.find_finished_next_jobs(
+                        self.targets[queue], line, self.next_jobs
+                    )
                 ]
                 self.update(f"verdict = 'unplaced', details = '{stuck.SPENT}'", condition, rows)
 
@@ -248,6 +252,7 @@ class JobComparison:
             if get_line_queue(line) not in self.targets:
                 continue
             if isinstance(line, JobLine):
+                self.next_jobs.add(line.id, line.fields)
                 yield offset, line
             else:
                 self._non_job_offsets.append(offset)

@@ -156,7 +156,9 @@ def build_job_plan(survey: JobComparison, options: JobRestoreOptions) -> JobRest
     for destination, schedulers in iter_line_batches(survey, SchedulerLine):
         # The application has registered these schedulers again: both next jobs would run.
         number = survey.queues.index(get_line_queue(schedulers[0]))
-        rows = [(number, job) for job in destination.find_superseded_jobs(schedulers)]
+        rows = [
+            (number, job) for job in destination.find_superseded_jobs(schedulers, survey.next_jobs)
+        ]
         survey.update(
             "verdict = 'present'", f"queue = ? AND id = ? AND {RESTORABLE_CONDITION}", rows
         )

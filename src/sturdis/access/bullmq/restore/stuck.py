@@ -4,9 +4,8 @@ Workers go on with the keys that remain, so the saved state alone is not enough 
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
 
-from sturdis.access.bullmq import events
+from sturdis.access.bullmq import events, rules
 from sturdis.access.bullmq.export_format import JobLine, SchedulerLine, to_bytes
 from sturdis.access.bullmq.restore.destination import DestinationQueue
 from sturdis.access.redis import keyspace
@@ -16,13 +15,11 @@ from sturdis.access.redis.client import (
     execute_batches,
     execute_pipeline,
 )
-from sturdis.model.bullmq import layout
+from sturdis.model.bullmq import identity, layout
 from sturdis.model.bullmq.changes import JobChange, merge_events
 from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.queues import Queue, queue_from_base
-
-if TYPE_CHECKING:
-    from sturdis.model.replies import Command
+from sturdis.model.replies import Command, as_int
 
 CHILDLESS = "childless"
 """A parent that is waiting, but whose set of children was deleted."""
@@ -31,6 +28,9 @@ SPENT = "spent"
 """A scheduler's next job that ran while the scheduler was missing, and so added no successor."""
 
 STUCK_KINDS = (CHILDLESS, SPENT)
+
+MAX_FLOW_ADD_MS = 2_000
+"""Time allowed between a parent's timestamp and its children's events, including clock skew."""
 
 
 def has_saved_children(parent: JobLine) -> bool:
@@ -54,17 +54,21 @@ def read_due_times(
     times: list[int | None] = []
     for scheduler, (score, has_name) in zip(schedulers, execute_batches(link, reads), strict=True):
         has_template = has_name == 1 or "name" not in scheduler.fields
-        times.append(int(float(score)) if isinstance(score, bytes) and has_template else None)
+        times.append(
+            layout.parse_due_time(score) if isinstance(score, bytes) and has_template else None
+        )
     return times
 
 
 def find_finished_next_jobs(
-    destination: DestinationQueue, scheduler: SchedulerLine
+    destination: DestinationQueue,
+    scheduler: SchedulerLine,
+    saved_jobs: identity.NextJobIndex | None = None,
 ) -> Iterator[bytes]:
     """Yield the id of a missing scheduler's next job, if that job has finished."""
     link = destination.link
     queue = destination.queue
-    ids = [*layout.next_job_ids(to_bytes(scheduler.id), int(float(scheduler.next)))]
+    ids = (saved_jobs or identity.NextJobIndex()).get_ids(to_bytes(scheduler.id), scheduler.due_ms)
     with keyspace.using_database(link, queue.db):
         if read_due_times(link, queue, [scheduler]) != [None]:
             return
@@ -78,7 +82,7 @@ class ChildResultFinder:
     """Looks up the results of removed children, reading each event stream only once."""
 
     def __init__(self) -> None:
-        self._streams: dict[Queue, tuple[int, Mapping[str, JobChange]]] = {}
+        self._streams: dict[Queue, tuple[int, Mapping[str, Sequence[JobChange]]]] = {}
 
     def find_results(
         self, of: DestinationQueue, parent: JobLine, children: Sequence[str]
@@ -93,28 +97,38 @@ class ChildResultFinder:
                 base, _colon, job = child.rpartition(":")
                 if queue := queue_from_base(to_bytes(base), of.queue.db):
                     first_ms, changes = self._load_changes(of.link, queue)
-                    change = changes.get(job)
-                    if change and _is_child_completion(change, first_ms, parent):
+                    change = _select_child(changes.get(job, ()), first_ms, parent)
+                    if change and change.state == "completed":
                         results += (child, change.detail)
         return results
 
     def _load_changes(
         self, link: RedisConnection, queue: Queue
-    ) -> tuple[int, Mapping[str, JobChange]]:
-        """Return the time of a queue's first change, and the last change of each job."""
+    ) -> tuple[int, Mapping[str, Sequence[JobChange]]]:
+        """Return the time of a queue's first change, and its jobs' changes by ID."""
         if queue not in self._streams:
             try:
                 changes = merge_events(events.read(link, queue))
             except RefusedError:  # the user may read only the parent's queue
                 changes = []
             times = (event_sort_key(change.added or change.event)[0] for change in changes)
-            self._streams[queue] = min(times, default=0), {change.id: change for change in changes}
+            by_id: dict[str, list[JobChange]] = {}
+            for change in changes:
+                by_id.setdefault(change.id, []).append(change)
+            self._streams[queue] = min(times, default=0), by_id
         return self._streams[queue]
 
 
-def _is_child_completion(change: JobChange, first_ms: int, parent: JobLine) -> bool:
-    # If the queue was deleted after the parent was added, generated IDs refer to different jobs.
-    added = parent.fields["timestamp"]
-    is_queue_newer = not added.isdecimal() or first_ms > int(added)
-    may_be_another = change.id.isdecimal() and change.added and is_queue_newer
-    return change.state == "completed" and not may_be_another
+def _select_child(jobs: Sequence[JobChange], first_ms: int, parent: JobLine) -> JobChange | None:
+    """Return the child among the jobs that have had its ID. Events do not name a job's parent."""
+    since_ms = rules.get_waiting_since_ms(parent)
+    if len(jobs) > 1:
+        jobs = [job for job in jobs if event_sort_key(job.event)[0] >= since_ms]
+    if not jobs:
+        return None
+    job = jobs[0]
+    if not job.added or first_ms <= as_int(to_bytes(parent.fields["timestamp"])):
+        return job
+    # The child's events may have been deleted. A counter then reuses its ID at once.
+    margin_ms = 0 if identity.may_be_generated(job.id) else MAX_FLOW_ADD_MS
+    return job if event_sort_key(job.added)[0] <= since_ms + margin_ms else None

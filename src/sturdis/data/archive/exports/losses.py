@@ -24,7 +24,7 @@ from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX, RestoreMarkers
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import suppress_codes
 from sturdis.model.bullmq.changes import find_finished_jobs
-from sturdis.model.bullmq.layout import next_job_ids
+from sturdis.model.bullmq.identity import NextJobIndex
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes
 
@@ -138,6 +138,7 @@ class _QueueRestoreCheck:
             self._link = link
             self._queue = queue
         self._batch: list[JobLine | SchedulerLine] = []
+        self._next_jobs = NextJobIndex()
         self._scheduled: dict[bytes, JobLine] = {}
         """Unfinished scheduler jobs, which precede their schedulers in the export file."""
         self._marks = RestoreMarkers()
@@ -161,11 +162,12 @@ class _QueueRestoreCheck:
         if isinstance(line, SchedulerLine) or (  # a scheduler stands in for its jobs
             isinstance(line, JobLine)
             and line.doubt not in ("removed", "reused")
-            and not losses.get_scheduler_prefix(to_bytes(line.id))
+            and not losses.get_scheduler_prefix(to_bytes(line.id), line.fields)
         ):
             self._batch.append(line)
         elif isinstance(line, JobLine) and not line.doubt and line.state not in FINISHED_STATES:
             self._scheduled[to_bytes(line.id)] = line
+            self._next_jobs.add(line.id, line.fields)
         if len(self._batch) >= BATCH_SIZE:
             self._check_batch()
 
@@ -207,7 +209,7 @@ class _QueueRestoreCheck:
     ) -> Iterator[JobLine]:
         """Yield the lost jobs that the schedulers on the server still point to."""
         for scheduler, due in zip(schedulers, due_times, strict=True):
-            ids = next_job_ids(to_bytes(scheduler.id), due) if due else ()
+            ids = self._next_jobs.get_ids(to_bytes(scheduler.id), due) if due else ()
             for job in filter(None, map(self._scheduled.get, ids)):
                 key = self._queue.key(to_bytes(job.id))
                 (timestamp,) = execute_pipeline(self._link, [("HGET", key, "timestamp")])

@@ -14,6 +14,7 @@ from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.data.archive.rollbacks import identify_job
 from sturdis.data.restore.auto import jobs
 from sturdis.data.restore.queues.pauses import DEFAULT_PAUSE_VERSION
+from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 
 
@@ -81,7 +82,9 @@ def _counts_as_lost(job: JobLine) -> bool:
 
     This matches the list of losses, which counts the scheduler instead of its jobs.
     """
-    return job.state not in (*FINISHED_STATES, ORPHANED) and not job.id.startswith("repeat:")
+    return job.state not in (*FINISHED_STATES, ORPHANED) and not identity.find_scheduled_run(
+        job.id, job.fields
+    )
 
 
 def _strip_settings(line: QueueLine) -> QueueLine:

@@ -14,7 +14,7 @@ from sturdis.access.bullmq.export_format import (
 )
 from sturdis.access.bullmq.restore.conflicts import Conflict, JobKey, find_conflicting_flow_jobs
 from sturdis.access.bullmq.restore_file import get_line_queue
-from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.identity import NextJobIndex
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES, Queue
 
 WORKER_CLOCK_ERROR_MS = 2_000
@@ -53,13 +53,16 @@ def select_withheld(
     if not (doubts.until_ms or doubts.had_data):
         return set()
     paused: set[Queue] = set()
-    next_jobs: set[tuple[Queue, bytes]] = set()
+    index = NextJobIndex()
+    runs: list[tuple[Queue, bytes, int]] = []
     for line in read_lines():
         if isinstance(line, QueueLine) and line.is_paused:
             paused.add(get_line_queue(line))
         elif isinstance(line, SchedulerLine):
-            ids = layout.next_job_ids(to_bytes(line.id), int(float(line.next)))
-            next_jobs.update((get_line_queue(line), job_id) for job_id in ids)
+            runs.append((get_line_queue(line), to_bytes(line.id), line.due_ms))
+        elif isinstance(line, JobLine):
+            index.add(line.id, line.fields)
+    next_jobs = {(queue, job) for queue, name, due in runs for job in index.get_ids(name, due)}
 
     def read_jobs() -> Iterable[JobLine]:
         return (line for line in read_lines() if isinstance(line, JobLine))

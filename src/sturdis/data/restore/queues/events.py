@@ -58,7 +58,7 @@ def explain_missing_job(
     is_not_due = job.state == "delayed" and float(job.place) / DELAY_SCORE_MULTIPLIER > seen.now_ms
     job_facts = rules.MissingJobFacts(
         explanation,
-        is_added_again=last.is_reused and rules.is_custom_job_id(job.id),
+        is_added_again=last.is_reused and rules.is_custom_job_id(job.id, job.fields.get("opts")),
         was_running=not has_ended and (last.kind or job.state) == "active",
         may_have_run=not (has_ended or seen.is_complete or is_not_due),
     )
@@ -77,6 +77,7 @@ class QueueEventLog:
     def __init__(self, link: RedisConnection, queue: Queue, exported: ExportQueueState) -> None:
         progress = live.read_progress(link, queue)
         self.was_deleted = retention.was_deleted(exported.progress, progress)
+        self.last_id = progress.last_id
         self._was_cleaned = False
         job_changes = []
         # A recreated queue reuses IDs, so only `added` events distinguish new jobs from old ones.

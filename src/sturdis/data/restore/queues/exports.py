@@ -24,29 +24,33 @@ from sturdis.access.bullmq.export_format import (
     QueueLine,
     QueueRecord,
     SchedulerLine,
+    get_priority,
     to_bytes,
     to_text,
 )
 from sturdis.access.bullmq.restore import job_comparison, stuck
-from sturdis.access.bullmq.restore.conflicts import Conflict
+from sturdis.access.bullmq.restore.conflicts import Conflict, has_generated_id
 from sturdis.access.bullmq.restore.destination import DestinationQueue
 from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.access.bullmq.spill import temporary_database
+from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import storage
+from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.ledger.verdicts import SERVER_WIDE_KINDS
 from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord
 from sturdis.data.archive.losses import get_scheduler_prefix
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.restore.queues import events, pauses
+from sturdis.data.restore.queues import bull_reruns, events, pauses
 from sturdis.data.restore.queues.events import QueueEventLog
 from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueRestoreOutcome
 from sturdis.errors import ArchiveError, OutputError
-from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.identity import NextJobIndex
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.replies import as_int
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -155,7 +159,7 @@ def export_lost_jobs(
                 comparison = _Comparison(
                     masters, database, part, options, newer=newer, outcomes=outcomes
                 )
-                comparison.write(source, output)
+                comparison.write(store, source, output)
             if is_needed:
                 output_paths.append(output)
             if part is not parts[-1] and is_needed:
@@ -235,6 +239,7 @@ class _Comparison:
             )
         self._events: dict[Queue, QueueEventLog] = {}
         self._schedulers: dict[tuple[Queue, str], SchedulerLine] = {}
+        self._job_index = NextJobIndex()
         self._next_jobs: dict[tuple[Queue, str], bool] = {}
         """For each scheduler's next job, whether the scheduler needs it to fire again."""
         self._live_schedulers: set[tuple[Queue, bytes]] = set()
@@ -245,13 +250,17 @@ class _Comparison:
         The next job in the list inherits that predecessor."""
         self._prioritized_queues: set[Queue] = set()
         """Queues whose waiting jobs have priorities, as in BullMQ 3."""
+        self._custom_bull_jobs: dict[tuple[Queue, str], int] = {}
+        """The earliest time at which each Bull job with a custom ID can have been added again."""
+        self._bull_reruns: set[tuple[Queue, str]] = set()
         self._held_back: list[JobLine] = []
         self._file = ""
 
-    def write(self, source: Path, path: Path) -> None:
+    def write(self, store: Store, source: Path, path: Path) -> None:
         # Compare first: a job that is already missing cannot run after the events are read.
         self._compare(source)
         self._read_events()
+        self._find_bull_reruns(store)
         self._compare_schedulers()
         with ExportFile(path, ExportSource(), self._file, TMPDIR_ADVICE) as file:
             file.write(
@@ -274,12 +283,27 @@ class _Comparison:
             self._file = line.file
             if isinstance(line, SchedulerLine):
                 self._schedulers[get_line_queue(line), line.id] = line
-            elif (
-                isinstance(line, JobLine)
-                and line.state in LIST_STATES
-                and restore_file.get_priority(line)
-            ):
-                self._prioritized_queues.add(get_line_queue(line))
+            elif isinstance(line, JobLine):
+                self._job_index.add(line.id, line.fields)
+                if line.major == LEGACY_BULL_VERSION:
+                    self._track_bull_job(line)
+                if line.state in LIST_STATES and get_priority(line):
+                    self._prioritized_queues.add(get_line_queue(line))
+
+    def _track_bull_job(self, job: JobLine) -> None:
+        deletion = self._part.record.accident
+        name = get_line_queue(job)
+        if not deletion or name not in self._restored or job.state in FINISHED_STATES:
+            return
+        if not (has_generated_id(job) or get_scheduler_prefix(to_bytes(job.id), job.fields)):
+            added_ms = as_int(to_bytes(job.fields["timestamp"]))
+            self._custom_bull_jobs[name, job.id] = max(deletion.noticed_ms, added_ms)
+
+    def _find_bull_reruns(self, store: Store) -> None:
+        if jobs := self._custom_bull_jobs:
+            journal = segments.read(store, segments.list_since(store, min(jobs.values())))
+            counters = {name: self._events[name].last_id for name, _job in jobs}
+            self._bull_reruns = bull_reruns.find_reruns(journal, jobs, counters)
 
     def _read_events(self) -> None:
         for name, exported in self._exported_queues.items():
@@ -307,7 +331,7 @@ class _Comparison:
         for (name, scheduler), line in [*self._schedulers.items()]:
             outcome = self._outcomes[name]
             member = to_bytes(scheduler)
-            due_ms = int(float(line.next))
+            due_ms = line.due_ms
             with keyspace.using_database(
                 link := self._masters.get_connection(outcome.queue), outcome.queue.db
             ):
@@ -326,7 +350,7 @@ class _Comparison:
                 is_needed = True
             if score is not None or not is_needed:
                 del self._schedulers[name, scheduler]
-            for job in layout.next_job_ids(member, due_ms):
+            for job in self._job_index.get_ids(member, due_ms):
                 self._next_jobs[name, to_text(job)] = is_needed
                 if score is not None:
                     self._live_schedulers.add((name, get_scheduler_prefix(job)))
@@ -381,11 +405,12 @@ class _Comparison:
         outcome.record_job(job.id, fate)
         if fate == "reused":
             outcome.added_again.append((job.id, job.fields["timestamp"], job.file))
-        if fate == "interrupted" and (held_job := rules.extract_deferred_job(job)):
+        now_ms = self._events[name].evidence.now_ms
+        if fate == "interrupted" and (held_job := rules.extract_deferred_job(job, now_ms)):
             outcome.held_back += 1
             self._held_back.append(held_job)
         if fate in rules.RESTORABLE_DECISIONS:
-            job = rules.prepare_for_restore(job, fate, self._events[name].evidence.now_ms)
+            job = rules.prepare_for_restore(job, fate, now_ms)
             outcome.files.add(job.file)
             if verdict == "before":
                 outcome.has_repeats = True
@@ -416,13 +441,19 @@ class _Comparison:
         if verdict == "present":
             return rules.MissingJobFacts("present"), job
 
+        if verdict != "before" and (name, job.id) in self._bull_reruns:
+            last_event = replace(last_event, is_reused=True)
+
         # None means this is not a scheduler's next job.
         is_needed_by_scheduler = self._next_jobs.get((name, job.id))
         # The application has registered the scheduler again, and the backup has that newer state.
         is_unstarted = (
             job.state not in ("active", *FINISHED_STATES) and "processedOn" not in job.fields
         )
-        is_scheduled = (name, get_scheduler_prefix(to_bytes(job.id))) in self._live_schedulers
+        is_scheduled = (
+            name,
+            get_scheduler_prefix(to_bytes(job.id), job.fields),
+        ) in self._live_schedulers
         if is_needed_by_scheduler is None and is_unstarted and is_scheduled:
             return rules.MissingJobFacts("back"), job
         # The job's scheduler has advanced or is not being restored.
@@ -432,7 +463,7 @@ class _Comparison:
         if self._part.record.accident:
             job_facts, latest_job = self._evaluate_deleted_job(job, last_event, verdict)
         else:
-            job = rules.apply_child_results(job, dict(self._iter_child_results(name, job)))
+            job = rules.apply_completions(job, self._iter_child_results(name, job))
             evidence = queue_events.evidence
             # Retention leaves no hash behind, so it cannot explain this job.
             if verdict == "unplaced":
@@ -481,7 +512,7 @@ class _Comparison:
             return replace(job_facts, may_have_run=True)
         return rules.MissingJobFacts(job_facts.explained or "restored_before")
 
-    def _iter_child_results(self, name: Queue, parent: JobLine) -> Iterator[tuple[str, str]]:
+    def _iter_child_results(self, name: Queue, parent: JobLine) -> Iterator[rules.ChildCompletion]:
         """Yield pending children that completed after the export, with their return values."""
         if not parent.dependencies:
             return
@@ -493,7 +524,7 @@ class _Comparison:
                 if child.startswith(base):
                     last_event = queue_events.get_last_event(child.removeprefix(base))
                     if last_event.kind == "completed":
-                        yield child, last_event.detail
+                        yield rules.ChildCompletion(child, last_event.detail, last_event.time_ms)
 
     def _iter_lines(self, source: Path) -> Iterator[tuple[int, QueueRecord]]:
         return (

@@ -11,7 +11,7 @@ deletion time.
 
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -27,7 +27,6 @@ from sturdis.access.bullmq.export_format import (
     to_bytes,
     to_text,
 )
-from sturdis.access.bullmq.rules import is_custom_job_id
 from sturdis.data.archive.stream.loss.deletions import Kind
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand, extract_members
 from sturdis.data.restore.queues.job_records import (
@@ -39,7 +38,7 @@ from sturdis.data.restore.queues.job_records import (
     parse_zadd_members,
     update_hash,
 )
-from sturdis.model.bullmq import layout
+from sturdis.model.bullmq import identity, layout
 from sturdis.model.bullmq.keys import BULLMQ_ONLY_SUFFIXES, RESERVED_SUFFIXES
 from sturdis.model.bullmq.layout import KeyRole
 from sturdis.model.bullmq.queues import FINISHED_STATES
@@ -74,6 +73,7 @@ class QueueReplayState:
         self._deduplicated: dict[bytes, list[DeletedJob]] = {}
         """Unfinished lost jobs, keyed by deduplication ID."""
         self._schedulers: dict[bytes, TrackedScheduler] = {}
+        self._next_jobs = identity.NextJobIndex()
         self.lost_schedulers: dict[bytes, TrackedScheduler] = {}
         self.lost_templates: dict[bytes, TrackedScheduler] = {}
         """Schedulers that still exist but whose job template hash was deleted."""
@@ -114,6 +114,10 @@ class QueueReplayState:
         stopped = (self.lost_templates | self.lost_schedulers).values()
         next_jobs = filter(None, (scheduler.next_job for scheduler in stopped))
         return [loss for loss in next_jobs if loss.job.id not in self._losses_by_id]
+
+    def get_next_job_ids(self, name: bytes, scheduler: TrackedScheduler) -> list[bytes]:
+        """Return the IDs that a scheduler's upcoming job can have."""
+        return self._next_jobs.get_ids(name, layout.parse_due_time(scheduler.next))
 
     def load_export(self, lines: Iterable[tuple[int, QueueRecord]]) -> None:
         """Reset the state from an export's (reference, line) pairs, keeping recorded losses."""
@@ -177,7 +181,8 @@ class QueueReplayState:
         ]
         missing_jobs = [job for job in missing_jobs if job.id not in done]
         # A generated ID can only be reused if the counter went backward.
-        if any(job.id.isdigit() and job.id in self.jobs for job in missing_jobs):
+        successors = (self.jobs.get(job.id) for job in missing_jobs if job.has_generated_id)
+        if any(job and job.has_generated_id for job in successors):
             went_back = True
         fate: LossStatus = "lost" if went_back or self._undo_removals else "vanished"
 
@@ -223,11 +228,16 @@ class QueueReplayState:
         """Exclude upcoming jobs whose scheduler still exists and has replaced them."""
         rescheduled: set[bytes] = set()
         for name in previous.keys() & self._schedulers.keys():
-            rescheduled.update(layout.next_job_ids(name, int(float(previous[name].next or 0))))
+            rescheduled.update(self.get_next_job_ids(name, previous[name]))
         return [job for job in missing_jobs if job.id not in rescheduled]
 
     def _load_job(self, reference: int, line: JobLine, previous_job: TrackedJob | None) -> None:
-        job = self._create_job(to_bytes(line.id), to_bytes(line.fields["timestamp"]))
+        job = self._create_job(
+            to_bytes(line.id),
+            to_bytes(line.fields["timestamp"]),
+            line.fields.get("opts"),
+            line.fields,
+        )
         job.source = reference
         job.deduplication_id = to_bytes(line.fields.get("deid", ""))
         if job.timestamp.isdigit():  # an export also has jobs that are older than the loss
@@ -345,7 +355,11 @@ class QueueReplayState:
             loss = DeletedJob(job, fate, time_ms, was_locked=True, has_hash=True)
             self._record_loss(job, loss)
             self.jobs[job.id] = TrackedJob(
-                job.id, job.timestamp, undoes=loss, deduplication_id=job.deduplication_id
+                job.id,
+                job.timestamp,
+                undoes=loss,
+                deduplication_id=job.deduplication_id,
+                has_generated_id=job.has_generated_id,
             )
 
     def _find_broken_parents(self, deleted_keys: Sequence[bytes]) -> list[TrackedJob]:
@@ -361,7 +375,7 @@ class QueueReplayState:
             loses_template = layout.SCHEDULED_JOB_PREFIX + name in keys
             if not scheduler.next or not (loses_template or b"repeat" in keys):
                 continue
-            ids = layout.next_job_ids(name, int(float(scheduler.next)))
+            ids = self.get_next_job_ids(name, scheduler)
             for job in filter(None, map(self.jobs.get, ids)):
                 if job.state and job.state not in FINISHED_STATES:
                     job_copy = replace(job)
@@ -379,7 +393,7 @@ class QueueReplayState:
         """
         oldest = min((job.rank for job in drained if job.state == "waiting"), default=math.inf)
         ids = (
-            b"repeat:%b:%d" % (name, float(scheduler.next))
+            b"repeat:%b:%d" % (name, layout.parse_due_time(scheduler.next))
             for name, scheduler in self._schedulers.items()
         )
         surviving_jobs = filter(None, map(self.jobs.get, ids))
@@ -507,7 +521,7 @@ class QueueReplayState:
                         job, "lost", self.counter_lost_ms, was_locked=True, has_hash=False
                     )
                     self._record_loss(job, loss)
-                job = self._create_job(suffix, timestamp)
+                job = self._create_written_job(args, timestamp)
         elif job and b"processedOn" in names:
             self._set_state(job, "active")
         elif job is None:
@@ -527,9 +541,29 @@ class QueueReplayState:
             if b"name" in names:
                 self.lost_templates.pop(suffix.removeprefix(layout.SCHEDULED_JOB_PREFIX), None)
 
-    def _create_job(self, name: bytes, timestamp: bytes) -> TrackedJob:
+    def _create_written_job(self, args: CommandArgs, timestamp: bytes) -> TrackedJob:
+        names = args[2::2]
+        options = args[3 + 2 * names.index(b"opts")] if b"opts" in names else None
+        fields = None
+        if args[1].startswith(layout.SCHEDULED_JOB_PREFIX):
+            fields = identity.decode_scheduler_fields(dict(zip(names, args[3::2], strict=True)))
+        return self._create_job(args[1], timestamp, options, fields)
+
+    def _create_job(
+        self,
+        name: bytes,
+        timestamp: bytes,
+        options: str | bytes | None,
+        fields: Mapping[str, str] | None,
+    ) -> TrackedJob:
+        """Track a new job. Its `fields` are only needed if a scheduler may have created it."""
         self._highest_rank += 1
         job = self.jobs[name] = TrackedJob(name, timestamp, rank=self._highest_rank)
+        job.has_generated_id = identity.is_generated(name, options)
+        if fields and not job.has_generated_id:
+            self._next_jobs.add(to_text(name), fields)
+        if not self._losses_by_id:
+            return job
         saved_id = name.removesuffix(b"-" + timestamp)  # strip the suffix added by `--new-ids`
         open_losses = [
             loss for job_id in {name, saved_id} for loss in self._losses_by_id.get(job_id, ())
@@ -541,11 +575,10 @@ class QueueReplayState:
                 # A restore is writing the lost job, which counts as restored once it has a state.
                 job.undoes = loss
                 loss.new_id = b"" if name == loss.job.id else name
-            elif loss.fate == "lost" and name == loss.job.id and is_custom_job_id(to_text(name)):
+            elif loss.fate == "lost" and job.has_same_custom_id(loss.job):
                 # The application has added an equivalent job.
-                loss.fate = (
-                    "back" if name.startswith(layout.SCHEDULED_JOB_PREFIX) else "added again"
-                )
+                is_scheduled = fields and identity.find_scheduled_run(to_text(name), fields)
+                loss.fate = "back" if is_scheduled else "added again"
         return job
 
     def _replace_duplicates(self, job: TrackedJob, before_ms: float = math.inf) -> None:
@@ -582,7 +615,7 @@ class QueueReplayState:
         """Drop a scheduler's lost next job, which would run in addition to its successor."""
         if not self._losses_by_id:
             return
-        for job in layout.next_job_ids(name, int(float(scheduler.next))):
+        for job in self.get_next_job_ids(name, scheduler):
             for loss in self._losses_by_id.get(job, ()):
                 if loss.fate == "lost":
                     loss.fate = fate

@@ -33,6 +33,11 @@ class TrackedJob(Struct, gc=False):
     undoes: "DeletedJob | None" = None
     """A previous loss of this job, which is resolved once the job has a state again."""
     deduplication_id: bytes = b""
+    has_generated_id: bool = False
+
+    def has_same_custom_id(self, other: "TrackedJob") -> bool:
+        """Return whether the application gave both jobs one ID, so that they do the same work."""
+        return self.id == other.id and not (self.has_generated_id or other.has_generated_id)
 
 
 class DeletedJob(Struct, gc=False):

@@ -53,11 +53,16 @@ class LostJobs:
         restorable_fates = ("lost", "added again") if policy.new_ids else ("lost",)
         losses = [*history.losses, *history.get_orphaned_next_jobs()]
         self._newest = {loss.job.id: loss for loss in losses if loss.fate in restorable_fates}
+        self._newest_custom = {
+            loss.job.id: loss
+            for loss in losses
+            if loss.fate in restorable_fates and not loss.job.has_generated_id
+        }
         self._schedulers = history.lost_templates | history.lost_schedulers
         self._next_jobs = {
             job
             for name, scheduler in self._schedulers.items()
-            for job in layout.next_job_ids(name, int(float(scheduler.next)))
+            for job in history.get_next_job_ids(name, scheduler)
         }
         self.outcome = QueueRestoreOutcome(queue, major=history.major)
         self.outcome.has_lost_counter = bool(history.counter_lost_ms)
@@ -88,7 +93,7 @@ class LostJobs:
                 rules.MissingJobFacts(explained=loss.fate), self._policy
             )
         # Lost jobs with the same custom ID are duplicates, so only the newest is restored.
-        is_older = self._newest.get(job.id) is not loss and rules.is_custom_job_id(to_text(job.id))
+        is_older = not job.has_generated_id and self._newest_custom.get(job.id) is not loss
         job_facts = rules.MissingJobFacts(
             is_added_again=loss.fate == "added again" or is_older,
             was_running=job.state == "active" and loss.was_locked,
@@ -130,7 +135,9 @@ class LostJobs:
                 line, id=self._get_restored_id(loss), major=history.major, **common_fields
             )
             yield self._set_state_and_position(line, loss, predecessors)
-            if self.is_interrupted(loss) and (held_job := rules.extract_deferred_job(line)):
+            if self.is_interrupted(loss) and (
+                held_job := rules.extract_deferred_job(line, loss.time_ms)
+            ):
                 self.outcome.held_back += 1
                 yield held_job
         for name, scheduler in self._schedulers.items():

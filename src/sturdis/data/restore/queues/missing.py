@@ -12,7 +12,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from sturdis.access.bullmq.export_format import to_text
-from sturdis.access.bullmq.rules import RESTORABLE_DECISIONS, RestorePolicy, is_custom_job_id
+from sturdis.access.bullmq.rules import RESTORABLE_DECISIONS, RestorePolicy
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
@@ -203,9 +203,7 @@ def _filter_missing(
     ):
         if old_timestamp is None and new_timestamp is None:
             yield loss, to_text(old_id)
-        elif loss.job.timestamp not in (old_timestamp, new_timestamp) and not is_custom_job_id(
-            to_text(old_id)
-        ):
+        elif loss.job.timestamp not in (old_timestamp, new_timestamp) and loss.job.has_generated_id:
             yield loss, to_text(new_id)
 
 

@@ -204,12 +204,15 @@ class LostJobSearch:
         """Find child jobs that completed after their parents were deleted."""
         awaited: set[tuple[int, bytes]] = set()
         restored: set[tuple[int, bytes]] = set()
+        parents: set[tuple[int, bytes]] = set()
         for jobs in lost:
             db = jobs.queue.db or 0
             children = jobs.iter_pending_children(self.replay.load)
             awaited.update((db, to_bytes(child)) for child in children)
             restored.update((db, jobs.queue.key(loss.job.id)) for loss in jobs.restored)
-        results = ChildResults(awaited - restored)
+            waiting = (loss.job for loss in jobs.restored if loss.job.state == "waiting-children")
+            parents.update((db, jobs.queue.key(job.id)) for job in waiting)
+        results = ChildResults(awaited - restored, parents)
         for span in self._spans if results.is_waiting else ():
             for segment in span.read(self._store, self._on_progress, "following the children"):
                 results.read(segment)

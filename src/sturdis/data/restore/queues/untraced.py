@@ -40,7 +40,7 @@ def classify_missing_jobs(
     jobs: dict[bytes, PreRestartJob] = {}
     runnable: set[bytes] = set()
     for line in before:
-        if not isinstance(line, JobLine) or get_scheduler_prefix(to_bytes(line.id)):
+        if not isinstance(line, JobLine) or get_scheduler_prefix(to_bytes(line.id), line.fields):
             continue
         presence: Presence = "missing"
         if line.id in timestamps:

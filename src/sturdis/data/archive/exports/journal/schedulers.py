@@ -1,16 +1,14 @@
 """Re-read schedulers when one of their jobs has an event or the scheduler count changes."""
 
-import json
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
 from itertools import compress
 
 from sturdis.access.bullmq import reader
 from sturdis.access.redis.client import RedisConnection, execute_batches
 from sturdis.data.archive.exports.journal.capture import EventBatchesByQueue
 from sturdis.data.archive.exports.journal.segments import SchedulerEntry
-from sturdis.model.bullmq import layout
+from sturdis.model.bullmq import identity, layout
 from sturdis.model.bullmq.changes import JobChange
 from sturdis.model.bullmq.events import TERMINAL_EVENTS
 from sturdis.model.bullmq.queues import Queue
@@ -33,7 +31,7 @@ class SchedulerTracker:
         """Return the tracked schedulers that no longer exist in the queue."""
         (values,) = reader.read_keys(link, "zset", [queue.key(b"repeat")])
         pairs = zip(values[::2], values[1::2], strict=True)
-        due_times = {to_bytes(name): _parse_due_time(score) for name, score in pairs}
+        due_times = {to_bytes(name): layout.parse_due_time(score) for name, score in pairs}
         # Keep the previous due time until `read` has checked the corresponding job.
         self.due[queue] = due_times | self.due.get(queue, {})
         return self.due[queue].keys() - due_times
@@ -49,8 +47,8 @@ class SchedulerTracker:
         for queue, reading in readings.items():
             changed |= {(queue, name): {} for name in missing.get(queue, ())}
             for change in reading.changes:
-                if change.id.startswith("repeat:"):
-                    changed[queue, _get_scheduler_id(change)][to_bytes(change.id)] = change.state
+                if change.id.startswith("repeat:") and (name := _get_scheduler_id(change)):
+                    changed[queue, name][to_bytes(change.id)] = change.state
         jobs = {key: [*{*states, *self._get_next_job_ids(*key)}] for key, states in changed.items()}
         replies = execute_batches(
             link, (_build_read_commands(*key, ids) for key, ids in jobs.items())
@@ -59,7 +57,7 @@ class SchedulerTracker:
             block = readings[queue].block
             due_times = self.due.setdefault(queue, {})
             if isinstance(score, bytes):
-                due_times[name] = _parse_due_time(score.decode())
+                due_times[name] = layout.parse_due_time(score)
                 self._vanished.pop((queue, name), None)
                 fields = reader.to_fields(template)
                 block.schedulers.append(SchedulerEntry(to_text(name), str(due_times[name]), fields))
@@ -103,18 +101,9 @@ def _has_ended(states: Mapping[bytes, str], next_jobs: Iterable[bytes]) -> bool:
     return is_last and TERMINAL_EVENTS.issuperset(states.values())
 
 
-def _parse_due_time(score: str) -> int:
-    return 0 if score.endswith("inf") else int(float(score))
-
-
 def _get_scheduler_id(change: JobChange) -> bytes:
-    """Return a job's member in the `repeat` set. Legacy repeatable ids hold only a digest."""
-    fields = change.fields or {}
-    name = fields.get("rjk")
-    with suppress(ValueError, TypeError, KeyError):
-        name = name or json.loads(fields["opts"])["repeat"]["key"]
-    return (
-        to_bytes(name)
-        if isinstance(name, str)
-        else layout.extract_scheduler_id(to_bytes(change.id))
-    )
+    """Return a job's member in the `repeat` set, or b"". Some IDs hold only a digest of it."""
+    run = identity.find_scheduled_run(change.id, change.fields or {})
+    if run and run.scheduler:
+        return to_bytes(run.scheduler)
+    return layout.extract_scheduler_id(to_bytes(change.id)) if run or not change.fields else b""

@@ -31,6 +31,7 @@ from sturdis.data.archive.exports.ledger.verdicts import (
 from sturdis.data.archive.exports.records import QueueCounters
 from sturdis.data.archive.rollbacks import JobSurvival, identify_job
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES
+from sturdis.model.bullmq.text import to_bytes
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -159,6 +160,8 @@ def _group_by_cause(table: JobTable, entry: QueueEntry, server: ServerEvidence) 
             # It has probably run. It can be restored on request, but raises no alert.
             group.doubts[row.serial] = "vanished"
             group.offered += 1
+        elif cause != "removed" and _is_added_again(table, entry, row, job):
+            group.doubts[row.serial] = "reused"
         else:
             _add_unfinished_job(
                 group, row, job, entry=entry, cause=cause, may_have_run=may_have_run
@@ -289,6 +292,16 @@ def _compare_to_cutoff(row: _JobRow, job: JobLine | None, entry: QueueEntry) -> 
     return side
 
 
+def _is_added_again(table: JobTable, entry: QueueEntry, row: _JobRow, job: JobLine) -> bool:
+    """Return whether a newer job has the same custom ID, which makes it a duplicate."""
+    if not row.is_displaced or row.scheduler or row.mark or has_generated_id(job):
+        return False
+    # The counter can reach a numeric custom ID.
+    return not table.has_generated_job(
+        entry, "id = ? AND NOT is_displaced AND serial > ?", to_bytes(job.id), row.serial
+    )
+
+
 def _add_unfinished_job(
     group: MissingJobGroup,
     row: _JobRow,
@@ -302,11 +315,6 @@ def _add_unfinished_job(
         return
     if cause == "removed":
         group.doubts[row.serial] = "removed"
-        return
-    # A newer job with the same custom ID is a duplicate of this job.
-    is_added_again = row.is_displaced and not row.scheduler and not has_generated_id(job)
-    if is_added_again and not row.mark:
-        group.doubts[row.serial] = "reused"
         return
 
     group.doubts[row.serial] = "may_have_run" if may_have_run else ""

@@ -125,10 +125,7 @@ def _has_counter_decreased(table: JobTable, entry: QueueEntry, now: QueueCounter
     if now is None:
         return True
     # A generated ID is only reused if the counter decreased.
-    is_generated = "NOT id GLOB '*[^0-9]*' AND instr(line, CAST('jobId' AS BLOB)) = 0"
-    if table.select(
-        entry, "1", f"is_displaced AND {_UNFINISHED_JOB_SQL} AND {is_generated} LIMIT 1"
-    ).fetchone():
+    if table.has_generated_job(entry, f"is_displaced AND {_UNFINISHED_JOB_SQL}"):
         return True
     return entry.exported is not None and retention.was_deleted(entry.exported.progress, now)
 
@@ -224,7 +221,7 @@ def mark_live_jobs(
     may_hide_orphan = any(entry.present_schedulers) and table.has_missing_jobs(entry)
     if may_hide_orphan or hash_count - finished > listed_count:
         _find_orphans(table, entry, link, queue)
-    _record_live_schedulers(entry, link, queue)
+    _record_live_schedulers(table, entry, link, queue)
     return state
 
 
@@ -297,12 +294,17 @@ def _scan_state_ids(
             yield from reader.scan_members(link, key)
 
 
-def _record_live_schedulers(entry: QueueEntry, link: RedisConnection, queue: Queue) -> None:
+def _record_live_schedulers(
+    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+) -> None:
     """Record the existing schedulers, since an application re-creates them on restart."""
     if not entry.gaps:
         return
     for members in reader.scan_members(link, queue.key(b"repeat")):
-        entry.present_schedulers.update(b"repeat:" + member for member in members)
+        for member in members:
+            entry.present_schedulers.update(
+                [b"repeat:" + member], table.next_jobs.get_prefixes(member)
+            )
 
 
 def load_restore_markers(

@@ -24,6 +24,7 @@ from sturdis.access.bullmq.export_format import (
     QueueRecord,
     SchedulerLine,
 )
+from sturdis.access.bullmq.restore.conflicts import has_generated_id
 from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.data.archive.exports.journal.segments import ChildStatus, JournalBlock, JournalSegment
 from sturdis.data.archive.exports.ledger import identity, unread
@@ -35,7 +36,8 @@ from sturdis.data.archive.losses import get_original_id, get_scheduler_prefix
 from sturdis.model import formats
 from sturdis.model.bullmq.changes import JobChange
 from sturdis.model.bullmq.events import TERMINAL_EVENTS, event_sort_key
-from sturdis.model.bullmq.layout import FINISHED_CHILD_SUFFIXES, next_job_ids
+from sturdis.model.bullmq.identity import NextJobIndex, may_be_generated
+from sturdis.model.bullmq.layout import FINISHED_CHILD_SUFFIXES
 from sturdis.model.bullmq.queues import FINISHED_STATES, PAUSE_FIELD, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 
@@ -103,6 +105,9 @@ class JobTable:
         self.file = f"{base.time_ms:x}"
         """The file ID used in restore markers for jobs from this table."""
         self.step = 0
+        self.next_jobs = NextJobIndex()
+        self._numeric_children: set[str] = set()
+        """The numeric IDs that a parent in any queue has waited for."""
         self.restart: identity.ServerRestart | None = None
         """Set before a replay if the server process has changed since the export."""
         self.segments: set[str] = set()
@@ -140,6 +145,7 @@ class JobTable:
                 continue
             if isinstance(line, JobLine):
                 job = to_bytes(line.id)
+                self._index_relations(line)
                 self._execute(
                     "INSERT INTO jobs (queue, id, timestamp, line, scheduler, is_parent, state,"
                     " event, is_exported, rank) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
@@ -148,7 +154,7 @@ class JobTable:
                         job,
                         to_bytes(line.fields["timestamp"]),
                         content,
-                        get_scheduler_prefix(job) or None,
+                        get_scheduler_prefix(job, line.fields) or None,
                         bool(line.dependencies),
                         line.state,
                         entry.cursor,
@@ -165,6 +171,25 @@ class JobTable:
             # A deduplication key without an expiry is restored along with its job.
             elif not isinstance(line, KeyLine) or line.expires or not line.key.startswith("de:"):
                 self._store_metadata_line(entry, line, content)
+
+    def _index_relations(self, job: JobLine) -> None:
+        self.next_jobs.add(job.id, job.fields)
+        for child in job.dependencies:
+            self._index_child(child)
+
+    def _index_child(self, key: str) -> None:
+        if may_be_generated(job := key.rpartition(":")[2]):
+            self._numeric_children.add(job)
+
+    def _needs_no_row(self, change: JobChange) -> bool:
+        """Return whether a job has completed, and no parent is known to need its result.
+
+        Completed jobs are not read, so only the parent shows that a job is a child.
+        """
+        is_completed = change.state == "completed"
+        return (
+            is_completed and may_be_generated(change.id) and change.id not in self._numeric_children
+        )
 
     def _store_metadata_line(
         self, entry: QueueEntry, line: QueueRecord, content: bytes = b""
@@ -237,10 +262,11 @@ class JobTable:
         self, entry: QueueEntry, changes: Sequence[JobChange]
     ) -> Sequence[JobChange]:
         """Count and filter out jobs that were added and completed within a single read."""
-        short_lived = {change.id for change in changes if _is_short_lived(change)}
-        short_lived.difference_update(
-            change.id for change in changes if not _is_short_lived(change)
-        )
+        short_lived: set[str] = set()
+        others: set[str] = set()
+        for change in changes:
+            (short_lived if change.added and self._needs_no_row(change) else others).add(change.id)
+        short_lived -= others
         ids = ", ".join(f"x'{to_bytes(job).hex()}'" for job in short_lived)
         existing_rows = self.select(entry, "id", f"id IN ({ids})") if short_lived else ()
         short_lived.difference_update(to_text(job) for (job,) in existing_rows)
@@ -260,6 +286,8 @@ class JobTable:
         query = "UPDATE jobs SET rank = ? WHERE queue = ? AND id = ? AND NOT is_displaced"
         self._execute_many(query, [(rank, entry.number, job) for rank, job in ranked])
         for child in block.children:
+            if child.is_awaited:
+                self._index_child(child.key)
             row = (block.db, to_bytes(child.parent), to_bytes(child.key), formats.encode(child))
             self._execute("INSERT OR REPLACE INTO children VALUES (?, ?, ?, ?)", row)
         for name, (owner, expires) in block.keys.items():
@@ -321,9 +349,7 @@ class JobTable:
         if self._may_be_restored(entry, change):
             self._insert(entry, change, is_early=is_early)
             self._execute("UPDATE jobs SET is_stray = 1 WHERE serial = last_insert_rowid()")
-        elif change.state == "completed" and change.id.isdecimal():
-            # This job needs no row. Jobs with other ID formats may be children whose results are
-            # needed.
+        elif self._needs_no_row(change):
             entry.passed += 1
         elif change.added or change.state not in TERMINAL_EVENTS:
             self._insert(entry, change, is_early=is_early)
@@ -336,9 +362,10 @@ class JobTable:
             return False
         # A job added during the gap is only seen when it finishes, just like a surviving job.
         has_counter_fallen = self._get_last_deletion_step(entry) > owner.step
-        if has_counter_fallen and change.id.isdecimal() and not change.fields:
-            return True
         job = self.get_job(entry, owner.serial)
+        is_generated = has_generated_id(job) if job else may_be_generated(change.id)
+        if has_counter_fallen and is_generated and not change.fields:
+            return True
         return job is not None and identity.is_different_job(change, job, self.restart)
 
     def _find_id_owner(self, entry: QueueEntry, change: JobChange) -> IdOwner | None:
@@ -358,7 +385,7 @@ class JobTable:
         """Return whether a change to an unknown job can only come from a restore."""
         if change.added or change.state == "removed" or entry.name not in self._unrestored_queues:
             return False
-        if change.id.rpartition("-")[2].isdecimal() and not change.id.isdecimal():
+        if "-" in change.id and change.id.rpartition("-")[2].isdecimal():
             return True  # `ID-TIMESTAMP` or a custom ID: neither is reused for a different job
         exported = entry.exported.progress.last_event if entry.exported else ""
         since = exported or f"{self.base.time_ms + self.base.took_ms}-0"
@@ -398,7 +425,7 @@ class JobTable:
 
     def _insert(self, entry: QueueEntry, change: JobChange, *, is_early: bool) -> None:
         job = to_bytes(change.id)
-        scheduler = get_scheduler_prefix(job) if change.added else b""
+        scheduler = get_scheduler_prefix(job, change.fields) if change.added else b""
         if scheduler and change.place is None and change.state in ("waiting", "delayed"):
             # The job was not read, so it is unknown which job it replaced.
             self._supersede(entry, "scheduler = ? AND state = 'delayed'", scheduler)
@@ -438,6 +465,7 @@ class JobTable:
             **self._build_line_fields(entry),
             **content,
         )
+        self._index_relations(line)
         query = "UPDATE jobs SET timestamp = ?, line = ?, is_parent = ? WHERE serial = ?"
         values = (
             to_bytes(fields["timestamp"]),
@@ -495,6 +523,12 @@ class JobTable:
         )
         return bool(self.select(entry, "1", f"{is_gone} AND {condition} LIMIT 1").fetchone())
 
+    def has_generated_job(self, entry: QueueEntry, condition: str, *values: object) -> bool:
+        """Return whether any job matching the SQL condition is known to have a generated ID."""
+        rows = self.select(entry, "id, line", condition, *values)
+        jobs = (_decode_job(content) for job, content in rows if may_be_generated(job))
+        return any(job and has_generated_id(job) for job in jobs)
+
     def iter_metadata_lines(self, entry: QueueEntry, *, is_removal: bool) -> Iterator[QueueRecord]:
         """Yield a queue's schedulers, keys and settings in export order.
 
@@ -506,7 +540,7 @@ class JobTable:
         for (content,) in self._execute(query, (entry.number,)).fetchall():
             line = export_format.decode(content, "the export")
             if isinstance(line, SchedulerLine) and not is_removal:
-                ids = next_job_ids(to_bytes(line.id), int(float(line.next)))
+                ids = self.next_jobs.get_ids(to_bytes(line.id), line.due_ms)
                 if line.id in entry.unscheduled or any(
                     self.select(entry, "1", is_removed, job).fetchone() for job in ids
                 ):
@@ -543,9 +577,9 @@ class JobTable:
         changes = "state = 'delayed', place = NULL, detail = ?"
         for line in self.iter_metadata_lines(entry, is_removal=False):
             if isinstance(line, SchedulerLine):
-                due = int(float(line.next))
+                due = line.due_ms
                 deletion_step = self._get_last_deletion_step(entry)
-                for job in next_job_ids(to_bytes(line.id), due):
+                for job in self.next_jobs.get_ids(to_bytes(line.id), due):
                     self.update(entry, changes, condition, b"%d" % due, job, deletion_step)
 
     def get_job(self, entry: QueueEntry, serial: int) -> JobLine | None:
@@ -554,9 +588,10 @@ class JobTable:
         content, state, detail, event, step, place = self.select(
             entry, columns, "serial = ?", serial
         ).fetchone()
-        job = content and export_format.decode(content, "the journal")
-        if not isinstance(job, JobLine):
+        if (job := _decode_job(content)) is None:
             return None
+        if entry.major and not job.major:  # the job was read before the version was known
+            job = replace(job, major=entry.major)
         if place is not None:
             job = replace(job, state=state, place=place)
         elif step:
@@ -567,7 +602,7 @@ class JobTable:
         if owner == job.id and job.state not in FINISHED_STATES:
             job = replace(job, deduplication=[job.fields["deid"], "-1", *held])
         job = self._apply_dedup_expiry(entry, self._apply_child_updates(entry, job))
-        return rules.apply_child_results(job, dict(self._iter_child_results(entry, job)))
+        return rules.apply_completions(job, self._iter_child_results(entry, job))
 
     def _apply_child_updates(self, entry: QueueEntry, parent: JobLine) -> JobLine:
         """Return the parent job with all child status changes since it was last read."""
@@ -621,8 +656,10 @@ class JobTable:
                 return replace(job, deduplication=[name, str(key.expires), *next_job])
         return job
 
-    def _iter_child_results(self, entry: QueueEntry, parent: JobLine) -> Iterator[tuple[str, str]]:
-        """Yield the key and return value of each child that completed after the parent was read."""
+    def _iter_child_results(
+        self, entry: QueueEntry, parent: JobLine
+    ) -> Iterator[rules.ChildCompletion]:
+        """Yield each child that completed after the parent was read."""
         if not parent.dependencies:
             return
         for child_entry in self.entries.values():
@@ -632,11 +669,34 @@ class JobTable:
             for child in parent.dependencies:
                 if child.startswith(base):
                     job = to_bytes(child.removeprefix(base))
-                    columns = "state = 'completed' AND step, detail"
-                    rows = self.select(child_entry, columns, "id = ?", job).fetchall()
-                    if rows and all(has_completed for has_completed, _value in rows):
-                        yield child, to_text(rows[-1][1])
+                    columns = "state = 'completed', step, detail, event, line"
+                    rows = self.select(
+                        child_entry, columns, "id = ? ORDER BY serial", job
+                    ).fetchall()
+                    if completion := _find_completion(parent, child, rows):
+                        yield completion
 
 
-def _is_short_lived(change: JobChange) -> bool:
-    return change.state == "completed" and bool(change.added) and change.id.isdecimal()
+def _decode_job(content: bytes | None) -> JobLine | None:
+    job = export_format.decode(content, "the journal") if content else None
+    return job if isinstance(job, JobLine) else None
+
+
+def _find_completion(
+    parent: JobLine, child: str, rows: Sequence[Any]
+) -> rules.ChildCompletion | None:
+    """Return a child's completion, given the rows of all jobs that have had its ID."""
+    if not any(is_completed for is_completed, *_others in rows):
+        return None
+    suffix = f"-{parent.fields['timestamp']}"  # a restore may have renamed the parent
+    parent_key = get_line_queue(parent).key(parent.id).removesuffix(suffix)
+    for is_completed, step, detail, event, content in rows:
+        job = _decode_job(content)
+        if job and job.fields.get("parentKey", "").removesuffix(suffix) != parent_key:
+            continue
+        if not is_completed:
+            return None
+        time_ms = event_sort_key(event)[0] if step else 0
+        if step and (len(rows) == 1 or time_ms >= rules.get_waiting_since_ms(parent)):
+            return rules.ChildCompletion(child, to_text(detail), time_ms)
+    return None

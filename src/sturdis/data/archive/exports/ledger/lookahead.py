@@ -51,8 +51,11 @@ def _compact_block(block: JournalBlock, open_jobs: _PendingChanges) -> None:
     for change in () if block.is_bull else block.changes:
         if change.added:
             open_jobs.pop(change.id, None)
-            is_child = not change.id.isdecimal() or "parentKey" in (change.fields or ())
-            if change.state != "completed" and not is_child:  # a parent needs its child's result
+            if change.state == "completed":
+                continue
+            # A parent needs its child's result, and a custom ID may be that of a lost job.
+            needs_row = "parentKey" in (change.fields or ()) or not change.may_have_generated_id
+            if not needs_row:
                 open_jobs[change.id] = [change]
         elif change.id in open_jobs:
             open_jobs[change.id].append(change)

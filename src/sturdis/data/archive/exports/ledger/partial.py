@@ -13,7 +13,6 @@ from sturdis.data.archive.exports.ledger.job_table import TERMINAL_STATES, JobTa
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.losses import get_scheduler_prefix
 from sturdis.model.bullmq.events import event_sort_key
-from sturdis.model.bullmq.layout import next_job_ids
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import Command, Reply
 
@@ -109,10 +108,12 @@ def mark_stopped_schedulers(
     for scheduler, live in zip(
         schedulers, stuck.read_due_times(link, queue, schedulers), strict=True
     ):
-        due = int(float(scheduler.next))
+        due = scheduler.due_ms
         # If the scheduler still points to a job that has run, that job ran without its data.
         is_stopped = "1" if live is None else "presence = 'traceless'"
-        for job in next_job_ids(to_bytes(scheduler.id), due) if live in (None, due) else ():
+        for job in (
+            table.next_jobs.get_ids(to_bytes(scheduler.id), due) if live in (None, due) else ()
+        ):
             table.update(
                 entry, changes, f"id = ? AND {is_stopped} AND {_SAVED_JOB_SQL}", b"%d" % due, job
             )

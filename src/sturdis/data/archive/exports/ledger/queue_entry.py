@@ -138,7 +138,7 @@ class QueueEntry:
         added = sum(bool(change.added) for change in block.changes)
         self.pace = added + estimate_throughput(self.ends_by_read, is_worked=is_worked)
         if block.is_bull:
-            ids = (int(change.id) for change in block.changes if change.id.isdecimal())
+            ids = (int(change.id) for change in block.changes if change.may_have_generated_id)
             self.newest_id = max((0 if block.gap == "reset" else self.newest_id, *ids))
 
     def _sample_event(self, event: str) -> None:

@@ -22,8 +22,10 @@ from sturdis.data.archive.losses import (
 )
 from sturdis.data.archive.stream.loss.snapshot_keys import HASH_TYPES, SnapshotKey
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand
+from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.layout import KeyOwnerIndex
 from sturdis.model.bullmq.queues import Queue, queue_from_base
+from sturdis.model.bullmq.text import to_text
 from sturdis.model.rdb import layouts
 
 # Marker keys for the `restore --replace` staging databases. See data/restore/swap.py.
@@ -35,7 +37,7 @@ PRAGMA journal_mode = OFF;
 PRAGMA cache_size = -32768;
 CREATE TABLE jobs (
     db INTEGER, key BLOB, timestamp INTEGER, due_ms INTEGER, is_named INTEGER, is_finished INTEGER,
-    PRIMARY KEY (db, key)
+    is_scheduled INTEGER, PRIMARY KEY (db, key)
 ) WITHOUT ROWID;
 CREATE TABLE parts (db INTEGER, key BLOB, value BLOB, stream BLOB, PRIMARY KEY (db, key));
 CREATE TABLE marks (db INTEGER, key BLOB, mark BLOB, value BLOB);
@@ -50,7 +52,7 @@ _SET_STATE_SQL = "UPDATE jobs SET is_finished = ? WHERE db = ? AND key = ?"
 
 _TABLES = ("jobs", "parts", "marks")
 _QUEUE_KEY_SUFFIXES = (b":meta", b":id", b":events")
-_JOB_FIELDS = frozenset((b"timestamp", b"opts", b"delay", b"returnvalue", b"finishedOn"))
+_JOB_FIELDS = frozenset((b"timestamp", b"opts", b"rjk", b"delay", b"returnvalue", b"finishedOn"))
 _MAX_DIGITS = 18
 
 COMPLETED = 1
@@ -75,16 +77,24 @@ class InventoryJob(NamedTuple):
     """Whether the job has a custom ID."""
     is_finished: int
     """`COMPLETED`, `FAILED`, or 0 if the job is unfinished."""
+    is_scheduled: bool = False
 
     @property
     def number(self) -> int:
         """The auto-generated job ID, or 0 for a custom ID."""
-        return int(self.id) if self.id.isdigit() and not self.is_named else 0
+        return int(self.id) if not self.is_named and identity.may_be_generated(self.id) else 0
 
 
 def _parse_int(text: bytes | None) -> int:
     digits = (text or b"").partition(b".")[0]
     return int(digits) if digits.isdigit() and len(digits) <= _MAX_DIGITS else 0
+
+
+def _is_scheduled(key: bytes, fields: Mapping[bytes, bytes]) -> bool:
+    if (start := key.find(b":repeat:")) < 0:
+        return False
+    job_id = to_text(key[start + 1 :])
+    return bool(identity.find_scheduled_run(job_id, identity.decode_scheduler_fields(fields)))
 
 
 def get_job_timestamp(fields: Mapping[bytes, bytes]) -> int | None:
@@ -137,7 +147,7 @@ class JobInventory:
         deleted = (row_key for row_key, row in jobs if row is None)
         run_many("DELETE FROM jobs WHERE db = ? AND key = ?", deleted)
         added = ((*row_key, *row) for row_key, row in jobs if row)
-        run_many("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?, ?, ?)", added)
+        run_many("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?, ?, ?, ?)", added)
         parts = ((*row_key, value) for row_key, value in self._pending_parts.items())
         run_many("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, NULL)", parts)
         self._pending_jobs = {}
@@ -152,7 +162,7 @@ class JobInventory:
         if (db, key) not in self._pending_jobs:
             self._database.execute(_SET_STATE_SQL, (is_finished, db, key))
         elif row := self._pending_jobs[db, key]:
-            self._pending_jobs[db, key] = (*row[:-1], is_finished)
+            self._pending_jobs[db, key] = (*row[:-2], is_finished, row[-1])
 
     def load(self, db: int, name: bytes, key: SnapshotKey) -> None:
         """Add a key from a snapshot."""
@@ -212,8 +222,10 @@ class JobInventory:
             is_finished = FAILED
         if (timestamp := get_job_timestamp(fields)) is not None:
             due_ms = timestamp + _parse_int(fields.get(b"delay"))
-            row = (timestamp, due_ms, b'"jobId"' in fields[b"opts"], is_finished)
-            self._set_job(db, key, row)
+            # The queue's name is not known yet, so `InventoryJob.number` checks the whole ID.
+            is_named = not identity.is_generated(key.rpartition(b":")[2], fields[b"opts"])
+            is_scheduled = is_named and _is_scheduled(key, fields)
+            self._set_job(db, key, (timestamp, due_ms, is_named, is_finished, is_scheduled))
         elif is_finished:
             self._set_state(db, key, is_finished)
         elif key.endswith(b":meta"):
@@ -272,9 +284,11 @@ class JobInventory:
             nonempty_queues += (queue for queue in candidates if next(self.jobs(queue), None))
         return sorted(nonempty_queues, key=str)
 
-    def _select_queue_rows(self, queue: Queue) -> Iterator[tuple[bytes, int, int, bool, bool]]:
+    def _select_queue_rows(
+        self, queue: Queue
+    ) -> Iterator[tuple[bytes, int, int, bool, bool, bool]]:
         query = (
-            "SELECT key, timestamp, due_ms, is_named, is_finished FROM jobs "
+            "SELECT key, timestamp, due_ms, is_named, is_finished, is_scheduled FROM jobs "
             "WHERE db = ? AND key > ? AND key < ?"
         )
         base = queue.base_bytes
@@ -291,7 +305,10 @@ class JobInventory:
 
     def get_job(self, queue: Queue, job: bytes) -> InventoryJob | None:
         """Return the job with the given ID, or None."""
-        query = "SELECT timestamp, due_ms, is_named, is_finished FROM jobs WHERE db = ? AND key = ?"
+        query = (
+            "SELECT timestamp, due_ms, is_named, is_finished, is_scheduled FROM jobs "
+            "WHERE db = ? AND key = ?"
+        )
         row = self._execute(query, (queue.db or 0, queue.key(job))).fetchone()
         return InventoryJob(job, *row) if row else None
 
@@ -419,7 +436,7 @@ def compare(
         if not job.is_finished and job.due_ms > max(time_ms, job.timestamp):
             comparison.lacks_job_not_due = True
         # A generated ID is only reused if the counter decreased.
-        if current is not None and job.id.isdigit() and not (job.is_named or current.is_named):
+        if current is not None and job.number and current.number:
             comparison.has_reused_id = True
     return comparison
 
@@ -435,7 +452,7 @@ def locate_missing_jobs(
 
     def pair_jobs() -> Iterator[tuple[InventoryJob, rollbacks.Presence]]:
         for job in before.jobs(queue):
-            if losses.get_scheduler_prefix(job.id):
+            if job.is_scheduled:
                 continue
             current = after.get_job(queue, job.id)
             if current is None:
@@ -466,7 +483,7 @@ def _iter_drained_jobs(
         return
     for job in before.jobs(queue):
         # A scheduler replaces its next job without an event.
-        if job.is_finished or job.id in events.ran or losses.get_scheduler_prefix(job.id):
+        if job.is_finished or job.id in events.ran or job.is_scheduled:
             continue
         current = after.get_job(queue, job.id)
         if current is None or current.timestamp != job.timestamp:
@@ -489,7 +506,7 @@ def find_lost_jobs(
     if after and seen and seen.events and seen.was_drained:
         drained = LostQueue(queue, has_older_marks=before.has_marks(queue))
         for job in _iter_drained_jobs(queue, before, after, seen.events):
-            drained.add_by_id(job.id, job.timestamp)
+            drained.add_by_id(job.id, job.timestamp, is_ordinary=not job.is_scheduled)
         after.subtract_present_jobs(drained)
         return drained
     ran = seen.events.ran if seen and seen.events else frozenset()
@@ -499,7 +516,7 @@ def find_lost_jobs(
     def is_lost(job: InventoryJob) -> bool:
         if job.id in ran or job.is_finished:
             return False
-        cutoff = seen.cutoff if seen and not losses.get_scheduler_prefix(job.id) else None
+        cutoff = seen.cutoff if seen and not job.is_scheduled else None
         if cutoff and cutoff.locate(job.number, job.timestamp) == "kept":
             return False
         current = after.get_job(queue, job.id) if after else None
@@ -507,7 +524,7 @@ def find_lost_jobs(
 
     lost = LostQueue(queue, before.last_event(queue))
     for job in filter(is_lost, before.jobs(queue)):
-        lost.add(job.id, job.timestamp)
+        lost.add(job.id, job.timestamp, is_ordinary=not job.is_scheduled)
     # Lost jobs are counted by timestamp. A survivor with the same one must not count as restored.
     for job in before.jobs(queue):
         if job.timestamp in lost.by_timestamp and not is_lost(job):

@@ -629,7 +629,7 @@ def _find_deleted_jobs(
         for suffix in args[1:] if name in DELETE_COMMANDS else ():
             job = before.get_job(queue, suffix)
             if job is not None and not job.is_finished:
-                deleted.add_by_id(job.id, job.timestamp)
+                deleted.add_by_id(job.id, job.timestamp, is_ordinary=not job.is_scheduled)
     return deleted
 
 
