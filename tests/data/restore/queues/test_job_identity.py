@@ -194,14 +194,16 @@ def test_parent_never_gets_the_result_of_another_job_with_its_childs_id(env):
             "for (const id of ['before', 'after', 'removed']) await flow(id);"
         )
         env.catch_up()
+        env.server.call("DEL", *env.server.call("KEYS", "bull:q:*"))
         env.app(
-            CHILD_SCRIPT + "await queue('q').obliterate(); await finish('own');"
+            CHILD_SCRIPT + "await finish('own');"
             "await finish('own'); await reuse('after');"
             "await queue('parts').remove('removed'); await reuse('removed');"
         )
         await_loss(env)
     sturdis("restore", env.address, "--into", env.url, "--queue", "q", "--yes")
     env.restart(env.save())
+    assert env.server.call("EXISTS", "bull:q:removed") == 1
     results = {
         job: [*env.server.call("HVALS", f"bull:q:{job}:processed")]
         for job in ("before", "after", "removed")
