@@ -82,20 +82,16 @@ def test_manual_setting_is_reported_with_an_undo_command(changed):
     assert "timeout is 600 (expected 0)" in report.find("configuration")["seen"]
     for name, what in (
         ("memory.policy", "maxmemory-policy noeviction"),
-        ("persistence.appendonly", "yes"),
+        ("persistence.appendonly", "--append-only"),
     ):
         assert report.find(name)["do"].endswith(what)
     # What is told to be typed mends it.
     for finding in report.findings:
         if finding["id"] != "persistence.fsync":
-            *backups, command = extract_commands(finding["do"])
-            assert len(backups) == (finding["id"] == "persistence.appendonly")
-            for backup in backups:
-                script = f"{backup} && rm -r appendonlydir.copy"
-                in_pod = ("exec", "-n", changed.namespace, POD, "-c", "redis", "--", "sh", "-c")
-                assert changed.cluster.try_kubectl(*in_pod, script).returncode == 0
-            result = sturdis(*command.split()[1:])
-            assert result.returncode == 0, finding["do"] + result.stderr
+            (command,) = extract_commands(finding["do"])
+            confirmation = ["--yes"] if "--append-only" in command else []
+            result = sturdis(*command.split()[1:], *confirmation)
+            assert result.returncode == 0, finding["do"] + result.stdout + result.stderr
     assert doctor(changed).ids == set()
 
 

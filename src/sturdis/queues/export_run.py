@@ -15,6 +15,7 @@ from sturdis.access.bullmq.export_format import (
     SchedulerLine,
     to_text,
 )
+from sturdis.access.bullmq.next_jobs import NextJobFinder
 from sturdis.access.bullmq.reader import read_keys, scan_members, to_fields, ttl_to_expiry_ms
 from sturdis.access.bullmq.schedulers import read_due_times
 from sturdis.access.bullmq.search import KEYS_PER_SCAN
@@ -187,9 +188,10 @@ def _write_schedulers(exporter: JobExporter, queue: Queue, names: Sequence[bytes
     """Write each scheduler along with its next job, which it needs to keep running."""
     link = exporter.link
     common = exporter.common_fields(queue)
+    finder = NextJobFinder(link, queue)
     for attempts_left in reversed(range(MAX_SCHEDULER_READS)):
         before = read_due_times(link, queue, names)
-        ids = {name: {*layout.next_job_ids(name, due)} for name, due in before.items()}
+        ids = finder.find_ids(before)
         exporter.write_after_children(
             queue, [job for candidates in ids.values() for job in candidates]
         )

@@ -37,7 +37,7 @@ from sturdis.health.doctor.observe.outcomes import BullEventListener, add_outcom
 from sturdis.health.doctor.observe.routine import DoctorSession
 from sturdis.health.doctor.rules.advice import join_sentences
 from sturdis.model import providers
-from sturdis.model.bullmq import keys
+from sturdis.model.bullmq import identity, keys
 from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.failures import format_error_line
 from sturdis.model.bullmq.keys import STATES, HighestJobIds, is_marker
@@ -576,7 +576,7 @@ def _find_custom_ids(
         job
         for job, stored_options in zip(high_ids, options, strict=True)
         if (
-            b'"jobId"' in stored_options
+            not identity.is_generated(job, stored_options)
             if isinstance(stored_options, bytes)
             else job not in listed_ids
         )
