@@ -255,7 +255,8 @@ end
 local removed = {jobs = {}, positions = {}, marks = {}, keys = {}}
 
 local function collect(id, job, fields, place)
-  local deduplicated = fields[DEDUPLICATION]
+  -- Bull's `clean` lets a debounce period run on.
+  local deduplicated = (is_bullmq or action == "remove") and fields[DEDUPLICATION]
   if deduplicated and call("GET", base .. "de:" .. deduplicated) == id then
     table.insert(removed.keys, base .. "de:" .. deduplicated)
     table.insert(removed.keys, base .. "dn:" .. deduplicated)
