@@ -6,8 +6,9 @@ from functools import partial
 
 from msgspec import Struct, field
 
-from sturdis.access.bullmq import discovery, lists, search
+from sturdis.access.bullmq import discovery, lists, queues, search
 from sturdis.access.bullmq.search import Progress
+from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.access.redis.fallbacks import key_sizes
@@ -238,6 +239,9 @@ def _delete(
     """Delete finished jobs, oldest first, and yield the result of each batch."""
     key = part.queue.key(part.kind)
     skipped_count = 0
+    # Bull does not record its version, and the undo needs one if the queue is paused by then.
+    snapshots = queues.snapshot_queues(link, [part.queue]) if export.path else []
+    is_bull = any(snapshot.is_bull for snapshot in snapshots)
     while not should_stop():
         if export.path is None:
             step = changes.clean_oldest(
@@ -257,7 +261,13 @@ def _delete(
             return
         undeleted = set(positions)
         for step in changes.change_jobs(
-            link, action="clean", queue=part.queue, state=part.kind, places=positions, export=export
+            link,
+            action="clean",
+            queue=part.queue,
+            state=part.kind,
+            places=positions,
+            export=export,
+            release=LEGACY_BULL_VERSION if is_bull else 0,
         ):
             undeleted.difference_update(step.changed)
             yield step
