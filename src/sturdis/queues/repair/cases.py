@@ -139,11 +139,11 @@ def add_entries(
 
 
 def read_due_times(link: RedisConnection, queue: Queue) -> dict[bytes, str]:
-    """Return when each job is due, in Unix ms, according to its last event."""
+    """Return each job's state according to its last event, or its due time in Unix ms."""
     due_times = {}
     for event in events.read(link, queue):
         if event.job is not None and event.kind in STATE_CHANGE_EVENTS:
-            due_times[event.job] = to_text(event.detail) if event.kind == "delayed" else "0"
+            due_times[event.job] = to_text(event.detail) if event.kind == "delayed" else event.kind
     return due_times
 
 

@@ -114,15 +114,22 @@ local function estimate_due(job)
   return delay + (is_original and tonumber(added) or now)
 end
 
--- Details: the time at which the job is due, if its events show it.
+-- A failed child can release its parent while other children are pending.
+local function may_be_released(job)
+  return call("EXISTS", job .. ":failed", job .. ":unsuccessful") + call("HEXISTS", job, "processedOn") > 0
+end
+
+-- Details: the job's last state, if its events show it. For a delayed job, the time at which it is due.
 function fixes.requeue(id, stamp, details)
   if not is_unchanged(id, stamp) or has_state(id) then return end
-  if call("SCARD", base .. id .. ":dependencies") > 0 then
+  local due = tonumber(details[1])
+  local is_released = (due or details[1] == "waiting") and may_be_released(base .. id)
+  if not is_released and call("SCARD", base .. id .. ":dependencies") > 0 then
     mark(id)
     enter("waiting-children", now, id)
   else
     local push = read_options(base .. id).lifo == true and "RPUSH" or "LPUSH"
-    enqueue(id, tonumber(details[1]) or estimate_due(base .. id), push)
+    enqueue(id, due or details[1] == "" and estimate_due(base .. id) or 0, push)
   end
   return true
 end
