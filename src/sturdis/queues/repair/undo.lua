@@ -119,6 +119,7 @@ local function take_out(id, kept)
   if (kept or not is_found) and call("LPOS", list, id) then
     write("LREM", list, 1, id)
     undo_by("LPUSH", list, id)
+    unindex({id})
   end
 end
 
