@@ -2,7 +2,8 @@
 
 Prints each measurement with its limit, and exits with 1 if any limit is exceeded. Runs are
 interleaved, so that machine load affects both sides equally. Use `make bench ARGS=startup` to run a
-single benchmark. Only `live` and `takeover` take options: `make bench ARGS="live --help"`.
+single benchmark. Only `libraries`, `live` and `takeover` take options:
+`make bench ARGS="live --help"`.
 """
 
 import os
@@ -19,6 +20,7 @@ from bench import (
     encryption,
     harm,
     journal,
+    libraries,
     live,
     logs,
     look,
@@ -49,6 +51,7 @@ BENCHES: Mapping[str, Callable[..., bool]] = {
     "live": live.run,
     "encryption": encryption.run,
     "queues": queues.run,
+    "libraries": libraries.run,
     "check": lambda: all([check.run(), distance.measure_queue_commands()]),
     "watch": watch.run,
     "protect": protect.run,
@@ -63,7 +66,11 @@ PARTS: Mapping[str, Callable[[], bool]] = {"remove": queues.run_remove}
 def main(names: list[str]) -> int:
     """Run the given benchmarks, or all of them. Return 1 if any limit is exceeded."""
     os.environ.pop("STURDIS_TARGET", None)
-    if any(name.startswith("-") for name in names) and names[0] in {"live", "takeover"}:
+    if any(name.startswith("-") for name in names) and names[0] in {
+        "libraries",
+        "live",
+        "takeover",
+    }:
         return 0 if BENCHES[names[0]](*names[1:]) else 1
     benchmarks = {**BENCHES, **PARTS}
     results = [benchmarks[name]() for name in names or BENCHES]

@@ -1,0 +1,1 @@
+"""Compares our changes to jobs with the calls of Bull and BullMQ, on generated queues."""
