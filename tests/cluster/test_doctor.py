@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.cluster import deployments
+from tests.cluster.applying import run_in_shell
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import POD, SECRET, RunningDeployment
 from tests.cluster.diagnosed import (
@@ -20,7 +21,7 @@ from tests.cluster.diagnosed import (
     wait_for_restarts,
 )
 from tests.cluster.machine.places import LIMITED
-from tests.support.running import error_code, extract_commands, sturdis
+from tests.support.running import error_code, extract_commands
 
 pytestmark = pytest.mark.xdist_group("doctor")
 
@@ -73,7 +74,7 @@ def test_nothing_is_wrong_with_a_healthy_deployment(running):
     assert "no problems" in output or "persistence.fsync" in output
 
 
-def test_manual_setting_is_reported_with_an_undo_command(changed):
+def test_manual_setting_is_reported_with_an_undo_command(changed, tmp_path):
     redis(changed, "config", "set", "maxmemory-policy", "allkeys-lru", "timeout", "600")
     redis(changed, "config", "set", "appendonly", "no")
     report = doctor(changed)
@@ -82,16 +83,16 @@ def test_manual_setting_is_reported_with_an_undo_command(changed):
     assert "timeout is 600 (expected 0)" in report.find("configuration")["seen"]
     for name, what in (
         ("memory.policy", "maxmemory-policy noeviction"),
-        ("persistence.appendonly", "--append-only"),
+        ("persistence.appendonly", "yes"),
     ):
         assert report.find(name)["do"].endswith(what)
     # What is told to be typed mends it.
     for finding in report.findings:
         if finding["id"] != "persistence.fsync":
-            (command,) = extract_commands(finding["do"])
-            confirmation = ["--yes"] if "--append-only" in command else []
-            result = sturdis(*command.split()[1:], *confirmation)
-            assert result.returncode == 0, finding["do"] + result.stdout + result.stderr
+            for command in extract_commands(finding["do"]):
+                result = run_in_shell(command, tmp_path)
+                assert result.returncode == 0, finding["do"] + result.stderr
+    changed.kubectl("exec", POD, "-c", "redis", "--", "rm", "-r", "/data/appendonlydir.copy")
     assert doctor(changed).ids == set()
 
 

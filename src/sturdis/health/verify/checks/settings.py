@@ -228,7 +228,7 @@ def _suggest_config_set(facts: ServerFacts, values: Mapping[str, str]) -> Steps:
 
 
 def _is_data_dir_local(facts: ServerFacts) -> bool:
-    machine = facts.machine
+    machine = None if facts.cluster else facts.machine  # those facts were read in the pod
     return isinstance(machine, HostFacts) and not isinstance(machine.disk_free, NotVisible)
 
 
@@ -247,6 +247,9 @@ def _suggest_manual_aof_setup(facts: ServerFacts, command: str) -> Steps:
         'test ! -e "$f" || test -e "$f.copy" || cp -a "$f" "$f.copy"; done'
     )
     if is_sturdis_managed(facts):  # It restarts with the AOF on, so it would not load a snapshot.
+        if cluster := facts.cluster:
+            in_pod = ("exec", cluster.pod["metadata"]["name"], "-c", "redis", "--", "sh", "-c")
+            backup_command = cluster.commands.kubectl(*in_pod, backup_command)
         return keep_together(
             make_step(
                 "turning it on replaces any append-only file that the server already has. First "
