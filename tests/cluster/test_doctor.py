@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.cluster import deployments
-from tests.cluster.applying import run_in_shell
+from tests.cluster.applying import extract_commands, run_in_shell
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import POD, SECRET, RunningDeployment
 from tests.cluster.diagnosed import (
@@ -21,7 +21,7 @@ from tests.cluster.diagnosed import (
     wait_for_restarts,
 )
 from tests.cluster.machine.places import LIMITED
-from tests.support.running import error_code, extract_commands
+from tests.support.running import error_code
 
 pytestmark = pytest.mark.xdist_group("doctor")
 

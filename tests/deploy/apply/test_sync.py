@@ -10,6 +10,7 @@ from sturdis.deploy.apply import config_suggestions, preflight
 from sturdis.deploy.apply.comparison import secrets
 from sturdis.deploy.apply.comparison.server_config import build_unavailable
 from sturdis.deploy.gitops import handwritten
+from sturdis.errors import SpecError
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import (
@@ -318,3 +319,19 @@ def test_an_application_that_cannot_be_read_has_to_be_accepted(applications):
     old = deploy_with(make_application())
     old.inventory["applications"] = applications
     assert old.list_blocking() == {"gitops/settings"}
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "syncPolicy: {automatd: {}}",
+        "syncPolicy: {automated: {selfheal: true}}",
+        "syncPolicy: {automated: false}",
+        "syncPolicy: {syncOptions: Validate=false}",
+        'cluster: "https:/k.example"',
+    ],
+)
+def test_a_mistyped_setting_of_the_application_is_rejected(setting):
+    with pytest.raises(SpecError) as error:
+        read_spec(f"gitops: {{{setting}}}")
+    assert "line 2" in error.value.why

@@ -75,13 +75,18 @@ def check_application(spec: Spec, texts: Iterable[str], repo_url: str) -> Iterat
     with suppress(*previous_render.PARSE_ERRORS):
         found = application_changes.find_changes(spec, application, repo_url) if application else ()
         changes = [change for change in found if not change.is_intended]
+        if application and (dropped := application_changes.list_dropped_fields(application)):
+            yield (
+                f"the rendered Application {spec.name} does not have {', '.join(dropped)}\n"
+                "to keep your own Application, set gitops.application: false"
+            )
     if changes:
         kept = {f"gitops.{change.name}": change.old for change in changes}
         (line,) = inline_yaml.format_sections(spec, kept)
         yield (
             f"the rendered Application {spec.name} does not keep the settings of yours: "
             + "; ".join(f"{change.name} {change}" for change in changes)
-            + f"\nto keep them, put this line in sturdis.yaml, and render again:\n  {line}"
+            + f"\nto keep them, put this line in sturdis.yaml, in place of `gitops`:\n  {line}"
         )
 
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from sturdis.model.manifests import Manifest
+from sturdis.model.manifests import LAST_APPLIED, Manifest
 from sturdis.model.render import objects
 from sturdis.model.spec import Spec, overrides
 from sturdis.model.spec.inline_yaml import format_value
@@ -12,6 +12,11 @@ from sturdis.model.spec.inline_yaml import format_value
 DESTRUCTIVE_SYNC_OPTIONS = ("Replace=true", "Force=true")
 """Never kept, because they make Argo CD delete an object that it cannot update."""
 
+_GENERATED_ANNOTATIONS = (
+    LAST_APPLIED,
+    "argocd.argoproj.io/tracking-id",
+    "argocd.argoproj.io/refresh",
+)
 _COMPARED_FIELDS = ("project", "source", "destination", "syncPolicy")
 _COMPARED_SOURCE_FIELDS = ("repoURL", "targetRevision", "path")
 
@@ -48,7 +53,9 @@ def list_dropped_fields(old: Manifest) -> list[str]:
     """Return the names of the fields that the config file cannot keep."""
     spec = old["spec"]
     options = (spec.get("syncPolicy") or {}).get("syncOptions") or ()
+    annotations = old["metadata"].get("annotations") or ()
     return [
+        *(f"the annotation {key}" for key in annotations if key not in _GENERATED_ANNOTATIONS),
         *(name for name in spec if name not in _COMPARED_FIELDS),
         *(
             f"source.{key}"

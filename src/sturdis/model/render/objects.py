@@ -207,8 +207,10 @@ def _build_sync_policy(spec: Spec) -> Manifest:
     policy = spec.gitops.sync_policy
     if policy is None:
         policy = {"automated": {"prune": True, "selfHeal": True}}
-    options = [option for option in policy.get("syncOptions", ()) if option != SERVER_SIDE_APPLY]
-    return policy | {"syncOptions": [*options, SERVER_SIDE_APPLY]}
+    options = [*policy.get("syncOptions", ())]
+    if not any(option.startswith("ServerSideApply=") for option in options):
+        options.append(SERVER_SIDE_APPLY)
+    return policy | {"syncOptions": options}
 
 
 SERVER_CONTAINER_NAME = "redis"

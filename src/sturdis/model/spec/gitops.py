@@ -16,6 +16,29 @@ ARGOCD_NAMESPACE = "argocd"
 """The default namespace for Argo CD and its Applications."""
 
 
+class _Automated(Section, frozen=True):
+    enabled: bool | None = None
+    prune: bool = False
+    self_heal: bool = False
+    allow_empty: bool = False
+
+
+class _SyncPolicy(Section, frozen=True):
+    automated: _Automated | None = None
+    sync_options: tuple[str, ...] = ()
+    retry: dict[str, Any] | None = None
+    managed_namespace_metadata: dict[str, Any] | None = None
+
+
+def find_sync_policy_error(policy: dict[str, Any] | None) -> str:
+    """Return why Argo CD would reject or ignore a part of a sync policy, or an empty string."""
+    try:
+        msgspec.convert(policy or {}, _SyncPolicy)
+    except msgspec.ValidationError as error:
+        return f"this is not an Argo CD sync policy: {error}"
+    return ""
+
+
 class GitOps(Section, frozen=True):
     """How Argo CD finds the deployment."""
 
@@ -70,7 +93,8 @@ class GitOps(Section, frozen=True):
     sync_policy: Annotated[
         dict[str, Any] | None,
         Meta(
-            description="The Application's syncPolicy, as in Argo CD. Use {} for manual syncs. "
+            description="The Application's syncPolicy, as in Argo CD. Without `automated`, syncs "
+            "are manual. "
             "Sturdis adds the option ServerSideApply=true. Default: automated, with prune and "
             "selfHeal."
         ),

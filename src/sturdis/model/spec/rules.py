@@ -24,6 +24,7 @@ from sturdis.model.spec import (
     storage_size,
     to_millicores,
 )
+from sturdis.model.spec.gitops import find_sync_policy_error
 from sturdis.model.spec.proxy import Proxy
 from sturdis.model.spec.yaml_lines import KeyPath
 from sturdis.text import units
@@ -422,8 +423,10 @@ def _check_gitops(spec: Spec, environments: Collection[str]) -> Iterator[RuleVio
             "a password in the URL would be readable in Git; store it in an Argo CD Secret instead"
         )
         yield RuleViolation(("gitops", "repoURL"), what)
-    if not isinstance((spec.gitops.sync_policy or {}).get("syncOptions", []), list | tuple):
-        yield RuleViolation(("gitops", "syncPolicy", "syncOptions"), "expected a list")
+    if what := find_sync_policy_error(spec.gitops.sync_policy):
+        yield RuleViolation(("gitops", "syncPolicy"), what)
+    if spec.gitops.cluster.startswith(("http:", "https:")) and "://" not in spec.gitops.cluster:
+        yield RuleViolation(("gitops", "cluster"), "a URL must start with https://")
     if environments and spec.gitops.environment not in environments:
         what = f'"{spec.gitops.environment}" is not a defined environment'
         yield RuleViolation(
