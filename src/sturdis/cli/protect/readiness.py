@@ -1,6 +1,7 @@
 """Decides whether an application that waits for an automatic restore may start."""
 
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from threading import Lock
@@ -17,6 +18,9 @@ MAX_WAIT_SECONDS = 300.0
 
 MAX_FAILING_SECONDS = 60.0
 """The shorter limit that applies while Redis is up, but the backup is not working."""
+
+MAX_KNOWN_SERVERS = 64
+"""An address can alternate between several nodes, which must not restart the wait forever."""
 
 READ_SECONDS = 2.0
 
@@ -45,7 +49,7 @@ class RestoreReadiness:
         self._lock = Lock()
         self._read: futures.Future[str] | None = None
         self._next_read_at = 0.0
-        self._run_id = ""
+        self._run_ids: deque[str] = deque(maxlen=MAX_KNOWN_SERVERS)
         self._waiting_since: float | None = None
 
     def is_ready(self) -> bool:
@@ -57,9 +61,11 @@ class RestoreReadiness:
             if self._backup.refusal or (run_id and run_id == self._backup.checked_run_id):
                 self._waiting_since = None
                 return True
-            if self._waiting_since is None or run_id not in ("", self._run_id):
+            is_new_server = run_id not in ("", *self._run_ids)
+            if is_new_server:
+                self._run_ids.append(run_id)
+            if self._waiting_since is None or is_new_server:
                 self._waiting_since = now
-            self._run_id = run_id or self._run_id
             limit = MAX_FAILING_SECONDS if run_id and self._backup.failure else MAX_WAIT_SECONDS
             return now - self._waiting_since >= limit
 

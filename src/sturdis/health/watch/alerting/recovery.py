@@ -15,7 +15,7 @@ _UNCONFIRMED_FIX_PHRASES = {
     notices.NOT_FETCHED_NOTE: "no jobs are waiting",
     notices.NOT_COMPLETED_NOTE: "no jobs are running",
     notices.STILL_PAUSED_NOTE: "no jobs are waiting",
-    notices.LOSS_CLEARED_NOTE: "the lost jobs were restored, or their loss was acknowledged",
+    notices.LOSS_CLEARED_NOTE: "the backup no longer lists any lost jobs",
 }
 
 _VISIBILITY_PHRASES = {
