@@ -53,10 +53,8 @@ def test_a_finished_child_is_not_retried_if_the_release_is_unknown(link, release
     link.call("HDEL", "bull:q:meta", "version")
     plan = change_rules.plan_change(link, QUEUE, "retry", JobSearch(["failed"]), release=release)
 
-    skipped = {}
-    assert change_rules.execute(link, plan, None, server="", stayed=skipped) == retried
-
-    assert retried or "job.retry()" in skipped[b"child"]
+    assert retried or "job.retry()" in plan.stayed[b"child"]
+    assert change_rules.execute(link, plan, None, server="") == retried
 
 
 def test_a_queue_that_gets_a_job_after_the_check_is_not_deleted(link, tmp_path):
@@ -114,6 +112,44 @@ def test_a_requeued_job_does_not_run_before_its_changed_delay(link, tmp_path, ha
     add(link, 1, state="", timestamp=now_ms() - 3 * DAY_MS, delay=DAY_MS, opts='{"delay":5}')
     if has_event:
         link.call("XADD", "bull:q:events", "*", "event", "delayed", "jobId", 1, "delay", due_ms)
+    else:  # an undo has brought the job back since
+        link.call("XADD", "bull:q:events", "*", "event", "removed", "jobId", 1)
     fix(link, tmp_path / "undo")
     latest_ms = due_ms if has_event else now_ms() + DAY_MS
     assert due_ms <= int(float(link.call("ZSCORE", "bull:q:delayed", 1))) >> 12 <= latest_ms
+
+
+def test_undoing_a_requeue_keeps_a_job_that_was_promoted(link, tmp_path):
+    add(link, 1, state="", delay=DAY_MS)
+    fix(link, tmp_path / "undo")
+    plan = change_rules.plan_change(link, QUEUE, "promote", JobSearch(["delayed"]))
+    change_rules.execute(link, plan, None, server="")
+    undo(link, tmp_path / "undo")
+    assert link.call("LRANGE", "bull:q:wait", 0, -1) == (b"1",)
+
+
+def test_requeued_bull_jobs_keep_their_priorities_and_their_backoff(link, tmp_path):
+    priorities = (9, 1, 7, 2, 5, 8, 3)
+    for job, priority in enumerate(priorities, start=1):
+        add(link, job, state="", priority=priority)
+        link.call("ZADD", "bull:q:priority", priority, job)
+    options = '{"backoff":{"type":"fixed","delay":3600000}}'
+    add(link, 20, state="", opts=options, processedOn=now_ms() - 60_000, attemptsMade=1)
+    link.call("DEL", "bull:q:meta")
+
+    fix(link, tmp_path / "undo")
+
+    order = [priorities[int(job) - 1] for job in link.call("LRANGE", "bull:q:wait", 0, -1)]
+    assert order == sorted(priorities, reverse=True)
+    assert link.call("ZRANGE", "bull:q:delayed", 0, -1) == (b"20",)
+
+
+def test_an_undo_after_a_flush_restores_the_counter_next_to_numeric_custom_ids(link, tmp_path):
+    for job in (5, 700_000):
+        add(link, job, opts=f'{{"jobId":{job}}}')
+    counter = link.call("GET", "bull:q:id")
+    plan = change_rules.plan_change(link, QUEUE, "remove", JobSearch(["waiting"]))
+    change_rules.execute(link, plan, tmp_path / "undo", server="")
+    link.call("FLUSHALL")
+    undo(link, tmp_path / "undo")
+    assert link.call("GET", "bull:q:id") == counter

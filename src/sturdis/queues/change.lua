@@ -5,11 +5,11 @@
 -- that fingerprints cover; `SCORE/FINGERPRINT;` for each job, as it was planned; the job IDs.
 -- Instead of IDs, `clean` accepts a range of ranks, with the maximum score in place of the file.
 -- Options: `begin` records the file, `preview` writes nothing, and `reset` clears the attempts on retry.
--- A trailing `?` says that the major version is only a guess.
+-- A trailing `?` says that the exact release is unknown.
 -- Returns the IDs that were changed, that are not jobs, that were not found, and that were skipped
 -- (each followed by the reason), and the error that stopped the script, if any.
 local action, option, part, file = ARGV[3], ARGV[4]:match("%a*"), ARGV[5], ARGV[6]
-local is_release_unknown = not recorded and (version == 5 or option ~= ARGV[4])
+local is_release_unknown = option ~= ARGV[4]
 local first, last, FIRST_ID = tonumber(ARGV[7]), tonumber(ARGV[8]), 11
 local state = base .. part
 local is_list = part == "wait" or part == "paused"
@@ -152,12 +152,19 @@ local function find_outcomes(job, parent)
   return found
 end
 
+-- Before 5.58.2, such a parent runs repeatedly if it gets a pending child. Other parents are unharmed.
+local function is_about_to_run(parent)
+  local finished, must_fail = unpack(call("HMGET", parent, "finishedOn", "defa"))
+  return not (finished or must_fail) and call("EXISTS", parent .. ":dependencies") == 0
+end
+
 -- Returns the reason to skip a job, or nil.
 local function get_skip_reason(id, job, fields)
   if not (is_removal or fields[TIMESTAMP]) then return "data" end
   if is_removal and is_awaited(job, fields[PARENT]) then return "parent" end
   if action ~= "retry" and is_next_job(id, job) then return "scheduler" end
-  if action == "retry" and is_release_unknown and #find_outcomes(job, fields[PARENT]) > 0 then return "version" end
+  local may_relink = action == "retry" and is_release_unknown and #find_outcomes(job, fields[PARENT]) > 0
+  if may_relink and is_about_to_run(fields[PARENT]) then return "version" end
 end
 
 -- Appends the jobs' log and flow keys to `own`. `bull:a:b:failed` may instead belong to the queue `b`
@@ -298,7 +305,7 @@ end
 local function retry(id, job, fields, score)
   local parent, forgetting = fields[PARENT], {}
   for _, outcome in ipairs(find_outcomes(job, parent)) do
-    if has(outcome.behavior) then table.insert(forgetting, outcome) end
+    if is_release_unknown or has(outcome.behavior) then table.insert(forgetting, outcome) end
   end
   enqueue(id, job, read_options(job).lifo == true and "RPUSH" or "LPUSH")
   if #forgetting > 0 and not is_awaited(job, parent) then

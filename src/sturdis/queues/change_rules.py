@@ -67,7 +67,7 @@ class JobChangePlan(Struct, frozen=True):
     """Whether to reset the attempt counter of retried jobs."""
     states: Sequence[str] = ()
     """The states that were searched."""
-    is_release_guessed: bool = False
+    is_release_unknown: bool = False
 
 
 def plan_change(
@@ -97,11 +97,15 @@ def plan_change(
         RefusedError: The user lacks permission to read the queue.
     """
     major = version_detection.detect_version(link, queue, release)
+    is_unknown = action == "retry" and version_detection.is_release_unknown(link, queue, release)
     unevaluated = UnevaluatedJobs()
     unchanged: dict[bytes, str] = {}
     matches = find.find_jobs(link, queue, search, searched=searched, unevaluated=unevaluated)
     selected = find.build_selection(
-        find.filter_changeable(link, queue, action, found=matches, stayed=unchanged), search
+        find.filter_changeable(
+            link, queue, action, found=matches, stayed=unchanged, is_release_unknown=is_unknown
+        ),
+        search,
     )
     skipped = _find_skipped_jobs(link, queue, search, [unchanged, *selected.places.values()])
     if skipped and not (selected.count or unchanged):
@@ -122,9 +126,7 @@ def plan_change(
         stayed=unchanged,
         resets_attempts=resets_attempts,
         states=search.states,
-        is_release_guessed=action == "retry"
-        and not release
-        and version_detection.is_ambiguous(link, queue),
+        is_release_unknown=is_unknown,
     )
 
 
@@ -192,7 +194,7 @@ def apply_plan(
         release=wanted.release,
         resets_attempts=wanted.resets_attempts,
         fingerprints=wanted.selected.fingerprints,
-        is_release_guessed=wanted.is_release_guessed,
+        is_release_unknown=wanted.is_release_unknown,
     )
     for step in change.steps(positions):
         for job in (*step.changed, *step.reasons):

@@ -11,11 +11,11 @@ from msgspec import Struct
 from sturdis.access.bullmq import history, lists, reader, scripts
 from sturdis.access.bullmq.lists import MAX_WINDOW_SIZE, ListCursor
 from sturdis.access.redis import budget
-from sturdis.access.redis.client import RedisConnection, RefusedError
+from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
 from sturdis.errors import TargetError
-from sturdis.model.bullmq import identity
+from sturdis.model.bullmq import dialects, identity
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
-from sturdis.model.replies import Reply, as_byte_strings, as_text
+from sturdis.model.replies import Reply, as_byte_strings, as_int, as_text
 from sturdis.queues import lookup
 from sturdis.queues.undo_file import UndoFile
 
@@ -31,6 +31,9 @@ EXPORT_BATCH_SIZE = 500
 INITIAL_OFFSET_MARGIN = 64
 """Initial margin around a job's list offset, since workers shift the list after it is read."""
 
+MAX_LIST_COMPARISONS = 100_000
+"""Maximum list entries searched per script call, unless a single job needs more."""
+
 MAX_COMPARED_BYTES = 512 << 10
 """How much of the jobs' content one script call compares with the plan."""
 
@@ -42,7 +45,7 @@ SKIP_REASONS = {
     b"scheduler": "next job of a scheduler",
     b"data": "without data",
     b"changed": "changed or replaced since the plan",
-    b"version": "a child of an unknown BullMQ version, so call job.retry() instead",
+    b"version": "depends on the BullMQ version: call job.retry(), or pass --release 6 if you use 6",
 }
 """Maps the script's reason codes for leaving a job unchanged to readable text."""
 
@@ -110,15 +113,37 @@ def change_jobs(
 
 
 def preview(
-    link: RedisConnection, action: Action, queue: Queue, state: str, ids: Sequence[bytes]
+    link: RedisConnection,
+    action: Action,
+    queue: Queue,
+    state: str,
+    ids: Sequence[bytes],
+    *,
+    is_release_unknown: bool = False,
 ) -> ChangeBatchResult:
     """Run the script as a dry run on these jobs.
 
     If the server rejects the script, the result contains only the error.
     """
     part = lists.STATES_BY_NAME[state].part
+    option = "preview?" if is_release_unknown else "preview"
     return _parse_batch_result(
-        scripts.run(link, "change", queue, 0, action, "preview", part, "", 0, 0, "", "", *ids)
+        scripts.run(link, "change", queue, 0, action, option, part, "", 0, 0, "", "", *ids)
+    )
+
+
+def limit_insertions(link: RedisConnection, queue: Queue, release: int, size: int) -> int:
+    """Reduce a batch size for Bull and BullMQ 3, which search the list for each prioritized job."""
+    if dialects.has_behavior(release, "prioritized_set"):
+        return size
+    reads = [
+        ("EXISTS", queue.key("priority")),
+        ("LLEN", queue.key("wait")),
+        ("LLEN", queue.key("paused")),
+    ]
+    has_priorities, *lengths = map(as_int, execute_pipeline(link, reads))
+    return (
+        max(1, min(size, MAX_LIST_COMPARISONS // max(1, sum(lengths)))) if has_priorities else size
     )
 
 
@@ -191,7 +216,7 @@ class JobChanger:
     resets_attempts: bool = False
     """Whether to reset the attempt counter of retried jobs."""
     fingerprints: JobFingerprints = field(default_factory=JobFingerprints)
-    is_release_guessed: bool = False
+    is_release_unknown: bool = False
     _scores: Mapping[bytes, bytes] = field(default_factory=dict, init=False)
     _state: str = field(default="", init=False)
     _is_recorded: bool = field(default=False, init=False)
@@ -234,6 +259,8 @@ class JobChanger:
     @property
     def _batch_size(self) -> int:
         limit = CLEAN_BATCH_SIZE if self.action == "clean" else BATCH_SIZE
+        if self.action == "promote":
+            limit = limit_insertions(self.link, self.queue, self.release, limit)
         return max(1, min(limit, MAX_COMPARED_BYTES // self.fingerprints.max_bytes))
 
     def _change_sorted_set_jobs(
@@ -292,10 +319,17 @@ class JobChanger:
             return
         saved_ids: list[bytes] = []
         for jobs in reader.read_raw_jobs(self.link, self.queue, positions):
-            self.export.save(self.queue, self._state, jobs, self.release)
+            self.export.save(self.queue, self._state, jobs, self.release, self._read_counter(jobs))
             saved_ids += (job.id for job in jobs)
         self.export.sync()
         self._saved.update(saved_ids)
+
+    def _read_counter(self, jobs: Sequence[reader.RawJob]) -> int:
+        """Return the ID counter if a restore could not derive it from these jobs, otherwise 0."""
+        numeric = (job for job in jobs if identity.may_be_generated(job.id))
+        if all(identity.is_generated(job.id, job.fields.get(b"opts")) for job in numeric):
+            return 0
+        return max(0, as_int(self.link.call("GET", self.queue.key("id"))))
 
     def _run(self, ids: Sequence[bytes], first: int = 0, last: int = 0) -> ChangeBatchResult:
         sent = self._saved.intersection(ids)
@@ -318,7 +352,7 @@ class JobChanger:
         )
         task = (
             self.action,
-            f"{option}?" if self.is_release_guessed else option,
+            f"{option}?" if self.is_release_unknown else option,
             lists.STATES_BY_NAME[self._state].part,
             self._export_id,
             first,

@@ -351,6 +351,8 @@ def filter_changeable(
     action: Action,
     found: Iterable[JobMatch],
     stayed: dict[bytes, str],
+    *,
+    is_release_unknown: bool = False,
 ) -> Iterator[JobMatch]:
     """Yield the jobs that can be changed, and record skip reasons in `stayed`."""
     for state, state_matches in groupby(found, key=lambda match: match.state):
@@ -362,7 +364,9 @@ def filter_changeable(
                 if b"parentKey" in match.job.fields or match.job.id.startswith(b"repeat:")
             ]
             if ids:
-                stayed |= changes.preview(link, action, queue, state=state, ids=ids).reasons
+                stayed |= changes.preview(
+                    link, action, queue, state=state, ids=ids, is_release_unknown=is_release_unknown
+                ).reasons
             yield from (match for match in batch if match.job.id not in stayed)
 
 

@@ -59,7 +59,9 @@ class UndoFile(contextlib.AbstractContextManager["UndoFile"]):
             with _translate_file_errors(path):
                 self._file = LineFile(path)
 
-    def save(self, queue: Queue, state: str, jobs: Sequence[RawJob], release: int) -> None:
+    def save(
+        self, queue: Queue, state: str, jobs: Sequence[RawJob], release: int, last_id: int = 0
+    ) -> None:
         """Write jobs to the file. Call `sync` to make them durable.
 
         Args:
@@ -67,11 +69,14 @@ class UndoFile(contextlib.AbstractContextManager["UndoFile"]):
             state: The jobs' current state.
             jobs: The jobs to save, including their positions.
             release: The queue's BullMQ major version, or 0 if unknown.
+            last_id: The queue's ID counter, if it has to be saved.
 
         Raises:
             OutputError: `output.file` if the write fails.
         """
         common_fields = {"release" if self._is_undoable else "major": release, "file": self.name}
+        if last_id:
+            common_fields["last_id"] = last_id
         self._write(
             serialize_job(queue, state, job) | {"place": to_text(job.place)} | common_fields
             for job in jobs

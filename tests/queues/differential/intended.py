@@ -240,7 +240,7 @@ def is_released_child_awaited_again(context, diff):
 
 
 def is_due_time_unknown(keys, job):
-    """Bull stores the end of a backoff or rate limit only in `delayed`. A requeue is earlier."""
+    """Bull stores the end of a backoff or rate limit only in `delayed`. A requeue estimates it."""
     state, score = keys.find_state(job)
     fields = keys[job]
     return state == "delayed" and score // 4096 != int(fields["timestamp"]) + int(fields["delay"])

@@ -171,6 +171,8 @@ class JobLine(QueueRecord, kw_only=True):
     """In a bulk deletion file, the reason why restoring the job may be unsafe."""
     is_untraced: bool = False
     """In a bulk deletion file, whether the job may have survived a rollback and run unrecorded."""
+    last_id: NonNegativeInt = 0
+    """In an undo file with numeric custom IDs, the queue's ID counter."""
 
 
 class UnchangedJobsLine(QueueRecord, kw_only=True):
@@ -386,5 +388,5 @@ def _validate_key(line: KeyLine) -> str:
 
 def get_priority(job: JobLine) -> int:
     """Return a job's priority, or 0 if it has none."""
-    value = job.fields.get("priority", "")
+    value = job.fields.get("priority", "").partition(".")[0]  # Bull accepts fractions
     return int(value[:MAX_NUMERIC_ID_DIGITS]) if value.isascii() and value.isdigit() else 0

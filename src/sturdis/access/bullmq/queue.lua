@@ -125,6 +125,17 @@ local function wake(is_list_empty)
   end
 end
 
+-- Searches a list that ends with the jobs that have a priority, in their order.
+local function count_jobs_ahead(list, priority)
+  local low, high = 0, call("LLEN", list)
+  while low < high do
+    local middle = math.floor((low + high) / 2)
+    local other = tonumber(call("ZSCORE", base .. "priority", call("LINDEX", list, -middle - 1)))
+    if other and other <= priority then low = middle + 1 else high = middle end
+  end
+  return low
+end
+
 -- Makes a job waiting, and returns whether it is in the list. `undo_by` gets the reverse of each write.
 local function push_job(list, id, priority, push, undo_by)
   if priority == 0 then
@@ -142,7 +153,7 @@ local function push_job(list, id, priority, push, undo_by)
   local priorities = base .. "priority"
   local ahead = call("ZCOUNT", priorities, 0, priority)
   if call("ZSCORE", priorities, id) then
-    ahead = ahead - 1  -- an orphaned job has kept its entry
+    ahead = count_jobs_ahead(list, priority)  -- orphaned jobs have kept their entries
   else
     write("ZADD", priorities, priority, id)
     undo_by("ZREM", priorities, id)

@@ -184,6 +184,10 @@ def _add_job(saved: ExportSummary, queue: Queue, job: JobLine) -> None:
     if job.state in LIST_STATES and get_priority(job):
         saved.in_turn.add(queue)
     _update_last_id(saved, queue, job.id, job.fields.get("opts"))
+    if job.reason != FULL_EXPORT_REASON and identity.may_be_generated(job.id):
+        # Older undo files lack the counter, but every add raises it, even with a custom ID.
+        counter = job.last_id or min(int(job.id), saved.jobs[queue, job.state])
+        saved.last_ids[queue] = max(saved.last_ids[queue], counter)
     if job.deduplication:  # a job deferred behind this one has already been assigned an ID
         held = dict(zip(job.deduplication[2::2], job.deduplication[3::2], strict=False))
         _update_last_id(saved, queue, held.get("jid", ""), held.get("opts"))

@@ -37,10 +37,13 @@ def detect_pause_version(link: RedisConnection, queue: Queue, asked: int | None 
     return asked or dialects.select_pause_version(versions)
 
 
-def is_ambiguous(link: RedisConnection, queue: Queue) -> bool:
-    """Return whether several major versions fit a queue that does not record its library."""
+def is_release_unknown(link: RedisConnection, queue: Queue, asked: int | None) -> bool:
+    """Return whether a queue may use any release of BullMQ 5. Only a `Queue` object records it."""
     snapshot, versions = _find_possible_versions(link, queue)
-    return len(versions) > 1 and not snapshot.release
+    major = dialects.FIRST_RELEASES["retry_relinks_child"][0]
+    if asked:
+        return asked == major != dialects.parse_major_version(snapshot.release)
+    return major in versions and not snapshot.release
 
 
 def _find_possible_versions(

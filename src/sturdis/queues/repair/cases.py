@@ -147,6 +147,18 @@ def read_due_times(link: RedisConnection, queue: Queue) -> dict[bytes, str]:
     return due_times
 
 
+def build_requeue_cases(
+    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding], due_times: dict[bytes, str]
+) -> Iterator[RepairCase]:
+    """Yield a case for each orphaned job, given the result of `read_due_times`."""
+    delays = execute_pipeline(link, [("HGET", queue.key(job.name), "delay") for job in found])
+    for job, delay in zip(found, delays, strict=True):
+        undo_details = [delay] if isinstance(delay, bytes) else []
+        yield RepairCase(
+            job.name, job.stamp, [due_times.get(job.name, "")], undo_details=undo_details
+        )
+
+
 def build_duplicate_cases(
     link: RedisConnection, queue: Queue, found: Sequence[QueueFinding]
 ) -> list[RepairCase]:

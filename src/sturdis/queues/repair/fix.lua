@@ -107,10 +107,16 @@ end
 
 -- The hash has a job's delay, but not always its start. If in doubt, a job runs late rather than early.
 local function estimate_due(job)
-  local added, delay, started = unpack(call("HMGET", job, "timestamp", "delay", "processedOn"))
+  local added, delay, started, attempts = unpack(call("HMGET", job, "timestamp", "delay", "processedOn", "attemptsMade"))
+  local options = read_options(job)
+  if started and tonumber(attempts) and type(options.backoff) == "table" and (tonumber(delay) or 0) == 0 then
+    -- Bull and BullMQ 4 do not store the backoff, nor when the attempt ended.
+    local factor = options.backoff.type == "exponential" and 2 ^ attempts - 1 or math.min(attempts, 1)
+    return (tonumber(started) or now) + factor * (tonumber(options.backoff.delay) or 0)
+  end
   delay = tonumber(delay) or 0
   if delay == 0 then return 0 end
-  local is_original = not started and delay == tonumber(read_options(job).delay)
+  local is_original = not started and delay == tonumber(options.delay) and call("EXISTS", job .. ":processed") == 0
   return delay + (is_original and tonumber(added) or now)
 end
 
@@ -129,7 +135,11 @@ function fixes.requeue(id, stamp, details)
     enter("waiting-children", now, id)
   else
     local push = read_options(base .. id).lifo == true and "RPUSH" or "LPUSH"
-    enqueue(id, due or details[1] == "" and estimate_due(base .. id) or 0, push)
+    -- Any other event may be older than a restore, or belong to another job with this ID.
+    -- BullMQ 3 also reports a released parent as waiting when it starts the parent's delay.
+    local is_ambiguous = version == 3 and call("EXISTS", base .. id .. ":processed") == 1
+    local was_due = details[1] == "waiting" and not is_ambiguous or details[1] == "active"
+    enqueue(id, due or was_due and 0 or estimate_due(base .. id), push)
   end
   return true
 end

@@ -21,6 +21,7 @@ from sturdis.model.bullmq.layout import PART_TYPES
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN, Queue
 from sturdis.model.replies import as_int
+from sturdis.queues.changes import MAX_LIST_COMPARISONS, limit_insertions
 from sturdis.queues.check.index import QueueFinding
 from sturdis.queues.check.run import CheckSession
 from sturdis.queues.export_jobs import LIST_KEY_SUFFIXES
@@ -36,9 +37,6 @@ EXPORT_BATCH_SIZE = 100
 SCRIPT_BATCH_SIZE = 12
 """Number of fixes (or child jobs) per script call. Each call blocks other clients for about 2 ms.
 """
-
-MAX_LIST_COMPARISONS = 100_000
-"""Maximum list entries searched per script call, unless a single fix needs more."""
 
 OFFSET_MARGIN = 200
 """Margin around a job's list offset, since workers shift the list after it is read."""
@@ -238,10 +236,7 @@ class _Fixer(Struct, frozen=True):
             case "move":
                 cases = repair_cases.build_displaced_job_cases(link, queue, findings)
             case "requeue":
-                cases = (
-                    RepairCase(finding.name, finding.stamp, [self.due_times.get(finding.name, "")])
-                    for finding in findings
-                )
+                cases = repair_cases.build_requeue_cases(link, queue, findings, self.due_times)
             case _:
                 cases = (RepairCase(finding.name, finding.stamp) for finding in findings)
         return [*cases]
@@ -345,7 +340,10 @@ class _Fixer(Struct, frozen=True):
     def _apply(self, cases: Sequence[RepairCase]) -> set[bytes]:
         """Run the script and return the names of the fixed cases."""
         fixed: set[bytes] = set()
-        for batch in _iter_batches(cases):
+        size = SCRIPT_BATCH_SIZE
+        if self.step.action == "requeue":
+            size = limit_insertions(self.link, self.queue, self.release, size)
+        for batch in _iter_batches(cases, size):
             arguments = chain(
                 *((case.name, case.stamp, len(case.details), *case.details) for case in batch)
             )
@@ -357,13 +355,13 @@ class _Fixer(Struct, frozen=True):
         return fixed
 
 
-def _iter_batches(cases: Sequence[RepairCase]) -> Iterator[list[RepairCase]]:
+def _iter_batches(cases: Sequence[RepairCase], size: int) -> Iterator[list[RepairCase]]:
     batch: list[RepairCase] = []
     weight = 0
     for case in cases:
         batch.append(case)
         weight += max(1, len(case.undo_details))
-        if weight >= SCRIPT_BATCH_SIZE:
+        if weight >= size:
             yield batch
             batch = []
             weight = 0

@@ -134,9 +134,11 @@ undo.unlist = undo.drop
 
 function undo.single(fix) return stamp_of(base .. fix.name) == fix.stamp and put_back(fix) end
 
+-- Details: the job's delay, which changes if the job is promoted or postponed.
 function undo.requeue(fix)
   local progress = progress_since(fix.name, fix.at, fix.stamp)
   if progress == "repaired" then
+    if fix.details[1] and call("HGET", base .. fix.name, "delay") ~= fix.details[1] then return end
     take_out(fix.name)
     write("HDEL", base .. fix.name, "repairedOn")
   end
@@ -162,12 +164,14 @@ local function wait_again(fix)
   take_out(fix.name, "waiting-children")
 end
 
--- Returns whether a child has completed since the repair. Its parent cannot wait for it again.
+-- Returns whether a child has completed or been removed since the repair. Its parent cannot wait for it again.
 local function has_completed_since(fix, child)
   local parent = base .. fix.name
   local live = redis.pcall("HMGET", child, "parentKey", "finishedOn", "returnvalue")
   if live[1] == parent then return live[3] and (tonumber(live[2]) or 0) > tonumber(fix.at) end
-  return action == "release" and call("HEXISTS", parent .. ":processed", child) == 1
+  -- The parent only has an outcome if the child existed at the repair.
+  local outcomes = call("HEXISTS", parent .. ":processed", child) + call("HEXISTS", parent .. ":failed", child)
+  return action == "release" and outcomes > 0
 end
 
 -- Details: the children that the parent no longer waits for.
