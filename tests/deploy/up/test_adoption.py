@@ -106,6 +106,16 @@ def test_an_adopted_server_is_stopped_by_its_new_up(left_behind, tmp_path):
 
 
 @pytest.mark.tier("embedded")
+def test_a_server_without_its_append_only_file_is_not_adopted(left_behind, tmp_path):
+    up, _pid = left_behind
+    up.cli("config", "set", "appendonly", "no")
+    result = sturdis("up", "--data", str(tmp_path / "data"), "--adopt", "--metrics-port", "0")
+    assert (result.returncode, error_code(result)) == (11, "data.locked")
+    assert "its append-only file is turned off" in result.stderr
+    assert up.cli("get", "k") == "v"
+
+
+@pytest.mark.tier("embedded")
 def test_a_server_that_does_not_answer_is_not_adopted(left_behind, tmp_path):
     _up, pid = left_behind
     os.kill(pid, signal.SIGSTOP)

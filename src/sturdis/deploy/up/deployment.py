@@ -24,7 +24,7 @@ from sturdis.access.local.data_folder import DataFolder
 from sturdis.access.metrics.endpoint import MetricsEndpoint
 from sturdis.data.archive.keys import get_key_files, get_recipients
 from sturdis.data.archive.notices import Notice
-from sturdis.deploy.up import databases
+from sturdis.deploy.up import databases, readback
 from sturdis.deploy.up.host import ServerRunner
 from sturdis.deploy.up.request import UpRequest
 from sturdis.errors import AccessError, CommandError, DataError, SpecError, UsageError
@@ -119,7 +119,7 @@ def resolve_adopted_address(folder: DataFolder, request: UpRequest) -> ports.Pro
     """Verify that the server being adopted uses this directory, and return its address.
 
     Raises:
-        DataError: `data.locked` if the server is unresponsive or is a different server.
+        DataError: `data.locked` if the server is unresponsive, different or misconfigured.
         AccessError: `access.denied`.
     """
     holder = address.parse(folder.holder_address)
@@ -141,6 +141,14 @@ def resolve_adopted_address(folder: DataFolder, request: UpRequest) -> ports.Pro
     if pid != str(folder.left_behind) or not ports.uses_config_file(info, folder.conf):
         raise _foreign_server_error(
             folder, f"a different server (process {pid}) is listening at {holder}"
+        )
+    if mismatches := readback.find_mismatches(probe_address):
+        raise DataError(
+            "data.locked",
+            f"cannot adopt the server that uses {folder.path}",
+            why=", and ".join(mismatches),
+            do="leave it running, since it may have jobs that are not on disk. Make a copy "
+            "of the directory, correct the setting with CONFIG SET, and run this command again",
         )
     return probe_address
 

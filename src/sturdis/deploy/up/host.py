@@ -140,7 +140,7 @@ class ServerRunner:
 
     def _probe(self, process: ServerProcess, life: int, stop: threading.Event) -> None:
         def confirm_settings() -> bool:
-            # An adopted server may hold jobs that exist only in its memory, so it is never killed.
+            # An adopted server was checked earlier, and killing it could lose jobs.
             if isinstance(process, AdoptedProcess):
                 return True
             mismatches = readback.find_mismatches(self.place)
