@@ -107,9 +107,11 @@ class Instance:
 
         self.wait_for(has_checked, f"{count} checks have run")
 
-    def stop(self):
+    def stop(self, *, has_bucket_failed=False):
         self.process.terminate()
-        assert self.process.wait() == 0, self.log
+        exit_code = self.process.wait()
+        has_unstored_writes = has_bucket_failed and "may lack the last writes" in self.log
+        assert exit_code == (19 if has_unstored_writes else 0), self.log
         assert "Traceback" not in self.log
 
     def kill(self):

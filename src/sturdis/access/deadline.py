@@ -79,8 +79,9 @@ def call_until_stopped(call: Callable[[], None], stop: Event, grace_seconds: flo
     return True
 
 
-def exit_within(seconds: float, exit_code: int) -> None:
+def exit_within(seconds: float, exit_code: int) -> Timer:
     """End the process after this time at the latest, since Python waits for all thread pools."""
     timer = Timer(seconds, os._exit, (exit_code,))
     timer.daemon = True
     timer.start()
+    return timer

@@ -100,6 +100,7 @@ class _ProtectedSite:
         )
         self._store = open_store(self._variables["STURDIS_BACKUP"])
         self._production = self._create_environment("production")
+        self._has_bucket_failed = False
         self._copy = None
         self._copy_jobs = []
         self.slowest_exit_seconds = 0.0
@@ -115,6 +116,7 @@ class _ProtectedSite:
             if step.waits_for_backup:
                 self._recover()
             self._bucket.fault = step.bucket_fault
+            self._has_bucket_failed |= bool(step.bucket_fault)
             self._notifier.fault = step.notifier_fault
             production.add_jobs(step.jobs)
             getattr(self, step.action)()
@@ -130,7 +132,7 @@ class _ProtectedSite:
 
     def _stop(self, instance):
         started_at = time.monotonic()
-        instance.stop()
+        instance.stop(has_bucket_failed=self._has_bucket_failed)
         self.slowest_exit_seconds = max(self.slowest_exit_seconds, time.monotonic() - started_at)
 
     def restart_redis(self):

@@ -161,7 +161,7 @@ def test_bucket_that_hangs_during_a_deployment_stops_no_alert(
             wait_for_notice(instance, receiver, "risk", "persistence.appendonly")
             instance.wait_for_checks(2)
             bucket.process.send_signal(signal.SIGSTOP)
-            instance.stop()
+            instance.stop(has_bucket_failed=True)
         server.call_all(build_waiting_queue("mails", 30))
         with Instance(tmp_path, variables) as instance:
             wait_for_notice(instance, receiver, "problem", "workers.none")
@@ -175,6 +175,20 @@ def test_bucket_that_hangs_during_a_deployment_stops_no_alert(
     sent = [(notice["kind"], notice["key"]) for notice in receiver.notices]
     assert len(sent) == len(set(sent))
     assert not select_notices(receiver, "resolved", "persistence.appendonly")
+
+
+@pytest.mark.slow
+@pytest.mark.tier("s3")
+def test_exits_with_an_error_if_the_last_upload_fails(tmp_path, server, variables):
+    with s3_server(tmp_path / "s3") as bucket:
+        variables |= bucket.environ(STURDIS_BACKUP=f"s3://{BUCKET}/production")
+        with Instance(tmp_path, variables) as instance:
+            instance.wait_for_log(BACKING_UP)
+            bucket.stop()
+            server.call_all(build_waiting_queue("mails", 30))
+            instance.wait_for_log("falling behind")
+            instance.stop(has_bucket_failed=True)
+            assert instance.process.returncode == 19
 
 
 @pytest.mark.slow

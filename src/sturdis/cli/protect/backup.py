@@ -21,7 +21,7 @@ from sturdis.data.archive.lease import OTHER_SERVER_CODES
 from sturdis.data.archive.ownership.admission import OtherDeploymentError
 from sturdis.data.archive.ownership.observing import NAME_VARIABLE
 from sturdis.data.archive.stores.store import Store, exists
-from sturdis.errors import SturdisError
+from sturdis.errors import OK, ArchiveError, SturdisError
 from sturdis.health.watch.alerting.protection import ProcessFailure
 from sturdis.model import commands
 from sturdis.text.invocation import sturdis
@@ -113,18 +113,22 @@ class BackupSupervisor:
                 with suppress(OSError):
                     self._child[1].shutdown(socket.SHUT_WR)
 
-    def wait_for_exit(self, seconds: float) -> None:
-        """Wait for the backup process after `request_stop`, and kill it if it takes too long."""
-        if child := self._child:
-            process, _channel = child
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(seconds)
-            process.kill()
-            was_running = self.failure is None or self.failure.is_retrying
-            if process.returncode != 0 and was_running and self.has_started.is_set():
-                self._output.warning(
-                    "the backup did not stop cleanly, and may lack the last writes"
-                )
+    def wait_for_exit(self, seconds: float) -> int:
+        """Wait for the backup process after `request_stop`, and return the service's exit code.
+
+        The process is killed if it takes too long.
+        """
+        if not self._child:
+            return OK
+        process, _channel = self._child
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(seconds)
+        process.kill()
+        was_running = self.failure is None or self.failure.is_retrying
+        if process.returncode == OK or not (was_running and self.has_started.is_set()):
+            return OK
+        self._output.warning("the backup did not stop cleanly, and may lack the last writes")
+        return ArchiveError.exit_status
 
     def _run_once(self) -> ProcessFailure:
         try:

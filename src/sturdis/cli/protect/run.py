@@ -83,16 +83,19 @@ def run_service(output: Output, config: ProtectConfig) -> int:
 
         signals.ignore()  # Python resets its handlers while it exits
         stop.set()
-        deadline.exit_within(EXIT_SECONDS, OK)
-        end = time.monotonic() + STOP_SECONDS
+        exit_timer = deadline.exit_within(EXIT_SECONDS, OK)
+        stopped_at = time.monotonic()
         if backup:
             backup.request_stop()
         service.stop()
         if service.watcher:
             alerts.join(CHECK_STOP_SECONDS)
-    if backup:
-        backup.wait_for_exit(max(0, end - time.monotonic()))
-    return OK
+    if not backup:
+        return OK
+    exit_code = backup.wait_for_exit(max(0, stopped_at + STOP_SECONDS - time.monotonic()))
+    exit_timer.cancel()
+    deadline.exit_within(max(0, stopped_at + EXIT_SECONDS - time.monotonic()), exit_code)
+    return exit_code
 
 
 def _create_readiness_check(
