@@ -160,6 +160,15 @@ def test_counts_legacy_paused_list(tmp_path):
 
 
 @pytest.mark.tier("embedded")
+def test_a_queue_that_old_bull_has_resumed_is_not_paused(tmp_path):
+    with start_server(tmp_path / "data") as server, source(server) as reader:
+        server.call("HSET", "bull:mails:meta", "paused", 1)
+        server.call("SET", "bull:mails:id", 2)
+        ours = scrape_source(reader)
+    assert ours.value("bullmq_queue_paused", **MAILS) == 0
+
+
+@pytest.mark.tier("embedded")
 def test_reports_overdue_jobs_and_event_stream_length(tmp_path):
     with start_server(tmp_path / "data") as server, source(server) as reader:
         server.call(*SETTINGS)

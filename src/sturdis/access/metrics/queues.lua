@@ -61,8 +61,8 @@ local function read_stats(key)
   local meta = query("HMGET", key .. "meta", "version", "opts.maxLenEvents", "paused") or {}
   if is_elsewhere then return "!" end
   if refused then return "?" end
-  if not meta[2] and not (meta[1] and meta[1]:sub(1, 6) == "bullmq") and not has_job(key, counts)
-    and not is_idle_bull(key) then
+  local has_settings = meta[2] or meta[1] and meta[1]:sub(1, 6) == "bullmq"
+  if not has_settings and not has_job(key, counts) and not is_idle_bull(key) then
     return ""
   end
   local function since(part, score)
@@ -79,10 +79,14 @@ local function read_stats(key)
   if counts.delayed and counts.delayed > 0 then
     due = query("ZCOUNT", key .. "delayed", "-inf", string.format("%.0f", now * 4096 - 1)) or 0
   end
-  local paused = meta[3] or ((counts.paused ~= 0 or not meta[2]) and query("EXISTS", key .. "meta-paused") == 1)
+  local events, counter = query("XLEN", key .. "events") or 0, query("GET", key .. "id")
+  -- Bull before 3.18 leaves the field in `meta` when it resumes.
+  local is_bull = counter and events == 0 and not has_settings
+  local paused = meta[3] and not is_bull
+    or ((counts.paused ~= 0 or not meta[2]) and query("EXISTS", key .. "meta-paused") == 1)
   local line = {
-    paused and 1 or 0, query("XLEN", key .. "events") or 0, due, added or 0,
-    since("failed", recent), since("completed", recent), query("GET", key .. "id") or 0,
+    paused and 1 or 0, events, due, added or 0,
+    since("failed", recent), since("completed", recent), counter or 0,
     query("ZCOUNT", key .. "repeat", "-inf", ARGV[1]) or 0,
   }
   for _, part in ipairs(lists) do line[#line + 1] = counts[part] or "-" end
