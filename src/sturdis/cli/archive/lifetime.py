@@ -54,7 +54,8 @@ def own_backup(
             return
         if refusal:
             output.warning(refusal.what, why=refusal.why, do=refusal.do)
-        make_notice_printer(output)(notices.WaitingForLease(decision.MAX_OVERLAP_SECONDS))
+        notice = notices.WaitingForLease(decision.MAX_OVERLAP_SECONDS, may_return=restores)
+        make_notice_printer(output)(notice)
 
     def admit() -> None:
         nonlocal keeper

@@ -137,10 +137,10 @@ def _format_notice(notice: Notice) -> str:
             before = f", and no longer for {', '.join(dropped)}" if dropped else ""
             warning = "Without the key, the backup cannot be restored"
             return f"encrypted for {', '.join(recipients)}{before}. {warning}"
-        case notices.WaitingForLease(seconds=seconds):
-            return (
-                f"waiting up to {units.format_duration(seconds)} for another backup process to exit"
-            )
+        case notices.WaitingForLease(seconds=seconds, may_return=may_return):
+            event = "exit, or to return if it is being redeployed" if may_return else "exit"
+            duration = units.format_duration(seconds)
+            return f"waiting up to {duration} for another backup process to {event}"
         case notices.HeartbeatFailed(why=why):
             return f"warning: the heartbeat failed: {why}"
         case notices.SnapshotStarted(server=server, keys=keys):

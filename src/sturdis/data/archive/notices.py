@@ -173,6 +173,8 @@ class WaitingForLease(Struct, frozen=True):
     """This backup process is waiting for another one to release the store."""
 
     seconds: float
+    may_return: bool = False
+    """Whether the other process may already have stopped, and has time to come back."""
 
 
 class HeartbeatFailed(Struct, frozen=True):
