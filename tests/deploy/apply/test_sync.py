@@ -21,7 +21,7 @@ from sturdis.model.manifests import (
     matches_selector,
 )
 from sturdis.model.render import objects
-from tests.deploy.apply.test_comparison import OldDeployment, make_object, read_spec
+from tests.support.old_deployment import OldDeployment, make_object, read_spec
 
 pytestmark = pytest.mark.pure
 
