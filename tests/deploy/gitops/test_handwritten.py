@@ -39,7 +39,8 @@ def test_any_layout_is_refused_with_steps_that_name_what_a_sync_would_delete(tmp
     assert "apply --env prod --prepare" in problem
     assert "kubectl -n redis delete statefulset redis --cascade=orphan" in problem
     kept = " ".join(sorted(f"{kind.lower()}/{name}" for kind, name in extras))
-    assert (f"annotate {kept} argocd" in problem, "annotate" in problem) == (bool(extras),) * 2
+    command = f"annotate --overwrite {kept} argocd"
+    assert (command in problem, "annotate" in problem) == (bool(extras),) * 2
 
 
 def test_an_application_alone_needs_consent_and_a_stray_file_does_not(home):
