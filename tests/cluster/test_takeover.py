@@ -128,6 +128,8 @@ class Takeover:
         self.applying = applying
         self.case = case
         self.sections = {"profile": case.profile, "access": {}}
+        # kubectl stands in for the sync, and a parallel test may have an Application of this name.
+        self.sections["gitops"] = {"application": False}
         if "quota" in case.old.surroundings:
             self.sections["memory"] = {"limit": "512Mi"}
         self.refusals = []
