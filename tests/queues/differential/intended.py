@@ -243,4 +243,8 @@ def is_due_time_unknown(keys, job):
     """Bull stores the end of a backoff or rate limit only in `delayed`. A requeue estimates it."""
     state, score = keys.find_state(job)
     fields = keys[job]
+    # A job that was promoted during its backoff has the same hash as one that is still delayed.
+    has_backoff = "processedOn" in fields and keys.read_json(job, "opts").get("backoff")
+    if has_backoff and "finishedOn" not in fields and int(fields.get("attemptsMade", 0)):
+        return True
     return state == "delayed" and score // 4096 != int(fields["timestamp"]) + int(fields["delay"])

@@ -12,6 +12,7 @@ REGRESSION_SEEDS = {
     "bull-4": (
         4,  # `clean` ended a debounce period
         33,  # `clean` could not be undone in a paused queue
+        288,  # `promote` misplaced a job that had kept its priority entry
     ),
     "bullmq-5.40": (22,),  # `moveToWaitingChildren` emits no event for a requeue to follow
     "bullmq-5.58.2": (9,),  # a released parent was requeued as waiting for its children

@@ -137,7 +137,7 @@ local function count_jobs_ahead(list, priority)
 end
 
 -- Makes a job waiting, and returns whether it is in the list. `undo_by` gets the reverse of each write.
-local function push_job(list, id, priority, push, undo_by)
+local function push_job(list, id, priority, push, undo_by, is_orphan)
   if priority == 0 then
     write(push, list, id)
     undo_by("LREM", list, push == "LPUSH" and 1 or -1, id)
@@ -153,7 +153,8 @@ local function push_job(list, id, priority, push, undo_by)
   local priorities = base .. "priority"
   local ahead = call("ZCOUNT", priorities, 0, priority)
   if call("ZSCORE", priorities, id) then
-    ahead = count_jobs_ahead(list, priority)  -- orphaned jobs have kept their entries
+    -- Other orphaned jobs have kept their entries too, so Bull's own count would be too high.
+    ahead = is_orphan and count_jobs_ahead(list, priority) or ahead - 1
   else
     write("ZADD", priorities, priority, id)
     undo_by("ZREM", priorities, id)

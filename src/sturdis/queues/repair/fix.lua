@@ -83,7 +83,7 @@ local function enqueue(id, due, push, leave)
   if not is_due then
     enter("delayed", due * 0x1000, id)
   else
-    push_job(list, id, priority, push, undo_by)
+    push_job(list, id, priority, push, undo_by, true)
   end
   if leave then leave() end
   mark_commit_point()
