@@ -29,6 +29,7 @@ THOROUGH = pytest.mark.thorough
 
 class ThrottledLink(TcpProxy):
     def answers(self, sent: bytes) -> None:
+        # This limits the link's bandwidth, so that the whole transfer takes SLOW_SECONDS.
         time.sleep(SLOW_SECONDS * len(sent) / (KEYS * VALUE_BYTES))
 
 

@@ -32,7 +32,7 @@ POLL_SECONDS = 0.1
 
 
 def count_hosts(addresses: Iterable[str]) -> Counter[str]:
-    """Count connections by host, except those of sidecars, which never move to another server."""
+    """Count connections by host. Sidecars are skipped, because they never change servers."""
     hosts = (address.rpartition(":")[0].strip("[]") for address in addresses)
     return Counter(host for host in hosts if host not in LOOPBACK_HOSTS)
 

@@ -71,11 +71,13 @@ def find_problems(
 def check_application(spec: Spec, texts: Iterable[str], repo_url: str) -> Iterator[str]:
     """Yield a problem if the rendered Application lacks settings of a handwritten one."""
     application = _find_namesake(spec, texts, "Application")
+    if not application:
+        return
     changes = []
     with suppress(*previous_render.PARSE_ERRORS):
-        found = application_changes.find_changes(spec, application, repo_url) if application else ()
-        changes = [change for change in found if not change.is_intended]
-        if application and (dropped := application_changes.list_dropped_fields(application)):
+        all_changes = application_changes.find_changes(spec, application, repo_url)
+        changes = [change for change in all_changes if not change.is_intended]
+        if dropped := application_changes.list_dropped_fields(application):
             yield (
                 f"the rendered Application {spec.name} does not have {', '.join(dropped)}\n"
                 "to keep your own Application, set gitops.application: false"

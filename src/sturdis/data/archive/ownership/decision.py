@@ -141,8 +141,8 @@ def _decide_by_labels(
     candidate: DeploymentIdentity, evidence: OwnershipEvidence
 ) -> OwnershipVerdict:
     """Decide behind a proxy that hides the IDs. After a rename, the old instance stops."""
-    known = filter(None, (evidence.owner, evidence.predecessor))
-    if evidence.answer == "none" or any(candidate.name == other.name for other in known):
+    owners = filter(None, (evidence.owner, evidence.predecessor))
+    if evidence.answer == "none" or any(candidate.name == owner.name for owner in owners):
         return ADMIT
     is_overdue = evidence.answer != "pending" and evidence.waited_seconds >= MAX_OVERLAP_SECONDS
     return RAN_ALONGSIDE if is_overdue else WAIT

@@ -51,8 +51,8 @@ def _format_items(differences: Iterable[Difference]) -> list[str]:
 
 
 def _list_revealed(before: Assessment, after: Assessment) -> list[str]:
-    known = {(error.what, error.why) for error in before.errors}
-    errors = (error for error in after.errors if (error.what, error.why) not in known)
+    earlier_errors = {(error.what, error.why) for error in before.errors}
+    errors = (error for error in after.errors if (error.what, error.why) not in earlier_errors)
     blocking = (item for item in after.comparison.blocking if item.id not in before.problem_ids)
     return [*(f"- {error.what}: {error.why}" for error in errors), *_format_items(blocking)]
 

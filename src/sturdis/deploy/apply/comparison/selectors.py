@@ -38,9 +38,9 @@ def find_cross_namespace_selectors(manifest: Manifest) -> list[Mapping[str, Any]
     spec = manifest.get("spec") or {}
     if manifest["kind"].startswith("Cilium"):
         # Its label keys can have a source, and it selects a namespace with a label of the pod.
-        found = list(_iter_selectors(json.loads(re.sub('"(k8s|any):', '"', json.dumps(spec)))))
+        selectors = list(_iter_selectors(json.loads(re.sub('"(k8s|any):', '"', json.dumps(spec)))))
         is_global = "namespace" not in manifest["metadata"]
-        return [item for item in found if is_global or CILIUM_NAMESPACE_LABEL in get_keys(item)]
+        return [item for item in selectors if is_global or CILIUM_NAMESPACE_LABEL in get_keys(item)]
     rules = (*(spec.get("ingress") or ()), *(spec.get("egress") or ()))
     peers = (peer for rule in rules for peer in rule.get("from") or rule.get("to") or ())
     return list(_iter_selectors([peer for peer in peers if "namespaceSelector" in peer]))

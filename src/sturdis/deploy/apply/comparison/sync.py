@@ -100,8 +100,10 @@ class SyncPrediction:
             # The steps for Argo CD delete the StatefulSet without its dependents.
             if owner["kind"] != "StatefulSet" or manager.tool != "Argo CD"
         }
-        known = (*self._list_overwritten(), *self.inventory.objects, *self.inventory.tracked)
-        return required + [item for item in known if item["metadata"].get("uid") in owner_ids]
+        live_objects = (*self._list_overwritten(), *self.inventory.objects, *self.inventory.tracked)
+        return required + [
+            item for item in live_objects if item["metadata"].get("uid") in owner_ids
+        ]
 
     def _list_dropped(self, manager: ObjectManager) -> list[Manifest]:
         """Return the objects that leave an Application when the rendered one replaces it."""

@@ -53,7 +53,7 @@ def _compact_block(block: JournalBlock, open_jobs: _PendingChanges) -> None:
             open_jobs.pop(change.id, None)
             if change.state == "completed":
                 continue
-            # A parent needs its child's result, and a custom ID may be that of a lost job.
+            # A parent needs its child's result, and a lost job may have the same custom ID.
             needs_row = "parentKey" in (change.fields or ()) or not change.may_have_generated_id
             if not needs_row:
                 open_jobs[change.id] = [change]
