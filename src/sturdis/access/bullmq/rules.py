@@ -40,6 +40,10 @@ RestoreDecision = Literal[
 RESTORABLE_DECISIONS = ("lost", "unknown", "interrupted")
 """The decisions that cause a job to be restored."""
 
+MAX_CLOCK_SKEW_MS = 5_000
+"""Allowed clock skew, since job timestamps come from the producer's clock."""
+
+VersionOrder = Literal["older", "newer", "unknown"]
 
 _DEFERRED_JOB_FIELDS = {
     "name": "name",
@@ -82,6 +86,34 @@ class ChildCompletion(Struct, frozen=True, gc=False):
     key: str
     result: str
     time_ms: int
+
+
+class VersionFacts(Struct, frozen=True, gc=False):
+    """What is known about a job on a restarted server, and about its counterpart in the backup."""
+
+    server_ms: int
+    backup_ms: int
+    """When each of the two last changed, by the application's clocks. 0 if there is no such job."""
+    backup_end_ms: int = 0
+    restart_ms: int = 0
+    has_later_event: bool | None = None
+    """Whether the server's job changed after the backup's end, or None if events cannot tell."""
+
+
+def compare_versions(facts: VersionFacts) -> VersionOrder:
+    """Decide whether the server's version of a job is older or newer than the backup's."""
+    if facts.has_later_event is not None:
+        return "newer" if facts.has_later_event else "older"
+    if facts.server_ms > max(facts.backup_ms, facts.backup_end_ms):
+        return "newer"
+    # Without a later version in the backup, the backup may only have missed this one.
+    limit_ms = facts.restart_ms if facts.server_ms < facts.backup_ms else facts.backup_end_ms
+    return "older" if facts.server_ms < limit_ms - MAX_CLOCK_SKEW_MS else "unknown"
+
+
+def is_added_later(timestamp: bytes, lost_timestamp: bytes) -> bool:
+    """Return whether a job on a restarted server is known to be newer than a lost one."""
+    return compare_versions(VersionFacts(as_int(timestamp), as_int(lost_timestamp))) == "newer"
 
 
 def classify_missing_job(known: MissingJobFacts, policy: RestorePolicy) -> RestoreDecision:

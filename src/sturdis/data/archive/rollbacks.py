@@ -13,11 +13,9 @@ from typing import Literal, NamedTuple
 from msgspec import Struct
 
 from sturdis.access.bullmq.export_format import JobLine
+from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS as MAX_CLOCK_SKEW_MS  # noqa: PLC0414
 from sturdis.model import replies
 from sturdis.model.bullmq import identity
-
-MAX_CLOCK_SKEW_MS = 5_000
-"""Allowed clock skew, since job timestamps come from the producer's clock."""
 
 MAX_UPTIME_SECONDS = 15 * 365 * 86_400
 """Maximum plausible uptime. Some proxies report the Unix time as their uptime."""

@@ -64,6 +64,8 @@ local function is_duplicate(job)
   if not owner then return false end
   local live = redis.pcall("HMGET", base .. owner, "timestamp", "deid", "finishedOn")
   if live[2] ~= job.deduplication then return owner ~= job.id and job.ends > now end
+  -- An older owner has come back with a snapshot, and does not do this job's work.
+  if (tonumber(live[1]) or math.huge) < (tonumber(job.timestamp) or 0) then return false end
   if job.ends < 0 then return not live[3] end
   return (tonumber(live[1]) or 0) < job.ends
 end

@@ -487,7 +487,11 @@ class _Comparison:
         doubt = job.doubt
         job = replace(job, doubt="")
         if verdict != "before":  # never restored, so events with this ID belong to another job
-            last_event = events.LastEvent(is_reused=last_event.is_reused)
+            # Cancelling an outdated job from a snapshot also cancels its lost successor.
+            deletion = self._part.record.accident
+            is_rollback = deletion is not None and deletion.kind == "rollback"
+            is_cancelled = is_rollback and last_event.kind == "removed"
+            last_event = events.LastEvent(is_reused=last_event.is_reused or is_cancelled)
         is_certain = doubt not in ("may_have_run", "vanished")
         noticed_ms = self._part.record.accident.noticed_ms if self._part.record.accident else 0
         evidence = events.EventCoverage(is_complete=is_certain, was_cleaned=True, now_ms=noticed_ms)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from sturdis.access.bullmq import rules
 from sturdis.access.bullmq.export_format import (
     LIST_STATES,
     ORPHANED,
@@ -188,6 +189,9 @@ class QueueReplayState:
 
         for job in self._exclude_rescheduled(missing_jobs, old_schedulers):
             loss = DeletedJob(job, fate, time_ms, was_locked=True, has_hash=False, is_of_gap=True)
+            other = self.jobs.get(job.id)
+            if other and not rules.is_added_later(other.timestamp, job.timestamp):
+                loss.outdated_timestamp = other.timestamp
             loss.may_have_run = job.id in may_have_run
             self._record_loss(job, loss)
 
@@ -400,6 +404,10 @@ class QueueReplayState:
         return [job for job in surviving_jobs if job.state == "waiting" and job.rank > oldest]
 
     def _record_loss(self, job: TrackedJob, loss: DeletedJob) -> None:
+        if loss.fate == "removed":  # cancelling an outdated job also cancels its lost successor
+            for earlier in self._losses_by_id.get(job.id, ()):
+                if earlier.fate == "lost" and earlier.outdated_timestamp == job.timestamp:
+                    earlier.fate = "added again" if job.has_same_custom_id(earlier.job) else "lost"
         if job.state:
             self.losses.append(loss)
             self._losses_by_id.setdefault(job.id, []).append(loss)
@@ -575,6 +583,8 @@ class QueueReplayState:
                 # A restore is writing the lost job, which counts as restored once it has a state.
                 job.undoes = loss
                 loss.new_id = b"" if name == loss.job.id else name
+            elif loss.outdated_timestamp == timestamp:
+                continue
             elif loss.fate == "lost" and job.has_same_custom_id(loss.job):
                 # The application has added an equivalent job.
                 is_scheduled = fields and identity.find_scheduled_run(to_text(name), fields)

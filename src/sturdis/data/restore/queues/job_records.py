@@ -54,6 +54,8 @@ class DeletedJob(Struct, gc=False):
     """The job's new ID, if it was restored under a different one."""
     is_of_gap: bool = False
     """Whether the job was lost during a backup gap that began at `time_ms`."""
+    outdated_timestamp: bytes = b""
+    """The timestamp of an older job that had the same ID after that gap."""
     may_have_run: bool = False
     """Whether the job may have survived a restart and run since."""
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from sturdis.access.bullmq.export_format import ORPHANED, JobLine, RestoreCaveat
 from sturdis.access.bullmq.restore.conflicts import has_generated_id
-from sturdis.data.archive.exports.ledger import verdicts
+from sturdis.data.archive.exports.ledger import identity, verdicts
 from sturdis.data.archive.exports.ledger.job_table import SUPERSEDED, TERMINAL_STATES, JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.ledger.verdicts import (
@@ -93,7 +93,7 @@ class _JobRow(NamedTuple):
     scheduler: bytes | None
     is_exported: bool
     is_removed: bool
-    is_displaced: bool
+    is_displaced: int
     presence: str
     mark: str
 
@@ -295,6 +295,8 @@ def _compare_to_cutoff(row: _JobRow, job: JobLine | None, entry: QueueEntry) -> 
 def _is_added_again(table: JobTable, entry: QueueEntry, row: _JobRow, job: JobLine) -> bool:
     """Return whether a newer job has the same custom ID, which makes it a duplicate."""
     if not row.is_displaced or row.scheduler or row.mark or has_generated_id(job):
+        return False
+    if row.is_displaced == identity.ID_OF_OUTDATED_JOB:
         return False
     # The counter can reach a numeric custom ID.
     return not table.has_generated_job(

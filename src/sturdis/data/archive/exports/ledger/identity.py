@@ -11,7 +11,10 @@ from sturdis.model.bullmq.text import to_bytes
 
 ID_REUSE_CONFIRMED = 1
 ID_REUSE_ASSUMED = 2
-"""Values of `is_displaced`. ID reuse is confirmed if the new job's timestamp was read."""
+ID_OF_OUTDATED_JOB = 3
+"""Values of `is_displaced`. ID reuse is confirmed if the new job's timestamp was read.
+
+After a restart, the ID can also belong to an older job from the snapshot."""
 
 
 class IdOwner(NamedTuple):

@@ -100,6 +100,7 @@ class JobTable:
         self._only_db = only_db
         self._execute = database.execute
         self._execute_many = database.executemany
+        database.create_function("classify_reuse", 2, self._classify_reuse)
         self.base = base
         self.entries: dict[Queue, QueueEntry] = {}
         self.file = f"{base.time_ms:x}"
@@ -489,10 +490,14 @@ class JobTable:
             ("present" if is_placed else "unplaced", entry.number, job, saved, timestamp),
         )
         self._execute(
-            "UPDATE jobs SET is_displaced = 1 WHERE queue = ? AND id = ? AND timestamp != ?"
-            " AND is_early",
+            "UPDATE jobs SET is_displaced = classify_reuse(?3, timestamp)"
+            " WHERE queue = ?1 AND id = ?2 AND timestamp != ?3 AND is_early",
             (entry.number, job, timestamp),
         )
+
+    def _classify_reuse(self, timestamp: bytes, lost_timestamp: bytes) -> int:
+        is_outdated = self.restart and not rules.is_added_later(timestamp, lost_timestamp)
+        return identity.ID_OF_OUTDATED_JOB if is_outdated else identity.ID_REUSE_CONFIRMED
 
     def set_restore_markers(
         self, entry: QueueEntry, marks: Mapping[tuple[bytes, bytes], str]

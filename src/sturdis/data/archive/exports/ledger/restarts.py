@@ -132,7 +132,7 @@ def _list_jobs(table: JobTable, entry: QueueEntry, step: int) -> Iterator[PreRes
         presence: Presence = "missing"
         if is_present:
             presence = "present"
-        elif is_displaced == identity.ID_REUSE_CONFIRMED:
+        elif is_displaced in (identity.ID_REUSE_CONFIRMED, identity.ID_OF_OUTDATED_JOB):
             presence = "id_reused"
         yield PreRestartJob(*identify_job(job), presence)
 
