@@ -2,7 +2,7 @@
 
 Prints each measurement with its limit, and exits with 1 if any limit is exceeded. Runs are
 interleaved, so that machine load affects both sides equally. Use `make bench ARGS=startup` to run a
-single benchmark. Only `libraries`, `live` and `takeover` take options:
+single benchmark. Only `libraries`, `live`, `rollback` and `takeover` take options:
 `make bench ARGS="live --help"`.
 """
 
@@ -28,6 +28,7 @@ from bench import (
     protect,
     queues,
     render,
+    rollback,
     scan,
     scrape,
     startup,
@@ -49,6 +50,7 @@ BENCHES: Mapping[str, Callable[..., bool]] = {
     "archive": lambda: all([archive_cost.run(), journal.run(), archive.run()]),
     "auto-restore": auto_restore.run,
     "live": live.run,
+    "rollback": rollback.run,
     "encryption": encryption.run,
     "queues": queues.run,
     "libraries": libraries.run,
@@ -69,6 +71,7 @@ def main(names: list[str]) -> int:
     if any(name.startswith("-") for name in names) and names[0] in {
         "libraries",
         "live",
+        "rollback",
         "takeover",
     }:
         return 0 if BENCHES[names[0]](*names[1:]) else 1

@@ -1,0 +1,1 @@
+"""Runs generated programs across a restart from an outdated snapshot."""

@@ -1,0 +1,256 @@
+"""Judges a trial.
+
+A: After the crash, each item equals the reference, or the status names it.
+B: After the printed commands, each item equals the reference, and the status passes.
+In both, what the application changed after the restart takes the place of the reference.
+"""
+
+import json
+from collections import Counter, defaultdict
+from itertools import pairwise
+from typing import NamedTuple
+
+from tests.support.rollback import trial
+from tests.support.rollback.state import Item, strip_rename
+
+FIELDS_WITHOUT_EVENT = {"update": "data", "updateData": "data", "changePriority": "priority"}
+
+NO_ITEM = Item("", "", "")
+
+
+class Violation(NamedTuple):
+    title: str
+    item: Item = NO_ITEM
+    details: str = ""
+
+
+class Verdict:
+    def __init__(self, seen):
+        self.violations = [
+            Violation("B: a printed command fails", details=text) for text in seen.failed_commands
+        ]
+        self.figures = Counter()
+        self._seen = seen
+        self._groups = defaultdict(set)
+        for state in (seen.reference, *seen.restarted):
+            for item, groups in state.groups.items():
+                self._groups[item] |= groups
+        self._changed = {item for pair in pairwise(seen.restarted) for item in _list_unequal(*pair)}
+        self._changed_groups = {group for item in self._changed for group in self._groups[item]}
+        self._expected = self._build_expected()
+        self._check_items("A", seen.checkpoints["reported"])
+        self._check_items("B", seen.checkpoints["corrected"])
+        self._check_end()
+        self._count()
+
+    def _build_expected(self):
+        snapshot = self._seen.restarted[0].values
+        latest = self._seen.restarted[-1].values
+        expected = dict(self._seen.reference.values)
+        # A job that the application adds again supersedes the lost job with the same custom ID,
+        # deduplication ID or scheduler.
+        taken = {
+            group
+            for item in self._changed
+            if item.kind == "scheduler" or (item.kind == "job" and item not in snapshot)
+            for group in self._groups[item]
+            if not group.startswith("flow")
+        }
+        for item, value in self._seen.reference.values.items():
+            kinds = {group.split()[0] for group in self._groups[item] & taken}
+            is_next = "scheduler" in kinds and value.get("state") in ("waiting", "delayed")
+            is_owner = "deduplication" in kinds and value.get("deduplicates", True)
+            if item not in snapshot and ("id" in kinds or is_next or is_owner):
+                del expected[item]
+        return expected | {item: latest.get(item) for item in self._changed}
+
+    def _check_items(self, name, checkpoint):
+        values = checkpoint.state.values
+        known_damage = self._seen.reference.damage | self._seen.restarted[-1].damage
+        for item, damage in sorted(checkpoint.state.damage - known_damage):
+            self.violations.append(Violation(f"{name}: a {item.kind} {damage}", item))
+        for item in sorted({*self._expected, *values}):
+            expected = self._expected.get(item)
+            actual = values.get(item)
+            if expected == actual:
+                continue
+            if figure := self._explain(name, item, checkpoint):
+                self.figures[f"{name}: {figure}"] += 1
+                continue
+            traits = sorted({group.split()[0] for group in self._groups[item]} - {"id", item.kind})
+            traits += ["changed after the restart"] * (item in self._changed)
+            subject = ", ".join((item.kind, *traits))
+            title = f"{name}: {subject}: {_describe_difference(expected, actual)}"
+            self.violations.append(Violation(title, item))
+
+    def _explain(self, name, item, checkpoint):
+        """Return the figure that a difference counts in, or nothing if it is a violation."""
+        expected = self._expected.get(item)
+        actual = checkpoint.state.values.get(item)
+        fields = _list_unequal_fields(expected, actual)
+        states = {_get_state(expected), _get_state(actual)}
+        named = self._find_differences(item, checkpoint.status)
+        if item in self._changed:
+            # A parent also waits for its restored children.
+            is_kept = fields == {"awaited"} and {*expected["awaited"]} < {*actual["awaited"]}
+            return "parents with both new and restored children" if is_kept else ""
+        if states <= {"completed", "absent"}:
+            return "completed jobs whose history differs"
+        if states == {"active", "waiting"}:
+            fields -= {"state"}
+            if not fields:
+                return f"{_get_state(expected)} jobs that are {_get_state(actual)}"
+        if name == "A" and named:
+            return "differences that are named"
+        if name == "A" and _has_loss(item, checkpoint.status):
+            return "differences in a queue with an open loss"
+        if any(not difference["command"] for difference in named):
+            if any(group.startswith("flow") for group in self._groups[item]):
+                return "flow jobs that are named without a command"
+            if self._groups[item] & self._changed_groups:
+                return "named conflicts with a change after the restart"
+        return self._explain_unknown(item, fields, actual)
+
+    def _explain_unknown(self, item, fields, actual):
+        """Return why export mode cannot know of a difference, if the status admits that."""
+        scenario = self._seen.scenario
+        entries = self._seen.checkpoints["reported"].status.get("outdated", ())
+        if scenario.mode != "exports" or not any(entry["unknown"] for entry in entries):
+            return ""
+        silent = set()
+        is_removed = False
+        for call in self._seen.calls[item.prefix]:
+            method = call["method"]
+            if not trial.STEPS_BEFORE_BACKUP <= call["step"] < trial.STEPS:
+                continue
+            if method == "removeRepeatableByKey":
+                group = f"scheduler {item.prefix}:{call['queue']}:{call['args'][0]}"
+                is_removed |= group in self._groups[item]
+            elif _get_job(item.prefix, call) == item and method != "log":
+                is_removed |= method == "remove"
+                field = FIELDS_WITHOUT_EVENT.get(method)
+                silent = silent | {field} if field else set()
+        if scenario.package != "bullmq" and is_removed and not self._expected.get(item):
+            return "unknown: removals in Bull"
+        # Not knowing of a change is no reason to undo it.
+        lost = _list_unequal_fields(
+            self._seen.restarted[0].values.get(item), self._expected.get(item)
+        )
+        return "unknown: changes without an event" if actual and fields <= silent & lost else ""
+
+    def _find_differences(self, item, status):
+        return [
+            difference
+            for difference in trial.list_differences(status)
+            if (difference["prefix"], difference["queue"]) == item[:2]
+            and self._is_named(item, difference)
+        ]
+
+    def _is_named(self, item, difference):
+        kind = difference["kind"]
+        if kind == "scheduler":
+            return f"scheduler {item.prefix}:{item.queue}:{difference['id']}" in self._groups[item]
+        if kind in ("pause", "settings", "held"):
+            return kind == item.kind
+        ids = {strip_rename(difference[name] or "") for name in ("id", "new_id")}
+        if item.kind == "held":  # it is part of the job that holds it
+            owners = (
+                other for other, groups in self._groups.items() if groups & self._groups[item]
+            )
+            return any(owner.id in ids for owner in owners)
+        return item.kind == "job" and item.id in ids
+
+    def _check_end(self):
+        checkpoints = self._seen.checkpoints
+        known = {loss["id"] for loss in checkpoints["reported"].status["open_losses"]}
+        for difference in trial.list_differences(checkpoints["corrected"].status):
+            if difference["command"]:
+                title = f"B: still listed as {difference['kind']} after its command"
+                self.violations.append(Violation(title, details=json.dumps(difference)))
+        for name in ("acknowledged", "restarted"):
+            status, state = checkpoints[name]
+            for problem in status["problems"]:
+                self.violations.append(Violation(f"B: the status fails ({name})", details=problem))
+            for loss in trial.list_losses(status):
+                if loss["id"] not in known:
+                    title = f"B: a new loss is reported ({name})"
+                    self.violations.append(Violation(title, details=loss["description"]))
+            for item in _list_unequal(checkpoints["corrected"].state, state):
+                self.violations.append(Violation(f"B: changed again ({name})", item))
+
+    def _count(self):
+        seen = self._seen
+        self.figures["items in the reference"] = len(seen.reference.values)
+        self.figures["outdated items"] = len(_list_unequal(seen.reference, seen.restarted[0]))
+        self.figures["items changed after the restart"] = len(self._changed)
+        for queue, expected in seen.reference.orders.items():
+            actual = seen.checkpoints["corrected"].state.orders.get(queue, [])
+            shared = ({*expected} & {*actual}) - self._changed
+            is_reordered = sorted(shared, key=expected.index) != sorted(shared, key=actual.index)
+            self.figures["B: queues whose wait order differs"] += is_reordered
+
+    def format_violations(self, examples=2):
+        """Return the number of violations of each kind, with the history of some examples."""
+        by_title = defaultdict(list)
+        for violation in self.violations:
+            by_title[violation.title].append(violation)
+        lines = []
+        for title, violations in sorted(by_title.items()):
+            lines.append(f"{len(violations)} x {title}")
+            for violation in violations[:examples]:
+                lines.append(f"  {violation.details[:1500] or ' '.join(violation.item)}")
+                if violation.item != NO_ITEM:
+                    lines += (f"    {line}" for line in self._iter_history(violation.item))
+        return "\n".join(lines)
+
+    def _iter_history(self, item):
+        seen = self._seen
+        yield f"snapshot: {seen.restarted[0].values.get(item)}"
+        yield f"expected: {self._expected.get(item)}"
+        for name in ("reported", "corrected"):
+            status, state = seen.checkpoints[name]
+            kinds = [difference["kind"] for difference in self._find_differences(item, status)]
+            yield f"{name}: {state.values.get(item)}, named as {kinds}"
+        groups = self._groups[item]
+        related = {item, *(other for other, shared in self._groups.items() if shared & groups)}
+        ids = {(queue, other.id) for other in related for queue in (other.queue, "")}
+        snapshot_step = trial.choose_snapshot_step(int(item.prefix.strip("{p}")))
+        for call in seen.calls[item.prefix]:
+            step = call["step"]
+            if {(call["queue"], str(call.get("result") or call["id"]))} & (
+                ids if item.kind == "job" else ids | {(item.queue, "")}
+            ):
+                phase = "saved" if step < snapshot_step else "lost" if step < trial.STEPS else "new"
+                arguments = json.dumps(call["args"])[1:-1][:160]
+                target = f"{call['queue']}/{call['id']}"
+                result = call.get("result", "")
+                yield f"{step} {phase}: {target}.{call['method']}({arguments}) {result}"
+
+
+def _get_job(prefix, call):
+    return Item(prefix, call["queue"], "job", call["id"], str(call.get("timestamp")))
+
+
+def _get_state(value):
+    return value.get("state", "present") if value else "absent"
+
+
+def _has_loss(item, status):
+    queues = (queue for loss in trial.list_losses(status) for queue in loss["queues"])
+    return any((queue["prefix"], queue["queue"]) == item[:2] for queue in queues)
+
+
+def _list_unequal(before, after):
+    return _list_unequal_fields(before.values, after.values)
+
+
+def _list_unequal_fields(first, second):
+    first = first or {}
+    second = second or {}
+    return {name for name in {*first, *second} if first.get(name) != second.get(name)}
+
+
+def _describe_difference(expected, actual):
+    if _get_state(expected) != _get_state(actual):
+        return f"{_get_state(actual)} instead of {_get_state(expected)}"
+    return f"wrong {', '.join(sorted(_list_unequal_fields(expected, actual)))}"
