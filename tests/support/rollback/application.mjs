@@ -35,6 +35,7 @@ class RollbackStep extends Step {
 
   async take() {
     if (isBull) this.queue.drained = false; // or Bull would block the shared connection
+    if (isBull) this.queue.settings.lockDuration = HOUR;
     const job = await super.take();
     if (job) this.record(job, 'moveToActive');
     return job;

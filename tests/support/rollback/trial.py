@@ -56,7 +56,7 @@ class Observations:
 
 
 def choose_snapshot_step(seed):
-    return random.Random(seed).randrange(STEPS_BEFORE_BACKUP, STEPS)
+    return random.Random(seed).randrange(STEPS_BEFORE_BACKUP, STEPS)  # noqa: S311  no secret
 
 
 def run(scenario, seeds, directory):

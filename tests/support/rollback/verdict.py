@@ -217,7 +217,7 @@ class Verdict:
         snapshot_step = trial.choose_snapshot_step(int(item.prefix.strip("{p}")))
         for call in seen.calls[item.prefix]:
             step = call["step"]
-            if {(call["queue"], str(call.get("result") or call["id"]))} & (
+            if {(call["queue"], call["id"]), (call["queue"], str(call.get("result")))} & (
                 ids if item.kind == "job" else ids | {(item.queue, "")}
             ):
                 phase = "saved" if step < snapshot_step else "lost" if step < trial.STEPS else "new"
