@@ -19,6 +19,7 @@ from sturdis.text.invocation import sturdis
 
 ScriptName = Literal[
     "change",
+    "correct",
     "pause",
     "repair",
     "restore",
@@ -53,6 +54,7 @@ def _load_script(*paths: str) -> bytes:
 
 SCRIPTS: Mapping[ScriptName, bytes] = {
     "change": _load_script("queues/change"),
+    "correct": _load_script("access/bullmq/restore/common", "data/restore/outdated/correct"),
     "pause": _load_script("access/bullmq/pause"),
     "repair": _load_script("queues/repair/common", "queues/repair/fix"),
     "undo": _load_script(

@@ -16,6 +16,7 @@ from sturdis.cli.shared.terminal import colorize, is_terminal, strip_styles
 from sturdis.data.archive import restores
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.interface import AcknowledgedLosses, Backup, RestorePointInfo
+from sturdis.data.archive.outdated import reports, summaries
 from sturdis.data.archive.prune import ExpiredObjects
 from sturdis.errors import CHECK_FAILED, OK, UNDETERMINED, UsageError
 from sturdis.model.target import TargetRequest
@@ -50,7 +51,7 @@ def print_status(
             status_screen.format_status(backup, display_result, has_server=target is not None)
         )
         return CHECK_FAILED if result.problems else OK
-    records = {"proof": result.proof, "faults": result.faults}
+    records = {"proof": result.proof, "faults": result.faults, "outdated": result.outdated}
     values = msgspec.to_builtins(records | {"auto_restores": result.auto_restores}) | {
         "notes": [*result.notes, *result.iter_drain_hints()],
         "stored_until_ms": result.stored_until_ms,
@@ -196,15 +197,32 @@ def accept(output: Output, backup: Backup, queues: Sequence[str], point: str | N
     stuck = () if queues or point else restores.load_stuck(backup.store)
     if stuck:
         restores.record_stuck(backup.store, [])
+    outdated = {} if queues or point else _accept_outdated(backup, lambda _report_id: True)
+    result = AcknowledgedLosses(
+        [*result.lines, *outdated.values()], {**result.values, "outdated": [*outdated]}
+    )
     _print_accepted(output, backup, result, stuck)
+
+
+def _accept_outdated(backup: Backup, is_selected: Callable[[str], bool]) -> dict[str, str]:
+    """Acknowledge the differences after restarts, and return a line for each ID."""
+    lines = {}
+    for report in reports.list_reports(backup.store):
+        summary = summaries.summarize(report, BackupCommandBuilder(str(backup.store)))
+        if summary.is_open and is_selected(report.id):
+            reports.acknowledge(backup.store, report)
+            lines[report.id] = f"{report.id}: {summary.description}"
+    return lines
 
 
 def accept_losses(output: Output, backup: Backup, address: str, typed: Sequence[str]) -> None:
     """Acknowledge and print the losses selected by `--loss`."""
     from sturdis.data.restore.queues import by_loss
 
+    status = backup.status(None, BackupCommandBuilder(address))
+    report_ids = {summary.id for summary in status.outdated}
     try:
-        losses = by_loss.select_losses(backup.status(None, BackupCommandBuilder(address)), typed)
+        losses = by_loss.select_losses(status, [name for name in typed if name not in report_ids])
     except UsageError as error:
         if backup.kind == "exports":
             error.why += f". {_NEXT_EXPORT_HINT}"
@@ -228,7 +246,9 @@ def accept_losses(output: Output, backup: Backup, address: str, typed: Sequence[
                 values[name] = value or previous
     values["ids"] = [loss.short_id for loss in losses]
     lines = [f"{loss.short_id}: {loss.description}" for loss in losses]
-    _print_accepted(output, backup, AcknowledgedLosses(lines, values))
+    outdated = _accept_outdated(backup, lambda name: name in typed or by_loss.ALL_LOSSES in typed)
+    values["outdated"] = [*outdated]
+    _print_accepted(output, backup, AcknowledgedLosses([*lines, *outdated.values()], values))
 
 
 def _print_accepted(

@@ -237,7 +237,9 @@ def _start_companions(
     options: dict[str, Any],
 ) -> "AutoRestorer | None":
     """Start the restorer, claim the backup, and update `options` with the outcome."""
-    from sturdis.cli.archive import lifetime
+    from sturdis.access.connect.server import at_address
+    from sturdis.cli.archive import lifetime, outdated_screen
+    from sturdis.data.restore.outdated.monitor import RestartMonitor
 
     supervisor = click.get_current_context().meta.get(LISTENER_KEY)
     max_unobserved = options.pop("max_unobserved")
@@ -271,7 +273,18 @@ def _start_companions(
     if keeper and options["keep"]:
         options["keep"] = lifetime.limit_pruning(output, keeper, store, options["keep"])
 
+    monitor = RestartMonitor(
+        connect=lambda: at_address(target, reads_only=restorer is None),
+        address=store,
+        program=options["server"],
+        report=lambda summary: outdated_screen.print_notice(output, summary),
+    )
+    stack.enter_context(monitor.running())
+    if restorer:
+        restorer.monitor = monitor
+
     def listener(notice: object) -> None:
+        monitor.on_notice(notice)
         if keeper:
             keeper.on_notice(notice)
         if restorer:

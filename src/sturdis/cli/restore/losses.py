@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import click
 
-from sturdis.cli.archive import loss_screen
+from sturdis.cli.archive import loss_screen, outdated_screen
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import CancelledError, Output
 from sturdis.data.archive.interface import BackupStatus, OpenLoss
@@ -58,13 +58,14 @@ class LossListView:
         )
 
     def format_warnings(self, offer: RestoreOffer | None = None) -> str:
-        """Format the backup's faults and notes."""
+        """Format the backup's faults, outdated jobs and notes."""
         notes = [*self.status.notes]
         if offer and offer.earlier:
             earlier = units.pluralize(len(offer.earlier), "earlier deletion")
             notes.append(f"{earlier} raised no alert either. Use --json to list all.")
         faults = loss_screen.format_faults(self.status.faults, "warning")
-        return screen.join_sections(faults, loss_screen.format_notes(notes))
+        outdated = outdated_screen.format_summaries(self.status.outdated)
+        return screen.join_sections(faults, outdated, loss_screen.format_notes(notes))
 
     def to_dict(self, offer: RestoreOffer) -> dict[str, object]:
         """Convert the losses and the backup's warnings to a JSON-serializable dict."""

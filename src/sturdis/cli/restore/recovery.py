@@ -11,7 +11,7 @@ from sturdis.access.bullmq.rules import RestorePolicy
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.connect.server import at_address
 from sturdis.cli.archive import loss_screen
-from sturdis.cli.restore import point, queues
+from sturdis.cli.restore import outdated, point, queues
 from sturdis.cli.restore.jobs import RestoreOutput
 from sturdis.cli.restore.losses import LossListView
 from sturdis.cli.restore.restore_options import RestoreOptions
@@ -62,6 +62,7 @@ class QueueRestoreSession:
             only=typed.only,
             server=typed.server,
         )
+        self._corrections: list[dict[str, object]] = []
         self._affected_queues: dict[str, tuple[ConnectedServer, set[Queue]]] = {}
         """The queues to check, keyed by the server address used to restore them."""
 
@@ -98,12 +99,21 @@ class QueueRestoreSession:
         )
         with spinner("Looking for lost jobs"):
             status = self._backup.status(server, advice)
+            restarts = outdated.select_reports(self._backup, opts.loss) if server else []
+            typed = [name for name in opts.loss if all(name != item.id for item in restarts)]
             # The search for deletions that raise no alert is slow, and stops at any damaged file.
-            ids = (name for name in opts.loss if name != by_loss.ALL_LOSSES)
+            ids = (name for name in typed if name != by_loss.ALL_LOSSES)
             known_losses = [*status.losses, *filter(None, [status.suspected])]
             if not all(any(loss.has_id(name) for loss in known_losses) for name in ids):
                 status = self._backup.status(server, advice, "restore")
-        if losses := by_loss.select_losses(status, opts.loss):
+        losses = by_loss.select_losses(status, typed)
+        # Outdated jobs go first, since they can have the IDs of lost ones.
+        for report in restarts:
+            assert server is not None  # noqa: S101
+            self._corrections.append(
+                outdated.correct(self._output, opts, self._backup, server, report)
+            )
+        if losses:
             # A suggested command omits an address that covers all databases even if REDIS_URL
             # ends in /0.
             has_default_db = opts.uses_env and server is not None and server.address.db == 0
@@ -112,7 +122,7 @@ class QueueRestoreSession:
         if self._output.json:
             problems = [str(fault) for fault in status.faults]
             self._output.print_json(self._results_to_dict([]) | {"stuck": [], "problems": problems})
-        else:
+        elif not restarts:
             self._output.text(self._format_no_losses(status))
         return OK
 
@@ -206,7 +216,13 @@ class QueueRestoreSession:
             for name in ("jobs", "unfinished_jobs", "schedulers")
         }
         single_result = results[0] if len(results) == 1 else {}
-        return {**values, **totals, **single_result, "losses": results}
+        return {
+            **values,
+            **totals,
+            **single_result,
+            "losses": results,
+            "outdated": self._corrections,
+        }
 
     def _fail(self, error: SturdisError, results: Sequence[dict[str, object]]) -> int:
         """Report an error along with any losses that were restored before it occurred."""
@@ -219,6 +235,8 @@ class QueueRestoreSession:
         check_result = self._report_stuck_jobs()
         if self._output.json:
             self._output.print_json(values | check_result)
+        elif self._server and not (self._corrections or self._opts.dry_run):
+            outdated.print_remaining(self._output, self._backup, self._opts.store, self._server)
 
     def _report_stuck_jobs(self) -> dict[str, object]:
         """Report permanently stuck parent jobs and schedulers, and return the JSON fields."""

@@ -1,19 +1,33 @@
-"""Add restore history and stuck jobs to a backup's status."""
+"""Add restore history, stuck jobs and outdated jobs to a backup's status."""
+
+from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from sturdis.access.bullmq import scripts
 from sturdis.access.connect.connected_server import ConnectedServer
+from sturdis.access.local import clock
 from sturdis.data.archive import blocked, restores
-from sturdis.data.archive.interface import BackupStatus
+from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.interface import BackupStatus, StatusPurpose
+from sturdis.data.archive.outdated import checking, reports, summaries
 from sturdis.data.archive.stores.store import Store
 from sturdis.text import units
 
+COMPARISON_WAIT_MS = 20_000
+"""How long after a restart a check waits for the backup process to compare the jobs."""
+
+POLL_SECONDS = 0.5
+
 
 def add_restore_history(
-    status: BackupStatus, store: Store, server: ConnectedServer | None
+    status: BackupStatus, store: Store, server: ConnectedServer | None, use: StatusPurpose = "check"
 ) -> BackupStatus:
     """Add restore records to a status, rechecking stuck jobs if `server` is given."""
     status = replace(status, auto_restores=restores.list_auto_restores(store))
+    outdated = [*summarize_restarts(store, server, status.advice, use)]
+    notes = (note for summary in outdated for note in summary.iter_notes())
+    status = replace(status, outdated=outdated, notes=[*status.notes, *notes])
     if server is not None:
         stuck = blocked.find_still_stuck(store, server)
         problems = [*blocked.describe_problems(stuck, server.commands)]
@@ -25,3 +39,29 @@ def add_restore_history(
         note = f"a restore left {jobs} stuck. To check whether that is fixed, pass the server"
         return replace(status, notes=[*status.notes, note])
     return status
+
+
+def summarize_restarts(
+    store: Store, server: ConnectedServer | None, advice: BackupCommandBuilder, use: StatusPurpose
+) -> Iterator[summaries.RestartSummary]:
+    """Yield what there is to report on each restart, rechecked if `server` is given."""
+    stored = reports.list_reports(store)
+    may_wait = server is not None and use != "routine"
+    while may_wait and any(map(_may_finish_soon, stored)):
+        clock.sleep(POLL_SECONDS)
+        stored = reports.list_reports(store)
+    for report in stored:
+        current = report
+        if server is not None and report.differences:
+            with (
+                server.link() as link,
+                scripts.translate_redis_errors(link, "cannot read the queues"),
+            ):
+                current = checking.recheck(link, report, is_quick=use == "routine")
+        summary = summaries.summarize(current, advice)
+        if summary.is_open or any(summary.iter_notes()):
+            yield summary
+
+
+def _may_finish_soon(report: reports.RestartReport) -> bool:
+    return report.is_pending and abs(clock.now_ms() - report.noticed_ms) < COMPARISON_WAIT_MS

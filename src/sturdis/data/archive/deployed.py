@@ -13,6 +13,7 @@ from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.interface import BackupStatus, OpenLoss
 from sturdis.data.archive.layout import RestoreTestResult, format_time_ms
 from sturdis.data.archive.losses import format_alternatives, restore_command
+from sturdis.data.archive.outdated.summaries import RestartSummary
 from sturdis.data.archive.stream.backup import as_loss
 from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
 from sturdis.model.commands import DEFAULT_COMMANDS
@@ -49,6 +50,7 @@ class _StatusResponse(Struct):
     faults: tuple[BackupFault, ...] | None = None
     losses: tuple[DetectedLoss, ...] = ()
     notes: tuple[str, ...] = ()
+    outdated: tuple[RestartSummary, ...] = ()
 
 
 def fetch_status(cluster: Cluster, archiver: Manifest) -> BackupStatus | Unavailable:
@@ -92,6 +94,7 @@ def parse_status(content: bytes, advice: BackupCommandBuilder) -> BackupStatus |
             for shrinkage in response.losses
         ],
         notes=response.notes,
+        outdated=response.outdated,
         advice=advice,
         values={},
     )

@@ -16,6 +16,7 @@ from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.layout import RestoreTestResult
 from sturdis.data.archive.losses import RestartDataState, short_id
+from sturdis.data.archive.outdated.summaries import RestartSummary
 from sturdis.data.archive.overview import BackupOverview
 from sturdis.data.archive.prune import ExpiredObjects
 from sturdis.data.archive.restores import StuckItem
@@ -122,6 +123,8 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
     """Parents and schedulers left stuck by restores. Empty if no server was checked."""
     stuck_problems: Sequence[tuple[str, str]] = ()
     """(problem, fix) pairs describing the entries in `stuck`."""
+    outdated: Sequence[RestartSummary] = ()
+    """What recent restarts from a snapshot have undone, other than adding jobs."""
     auto_restore: bool | None = None
     """Whether the backup process has `--auto-restore`, or None if unknown."""
     lag_bytes: int | None = None
@@ -141,10 +144,15 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
 
     @property
     def problems(self) -> list[str]:
-        """All reasons for a failed check: faults, confirmed losses and stuck jobs."""
+        """All reasons for a failed check: faults, confirmed losses, stuck and outdated jobs."""
         losses = (f"{loss.description}: {loss.advice}" for loss in self.losses if loss.is_certain)
         stuck = (f"{problem}: {fix}" for problem, fix in self.stuck_problems)
-        return [*map(str, self.faults), *losses, *stuck]
+        outdated = (
+            f"{summary.description}: {summary.command}"
+            for summary in self.outdated
+            if summary.is_certain
+        )
+        return [*map(str, self.faults), *losses, *stuck, *outdated]
 
     def iter_drain_hints(self) -> Iterator[str]:
         """Yield advice for the queues that were emptied repeatedly."""

@@ -87,13 +87,15 @@ def load_timeline(store: Store) -> Timeline | None:
     Raises the same errors as `list_auto_restores`.
     """
     return (
-        _read(store, _TIMELINE_OBJECT, Timeline) if stores.exists(store, _TIMELINE_OBJECT) else None
+        read_record(store, _TIMELINE_OBJECT, Timeline)
+        if stores.exists(store, _TIMELINE_OBJECT)
+        else None
     )
 
 
 def save_timeline(store: Store, timeline: Timeline) -> None:
     """Replace the stored timeline."""
-    store.upload(_TIMELINE_OBJECT, _encode_record(timeline))
+    store.upload(_TIMELINE_OBJECT, encode_record(timeline))
 
 
 def list_auto_restores(store: Store) -> list[AutoRestore]:
@@ -104,7 +106,7 @@ def list_auto_restores(store: Store) -> list[AutoRestore]:
         FormatError: `format.newer`.
     """
     records = (
-        _read(store, name, AutoRestore) for name, _size in store.objects(_AUTO_RESTORE_PREFIX)
+        read_record(store, name, AutoRestore) for name, _size in store.objects(_AUTO_RESTORE_PREFIX)
     )
     by_run: dict[str, AutoRestore] = {}
     # One backup process may have skipped what another one restored.
@@ -116,7 +118,7 @@ def list_auto_restores(store: Store) -> list[AutoRestore]:
 def claim(store: Store, record: AutoRestore) -> bool:
     """Create the record, returning False if another process already created it."""
     try:
-        store.create(_build_object_name(record), b"".join(_encode_record(record)))
+        store.create(_build_object_name(record), b"".join(encode_record(record)))
     except ExistsError:
         return False
     return True
@@ -124,7 +126,7 @@ def claim(store: Store, record: AutoRestore) -> bool:
 
 def update(store: Store, record: AutoRestore) -> None:
     """Overwrite a record, and delete the oldest records if permitted."""
-    store.upload(_build_object_name(record), _encode_record(record))
+    store.upload(_build_object_name(record), encode_record(record))
     with suppress_codes("archive.store"):
         for old in list_auto_restores(store)[:-MAX_AUTO_RESTORE_RECORDS]:
             store.remove(_build_object_name(old))
@@ -133,7 +135,7 @@ def update(store: Store, record: AutoRestore) -> None:
 def load_stuck(store: Store) -> Sequence[StuckItem]:
     """Return the items left stuck by restores. Some may have been fixed since."""
     record = (
-        _read(store, _STUCK_JOBS_OBJECT, _StuckItemsRecord)
+        read_record(store, _STUCK_JOBS_OBJECT, _StuckItemsRecord)
         if stores.exists(store, _STUCK_JOBS_OBJECT)
         else None
     )
@@ -142,7 +144,7 @@ def load_stuck(store: Store) -> Sequence[StuckItem]:
 
 def record_stuck(store: Store, found: Sequence[StuckItem]) -> None:
     """Replace the stored list of stuck parent jobs and schedulers."""
-    store.upload(_STUCK_JOBS_OBJECT, _encode_record(_StuckItemsRecord(stuck=tuple(found))))
+    store.upload(_STUCK_JOBS_OBJECT, encode_record(_StuckItemsRecord(stuck=tuple(found))))
 
 
 def _build_object_name(record: AutoRestore) -> str:
@@ -152,11 +154,13 @@ def _build_object_name(record: AutoRestore) -> str:
     return f"{_AUTO_RESTORE_PREFIX}{digest(record.run_id)}{suffix}{layout.RECORD_SUFFIX}"
 
 
-def _encode_record(record: Struct) -> segments.SnapshotUpload:
+def encode_record(record: Struct) -> segments.SnapshotUpload:
+    """Encode a record for an upload."""
     return segments.SnapshotUpload((formats.encode(record),))
 
 
-def _read(store: Store, name: str, kind: type[_R]) -> _R | None:
+def read_record(store: Store, name: str, kind: type[_R]) -> _R | None:
+    """Return a record, or None if it is missing or unreadable."""
     with suppress(ValueError), suppress_codes("archive.damaged", "archive.key"):
         content = b"".join(segments.decompress(name, store.read(name)))
         formats.require_readable(name, content)

@@ -16,6 +16,7 @@ from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.interface import BackupStatus, OpenLoss
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.layout import format_time_ms
+from sturdis.data.archive.outdated.summaries import RestartSummary
 from sturdis.data.archive.stores.opening import is_bucket
 from sturdis.data.archive.stream.primary import diagnose_master_link
 from sturdis.errors import ArchiveError, SturdisError
@@ -169,6 +170,8 @@ def add_status_findings(found: Diagnoses, result: BackupStatus) -> Diagnoses:
         found = replace(found, found=others).with_findings(
             diagnose_losses(confirmed_losses, result.advice, others)
         )
+    if outdated := [summary for summary in result.outdated if summary.is_certain]:
+        found = found.with_findings(_diagnose_outdated_jobs(outdated[-1], result.advice))
     if result.faults:
         found = found.with_findings(_diagnose_backup_faults(result.faults, result.advice))
     possible_losses = [loss for loss in result.losses if not loss.is_certain]
@@ -188,6 +191,7 @@ def add_status_findings(found: Diagnoses, result: BackupStatus) -> Diagnoses:
     )
     notes = (
         *result.notes,
+        *(item.description for item in result.outdated if item.is_open and not item.is_certain),
         *result.iter_drain_hints(),
         *(f"{record.summary} ({format_time_ms(record.time_ms)})" for record in recent_restores),
     )
@@ -197,6 +201,23 @@ def add_status_findings(found: Diagnoses, result: BackupStatus) -> Diagnoses:
         backup=result.build_overview(clock.now_ms()),
     )
     return found.with_findings(notes=[f"backup: {note}" for note in notes])
+
+
+def _diagnose_outdated_jobs(summary: RestartSummary, advice: BackupCommandBuilder) -> Diagnosis:
+    return Diagnosis.create(
+        id="archive",
+        severity=Severity.SERIOUS,
+        title="a restart has undone changes to the queues",
+        summary=summary.description,
+        impact="Cancelled or finished jobs can run, and retried jobs or resumed queues may not.",
+        steps=(
+            make_step("list the differences", advice.build_archive_command("status")),
+            make_step("correct them. This command shows a plan, and asks first", summary.command),
+            make_step("or keep what the server has", summary.accept_command),
+        ),
+        now=True,
+        subjects=(summary.id,),
+    )
 
 
 def _exclude_settled_restores(result: BackupStatus) -> list[AutoRestore]:

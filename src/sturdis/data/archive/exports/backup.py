@@ -93,7 +93,7 @@ class ExportsBackup:
             advice=advice,
             values=msgspec.to_builtins(values | {"chain": None, "behind": None}),
         )
-        return add_restore_history(result, self.store, server)
+        return add_restore_history(result, self.store, server, use)
 
     def _convert_loss(self, loss: records.RecordedLoss, advice: BackupCommandBuilder) -> OpenLoss:
         return OpenLoss(

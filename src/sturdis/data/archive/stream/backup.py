@@ -119,7 +119,7 @@ class StreamBackup:
             quiet=[_convert_quiet_loss(loss) for loss in deleted],
             stored_until_ms=compared_ms if status.behind == 0 else None,
         )
-        return add_restore_history(result, self.store, server)
+        return add_restore_history(result, self.store, server, use)
 
     def _compare_jobs(
         self, chain: ArchivedChain, conn: RedisConnection, advice: BackupCommandBuilder

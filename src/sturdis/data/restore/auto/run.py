@@ -16,12 +16,17 @@ from sturdis.data.archive.exports.run import ExportStoredNotice, JobsLostNotice
 from sturdis.data.archive.interface import Backup, OpenLoss
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.losses import build_target_address, loss_command
+from sturdis.data.archive.outdated.differences import Difference, QueueItem
+from sturdis.data.archive.outdated.reports import RestartReport
 from sturdis.data.archive.restores import Outage
 from sturdis.data.restore.auto import decision, restoring, timeline
+from sturdis.data.restore.auto import jobs as lost_jobs
 from sturdis.data.restore.auto import server as live
 from sturdis.data.restore.auto.decision import ServerProcessInfo
 from sturdis.data.restore.auto.observer import POLL_SECONDS, RestartObserver
 from sturdis.data.restore.auto.restoring import AutoRestoreProgress
+from sturdis.data.restore.outdated import verdicts
+from sturdis.data.restore.outdated.monitor import RestartMonitor, StoppedError
 from sturdis.errors import SturdisError
 from sturdis.model.auto_restore import AutoRestore, ServerChecked
 from sturdis.text import units
@@ -51,10 +56,6 @@ class AutoRestoreWarning(Struct, frozen=True):
 
 
 AutoRestoreNotice = AutoRestore | AutoRestoreProgress | AutoRestoreWarning
-
-
-class _StoppedError(Exception):
-    """Raised to cancel a restore. The next backup process resumes it."""
 
 
 class AutoRestorer:
@@ -101,6 +102,8 @@ class AutoRestorer:
         self.is_restoring = False
         self.doubtful_run_ids: tuple[str, ...] = ()
         """Server processes that may belong to a copy of the deployment."""
+        self.monitor: RestartMonitor | None = None
+        """If set, outdated jobs are corrected too."""
         self.on_checked: Callable[[ServerChecked], None] = lambda _notice: None
 
     def on_notice(self, notice: object) -> None:
@@ -151,7 +154,7 @@ class AutoRestorer:
             try:
                 self._checkpoint()
                 self._handle_process(facts.run_id)
-            except _StoppedError:
+            except StoppedError:
                 return
             except SturdisError as error:
                 logger.debug("retrying the automatic restore after %s", error)
@@ -160,7 +163,7 @@ class AutoRestorer:
 
     def _checkpoint(self) -> None:
         if self._stop.is_set():
-            raise _StoppedError
+            raise StoppedError
 
     def _handle_process(self, run_id: str) -> None:
         """Evaluate the current server process's losses, and restore them if it is safe."""
@@ -215,6 +218,8 @@ class AutoRestorer:
         return losses
 
     def _decide(self, backup: Backup, outage: Outage, records: Sequence[AutoRestore]) -> None:
+        outdated = self.monitor.compare() if self.monitor else None
+        is_outdated = outdated is not None and outdated.is_failing
         with self._observer.server.link() as conn:
             server = live.read_process_info(conn, with_flushes=True)
             if server is None or server.run_id != outage.run_id:
@@ -222,7 +227,7 @@ class AutoRestorer:
             losses = self._find_losses(backup, server, records)
             since_ms = outage.last_contact.current_ms
             points = backup.find_restart_points(since_ms) if server.started_empty else []
-            if not (losses or points):
+            if not (losses or points or is_outdated):
                 self._handled_run_id = server.run_id
                 return
             server = replace(server, contents=live.sample_contents(conn, outage))
@@ -237,8 +242,10 @@ class AutoRestorer:
         )
         if situation.outages[-1] != outage:
             return
+        if outdated and is_outdated:
+            self._correct(outdated, replace(situation, is_rolled_back=True))
         record = decision.decide(situation, self._max_unobserved_ms)
-        if record.state == "skipped":
+        if record.state == "skipped" or not (losses or points):
             self._handled_run_id = server.run_id
             if losses:
                 self._finish(backup, record)
@@ -247,6 +254,23 @@ class AutoRestorer:
             self._failures = 0
             self._report(record)
             self._restore(backup, [*losses], record, outage)
+
+    def _correct(self, outdated: RestartReport, situation: decision.DecisionContext) -> None:
+        """Correct outdated jobs, under the same conditions as lost jobs are restored."""
+        record = decision.decide(situation, self._max_unobserved_ms)
+        if self.monitor is None or record.state == "skipped":
+            return
+        risk = lost_jobs.RerunRisk(record.doubtful_until_ms)
+
+        def is_safe(difference: Difference, wanted: QueueItem) -> bool:
+            may_have_run = wanted.job and lost_jobs.may_have_run(wanted.job, risk, is_paused=False)
+            return verdicts.may_correct_automatically(difference) and not may_have_run
+
+        try:
+            self.monitor.correct(outdated, is_safe)
+        except SturdisError as error:  # the lost jobs must still be restored
+            cause = f"{error.what}: {error.why}"
+            self._report(AutoRestoreWarning(f"could not correct the outdated jobs: {cause}"))
 
     def _resume(self, backup: Backup, record: AutoRestore, outage: Outage) -> None:
         """Resume a restore after an error or crash."""

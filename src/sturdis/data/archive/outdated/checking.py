@@ -1,0 +1,106 @@
+"""Checks which differences a server still has, with read commands only."""
+
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import reader, schedulers
+from sturdis.access.bullmq.export_format import JobLine, SchedulerLine
+from sturdis.access.bullmq.history import HISTORY_KEY
+from sturdis.access.bullmq.next_jobs import NextJobFinder
+from sturdis.access.local import clock
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import RedisConnection, execute_pipeline
+from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.outdated import differences
+from sturdis.data.archive.outdated.differences import Difference, QueueItem
+from sturdis.data.archive.outdated.reports import RestartReport
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.text import to_bytes, to_text
+
+PAGE_SIZE = 200
+
+
+def recheck(link: RedisConnection, report: RestartReport, *, is_quick: bool) -> RestartReport:
+    """Drop the closed differences. A quick check stops once the report is known to stay open."""
+    remaining: list[Difference] = []
+    for start in range(0, len(report.differences), PAGE_SIZE):
+        page = report.differences[start : start + PAGE_SIZE]
+        is_settled = is_quick and any(not difference.is_harmless for difference in remaining)
+        remaining += page if is_settled else read_open_items(link, page)
+    return replace(report, differences=tuple(remaining))
+
+
+def read_open_items(
+    link: RedisConnection, candidates: Sequence[Difference]
+) -> dict[Difference, QueueItem]:
+    """Return the open differences, each with what the server has now."""
+    items: dict[Difference, QueueItem] = {}
+    with Masters(link) as masters:
+        for queue, group in groupby(candidates, attrgetter("queue")):
+            with keyspace.using_database(master := masters.get_connection(queue), queue.db or 0):
+                items.update(_iter_open_items(master, queue, [*group]))
+    return items
+
+
+def _iter_open_items(
+    link: RedisConnection, queue: Queue, candidates: Sequence[Difference]
+) -> Iterator[tuple[Difference, QueueItem]]:
+    ids = {to_bytes(item.id) for item in candidates if item.id and item.kind != "scheduler"}
+    jobs = _read_jobs(link, queue, sorted(ids))
+    mark_reads = [("HEXISTS", queue.key(HISTORY_KEY), to_bytes(item.mark)) for item in candidates]
+    for difference, has_mark in zip(candidates, execute_pipeline(link, mark_reads), strict=True):
+        if difference.kind == "scheduler":
+            current = _read_scheduler(link, queue, to_bytes(difference.id))
+        elif difference.kind in ("pause", "settings"):
+            current = _read_settings(link, difference)
+        else:
+            current = QueueItem(job=jobs.get(difference.id))
+        if differences.is_open(difference, current, clock.now_ms(), is_marked=has_mark == 1):
+            yield difference, current
+
+
+def _read_jobs(link: RedisConnection, queue: Queue, ids: Sequence[bytes]) -> dict[str, JobLine]:
+    return {
+        to_text(job.id): JobLine(
+            prefix=queue.prefix,
+            queue=queue.name,
+            id=to_text(job.id),
+            state=job.state or "waiting",
+            place=job.score,
+            fields=job.fields,
+            **job.parts,
+        )
+        for batch in reader.read_jobs(link, queue, ids)
+        for job in batch
+    }
+
+
+def _read_scheduler(link: RedisConnection, queue: Queue, name: bytes) -> QueueItem:
+    if not (due_times := schedulers.read_due_times(link, queue, [name])):
+        return QueueItem()
+    jobs = _read_jobs(link, queue, NextJobFinder(link, queue).find_ids(due_times)[name])
+    (fields,) = execute_pipeline(link, [("HGETALL", queue.key(layout.SCHEDULED_JOB_PREFIX + name))])
+    scheduler = SchedulerLine(
+        prefix=queue.prefix,
+        queue=queue.name,
+        id=to_text(name),
+        next=str(due_times[name]),
+        fields=reader.to_fields(fields),
+    )
+    return QueueItem(scheduler=scheduler, job=next(iter(jobs.values()), None))
+
+
+def _read_settings(link: RedisConnection, difference: Difference) -> QueueItem:
+    key = difference.queue.key
+    reply, bull_pauses = execute_pipeline(
+        link, [("HGETALL", key("meta")), ("EXISTS", key("meta-paused"))]
+    )
+    meta = reader.to_fields(reply)
+    is_paused = bull_pauses == 1 or "paused" in meta
+    return QueueItem(
+        settings=differences.select_settings(difference.kind, meta, is_paused=is_paused)
+    )

@@ -1,0 +1,155 @@
+"""Defines the differences between a restarted server and its state before the restart.
+
+The invariant: a difference is only open while the server still has what was compared. So whatever
+the application changes after the restart wins.
+"""
+
+from collections.abc import Mapping
+from typing import Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.bullmq.export_format import JobLine, SchedulerLine, get_priority
+from sturdis.data.archive.losses import digest
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES, Queue
+
+DifferenceKind = Literal[
+    "replaced",  # a newer job had taken its custom ID or deduplication ID
+    "missing",  # the same, but the older job has run since
+    "changed",
+    "finished",
+    "removed",  # or had finished, and was not kept
+    "held",  # `keepLastIfActive` held another job behind it
+    "scheduler",
+    "pause",
+    "settings",
+]
+
+LIMIT_FIELDS = ("concurrency", "duration", "max")
+"""The settings in a queue's `meta` hash that an application changes at run time."""
+
+_SCHEDULER_PROGRESS_FIELDS = ("ic", "offset")
+
+
+class JobVersion(Struct, frozen=True, omit_defaults=True):
+    """The properties of a job that decide whether, when and with which data it runs."""
+
+    timestamp: str
+    state: str
+    """`waiting` also stands for paused, prioritized and active."""
+    data: str
+    due_ms: int = 0
+    priority: int = 0
+    processed_on: str = ""
+
+    @classmethod
+    def from_job(cls, job: JobLine) -> "JobVersion":
+        """Return a job's current version."""
+        has_own_state = job.state in (*FINISHED_STATES, "delayed", "waiting-children")
+        score = layout.parse_due_time(job.place) if job.state == "delayed" else 0
+        return cls(
+            timestamp=job.fields["timestamp"],
+            state=job.state if has_own_state else "waiting",
+            data=digest(job.fields.get("data")),
+            due_ms=score // DELAY_SCORE_MULTIPLIER,
+            priority=get_priority(job),
+            processed_on=job.fields.get("processedOn", ""),
+        )
+
+    def advance_to(self, time_ms: int) -> "JobVersion":
+        """Return this version as waiting if it is due, since a worker may have promoted it."""
+        is_due = self.state == "delayed" and self.due_ms <= time_ms
+        return replace(self, state="waiting", due_ms=0) if is_due else self
+
+
+class Difference(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A job, scheduler or setting that is not as it was before a restart."""
+
+    kind: DifferenceKind
+    queue: Queue
+    id: str = ""
+    is_certain: bool = False
+    """False if the application may have made this change after the backup's last write."""
+    version: JobVersion | None = None
+    """The job on the server."""
+    fingerprint: str = ""
+    """A digest of the scheduler, held job or settings on the server."""
+    state_before: str = ""
+    """The state in the backup, or empty if it has no such job or scheduler."""
+    new_id: str = ""
+    mark: str = ""
+    """The ID and restore marker of the job that the server lacks."""
+    is_in_flow: bool = False
+
+    @property
+    def key(self) -> str:
+        """Identifies the difference within a report."""
+        return digest(self.kind, self.queue.base, self.queue.db, self.id)
+
+    @property
+    def is_harmless(self) -> bool:
+        """Whether the job would not run in either version."""
+        has_ended = self.version is not None and self.version.state in FINISHED_STATES
+        return has_ended and self.kind in ("finished", "removed")
+
+
+class QueueItem(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One side of a difference. The `job` of a scheduler is its next job."""
+
+    job: JobLine | None = None
+    scheduler: SchedulerLine | None = None
+    settings: Mapping[str, str] = {}
+    major: int = 0
+
+    def compute_fingerprint(self, kind: DifferenceKind) -> str:
+        """Return the `Difference.fingerprint` of this side."""
+        fields = self.settings
+        if kind == "held":
+            fields = get_held_fields(self.job)
+        elif kind == "scheduler":
+            if self.scheduler is None:
+                return ""
+            fields = self.scheduler.fields
+        return digest(*sorted(i for i in fields.items() if i[0] not in _SCHEDULER_PROGRESS_FIELDS))
+
+
+def get_held_fields(job: JobLine | None) -> dict[str, str]:
+    """Return the job that `keepLastIfActive` holds behind this one, as BullMQ stores it."""
+    values = job.deduplication[2:] if job else ()
+    return dict(zip(values[::2], values[1::2], strict=True))
+
+
+def select_settings(
+    kind: DifferenceKind, meta: Mapping[str, str], *, is_paused: bool
+) -> dict[str, str]:
+    """Return the `QueueItem.settings` for a difference of this kind."""
+    if kind == "pause":
+        return {"paused": "1"} if is_paused else {}
+    return {name: meta[name] for name in LIMIT_FIELDS if name in meta}
+
+
+def is_compared_job(difference: Difference, job: JobLine | None) -> bool:
+    """Return whether a job is the one that was compared, in any state."""
+    version = difference.version
+    return bool(job and version and job.fields["timestamp"] == version.timestamp)
+
+
+def is_open(difference: Difference, current: QueueItem, now_ms: int, *, is_marked: bool) -> bool:
+    """Return whether the server still has a difference. `is_marked` refers to its `mark`."""
+    job = current.job
+    has_fingerprint = current.compute_fingerprint(difference.kind) == difference.fingerprint
+    if difference.kind in ("scheduler", "pause", "settings"):
+        return has_fingerprint
+    if difference.version is None:
+        return job is None and not is_marked
+    compared = difference.version.advance_to(now_ms)
+    is_unchanged = job is not None and JobVersion.from_job(job).advance_to(now_ms) == compared
+    if difference.kind == "held":
+        return not is_marked and (has_fingerprint or not get_held_fields(job))
+    if difference.kind != "replaced" or difference.new_id != difference.id:
+        return is_unchanged
+    # Running the older job does not do the newer one's work. One that was not due was cancelled.
+    may_have_run = compared.state == "waiting" and (job is None or is_compared_job(difference, job))
+    return not is_marked and (is_unchanged or may_have_run)

@@ -1,0 +1,162 @@
+"""Describes a restart's differences, with the commands that correct them."""
+
+import dataclasses
+from collections.abc import Iterator, Sequence
+
+from msgspec import Struct
+
+from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.layout import format_time_ms
+from sturdis.data.archive.losses import build_target_address
+from sturdis.data.archive.outdated.differences import Difference
+from sturdis.data.archive.outdated.reports import RestartReport
+from sturdis.model import address
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.text import units
+
+MAX_QUEUES_SHOWN = 5
+
+_FIXED_DESCRIPTIONS = {
+    "replaced": "had been replaced by a newer job",
+    "missing": "is missing, and an older job ran in its place",
+    "removed": "had been removed, or had finished",
+    "held": "lacks the job that keepLastIfActive held behind it",
+    "settings": "had another global concurrency or rate limit",
+}
+
+
+class DifferenceSummary(Struct, frozen=True, kw_only=True):
+    """A difference, as `archive status --json` shows it."""
+
+    prefix: str
+    queue: str
+    db: int
+    kind: str
+    id: str
+    new_id: str | None
+    is_certain: bool
+    is_in_flow: bool
+    description: str
+    command: str | None
+
+    @property
+    def queue_name(self) -> str:
+        """The queue's name for a listing."""
+        return Queue(self.prefix, self.queue, self.db or None).short_name
+
+
+class RestartSummary(Struct, frozen=True, kw_only=True):
+    """A report, as `archive status --json` shows it."""
+
+    id: str
+    time_ms: int
+    is_certain: bool
+    """Whether the differences fail the status."""
+    description: str
+    command: str
+    accept_command: str
+    undo_command: str | None
+    differences: Sequence[DifferenceSummary]
+    omitted: int
+    repeated: int
+    corrected: int
+    unknown: str
+
+    @property
+    def is_open(self) -> bool:
+        """Whether there is anything to correct or acknowledge."""
+        return bool(self.differences or self.omitted)
+
+    def iter_notes(self) -> Iterator[str]:
+        """Yield the facts that need no action."""
+        restart = f"the restart at {format_time_ms(self.time_ms)}" if self.time_ms else "a restart"
+        if self.corrected:
+            count = units.pluralize(self.corrected, "difference")
+            yield f"corrected {count} after {restart}. To undo that, run:\n  {self.undo_command}"
+        if self.repeated:
+            yield f"{restart} repeats at least {units.pluralize(self.repeated, 'finished job')}"
+        if self.unknown:
+            yield f"it is unknown whether {restart} undid other changes: {self.unknown}"
+
+
+def summarize(report: RestartReport, advice: BackupCommandBuilder) -> RestartSummary:
+    """Describe a report."""
+    queues = dict.fromkeys(difference.queue for difference in report.differences)
+    into = (build_target_address(advice.target, queues), *advice.options)
+
+    def build_restore_command(report_id: str) -> str:
+        return DEFAULT_COMMANDS.sturdis(
+            "restore", advice.store, "--into", *into, "--loss", report_id
+        )
+
+    command = build_restore_command(report.id)
+    count = units.pluralize(len(report.differences) + report.omitted, "difference")
+    if queues:
+        count += f" in {units.format_list([q.short_name for q in queues], MAX_QUEUES_SHOWN)}"
+    restart = "came back with older data" if report.is_rollback else "restarted"
+    unknown = "the comparison has not finished" if report.is_pending else report.unknown
+    if report.has_failed:
+        unknown += f". To compare again, run:\n  {command}"
+    return RestartSummary(
+        id=report.id,
+        time_ms=report.noticed_ms,
+        is_certain=report.is_failing,
+        description=f"the server {restart} at {format_time_ms(report.noticed_ms)}, and has {count}",
+        command=command,
+        accept_command=DEFAULT_COMMANDS.sturdis(
+            "archive", "accept", advice.store, "--loss", report.id
+        ),
+        undo_command=build_restore_command(report.create_undo().id) if report.corrected else None,
+        differences=[
+            DifferenceSummary(
+                prefix=item.queue.prefix,
+                queue=item.queue.name,
+                db=item.queue.db or 0,
+                kind=item.kind,
+                id=item.id,
+                new_id=item.new_id or None,
+                is_certain=item.is_certain,
+                is_in_flow=item.is_in_flow,
+                description="was corrected" if report.kind == "undo" else _describe(item),
+                command=_build_flow_command(item, advice) if item.is_in_flow else command,
+            )
+            for item in sorted(report.differences, key=lambda item: item.is_harmless)
+        ],
+        omitted=report.omitted,
+        repeated=report.repeated,
+        corrected=report.corrected,
+        unknown=unknown,
+    )
+
+
+def _describe(difference: Difference) -> str:
+    before = difference.state_before
+    if difference.kind == "pause":
+        return "is running, but was paused" if before else "is paused, but had been resumed"
+    if difference.kind == "scheduler":
+        return "had another schedule or job template" if before else "had been removed"
+    if difference.kind in _FIXED_DESCRIPTIONS or difference.version is None:
+        return _FIXED_DESCRIPTIONS[difference.kind]
+    if before == difference.version.state:
+        return "had another due time, priority or data"
+    return f"is {difference.version.state}, but was {before}"
+
+
+def _build_flow_command(difference: Difference, advice: BackupCommandBuilder) -> str | None:
+    """Return the `queues` command for a job in a flow, since it also updates the job's parent."""
+    state = difference.version.state if difference.version else ""
+    if difference.kind != "changed" or difference.state_before != "waiting":
+        return None
+    if state not in (*FINISHED_STATES, "delayed"):
+        return None
+    queue = difference.queue
+    target = build_target_address(advice.target, [queue])
+    if queue.db and address.has_scheme(target):
+        target = str(
+            dataclasses.replace(address.parse(target).with_userinfo_as_username(), db=queue.db)
+        )
+    verb = "promote" if state == "delayed" else "retry"
+    return DEFAULT_COMMANDS.sturdis(
+        f"queues {verb}", *advice.options, target, queue.base, difference.id
+    )

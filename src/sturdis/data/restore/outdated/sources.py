@@ -1,0 +1,193 @@
+"""Reads the queues from a backup as they were just before a restart."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import pairwise
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import restore_file
+from sturdis.access.bullmq.export_format import JobLine, QueueRecord
+from sturdis.access.bullmq.spill import temporary_database
+from sturdis.access.local.memory_guard import MemoryGuard
+from sturdis.access.redis import keyspace
+from sturdis.data.archive import losses, segments
+from sturdis.data.archive.exports import live, storage
+from sturdis.data.archive.exports.journal import segments as journal
+from sturdis.data.archive.exports.ledger import job_table
+from sturdis.data.archive.exports.ledger.job_table import JobTable
+from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
+from sturdis.data.archive.interface import Backup
+from sturdis.data.archive.layout import Chain
+from sturdis.data.archive.outdated.reports import RestartReport
+from sturdis.data.archive.stores.store import Store
+from sturdis.data.restore import plan
+from sturdis.data.restore.queues.bulk_deletions import RestartEvent
+from sturdis.data.restore.queues.stream import make_temp_server_factory
+from sturdis.errors import ServerError
+from sturdis.model.bullmq import identity
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.bullmq.text import to_text
+from sturdis.queues import export_run
+
+EXPORT_MODE_LIMIT = (
+    "export mode does not see recent changes without a job event, such as updateData, "
+    "changePriority, clean, or a removal in Bull"
+)
+
+LineSink = Callable[[Iterable[QueueRecord]], None]
+
+
+class ComparisonRequest(Struct, frozen=True):
+    """How to read the backup."""
+
+    address: str
+    program: str | None
+    """The temporary server's binary, or None to use an installed one."""
+    checkpoint: Callable[[], None] = lambda: None
+    """Called between steps. It raises to cancel."""
+
+
+class BackupEnd(Struct, frozen=True, kw_only=True):
+    """How far the backup had followed the server before it restarted."""
+
+    time_ms: int
+    file: str
+    last_events: Mapping[Queue, str]
+    replication_id: str = ""
+    offset: int = 0
+    unread_jobs: frozenset[tuple[Queue, str]] = frozenset()
+    followed_queues: frozenset[Queue] | None = None
+    """In export mode, the queues without a gap in their change log."""
+
+
+def find_last_restart(backup: Backup, since_ms: int, started_ms: int) -> RestartReport | None:
+    """Return a pending report for the backup's last restart, if it is recent enough."""
+    store = backup.store
+    if backup.kind == "stream":
+        chains = [chain for chain in segments.load_chains(store) if chain.snapshots]
+        steps: Iterable[tuple[str, int, bool]] = (
+            (before.name, after.started_ms, _is_new_history(store, before, after))
+            for after, before in pairwise(reversed(chains))
+        )
+    else:
+        records = storage.iter_newest_records(store, storage.list_objects(store).times)
+        steps = (
+            (str(before.time_ms), after.time_ms, before.run_ids != after.run_ids)
+            for after, before in pairwise(records)
+        )
+    for point, noticed_ms, is_restart in steps:
+        if noticed_ms < since_ms:
+            break
+        if is_restart:
+            return RestartReport(
+                point=point, restart_ms=started_ms, noticed_ms=noticed_ms, is_pending=True
+            )
+    return None
+
+
+def _is_new_history(store: Store, before: Chain, after: Chain) -> bool:
+    return RestartEvent.from_chain_end(store, before).history[: len(after.history)] != after.history
+
+
+def read_from_stream(
+    store: Store, report: RestartReport, request: ComparisonRequest, folder: Path, add: LineSink
+) -> BackupEnd:
+    """Load the end of the chain before the restart into a temporary server, and export it."""
+    chain = next((c for c in segments.load_chains(store) if c.name == report.point), None)
+    if chain is None or not chain.snapshots:
+        raise plan.no_snapshot_error()
+    end = RestartEvent.from_chain_end(store, chain)
+    guard = MemoryGuard(_build_memory_error)
+
+    def check_step(_step: object) -> None:
+        guard.raise_if_exhausted()
+        request.checkpoint()
+
+    start_server = make_temp_server_factory(request.address, request.program, check_step)
+    path = folder / "before.jsonl"
+    last_events = {}
+    with guard.running(), start_server(plan.AtOffset(end.offset, end.history)) as link:
+        for queue in export_run.export(link, path, progress=check_step).queues:
+            with keyspace.using_database(link, queue.db):
+                progress = live.read_progress(link, queue)
+            last_events[replace(queue, db=queue.db or None)] = progress.last_event
+    add(line for _offset, line in restore_file.iter_queue_lines(path))
+    return BackupEnd(
+        time_ms=end.time_ms,
+        file=losses.compute_file_id(end.history, end.end),
+        last_events=last_events,
+        replication_id=end.history,
+        offset=end.offset,
+    )
+
+
+def _build_memory_error(why: str) -> ServerError:
+    what = "there is too little memory to load the backup"
+    return ServerError("server.no_memory", what, why=why, do="add memory")
+
+
+def read_from_exports(
+    store: Store, report: RestartReport, request: ComparisonRequest, add: LineSink
+) -> BackupEnd:
+    """Apply the change log to the last export, up to the restart."""
+    base = storage.read_record(store, int(report.point))
+    with temporary_database(job_table.SCHEMA) as database:
+        table = JobTable(database, base)
+        table.load(storage.read_lines(store, base, request.checkpoint))
+        end_ms = _replay_until_restart(store, table, report, request.checkpoint)
+        unread_jobs = set()
+        for name, entry in table.entries.items():
+            add(_iter_jobs(table, entry))
+            add(table.iter_metadata_lines(entry, is_removal=False))
+            is_unread = f"line IS NULL AND NOT is_removed AND state NOT IN {FINISHED_STATES}"
+            unread_jobs |= {(name, to_text(job)) for (job,) in table.select(entry, "id", is_unread)}
+    followed_queues = (
+        name
+        for name, entry in table.entries.items()
+        if base.is_journaled and not any(gap.is_blind or gap.is_data_loss for gap in entry.gaps)
+    )
+    return BackupEnd(
+        time_ms=end_ms,
+        file=table.file,
+        last_events={name: entry.cursor for name, entry in table.entries.items()},
+        unread_jobs=frozenset(unread_jobs),
+        followed_queues=frozenset(followed_queues),
+    )
+
+
+def _replay_until_restart(
+    store: Store, table: JobTable, report: RestartReport, checkpoint: Callable[[], None]
+) -> int:
+    """Return the time of the last change. A queue's log ends at its first gap after the restart."""
+    end_ms = table.base.time_ms
+    interrupted: set[Queue] = set()
+    for segment in journal.read(store, journal.list_since(store, table.base.time_ms)):
+        checkpoint()
+        blocks = []
+        for block in segment.blocks:
+            if block.gap and block.time_ms >= report.restart_ms:
+                interrupted.add(block.name)
+            if block.name not in interrupted and block.time_ms < report.noticed_ms:
+                blocks.append(block)
+                end_ms = end_ms if interrupted else max(end_ms, block.time_ms)
+        if segment.time_ms < report.restart_ms:
+            end_ms = max(end_ms, segment.time_ms)
+        if blocks or segment.time_ms < report.restart_ms:
+            table.replay(replace(segment, blocks=blocks))
+        else:
+            table.segments.add(segment.name)
+    return end_ms
+
+
+def _iter_jobs(table: JobTable, entry: QueueEntry) -> Iterator[JobLine]:
+    condition = "NOT is_removed AND NOT is_displaced AND state != ? ORDER BY step, serial"
+    for (serial,) in table.select(entry, "serial", condition, job_table.SUPERSEDED):
+        if (job := table.get_job(entry, serial)) and not _is_deleted_on_finish(job):
+            yield job
+
+
+def _is_deleted_on_finish(job: JobLine) -> bool:
+    option = {"completed": "removeOnComplete", "failed": "removeOnFail"}.get(job.state)
+    return option is not None and identity.parse_options(job.fields.get("opts")).get(option) is True

@@ -1,0 +1,244 @@
+"""Decides whether a restarted server's job, scheduler or setting is out of date."""
+
+from collections.abc import Iterable
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import rules
+from sturdis.access.bullmq.export_format import JobLine
+from sturdis.access.bullmq.rules import VersionFacts, VersionOrder
+from sturdis.data.archive.outdated.differences import (
+    Difference,
+    DifferenceKind,
+    JobVersion,
+    QueueItem,
+    get_held_fields,
+)
+from sturdis.model.bullmq import identity
+from sturdis.model.bullmq.events import STATE_CHANGE_EVENTS, Event, event_sort_key
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
+from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.replies import as_int
+
+_TIME_FIELDS = ("timestamp", "processedOn", "finishedOn")
+
+
+class LaterEvents(Struct):
+    """What a queue's events show about the time after the backup's last event."""
+
+    snapshot_ms: int = 0
+    """The time of the last earlier event, or 0 if there is none, so later ones may be trimmed."""
+    is_rollback: bool = False
+    kinds: dict[str, set[str]] = {}
+    """The later events of each job. The queue's own events have an empty ID."""
+    held_ids: set[str] = set()
+    """The jobs that were deduplicated in the earlier events."""
+
+    @classmethod
+    def from_events(cls, events: Iterable[Event], last_backed_up: str) -> "LaterEvents":
+        """Summarize all of a queue's events."""
+        summary = cls()
+        for event in events:
+            if event_sort_key(event.id) > event_sort_key(last_backed_up):
+                summary.kinds.setdefault(to_text(event.job or b""), set()).add(event.kind)
+                continue
+            summary.snapshot_ms = event.time_ms
+            summary.is_rollback = event.id != last_backed_up
+            if held_id := event.fields.get(b"deduplicatedJobId"):
+                summary.held_ids.add(to_text(held_id))
+        return summary
+
+    def has(self, job_id: str, *kinds: str) -> bool | None:
+        """Return whether a job has a later event of these kinds, or None if that is unknown."""
+        return not self.kinds.get(job_id, set()).isdisjoint(kinds) if self.snapshot_ms else None
+
+
+class QueueJudge(Struct, frozen=True, kw_only=True):
+    """Compares one queue's items. Each method returns None if there is nothing to correct."""
+
+    queue: Queue
+    events: LaterEvents
+    backup_end_ms: int
+    restart_ms: int
+    now_ms: int
+    file: str
+    """The file ID with which a restore of the lost jobs marks them."""
+
+    def compare_same_job(self, current: JobLine, before: JobLine) -> Difference | None:
+        """Compare two versions of one job."""
+        ours, theirs = (JobVersion.from_job(j).advance_to(self.now_ms) for j in (current, before))
+        has_same_state = (ours.state, ours.due_ms) == (theirs.state, theirs.due_ms)
+        has_same_content = (ours.data, ours.priority) == (theirs.data, theirs.priority)
+        if has_same_state and (has_same_content or ours.state in FINISHED_STATES):
+            return None
+        order = self._order_changes(current, before)
+        # Without events, a retry or a promotion leaves no time, but keeps the number of attempts.
+        is_undated = not self.events.snapshot_ms and ours.state == "waiting" and not has_same_state
+        if is_undated and theirs.state != "completed":
+            has_fewer_attempts = _count_attempts(current) < _count_attempts(before)
+            order = order if has_fewer_attempts else "newer"
+        kind: DifferenceKind = "finished" if theirs.state in FINISHED_STATES else "changed"
+        # Nothing records when the data or the priority was changed.
+        is_dated = has_same_content and (self.events.snapshot_ms or ours.state != theirs.state)
+        if order == "older" and kind == "changed" and (not is_dated or before.state == "active"):
+            order = "unknown"
+        return self._build(kind, current, before, order)
+
+    def compare_with_successor(self, current: JobLine, before: JobLine) -> Difference | None:
+        """Compare a job with another one that had its custom ID or deduplication ID."""
+        order = self._order_additions(current, before)
+        if before.state in FINISHED_STATES:
+            order = self._order_changes(current, before)
+            return self._build("finished", current, before, order)
+        has_started = self.events.has(current.id, "active")
+        is_edited = self.events.has(current.id, *STATE_CHANGE_EVENTS) and not has_started
+        if order == "older" and (is_edited or before.state == "active"):
+            order = "unknown"
+        difference = self._build("replaced", current, before, order)
+        return difference and replace(difference, new_id=before.id, mark=self._get_mark(before))
+
+    def check_surplus_job(self, current: JobLine) -> Difference | None:
+        """Check a job that the backup does not have."""
+        return self._build("removed", current, None, self._order_changes(current, None))
+
+    def check_missing_job(self, before: JobLine) -> Difference | None:
+        """Check a job that the loss detectors take for finished, because its ID has run since."""
+        has_run = self.events.has(before.id, *FINISHED_STATES)
+        lead_ms = _get_time(before, "timestamp") - self.events.snapshot_ms
+        if not has_run or self.events.has(before.id, "added", "removed") or lead_ms <= 0:
+            return None
+        return Difference(
+            kind="missing",
+            queue=self.queue,
+            id=before.id,
+            is_certain=lead_ms > rules.MAX_CLOCK_SKEW_MS and before.state != "active",
+            state_before=before.state,
+            new_id=before.id,
+            mark=self._get_mark(before),
+            is_in_flow=is_in_flow(before),
+        )
+
+    def compare_held_job(self, current: JobLine | None, before: JobLine) -> Difference | None:
+        """Compare what `keepLastIfActive` holds behind a job, which may have finished since."""
+        held = get_held_fields(before)
+        if not held or held == get_held_fields(current):
+            return None
+        if self.events.has(before.id, "added", "deduplicated", "removed"):
+            return None
+        has_finished = self.events.has(before.id, *FINISHED_STATES)
+        # A lost job is restored with its held job, and a finished one has released its own.
+        if (current is None and not has_finished) or (
+            has_finished and held.get("jid") in self.events.held_ids
+        ):
+            return None
+        return Difference(
+            kind="held",
+            queue=self.queue,
+            id=before.id,
+            is_certain=self.events.is_rollback and ("jid" in held or not has_finished),
+            version=JobVersion.from_job(before),
+            fingerprint=QueueItem(job=current).compute_fingerprint("held"),
+            mark=f"held {self._get_mark(before)}",
+        )
+
+    def compare_scheduler(self, current: QueueItem, before: QueueItem) -> Difference | None:
+        """Compare a scheduler that the server has."""
+        fingerprint = current.compute_fingerprint("scheduler")
+        if current.scheduler is None or fingerprint == before.compute_fingerprint("scheduler"):
+            return None
+        order = self._order_additions(current.job, before.job) if current.job else "unknown"
+        # An outdated scheduler adds new jobs too, but only an upsert restarts their count.
+        if current.job and order == "newer" and _is_first_run(current.job):
+            return None
+        return Difference(
+            kind="scheduler",
+            queue=self.queue,
+            id=current.scheduler.id,
+            is_certain=order == "older",
+            fingerprint=fingerprint,
+            state_before="scheduled" if before.scheduler else "",
+        )
+
+    def compare_settings(
+        self, kind: DifferenceKind, current: QueueItem, before: QueueItem
+    ) -> Difference | None:
+        """Compare the pause or the limits. Only the former has events."""
+        is_pause = kind == "pause"
+        if current.settings == before.settings:
+            return None
+        if is_pause and self.events.has("", "paused", "resumed"):
+            return None
+        return Difference(
+            kind=kind,
+            queue=self.queue,
+            is_certain=is_pause and self.events.is_rollback,
+            fingerprint=current.compute_fingerprint(kind),
+            state_before="paused" if "paused" in before.settings else "",
+        )
+
+    def has_run_again(self, current: JobLine | None, before: JobLine) -> bool:
+        """Return whether a job that had completed is known to have been started again."""
+        if before.state != "completed":
+            return False
+        if current is None:
+            has_started = self.events.has(before.id, "active")
+            return bool(has_started) and not self.events.has(before.id, "added")
+        return _get_time(current, "processedOn") > _get_time(before, "finishedOn") > 0
+
+    def _order_additions(self, current: JobLine, before: JobLine | None) -> VersionOrder:
+        times = (_get_time(current, "timestamp"), _get_time(before, "timestamp"))
+        is_added = self.events.has(current.id, "added")
+        return rules.compare_versions(
+            VersionFacts(*times, self.backup_end_ms, self.restart_ms, is_added)
+        )
+
+    def _order_changes(self, current: JobLine, before: JobLine | None) -> VersionOrder:
+        times = (_get_time(current, *_TIME_FIELDS), _get_time(before, *_TIME_FIELDS))
+        is_changed = self.events.has(current.id, "added", *STATE_CHANGE_EVENTS)
+        return rules.compare_versions(
+            VersionFacts(*times, self.backup_end_ms, self.restart_ms, is_changed)
+        )
+
+    def _get_mark(self, job: JobLine) -> str:
+        return f"{job.id}@{job.fields['timestamp']}@{self.file}"
+
+    def _build(
+        self, kind: DifferenceKind, current: JobLine, before: JobLine | None, order: VersionOrder
+    ) -> Difference | None:
+        if order == "newer":
+            return None
+        return Difference(
+            kind=kind,
+            queue=self.queue,
+            id=current.id,
+            is_certain=order == "older",
+            version=JobVersion.from_job(current),
+            state_before=JobVersion.from_job(before).state if before else "",
+            is_in_flow=is_in_flow(current) or (before is not None and is_in_flow(before)),
+        )
+
+
+def is_in_flow(job: JobLine) -> bool:
+    """Return whether a job has a parent or children."""
+    has_children = job.dependencies or job.processed or job.failed or job.unsuccessful
+    return bool(has_children) or "parentKey" in job.fields or job.state == "waiting-children"
+
+
+def may_correct_automatically(difference: Difference) -> bool:
+    """Return whether a correction is certain, and keeps all work that the server would do."""
+    keeps_work = difference.kind not in ("finished", "removed", "scheduler")
+    return difference.is_certain and keeps_work
+
+
+def _get_time(job: JobLine | None, *names: str) -> int:
+    return max(as_int(to_bytes(job.fields.get(name, ""))) for name in names) if job else 0
+
+
+def _count_attempts(job: JobLine) -> int:
+    return as_int(to_bytes(job.fields.get("atm") or job.fields.get("attemptsMade", "")))
+
+
+def _is_first_run(job: JobLine) -> bool:
+    repeat = identity.parse_options(job.fields.get("opts")).get("repeat")
+    return isinstance(repeat, dict) and repeat.get("count") == 1
