@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from sturdis.access.local import clock
+from sturdis.data.archive.outdated import reports
+from sturdis.data.archive.stores.opening import open_store
 from tests import tiers
 from tests.support.protecting import Instance
 from tests.support.rollback.state import State, read_state
@@ -113,6 +115,7 @@ class Trial:
         for seed, calls in zip(self._seeds, self._call("history"), strict=True):
             self.seen.calls[f"{{p{seed}}}"] = calls
         self._await_ready()
+        self._await_comparison()
         self._record("reported")
 
     def correct(self):
@@ -123,7 +126,8 @@ class Trial:
             # One restore can resolve several entries.
             if command not in done and command in _list_restore_commands(status):
                 done.add(command)
-                if "--restored" in self._run_advice(f"{command} --yes"):
+                # By default, a manual restore lets an operator decide on the jobs that were active.
+                if "--restored" in self._run_advice(f"{command} --rerun-active --yes"):
                     self._run_advice(f"sturdis queues resume {self._url} --restored")
                 status = self._await_backup()
         for difference in list_differences(status):
@@ -140,6 +144,8 @@ class Trial:
         self._server.kill()
         self._server = self._start_server("live", port=self._server.port)
         self._await_ready()
+        self._await_backup()
+        self._await_comparison()
         self._record("restarted")
 
     def _start_server(self, name, *settings, port=0):
@@ -194,6 +200,15 @@ class Trial:
 
     def _await_ready(self):
         self._backup.wait_for(lambda: self._backup.get("/readyz")[0] == 200, "/readyz passes")
+
+    def _await_comparison(self):
+        """Wait for the report, which /readyz only does for an automatic restore."""
+
+        def has_compared():
+            stored = reports.list_reports(open_store(str(self._store)))
+            return stored and not any(report.is_pending for report in stored)
+
+        self._backup.wait_for(has_compared, "the server is compared with the backup")
 
     def _await_backup(self, poll_ms=0):
         """Return the status once the backup has every write."""

@@ -217,9 +217,9 @@ class Verdict:
         snapshot_step = trial.choose_snapshot_step(int(item.prefix.strip("{p}")))
         for call in seen.calls[item.prefix]:
             step = call["step"]
-            if {(call["queue"], call["id"]), (call["queue"], str(call.get("result")))} & (
-                ids if item.kind == "job" else ids | {(item.queue, "")}
-            ):
+            is_setting = not call["id"] and call["method"] != "add" and call["queue"] == item.queue
+            has_id = (call["queue"], call["id"] or str(call.get("result"))) in ids
+            if has_id or (is_setting and (item.kind != "job" or item.id.startswith("repeat:"))):
                 phase = "saved" if step < snapshot_step else "lost" if step < trial.STEPS else "new"
                 arguments = json.dumps(call["args"])[1:-1][:160]
                 target = f"{call['queue']}/{call['id']}"
