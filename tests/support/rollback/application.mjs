@@ -88,5 +88,15 @@ await serve({
     };
     await Promise.all(programs.map(play));
   },
+  // The workers of these jobs are gone, so their locks expire, and the library requeues them.
+  async stall(jobs) {
+    for (const [prefix, name, id] of jobs) {
+      const { queues, workers, redis } = programs.find(({ seed }) => prefix === `{p${seed}}`);
+      const queue = queues.find((other) => other.name === name);
+      await redis.del(queue.toKey(`${id}:lock`), queue.toKey('stalled-check'), queue.toKey('stalled'));
+      await redis.sadd(queue.toKey('stalled'), id);
+      await (isBull ? queue.moveUnlockedJobsToWait() : workers.get(queue).moveStalledJobsToWait());
+    }
+  },
   history: () => programs.map((program) => program.history),
 });

@@ -23,6 +23,8 @@ STATES = {
     **{name: name for name in ("active", "delayed", "waiting-children", "failed", "completed")},
 }
 
+CHILD_KEYS = ("dependencies", "processed", "failed", "unsuccessful")
+
 SCORES_PER_MS = 0x1000
 
 
@@ -34,6 +36,10 @@ class Item(NamedTuple):
     kind: str
     id: str = ""
     timestamp: str = ""
+
+    @property
+    def key(self):
+        return f"{self.prefix}:{self.queue}:{self.id}"
 
 
 @dataclass
@@ -95,6 +101,8 @@ def _add_jobs(state, queue, keys):
             "deduplicates": keys.get(f"de:{fields.get('deid')}") == job_id,
         }
         state.groups[item] = {*_iter_groups(item, fields)}
+        if fields["name"] == "flow" or any(f"{job_id}:{part}" in keys for part in CHILD_KEYS):
+            state.groups[item].add(f"flow {item.key}")
     waiting = (job for name in ("wait", "paused", "prioritized") for job in keys.get(name, ()))
     state.orders[queue] = [items[job_id] for job_id in waiting]
 
@@ -107,11 +115,8 @@ def _iter_groups(item, fields):
         yield f"deduplication {base}:{fields['deid']}"
     if scheduler := fields.get("rjk") or json.loads(fields["opts"]).get("repeat", {}).get("key"):
         yield f"scheduler {base}:{scheduler}"
-    data = json.loads(fields["data"])
     if "parentKey" in fields:
         yield f"flow {strip_rename(fields['parentKey'])}"
-    if fields["name"] == "flow" or "saved" in data:
-        yield f"flow {base}:{item.id}"
 
 
 def _add_other_items(state, queue, keys):

@@ -67,6 +67,7 @@ def run(scenario, seeds, directory):
         trial = Trial(scenario, [*seeds], directory, stack)
         trial.run_programs()
         trial.crash()
+        trial.expire_locks()
         trial.correct()
         trial.restart_cleanly()
     return trial.seen
@@ -118,6 +119,13 @@ class Trial:
         self._await_comparison()
         self._record("reported")
 
+    def expire_locks(self):
+        """Stall the snapshot's active jobs that no worker has any longer."""
+        seen = self.seen
+        states = (*seen.restarted, seen.checkpoints["reported"].state)
+        abandoned = set.intersection(*map(_list_active, states)) - _list_active(seen.reference)
+        self._call("stall", [(job.prefix, job.queue, job.id) for job in abandoned])
+
     def correct(self):
         """Run each printed command once, and acknowledge what has no command."""
         status = self.seen.checkpoints["reported"].status
@@ -150,7 +158,9 @@ class Trial:
 
     def _start_server(self, name, *settings, port=0):
         settings += ("--repl-diskless-sync-delay", "0")
-        return self._stack.enter_context(start_server(self._directory / name, *settings, port=port))
+        binary = shutil.which("redis-server")
+        server = start_server(self._directory / name, *settings, port=port, server=binary)
+        return self._stack.enter_context(server)
 
     def _start_backup(self):
         variables = {
@@ -175,8 +185,7 @@ class Trial:
 
         wait_until(has_everything, "the append-only file has every write")
         replica.kill()
-        with start_server(self._directory / "reference", "--appendonly", "yes") as reference:
-            self.seen.reference = read_state(reference)
+        self.seen.reference = read_state(self._start_server("reference", "--appendonly", "yes"))
 
     def _call(self, *arguments):
         print(json.dumps(arguments), file=self._node.stdin, flush=True)
@@ -230,6 +239,10 @@ class Trial:
         status = self._await_backup(poll_ms)
         self.seen.checkpoints[name] = Checkpoint(status, read_state(self._server))
         return status
+
+
+def _list_active(state):
+    return {item for item, value in state.values.items() if value.get("state") == "active"}
 
 
 def list_differences(status):

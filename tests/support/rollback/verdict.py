@@ -56,9 +56,10 @@ class Verdict:
             for group in self._groups[item]
             if not group.startswith("flow")
         }
+        next_times = tuple(f":{value['next']}" for value in expected.values() if "next" in value)
         for item, value in self._seen.reference.values.items():
             kinds = {group.split()[0] for group in self._groups[item] & taken}
-            is_next = "scheduler" in kinds and value.get("state") in ("waiting", "delayed")
+            is_next = "scheduler" in kinds and item.id.endswith(next_times)
             is_owner = "deduplication" in kinds and value.get("deduplicates", True)
             if item not in snapshot and ("id" in kinds or is_next or is_owner):
                 del expected[item]
@@ -91,6 +92,8 @@ class Verdict:
         states = {_get_state(expected), _get_state(actual)}
         named = self._find_differences(item, checkpoint.status)
         if item in self._changed:
+            if name == "B" and self._is_undated(item, fields):
+                return "unknown: changes without an event that a manual correction has reverted"
             # A parent also waits for its restored children.
             is_kept = fields == {"awaited"} and {*expected["awaited"]} < {*actual["awaited"]}
             return "parents with both new and restored children" if is_kept else ""
@@ -100,6 +103,15 @@ class Verdict:
             fields -= {"state"}
             if not fields:
                 return f"{_get_state(expected)} jobs that are {_get_state(actual)}"
+        if "awaited" in fields and expected and actual:
+            # A child that differs is judged itself, and its parent only has to agree with it.
+            children = {*expected["awaited"]} ^ {*actual["awaited"]}
+            if all(self._has_other_state(child, checkpoint.state) for child in children):
+                fields -= {"awaited"}
+            if not fields:
+                return "parents of a child that differs"
+        if name == "A" and not actual and "failed" in states:
+            return "failed jobs that are missing"
         if name == "A" and named:
             return "differences that are named"
         if name == "A" and _has_loss(item, checkpoint.status):
@@ -110,6 +122,23 @@ class Verdict:
             if self._groups[item] & self._changed_groups:
                 return "named conflicts with a change after the restart"
         return self._explain_unknown(item, fields, actual)
+
+    def _has_other_state(self, key, state):
+        return any(
+            _get_state(self._expected.get(item)) != _get_state(state.values.get(item))
+            for item in self._groups
+            if item.key == key
+        )
+
+    def _is_undated(self, item, fields):
+        """Return whether export mode has warned that it cannot tell which version is newer."""
+        scenario = self._seen.scenario
+        silent = {*FIELDS_WITHOUT_EVENT.values(), "concurrency"}
+        if scenario.package != "bullmq":
+            silent.add("is_paused")
+        named = self._find_differences(item, self._seen.checkpoints["reported"].status)
+        has_warned = any(not difference["is_certain"] for difference in named)
+        return scenario.mode == "exports" and fields <= silent and has_warned
 
     def _explain_unknown(self, item, fields, actual):
         """Return why export mode cannot know of a difference, if the status admits that."""
