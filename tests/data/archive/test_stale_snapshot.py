@@ -18,6 +18,7 @@ from tests.support.watching import build_waiting_queue
 from tests.targets import STORED, TargetEnv
 
 REDIS_62 = matrix.BY_NAME["redis-6.2"]
+REDIS_70 = matrix.BY_NAME["redis-7.0"]
 
 ON_DISK = {"save": "", "repl-diskless-sync": "no", "rdb-del-sync-files": "no"}
 
@@ -110,3 +111,20 @@ def test_existing_backup_continues_and_warns_once(home):
     assert events.count("archive-stale-snapshot") == 1
     assert status.returncode == 0
     assert "move dump.rdb" in json.loads(status.stdout)["notes"][0]
+
+
+@pytest.mark.slow
+@pytest.mark.tier(REDIS_70.tier)
+def test_warns_a_named_user_and_keeps_the_note_after_the_setting_is_fixed(home):
+    with start_server(
+        home / "data", "--repl-diskless-sync", "no", server=REDIS_70.server
+    ) as server:
+        server.call("ACL", "SETUSER", "backup", "on", ">secret", "~*", "+@all")
+        url = f"redis://backup:secret@{LOOPBACK}:{server.port}"
+        target_env = TargetEnv([url], {}, os.environ, home)
+        with target_env.started("archive run", "store", "--no-snapshots") as notices:
+            assert "archive-stale-snapshot" in read_events_until_stored(notices)
+            for setting, verb in (("no", "leaves"), ("yes", "may have left")):
+                server.call("CONFIG", "SET", "repl-diskless-sync", setting)
+                status = sturdis("archive", "status", url, "store", "--json")
+                assert f"{verb} a stale dump.rdb" in json.loads(status.stdout)["notes"][0]

@@ -49,6 +49,7 @@ DOUBTS = {
     "started with data": {"loaded_keys": 50},
     "started with data.": {"aof_bytes": 5_000},
     "last current": {"contact": replace(CONTACT, current_ms=1)},
+    "already empty": {"contact": replace(CONTACT, answered_ms=NOW - 7_000, keys=0)},
     "restarted 3 times": {"records": [EARLIER, replace(EARLIER, run_id="older")]},
 }
 
@@ -108,6 +109,22 @@ def test_a_long_unobserved_period_withholds_jobs_but_does_not_cancel():
     record = decide(contact=contact)
     assert (record.state, record.doubtful_until_ms) == ("started", NOW)
     assert decide(contact=contact, limit_ms=300_000).doubtful_until_ms == 0
+
+
+def test_accepts_a_snapshot_of_other_keys_only_if_no_client_can_have_deleted_the_jobs():
+    contents = KeySampleSummary(has_older_job=False, other_keys=50, deletions=9)
+    contact = replace(CONTACT, keys=60)
+    facts = {"contact": contact, "loaded_keys": 50, "contents": contents}
+    assert decide(**facts).state == "started"
+    for doubt in (
+        {"loaded_keys": 60, "contents": replace(contents, other_keys=70)},
+        {"contents": replace(contents, other_keys=40)},
+        {"contents": replace(contents, has_older_job=True)},
+        {"contact": replace(contact, unobserved_ms=6_000)},
+        {"started_ms": NOW - 60_000},
+        {"inherited_id": "b"},
+    ):
+        assert decide(**facts | doubt).state == "skipped", doubt
 
 
 def test_an_interrupted_restore_passes_on_its_points_and_doubts():

@@ -5,11 +5,12 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
-from sturdis.cli.archive import encryption, loss_screen
+from sturdis.cli.archive import encryption, loss_screen, outdated_screen
 from sturdis.cli.shared import screen
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.interface import Backup, BackupStatus, OpenLoss
 from sturdis.data.archive.layout import RestoreTestResult
+from sturdis.data.restore.auto.decision import MAX_AGE_MS
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text import units
@@ -45,6 +46,10 @@ def format_status(backup: Backup, status: BackupStatus, *, has_server: bool) -> 
     ]
     certain_losses = [loss for loss in status.losses if loss.is_certain]
     open_ids = {part.short_id for loss in certain_losses for part in (loss, *loss.parts)}
+    # One restart can lose jobs, possibly more jobs, and other keys. They share an ID.
+    certain_losses += (
+        loss for loss in status.losses if not loss.is_certain and loss.short_id in open_ids
+    )
     # Show why an automatic restore was skipped next to the manual restore command.
     unrestored = [
         record
@@ -65,10 +70,11 @@ def format_status(backup: Backup, status: BackupStatus, *, has_server: bool) -> 
         _format_headline(status, has_server=has_server),
         screen.format_fields(fields),
         loss_screen.format_faults(status.faults, "problem"),
-        *_format_losses(certain_losses, unrestored, status.advice),
+        *_format_losses(certain_losses, unrestored, status),
         loss_screen.format_stuck_jobs(status.stuck_problems),
+        outdated_screen.format_summaries(status.outdated),
         *_format_uncertain_losses(
-            [loss for loss in status.losses if not loss.is_certain], status.advice
+            [loss for loss in status.losses if loss not in certain_losses], status.advice
         ),
         loss_screen.format_notes(notes),
     )
@@ -84,9 +90,15 @@ def _format_headline(status: BackupStatus, *, has_server: bool) -> str:
             f", {conjunction} Redis has lost "
             f"{'jobs' if any(loss.jobs for loss in certain_losses) else 'data'}"
         )
+    elif any(summary.is_certain for summary in status.outdated):
+        state += f", {conjunction} Redis has outdated jobs"
     elif status.stuck_problems:
         state += f", {conjunction} some jobs are stuck after a restore"
-    return screen.format_headline(f"The backup {state}", "red" if status.problems else "green")
+    elif status.losses:
+        state += f", {conjunction} it is unknown whether Redis has lost jobs"
+    if status.problems:
+        return screen.format_headline(f"The backup {state}", "red")
+    return screen.format_headline(f"The backup {state}", "yellow" if status.losses else "green")
 
 
 def _format_restore_test(proof: RestoreTestResult | None) -> str:
@@ -108,25 +120,47 @@ def _format_auto_restore(record: AutoRestore) -> str:
 
 
 def _format_losses(
-    losses: Sequence[OpenLoss], unrestored: Sequence[AutoRestore], advice: BackupCommandBuilder
+    losses: Sequence[OpenLoss], unrestored: Sequence[AutoRestore], status: BackupStatus
 ) -> list[str]:
     if not losses:
         return []
-    remarks = (*map(loss_screen.format_note, losses), *map(_format_auto_restore, unrestored))
-    restore_commands = (_build_restore_command(loss, advice) for loss in losses)
-    accept_commands = [
-        loss_screen.format_accept_command(loss, advice) for loss in losses if loss.is_recorded
-    ]
+    rows: dict[str, OpenLoss] = {}
+    for loss in losses:
+        if loss.short_id not in rows or (loss.is_certain and loss.queues):
+            rows[loss.short_id] = loss
+    remarks = [*map(loss_screen.format_note, losses), *map(_format_auto_restore, unrestored)]
+    running = {
+        name for record in unrestored if _is_running(record, status) for name in record.losses
+    }
+    if running:
+        remarks.append("Wait for that restore to finish, and then check the status again.")
+    manual = [loss for loss in losses if loss.short_id not in running]
+    advice = status.advice
+    suggestions = {
+        "Restore them:": [_build_restore_command(loss, advice) for loss in manual],
+        "If this was intended:": [
+            loss_screen.format_accept_command(loss, advice) for loss in manual if loss.is_recorded
+        ],
+    }
     return [
-        loss_screen.format_table(losses),
+        loss_screen.format_table([*rows.values()]),
         screen.join_lines(
             *map(screen.wrap_paragraph, remarks),
-            screen.format_suggestion("Restore them:", *restore_commands),
-            screen.format_suggestion("If this was intended:", *accept_commands)
-            if accept_commands
-            else "",
+            *(
+                screen.format_suggestion(title, *dict.fromkeys(commands))
+                for title, commands in suggestions.items()
+                if commands
+            ),
         ),
     ]
+
+
+def _is_running(record: AutoRestore, status: BackupStatus) -> bool:
+    """Return whether a restore has started, and a backup process is there to finish it."""
+    has_stopped = any(fault.code == "no_archiver" for fault in status.faults)
+    is_recent = clock.now_ms() - record.time_ms <= MAX_AGE_MS
+    is_enabled = status.auto_restore is not False
+    return record.state == "started" and is_recent and is_enabled and not has_stopped
 
 
 def _build_restore_command(loss: OpenLoss, advice: BackupCommandBuilder) -> str:

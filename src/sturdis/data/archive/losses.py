@@ -273,6 +273,8 @@ class QueueGapComparison(Struct, kw_only=True):
     """Whether an unfinished job newer than all surviving jobs is missing (needs `cutoff`)."""
     lacks_future_job: bool = False
     """Whether a missing newer job was not yet due, and so cannot have run."""
+    has_older_snapshot: bool = False
+    """Whether the server is known to have started from data that lacked the newer jobs."""
 
     @property
     def is_continuous(self) -> bool:
@@ -287,7 +289,7 @@ class QueueGapComparison(Struct, kw_only=True):
             not self.exists,
             self.counter_fell,
             self.has_reused_id,
-            self.lacks_future_job,
+            self.has_older_snapshot,
             lacks_event,
         )
         return not self.is_continuous and any(signs)
@@ -350,7 +352,8 @@ def _evaluate_queue(
         return "intact", "the server kept its data"
     if any_rolled_back:
         return "lost", "no older data is left, and another queue went back"
-    if queue.lacks_job_not_due:
+    # Without events, that job may have been cancelled.
+    if queue.lacks_job_not_due and queue.events is not None:
         return "lost", "no older data is left, and a job is gone that was not due yet"
     return "unknown", "no older data is left, but all jobs may have run"
 

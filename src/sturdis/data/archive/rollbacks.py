@@ -4,6 +4,8 @@ After a restart from a snapshot, a Bull job can be missing for two reasons: it w
 snapshot, or it was and a worker has since run it. The queue's ID counter distinguishes these cases,
 because a snapshot contains every unfinished job up to the counter's value at that time, and none
 after.
+
+A missing job never proves a rollback by itself, because Bull leaves no trace of a cancellation.
 """
 
 import math
@@ -110,8 +112,26 @@ def find_start_ms(info: Mapping[str, str], now_ms: int) -> int | None:
 
 def has_started_empty(info: Mapping[str, str]) -> bool:
     """Return whether INFO confirms that the server started with no keys."""
-    has_aof = info.get("aof_enabled") != "0"
-    return info.get("rdb_last_load_keys_loaded") == "0" and not (has_aof or _was_replica(info))
+    return count_loaded_keys(info) == 0
+
+
+def count_loaded_keys(info: Mapping[str, str]) -> int | None:
+    """Return how many keys the server started with, or None if it may have had another source."""
+    loaded = info.get("rdb_last_load_keys_loaded", "")
+    is_known = loaded.isdecimal() and info.get("aof_enabled") == "0" and not _was_replica(info)
+    return int(loaded) if is_known else None
+
+
+def has_loaded_too_few_keys(
+    loaded_keys: int | None, min_keys: int, *, increments: int | None, growth: int
+) -> bool:
+    """Return whether a server started with fewer keys than it must have had when it stopped.
+
+    Jobs may have been cancelled just before it stopped. So the server must also have counted more
+    `increments` than the total `growth` of its ID counters, as it does when a counter catches up.
+    """
+    may_have_fallen = increments is None or increments > growth
+    return loaded_keys is not None and loaded_keys < min_keys and may_have_fallen
 
 
 def has_replayed_aof(info: Mapping[str, str]) -> bool:

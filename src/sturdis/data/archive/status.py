@@ -164,8 +164,10 @@ def check_status(
         f"{loss}: {loss.format_advice(*advice_args)}" for loss in losses if not loss.unknown
     )
     notes = list(_iter_notes(coverage.newest, losses, archiver))
-    if link is not None and coverage.newest and (risk := stale_snapshot.read_risk(link.address)):
-        notes.append(f"{risk.what}: {risk.why}. To fix this {risk.fix}")
+    if link is not None and coverage.newest and isinstance(info, Mapping):
+        was_written = stale_snapshot.was_file_written(store, coverage.chains, info)
+        if risk := stale_snapshot.read_risk(link.address, was_written=was_written):
+            notes.append(f"{risk.what}: {risk.why}. To fix this {risk.fix}")
     return StreamStatus(
         chain=coverage.newest,
         behind=lag_bytes,

@@ -12,6 +12,7 @@ from sturdis.access.redis.client import execute_pipeline
 from sturdis.data.archive import losses
 from sturdis.data.archive.exports import live, retention, storage
 from sturdis.data.archive.exports.ledger.partial import find_childless_parents, is_stub
+from sturdis.data.archive.exports.ledger.verdicts import SERVER_WIDE_KINDS
 from sturdis.data.archive.exports.live import PairedServer
 from sturdis.data.archive.exports.records import (
     ExportListing,
@@ -132,8 +133,10 @@ class _QueueRestoreCheck:
         self._live = now
         self._file = loss.file
         self._is_eviction = loss.kind == "eviction"
-        # The id of an evicted job stays in its list, and gets events although the job is gone.
-        self._since = "" if self._is_eviction else exported.before.last_event
+        # Events do not show that these jobs ran: a new job may have the ID of a lost one, and the
+        # ID of an evicted job stays in its list.
+        has_foreign_events = loss.kind in ("eviction", "obliterate", *SERVER_WIDE_KINDS)
+        self._since = "" if has_foreign_events else exported.before.last_event
         with server.select(now.name) as (link, queue):
             self._link = link
             self._queue = queue

@@ -120,6 +120,8 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
         """Leftover bytes received after a line or snapshot."""
         self._disconnect_reason = ""
         self.stream_db = 0
+        self.has_saved_snapshot = False
+        """Whether the server sent its snapshot from a file."""
         """Database selected at the end of the snapshot. Set once the snapshot has been read."""
 
     def __exit__(self, *_error: object) -> None:
@@ -235,6 +237,7 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
             return
         if not head.startswith(b"$"):
             raise self._connection_lost_error(head.decode(errors="replace"))
+        self.has_saved_snapshot = True
         remaining = int(head[1:])
         while remaining:
             chunk = self._receive_more()

@@ -4,14 +4,16 @@ A disk-based full resync writes dump.rdb, which such a server never updates. The
 file on its next start, so jobs that have finished since then run again.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
+from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.notices import StaleSnapshot
 from sturdis.data.archive.stores.store import Store, is_unused
+from sturdis.data.archive.stream.chain_start import read_start_record
 from sturdis.errors import AccessError, ArchiveError, TargetError
 from sturdis.model import replies, servers
 from sturdis.model.address import Address
@@ -26,23 +28,32 @@ class StaleSnapshotRisk(NamedTuple):
 
     is_certain: bool
     filename: str = "dump.rdb"
+    is_leftover: bool = False
+    """Whether the settings are safe now, but the file was written before they were changed."""
 
     @property
     def what(self) -> str:
         """A one-line summary of the risk."""
         verb = "leaves" if self.is_certain else "may leave"
+        verb = "may have left" if self.is_leftover else verb
         return f"replication {verb} a stale {self.filename} on the server"
 
     @property
     def why(self) -> str:
         """An explanation of the risk and its consequences."""
+        if self.is_leftover:
+            return (
+                "the server wrote that file for this backup, and Sturdis cannot see whether you "
+                "have removed it. A restart would load the file and run finished jobs again"
+            )
         if self.is_certain:
             return (
                 "persistence and repl-diskless-sync are off, and a restart would load that file "
                 "and run finished jobs again"
             )
         return (
-            "Redis before 7.0 writes that file by default, and CONFIG GET is refused. Without "
+            "Redis writes that file unless repl-diskless-sync is on, which is the default only "
+            "since 7.0, and CONFIG GET is refused. Without "
             "persistence, a restart would load the file and run finished jobs again"
         )
 
@@ -55,6 +66,8 @@ class StaleSnapshotRisk(NamedTuple):
     @property
     def fix(self) -> str:
         """Instructions for fixing a server that already has the stale file."""
+        if self.is_leftover:
+            return f"without restarting the server, move {self.filename} out of its data directory"
         return (
             f"without restarting the server, {self.prevention}. If `CONFIG GET save` is empty, "
             f"also move {self.filename} out of the server's data directory once the backup is "
@@ -66,22 +79,39 @@ class StaleSnapshotRisk(NamedTuple):
         return StaleSnapshot(self.what, self.why, self.fix)
 
 
-def assess_risk(info: Mapping[str, str], config: Mapping[str, str]) -> StaleSnapshotRisk | None:
+def assess_risk(
+    info: Mapping[str, str], config: Mapping[str, str], *, was_written: bool = False
+) -> StaleSnapshotRisk | None:
     """Assess the risk of a stale snapshot from INFO and the readable config settings."""
     if info.get("aof_enabled") == "1" or config.get("save"):
         return None
-    if "yes" in (config.get("repl-diskless-sync"), config.get("rdb-del-sync-files")):
+    if config.get("rdb-del-sync-files") == "yes":
         return None
+    filename = config.get("dbfilename", "dump.rdb")
+    if config.get("repl-diskless-sync") == "yes":
+        leftover = StaleSnapshotRisk(is_certain=False, filename=filename, is_leftover=True)
+        return leftover if was_written else None
     if "save" in config and "repl-diskless-sync" in config:
-        return StaleSnapshotRisk(is_certain=True, filename=config.get("dbfilename", "dump.rdb"))
+        return StaleSnapshotRisk(is_certain=True, filename=filename)
     release = servers.parse_product_version(*servers.get_reported_version(info))
-    if release is not None and release.version < DISKLESS_DEFAULT_VERSION:
+    if was_written or (release is not None and release.version < DISKLESS_DEFAULT_VERSION):
         return StaleSnapshotRisk(is_certain=False)
     return None
 
 
-def read_risk(address: Address) -> StaleSnapshotRisk | None:
-    """Check a server for the risk of a stale snapshot.
+def was_file_written(store: Store, chains: Sequence[Chain], info: Mapping[str, str]) -> bool:
+    """Return whether this server process wrote a snapshot file for the backup, or loaded one."""
+    histories = (info.get("master_replid", ""), info.get("master_replid2", ""))
+    for chain in chains:
+        if chain.snapshots and any(history.startswith(chain.history) for history in histories):
+            with suppress(ArchiveError):  # other checks report unreadable records
+                if read_start_record(store, chain).from_disk is True:
+                    return True
+    return False
+
+
+def read_risk(address: Address, *, was_written: bool = False) -> StaleSnapshotRisk | None:
+    """Check a server for the risk of a stale snapshot. `was_written` is true if it saved one.
 
     Return None if there is no risk, or the server is unreachable or cannot be replicated.
 
@@ -98,13 +128,13 @@ def read_risk(address: Address) -> StaleSnapshotRisk | None:
             return None
         # The documented ACL user lacks CONFIG, and each attempt would show in the ACL log.
         is_restricted = address.username not in (None, "", "default")
-        is_safe_by_default = assess_risk(info, {}) is None
+        is_safe_by_default = assess_risk(info, {}, was_written=was_written) is None
         if info.get("aof_enabled") != "1" and not (is_restricted and is_safe_by_default):
             settings = conn.call_all([("CONFIG", "GET", name) for name in CONFIG_KEYS])
             config = {
                 pair[0]: pair[1] for pair in map(replies.decode_strings, settings) if pair[1:]
             }
-    return assess_risk(info, config)
+    return assess_risk(info, config, was_written=was_written)
 
 
 def reject_unsafe_new_backup(address: Address, store: Store) -> None:

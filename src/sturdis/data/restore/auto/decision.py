@@ -51,6 +51,11 @@ class KeySampleSummary(Struct, frozen=True):
     """Whether there may be keys that do not belong to a Bull queue."""
     queues: int = 0
     has_restored_jobs: bool = False
+    has_older_job: bool = True
+    other_keys: int = 0
+    """The estimated number of keys that belong to no queue."""
+    deletions: int | None = None
+    """Number of DEL and UNLINK calls since startup, or None if not reported."""
 
 
 class ServerProcessInfo(Struct, frozen=True, kw_only=True):
@@ -99,6 +104,8 @@ class DecisionContext(Struct, frozen=True, kw_only=True):
     records: Sequence[AutoRestore] = ()
     """Auto-restore records for earlier server processes."""
     may_be_copy: bool = False
+    is_rolled_back: bool = False
+    """Whether a comparison of the jobs has shown that the server has older data."""
     now_ms: int
 
 
@@ -109,6 +116,12 @@ def decide(situation: DecisionContext, max_unobserved_ms: int) -> AutoRestore:
     losses = situation.losses
     outages = {newest_outage, *losses.values()}
     startup_state = classify_startup_state(situation)
+    long_outages = [
+        outage for outage in outages if outage.last_contact.unobserved_ms > max_unobserved_ms
+    ]
+    # After a long unobserved period, such a snapshot may have been saved after a flush.
+    if startup_state == "empty" and not long_outages and _has_loaded_only_other_keys(situation):
+        startup_state = "older"
     restarts_ms = {record.run_id: record.time_ms for record in situation.records}
     restarts_ms |= {outage.run_id: outage.answered_ms for outage in situation.outages}
     current_ms = min(outage.last_contact.current_ms for outage in outages)
@@ -117,12 +130,10 @@ def decide(situation: DecisionContext, max_unobserved_ms: int) -> AutoRestore:
         or _find_other_explanation(startup_state, server, newest_outage)
         or _check_return(server, situation.outages)
         or _check_timing(current_ms, [*restarts_ms.values()], situation.now_ms)
+        or _check_earlier_flush(situation)
     )
     if situation.may_be_copy:
         reason = reason or "the deployment's name or environment has changed, so it may be a copy"
-    long_outages = [
-        outage for outage in outages if outage.last_contact.unobserved_ms > max_unobserved_ms
-    ]
     record = AutoRestore(
         run_id=server.run_id,
         time_ms=situation.now_ms,
@@ -197,9 +208,8 @@ def classify_startup_state(situation: DecisionContext) -> RestartDataState:
     shares_history = (
         bool(last_contact.replication_id) and server.inherited_id == last_contact.replication_id
     )
-    if "older" in newest_states or (
-        shares_history and server.inherited_offset < last_contact.offset
-    ):
+    lacks_writes = shares_history and server.inherited_offset < last_contact.offset
+    if situation.is_rolled_back or lacks_writes or "older" in newest_states:
         return "older"
     # This outage lost nothing, so the server has all the data of an earlier process whose restore
     # did not finish.
@@ -220,6 +230,35 @@ def _has_only_idle_bull_queues(server: ServerProcessInfo) -> bool:
     contents = server.contents
     is_small = 0 < (server.loaded_keys or 0) <= MAX_IDLE_QUEUE_KEYS * contents.queues
     return is_small and not (contents.has_older_data or contents.has_other_keys)
+
+
+def _has_loaded_only_other_keys(situation: DecisionContext) -> bool:
+    """Return whether the server restarted from a snapshot that is older than all of its queues."""
+    server = situation.server
+    contents = server.contents
+    last_contact = situation.outages[-1].last_contact
+    has_restarted = server.has_started_after(last_contact.answered_ms)
+    has_other_source = server.inherited_id or server.aof_current_bytes or contents.has_older_job
+    if has_other_source or not (has_restarted and server.loaded_keys and contents.other_keys):
+        return False
+    # Otherwise the snapshot may have had the jobs, and a client may have deleted them since.
+    keys_without_jobs = last_contact.keys - sum(loss.jobs or 0 for loss in situation.losses)
+    is_too_small = server.loaded_keys <= min(contents.other_keys, keys_without_jobs)
+    return is_too_small or contents.deletions == 0
+
+
+def _check_earlier_flush(situation: DecisionContext) -> str:
+    """Refuse the jobs of a server that was seen empty after it was last backed up."""
+    if situation.server.loaded_keys is None:  # a proxy may not report its keys at all
+        return ""
+    first_seen_ms = {outage.run_id: outage.answered_ms for outage in situation.outages}
+    for outage in situation.losses.values():
+        contact = outage.last_contact
+        # A process that was never backed up may have started empty.
+        had_jobs = first_seen_ms.get(contact.run_id, 0) < contact.current_ms < contact.answered_ms
+        if had_jobs and not contact.keys:
+            return "the server was already empty before it restarted, so a client has deleted them"
+    return ""
 
 
 def _check_return(server: ServerProcessInfo, outages: Sequence[Outage]) -> str:

@@ -109,6 +109,8 @@ class RestartObserver:
 def _is_outdated(saved: Timeline, current: Timeline) -> bool:
     return (
         saved.contact.run_id != current.contact.run_id
+        # The ID changes when the backup first attaches. It identifies the snapshot of a FLUSHALL.
+        or saved.contact.replication_id != current.contact.replication_id
         or saved.is_current != current.is_current
         or current.polled_ms - saved.polled_ms >= SAVE_INTERVAL_MS
     )

@@ -54,17 +54,17 @@ def read_process_info(
         loaded_keys=int(loaded) if loaded.isdecimal() else None,
         aof_bytes=replies.get_int_field(info, "aof_base_size"),
         aof_current_bytes=replies.get_int_field(info, "aof_current_size"),
-        flushes=_count_flushes(link) if with_flushes else None,
+        flushes=_count_calls(link, "flushall", "flushdb") if with_flushes else None,
         evicted_keys=replies.get_int_field(info, "evicted_keys"),
         used_memory=replies.get_effective_memory_usage(info),
         maxmemory=replies.get_int_field(info, "maxmemory"),
     )
 
 
-def _count_flushes(link: RedisConnection) -> int | None:
+def _count_calls(link: RedisConnection, *commands: str) -> int | None:
     calls = client.info(link, "commandstats")
     if isinstance(calls, Mapping) and calls:
-        return replies.sum_command_stats(calls, "flushall", "flushdb")
+        return replies.sum_command_stats(calls, *commands)
     return None
 
 
@@ -89,6 +89,8 @@ def sample_contents(link: RedisConnection, outage: Outage) -> KeySampleSummary:
     """Sample the server's keys for data that predates an outage."""
     since_ms = outage.last_contact.answered_ms - rollbacks.UPTIME_ERROR_MS
     has_older_data = False
+    has_older_job = False
+    other_key_count = 0
     try:
         with Masters(link) as masters:
             snapshots, _coverage = discovery.find_queues(masters)
@@ -100,7 +102,9 @@ def sample_contents(link: RedisConnection, outage: Outage) -> KeySampleSummary:
         has_other_keys = not all(snapshot.is_bull for snapshot in snapshots)
         for db in [None] if link.has_explicit_db else keyspace.list_databases(link):
             with keyspace.using_database(link, db):
-                (page,) = client.execute_pipeline(link, [("SCAN", 0, "COUNT", KEY_SAMPLE_SIZE)])
+                page, size = client.execute_pipeline(
+                    link, [("SCAN", 0, "COUNT", KEY_SAMPLE_SIZE), ("DBSIZE",)]
+                )
                 locations = {
                     key: owners.locate(key)
                     for key in replies.as_byte_strings(replies.as_array(page)[1])
@@ -113,12 +117,21 @@ def sample_contents(link: RedisConnection, outage: Outage) -> KeySampleSummary:
                     if location and not location[1].startswith(SCHEDULED_JOB_PREFIX)
                 ]
                 has_other_keys |= bool(other_keys)
-                has_older_data |= _has_older_job(link, job_keys, since_ms)
+                other_key_count += replies.as_int(size) * len(other_keys) // max(1, len(locations))
+                has_older_job |= _has_older_job(link, job_keys, since_ms)
                 has_older_data |= _has_older_key(link, other_keys, since_ms)
     except RefusedError:
         return KeySampleSummary()
     has_restored_jobs = any(exists == 1 for (exists,) in marks.values())
-    return KeySampleSummary(has_older_data, has_other_keys, len(queues), has_restored_jobs)
+    return KeySampleSummary(
+        has_older_data=has_older_data or has_older_job,
+        has_other_keys=has_other_keys,
+        queues=len(queues),
+        has_restored_jobs=has_restored_jobs,
+        has_older_job=has_older_job,
+        other_keys=other_key_count,
+        deletions=_count_calls(link, "del", "unlink"),
+    )
 
 
 def _has_older_job(link: RedisConnection, keys: Sequence[bytes], time_ms: int) -> bool:

@@ -101,6 +101,8 @@ class QueueReplayState:
         self.counter_lost_ms = 0
         """When the ID counter was evicted. After that, new jobs overwrite old jobs with the same
         ID."""
+        self._above_counter: set[bytes] = set()
+        """The generated IDs that the counter will reach again. Their jobs' content is kept."""
         self._lowest_rank = 0
         self._highest_rank = 0
         self._rank_before_export = 0
@@ -150,6 +152,12 @@ class QueueReplayState:
                     self._was_paused = line.is_paused
                     self.major = line.major or self.major
                     self._set_counter(line.last_id)
+        self._find_jobs_above_counter()
+
+    def _find_jobs_above_counter(self) -> None:
+        ids = (job.id for job in self.jobs.values() if job.has_generated_id)
+        self._above_counter = {job for job in ids if int(job) > self._counter}
+        self.last_id = max((self.last_id, *map(int, self._above_counter)))
 
     def resume(
         self,
@@ -321,6 +329,7 @@ class QueueReplayState:
             self._record_lost_settings(is_own_pause=kind == "obliterate", is_undone=is_undone)
         if b"id" in keys:
             self._counter = 0
+            self._find_jobs_above_counter()
             self.counter_lost_ms = time_ms if kind == "del" and fate == "lost" else 0
         # Restoring a job also restores its deduplication key.
         for key in keys & self._deduplication.keys():
@@ -524,6 +533,8 @@ class QueueReplayState:
         ):
             timestamp = args[3 + 2 * names.index(b"timestamp")]
             if job is None or job.timestamp != timestamp:
+                if job and suffix in self._above_counter and timestamp.isdigit():
+                    self.counter_lost_ms = self.counter_lost_ms or int(timestamp)
                 if job and self.counter_lost_ms and job.state not in FINISHED_STATES:
                     loss = DeletedJob(
                         job, "lost", self.counter_lost_ms, was_locked=True, has_hash=False
@@ -540,7 +551,7 @@ class QueueReplayState:
             job.deduplication_id = args[3 + 2 * names.index(b"deid")]
             self._replace_duplicates(job)
         if job:
-            if self.keeps_content:
+            if self.keeps_content or job.id in self._above_counter:
                 job.writes += ((name, part, *args[2:]),)
         elif suffix.startswith(layout.SCHEDULED_JOB_PREFIX):
             scheduler = self._schedulers.get(suffix.removeprefix(layout.SCHEDULED_JOB_PREFIX))

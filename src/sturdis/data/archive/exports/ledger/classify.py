@@ -255,6 +255,8 @@ def _diagnose_unfinished_job(
     row: _JobRow, job: JobLine | None, entry: QueueEntry, now_ms: int
 ) -> tuple[MissingCause, bool]:
     """Return how an unfinished job disappeared, and whether it may have run first."""
+    if row.serial in entry.overwritten:
+        return "overwritten", False
     is_still_delayed = (
         job and job.state == "delayed" and float(job.place) / DELAY_SCORE_MULTIPLIER > now_ms
     )
@@ -272,6 +274,10 @@ def _diagnose_unfinished_job(
             return "removed", False
         if side == "unknown" and absence.is_due and not entry.is_paused:
             return cause, True
+    # Either the restart lost this Bull job, or the application has cancelled it.
+    is_older = any(gap.step > row.step for gap in entry.gaps)
+    if cause == "silent" and is_older and _compare_to_cutoff(row, job, entry) == "unknown":
+        return "unseen", False
     if row.presence == "traceless":
         return "traceless", may_have_run
     # The job was already treated as lost and restored.
@@ -366,6 +372,9 @@ def _is_restored(row: _JobRow, entry: QueueEntry) -> bool:
         return True
     if not row.mark:
         return False
+    # Its events cannot be told from those of the job that took its ID.
+    if row.serial in entry.overwritten:
+        return True
     # The job was restored and is gone again, which is fine if it could have run unobserved.
     return entry.is_bull or any(gap.is_blind for gap in entry.gaps if not gap.is_data_loss)
 
@@ -385,6 +394,7 @@ def _classify_causes(
         "silent": _classify_silent_loss(table, entry, server, causes=causes, due_in_gap=due_in_gap),
         "unseen": UNKNOWN,
         "traceless": UNKNOWN,
+        "overwritten": "eviction",
     }
 
     if entry.has_evictions:

@@ -17,7 +17,7 @@ from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.data.archive.exports import live, retention
 from sturdis.data.archive.exports.journal.capture import QueueEventBatch
 from sturdis.data.archive.exports.journal.segments import JournalBlock
-from sturdis.data.archive.exports.ledger.job_table import TERMINAL_STATES, JobTable
+from sturdis.data.archive.exports.ledger.job_table import STATE_COLUMNS, TERMINAL_STATES, JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.records import ExportQueueState, QueueCounters
 from sturdis.data.archive.losses import (
@@ -94,6 +94,35 @@ def _classify_gap(
     return "rollback" if is_rollback else "trimmed"
 
 
+def mark_overwritten_jobs(table: JobTable, entry: QueueEntry, now: QueueCounters | None) -> None:
+    """Mark the unfinished jobs that new jobs overwrote after the ID counter was deleted."""
+    if table.restart or now is None:
+        return
+    # An overwritten job's ID is listed twice. Without a restore, its second run is not that job's.
+    deletion_step = max((gap.step for gap in entry.gaps if gap.is_data_loss), default=0)
+    for serial, state in entry.reclaimed.items() if entry.has_evictions else ():
+        changes = f"({STATE_COLUMNS}) = ({', '.join('?' * len(state))})"
+        condition = "serial = ? AND mark = '' AND presence = '' AND step > ?"
+        table.update(entry, changes, condition, *state, serial, deletion_step)
+    # The export read these jobs just before they were overwritten. The next one could not tell.
+    is_displaced = f"is_displaced AND {_UNFINISHED_JOB_SQL}"
+    for serial, _job in [*table.iter_generated_jobs(entry, f"{is_displaced} AND presence != ''")]:
+        added = entry.reused_at.get(serial)
+        if added and event_sort_key(now.last_event) >= event_sort_key(added) and not entry.gaps:
+            table.update(entry, "presence = ''", "serial = ? AND mark = ''", serial)
+    if _has_continuous_events(entry):
+        entry.overwritten = {serial for serial, _ in table.iter_generated_jobs(entry, is_displaced)}
+    # A restore must raise the counter above the surviving jobs too, or the overwriting continues.
+    is_ahead = "presence != '' AND CAST(id AS INTEGER) > ?"
+    for _serial, job in table.iter_generated_jobs(entry, is_ahead, now.last_id):
+        entry.last_id = max(entry.last_id, job)
+
+
+def _has_continuous_events(entry: QueueEntry) -> bool:
+    had_events = entry.exported and entry.exported.before.last_event
+    return bool(entry.cursor and (had_events or entry.has_evictions)) and not entry.gaps
+
+
 def detect_counter_reset(
     table: JobTable, entry: QueueEntry, now: QueueCounters | None, *, is_followed: bool
 ) -> None:
@@ -113,7 +142,7 @@ def detect_counter_reset(
             ]
         return
     # The events continue without a gap, so only the counter itself can have been evicted.
-    if entry.has_evictions and entry.cursor and not entry.gaps:
+    if entry.overwritten or (entry.has_evictions and _has_continuous_events(entry)):
         return
 
     if _has_counter_decreased(table, entry, now):

@@ -72,6 +72,8 @@ SUPERSEDED = "superseded"
 TERMINAL_STATES = (*FINISHED_STATES, ORPHANED, SUPERSEDED)
 """States in which a job is not expected to run."""
 
+STATE_COLUMNS = "state, detail, event, step, place, rank, is_displaced"
+
 _REMOVE_DEPENDENCY_OPTION = rb"\"rdof\":true"
 """The `removeDependencyOnFailure` option as it appears in an encoded job line."""
 
@@ -345,6 +347,8 @@ class JobTable:
             # The ID was reused. Keep the previous owner's row, since that job may be lost.
             certainty = identity.ID_REUSE_CONFIRMED if change.fields else identity.ID_REUSE_ASSUMED
             self.update(entry, "is_displaced = ?", "serial = ?", certainty, owner.serial)
+            if not change.fields and owner.state not in TERMINAL_STATES:
+                entry.reused_at[owner.serial] = change.added
             self._supersede(entry, "serial = ? AND scheduler IS NOT NULL", owner.serial)
 
         if self._may_be_restored(entry, change):
@@ -358,6 +362,11 @@ class JobTable:
     def _is_new_job(self, entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
         if identity.is_new_job(entry, change, owner):
             return True
+        # Bull also publishes a promotion as an add, but the counter was about to reach this ID.
+        if entry.is_bull and change.added and self._is_ahead(entry, owner):
+            job = self.get_job(entry, owner.serial)
+            if job and identity.is_different_job(change, job, identity.ServerRestart()):
+                return True
         # Bull's ID counter may have dropped in a restart and recovered before it was next read.
         if not (entry.is_bull and self.restart and owner.step < self.restart.find_step(entry)):
             return False
@@ -368,6 +377,15 @@ class JobTable:
         if has_counter_fallen and is_generated and not change.fields:
             return True
         return job is not None and identity.is_different_job(change, job, self.restart)
+
+    def _is_ahead(self, entry: QueueEntry, owner: IdOwner) -> bool:
+        """Return whether a job was exported with a generated ID above the queue's counter."""
+        if not (owner.is_exported and entry.exported) or owner.step:
+            return False
+        condition = "serial = ? AND CAST(id AS INTEGER) > ?"
+        return self.has_generated_job(
+            entry, condition, owner.serial, entry.exported.progress.last_id
+        )
 
     def _find_id_owner(self, entry: QueueEntry, change: JobChange) -> IdOwner | None:
         """Return the job that currently owns the change's ID, if any."""
@@ -413,6 +431,7 @@ class JobTable:
                 lost = serial
         if lost is None:
             return None
+        entry.reclaimed[lost] = self.select(entry, STATE_COLUMNS, "serial = ?", lost).fetchone()
         self.update(entry, "is_displaced = serial != ?", "id = ?", lost, job)
         return self._execute(_SELECT_ID_OWNER_SQL, (entry.number, job)).fetchone()
 
@@ -530,9 +549,16 @@ class JobTable:
 
     def has_generated_job(self, entry: QueueEntry, condition: str, *values: object) -> bool:
         """Return whether any job matching the SQL condition is known to have a generated ID."""
-        rows = self.select(entry, "id, line", condition, *values)
-        jobs = (_decode_job(content) for job, content in rows if may_be_generated(job))
-        return any(job and has_generated_id(job) for job in jobs)
+        return any(self.iter_generated_jobs(entry, condition, *values))
+
+    def iter_generated_jobs(
+        self, entry: QueueEntry, condition: str, *values: object
+    ) -> Iterator[tuple[int, int]]:
+        """Yield the serial number and the ID of each matching job that has a generated ID."""
+        for serial, job_id, content in self.select(entry, "serial, id, line", condition, *values):
+            job = _decode_job(content) if may_be_generated(job_id) else None
+            if job and has_generated_id(job):
+                yield serial, int(job_id)
 
     def iter_metadata_lines(self, entry: QueueEntry, *, is_removal: bool) -> Iterator[QueueRecord]:
         """Yield a queue's schedulers, keys and settings in export order.

@@ -71,6 +71,12 @@ class QueueEntry:
     """Event IDs sampled every `SAMPLE_INTERVAL_MS` before the first gap.
 
     They are used to identify an older snapshot."""
+    reused_at: dict[int, str] = field(default_factory=dict)
+    """For each unfinished job whose ID an unread job took, the event that added that job."""
+    reclaimed: dict[int, tuple[object, ...]] = field(default_factory=dict)
+    """The earlier `STATE_COLUMNS` of each job that is assumed to be restored under its own ID."""
+    overwritten: set[int] = field(default_factory=set)
+    """The jobs that new jobs overwrote. Like the two fields above, it holds serial numbers."""
 
     @property
     def is_bull(self) -> bool:

@@ -121,6 +121,7 @@ def record_deletions(
                 evidence.mark_live_jobs(table, entry, link, queue)
             evidence.load_restore_markers(table, entry, link, queue)
         now = later.queues.get(name)
+        evidence.mark_overwritten_jobs(table, entry, now.progress if now else None)
         evidence.detect_counter_reset(
             table, entry, now.progress if now else None, is_followed=name in followed
         )

@@ -7,6 +7,7 @@ from itertools import chain, islice
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import events
+from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.local import clock
 from sturdis.data.archive import rollbacks
 from sturdis.data.archive.exports import live, storage
@@ -71,15 +72,22 @@ def evaluate_bull_queues(
         cutoff = rollbacks.find_cutoff(_list_jobs(table, entry, step), counter)
         cutoffs[entry.name] = cutoff
         if None not in increments:
-            cutoff = _raise_cutoff(
-                table, entry, step, cutoff=cutoff, counter=counter - sum(filter(None, increments))
-            )
+            cutoff = _raise_cutoff(table, entry, cutoff, counter - sum(filter(None, increments)))
         raised_cutoffs[entry.name] = cutoff
         entry.kept_number = cutoff.kept_number
     from_aof = all(map(rollbacks.has_replayed_aof, infos))
     may_be_snapshot = not from_aof and rollbacks.is_consistent_snapshot(cutoffs.values())
+    lacks_keys = may_be_snapshot and rollbacks.has_loaded_too_few_keys(
+        None if server.masters.is_cluster else rollbacks.count_loaded_keys(infos[0]),
+        sum(_count_min_keys(table, entry, raised_cutoffs[entry.name]) for entry in entries),
+        increments=increments[0],
+        growth=sum(
+            max(0, last_id - _estimate_counter(table, table.entries.get(name)))
+            for name, last_id in last_ids.items()
+        ),
+    )
     for entry in entries:
-        if may_be_snapshot and _is_future_job_missing(table, entry, raised_cutoffs[entry.name]):
+        if lacks_keys and _is_newer_job_missing(table, entry, raised_cutoffs[entry.name]):
             kind = "rollback" if evidence.has_surviving_job(table, entry) else "reset"
             _record_loss(table, entry, kind)
 
@@ -100,18 +108,30 @@ def evaluate_bull_queues(
 
 
 def _raise_cutoff(
-    table: JobTable, entry: QueueEntry, step: int, cutoff: SnapshotCutoff, counter: int
+    table: JobTable, entry: QueueEntry, cutoff: SnapshotCutoff, counter: int
 ) -> SnapshotCutoff:
     """Adjust the snapshot cutoff, given the minimum ID counter after the restart."""
-    is_added = "NOT is_exported AND step < ?"
-    (added,) = table.select(entry, "count(*)", is_added, step).fetchone()
-    exported = entry.exported.progress.last_id if entry.exported else 0
-    has_every_job = counter >= exported + added + entry.passed
+    has_every_job = counter >= _estimate_counter(table, entry)
     return replace(
         cutoff,
         kept_number=max(cutoff.kept_number, counter + 1),
         kept_ms=clock.now_ms() + rollbacks.MAX_CLOCK_SKEW_MS if has_every_job else cutoff.kept_ms,
     )
+
+
+def _find_restart_step(table: JobTable, entry: QueueEntry) -> int:
+    return table.restart.find_step(entry) if table.restart else 0
+
+
+def _estimate_counter(table: JobTable, entry: QueueEntry | None) -> int:
+    """Estimate a queue's ID counter before the restart, from the jobs that were added."""
+    if entry is None:
+        return 0
+    is_added = "NOT is_exported AND step < ?"
+    (added,) = table.select(
+        entry, "count(*)", is_added, _find_restart_step(table, entry)
+    ).fetchone()
+    return int(added) + entry.passed + (entry.exported.progress.last_id if entry.exported else 0)
 
 
 def _record_loss(table: JobTable, entry: QueueEntry, kind: str) -> None:
@@ -137,16 +157,38 @@ def _list_jobs(table: JobTable, entry: QueueEntry, step: int) -> Iterator[PreRes
         yield PreRestartJob(*identify_job(job), presence)
 
 
-def _is_future_job_missing(table: JobTable, entry: QueueEntry, cutoff: SnapshotCutoff) -> bool:
-    """Return whether any missing job is not yet due and is newer than all surviving jobs."""
-    condition = "is_early AND state = 'delayed' AND presence = '' AND scheduler IS NULL"
-    for (serial,) in table.select(entry, "serial", condition):
-        job = table.get_job(entry, serial)
-        if job is None or float(job.place) / DELAY_SCORE_MULTIPLIER <= clock.now_ms():
-            continue
-        if cutoff.locate(*identify_job(job)) != "kept":
-            return True
-    return False
+def _iter_missing_jobs(table: JobTable, entry: QueueEntry) -> Iterator[JobLine]:
+    """Yield the jobs that were waiting or delayed at the restart, and are gone without an event."""
+    condition = (
+        "state IN ('waiting', 'paused', 'delayed') AND presence = '' AND NOT is_removed"
+        " AND scheduler IS NULL AND step < ?"
+    )
+    rows = table.select(entry, "serial", condition, _find_restart_step(table, entry))
+    return filter(None, (table.get_job(entry, serial) for (serial,) in rows))
+
+
+def _is_newer_job_missing(table: JobTable, entry: QueueEntry, cutoff: SnapshotCutoff) -> bool:
+    jobs = _iter_missing_jobs(table, entry)
+    return any(cutoff.locate(*identify_job(job)) != "kept" for job in jobs)
+
+
+def _count_min_keys(table: JobTable, entry: QueueEntry, cutoff: SnapshotCutoff) -> int:
+    """Return a lower bound on a queue's keys when the server stopped, or 0 if that was not seen."""
+    step = _find_restart_step(table, entry)
+    if not any(gap.step == step and not gap.is_blind for gap in entry.gaps):
+        return 0
+    is_survivor = "presence != '' AND mark = '' AND step < ?"
+    (survivors,) = table.select(entry, "count(*)", is_survivor, step).fetchone()
+    due = 0
+    later = 0
+    for job in _iter_missing_jobs(table, entry):
+        if job.state != "delayed" or float(job.place) / DELAY_SCORE_MULTIPLIER <= clock.now_ms():
+            due += 1
+        elif cutoff.locate(*identify_job(job)) != "kept":  # otherwise it was cancelled
+            later += 1
+    # Workers may have finished some jobs after the last read.
+    jobs = int(survivors) + later + max(0, due - (entry.pace if entry.ends else 0))
+    return jobs + 1 if jobs else 0  # the ID counter
 
 
 def exclude_held_jobs(table: JobTable, server: PairedServer) -> None:

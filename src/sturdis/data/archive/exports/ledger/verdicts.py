@@ -26,7 +26,8 @@ DATA_LOSS_KINDS: tuple[DeletionKind, ...] = (
 SERVER_WIDE_KINDS: tuple[DeletionKind, ...] = ("flush", "restart", "rollback")
 
 MissingCause = Literal[
-    "reset", "rollback", "unplaced", "silent", "cleaned", "removed", "unseen", "traceless"
+    "reset", "rollback", "unplaced", "silent", "cleaned", "removed", "unseen", "traceless",
+    "overwritten",
 ]  # fmt: skip
 """The reason a job is missing.
 
@@ -36,6 +37,7 @@ MissingCause = Literal[
 - `cleaned`: possibly removed by `Queue.clean`, whose event lists no job IDs.
 - `removed`: the job has a `removed` event.
 - `unseen`: the job vanished during a gap in the events.
+- `overwritten`: a new job took its generated ID, although the queue was not deleted.
 - `traceless`: the job ran during an eviction and left no hash to show whether it
 still had its data."""
 

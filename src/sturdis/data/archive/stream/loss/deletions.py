@@ -102,11 +102,13 @@ class Deletion(Struct, frozen=True):
     """Whether only finished jobs were deleted, or Sturdis deleted the jobs after saving them."""
     has_failed: bool = False
     """Whether the application removed jobs from the failed set."""
+    has_counter: bool = False
+    """Whether a DEL or an eviction took the ID counter, so that new jobs overwrite older ones."""
 
     @property
     def may_lose_jobs(self) -> bool:
         """Whether this could be part of a bulk deletion of unfinished jobs."""
-        if self.kind in FLUSH_KINDS:
+        if self.kind in FLUSH_KINDS or self.has_counter:
             return True
         if self.is_harmless or not self.jobs:
             return False
@@ -409,7 +411,8 @@ class _WriteSummary(Struct):
             return None
         # This matches no known script, so it was a manual DEL or an eviction.
         states = tuple(suffix for suffix in dict.fromkeys(suffixes) if suffix in _STATE_KEYS)
-        return Deletion("del", db, base, jobs, states=states, listed=None if states else 0)
+        deletion = Deletion("del", db, base, jobs, states=states, listed=None if states else 0)
+        return replace(deletion, has_counter=b"id" in suffixes)
 
     def is_harmless(self, kind: Kind) -> bool:
         if RESTORE_MARKERS_SUFFIX in self.keys:

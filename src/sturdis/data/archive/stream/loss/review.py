@@ -9,13 +9,13 @@ loss is open until its jobs are restored, or the user accepts it as intended.
 
 import re
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.data.archive import layout, lease, losses, rollbacks, segments
+from sturdis.data.archive import layout, lease, losses, segments
 from sturdis.data.archive.layout import Chain, StreamSegment
 from sturdis.data.archive.losses import (
     RESTORE_MARKERS_SUFFIX,
@@ -27,13 +27,16 @@ from sturdis.data.archive.losses import (
 )
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.chain_start import read_start_record
 from sturdis.data.archive.stream.key_count import is_large_drop, read_last_key_count
 from sturdis.data.archive.stream.loss import deletions, job_inventory
 from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex
 from sturdis.data.archive.stream.loss.deletions import Deletion, DeletionDetector, DeletionEvent
 from sturdis.data.archive.stream.loss.expiries import ExpiringKeys
 from sturdis.data.archive.stream.loss.job_inventory import JobInventory
+from sturdis.data.archive.stream.loss.overwrites import JobsAboveCounter
 from sturdis.data.archive.stream.loss.replay import ChainReplay, find_snapshot_before
+from sturdis.data.archive.stream.loss.restarts import RestartGap
 from sturdis.data.archive.stream.parsing import (
     DELETE_COMMANDS,
     WriteCommand,
@@ -61,7 +64,10 @@ the loss, and prune its jobs."""
 
 MAX_QUIET_LOSSES = 20
 
-NO_EVIDENCE_MESSAGE = "nothing shows whether they have run meanwhile"
+OVERWRITE_BATCH_MS = 30_000
+"""Jobs that are overwritten within this time are recorded as one loss."""
+
+NO_EVIDENCE_MESSAGE = "nothing shows whether they have run meanwhile, or were cancelled"
 
 
 class LossReview(Struct):
@@ -79,6 +85,8 @@ class LossReview(Struct):
     """Queues with a prefix other than `bull` found in `chain` so far."""
     of_failed_jobs: list[QuietLoss] = []
     """Recent flushes and restarts that removed failed jobs but no unfinished ones."""
+    above_counter: list[JobsAboveCounter] = []
+    """While any jobs can be overwritten, no part of the stream is skipped."""
 
 
 class DeletionFreeRange(Struct, frozen=True):
@@ -150,6 +158,20 @@ class AcknowledgedDeletions:
         return is_expected or not markers.isdisjoint(self._markers)
 
 
+def add_overwrites(
+    events: Iterable[DeletionEvent], open_losses: Iterable[StreamLoss]
+) -> list[DeletionEvent]:
+    """Add an event for each loss that began with an overwrite, and so with no deletion."""
+    by_start = {(event.offset, event.db, event.base): event for event in events}
+    for loss in open_losses:
+        location = (loss.position.rpartition(":")[0], loss.offset, loss.time_ms)
+        for lost in loss.queues if loss.cause == "del" else ():
+            queue = (lost.queue.db or 0, lost.queue.base_bytes)
+            event = DeletionEvent("del", *queue, *location, jobs=lost.jobs, end=loss.offset)
+            by_start.setdefault((loss.offset, *queue), event)
+    return sorted(by_start.values(), key=lambda event: event.offset)
+
+
 def update(
     store: Store,
     review: LossReview,
@@ -185,7 +207,7 @@ def update(
                 review.chain = chain.name
                 review.offset = chain.snapshots[0].offset
                 review.bases = set()
-            if quiet and quiet.chain == chain.name and not review.losses:
+            if quiet and quiet.chain == chain.name and not (review.losses or review.above_counter):
                 review.bases |= quiet.bases
                 listed_offset = chain.segments[-1].place.offset if chain.segments else 0
                 if quiet.start <= review.offset:
@@ -194,6 +216,7 @@ def update(
                 reader.read_stream()
     starts = {chain.name: chain.snapshots[0].offset for chain in chains}
     review.explained = [name for name in review.explained if name in starts]
+    review.above_counter = [jobs for jobs in review.above_counter if jobs.ids]
     open_losses = []
     for loss in review.losses:
         if loss.chain not in starts or starts[loss.chain] > loss.offset:
@@ -353,6 +376,10 @@ class _ChainReviewer:
                 after = self._get_inventory_at(first.offset)
                 for lost in self._list_lost_queues():
                     after.subtract_present_jobs(lost)
+                self._review.above_counter = [
+                    JobsAboveCounter.find(after, queue, after.get_id_counter(queue))
+                    for queue in after.queues()
+                ]
                 self._populate_gap_details(loss, before)
                 replay = ChainReplay(
                     store=self._store,
@@ -362,7 +389,7 @@ class _ChainReviewer:
                     checkpoint=self._checkpoint,
                 )
                 stack.callback(replay.model.close)
-                are_keys_jobs = self._compare(loss, replay.advance(loss.offset), after)
+                are_keys_jobs = self._compare(loss, before, replay.advance(loss.offset), after)
                 if are_keys_jobs or self._have_keys_expired(loss, before):
                     self._review.explained.append(self._chain.name)
         except _UnreadableError as error:
@@ -379,7 +406,9 @@ class _ChainReviewer:
         loss.keys_after = segments.read_record(store, chain, chain.snapshots[0]).keys
         loss.most_keys = loss.keys_after
 
-    def _compare(self, loss: StreamLoss, before: JobInventory, after: JobInventory) -> bool:
+    def _compare(
+        self, loss: StreamLoss, previous: Chain, before: JobInventory, after: JobInventory
+    ) -> bool:
         """Record the jobs lost in a gap, and return whether jobs explain the key count.
 
         They do if at least half of the keys belonged to queues, and no queue's verdict is unknown.
@@ -391,7 +420,9 @@ class _ChainReviewer:
         }
         is_same_history = loss.position.startswith(self._chain.history)
         if not is_same_history:
-            self._evaluate_eventless_queues(comparisons, before, after)
+            record = read_start_record(self._store, self._chain)
+            restart = RestartGap(self._store, previous, loss, record)
+            restart.evaluate_eventless_queues(comparisons, before, after)
         verdicts = losses.evaluate_queues(comparisons, is_same_history=is_same_history)
         has_older_events = "lost" in verdicts.values() and after.has_older_events(before)
         loss.came_back = losses.classify_restart_data(
@@ -414,36 +445,6 @@ class _ChainReviewer:
             loss, {queue: job_inventory.count_failed(queue, before, after) for queue in lost_queues}
         )
         return "unknown" not in verdicts.values() and 2 * before.count_keys() >= loss.keys_before
-
-    def _evaluate_eventless_queues(
-        self,
-        comparisons: Mapping[Queue, losses.QueueGapComparison],
-        before: JobInventory,
-        after: JobInventory,
-    ) -> None:
-        """Finish comparing queues that have no events after a restart."""
-        first = self._chain.snapshots[0]
-        record = segments.read_record(self._store, self._chain, first)
-        is_rollback_certain = any(
-            comparison.was_rolled_back and comparison.survivors
-            for comparison in comparisons.values()
-        )
-        for queue, comparison in comparisons.items():
-            if comparison.events is not None or not comparison.gone:
-                continue
-            job_inventory.locate_missing_jobs(
-                queue, before, after, comparison=comparison, time_ms=first.time_ms
-            )
-            growth = after.get_id_counter(queue) - before.get_id_counter(queue)
-            has_kept_counter = isinstance(record.increments, int) and growth >= record.increments
-            # The server was not rolled back, so the jobs have run or were cancelled.
-            if (record.from_aof is True or has_kept_counter) and not is_rollback_certain:
-                comparison.lacks_newer_job = False
-                comparison.lacks_future_job = False
-        cutoffs = [comparison.cutoff for comparison in comparisons.values() if comparison.cutoff]
-        if not rollbacks.is_consistent_snapshot(cutoffs):
-            for comparison in comparisons.values():
-                comparison.lacks_future_job = False
 
     def _have_keys_expired(self, loss: StreamLoss, before: Chain) -> bool:
         """Return whether key expiry explains a large drop in key count after a restart."""
@@ -487,13 +488,17 @@ class _ChainReviewer:
             any(lost.queue.key(b"") in body for lost in missing)
             or _SWAPDB_PATTERN.search(body) is not None
         )
-        if not (may_restore or self._detector.may_have_trace(body)):
+        at_risk = (jobs.queue for jobs in self._review.above_counter if jobs.ids)
+        may_overwrite = any(queue.key(b"") in body for queue in at_risk)
+        if not (may_restore or may_overwrite or self._detector.may_have_trace(body)):
             return
         tracker = _RestoredJobTracker(missing)
         for unit in parse_units(segment):
             names = {name for _db, name, args in unit.writes if args[1:] != [RESTORE_FLUSH_MARKER]}
             if unit.offset < self._review.offset:
                 continue
+            if self._read_overwrites(unit):
+                tracker = _RestoredJobTracker(self._list_lost_queues())
             if b"SWAPDB" in names:  # a full restore, which flushes the data it replaced
                 self._read_swap(unit)
             elif not names.isdisjoint(_FLUSH_CAUSES):
@@ -503,6 +508,37 @@ class _ChainReviewer:
                 if self._read_deletions(unit):
                     tracker = _RestoredJobTracker(self._list_lost_queues())
                 tracker.process_unit(unit)
+
+    def _read_overwrites(self, unit: WriteUnit) -> bool:
+        """Record unfinished jobs that a write unit overwrites. Return True if there were any."""
+        has_lost = False
+        for jobs in self._review.above_counter:
+            for job_id, timestamp in jobs.apply(unit.writes) if jobs.ids else ():
+                chain = self._chain.name
+                loss = StreamLoss("del", chain, unit.position, unit.time_ms, next_chain=chain)
+                try:
+                    job = self._get_inventory_at(unit.offset).get_job(jobs.queue, job_id)
+                except _UnreadableError as error:
+                    self._add_loss(replace(loss, unknown=str(error)))
+                    jobs.ids = set()
+                    break
+                if job and not job.is_finished and job.timestamp != timestamp:
+                    self._open_overwrite_loss(loss, jobs.queue).add_by_id(job.id, job.timestamp)
+                    has_lost = True
+        return has_lost
+
+    def _open_overwrite_loss(self, loss: StreamLoss, queue: Queue) -> LostQueue:
+        """Return a queue's part of a recent loss of the same kind, or else add it to `loss`."""
+        for earlier in self._review.losses:
+            is_recent = loss.time_ms - earlier.time_ms <= OVERWRITE_BATCH_MS
+            if is_recent and (earlier.chain, earlier.cause) == (loss.chain, loss.cause):
+                for lost in earlier.queues:
+                    if lost.queue == queue and lost.jobs:
+                        return lost
+        has_marks = self._get_inventory_at(loss.offset).has_marks(queue)
+        lost = LostQueue(queue, has_older_marks=has_marks)
+        self._review.losses.append(replace(loss, queues=[lost]))
+        return lost
 
     def _read_swap(self, unit: WriteUnit) -> None:
         with (
@@ -571,7 +607,12 @@ class _ChainReviewer:
             writes = self._detector.group_by_queue(unit)[queue.db or 0, deletion.base]
             try:
                 with _translate_read_errors():
-                    deleted = _find_deleted_jobs(self._get_inventory_at(unit.offset), queue, writes)
+                    before = self._get_inventory_at(unit.offset)
+                    deleted = _find_deleted_jobs(before, queue, writes)
+                    if deletion.has_counter:
+                        jobs = JobsAboveCounter.find(before, queue, 0)
+                        jobs.ids.difference_update(deleted.by_id)
+                        self._review.above_counter.append(jobs)
             except _UnreadableError as error:
                 self._add_loss(replace(loss, unknown=str(error)))
                 continue

@@ -178,9 +178,11 @@ class ArchiverState:
         self._failing_since = None
         self._reported.discard(LOW_MEMORY_REPORT_KEY)
 
-    def warn_of_stale_snapshot(self) -> None:
+    def warn_of_stale_snapshot(self, *, was_written: bool = False) -> None:
         """Warn once if replication leaves a stale snapshot on the server."""
-        if not self._has_warned_of_snapshot and (risk := stale_snapshot.read_risk(self.address)):
+        if self._has_warned_of_snapshot:
+            return
+        if risk := stale_snapshot.read_risk(self.address, was_written=was_written):
             self._has_warned_of_snapshot = True
             self.tell(risk.to_notice())
 

@@ -9,21 +9,19 @@ from msgspec.structs import replace
 from sturdis.access.local import clock
 from sturdis.access.redis import client, connection_errors
 from sturdis.data.archive import layout, resyncs, rollbacks, segments
-from sturdis.data.archive.layout import (
-    Chain,
-    SnapshotRecord,
-    StreamPosition,
-)
+from sturdis.data.archive.layout import Chain, StreamPosition
 from sturdis.data.archive.notices import ResumePosition, SnapshotStarted
 from sturdis.data.archive.segments import SnapshotUpload
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import require_writable
+from sturdis.data.archive.stream.chain_start import ChainStartRecord
 from sturdis.data.archive.stream.primary import FullResync, PartialResync, ReplicationConnection
 from sturdis.data.archive.stream.writer import resync_gate, succession
 from sturdis.data.archive.stream.writer.archiver_state import ArchiverState
 from sturdis.data.archive.stream.writer.integrity import ChainMonitor
 from sturdis.data.archive.stream.writer.succession import Successor
 from sturdis.errors import SturdisError
+from sturdis.model import replies
 
 
 class ReplicationHandshake:
@@ -126,7 +124,10 @@ class ReplicationHandshake:
         store.create(f"{chain.name}/{layout.CHAIN_START_MARKER}", b"")
         self.has_begun = True
         upload = self._store_snapshot(server, chain.snapshot_name(start))
-        record = SnapshotRecord(
+        loaded_keys = rollbacks.count_loaded_keys(server.info)
+        inherited_offset = replies.get_int_field(server.info, "second_repl_offset") - 1
+        inherited = layout.format_position(server.info.get("master_replid2", ""), inherited_offset)
+        record = ChainStartRecord(
             history=reply.history,
             offset=reply.offset,
             time_ms=started_ms,
@@ -140,6 +141,9 @@ class ReplicationHandshake:
             clock_ms=stamp.clock_ms if stamp.is_ahead else UNSET,
             from_aof=rollbacks.has_replayed_aof(server.info) or UNSET,
             increments=self._count_increments(server) if existing_chains else UNSET,
+            loaded_keys=UNSET if loaded_keys is None else loaded_keys,
+            inherited=inherited if inherited_offset >= 0 else UNSET,
+            from_disk=server.has_saved_snapshot or UNSET,
         )
         archiver.lease.confirm()
         succession.require_sole_writer(store, chain, existing_chains)

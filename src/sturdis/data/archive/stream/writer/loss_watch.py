@@ -105,6 +105,7 @@ class LossMonitor:
         if (
             current is None
             or not is_quiet
+            or (current.above_counter and quiet.end > current.offset)
             or not self.is_healthy
             or has_crashed
             or self._has_skipped_review

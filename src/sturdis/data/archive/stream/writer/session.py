@@ -164,7 +164,7 @@ class ReplicationSession(ReplicationHandshake):
         self.position, is_full_resync = self._synchronize(server)
         self.has_begun = True
         self._chain_watch.require_snapshot()
-        archiver.warn_of_stale_snapshot()
+        archiver.warn_of_stale_snapshot(was_written=server.has_saved_snapshot)
         archiver.publish_schedule(self.position.chain)
         self._acknowledge(server, self.position.offset)
         archiver.known, archiver.stored = self.position.chain, self.position

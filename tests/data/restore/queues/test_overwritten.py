@@ -1,0 +1,109 @@
+"""An unfinished job that is overwritten after its queue's ID counter was evicted is restored."""
+
+import json
+import random
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.backup_sites import (
+    ExportsEnv,
+    JournalEnv,
+    StreamEnv,
+    build_add_script,
+    build_finish_script,
+)
+from tests.support.running import sturdis
+from tests.support.servers import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
+
+BULL = pytest.mark.tier("older-bullmq")
+OLD_JOBS = "for (let n = 1; n <= 12; n++) await queue('mails').add('old', { n }, { delay: 36e5 });"
+
+
+@pytest.fixture
+def backup_env(request, tmp_path):
+    with ExitStack() as stack:
+        yield request.param(tmp_path, stack)
+
+
+def evict_counter(server):
+    server.call("EXPIRE", "bull:mails:id", 9999)
+    server.call("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+    limits = [("CONFIG", "SET", "maxmemory", limit) for limit in (1, 0)]
+    server.call_all([limits[0], ("PING",), limits[1]])
+    assert not server.call("EXISTS", "bull:mails:id")
+
+
+def restore(backup_env):
+    args = ("--into", backup_env.url, "--loss", "all", "--no-pause", "--yes")
+    result = sturdis("restore", backup_env.address, *args)
+    assert result.returncode == 0, result.stderr
+
+
+def list_old_jobs(backup_env):
+    backup_env.restart(backup_env.save())
+    call = backup_env.server.call
+    ids = call("ZRANGE", "bull:mails:delayed", 0, -1)
+    jobs = (call("HMGET", b"bull:mails:" + job, "name", "data") for job in ids)
+    return sorted(json.loads(data)["n"] for name, data in jobs if name == b"old")
+
+
+@pytest.mark.parametrize(
+    ("backup_env", "package", "seed"),
+    [
+        (StreamEnv, "bullmq", 1),
+        (JournalEnv, "bullmq", 2),
+        pytest.param(StreamEnv, "bull", 3, marks=BULL),
+    ],
+    indirect=["backup_env"],
+)
+def test_restores_overwritten_jobs_but_not_removed_jobs(backup_env, package, seed):
+    rng = random.Random(seed)  # noqa: S311  a seed
+    added = rng.randint(3, 8)
+    removed = rng.randint(1, added)
+    backup_env.app(OLD_JOBS, package)
+    with backup_env.backed_up():
+        evict_counter(backup_env.server)
+        backup_env.catch_up()
+        assert backup_env.losses() == []
+        remove = f"await (await queue('mails').getJob('{removed}')).remove();"
+        backup_env.app(remove + build_add_script("mails", added, "{ delay: 36e5 }"), package)
+        backup_env.catch_up()
+        assert backup_env.losses() == [({"mails": added - 1}, False)]
+        if isinstance(backup_env, StreamEnv):
+            saved = backup_env.folder / "store/lost-jobs.json.zst"
+            wait_until(saved.exists, "the backup process has found the loss")
+        restore(backup_env)
+        backup_env.plant("mails", 3)
+        backup_env.catch_up()
+        assert backup_env.losses() == []
+    assert list_old_jobs(backup_env) == [n for n in range(1, 13) if n != removed]
+
+
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+def test_keeps_loss_open_when_the_overwriting_job_completes(backup_env):
+    backup_env.app(OLD_JOBS)
+    evict_counter(backup_env.server)
+    with backup_env.backed_up():
+        backup_env.app(build_add_script("mails", 2))
+    backup_env.app(build_finish_script("mails", 2))
+    backup_env.export()
+    assert backup_env.losses() == [({"mails": 2}, False)]
+    restore(backup_env)
+    backup_env.plant("mails", 3)
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
+def test_reports_overwrites_if_the_counter_was_evicted_during_a_gap(backup_env):
+    backup_env.app(OLD_JOBS)
+    with backup_env.backed_up():
+        pass
+    evict_counter(backup_env.server)
+    backup_env.server.call("DEBUG", "CHANGE-REPL-ID")
+    with backup_env.backed_up():
+        backup_env.plant("mails", 2)
+        backup_env.catch_up()
+        assert backup_env.losses() == [({"mails": 2}, False)]
