@@ -30,7 +30,7 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
     """The number of unfinished jobs restored, or lost if the state is not "restored"."""
     schedulers: int = 0
     were_active: int = 0
-    """Number of restored jobs that were active and will therefore run again."""
+    """Number of restored jobs that were active, and so may run again."""
     new_ids: int = 0
     left_out: int = 0
     """Number of jobs skipped because the application had already re-added them."""
@@ -89,7 +89,7 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
         counts = (
             (self.schedulers, "Schedulers restored: {}."),
             (self.finished, "Completed and failed jobs restored: {}."),
-            (self.were_active, "Jobs that were active, and run again: {}."),
+            (self.were_active, "Jobs that were active, and may run again: {}."),
             (self.new_ids, "Jobs that got a new ID, because a new job had theirs: {}."),
             (self.left_out, "Jobs skipped, because the application added them again: {}."),
         )
@@ -110,8 +110,7 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
         if self.is_older and self.state == "restored":
             sentences.append(
                 "The server came back with older data. "
-                "Its jobs run again even if they had finished. "
-                "Check for queues that were paused in that data."
+                "Its jobs run again even if they had finished."
             )
         return sentences
 

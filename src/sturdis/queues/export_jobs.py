@@ -22,7 +22,13 @@ from sturdis.access.bullmq.export_format import (
     to_text,
 )
 from sturdis.access.bullmq.lists import PAGE_SIZE, ListScanner, strip_markers
-from sturdis.access.bullmq.reader import BATCH_SIZE, DecodedJob, read_jobs, read_skipping_oversized
+from sturdis.access.bullmq.reader import (
+    BATCH_SIZE,
+    DecodedJob,
+    read_jobs,
+    read_locks,
+    read_skipping_oversized,
+)
 from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.access.redis import budget
 from sturdis.access.redis.client import (
@@ -333,6 +339,9 @@ class JobExporter:
             if state in LIST_KEY_SUFFIXES:
                 line.place, line.rank = position.ahead, position.rank
             lines.append(line)
+        active = {line.id: line for line in lines if line.state == "active"}
+        for _queue, name, token in read_locks(self.link, {queue: active}):
+            active[name].lock = token
         self.file.write(lines)
         for state, number in Counter([line.state for line in lines]).items():
             self.tally.jobs[queue, state] += number

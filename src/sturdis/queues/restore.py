@@ -49,13 +49,14 @@ def restore(
     new_ids: bool = False,
     source_db: int | None = None,
     batch: int = BATCH_SIZE,
+    after_restart: bool = False,
 ) -> JobRestoreResult:
     """Restore a file's jobs and undo its recorded repairs. See `JobRestoreOptions` for the flags.
 
     Raises:
         SturdisError: Propagated from `resolve_destinations` or `run.restore`.
     """
-    options = JobRestoreOptions(again, release, new_ids, source_db)
+    options = JobRestoreOptions(again, release, new_ids, source_db, after_restart=after_restart)
     with Masters(link) as masters:
         by_queue = resolve_destinations(masters, saved, options)
         result = run.restore(path, saved, targets=by_queue, options=options, done=done, batch=batch)

@@ -173,6 +173,8 @@ class JobLine(QueueRecord, kw_only=True):
     """In a bulk deletion file, whether the job may have survived a rollback and run unrecorded."""
     last_id: NonNegativeInt = 0
     """In an undo file with numeric custom IDs, the queue's ID counter."""
+    lock: str = ""
+    """The token with which a worker has locked an active job, if known."""
 
 
 class UnchangedJobsLine(QueueRecord, kw_only=True):

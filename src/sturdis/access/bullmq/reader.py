@@ -6,7 +6,7 @@ re-read.
 """
 
 import time
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, compress, groupby
 from operator import attrgetter
 from typing import Any, TypeVar
@@ -27,7 +27,7 @@ from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.layout import RedisType
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
-from sturdis.model.replies import Command, ErrorReply, Reply, as_byte_strings, as_int
+from sturdis.model.replies import Command, ErrorReply, Reply, as_array, as_byte_strings, as_int
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -437,6 +437,22 @@ def _add_deduplication(link: RedisConnection, jobs: Sequence[DecodedJob]) -> Non
                 expires,
                 *map(to_text, as_byte_strings(next_job)),
             ]
+
+
+def read_locks(
+    link: RedisConnection, ids: Mapping[Queue, Collection[str]]
+) -> Iterator[tuple[Queue, str, str]]:
+    """Yield the queue, ID and lock token of each job whose lock can be read."""
+    commands = {
+        queue: ("MGET", *(queue.key(to_bytes(f"{job}:lock")) for job in jobs))
+        for queue, jobs in ids.items()
+        if jobs
+    }
+    replies = budget.call_all(link, [*commands.values()]) if commands else ()
+    for queue, reply in zip(commands, replies, strict=True):
+        for job, token in zip(ids[queue], as_array(reply), strict=False):
+            if isinstance(token, bytes):
+                yield queue, job, to_text(token)
 
 
 def _add_expiries(link: RedisConnection, queue: Queue, jobs: Sequence[DecodedJob]) -> None:

@@ -22,6 +22,9 @@ STEP_SECONDS = 90
 
 POLL_SECONDS = 0.3
 
+LOCK_MS = 5_000
+"""The `lockDuration` of application.mjs."""
+
 LAST_TICKS = 3
 """A scheduler whose definition is gone still runs the job that it had."""
 
@@ -197,6 +200,10 @@ class Trial:
         backup = self.deployment.backup
         self._wait(lambda: results() or backup.poll() is not None, "the automatic restore")
         self.facts.restore_ended = clock.now_ms()
+        # Jobs that ended during the outage would stay locked for minutes.
+        server = self.deployment.server
+        for key in server.call("KEYS", "*:lock"):
+            server.call("PEXPIRE", key, LOCK_MS)
         for result in results():
             if result["state"] == "restored":
                 self.facts.restored_jobs += result["jobs"]

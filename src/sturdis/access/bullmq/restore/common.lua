@@ -29,9 +29,9 @@ end
 -- that records the job's progress, but has none of its content.
 local function is_stub(id)
   local live = redis.pcall("HMGET", base .. id, "timestamp", "name", "data", "opts",
-    "processedOn", "delay", "defa", "stc", "stalledCounter", "stacktrace")
+    "processedOn", "delay", "defa", "stc", "stalledCounter", "stacktrace", "progress")
   if live.err or live[1] or live[2] or live[3] or live[4] then return false end
-  return (live[5] or live[6] or live[7] or live[8] or live[9] or live[10]) ~= false
+  return (live[5] or live[6] or live[7] or live[8] or live[9] or live[10] or live[11]) ~= false
 end
 
 -- In the history, a job that would run is `restored`, or on its way deep into the wait list: `staged`

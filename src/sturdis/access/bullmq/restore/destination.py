@@ -46,6 +46,9 @@ MAX_PIPELINE_DEPTH = 16
 SCRIPT_TIMEOUT_SECONDS = 120.0
 """The timeout is generous because a single job can be as large as 1 GiB."""
 
+UNKNOWN_LOCK = "sturdis:restored"
+"""Stands in for an unknown token, so that the job does not start again while it may still run."""
+
 Action = Literal["head", "tail", "search", "stage", "note"]
 """How jobs.lua puts jobs into the wait list.
 
@@ -127,6 +130,8 @@ class RestoreEntry(Struct, frozen=True):
     """The timestamps of an orphaned hash at inspection, or one of `stuck.STUCK_KINDS`."""
     has_not_run: bool = False
     """Whether the job is known not to have run, even though its removal was not recorded."""
+    is_running: bool = False
+    """Whether an active job is restored as active and locked, and not as waiting."""
 
     @property
     def mark(self) -> bytes:
@@ -156,7 +161,8 @@ class RestoreEntry(Struct, frozen=True):
                 if values:
                     keys += (suffix, len(values), *values)
                     key_count += 1
-        return [part, job.place, get_priority(job), key_count, *keys]
+        position = ("active", job.lock or UNKNOWN_LOCK) if self.is_running else (part, job.place)
+        return [*position, get_priority(job), key_count, *keys]
 
 
 def estimate_job_bytes(job: JobLine) -> int:

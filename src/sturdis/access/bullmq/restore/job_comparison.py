@@ -60,7 +60,10 @@ _FAILURE_OPTION_PATTERN = re.compile(r'"(fpof|cpof|idof|rdof)":true')
 
 RESTORABLE_CONDITION = "verdict IN ('back', 'staged', 'unplaced')"
 
-_ENTRY_COLUMNS = "offset, verdict, is_renamed, is_doubted, details"
+RUNNING = "running"
+"""The `state` of an active job that is restored as active."""
+
+_ENTRY_COLUMNS = "offset, state, verdict, is_renamed, is_doubted, details"
 
 _SCHEMA = """
 CREATE TABLE jobs (
@@ -177,7 +180,7 @@ class JobComparison:
             yield row[0], self._build_entry(row)
 
     def _build_entry(self, row: Sequence[Any]) -> RestoreEntry:
-        offset, verdict, is_renamed, is_doubted, details = row
+        offset, state, verdict, is_renamed, is_doubted, details = row
         saved = self.read_job(offset)
         job = self.renames.apply(saved)
         stamp = ""
@@ -189,7 +192,9 @@ class JobComparison:
         elif verdict == "unplaced":
             job = _infer_live_state(job, details) or job
             stamp = details.split()[0]
-        return RestoreEntry(job, saved.id, stamp, has_not_run=bool(is_doubted))
+        return RestoreEntry(
+            job, saved.id, stamp, has_not_run=bool(is_doubted), is_running=state == RUNNING
+        )
 
     def populate(self) -> None:
         """Compare all jobs with the server, and fill the table with their verdicts.
@@ -208,6 +213,18 @@ class JobComparison:
         self._find_spent_jobs()
         self._resolve_duplicate_ids()
         self._find_results()
+
+    def keep_jobs_running(self) -> None:
+        """Restore the missing active jobs as active, so that their workers can finish them."""
+        self.update(f"state = '{RUNNING}'", "state = 'active' AND verdict = 'back'")
+        # A scheduler only advances when its next job starts, so that job has to start again.
+        next_jobs = [
+            (self.queues.index(get_line_queue(line)), job)
+            for line in self.iter_non_job_lines()
+            if isinstance(line, SchedulerLine)
+            for job in self.next_jobs.get_ids(to_bytes(line.id), line.due_ms)
+        ]
+        self.update("state = 'active'", f"queue = ? AND id = ? AND state = '{RUNNING}'", next_jobs)
 
     def _find_spent_jobs(self) -> None:
         """Mark scheduled jobs to be rerun if they ran while their scheduler was missing."""

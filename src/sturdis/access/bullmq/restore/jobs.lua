@@ -3,7 +3,7 @@
 -- that must already be restored (otherwise the script returns nil). Then, for each job:
 --   * its ID, timestamp, name, mark (if it would run again), file, deduplication ID and its expiry;
 --   * unless the action is `check`: its `stamp` if it is orphaned or stuck, its state key, its position
---     (a score, or the ID of the job ahead), its priority, and its number of keys;
+--     (a score, the ID of the job ahead, or an active job's lock token), its priority, and its number of keys;
 --   * for each key: the suffix, and the values as a length-prefixed list.
 -- The action `head` pushes jobs to the head of the wait list, `stage` does not enqueue them yet, and
 -- `note` only records the jobs that need no restore. Otherwise each job goes after the job ahead.
@@ -321,11 +321,29 @@ local function take_keys(id)
   return keys, is_blocked
 end
 
-local waiting, marks, scored, written = {}, {}, {}, {}
+local function get_saved_field(fields, name)
+  for at = fields.first, fields.last, 2 do
+    if ARGV[at] == name then return ARGV[at + 1] end
+  end
+  return nil
+end
+
+local waiting, active, marks, scored, written = {}, {}, {}, {}, {}
 local function set_mark(job, progress)
   if job.mark == "" then return end
   table.insert(marks, job.mark)
   table.insert(marks, progress)
+end
+
+-- The lock lasts until the worker renews it. Bull never does, once a renewal has failed.
+local LOCK_MS = is_bull and 600000 or 90000
+local function lock_job(job)
+  local hash = base .. job.id
+  -- If the job stalls, the restart is to blame. BullMQ 5 has renamed the counter.
+  for _, counter in ipairs({"stalledCounter", has("marker_key") and "stc" or nil}) do
+    write("HSET", hash, counter, math.max(tonumber(get_saved_field(job.keys[1], counter)) or 0, 0) - 1)
+  end
+  write("SET", hash .. ":lock", job.place, "PX", LOCK_MS)
 end
 
 local function place_job(job)
@@ -334,6 +352,9 @@ local function place_job(job)
     if job.priority > 0 and not has("prioritized_set") then
       write_later("ZADD", base .. "priority", job.priority, job.id)
     end
+  elseif job.part == "active" then
+    lock_job(job)
+    active[#active + 1] = job.id
   elseif job.part ~= "" then
     scored[job.part] = scored[job.part] or call("ZCARD", base .. job.part) and {}  -- fails on another type
     table.insert(scored[job.part], job.place)
@@ -347,13 +368,6 @@ local function enqueue(job)
   else
     write("RPUSH", list, job.id)  -- the job ahead is gone, so this one is next
   end
-end
-
-local function get_saved_field(fields, name)
-  for at = fields.first, fields.last, 2 do
-    if ARGV[at] == name then return ARGV[at + 1] end
-  end
-  return nil
 end
 
 -- Collects the writes for a job, and returns its verdict.
@@ -407,7 +421,7 @@ local function roll_back(job)
   local mark = job.mark ~= "" and call("HGET", history, job.mark)
   if action == "stage" then
     if mark == "staged" then return end
-  elseif job.part == "" or call(job.part == "wait" and "LPOS" or "ZSCORE",
+  elseif job.part == "" or call((job.part == "wait" or job.part == "active") and "LPOS" or "ZSCORE",
     job.part == "wait" and list or base .. job.part, job.id) then
     return
   end
@@ -469,6 +483,7 @@ if #marks > 0 then
   write_all("HSET", history, marks, 3)
 end
 for part, entries in pairs(scored) do write_all("ZADD", base .. part, entries) end
+write_all("LPUSH", base .. "active", active)
 if action == "head" then
   local ids = {}
   for index, job in ipairs(waiting) do ids[index] = job.id end

@@ -19,6 +19,7 @@ from sturdis.access.bullmq.restore.destination import (
 )
 from sturdis.access.bullmq.restore.job_comparison import (
     RESTORABLE_CONDITION,
+    RUNNING,
     JobComparison,
     compare_with_server,
 )
@@ -124,6 +125,8 @@ def restore(
         run = _JobRestorer(comparison, plan.build_job_plan(comparison, options), done, batch)
         run.result.not_paused = not_paused
         run.result.paused = paused
+        if options.after_restart:
+            comparison.keep_jobs_running()
         run.write_all()
         return run.result
 
@@ -164,10 +167,11 @@ class _JobRestorer:
         # Children are saved first. A waiting parent enters its list with the other jobs.
         self._write(f"{unfinished} AND is_parent AND {_IN_LIST_CONDITION}", "stage")
         self._write(f"{unfinished} AND is_parent AND NOT {_IN_LIST_CONDITION} ORDER BY offset DESC")
+        self._write(f"{unfinished} AND NOT is_parent AND state = '{RUNNING}' ORDER BY offset")
         self._write_lists(f"{unfinished} AND {_IN_LIST_CONDITION}")
         self._write(
-            f"{unfinished} AND NOT is_parent AND NOT {_IN_LIST_CONDITION} ORDER BY queue, "
-            "state DESC, score"
+            f"{unfinished} AND NOT is_parent AND NOT {_IN_LIST_CONDITION} AND state != '{RUNNING}'"
+            " ORDER BY queue, state DESC, score"
         )
         # Mark these as settled, so that a later restore does not bring them back once they are
         # gone.

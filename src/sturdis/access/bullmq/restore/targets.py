@@ -23,6 +23,8 @@ class JobRestoreOptions(Struct, frozen=True):
     """Also restore jobs whose custom or deduplication IDs are already in use."""
     source_db: int | None = None
     """Restore only the queues from this database."""
+    after_restart: bool = False
+    """The jobs were just lost in a restart, so workers may still be running the active ones."""
 
 
 def map_destinations(

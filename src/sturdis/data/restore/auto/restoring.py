@@ -163,7 +163,11 @@ class AutoRestoreAttempt:
         restored_count = record.jobs + record.finished
         export = restore_file.read_summary(path)
         result = restore.restore(
-            conn, path, export, lambda jobs: self._report_progress(restored_count + jobs, total)
+            conn,
+            path,
+            export,
+            lambda jobs: self._report_progress(restored_count + jobs, total),
+            after_restart=True,
         )
         finished = sum(result.by_state[state] for state in FINISHED_STATES)
         skipped = len(result.conflicts) + len(result.duplicates) + result.in_flows

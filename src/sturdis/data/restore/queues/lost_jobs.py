@@ -71,6 +71,8 @@ class LostJobs:
         self.restored: list[DeletedJob] = []
         self.reused: list[DeletedJob] = []
         """Jobs that are skipped because the application has added them again."""
+        self.locks: Mapping[tuple[Queue, str], str] = {}
+        """The tokens that were found for the jobs of `iter_unlocked_jobs`."""
         for loss in losses:
             fate = self.decide_outcome(loss)
             self.outcome.record_job(to_text(loss.job.id), fate)
@@ -114,6 +116,14 @@ class LostJobs:
                 line = saved_line if isinstance(saved_line, JobLine) else _EMPTY_JOB_LINE
                 yield from _apply_writes(line, loss.job).dependencies
 
+    def iter_unlocked_jobs(self, load: LineLoader) -> Iterator[tuple[Queue, str]]:
+        """Yield the jobs that were active at a restart, and were exported without a lock."""
+        for loss in self.restored:
+            if loss.job.state == "active" and loss.is_of_gap and loss.job.source is not None:
+                line = load(loss.job.source)
+                if isinstance(line, JobLine) and not line.lock:
+                    yield self.queue, line.id
+
     def iter_lines(self, load: LineLoader, file: str) -> Iterator[QueueRecord]:
         """Yield the lines of an export named `file`, with children before their parents."""
         history = self.history
@@ -134,6 +144,8 @@ class LostJobs:
             line = replace(
                 line, id=self._get_restored_id(loss), major=history.major, **common_fields
             )
+            if loss.job.state == "active":
+                line.lock = self.locks.get((queue, line.id), line.lock)
             yield self._set_state_and_position(line, loss, predecessors)
             if self.is_interrupted(loss) and (
                 held_job := rules.extract_deferred_job(line, loss.time_ms)

@@ -41,7 +41,7 @@ from sturdis.data.archive.stream.loss.deletions import DeletionDetector, Deletio
 from sturdis.data.restore import plan, points, run
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import AtOffset, AtTime
-from sturdis.data.restore.queues import pauses
+from sturdis.data.restore.queues import locks, pauses
 from sturdis.data.restore.queues.bulk_deletions import RestartEvent, is_same_deletion
 from sturdis.data.restore.queues.lost_jobs import LostJobs
 from sturdis.data.restore.queues.outcomes import RestoreScope, SearchResult, UnrestoredDeletion
@@ -135,6 +135,7 @@ class LostJobSearch:
         self.gaps = points.find_chain_gaps(self._store, [span.chain for span in self._spans])
         self._selected_events: list[DeletionEvent] = []
         self._skipped_events: list[DeletionEvent] = []
+        self._spans_before_restarts: list[_ChainSpan] = []
 
     def find_losses(
         self, live: RedisConnection | None = None, *, positions: Collection[str] | None = None
@@ -188,6 +189,8 @@ class LostJobSearch:
             ]
         with closing(self.replay), ExportFile(path, ExportSource(), name, advice) as file:
             results = self._collect_child_results(lost)
+            if self._request.policy.rerun_active:
+                self._find_expired_locks(lost)
             for jobs in (jobs for jobs in lost if not jobs.is_empty):
                 lines = (results.add_to(line) for line in jobs.iter_lines(self.replay.load, name))
                 if target and (first := self._get_first_deletion()):
@@ -199,6 +202,18 @@ class LostJobSearch:
                     )
                 file.write(_update_references(line, renames) for line in lines)
             file.finish()
+
+    def _find_expired_locks(self, lost: Sequence[LostJobs]) -> None:
+        """Read the locks that have expired on the temporary server from the stream instead."""
+        unlocked = {job for jobs in lost for job in jobs.iter_unlocked_jobs(self.replay.load)}
+        stream = (
+            segment
+            for span in self._spans_before_restarts
+            for segment in span.read(self._store, self._on_progress, "reading the locks")
+        )
+        tokens = locks.find_in_stream(stream, unlocked)
+        for jobs in lost:
+            jobs.locks = tokens
 
     def _collect_child_results(self, lost: Sequence[LostJobs]) -> ChildResults:
         """Find child jobs that completed after their parents were deleted."""
@@ -267,6 +282,8 @@ class LostJobSearch:
         ):
             return False
         self._selected_events.append(restart)
+        since_ms = restart.time_ms - locks.MAX_RENEWAL_INTERVAL_MS
+        self._spans_before_restarts.append(_ChainSpan(before, time_ms=since_ms))
         return True
 
     @cached_property

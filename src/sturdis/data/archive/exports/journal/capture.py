@@ -121,6 +121,16 @@ def read_jobs(
         yield jobs
 
 
+def read_lock_tokens(link: RedisConnection, readings: EventBatchesByQueue) -> None:
+    """Record the lock token of each job that has become active, as its change's `detail`."""
+    started = {
+        queue: {change.id: change for change in batch.changes if change.state == "active"}
+        for queue, batch in readings.items()
+    }
+    for queue, job, token in reader.read_locks(link, started):
+        started[queue][job].detail = token
+
+
 def _is_dispatch_event(event: Event) -> bool:
     """Return whether an event only promotes or starts a job, leaving its data unchanged."""
     is_promotion = event.kind == "waiting" and event.fields.get(b"prev") == b"delayed"

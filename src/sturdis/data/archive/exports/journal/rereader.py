@@ -60,6 +60,7 @@ class ChangeReader:
 
     def _read_database(self, conn: RedisConnection, readings: EventBatchesByQueue) -> None:
         db = next(iter(readings.values())).block.db
+        capture.read_lock_tokens(conn, readings)
         read_keys = set()
         for index, jobs in enumerate(capture.read_jobs(conn, readings, self._on_unread)):
             for job in jobs:
