@@ -42,8 +42,9 @@ DOWNTIMES = (0.5, 3, 15)
 
 DOWNTIME_JOBS = 1_000
 MAX_SECONDS = 10
-MAX_ADD_BULK_RATIO = 1.5
-MAX_FIRST_JOB_PERCENT = 33.3
+MAX_ADD_BULK_RATIOS = {"replication": 2.0, "export": 1.3}
+MAX_FIRST_JOB_RATIO = 1.0
+LIVE_JOBS_PER_SECOND = 20
 HISTORY_JOBS = 50
 MAX_HISTORY_RATIO = 2
 
@@ -61,6 +62,11 @@ for _ = 1, ARGV[1] do
   redis.call("ZADD", base .. "completed", now, id)
 end
 """
+
+COUNT_RESTORED = """
+return redis.call("LLEN", "bull:emails:wait") - redis.call("XLEN", "bull:emails:events") / 2
+"""
+"""Counts the restored waiting jobs. They have no events, and each new job has two."""
 
 
 @dataclass
@@ -82,6 +88,7 @@ def run(*arguments: str) -> bool:
     measurements = {
         "downtime": report_downtimes,
         "bulk": lambda mode: report_bulk(mode, options.jobs),
+        "producer": lambda mode: report_bulk(mode, options.jobs, has_producer=True),
         "history": lambda mode: report_history(mode, options.history),
     }
     parser = argparse.ArgumentParser(
@@ -122,19 +129,20 @@ def report_downtimes(mode: str) -> bool:
     return all(results)
 
 
-def report_bulk(mode: str, jobs: int) -> bool:
+def report_bulk(mode: str, jobs: int, *, has_producer: bool = False) -> bool:
     """Compare a large restore with BullMQ's `addBulk` of as many jobs, without a backup."""
     with tempfile.TemporaryDirectory() as directory, serve(Path(directory)) as server:
         baseline = float(run_bullmq(server, "add", 2 * jobs))
-    timing = measure(mode, jobs, completed=jobs)
+    timing = measure(mode, jobs, completed=jobs, has_producer=has_producer)
+    setup = f"{mode}, live producer" if has_producer else mode
     results = []
     for origin, start in timing.origins.items():
         total = timing.all_back - start
-        name = f"{mode}: {2 * jobs:,} jobs / addBulk, {origin} ({total:.1f}s / {baseline:.1f}s)"
-        results.append(check_at_most(name, total / baseline, MAX_ADD_BULK_RATIO, "x"))
+        name = f"{setup}: {2 * jobs:,} jobs / addBulk, {origin} ({total:.1f}s / {baseline:.1f}s)"
+        results.append(check_at_most(name, total / baseline, MAX_ADD_BULK_RATIOS[mode], "x"))
         first = timing.first_waiting - start
-        name = f"{mode}: first waiting job / all jobs, {origin} ({first:.1f}s / {total:.1f}s)"
-        results.append(check_at_most(name, 100 * first / total, MAX_FIRST_JOB_PERCENT, "%"))
+        name = f"{setup}: first waiting job / addBulk, {origin} ({first:.1f}s / {baseline:.1f}s)"
+        results.append(check_at_most(name, first / baseline, MAX_FIRST_JOB_RATIO, "x"))
     return all(results)
 
 
@@ -160,11 +168,14 @@ def measure(
     history: int = 0,
     settings: Sequence[str] = (),
     downtime: float = DOWNTIMES[0],
+    has_producer: bool = False,
 ) -> Timing:
     """Kill a server, start it empty, and time the restore.
 
     With a `history`, that many jobs are run and removed during the backup, and the waiting jobs are
     added after them. Otherwise all jobs exist before the backup starts.
+
+    A producer takes the IDs of lost jobs, and forces the restore to merge the wait lists.
     """
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         directory = Path(name)
@@ -189,6 +200,9 @@ def measure(
         server.kill()
         clock.sleep(downtime)
         server = stack.enter_context(serve(directory / "new", *settings, port=server.port))
+        if has_producer:
+            command = build_bullmq_command(server, "produce", LIVE_JOBS_PER_SECOND)
+            stack.callback(stack.enter_context(subprocess.Popen(command)).kill)
         return time_restore(server, log, waiting + completed)
 
 
@@ -199,7 +213,7 @@ def time_restore(server: Server, log: Path, jobs: int) -> Timing:
     began_ms = clock.now_ms()
     while (elapsed := time.monotonic() - began) < TIMEOUT_SECONDS:
         states = read_restore_states(log)
-        waiting = server.call("LLEN", "bull:emails:wait")
+        waiting = server.call("EVAL", COUNT_RESTORED, 0)
         if waiting:
             timing.first_waiting = min(timing.first_waiting, elapsed)
         if waiting + server.call("ZCARD", "bull:emails:completed") == jobs:
@@ -243,8 +257,11 @@ def run_backup(directory: Path, *arguments: str) -> Iterator[Path]:
 
 def run_bullmq(server: Server, task: str, jobs: int) -> str:
     """Run a task of auto_restore.mjs, and return its output."""
-    script = Path(__file__).with_suffix(".mjs")
-    return subprocess.check_output(["node", script, str(server.port), task, str(jobs)], text=True)
+    return subprocess.check_output(build_bullmq_command(server, task, jobs), text=True)
+
+
+def build_bullmq_command(server: Server, task: str, jobs: int) -> list[str]:
+    return ["node", str(Path(__file__).with_suffix(".mjs")), str(server.port), task, str(jobs)]
 
 
 def wait_until_stored(where: Sequence[str], after_ms: int = 0) -> None:

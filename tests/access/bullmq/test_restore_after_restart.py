@@ -1,10 +1,19 @@
 """How a restore writes the jobs that a restart has lost."""
 
+from random import Random
+
 import pytest
 
+from sturdis.access.redis.client import RedisConnection
 from sturdis.queues.export_run import export
 from tests.support import empty_server
-from tests.support.queue_exports import add, get_waiting_ids, restore_file
+from tests.support.queue_exports import (
+    add,
+    dump_exported_keys,
+    get_waiting_ids,
+    restore_file,
+    restore_watched,
+)
 
 started = empty_server.started
 link = empty_server.link
@@ -61,3 +70,58 @@ def test_a_manual_restore_does_not_lock_jobs(link, tmp_path):
     restore_file(link, lose_all(link, tmp_path))
     assert get_waiting_ids(link) == [1]
     assert not link.call("EXISTS", "bull:mails:1:lock")
+
+
+class LinkWithoutMessagePack(RedisConnection):
+    """Runs every script as on a server that lacks the library."""
+
+    def call_all(self, commands):
+        return super().call_all([*map(self._hide_library, commands)])
+
+    def _hide_library(self, command):
+        if command[0] == "EVALSHA":
+            return ("EVALSHA", "0" * 40, 0)
+        if command[0] == "EVAL":
+            return ("EVAL", b"local cmsgpack\n" + command[1], *command[2:])
+        return command
+
+
+def add_random_jobs(link, random, states):
+    for job in range(1, 300):
+        state = random.choice(states)
+        data = b"\xff" if random.random() < 0.005 else "é\0" * random.choice([0, 20, 30_000 // job])
+        fields = {"finishedOn": job} if state in ("completed", "failed") else {}
+        add(link, job, listed=state == "wait", data=data, **fields)
+        if state != "wait":
+            link.call("ZADD", f"bull:mails:{state}", random.randrange(1 << 52), job)
+        if random.random() < 0.005:
+            link.call("RPUSH", f"bull:mails:{job}:logs", "line")
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_fast_writes_give_the_same_result(link, tmp_path, seed):
+    random = Random(seed)  # noqa: S311  no secret
+    add_random_jobs(link, random, ["completed", "failed", *["wait", "delayed"] * (seed % 2)])
+    file = lose_all(link, tmp_path)
+    new_jobs = random.sample(range(1, 300), 3)
+
+    def restore_into_used_queue(conn, **options):
+        link.call("FLUSHALL")
+        add(link, *new_jobs, timestamp=2)
+        results = [restore_file(conn, file, **options) for _run in range(2)]
+        assert [result.back for result in results] == [299, 0]
+        return results, dump_exported_keys(link)
+
+    with LinkWithoutMessagePack(link.address) as plain_link:
+        expected = restore_into_used_queue(plain_link)
+    assert restore_into_used_queue(link, after_restart=True) == expected
+
+
+def test_restores_unfinished_jobs_first(link, tmp_path):
+    add(link, 1, listed=False, finishedOn=5)
+    link.call("ZADD", "bull:mails:completed", 5, 1)
+    add(link, 2)
+    seen = set()
+    file = lose_all(link, tmp_path)
+    restore_watched(link, file, lambda _command: seen.add(link.call("KEYS", "bull:mails:?")))
+    assert (b"bull:mails:2",) in seen

@@ -13,6 +13,7 @@ from sturdis.model import formats
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.keys import MAX_NUMERIC_ID_DIGITS, RESERVED_SUFFIXES, STATES
 from sturdis.model.bullmq.layout import KeyRole
+from sturdis.model.bullmq.queues import FINISHED_STATES
 from sturdis.model.bullmq.text import to_bytes as to_bytes  # noqa: PLC0414  part of the format
 from sturdis.model.bullmq.text import to_text as to_text  # noqa: PLC0414  part of the format
 
@@ -392,3 +393,9 @@ def get_priority(job: JobLine) -> int:
     """Return a job's priority, or 0 if it has none."""
     value = job.fields.get("priority", "").partition(".")[0]  # Bull accepts fractions
     return int(value[:MAX_NUMERIC_ID_DIGITS]) if value.isascii() and value.isdigit() else 0
+
+
+def is_history(job: JobLine) -> bool:
+    """Return whether a job is finished and not part of a flow, so nothing depends on it."""
+    has_children = job.dependencies or job.processed or job.failed or job.unsuccessful
+    return job.state in FINISHED_STATES and not has_children and "parentKey" not in job.fields

@@ -121,7 +121,7 @@ def read_summary(path: Path) -> ExportSummary:
             try:
                 if line := _decode(content, path):
                     exports.add(line)
-                    _add_line(saved, line, offset)
+                    add_to_summary(saved, line, offset)
             except BadLineError as error:
                 if isinstance(content, bytes) and not content.endswith(b"\n"):
                     saved.is_cut = True
@@ -138,7 +138,8 @@ def read_summary(path: Path) -> ExportSummary:
     return saved
 
 
-def _add_line(saved: ExportSummary, line: ExportLine, offset: int) -> None:
+def add_to_summary(saved: ExportSummary, line: ExportLine, offset: int) -> None:
+    """Count the line at a file offset."""
     if isinstance(line, ExportHeader):
         saved.servers.add(line.source.server)
         saved.started = line.started

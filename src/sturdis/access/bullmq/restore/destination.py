@@ -5,8 +5,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, zip_longest
 from operator import attrgetter
 from typing import Literal
+from weakref import WeakSet
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 
 from sturdis.access.bullmq import scripts
 from sturdis.access.bullmq.export_format import (
@@ -62,6 +63,10 @@ _PARTS = EXTRA_KEY_SUFFIXES | _METADATA_PARTS
 _get_parts = attrgetter(*_PARTS)
 
 _JOBS_SHA = hashlib.sha1(scripts.SCRIPTS["restore"], usedforsecurity=False).hexdigest()
+
+_LINKS_WITHOUT_MSGPACK: WeakSet[RedisConnection] = WeakSet()
+
+_KEYS_BY_STATE = {**dict.fromkeys(LIST_STATES, "wait"), ORPHANED: ""}
 
 _SIMPLIFIED_VERDICTS = {
     "childless": "present",
@@ -136,22 +141,26 @@ class RestoreEntry(Struct, frozen=True):
     @property
     def mark(self) -> bytes:
         """`SavedJob.mark`, plus the file ID for full exports since a job can be lost twice."""
+        return to_bytes(self._format_mark())
+
+    def _format_mark(self) -> str:
         line = self.line
         if line.state in FINISHED_STATES or line.state == ORPHANED:
-            return b""
+            return ""
         mark = f"{self.saved_id}@{line.fields['timestamp']}"
-        return to_bytes(f"{mark}@{line.file}" if line.reason == FULL_EXPORT_REASON else mark)
+        return f"{mark}@{line.file}" if line.reason == FULL_EXPORT_REASON else mark
 
     def build_identity_args(self) -> list[bytes | str]:
         """Build the arguments that identify the job to jobs.lua."""
         line = self.line
         file = "" if self.has_not_run else line.file
-        return [line.id, line.fields["timestamp"], line.fields.get("name", ""), self.mark, file]
+        mark = self._format_mark()  # as text, since Lua cannot unpack MessagePack's binary type
+        return [line.id, line.fields["timestamp"], line.fields.get("name", ""), mark, file]
 
     def build_content_args(self) -> list[bytes | int | str]:
         """Return the job's state, place, priority and keys, as arguments for jobs.lua."""
         job = self.line
-        part = "wait" if job.state in LIST_STATES else "" if job.state == ORPHANED else job.state
+        part = _KEYS_BY_STATE.get(job.state, job.state)
         keys: list[bytes | int | str] = [b"", 2 * len(job.fields)]
         for pair in job.fields.items():
             keys += pair
@@ -163,6 +172,25 @@ class RestoreEntry(Struct, frozen=True):
                     key_count += 1
         position = ("active", job.lock or UNKNOWN_LOCK) if self.is_running else (part, job.place)
         return [*position, get_priority(job), key_count, *keys]
+
+
+def _pack_plain_jobs(entries: Sequence[RestoreEntry], *, with_content: bool) -> bytes | None:
+    """Pack a batch into one argument for jobs.lua, or return None unless all jobs are plain."""
+    rows = []
+    for entry in entries:
+        job = entry.line
+        state = job.state
+        if entry.stamp or entry.is_running or state == "waiting-children" or any(_get_parts(job)):
+            return None
+        row: list[object] = [*entry.build_identity_args()]
+        if with_content:
+            fields = [*chain.from_iterable(job.fields.items())]
+            row += (_KEYS_BY_STATE.get(state, state), job.place, get_priority(job), fields)
+        rows.append(row)
+    try:
+        return msgpack.encode(rows)
+    except UnicodeEncodeError:  # binary data
+        return None
 
 
 def estimate_job_bytes(job: JobLine) -> int:
@@ -264,7 +292,13 @@ class DestinationQueue(Struct, frozen=True):
 
     def write(self, action: Action, entries: Sequence[RestoreEntry]) -> Sequence[str]:
         """Restore jobs and return a `Verdict` for each, such as "back" or "present"."""
-        return self._run_jobs(action, self._build_arguments(action, entries))[1:]
+        return self._run_batch(action, entries)
+
+    def _run_batch(self, action: str, entries: Sequence[RestoreEntry]) -> Sequence[str]:
+        if not (reply := self._run_jobs(action, self._build_arguments(action, entries))):
+            _LINKS_WITHOUT_MSGPACK.add(self.link)
+            reply = self._run_jobs(action, self._build_arguments(action, entries))
+        return reply[1:]
 
     def write_batches(
         self, action: Action, entries: Iterable[RestoreEntry], batch_size: int
@@ -286,7 +320,7 @@ class DestinationQueue(Struct, frozen=True):
         replies = self._send_pipeline(action, pending) if pending[1:] else ()
         for batch, reply in zip_longest(pending, replies):
             if reply is None or _is_unsupported(reply):
-                yield batch, self._run_jobs(action, self._build_arguments(action, batch))[1:]
+                yield batch, self._run_batch(action, batch)
             else:
                 yield batch, decode_strings(self._require_success(reply))[1:]
 
@@ -320,6 +354,11 @@ class DestinationQueue(Struct, frozen=True):
     def _build_arguments(
         self, action: str, entries: Sequence[RestoreEntry]
     ) -> list[bytes | int | str]:
+        if self.link not in _LINKS_WITHOUT_MSGPACK:
+            packed = _pack_plain_jobs(entries, with_content=action != "check")
+            # Unpacking makes another copy in the server's memory.
+            if packed and 2 * len(packed) <= self.batch_bytes:
+                return [packed]
         arguments: list[bytes | int | str] = []
         for entry in entries:
             is_unique = entry.line.deduplication and entry.mark and not self.new_ids

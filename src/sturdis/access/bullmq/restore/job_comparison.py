@@ -24,6 +24,7 @@ from sturdis.access.bullmq.export_format import (
     JobLine,
     QueueRecord,
     SchedulerLine,
+    is_history,
     to_bytes,
 )
 from sturdis.access.bullmq.lists import ListScanner
@@ -56,6 +57,9 @@ Verdict = Literal[
 - `uncertain`: the file says `kept`, but it is gone for an unknown reason.
 """
 
+OffsetLines = Iterable[tuple[int, QueueRecord]]
+"""Lines of a file with their offsets, as from `restore_file.iter_queue_lines`."""
+
 _FAILURE_OPTION_PATTERN = re.compile(r'"(fpof|cpof|idof|rdof)":true')
 
 RESTORABLE_CONDITION = "verdict IN ('back', 'staged', 'unplaced')"
@@ -68,7 +72,7 @@ _ENTRY_COLUMNS = "offset, state, verdict, is_renamed, is_doubted, details"
 _SCHEMA = """
 CREATE TABLE jobs (
   offset INTEGER PRIMARY KEY, queue, id, timestamp, state, score, is_parent, is_child, verdict,
-  is_doubted, is_renamed, details, place, mark, list, position
+  is_doubted, is_renamed, details, place, mark, is_history, list, position
 );
 CREATE INDEX ids ON jobs (queue, id);
 """
@@ -90,9 +94,18 @@ hash. With `active` first and last, a job that is in any list is seen.
 
 @contextmanager
 def compare_with_server(
-    path: Path, saved: ExportSummary, targets: Mapping[Queue, DestinationQueue], schema: str = ""
+    path: Path,
+    saved: ExportSummary,
+    targets: Mapping[Queue, DestinationQueue],
+    schema: str = "",
+    *,
+    lines: OffsetLines | None = None,
+    with_missing: bool = True,
 ) -> Iterator["JobComparison"]:
     """Compare a file's jobs with the server. `schema` defines any extra database tables.
+
+    `lines` limits the comparison to those lines. Without `with_missing`, the table omits the jobs
+    that the server has no trace of, which is faster but only good for reading the verdicts.
 
     Raises:
         TargetError: `target.not_allowed` if the server rejects a command.
@@ -102,20 +115,22 @@ def compare_with_server(
         comparison = JobComparison(
             database=database, file=file, path=path, saved=saved, targets=targets
         )
-        comparison.populate()
+        comparison.populate(lines, with_missing=with_missing)
         yield comparison
 
 
 def iter_verdicts(
-    path: Path, targets: Mapping[Queue, DestinationQueue]
+    path: Path, targets: Mapping[Queue, DestinationQueue], lines: OffsetLines | None = None
 ) -> Iterator[tuple[int, Verdict]]:
-    """Yield the file offset and verdict of each exported job of the queues in `targets`.
+    """Yield the file offset and verdict of each exported job that is not simply missing.
 
     Results are yielded in file order, after all jobs have been checked on the server. Raises the
     same errors as `compare_with_server`.
     """
-    with compare_with_server(path, ExportSummary(), targets) as comparison:
-        yield from comparison.select_rows("offset, verdict", "1 ORDER BY offset")
+    with compare_with_server(
+        path, ExportSummary(), targets, lines=lines, with_missing=False
+    ) as comparison:
+        yield from comparison.select_rows("offset, verdict", "verdict != 'back' ORDER BY offset")
 
 
 class JobComparison:
@@ -184,7 +199,8 @@ class JobComparison:
         saved = self.read_job(offset)
         job = self.renames.apply(saved)
         stamp = ""
-        job = replace(job, id=Conflict.from_job(saved).new_id if is_renamed else saved.id)
+        if is_renamed or job is not saved:
+            job = replace(job, id=Conflict.from_job(saved).new_id if is_renamed else saved.id)
         if results := self._results.get(offset):
             job = replace(job, processed=[*job.processed, *results])
         if details in stuck.STUCK_KINDS:
@@ -196,14 +212,15 @@ class JobComparison:
             job, saved.id, stamp, has_not_run=bool(is_doubted), is_running=state == RUNNING
         )
 
-    def populate(self) -> None:
+    def populate(self, lines: OffsetLines | None = None, *, with_missing: bool = True) -> None:
         """Compare all jobs with the server, and fill the table with their verdicts.
 
         Lists are read last, so a job that was in a list is either found there or has run by then.
         """
         numbers = {queue: number for number, queue in enumerate(self.queues)}
-        for queue, group in groupby(self._iter_jobs(), key=lambda pair: get_line_queue(pair[1])):
-            self._inspect(numbers[queue], group)
+        jobs = self._iter_jobs(restore_file.iter_queue_lines(self.path) if lines is None else lines)
+        for queue, group in groupby(jobs, key=lambda pair: get_line_queue(pair[1])):
+            self._inspect(numbers[queue], group, with_missing=with_missing)
         for number, destination in enumerate(self.targets.values()):
             if any(self.select_rows("1", "queue = ? LIMIT 1", number)):
                 self._find_orphaned_jobs(
@@ -264,8 +281,8 @@ class JobComparison:
             if queue.db == db and key.startswith(queue.key(""))
         )
 
-    def _iter_jobs(self) -> Iterator[tuple[int, JobLine]]:
-        for offset, line in restore_file.iter_queue_lines(self.path):
+    def _iter_jobs(self, lines: OffsetLines) -> Iterator[tuple[int, JobLine]]:
+        for offset, line in lines:
             if get_line_queue(line) not in self.targets:
                 continue
             if isinstance(line, JobLine):
@@ -274,7 +291,9 @@ class JobComparison:
             else:
                 self._non_job_offsets.append(offset)
 
-    def _inspect(self, number: int, jobs: Iterable[tuple[int, JobLine]]) -> None:
+    def _inspect(
+        self, number: int, jobs: Iterable[tuple[int, JobLine]], *, with_missing: bool
+    ) -> None:
         queue = self.queues[number]
         offsets = list[int]()
         destination = self.targets[queue]
@@ -298,10 +317,11 @@ class JobComparison:
                 ):
                     replies[index] = reply
             rows = [
-                self._build_row(number, *values)
-                for values in zip(offsets, batch, replies, strict=True)
+                self._build_row(number, offset, entry, reply)
+                for offset, entry, reply in zip(offsets, batch, replies, strict=True)
+                if with_missing or reply != "back"
             ]
-            self.database.executemany(f"INSERT INTO jobs VALUES ({'?, ' * 14}NULL, NULL)", rows)  # noqa: S608
+            self.database.executemany(f"INSERT INTO jobs VALUES ({'?, ' * 15}NULL, NULL)", rows)  # noqa: S608
             offsets.clear()
 
     def _build_row(
@@ -343,6 +363,7 @@ class JobComparison:
             details,
             to_bytes(job.place),
             entry.mark,
+            int(is_history(job)),
         )
 
     def _walk_lists(self, number: int, destination: DestinationQueue) -> bool:

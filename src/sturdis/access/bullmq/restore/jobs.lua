@@ -5,6 +5,8 @@
 --   * unless the action is `check`: its `stamp` if it is orphaned or stuck, its state key, its position
 --     (a score, the ID of the job ahead, or an active job's lock token), its priority, and its number of keys;
 --   * for each key: the suffix, and the values as a length-prefixed list.
+-- Jobs that have only a hash can instead be one MessagePack argument, which is much faster to send.
+-- The script returns nil if the server cannot unpack it.
 -- The action `head` pushes jobs to the head of the wait list, `stage` does not enqueue them yet, and
 -- `note` only records the jobs that need no restore. Otherwise each job goes after the job ahead.
 -- Returns the key of the wait list, then a verdict for each job; see destination.py.
@@ -265,6 +267,7 @@ end
 -- Writes the keys of a job, and returns whether it is a parent that has nothing left to wait for.
 local function write_keys(job, keys)
   local hash = base .. job.id
+  if job.fields then return write_all("HSET", hash, job.fields) end
   local outcomes = not job.is_new and {}  -- such a parent may have no child left to wait for
   for _, key in ipairs(keys) do  -- remnants of the job would double its log
     if job.is_new and key.name ~= "" and key_types[key.name] then write("DEL", hash .. key.name) end
@@ -441,6 +444,16 @@ if is_plan then  -- fails before the first write, if a state is a key of another
 end
 
 local jobs, job_keys, job_marks = {}, {}, {}
+if cursor + 1 == #ARGV then
+  local is_unpacked, rows = pcall(function() return cmsgpack.unpack(take()) end)
+  if not is_unpacked then return false end
+  for index, row in ipairs(rows) do
+    jobs[index] = {
+      id = row[1], timestamp = row[2], name = row[3], mark = row[4], file = row[5], deduplication = "",
+      stamp = "", part = row[6], place = row[7], priority = row[8], fields = row[9], keys = {},
+    }
+  end
+end
 while cursor < #ARGV do
   local job = {
     id = take(), timestamp = take(), name = take(), mark = take(), file = take(),
@@ -451,6 +464,8 @@ while cursor < #ARGV do
     job.keys, job.is_blocked = take_keys(job.id)
   end
   jobs[#jobs + 1] = job
+end
+for _, job in ipairs(jobs) do
   job_keys[#job_keys + 1] = base .. job.id
   job_keys[#job_keys + 1] = base .. alias_of(job)
   if job.mark ~= "" then job_marks[#job_marks + 1] = job.mark end

@@ -1,14 +1,21 @@
 """Restores jobs, schedulers and settings from a file. See docs/export.md#restoring."""
 
-from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby, islice
 from pathlib import Path
 
 from msgspec import Struct, field
 
 from sturdis.access.bullmq import version_detection
-from sturdis.access.bullmq.export_format import LIST_STATES, JobLine, SchedulerLine, to_bytes
+from sturdis.access.bullmq.export_format import (
+    LIST_STATES,
+    JobLine,
+    QueueRecord,
+    SchedulerLine,
+    is_history,
+    to_bytes,
+)
 from sturdis.access.bullmq.restore import plan, wait_list
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.bullmq.restore.destination import (
@@ -21,12 +28,13 @@ from sturdis.access.bullmq.restore.job_comparison import (
     RESTORABLE_CONDITION,
     RUNNING,
     JobComparison,
+    OffsetLines,
     compare_with_server,
 )
 from sturdis.access.bullmq.restore.targets import JobRestoreOptions
-from sturdis.access.bullmq.restore_file import ExportSummary, get_line_queue
+from sturdis.access.bullmq.restore_file import ExportSummary, get_line_queue, iter_queue_lines
 from sturdis.access.redis import keyspace
-from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 
 _FINISHED_CONDITION = "state IN ('completed', 'failed')"
 _IN_LIST_CONDITION = f"state IN {LIST_STATES}"
@@ -121,14 +129,57 @@ def restore(
             paused.append(destination.queue)
         if destination.write_settings(*counters, settings):
             not_paused.append(destination.queue)
-    with compare_with_server(path, saved, targets, wait_list.SCHEMA) as comparison:
+    written = Counter[str]()
+    lines: OffsetLines = iter_queue_lines(path)
+    if options.after_restart and all(state in FINISHED_STATES for _queue, state in saved.jobs):
+        lines = _write_history(lines, targets, written, done)
+    with compare_with_server(path, saved, targets, wait_list.SCHEMA, lines=lines) as comparison:
         run = _JobRestorer(comparison, plan.build_job_plan(comparison, options), done, batch)
         run.result.not_paused = not_paused
         run.result.paused = paused
+        run.result.by_state = written
+        run.result.back = written.total()
         if options.after_restart:
             comparison.keep_jobs_running()
         run.write_all()
         return run.result
+
+
+def _write_history(
+    lines: OffsetLines,
+    targets: Mapping[Queue, DestinationQueue],
+    written: Counter[str],
+    on_progress: Callable[[int], None],
+) -> OffsetLines:
+    """Write and count finished jobs as they are read. Yield the lines that need a comparison.
+
+    The comparison would also remove their IDs from lists, but a restart leaves no such IDs.
+    """
+    offsets = deque[int]()
+
+    def iter_entries(group: OffsetLines) -> Iterator[RestoreEntry]:
+        for offset, job in group:
+            if isinstance(job, JobLine):
+                offsets.append(offset)
+                yield RestoreEntry(job, job.id)
+
+    def get_target(pair: tuple[int, QueueRecord]) -> DestinationQueue | None:
+        line = pair[1]
+        is_direct = isinstance(line, JobLine) and is_history(line)
+        return targets.get(get_line_queue(line)) if is_direct else None
+
+    for target, group in groupby(lines, key=get_target):
+        if target is None:
+            yield from group
+            continue
+        for batch, verdicts in target.write_batches("search", iter_entries(group), BATCH_SIZE):
+            for entry, verdict in zip(batch, verdicts, strict=True):
+                offset = offsets.popleft()
+                if verdict == "back":
+                    written[entry.line.state] += 1
+                else:
+                    yield offset, entry.line
+            on_progress(written.total())
 
 
 class _JobRestorer:
@@ -149,7 +200,7 @@ class _JobRestorer:
         self.result = JobRestoreResult.from_plan(planned)
 
     def write_all(self) -> None:
-        """Write finished jobs, schedulers, parents, the other jobs, and deduplication keys.
+        """Write finished jobs of flows, schedulers, parents, unfinished jobs, keys, and the rest.
 
         This order ensures that a parent sees its children's results and exists when a child
         finishes, that a scheduler exists when its job runs, and that jobs arrive in the order
@@ -158,7 +209,8 @@ class _JobRestorer:
         comparison = self._comparison
         result = self.result
         self._remove_dangling_ids()
-        self._write(f"{RESTORABLE_CONDITION} AND {_FINISHED_CONDITION} ORDER BY offset")
+        finished = f"{RESTORABLE_CONDITION} AND {_FINISHED_CONDITION}"
+        self._write(f"{finished} AND NOT is_history ORDER BY offset")
         for destination, schedulers in plan.iter_line_batches(comparison, SchedulerLine):
             result.schedulers += destination.write_schedulers(schedulers)
         unfinished = f"{RESTORABLE_CONDITION} AND NOT {_FINISHED_CONDITION}"
@@ -179,6 +231,7 @@ class _JobRestorer:
         self._write(settled, "note")
         for destination, keys in plan.iter_restorable_keys(comparison, self._plan):
             destination.write_keys(keys)
+        self._write(f"{finished} AND is_history ORDER BY offset")
         parents = comparison.select_offsets(
             f"is_parent AND ({RESTORABLE_CONDITION} OR verdict = 'present')"
         )

@@ -2,15 +2,16 @@
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import BinaryIO
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import export_format, restore_file
 from sturdis.access.bullmq.export_file import TMPDIR_ADVICE, translate_write_errors
 from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueueLine, QueueRecord
 from sturdis.access.bullmq.restore.conflicts import get_job_key
-from sturdis.access.bullmq.restore_file import get_line_queue
+from sturdis.access.bullmq.restore_file import ExportSummary, get_line_queue
 from sturdis.data.archive.rollbacks import identify_job
 from sturdis.data.restore.auto import jobs
 from sturdis.data.restore.queues.pauses import DEFAULT_PAUSE_VERSION
@@ -31,6 +32,9 @@ class SplitExport(Struct):
     """The number of unfinished jobs left out because they may have already run."""
     newest_ms: int = 0
     """When the newest lost job was added."""
+    urgent_summary: ExportSummary = field(default_factory=ExportSummary)
+    history_summary: ExportSummary = field(default_factory=ExportSummary)
+    """Describes only the queues. The urgent file has already reserved the IDs of the jobs."""
 
 
 def split_export(source: Path, doubts: jobs.RerunRisk, *, with_unfinished: bool) -> SplitExport:
@@ -52,6 +56,12 @@ def split_export(source: Path, doubts: jobs.RerunRisk, *, with_unfinished: bool)
         result.urgent.open("wb") as urgent,
         result.history.open("wb") as history,
     ):
+
+        def write(file: BinaryIO, line: QueueRecord, content: bytes = b"") -> None:
+            file.write(content or export_format.encode(line))
+            summary = result.urgent_summary if file is urgent else result.history_summary
+            restore_file.add_to_summary(summary, line, 0)  # only undo files need offsets
+
         for content in lines:
             line = export_format.decode(content, source.name)
             if isinstance(line, JobLine):
@@ -59,21 +69,21 @@ def split_export(source: Path, doubts: jobs.RerunRisk, *, with_unfinished: bool)
                 queue = get_line_queue(line)
                 last_ids[queue] = max(last_ids.get(queue, 0), number)
                 result.newest_ms = max(result.newest_ms, timestamp)
-                if jobs.is_history(line):
+                if export_format.is_history(line):
                     history.write(content)
                     result.jobs += 1
                 elif withheld and get_job_key(line) in withheld:
                     result.withheld += _counts_as_lost(line)
                 elif with_unfinished:
-                    urgent.write(content)
+                    write(urgent, line, content)
                     result.jobs += 1
             elif isinstance(line, QueueLine):
                 # Keep new jobs from reusing the IDs of jobs that are yet to be restored.
                 last_id = max(line.last_id, last_ids.get(get_line_queue(line), 0))
-                urgent.write(export_format.encode(replace(line, last_id=last_id)))
-                history.write(export_format.encode(_strip_settings(line)))
+                write(urgent, replace(line, last_id=last_id))
+                write(history, _strip_settings(line))
             elif with_unfinished and isinstance(line, QueueRecord):
-                urgent.write(content)
+                write(urgent, line, content)
     return result
 
 

@@ -78,9 +78,3 @@ def select_withheld(
     return {job.key for job in uncertain_jobs} | find_conflicting_flow_jobs(
         uncertain_jobs, read_jobs()
     )
-
-
-def is_history(job: JobLine) -> bool:
-    """Return whether a job is finished and not part of a flow, so nothing depends on it."""
-    has_children = job.dependencies or job.processed or job.failed or job.unsuccessful
-    return job.state in FINISHED_STATES and not has_children and "parentKey" not in job.fields

@@ -97,7 +97,13 @@ class AutoRestoreAttempt:
                 if reason := _recheck_preconditions(_read_facts(conn, started), outage, split):
                     return replace(started, state="failed", reason=reason)
                 restored_count = record.jobs + record.finished
-                record = self._restore_file(conn, split.urgent, record, restored_count + split.jobs)
+                record = self._restore_file(
+                    conn,
+                    split.urgent,
+                    split.urgent_summary,
+                    record,
+                    total=restored_count + split.jobs,
+                )
                 mark_restored(conn, search_result.outcomes)
                 for outcome in search_result.outcomes:  # otherwise the loss stays unresolved
                     history.record_replaced_jobs(conn, outcome.queue, outcome.added_again)
@@ -112,7 +118,9 @@ class AutoRestoreAttempt:
                 splits.append(split)
             total = sum(split.jobs for split in splits)
             for split in splits:
-                record = self._restore_file(conn, split.history, record, total)
+                record = self._restore_file(
+                    conn, split.history, split.history_summary, record, total=total
+                )
             _read_facts(conn, started)  # a proxy may have kept the connection through a restart
         return decision.finalize_record(record)
 
@@ -156,12 +164,16 @@ class AutoRestoreAttempt:
                 yield replace(request, wanted=restore_point, only=True, options=options), False
 
     def _restore_file(
-        self, conn: RedisConnection, path: Path, record: AutoRestore, total: int
+        self,
+        conn: RedisConnection,
+        path: Path,
+        export: restore_file.ExportSummary,
+        record: AutoRestore,
+        total: int,
     ) -> AutoRestore:
         if not path.stat().st_size:
             return record
         restored_count = record.jobs + record.finished
-        export = restore_file.read_summary(path)
         result = restore.restore(
             conn,
             path,

@@ -254,6 +254,7 @@ class _Comparison:
         """The earliest time at which each Bull job with a custom ID can have been added again."""
         self._bull_reruns: set[tuple[Queue, str]] = set()
         self._held_back: list[JobLine] = []
+        self._has_verdicts = False
         self._file = ""
 
     def write(self, store: Store, source: Path, path: Path) -> None:
@@ -277,9 +278,14 @@ class _Comparison:
             targets[name] = DestinationQueue(
                 self._masters.get_connection(queue), queue, 0, again=False
             )
-        rows = (row for row in job_comparison.iter_verdicts(source, targets) if row[1] != "back")
-        self._database.executemany("INSERT INTO verdicts VALUES (?, ?)", rows)
-        for _offset, line in self._iter_lines(source):
+        rows = job_comparison.iter_verdicts(source, targets, self._index_lines(source))
+        inserted = self._database.executemany("INSERT INTO verdicts VALUES (?, ?)", rows)
+        self._has_verdicts = inserted.rowcount > 0
+
+    def _index_lines(self, source: Path) -> job_comparison.OffsetLines:
+        """Yield the lines, and collect what the later steps need to know about them."""
+        for offset, line in self._iter_lines(source):
+            yield offset, line
             self._file = line.file
             if isinstance(line, SchedulerLine):
                 self._schedulers[get_line_queue(line), line.id] = line
@@ -385,7 +391,8 @@ class _Comparison:
     def _process_job(self, name: Queue, offset: int, saved: JobLine) -> JobLine | None:
         """Decide and record a job's outcome, and return its export line if it is restored."""
         query = "SELECT verdict FROM verdicts WHERE at = ?"
-        (verdict,) = self._database.execute(query, (offset,)).fetchone() or ("back",)
+        row = self._has_verdicts and self._database.execute(query, (offset,)).fetchone()
+        (verdict,) = row or ("back",)
 
         # A newer part has already handled this job.
         is_in_newer = self._newer.has(saved)
