@@ -71,7 +71,7 @@ FORMATS = {
         " data.archive.stream.writer.succession data.restore.snapshot",
         {
             "segment": "data.archive.layout:StreamSegmentHeader",
-            "snapshot": "data.archive.layout:SnapshotRecord",
+            "snapshot": "data.archive.stream.chain_start:ChainStartRecord",
         },
         version="data.archive.layout:VERSION",
         written=written_shapes.stream_object_names,

@@ -272,7 +272,7 @@ class QueueGapComparison(Struct, kw_only=True):
     lacks_newer_job: bool = False
     """Whether an unfinished job newer than all surviving jobs is missing (needs `cutoff`)."""
     lacks_future_job: bool = False
-    """Whether a missing newer job was not yet due, and so cannot have run."""
+    """Whether a missing newer job was not yet due, and so cannot have run. It proves no loss."""
     has_older_snapshot: bool = False
     """Whether the server is known to have started from data that lacked the newer jobs."""
 
@@ -352,8 +352,7 @@ def _evaluate_queue(
         return "intact", "the server kept its data"
     if any_rolled_back:
         return "lost", "no older data is left, and another queue went back"
-    # Without events, that job may have been cancelled.
-    if queue.lacks_job_not_due and queue.events is not None:
+    if queue.lacks_job_not_due:
         return "lost", "no older data is left, and a job is gone that was not due yet"
     return "unknown", "no older data is left, but all jobs may have run"
 

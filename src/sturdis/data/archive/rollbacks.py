@@ -28,6 +28,9 @@ EMPTY_AOF_BYTES = 1024
 UPTIME_ERROR_MS = 2_000
 """Error margin for the server's uptime, which is reported in whole seconds."""
 
+MAX_KEY_COUNT_AGE_MS = 60_000
+"""After a longer gap, the old server may have removed any number of keys before it stopped."""
+
 Presence = Literal["present", "id_reused", "missing"]
 
 JobSurvival = Literal["kept", "lost", "unknown"]

@@ -6,6 +6,7 @@ time. Applying an event twice has no effect.
 The table is on disk, so that memory does not grow with the queues.
 """
 
+import math
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
@@ -33,6 +34,7 @@ from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.ledger.verdicts import QueueEventGap
 from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.losses import get_original_id, get_scheduler_prefix
+from sturdis.data.archive.rollbacks import MAX_KEY_COUNT_AGE_MS
 from sturdis.model import formats
 from sturdis.model.bullmq.changes import JobChange
 from sturdis.model.bullmq.events import TERMINAL_EVENTS, event_sort_key
@@ -114,6 +116,9 @@ class JobTable:
         self.restart: identity.ServerRestart | None = None
         """Set before a replay if the server process has changed since the export."""
         self.segments: set[str] = set()
+        self.unobserved_since_ms = math.inf
+        """When the journal first paused, or was continued by another backup process."""
+        self.replayed_ms = base.time_ms
         for state in (state for state in base.queues if self._is_in_scope(state.name)):
             entry = self.get_entry(state.name)
             entry.exported = state
@@ -208,6 +213,10 @@ class JobTable:
             not self.segments or not header.previous or header.previous in self.segments
         )
         self.segments.add(segment.name)
+        has_paused = segment.time_ms - self.replayed_ms > MAX_KEY_COUNT_AGE_MS
+        if has_paused or not (is_linked and header and header.previous):
+            self.unobserved_since_ms = min(self.unobserved_since_ms, self.replayed_ms)
+        self.replayed_ms = segment.time_ms
         if not is_linked:  # for BullMQ, the cursors show what is missing
             for entry in self.entries.values():
                 if entry.is_bull:

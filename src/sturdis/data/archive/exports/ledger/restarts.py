@@ -175,7 +175,8 @@ def _is_newer_job_missing(table: JobTable, entry: QueueEntry, cutoff: SnapshotCu
 def _count_min_keys(table: JobTable, entry: QueueEntry, cutoff: SnapshotCutoff) -> int:
     """Return a lower bound on a queue's keys when the server stopped, or 0 if that was not seen."""
     step = _find_restart_step(table, entry)
-    if not any(gap.step == step and not gap.is_blind for gap in entry.gaps):
+    observed_ms = min(table.replayed_ms, table.unobserved_since_ms)
+    if not any(gap.step == step and gap.time_ms <= observed_ms for gap in entry.gaps):
         return 0
     is_survivor = "presence != '' AND mark = '' AND step < ?"
     (survivors,) = table.select(entry, "count(*)", is_survivor, step).fetchone()

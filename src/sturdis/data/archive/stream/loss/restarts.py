@@ -17,9 +17,6 @@ from sturdis.data.archive.stream.loss.job_inventory import JobInventory
 from sturdis.data.archive.stream.parsing import parse_units
 from sturdis.model.bullmq.queues import Queue
 
-MAX_KEY_COUNT_AGE_MS = 60_000
-"""After a longer gap, the old server may have removed any number of keys before it stopped."""
-
 
 @dataclass(frozen=True)
 class RestartGap:
@@ -55,6 +52,7 @@ class RestartGap:
             job_inventory.locate_missing_jobs(
                 queue, before, after, comparison=comparison, time_ms=record.time_ms
             )
+            comparison.lacks_job_not_due = False  # it may have been cancelled
             has_kept_counter = increments is not None and growth >= increments
             # The server was not rolled back, so the jobs have run or were cancelled.
             if (has_all_writes or has_kept_counter) and not is_rollback_certain:
@@ -69,7 +67,7 @@ class RestartGap:
             suspects = self._find_queues_with_adds(suspects, inherited)
         elif record.loaded_keys != 0:
             cutoffs = [other.cutoff for other in comparisons.values() if other.cutoff]
-            is_recent = record.time_ms - self.loss.time_ms <= MAX_KEY_COUNT_AGE_MS
+            is_recent = record.time_ms - self.loss.time_ms <= rollbacks.MAX_KEY_COUNT_AGE_MS
             lacks_keys = rollbacks.has_loaded_too_few_keys(
                 record.loaded_keys or None,
                 before.count_keys(),
