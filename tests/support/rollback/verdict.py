@@ -32,16 +32,30 @@ class Verdict:
         self.figures = Counter()
         self._seen = seen
         self._groups = defaultdict(set)
-        for state in (seen.reference, *seen.restarted):
+        later_states = (checkpoint.state for checkpoint in seen.checkpoints.values())
+        for state in (seen.reference, *seen.restarted, *later_states):
             for item, groups in state.groups.items():
                 self._groups[item] |= groups
         self._changed = {item for pair in pairwise(seen.restarted) for item in _list_unequal(*pair)}
+        self._changed -= {*self._iter_outdated_runs()}
         self._changed_groups = {group for item in self._changed for group in self._groups[item]}
         self._expected = self._build_expected()
         self._check_items("A", seen.checkpoints["reported"])
         self._check_items("B", seen.checkpoints["corrected"])
         self._check_end()
         self._count()
+
+    def _iter_outdated_runs(self):
+        """Yield each outdated scheduler that a worker has merely advanced, and its next job."""
+        snapshot, *_steps, latest = (state.values for state in self._seen.restarted)
+        for item in self._changed:
+            if _list_unequal_fields(snapshot.get(item), latest.get(item)) != {"next"}:
+                continue
+            reference = self._seen.reference.values.get(item)
+            if _list_unequal_fields(reference, snapshot.get(item)) - {"next"}:
+                yield item
+                next_job = (*item[:2], "job", f"repeat:{item.id}:{latest[item]['next']}")
+                yield from (job for job in self._changed if job[:4] == next_job)
 
     def _build_expected(self):
         snapshot = self._seen.restarted[0].values
@@ -56,10 +70,12 @@ class Verdict:
             for group in self._groups[item]
             if not group.startswith("flow")
         }
-        next_times = tuple(f":{value['next']}" for value in expected.values() if "next" in value)
+        next_times = {
+            (*item[:2], str(value["next"])) for item, value in expected.items() if "next" in value
+        }
         for item, value in self._seen.reference.values.items():
             kinds = {group.split()[0] for group in self._groups[item] & taken}
-            is_next = "scheduler" in kinds and item.id.endswith(next_times)
+            is_next = "scheduler" in kinds and (*item[:2], item.id.rpartition(":")[2]) in next_times
             is_owner = "deduplication" in kinds and value.get("deduplicates", True)
             if item not in snapshot and ("id" in kinds or is_next or is_owner):
                 del expected[item]
@@ -94,6 +110,10 @@ class Verdict:
         if item in self._changed:
             if name == "B" and self._is_undated(item, fields):
                 return "unknown: changes without an event that a manual correction has reverted"
+            if not actual and self._has_run_in_place_of_successor(item, checkpoint.state):
+                return "outdated jobs that ran, and were then replaced"
+            if not expected:
+                return self._explain_unknown(item, fields, actual)
             # A parent also waits for its restored children.
             is_kept = fields == {"awaited"} and {*expected["awaited"]} < {*actual["awaited"]}
             return "parents with both new and restored children" if is_kept else ""
@@ -123,6 +143,20 @@ class Verdict:
                 return "named conflicts with a change after the restart"
         return self._explain_unknown(item, fields, actual)
 
+    def _has_run_in_place_of_successor(self, item, state):
+        """Return whether only a worker has changed a job, whose newer version is now back."""
+        seen = self._seen
+        methods = [
+            call["method"]
+            for call in seen.calls[item.prefix]
+            if call["step"] >= trial.STEPS and _get_job(item.prefix, call) == item
+        ]
+        has_only_run = methods and all(method.startswith("moveTo") for method in methods)
+        is_outdated = item in seen.restarted[0].values and item not in seen.reference.values
+        restored = seen.reference.values.keys() & state.values.keys()
+        has_successor = any(self._groups[item] & self._groups[other] for other in restored)
+        return has_only_run and is_outdated and has_successor
+
     def _has_other_state(self, key, state):
         return any(
             _get_state(self._expected.get(item)) != _get_state(state.values.get(item))
@@ -150,13 +184,14 @@ class Verdict:
         is_removed = False
         for call in self._seen.calls[item.prefix]:
             method = call["method"]
-            if not trial.STEPS_BEFORE_BACKUP <= call["step"] < trial.STEPS:
+            if call["step"] < trial.STEPS_BEFORE_BACKUP:
                 continue
             if method == "removeRepeatableByKey":
                 group = f"scheduler {item.prefix}:{call['queue']}:{call['args'][0]}"
                 is_removed |= group in self._groups[item]
             elif _get_job(item.prefix, call) == item and method != "log":
-                is_removed |= method == "remove"
+                # Nothing is subscribed to Bull's events right after the restart.
+                is_removed |= method == "remove" or call["step"] >= trial.STEPS
                 field = FIELDS_WITHOUT_EVENT.get(method)
                 silent = silent | {field} if field else set()
         if scenario.package != "bullmq" and is_removed and not self._expected.get(item):
