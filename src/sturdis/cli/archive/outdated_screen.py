@@ -16,9 +16,9 @@ UNKNOWN_ORDER_NOTE = (
     "Where the newer version is unknown, your application may have made the change after the "
     "backup's last write. Check these first, because a correction would revert that."
 )
-FLOW_NOTE = (
-    "Jobs in flows are not replaced, and the server runs them in the version that it has. Change "
-    "them in your application, or acknowledge them."
+MANUAL_NOTE = (
+    "A job is not replaced if it is in a flow, holds another job back, or was edited after the "
+    "restart. Change such jobs in your application, or keep them as they are."
 )
 
 
@@ -43,7 +43,7 @@ def format_differences(differences: Sequence[DifferenceSummary]) -> str:
         if rows[MAX_ROWS:]
         else "",
         "" if all(item.is_certain for item in differences) else UNKNOWN_ORDER_NOTE,
-        FLOW_NOTE if any(item.command is None for item in differences) else "",
+        MANUAL_NOTE if any(item.command is None for item in differences) else "",
     )
     return screen.join_lines(
         screen.format_table(("queue", "item", "difference", "newer"), rows[:MAX_ROWS]),

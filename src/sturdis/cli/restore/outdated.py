@@ -62,7 +62,7 @@ def correct(
         selected = dict.fromkeys(
             difference
             for difference in report.differences
-            if not difference.is_in_flow and (difference.is_certain or report.id in opts.loss)
+            if difference.is_correctable and (difference.is_certain or report.id in opts.loss)
         )
         plan = summaries.summarize(replace(report, differences=tuple(selected)), advice)
         if selected and not output.json:

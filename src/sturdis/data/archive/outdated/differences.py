@@ -81,7 +81,17 @@ class Difference(Struct, frozen=True, kw_only=True, omit_defaults=True):
     new_id: str = ""
     mark: str = ""
     """The ID and restore marker of the job that the server lacks."""
+    kept_id: str = ""
+    """A scheduler's next job that the backup also has, and that is compared separately."""
+    has_other_content: bool = False
     is_in_flow: bool = False
+    has_conflict: bool = False
+    """Whether a correction would drop a later change, or a job that is held behind this one."""
+
+    @property
+    def is_correctable(self) -> bool:
+        """Whether the item can be replaced without affecting others."""
+        return not (self.is_in_flow or self.has_conflict)
 
     @property
     def key(self) -> str:
@@ -141,15 +151,19 @@ def is_open(difference: Difference, current: QueueItem, now_ms: int, *, is_marke
     job = current.job
     has_fingerprint = current.compute_fingerprint(difference.kind) == difference.fingerprint
     if difference.kind in ("scheduler", "pause", "settings"):
-        return has_fingerprint
+        has_advanced = difference.version is not None and not is_compared_job(difference, job)
+        return has_fingerprint and not has_advanced
     if difference.version is None:
         return job is None and not is_marked
-    compared = difference.version.advance_to(now_ms)
-    is_unchanged = job is not None and JobVersion.from_job(job).advance_to(now_ms) == compared
     if difference.kind == "held":
         return not is_marked and (has_fingerprint or not get_held_fields(job))
+    compared = difference.version.advance_to(now_ms)
+    version = JobVersion.from_job(job).advance_to(now_ms) if job else None
+    # Restoring a lost child makes its parent wait again, but leaves the parent's data.
+    if version and difference.is_in_flow and difference.has_other_content:
+        return replace(version, state=compared.state, due_ms=compared.due_ms) == compared
     if difference.kind != "replaced" or difference.new_id != difference.id:
-        return is_unchanged
+        return version == compared
     # Running the older job does not do the newer one's work. One that was not due was cancelled.
     may_have_run = compared.state == "waiting" and (job is None or is_compared_job(difference, job))
-    return not is_marked and (is_unchanged or may_have_run)
+    return not is_marked and (version == compared or may_have_run)

@@ -12,7 +12,7 @@ from sturdis.data.archive.outdated.differences import Difference
 from sturdis.data.archive.outdated.reports import RestartReport
 from sturdis.model import address
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
-from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.text import units
 
 MAX_QUEUES_SHOWN = 5
@@ -119,7 +119,7 @@ def summarize(report: RestartReport, advice: BackupCommandBuilder) -> RestartSum
                 is_certain=item.is_certain,
                 is_in_flow=item.is_in_flow,
                 description="was corrected" if report.kind == "undo" else _describe(item),
-                command=_build_flow_command(item, advice) if item.is_in_flow else command,
+                command=command if item.is_correctable else _build_flow_command(item, advice),
             )
             for item in sorted(report.differences, key=lambda item: item.is_harmless)
         ],
@@ -135,6 +135,8 @@ def _describe(difference: Difference) -> str:
     if difference.kind == "pause":
         return "is running, but was paused" if before else "is paused, but had been resumed"
     if difference.kind == "scheduler":
+        if difference.version:
+            return "repeats a run that had already started"
         return "had another schedule or job template" if before else "had been removed"
     if difference.kind in _FIXED_DESCRIPTIONS or difference.version is None:
         return _FIXED_DESCRIPTIONS[difference.kind]
@@ -148,7 +150,7 @@ def _build_flow_command(difference: Difference, advice: BackupCommandBuilder) ->
     state = difference.version.state if difference.version else ""
     if difference.kind != "changed" or difference.state_before != "waiting":
         return None
-    if state not in (*FINISHED_STATES, "delayed"):
+    if state not in (*FINISHED_STATES, "delayed") or difference.has_conflict:
         return None
     queue = difference.queue
     target = build_target_address(advice.target, [queue])
@@ -157,6 +159,5 @@ def _build_flow_command(difference: Difference, advice: BackupCommandBuilder) ->
             dataclasses.replace(address.parse(target).with_userinfo_as_username(), db=queue.db)
         )
     verb = "promote" if state == "delayed" else "retry"
-    return DEFAULT_COMMANDS.sturdis(
-        f"queues {verb}", *advice.options, target, queue.base, difference.id
-    )
+    options = (*advice.options, *(("--state", state) if state == "completed" else ()))
+    return Commands(address=target).sturdis(f"queues {verb}", queue.base, difference.id, *options)

@@ -264,7 +264,7 @@ class AutoRestorer:
 
         def is_safe(difference: Difference, wanted: QueueItem) -> bool:
             may_have_run = wanted.job and lost_jobs.may_have_run(wanted.job, risk, is_paused=False)
-            return verdicts.may_correct_automatically(difference) and not may_have_run
+            return verdicts.may_correct_automatically(difference, wanted) and not may_have_run
 
         try:
             self.monitor.correct(outdated, is_safe)

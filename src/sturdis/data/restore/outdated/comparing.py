@@ -1,113 +1,55 @@
 """Compares a restarted server's queues with their state before the restart."""
 
-import sqlite3
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from itertools import chain
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq import events, export_format, history, reader, restore_file, rules
+from sturdis.access.bullmq import events, history, reader, rules
 from sturdis.access.bullmq.export_format import (
-    ORPHANED,
     JobLine,
-    QueueLine,
-    QueueRecord,
-    SchedulerLine,
 )
 from sturdis.access.bullmq.restore.conflicts import has_generated_id
-from sturdis.access.bullmq.restore_file import get_line_queue
-from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.local import clock
-from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
-from sturdis.data.archive import losses
+from sturdis.data.archive import losses, rollbacks
 from sturdis.data.archive.exports import live
 from sturdis.data.archive.interface import Backup
 from sturdis.data.archive.outdated import reports
-from sturdis.data.archive.outdated.differences import Difference, QueueItem, select_settings
+from sturdis.data.archive.outdated.differences import Difference, DifferenceKind, QueueItem
 from sturdis.data.archive.outdated.reports import RestartReport
 from sturdis.data.restore.outdated import sources
+from sturdis.data.restore.outdated.queue_set import QueueSet, open_queue_set
 from sturdis.data.restore.outdated.sources import BackupEnd, ComparisonRequest
-from sturdis.data.restore.outdated.verdicts import LaterEvents, QueueJudge
+from sturdis.data.restore.outdated.verdicts import LaterEvents, QueueJudge, check_against_snapshot
+from sturdis.data.restore.plan import AtOffset
 from sturdis.model import formats, replies
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
-from sturdis.queues import export_run
 
 MAX_DIFFERENCES = 20_000
 MAX_CONTENT_BYTES = 16 << 20
 """Limits on one report. Jobs that had ended can only fill half of it."""
 
-_SCHEMA = """
-CREATE TABLE jobs (queue, id, deduplication, line, UNIQUE (queue, id));
-CREATE INDEX deduplicated ON jobs (queue, deduplication) WHERE deduplication NOT NULL;
-"""
+_SETTINGS_KINDS: tuple[DifferenceKind, ...] = ("pause", "settings")
 
 _Finding = tuple[Difference | None, QueueItem]
-
-
-class _QueueSet:
-    """The contents of one side's queues. The jobs are kept on disk."""
-
-    def __init__(self, database: sqlite3.Connection) -> None:
-        self._execute = database.execute
-        self._numbers: dict[Queue, int] = {}
-        self._next_jobs = identity.NextJobIndex()
-        self.settings: dict[Queue, QueueLine] = {}
-        self.schedulers: dict[Queue, dict[str, SchedulerLine]] = {}
-
-    def add(self, lines: Iterable[QueueRecord]) -> None:
-        for line in lines:
-            queue = get_line_queue(line)
-            number = self._numbers.setdefault(queue, len(self._numbers))
-            if isinstance(line, QueueLine):
-                self.settings[queue] = line
-            elif isinstance(line, SchedulerLine):
-                self.schedulers.setdefault(queue, {})[line.id] = line
-            elif isinstance(line, JobLine) and line.state != ORPHANED:
-                self._next_jobs.add(line.id, line.fields)
-                name = "" if line.state in FINISHED_STATES else line.fields.get("deid", "")
-                row = (
-                    number,
-                    to_bytes(line.id),
-                    to_bytes(name) or None,
-                    export_format.encode(line),
-                )
-                self._execute("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?)", row)
-
-    def iter_jobs(self, queue: Queue, condition: str = "1", *values: str) -> Iterator[JobLine]:
-        query = f"SELECT line FROM jobs WHERE queue = ? AND {condition} ORDER BY rowid"  # noqa: S608
-        for (content,) in self._execute(query, (self._numbers.get(queue), *map(to_bytes, values))):
-            if isinstance(line := export_format.decode(content, "the backup"), JobLine):
-                yield line
-
-    def get_job(self, queue: Queue, job_id: str) -> JobLine | None:
-        return next(self.iter_jobs(queue, "id = ?", job_id), None)
-
-    def get_same_job(self, queue: Queue, job: JobLine) -> JobLine | None:
-        """Return this side's version of a job, which a restore may have renamed."""
-        timestamp = job.fields["timestamp"]
-        original_id = job.id.removesuffix(f"-{timestamp}")
-        jobs = self.iter_jobs(queue, "id IN (?, ?)", original_id, f"{original_id}-{timestamp}")
-        return next((other for other in jobs if other.fields["timestamp"] == timestamp), None)
-
-    def get_scheduler(self, queue: Queue, name: str) -> QueueItem:
-        if (line := self.schedulers.get(queue, {}).get(name)) is None:
-            return QueueItem()
-        ids = self._next_jobs.get_ids(to_bytes(name), line.due_ms)
-        jobs = filter(None, (self.get_job(queue, to_text(job_id)) for job_id in ids))
-        return QueueItem(scheduler=line, job=next(jobs, None))
 
 
 class _Comparison:
     """Collects the differences of all queues."""
 
-    def __init__(self, before: _QueueSet, current: _QueueSet, end: BackupEnd) -> None:
+    def __init__(
+        self, before: QueueSet, loaded: QueueSet, current: QueueSet, end: BackupEnd
+    ) -> None:
         self._before = before
         self._current = current
+        self._loaded = loaded
+        """The snapshot that the server has loaded. It is empty if the backup cannot rebuild it."""
+        self._next_jobs: set[tuple[Queue, str]] = set()
         self._end = end
         self._size = 0
         self.items: dict[Difference, QueueItem] = {}
@@ -138,7 +80,12 @@ class _Comparison:
             # A restore writes old jobs, without events.
             may_be_restored = difference.kind == "removed" and difference.id in restored_ids
             is_certain = difference.is_certain and is_reliable and not may_be_restored
-            self._add(replace(difference, is_certain=is_certain), replace(item, major=major))
+            settled: Difference | None = replace(difference, is_certain=is_certain)
+            if self._loaded.settings:
+                loaded = self._loaded.get_item(queue, difference.kind, difference.id)
+                settled = check_against_snapshot(difference, loaded, judge.now_ms)
+            if settled:
+                self._add(settled, replace(item, major=major))
 
     def _add(self, difference: Difference, item: QueueItem) -> None:
         self.is_rollback |= difference.is_certain and not difference.is_harmless
@@ -155,16 +102,18 @@ class _Comparison:
 
     def _compare_settings(self, judge: QueueJudge) -> Iterator[_Finding]:
         queue = judge.queue
+        sides = (self._current, self._before)
         for name in self._current.schedulers.get(queue, ()):
-            before = self._before.get_scheduler(queue, name)
-            yield judge.compare_scheduler(self._current.get_scheduler(queue, name), before), before
-        if queue not in self._before.settings:
-            return
-        for kind in ("pause", "settings"):
-            current, before = (
-                QueueItem(settings=select_settings(kind, line.settings, is_paused=line.is_paused))
-                for line in (self._current.settings[queue], self._before.settings[queue])
-            )
+            current, before = (side.get_item(queue, "scheduler", name) for side in sides)
+            difference = judge.compare_scheduler(current, before)
+            if job := current.job:
+                self._next_jobs.add((queue, job.id))
+                is_next_in_both = before.job is not None and before.job.id == job.id
+                if difference and not is_next_in_both and self._before.get_same_job(queue, job):
+                    difference = replace(difference, kept_id=job.id)
+            yield difference, before
+        for kind in _SETTINGS_KINDS if queue in self._before.settings else ():
+            current, before = (side.get_item(queue, kind) for side in sides)
             yield judge.compare_settings(kind, current, before), before
 
     def _compare_current_jobs(self, judge: QueueJudge) -> Iterator[_Finding]:
@@ -172,7 +121,7 @@ class _Comparison:
         queue = judge.queue
         successor_ids: set[str] = set()
         for job in self._current.iter_jobs(queue):
-            if self._before.get_same_job(queue, job) or _is_scheduled(job):
+            if self._before.get_same_job(queue, job) or (queue, job.id) in self._next_jobs:
                 continue
             successor = self._find_successor(queue, job)
             if successor and successor.id not in successor_ids:
@@ -203,13 +152,12 @@ class _Comparison:
             self.has_common_job |= current is not None
             self.repeated += judge.has_run_again(current, before)
             yield judge.compare_held_job(current, before), QueueItem(job=before)
-            # Ending a scheduler's next job would stop the scheduler.
-            if _is_scheduled(before) and (current is None or current.state not in FINISHED_STATES):
-                continue
             if current:
                 item = QueueItem(job=replace(before, id=current.id))
                 yield judge.compare_same_job(current, before), item
-            elif has_generated_id(before) or before.state in FINISHED_STATES:
+            elif (
+                has_generated_id(before) or _is_scheduled(before) or before.state in FINISHED_STATES
+            ):
                 continue
             elif self._current.get_job(queue, before.id) is None:
                 yield judge.check_missing_job(before), QueueItem(job=before)
@@ -229,30 +177,30 @@ def compare(
         RefusedError: The user lacks permission to read the queues.
     """
     with (
-        temporary_folder("compare") as folder,
-        temporary_database(_SCHEMA) as before_database,
-        temporary_database(_SCHEMA) as current_database,
+        open_queue_set() as before,
+        open_queue_set() as loaded,
+        open_queue_set() as current,
         Masters(link) as masters,
     ):
-        before, current = _QueueSet(before_database), _QueueSet(current_database)
         if backup.kind == "stream":
-            end = sources.read_from_stream(backup.store, report, request, folder, before.add)
+            end = sources.read_from_stream(backup.store, report, request, before.add)
         else:
             end = sources.read_from_exports(backup.store, report, request, before.add)
-        path = folder / "current.jsonl"
-        export = export_run.export(
-            link, path, progress=lambda _jobs: request.checkpoint(), skips_large=True
-        )
-        current.add(line for _offset, line in restore_file.iter_queue_lines(path))
-        comparison = _Comparison(before, current, end)
+        # The last writes can be stored, and so dated, after the new server has started.
+        if report.restart_ms + rollbacks.UPTIME_ERROR_MS > end.since_ms:
+            end = replace(end, time_ms=min(end.time_ms, max(report.restart_ms, before.newest_ms)))
+        offset = _find_loaded_offset(live.read_master_info(masters)[0], end)
+        is_behind = offset is not None and offset < end.offsets.stop
+        if offset is not None and offset in end.offsets:
+            sources.read_position(AtOffset(offset, end.replication_id), request, loaded.add)
+        export = sources.read_server(link, lambda _jobs: request.checkpoint(), current.add)
+        comparison = _Comparison(before, loaded, current, end)
         for queue in current.settings:
             request.checkpoint()
             with keyspace.using_database(master := masters.get_connection(queue), queue.db or 0):
                 # The events are read last, so that they cover every change that was exported.
                 judge = _create_judge(master, queue, end, report)
                 comparison.add_queue(judge, _read_restored_ids(master, queue))
-        infos = live.read_master_info(masters)
-    is_behind = any(_is_behind(info, end) for info in infos)
     is_rollback = comparison.is_rollback or is_behind
     unknown = [*export.coverage.gaps]
     if is_rollback and backup.kind == "exports":
@@ -287,6 +235,7 @@ def _create_judge(
         backup_end_ms=end.time_ms,
         restart_ms=report.restart_ms,
         now_ms=clock.now_ms(),
+        has_all_writes=end.followed_queues is None,
         file=end.file,
     )
 
@@ -297,7 +246,7 @@ def _read_restored_ids(link: RedisConnection, queue: Queue) -> set[str]:
     return {name for job, time in jobs for name in (to_text(job), f"{to_text(job)}-{time}")}
 
 
-def _is_behind(info: Mapping[str, str], end: BackupEnd) -> bool:
-    """Return whether the server started from an earlier point of the backed-up stream."""
+def _find_loaded_offset(info: Mapping[str, str], end: BackupEnd) -> int | None:
+    """Return the point of the backed-up stream that the server started from, if it reports one."""
     has_history = bool(end.replication_id) and info.get("master_replid2") == end.replication_id
-    return has_history and replies.get_int_field(info, "second_repl_offset") <= end.offset
+    return replies.get_int_field(info, "second_repl_offset") - 1 if has_history else None

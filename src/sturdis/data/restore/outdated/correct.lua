@@ -22,6 +22,8 @@ local function is_unchanged(job)
     local score = call("ZSCORE", base .. part, job.id)
     if (score and tonumber(score)) ~= (part == job.state and tonumber(job.place)) then return false end
   end
+  local name = job.deduplication[1]
+  if name and not has_fields(base .. "dn:" .. name, {unpack(job.deduplication, 3)}) then return false end
   return has_fields(base .. job.id, job.fields) and call("EXISTS", base .. job.id .. ":dependencies") == 0
 end
 
@@ -33,6 +35,8 @@ local function take_job()
     fields = take_list(), logs = take_list(), deduplication = take_list(),
   }
 end
+
+local function has_ended(job) return job.state == "completed" or job.state == "failed" end
 
 local function remove_job(job)
   if job.state == "waiting" then
@@ -81,7 +85,7 @@ local function enqueue(job, old)
   else
     write("ZADD", base .. job.state, job.place, job.id)
   end
-  if job.state == "completed" or job.state == "failed" then return end
+  if has_ended(job) then return end
   if job.state == "delayed" then
     emit_event("delayed", "jobId", job.id, "delay", string.format("%d", tonumber(job.place) / 0x1000))
   else
@@ -118,8 +122,7 @@ local function replace_job(old, new, mark, is_generated)
     if is_generated and tonumber(new.id) > (tonumber(call("GET", base .. "id")) or 0) then
       write("SET", base .. "id", new.id)
     end
-    local has_ended = new.state == "completed" or new.state == "failed"
-    if not (is_same_job or has_ended) then emit_event("added", "jobId", new.id, "name", new.name) end
+    if not (is_same_job or has_ended(new)) then emit_event("added", "jobId", new.id, "name", new.name) end
     add_job(new, old)
   elseif new and call("HGET", base .. new.id, "timestamp") == new.timestamp
     and call("HEXISTS", base .. new.id, "finishedOn") == 0 then
@@ -131,7 +134,15 @@ end
 local CORRECTIONS = {}
 
 function CORRECTIONS.job()
-  return replace_job(take_job(), take_job(), take(), take() == "1")
+  local old, new, mark, is_generated = take_job(), take_job(), take(), take() == "1"
+  -- A scheduler stops without its next job, so the scheduler must be corrected first.
+  local due, scheduler = find_scheduled_run(old and old.id or "")
+  if due and (not new or has_ended(new)) then
+    for _, name in ipairs(call("ZRANGEBYSCORE", base .. "repeat", due, due)) do
+      if not scheduler or name == scheduler then return "changed" end
+    end
+  end
+  return replace_job(old, new, mark, is_generated)
 end
 
 function CORRECTIONS.scheduler()
@@ -139,6 +150,10 @@ function CORRECTIONS.scheduler()
   local due, fields, job = take(), take_list(), take_job()
   local key, score = base .. "repeat:" .. name, call("ZSCORE", base .. "repeat", name)
   if tonumber(score or "") ~= tonumber(old_due) or not has_fields(key, old_fields) then return "changed" end
+  if job and not (old_job and old_job.id == job.id) and call("EXISTS", base .. job.id) == 1 then
+    if call("HEXISTS", base .. job.id, "finishedOn") == 1 then return "changed" end
+    job = nil
+  end
   local verdict = replace_job(old_job, job, "", false)
   if verdict ~= "corrected" then return verdict end
   write("DEL", key)

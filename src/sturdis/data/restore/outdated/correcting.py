@@ -62,7 +62,7 @@ def correct(
     selected = [
         difference
         for difference in report.differences
-        if not difference.is_in_flow and is_selected(difference, wanted_items[difference.key])
+        if difference.is_correctable and is_selected(difference, wanted_items[difference.key])
     ]
     verdicts: dict[Difference, str] = {}
     with Masters(link) as masters:
@@ -106,6 +106,8 @@ def _prepare(masters: Masters, correction: _Correction) -> _Correction:
     """Adapt the backup's job to what has happened on the server since."""
     difference, current, wanted = correction
     job = wanted.job
+    if current.job and current.job.id == difference.kept_id:
+        return _Correction(difference, replace(current, job=None), wanted)
     if job is None or difference.kind == "scheduler":
         return correction
     has_owner = current.job is not None and current.job.state not in FINISHED_STATES

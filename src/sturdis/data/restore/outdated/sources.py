@@ -2,16 +2,17 @@
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import pairwise
-from pathlib import Path
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.bullmq import restore_file
+from sturdis.access.bullmq import restore_file, rules
 from sturdis.access.bullmq.export_format import JobLine, QueueRecord
 from sturdis.access.bullmq.spill import temporary_database
 from sturdis.access.local.memory_guard import MemoryGuard
+from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import losses, segments
 from sturdis.data.archive.exports import live, storage
 from sturdis.data.archive.exports.journal import segments as journal
@@ -27,12 +28,13 @@ from sturdis.data.restore.queues.bulk_deletions import RestartEvent
 from sturdis.data.restore.queues.stream import make_temp_server_factory
 from sturdis.errors import ServerError
 from sturdis.model.bullmq import identity
+from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_text
 from sturdis.queues import export_run
 
 EXPORT_MODE_LIMIT = (
-    "export mode does not see recent changes without a job event, such as updateData, "
+    "export mode does not see changes without a job event, such as updateData, "
     "changePriority, clean, or a removal in Bull"
 )
 
@@ -52,11 +54,14 @@ class ComparisonRequest(Struct, frozen=True):
 class BackupEnd(Struct, frozen=True, kw_only=True):
     """How far the backup had followed the server before it restarted."""
 
+    since_ms: int
+    """When the last chain or export began."""
     time_ms: int
     file: str
     last_events: Mapping[Queue, str]
     replication_id: str = ""
-    offset: int = 0
+    offsets: range = range(0)
+    """The restorable offsets before the end."""
     unread_jobs: frozenset[tuple[Queue, str]] = frozenset()
     followed_queues: frozenset[Queue] | None = None
     """In export mode, the queues without a gap in their change log."""
@@ -92,13 +97,27 @@ def _is_new_history(store: Store, before: Chain, after: Chain) -> bool:
 
 
 def read_from_stream(
-    store: Store, report: RestartReport, request: ComparisonRequest, folder: Path, add: LineSink
+    store: Store, report: RestartReport, request: ComparisonRequest, add: LineSink
 ) -> BackupEnd:
-    """Load the end of the chain before the restart into a temporary server, and export it."""
+    """Read the end of the chain before the restart."""
     chain = next((c for c in segments.load_chains(store) if c.name == report.point), None)
     if chain is None or not chain.snapshots:
         raise plan.no_snapshot_error()
     end = RestartEvent.from_chain_end(store, chain)
+    return BackupEnd(
+        since_ms=chain.started_ms,
+        time_ms=end.time_ms,
+        file=losses.compute_file_id(end.history, end.end),
+        last_events=read_position(plan.AtOffset(end.offset, end.history), request, add),
+        replication_id=end.history,
+        offsets=range(chain.snapshots[0].offset, end.offset),
+    )
+
+
+def read_position(
+    position: plan.AtOffset, request: ComparisonRequest, add: LineSink
+) -> dict[Queue, str]:
+    """Export a point of the stream from a temporary server, and return each queue's last event."""
     guard = MemoryGuard(_build_memory_error)
 
     def check_step(_step: object) -> None:
@@ -106,21 +125,24 @@ def read_from_stream(
         request.checkpoint()
 
     start_server = make_temp_server_factory(request.address, request.program, check_step)
-    path = folder / "before.jsonl"
     last_events = {}
-    with guard.running(), start_server(plan.AtOffset(end.offset, end.history)) as link:
-        for queue in export_run.export(link, path, progress=check_step).queues:
+    with guard.running(), start_server(position) as link:
+        for queue in read_server(link, check_step, add).queues:
             with keyspace.using_database(link, queue.db):
                 progress = live.read_progress(link, queue)
             last_events[replace(queue, db=queue.db or None)] = progress.last_event
-    add(line for _offset, line in restore_file.iter_queue_lines(path))
-    return BackupEnd(
-        time_ms=end.time_ms,
-        file=losses.compute_file_id(end.history, end.end),
-        last_events=last_events,
-        replication_id=end.history,
-        offset=end.offset,
-    )
+    return last_events
+
+
+def read_server(
+    link: RedisConnection, progress: Callable[[int], None], add: LineSink
+) -> export_run.QueueExportResult:
+    """Export all of a server's queues."""
+    with temporary_folder("compare") as folder:
+        path = folder / "queues.jsonl"
+        result = export_run.export(link, path, progress=progress, skips_large=True)
+        add(line for _offset, line in restore_file.iter_queue_lines(path))
+    return result
 
 
 def _build_memory_error(why: str) -> ServerError:
@@ -149,6 +171,7 @@ def read_from_exports(
         if base.is_journaled and not any(gap.is_blind or gap.is_data_loss for gap in entry.gaps)
     )
     return BackupEnd(
+        since_ms=base.time_ms,
         time_ms=end_ms,
         file=table.file,
         last_events={name: entry.cursor for name, entry in table.entries.items()},
@@ -183,8 +206,15 @@ def _replay_until_restart(
 
 def _iter_jobs(table: JobTable, entry: QueueEntry) -> Iterator[JobLine]:
     condition = "NOT is_removed AND NOT is_displaced AND state != ? ORDER BY step, serial"
-    for (serial,) in table.select(entry, "serial", condition, job_table.SUPERSEDED):
-        if (job := table.get_job(entry, serial)) and not _is_deleted_on_finish(job):
+    rows = table.select(entry, "serial, state, event, detail", condition, job_table.SUPERSEDED)
+    for serial, state, event, result in rows:
+        job = table.get_job(entry, serial)
+        if job and state == "completed" and job.state != state:  # such jobs are not read again
+            finished_on = str(event_sort_key(event)[0])
+            outcome = {"finishedOn": finished_on, "returnvalue": to_text(result or b"null")}
+            job = replace(job, state=state, place=finished_on, fields={**job.fields, **outcome})
+            job = rules.prepare_for_restore(job, "ran", 0)
+        if job and not _is_deleted_on_finish(job):
             yield job
 
 

@@ -14,6 +14,8 @@ from sturdis.data.archive.outdated.differences import (
     JobVersion,
     QueueItem,
     get_held_fields,
+    is_compared_job,
+    is_open,
 )
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.events import STATE_CHANGE_EVENTS, Event, event_sort_key
@@ -62,6 +64,7 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
     backup_end_ms: int
     restart_ms: int
     now_ms: int
+    has_all_writes: bool
     file: str
     """The file ID with which a restore of the lost jobs marks them."""
 
@@ -70,7 +73,9 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
         ours, theirs = (JobVersion.from_job(j).advance_to(self.now_ms) for j in (current, before))
         has_same_state = (ours.state, ours.due_ms) == (theirs.state, theirs.due_ms)
         has_same_content = (ours.data, ours.priority) == (theirs.data, theirs.priority)
-        if has_same_state and (has_same_content or ours.state in FINISHED_STATES):
+        # A change log only reads a job after an event, so its content can be the older one.
+        may_be_stale = not self.has_all_writes and ours.processed_on == theirs.processed_on
+        if has_same_state and (has_same_content or may_be_stale or ours.state == "completed"):
             return None
         order = self._order_changes(current, before)
         # Without events, a retry or a promotion leaves no time, but keeps the number of attempts.
@@ -78,12 +83,14 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
         if is_undated and theirs.state != "completed":
             has_fewer_attempts = _count_attempts(current) < _count_attempts(before)
             order = order if has_fewer_attempts else "newer"
-        kind: DifferenceKind = "finished" if theirs.state in FINISHED_STATES else "changed"
+        has_finished = theirs.state in FINISHED_STATES and not has_same_state
+        kind: DifferenceKind = "finished" if has_finished else "changed"
         # Nothing records when the data or the priority was changed.
         is_dated = has_same_content and (self.events.snapshot_ms or ours.state != theirs.state)
-        if order == "older" and kind == "changed" and (not is_dated or before.state == "active"):
+        if order == "older" and kind == "changed" and not is_dated:
             order = "unknown"
-        return self._build(kind, current, before, order)
+        difference = self._build(kind, current, before, order)
+        return difference and replace(difference, has_other_content=not has_same_content)
 
     def compare_with_successor(self, current: JobLine, before: JobLine) -> Difference | None:
         """Compare a job with another one that had its custom ID or deduplication ID."""
@@ -93,10 +100,13 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
             return self._build("finished", current, before, order)
         has_started = self.events.has(current.id, "active")
         is_edited = self.events.has(current.id, *STATE_CHANGE_EVENTS) and not has_started
-        if order == "older" and (is_edited or before.state == "active"):
-            order = "unknown"
         difference = self._build("replaced", current, before, order)
-        return difference and replace(difference, new_id=before.id, mark=self._get_mark(before))
+        return difference and replace(
+            difference,
+            new_id=before.id,
+            mark=self._get_mark(before),
+            has_conflict=difference.has_conflict or bool(is_edited),
+        )
 
     def check_surplus_job(self, current: JobLine) -> Difference | None:
         """Check a job that the backup does not have."""
@@ -112,7 +122,7 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
             kind="missing",
             queue=self.queue,
             id=before.id,
-            is_certain=lead_ms > rules.MAX_CLOCK_SKEW_MS and before.state != "active",
+            is_certain=lead_ms > rules.MAX_CLOCK_SKEW_MS,
             state_before=before.state,
             new_id=before.id,
             mark=self._get_mark(before),
@@ -145,9 +155,15 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
     def compare_scheduler(self, current: QueueItem, before: QueueItem) -> Difference | None:
         """Compare a scheduler that the server has."""
         fingerprint = current.compute_fingerprint("scheduler")
-        if current.scheduler is None or fingerprint == before.compute_fingerprint("scheduler"):
+        if current.scheduler is None:
             return None
         order = self._order_additions(current.job, before.job) if current.job else "unknown"
+        version = None
+        if before.scheduler and fingerprint == before.compute_fingerprint("scheduler"):
+            is_behind = current.scheduler.due_ms < before.scheduler.due_ms
+            if not (is_behind and current.job and before.job) or order == "newer":
+                return None
+            version = JobVersion.from_job(current.job)
         # An outdated scheduler adds new jobs too, but only an upsert restarts their count.
         if current.job and order == "newer" and _is_first_run(current.job):
             return None
@@ -156,7 +172,9 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
             queue=self.queue,
             id=current.scheduler.id,
             is_certain=order == "older",
+            version=version,
             fingerprint=fingerprint,
+            has_conflict=before.scheduler is not None and before.job is None,
             state_before="scheduled" if before.scheduler else "",
         )
 
@@ -208,6 +226,7 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
     ) -> Difference | None:
         if order == "newer":
             return None
+        held = get_held_fields(current)
         return Difference(
             kind=kind,
             queue=self.queue,
@@ -216,6 +235,7 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
             version=JobVersion.from_job(current),
             state_before=JobVersion.from_job(before).state if before else "",
             is_in_flow=is_in_flow(current) or (before is not None and is_in_flow(before)),
+            has_conflict=bool(held) and held != get_held_fields(before),
         )
 
 
@@ -225,10 +245,37 @@ def is_in_flow(job: JobLine) -> bool:
     return bool(has_children) or "parentKey" in job.fields or job.state == "waiting-children"
 
 
-def may_correct_automatically(difference: Difference) -> bool:
+def check_against_snapshot(
+    difference: Difference, loaded: QueueItem, now_ms: int
+) -> Difference | None:
+    """Settle a difference by what the server loaded. Any other state is the application's doing."""
+    if difference.kind == "held":
+        return difference
+    if difference.kind == "missing":
+        is_lost = (
+            loaded.job is not None and f"@{loaded.job.fields['timestamp']}@" not in difference.mark
+        )
+        return replace(difference, is_certain=True) if is_lost else None
+    is_replaced = difference.kind == "replaced"
+    as_plain_change = replace(difference, kind="changed") if is_replaced else difference
+    if is_open(as_plain_change, loaded, now_ms, is_marked=False):
+        return replace(difference, is_certain=True)
+    if not (
+        is_replaced
+        and loaded.job
+        and difference.version
+        and is_compared_job(difference, loaded.job)
+    ):
+        return None
+    has_run = difference.version.processed_on != JobVersion.from_job(loaded.job).processed_on
+    return replace(difference, is_certain=True, has_conflict=difference.has_conflict or not has_run)
+
+
+def may_correct_automatically(difference: Difference, wanted: QueueItem) -> bool:
     """Return whether a correction is certain, and keeps all work that the server would do."""
     keeps_work = difference.kind not in ("finished", "removed", "scheduler")
-    return difference.is_certain and keeps_work
+    may_be_running = wanted.job and wanted.job.state == "active" and difference.kind != "held"
+    return difference.is_certain and keeps_work and not may_be_running
 
 
 def _get_time(job: JobLine | None, *names: str) -> int:

@@ -1,0 +1,122 @@
+"""Corrections after a restart from a snapshot: their undo, and changes that race with them."""
+
+import json
+import random
+from contextlib import ExitStack
+
+import pytest
+
+from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS, VersionFacts, compare_versions
+from tests.data.restore.auto_site import AutoRestoreEnv
+from tests.support.running import sturdis
+from tests.support.servers import wait_until
+
+RESCHEDULE = (
+    "for (const jobId of ['ann', 'bob']) { await queue('mails').remove(jobId);"
+    "await queue('mails').add('job', 'VERSION', { jobId, delay: 36e5, removeOnComplete: true }) }"
+)
+
+FINISH_ONE_JOB = (
+    "const worker = new library.Worker('mails', null, { connection });"
+    "await (await worker.getNextJob('token')).moveToCompleted(1, 'token', false)"
+)
+
+
+def needs_servers(test):
+    return pytest.mark.slow(pytest.mark.tier("embedded")(pytest.mark.tier("node")(test)))
+
+
+@pytest.fixture(
+    params=[(), pytest.param(("--exports",), marks=pytest.mark.thorough)],
+    ids=["replication", "exports"],
+)
+def env(request, tmp_path):
+    with ExitStack() as stack:
+        yield AutoRestoreEnv(tmp_path, stack, request.param)
+
+
+def wait_for_differences(env):
+    def has_differences():
+        return any(summary["differences"] for summary in env.status()["outdated"])
+
+    wait_until(has_differences, "the restart is compared")
+    return env.status()["outdated"][-1]
+
+
+def read_data(env, *ids):
+    values = (env.server.call("HGET", f"bull:mails:{job}", "data") for job in ids)
+    return [value and json.loads(value) for value in values]
+
+
+@needs_servers
+def test_undoes_a_correction_and_keeps_later_changes(env):
+    env.app(RESCHEDULE.replace("VERSION", "old"))
+    env.app("await queue('mails').add('job', 'old', { jobId: 'eve', delay: 36e5 })")
+    saved = env.save()
+    env.app(RESCHEDULE.replace("VERSION", "new") + "; await queue('mails').remove('eve')")
+    with env.backup():
+        env.await_current()
+        env.come_back(saved=saved)
+        summary = wait_for_differences(env)
+        kinds = {item["id"]: item["kind"] for item in summary["differences"]}
+        assert kinds == {"ann": "replaced", "bob": "replaced", "eve": "removed"}
+        doctor = sturdis("doctor", env.url, "--archive", env.address, "--json")
+        assert f"--loss {summary['id']}" in doctor.stdout
+
+        env.app("await queue('mails').remove('bob')")
+        restore = ("restore", env.address, "--into", env.url, "--loss", "all")
+        assert sturdis(*restore, "--dry-run").returncode == 0
+        assert read_data(env, "ann", "bob", "eve") == ["old", None, "old"]
+        assert sturdis(*restore, "--yes").returncode == 0
+        assert read_data(env, "ann", "bob", "eve") == ["new", None, None]
+        assert not env.status()["outdated"][-1]["differences"]
+        env.follow_advice(env.status()["outdated"][-1]["undo_command"])
+    env.come_back(saved=env.save())
+    assert read_data(env, "ann", "bob", "eve") == ["old", None, "old"]
+    assert env.server.call("ZRANGE", "bull:mails:delayed", 0, -1) == (b"ann", b"eve")
+
+
+@needs_servers
+def test_restores_a_job_whose_predecessor_has_run_since_the_restart(env):
+    env.app("await queue('mails').add('job', 'old', { jobId: 'ann', removeOnComplete: true })")
+    saved = env.save()
+    env.app(RESCHEDULE.replace("VERSION", "new"))
+    with env.backup():
+        env.await_current()
+    env.come_back(saved=saved)
+    env.app(FINISH_ONE_JOB)
+    with env.backup():
+        summary = wait_for_differences(env)
+        assert summary["is_certain"]
+        env.follow_advice(summary["command"])
+    env.come_back(saved=env.save())
+    assert read_data(env, "ann") == ["new"]
+
+
+@needs_servers
+def test_fails_the_status_without_a_lost_job_until_it_is_acknowledged(env):
+    env.app("await add('mails'); await queue('mails').pause()")
+    saved = env.save()
+    env.app("await queue('mails').resume()")
+    with env.backup():
+        env.await_current()
+        env.come_back(saved=saved)
+        summary = wait_for_differences(env)
+        status = sturdis("archive", "status", env.url, env.address)
+        assert status.returncode == 1
+        assert "is paused, but had been resumed" in status.stdout
+        env.accept("--loss", summary["id"])
+        env.await_current()
+    assert env.server.call("HEXISTS", "bull:mails:meta", "paused")
+
+
+def test_never_takes_a_change_after_the_restart_for_an_older_one():
+    rng = random.Random(105)  # noqa: S311
+    for _ in range(5_000):
+        end_ms = 1_000_000
+        restart_ms = end_ms + rng.randrange(20_000)
+        skew_ms, other_skew_ms = (rng.randint(-MAX_CLOCK_SKEW_MS, MAX_CLOCK_SKEW_MS) for _ in "ab")
+        backup_ms = rng.choice([0, end_ms - rng.randrange(20_000) + other_skew_ms])
+        server_ms = restart_ms + rng.randrange(10_000) + skew_ms
+        facts = VersionFacts(server_ms, backup_ms, end_ms, restart_ms, rng.choice([None, True]))
+        assert compare_versions(facts) != "older", facts
