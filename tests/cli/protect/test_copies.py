@@ -8,7 +8,7 @@ import pytest
 from sturdis.data.archive import lease
 from sturdis.data.archive.ownership.records import OWNER_OBJECT, DeploymentRecords
 from sturdis.data.archive.stores.opening import open_store
-from tests.cli.protect.environments import REFUSAL, Environment
+from tests.cli.protect.environments import REFUSAL, SHARED_URL, Environment
 from tests.support.archives import SETTINGS
 from tests.support.watching import hook
 
@@ -140,3 +140,26 @@ def test_refuses_a_copy_that_first_starts_while_production_is_redeployed(create,
     copy.instance.wait_for_log(REFUSAL)
     production.wait_for_backup(store)
     assert copy.list_jobs() == []
+
+
+def test_tells_a_copy_from_a_replacement_if_the_servers_hide_their_ids(store):
+    variables = {
+        "STURDIS_BACKUP": str(store),
+        "STURDIS_EXPORTS": "true",
+        "STURDIS_AUTO_RESTORE": "false",
+        "REDIS_URL": f"{SHARED_URL}?db=0",
+    }
+    settings = (*SETTINGS, "--rename-command", "INFO", "")
+    with ExitStack() as stack:
+        production = Environment("production", stack, variables, settings)
+        first = production.deploy()
+        first.wait_for(DeploymentRecords(store).read_owner, "the owner is recorded")
+        copy = Environment("copy", stack, variables, settings)
+        copy.deploy().wait_for_log(REFUSAL)
+
+        second = production.deploy()
+        second.wait_for_log("is stored")
+        first.stop()
+        second.stop()
+        production.deploy().wait_for_log("is stored")
+        assert "is stored" not in copy.instance.log

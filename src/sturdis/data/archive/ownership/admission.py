@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
-from sturdis.data.archive.ownership import decision, observing, records
+from sturdis.data.archive.ownership import decision, observing, records, rendezvous
 from sturdis.data.archive.ownership.decision import (
     DeploymentIdentity,
     OwnerAnswer,
@@ -52,6 +52,7 @@ class Admission:
         self._copy: DeploymentIdentity | None = None
         """Set once this deployment is known to be a copy, which it stays if its server restarts."""
         self._answered_token = ""
+        self._is_other_server = False
         self.has_owner = False
         """Whether the location has an owner's record that an admitted deployment must update."""
         self.unrecorded_owner: DeploymentIdentity | None = None
@@ -105,7 +106,12 @@ class Admission:
             self._require_same_address()
         if verdict.action != "wait" or not may_ask:
             return verdict
-        return self._ask(source) if stored else self._ask_older_version(evidence)
+        if stored is None:
+            return self._ask_older_version(evidence)
+        if candidate.run_ids:
+            return self._ask(source, None)
+        with rendezvous.subscribe(self._server) as subscription:
+            return self._ask(source, subscription)
 
     def build_error(self, verdict: OwnershipVerdict) -> ArchiveError:
         """Explain a refusal."""
@@ -170,10 +176,13 @@ class Admission:
             silent_copies=[copy.deployment for copy in copies if copy.answered_token not in tokens],
             may_copies_answer=not is_final,
             waited_seconds=time.monotonic() - self._started_at,
+            is_other_server=self._is_other_server,
             has_left_server=bool(stored and stored.is_server_up and not stored.processes),
         )
 
-    def _ask(self, source: DeploymentIdentity) -> OwnershipVerdict:
+    def _ask(
+        self, source: DeploymentIdentity, subscription: rendezvous.TokenSubscription | None
+    ) -> OwnershipVerdict:
         """Ask who is running. An answer only counts if our server was up before and after it."""
         run_ids = self._candidate.run_ids
         tokens = {self._records.write_token()}
@@ -181,6 +190,9 @@ class Admission:
         while not self._stop.wait(ANSWER_POLL_SECONDS):
             is_final = time.monotonic() >= end
             stored = self._records.read_owner()
+            if subscription and stored and stored.published_token in tokens:
+                self._is_other_server = subscription.has_missed(stored.published_token)
+                subscription = None
             evidence = self._read_evidence(stored, source, tokens=tokens, is_final=is_final)
             if self._observe().run_ids != run_ids:
                 break

@@ -86,6 +86,8 @@ class OwnershipEvidence(Struct, frozen=True, kw_only=True):
     silent_copies: Sequence[DeploymentIdentity] = ()
     may_copies_answer: bool = False
     waited_seconds: float = 0.0
+    is_other_server: bool = False
+    """Whether a message on the owner's server is known not to have reached the candidate's."""
     has_left_server: bool = False
     """Whether the owner's backup process was stopped while its server was up."""
 
@@ -141,11 +143,14 @@ def _decide_by_labels(
     candidate: DeploymentIdentity, evidence: OwnershipEvidence
 ) -> OwnershipVerdict:
     """Decide behind a proxy that hides the IDs. After a rename, the old instance stops."""
+    if evidence.is_other_server:
+        return RAN_ALONGSIDE
+    if evidence.answer == "pending":
+        return WAIT
     owners = filter(None, (evidence.owner, evidence.predecessor))
     if evidence.answer == "none" or any(candidate.name == owner.name for owner in owners):
         return ADMIT
-    is_overdue = evidence.answer != "pending" and evidence.waited_seconds >= MAX_OVERLAP_SECONDS
-    return RAN_ALONGSIDE if is_overdue else WAIT
+    return RAN_ALONGSIDE if evidence.waited_seconds >= MAX_OVERLAP_SECONDS else WAIT
 
 
 def _is_adopting(candidate: DeploymentIdentity, evidence: OwnershipEvidence) -> bool:

@@ -4,6 +4,7 @@ import secrets
 from collections.abc import Iterator
 from concurrent import futures
 from contextlib import contextmanager, suppress
+from functools import partial
 from threading import Event, Thread
 
 from msgspec.structs import replace
@@ -12,7 +13,7 @@ from sturdis.access import deadline
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.data.archive.notices import InSync
-from sturdis.data.archive.ownership import decision, observing, records
+from sturdis.data.archive.ownership import decision, observing, records, rendezvous
 from sturdis.data.archive.ownership.decision import DeploymentIdentity
 from sturdis.data.archive.ownership.records import DeploymentRecord, DeploymentRecords, merge_ids
 from sturdis.data.archive.stores.store import Store
@@ -46,6 +47,7 @@ class OwnerKeeper:
         self._stop = stop
         self._process_id = secrets.token_hex(8)
         self._answered_token = ""
+        self._published_token = ""
         self._polls: list[futures.Future[str]] = []
         self._is_active = False
         self._is_outdated = False
@@ -126,6 +128,10 @@ class OwnerKeeper:
                 REQUEST_SECONDS, lambda: observing.observe(self._server, self._deployment)
             )
             is_server_up = True
+            if not self._deployment.run_ids and token != self._answered_token:
+                publish = partial(rendezvous.publish, self._server, token)
+                is_published = deadline.call_within(REQUEST_SECONDS, publish)
+                self._published_token = token if is_published else ""
         is_ours = stored is None or self._is_ours(stored.deployment)
         if is_ours or (is_server_up and stored and self._is_ours(stored.predecessor)):
             self._write(stored, token, is_server_up=is_server_up, is_last=is_last)
@@ -171,6 +177,7 @@ class OwnerKeeper:
             stored,
             deployment=replace(deployment, name=labels.name, environments=environments),
             answered_token=token,
+            published_token=self._published_token,
             is_server_up=is_server_up,
             processes=others if is_last else merge_ids(others, (self._process_id,)),
         )

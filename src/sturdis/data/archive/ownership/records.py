@@ -51,6 +51,8 @@ class DeploymentRecord(Struct, frozen=True):
     """When the owner took the place of `predecessor`."""
     doubtful_run_ids: tuple[str, ...] = ()
     """The server, if it may be a copy that was seeded with the previous owner's data."""
+    published_token: str = ""
+    """The last token that was published on a server that hides its IDs."""
     format: int = formats.FIRST_VERSION
 
 
