@@ -79,7 +79,8 @@ class RestartMonitor:
             synced: tuple[str, ...] = (notice.process or notice.chain,)
             self._has_resynced |= notice.anew
         elif isinstance(notice, ExportStoredNotice):
-            synced = notice.record.run_ids
+            gaps = (gap for gap in notice.record.missed if gap.cause == "set back")
+            synced = notice.record.run_ids or tuple(str(gap.until_ms) for gap in gaps)
         else:
             return
         if synced != self._synced:

@@ -19,6 +19,7 @@ from sturdis.data.archive.exports.journal import segments as journal
 from sturdis.data.archive.exports.ledger import job_table
 from sturdis.data.archive.exports.ledger.job_table import JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
+from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.interface import Backup
 from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.outdated.reports import RestartReport
@@ -79,7 +80,7 @@ def find_last_restart(backup: Backup, since_ms: int, started_ms: int) -> Restart
     else:
         records = storage.iter_newest_records(store, storage.list_objects(store).times)
         steps = (
-            (str(before.time_ms), after.time_ms, before.run_ids != after.run_ids)
+            (str(before.time_ms), after.time_ms, _has_restarted(before, after))
             for after, before in pairwise(records)
         )
     for point, noticed_ms, is_restart in steps:
@@ -90,6 +91,13 @@ def find_last_restart(backup: Backup, since_ms: int, started_ms: int) -> Restart
                 point=point, restart_ms=started_ms, noticed_ms=noticed_ms, is_pending=True
             )
     return None
+
+
+def _has_restarted(before: ExportRecord, after: ExportRecord) -> bool:
+    """Compare the run IDs. If the server hides them, only its events can show a restart."""
+    if before.run_ids or after.run_ids:
+        return before.run_ids != after.run_ids
+    return any(gap.cause == "set back" and gap not in before.missed for gap in after.missed)
 
 
 def _is_new_history(store: Store, before: Chain, after: Chain) -> bool:
