@@ -129,21 +129,25 @@ class Trial:
     def correct(self):
         """Run each printed command once, and acknowledge what has no command."""
         status = self.seen.checkpoints["reported"].status
-        done = set()
+        outputs = {}
         for command in _list_restore_commands(status):
             # One restore can resolve several entries.
-            if command not in done and command in _list_restore_commands(status):
-                done.add(command)
+            if command not in outputs and command in _list_restore_commands(status):
                 # By default, a manual restore lets an operator decide on the jobs that were active.
-                if "--restored" in self._run_advice(f"{command} --rerun-active --yes"):
+                outputs[command] = self._run_advice(f"{command} --rerun-active --yes")
+                if "--restored" in outputs[command]:
                     self._run_advice(f"sturdis queues resume {self._url} --restored")
                 status = self._await_backup()
         for difference in list_differences(status):
-            if (command := difference["command"]) and command not in done:
-                done.add(command)
-                self._run_advice(f"{command} --yes")
-        for entry in self._record("corrected", POLL_MS).get("outdated", ()):
-            if any(not difference["command"] for difference in entry["differences"]):
+            if (command := difference["command"]) and command not in outputs:
+                outputs[command] = self._run_advice(f"{command} --yes")
+        status, state = self._record("corrected", POLL_MS)
+        for loss in list_losses(status):
+            # A manual restore leaves it to the operator whether a job that was added again is lost.
+            if "--new-ids" in outputs.get(loss["command"], ""):
+                self._run_advice(f"sturdis archive accept {self._store} --loss {loss['loss']}")
+        for entry in status["outdated"]:
+            if not all(is_correctable(difference, state) for difference in entry["differences"]):
                 self._run_advice(f"sturdis archive accept {self._store} --loss {entry['id']}")
         self._record("acknowledged")
 
@@ -238,15 +242,24 @@ class Trial:
     def _record(self, name, poll_ms=0):
         status = self._await_backup(poll_ms)
         self.seen.checkpoints[name] = Checkpoint(status, read_state(self._server))
-        return status
+        return self.seen.checkpoints[name]
 
 
 def _list_active(state):
     return {item for item, value in state.values.items() if value.get("state") == "active"}
 
 
+def is_running(difference, state):
+    key = f"{difference['prefix']}:{difference['queue']}:{difference['id']}"
+    return any(job.key == key for job in _list_active(state))
+
+
+def is_correctable(difference, state):
+    return difference["command"] and not is_running(difference, state)
+
+
 def list_differences(status):
-    return [found for entry in status.get("outdated", ()) for found in entry["differences"]]
+    return [found for entry in status["outdated"] for found in entry["differences"]]
 
 
 def list_losses(status):
@@ -254,5 +267,5 @@ def list_losses(status):
 
 
 def _list_restore_commands(status):
-    outdated = [entry for entry in status.get("outdated", ()) if entry["differences"]]
+    outdated = [entry for entry in status["outdated"] if entry["differences"]]
     return [entry["command"] for entry in (*list_losses(status), *outdated)]

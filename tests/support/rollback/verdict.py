@@ -37,6 +37,15 @@ class Verdict:
             for item, groups in state.groups.items():
                 self._groups[item] |= groups
         self._changed = {item for pair in pairwise(seen.restarted) for item in _list_unequal(*pair)}
+        self._later_methods = defaultdict(set)
+        for prefix, calls in seen.calls.items():
+            for call in calls:
+                if call["step"] >= trial.STEPS and call["id"] and call["method"] != "log":
+                    self._later_methods[_get_job(prefix, call)].add(call["method"])
+        # An attempt that fails can leave a job as it was.
+        self._changed |= {
+            job for job, names in self._later_methods.items() if "moveToActive" in names
+        }
         self._changed -= {*self._iter_outdated_runs()}
         self._changed_groups = {group for item in self._changed for group in self._groups[item]}
         self._expected = self._build_expected()
@@ -70,6 +79,10 @@ class Verdict:
             for group in self._groups[item]
             if not group.startswith("flow")
         }
+        # Cancelling a custom ID cancels whichever job has it.
+        taken |= {
+            f"id {job.key}" for job, names in self._later_methods.items() if "remove" in names
+        }
         next_times = {
             (*item[:2], str(value["next"])) for item, value in expected.items() if "next" in value
         }
@@ -91,6 +104,10 @@ class Verdict:
             actual = values.get(item)
             if expected == actual:
                 continue
+            if item.id.startswith("repeat:") and _find_run(item, self._expected) == _find_run(
+                item, values
+            ):
+                continue
             if figure := self._explain(name, item, checkpoint):
                 self.figures[f"{name}: {figure}"] += 1
                 continue
@@ -108,15 +125,7 @@ class Verdict:
         states = {_get_state(expected), _get_state(actual)}
         named = self._find_differences(item, checkpoint.status)
         if item in self._changed:
-            if name == "B" and self._is_undated(item, fields):
-                return "unknown: changes without an event that a manual correction has reverted"
-            if not actual and self._has_run_in_place_of_successor(item, checkpoint.state):
-                return "outdated jobs that ran, and were then replaced"
-            if not expected:
-                return self._explain_unknown(item, fields, actual)
-            # A parent also waits for its restored children.
-            is_kept = fields == {"awaited"} and {*expected["awaited"]} < {*actual["awaited"]}
-            return "parents with both new and restored children" if is_kept else ""
+            return self._explain_later_change(name, item, checkpoint)
         if states <= {"completed", "absent"}:
             return "completed jobs whose history differs"
         if states == {"active", "waiting"}:
@@ -136,21 +145,56 @@ class Verdict:
             return "differences that are named"
         if name == "A" and _has_loss(item, checkpoint.status):
             return "differences in a queue with an open loss"
+        return self._explain_conflict(item, checkpoint) or self._explain_unknown(
+            item, fields, actual
+        )
+
+    def _explain_conflict(self, item, checkpoint):
+        """Return why the status names a difference, but cannot correct it."""
+        named = self._find_differences(item, checkpoint.status)
+        is_running = any(trial.is_running(difference, checkpoint.state) for difference in named)
+        if is_running and self._groups[item] & self._changed_groups:
+            return "named jobs whose older version is running"
+        if self._is_held_again(item, checkpoint):
+            return "items of a named job that holds its successor again"
         if any(not difference["command"] for difference in named):
             if any(group.startswith("flow") for group in self._groups[item]):
                 return "flow jobs that are named without a command"
             if self._groups[item] & self._changed_groups:
                 return "named conflicts with a change after the restart"
-        return self._explain_unknown(item, fields, actual)
+        return ""
+
+    def _is_held_again(self, item, checkpoint):
+        """Return whether a released job is back behind its predecessor, which has no command."""
+        held = Item(*item[:2], "held", "held")
+        value = checkpoint.state.values.get(held)
+        if not value or not self._groups[item] & self._groups[held]:
+            return False
+        if all(found["command"] for found in self._find_differences(held, checkpoint.status)):
+            return False
+        expected = self._expected.get(item)
+        is_owner = checkpoint.state.values.get(item, {}).get("deduplicates")
+        is_released = expected and expected["data"]["step"] == value["data"]["step"]
+        return is_owner or is_released or (item == held and not expected)
+
+    def _explain_later_change(self, name, item, checkpoint):
+        expected = self._expected.get(item)
+        actual = checkpoint.state.values.get(item)
+        fields = _list_unequal_fields(expected, actual)
+        if name == "B" and self._is_undated(item, fields):
+            return "unknown: changes without an event that a manual correction has reverted"
+        if not actual and self._has_run_in_place_of_successor(item, checkpoint.state):
+            return "outdated jobs that ran, and were then replaced"
+        if not expected:
+            return self._explain_unknown(item, fields, actual)
+        # A parent also waits for its restored children.
+        is_kept = fields == {"awaited"} and {*expected["awaited"]} < {*actual["awaited"]}
+        return "parents with both new and restored children" if is_kept else ""
 
     def _has_run_in_place_of_successor(self, item, state):
         """Return whether only a worker has changed a job, whose newer version is now back."""
         seen = self._seen
-        methods = [
-            call["method"]
-            for call in seen.calls[item.prefix]
-            if call["step"] >= trial.STEPS and _get_job(item.prefix, call) == item
-        ]
+        methods = self._later_methods[item]
         has_only_run = methods and all(method.startswith("moveTo") for method in methods)
         is_outdated = item in seen.restarted[0].values and item not in seen.reference.values
         restored = seen.reference.values.keys() & state.values.keys()
@@ -159,7 +203,7 @@ class Verdict:
 
     def _has_other_state(self, key, state):
         return any(
-            _get_state(self._expected.get(item)) != _get_state(state.values.get(item))
+            _get_state(self._seen.reference.values.get(item)) != _get_state(state.values.get(item))
             for item in self._groups
             if item.key == key
         )
@@ -167,17 +211,21 @@ class Verdict:
     def _is_undated(self, item, fields):
         """Return whether export mode has warned that it cannot tell which version is newer."""
         scenario = self._seen.scenario
-        silent = {*FIELDS_WITHOUT_EVENT.values(), "concurrency"}
+        silent = {"concurrency"}
+        traceless = {*FIELDS_WITHOUT_EVENT}
         if scenario.package != "bullmq":
             silent.add("is_paused")
+            traceless |= {"promote", "retry"}
         named = self._find_differences(item, self._seen.checkpoints["reported"].status)
         has_warned = any(not difference["is_certain"] for difference in named)
-        return scenario.mode == "exports" and fields <= silent and has_warned
+        methods = self._later_methods[item]
+        is_silent = methods <= traceless if methods else fields <= silent
+        return scenario.mode == "exports" and is_silent and has_warned
 
     def _explain_unknown(self, item, fields, actual):
         """Return why export mode cannot know of a difference, if the status admits that."""
         scenario = self._seen.scenario
-        entries = self._seen.checkpoints["reported"].status.get("outdated", ())
+        entries = self._seen.checkpoints["reported"].status["outdated"]
         if scenario.mode != "exports" or not any(entry["unknown"] for entry in entries):
             return ""
         silent = set()
@@ -189,7 +237,10 @@ class Verdict:
             if method == "removeRepeatableByKey":
                 group = f"scheduler {item.prefix}:{call['queue']}:{call['args'][0]}"
                 is_removed |= group in self._groups[item]
-            elif _get_job(item.prefix, call) == item and method != "log":
+            elif method == "remove" and call["step"] >= trial.STEPS:
+                is_removed |= _get_job(item.prefix, call).key == item.key
+            # The change log does not read a job that becomes active.
+            elif _get_job(item.prefix, call) == item and method not in ("log", "moveToActive"):
                 # Nothing is subscribed to Bull's events right after the restart.
                 is_removed |= method == "remove" or call["step"] >= trial.STEPS
                 field = FIELDS_WITHOUT_EVENT.get(method)
@@ -228,7 +279,7 @@ class Verdict:
         checkpoints = self._seen.checkpoints
         known = {loss["id"] for loss in checkpoints["reported"].status["open_losses"]}
         for difference in trial.list_differences(checkpoints["corrected"].status):
-            if difference["command"]:
+            if trial.is_correctable(difference, checkpoints["corrected"].state):
                 title = f"B: still listed as {difference['kind']} after its command"
                 self.violations.append(Violation(title, details=json.dumps(difference)))
         for name in ("acknowledged", "restarted"):
@@ -293,6 +344,11 @@ class Verdict:
 
 def _get_job(prefix, call):
     return Item(prefix, call["queue"], "job", call["id"], str(call.get("timestamp")))
+
+
+def _find_run(item, values):
+    """Return a scheduled run regardless of its timestamp, since its ID already has a time."""
+    return [value for other, value in values.items() if value and other[:4] == item[:4]]
 
 
 def _get_state(value):
