@@ -27,6 +27,7 @@ STEPS_BEFORE_BACKUP = 8
 STEPS_AFTER_RESTART = 3
 
 POLL_MS = 4_000
+POLL_MS_PER_PROGRAM = 20
 """Export mode polls for settings and removed schedulers every three seconds."""
 
 
@@ -100,7 +101,7 @@ class Trial:
         shutil.move(self._directory / "live/dump.rdb", self._directory / "snapshot.rdb")
         self._play(lambda seed: range(choose_snapshot_step(seed), STEPS))
         self._take_reference(replica)
-        self._await_backup(POLL_MS)
+        self._await_backup(POLL_MS + POLL_MS_PER_PROGRAM * len(self._seeds))
 
     def crash(self):
         """Restart from the snapshot. Every third program acts before the backup process does."""
