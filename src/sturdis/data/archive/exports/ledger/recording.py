@@ -16,6 +16,7 @@ from sturdis.access.bullmq.export_format import (
     ExportHeader,
     ExportSource,
     QueueRecord,
+    SchedulerLine,
 )
 from sturdis.data.archive.exports import live, storage
 from sturdis.data.archive.exports.ledger import classify, evidence, partial, restarts, verdicts
@@ -380,8 +381,12 @@ def _iter_deletion_lines(
                 counts[name][job.state] += 1
                 is_untraced = job.is_untraced or serial in group.untraced
                 yield replace(job, doubt=group.doubts[serial] or job.doubt, is_untraced=is_untraced)
-    for name in groups:
-        yield from table.iter_metadata_lines(table.entries[name], is_removal=is_removal)
+    for name, group in groups.items():
+        # An overwrite takes no scheduler. This copy would hide an intact one in an earlier loss.
+        is_overwrite = group.doubts and group.doubts.keys() <= table.entries[name].overwritten
+        for line in table.iter_metadata_lines(table.entries[name], is_removal=is_removal):
+            if not (is_overwrite and isinstance(line, SchedulerLine)):
+                yield line
         now = later.queues.get(name)
         progress, master = (now.progress, now.master) if now else (QueueCounters(), "")
         if now is None and table.entries[name].has_evictions:

@@ -9,7 +9,7 @@ loss is open until its jobs are restored, or the user accepts it as intended.
 
 import re
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 from msgspec import Struct
@@ -87,6 +87,8 @@ class LossReview(Struct):
     """Recent flushes and restarts that removed failed jobs but no unfinished ones."""
     above_counter: list[JobsAboveCounter] = []
     """While any jobs can be overwritten, no part of the stream is skipped."""
+    overwrites: dict[str, list[DeletionEvent]] = {}
+    """For each chain, where overwrites began. A search for deletions cannot find them."""
 
 
 class DeletionFreeRange(Struct, frozen=True):
@@ -158,20 +160,6 @@ class AcknowledgedDeletions:
         return is_expected or not markers.isdisjoint(self._markers)
 
 
-def add_overwrites(
-    events: Iterable[DeletionEvent], open_losses: Iterable[StreamLoss]
-) -> list[DeletionEvent]:
-    """Add an event for each loss that began with an overwrite, and so with no deletion."""
-    by_start = {(event.offset, event.db, event.base): event for event in events}
-    for loss in open_losses:
-        location = (loss.position.rpartition(":")[0], loss.offset, loss.time_ms)
-        for lost in loss.queues if loss.cause == "del" else ():
-            queue = (lost.queue.db or 0, lost.queue.base_bytes)
-            event = DeletionEvent("del", *queue, *location, jobs=lost.jobs, end=loss.offset)
-            by_start.setdefault((loss.offset, *queue), event)
-    return sorted(by_start.values(), key=lambda event: event.offset)
-
-
 def update(
     store: Store,
     review: LossReview,
@@ -217,6 +205,11 @@ def update(
     starts = {chain.name: chain.snapshots[0].offset for chain in chains}
     review.explained = [name for name in review.explained if name in starts]
     review.above_counter = [jobs for jobs in review.above_counter if jobs.ids]
+    review.overwrites = {
+        name: [event for event in events if event.offset >= starts[name]]
+        for name, events in review.overwrites.items()
+        if name in starts
+    }
     open_losses = []
     for loss in review.losses:
         if loss.chain not in starts or starts[loss.chain] > loss.offset:
@@ -538,6 +531,9 @@ class _ChainReviewer:
         has_marks = self._get_inventory_at(loss.offset).has_marks(queue)
         lost = LostQueue(queue, has_older_marks=has_marks)
         self._review.losses.append(replace(loss, queues=[lost]))
+        location = (loss.position.rpartition(":")[0], loss.offset, loss.time_ms)
+        event = DeletionEvent("del", queue.db or 0, queue.base_bytes, *location, end=loss.offset)
+        self._review.overwrites.setdefault(loss.chain, []).append(event)
         return lost
 
     def _read_swap(self, unit: WriteUnit) -> None:
