@@ -79,6 +79,8 @@ def remove_expired(
     open_losses = [loss for loss in all_losses if loss.time_ms <= since]
     held_by = next(iter(open_losses), None)
     # Subtract 1 ms, because a snapshot with the same timestamp as a flush was taken after it.
+    loss_times_ms = [loss.time_ms - 1 for loss in open_losses]
+    retained_since = since
     since = min((since, *(loss.time_ms - 1 for loss in open_losses if not loss.unknown)))
     encryption.require_current_key(store)
     exempt = group_undecryptable(store, retention.find_expired_objects(tuple(sizes), chains, since))
@@ -91,6 +93,8 @@ def remove_expired(
     chain, snapshot = oldest
     record = segments.read_record(store, chain, snapshot)
     expired = retention.find_expired_objects(tuple(sizes), chains, since)
+    redundant = retention.find_redundant_snapshots(chains, retained_since, loss_times_ms)
+    expired = tuple(dict.fromkeys((*expired, *redundant)))
     for candidate in chains:
         if (
             candidate.snapshots
@@ -112,8 +116,9 @@ def remove_expired(
         kept=exempt,
     )
     if names and not dry_run:
-        for _chunk in segments.read_snapshot(store, chain, snapshot, record):
-            pass  # checks its hash
+        for kept in {oldest, retention.oldest_snapshot_to_keep(chains, retained_since) or oldest}:
+            for _chunk in segments.read_snapshot(store, *kept, segments.read_record(store, *kept)):
+                pass  # checks its hash
         agree(plan)
         if reviewed.losses or reviewed.explained or layout.LOST_JOBS_FILENAME in sizes:
             review.save(store, reviewed)  # the chains that it compared may be about to be removed

@@ -119,9 +119,9 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
         self._unread = b""
         """Leftover bytes received after a line or snapshot."""
         self._disconnect_reason = ""
-        self.stream_db = 0
         self.has_saved_snapshot = False
         """Whether the server sent its snapshot from a file."""
+        self.stream_db = 0
         """Database selected at the end of the snapshot. Set once the snapshot has been read."""
 
     def __exit__(self, *_error: object) -> None:

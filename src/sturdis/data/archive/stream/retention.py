@@ -1,6 +1,6 @@
 """Determine which backup objects have expired under the retention policy."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from sturdis.data.archive import layout
 from sturdis.data.archive.layout import CHAIN_START_MARKER, RECORD_SUFFIX, Chain, StreamPosition
@@ -56,6 +56,22 @@ def find_expired_objects(
         if part.chain < first.name or is_before:
             removed.append(name)
     return tuple(sorted(removed, key=lambda name: not name.endswith(RECORD_SUFFIX)))
+
+
+def find_redundant_snapshots(
+    chains: Sequence[Chain], until_ms: int, loss_times_ms: Collection[int]
+) -> Iterator[str]:
+    """Yield the objects of the expired snapshots that lie after an open loss, records first.
+
+    The stream after a loss is kept, since it shows which lost jobs are back. So every point can
+    still be restored from an earlier snapshot.
+    """
+    needed = {oldest_snapshot_to_keep(chains, time_ms) for time_ms in (until_ms, *loss_times_ms)}
+    for chain in (chain for chain in chains if not chain.find_missing_segments()):
+        for snapshot in chain.snapshots[1:]:
+            is_expired = min(loss_times_ms, default=until_ms) < snapshot.time_ms <= until_ms
+            if is_expired and (chain, snapshot) not in needed:
+                yield from (chain.record_name(snapshot), chain.snapshot_name(snapshot))
 
 
 def _find_expired_index_parts(names: Sequence[str], chain: str, offset: int) -> list[str]:

@@ -135,7 +135,7 @@ class Archiver(ArchiverState):
                 store=self.store,
                 chain=chains[-1],
                 seconds=self.watch,
-                listed=self.losses.start_review,
+                listed=self.use_listing,
                 keep_up=self.losses.try_advance,
             )
         last_times = (chain.last.time_ms for chain in chains if chain.snapshots)

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from threading import Event
 from typing import TYPE_CHECKING
 
@@ -177,6 +177,11 @@ class ArchiverState:
         self._failures = 0
         self._failing_since = None
         self._reported.discard(LOW_MEMORY_REPORT_KEY)
+
+    def use_listing(self, sizes: Mapping[str, int]) -> None:
+        """Pass a listing of the whole backup to the background tasks that need one."""
+        self.losses.start_review(sizes)
+        self.merging.resume_deletions(sizes)
 
     def warn_of_stale_snapshot(self, *, was_written: bool = False) -> None:
         """Warn once if replication leaves a stale snapshot on the server."""

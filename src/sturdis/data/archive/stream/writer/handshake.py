@@ -35,6 +35,7 @@ class ReplicationHandshake:
         self.position = position
         self.has_begun = False
         """Whether both the server and the backup location have been reached."""
+        self._listed_chains: tuple[Chain, ...] | None = None
         self._checked_chain = ""
         """The chain that the server was found to succeed before it was asked for a snapshot."""
 
@@ -48,8 +49,9 @@ class ReplicationHandshake:
         archiver = self._archiver
         if not resync_gate.wait_for_turn(archiver, server.info, self._stop):
             return False
+        self._listed_chains = segments.load_chains(archiver.store)
         self._checked_chain, _end = succession.require_successor(
-            archiver.store, self._describe_successor(server), self._stop
+            archiver.store, self._describe_successor(server), self._stop, self._listed_chains
         )
         archiver.lease.confirm()
         require_writable(archiver.store)
@@ -105,13 +107,15 @@ class ReplicationHandshake:
         archiver = self._archiver
         store = self._archiver.store
         successor = self._describe_successor(server, reply.history)
+        # The server is waiting for us to read its snapshot, and a listing can outlast its timeout.
+        chains = self._listed_chains
+        if chains is None or succession.has_grown(store, chains):
+            chains = segments.load_chains(store)
         archiver.ended = succession.close_last_chain(
-            store, successor, self._stop, archiver.lease.confirm
+            store, successor, self._stop, archiver.lease.confirm, chains
         )
         self.position = None  # never resume a closed chain
-        existing_chains = frozenset(
-            chain.name for chain in segments.load_chains(store) if chain.snapshots
-        )
+        existing_chains = frozenset(chain.name for chain in chains if chain.snapshots)
         archiver.tell(SnapshotStarted(server.server, server.keys))
         stamp = archiver.stamps.next()
         archiver.stamps.record(store, stamp)
@@ -153,7 +157,7 @@ class ReplicationHandshake:
             store=store,
             chain=chain,
             seconds=archiver.watch,
-            listed=archiver.losses.start_review,
+            listed=archiver.use_listing,
             keep_up=archiver.losses.try_advance,
         )
         return ResumePosition(

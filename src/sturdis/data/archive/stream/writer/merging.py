@@ -5,11 +5,14 @@ One segment a second would be 86,400 objects a day, and every reader lists them 
 
 import time
 from collections import deque
+from collections.abc import Mapping
 from contextlib import suppress
 
+from sturdis.access.local import clock
 from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain, SegmentObject, StreamPosition
 from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.writer.leftovers import LeftoverRemover, find_leftovers
 from sturdis.errors import ArchiveError
 
 BATCH_SIZE = 60
@@ -48,6 +51,14 @@ class SegmentMerger:
         """Pending objects at each level: unmerged segments, then first-level merge results."""
         self._merged: deque[tuple[float, str]] = deque(maxlen=MAX_PENDING_DELETIONS)
         """(earliest deletion time, name) for each merged segment."""
+        self._leftovers = LeftoverRemover(store)
+
+    def resume_deletions(self, sizes: Mapping[str, int]) -> None:
+        """Take over the deletions that a listing shows to be overdue."""
+        own_names = {name for _until, name in self._merged}
+        overdue = find_leftovers(sizes, clock.now_ms() - round(1000 * self._kept_seconds))
+        self._leftovers.schedule(item for item in overdue if item.name not in own_names)
+        self._leftovers.remove_some()
 
     def add(self, chain: str, place: StreamPosition, content: bytes) -> None:
         """Add a stored segment, and merge when there are enough.
@@ -59,6 +70,7 @@ class SegmentMerger:
             self._waiting = ([], [])
         with suppress(ArchiveError):
             self._add(0, SegmentObject(place), content)
+        self._leftovers.remove_some()
 
     def _add(self, level: int, stored: SegmentObject, content: bytes) -> None:
         waiting = self._waiting[level]

@@ -6,14 +6,20 @@ A chain is a full resync with the segments of the replication stream after it. I
 empty segment that takes the next segment's name, so that nobody can extend the chain.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from threading import Event
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.data.archive import segments
-from sturdis.data.archive.layout import Chain, SegmentObject, StreamPosition, StreamSegmentHeader
+from sturdis.data.archive.layout import (
+    SEGMENT_SUFFIX,
+    Chain,
+    SegmentObject,
+    StreamPosition,
+    StreamSegmentHeader,
+)
 from sturdis.data.archive.lease import WATCH_SECONDS, other_writer_error
 from sturdis.data.archive.notices import ResumePosition
 from sturdis.data.archive.stores.store import ExistsError, Store
@@ -66,14 +72,15 @@ def find_resume_position(store: Store, chains: tuple[Chain, ...]) -> ResumePosit
 
 
 def require_successor(
-    store: Store, server: Successor, stop: Event
+    store: Store, server: Successor, stop: Event, chains: Sequence[Chain] | None = None
 ) -> tuple[str, ResumePosition | None]:
     """Check that a server may start the next chain. Return the last chain's name and its end.
 
     Raises:
         ArchiveError: `archive.other_writer`.
     """
-    complete_chains = tuple(chain for chain in segments.load_chains(store) if chain.snapshots)
+    chains = segments.load_chains(store) if chains is None else chains
+    complete_chains = tuple(chain for chain in chains if chain.snapshots)
     if not complete_chains:
         return "", None
     position = find_resume_position(store, complete_chains)
@@ -83,8 +90,22 @@ def require_successor(
     return complete_chains[-1].name, position
 
 
+def has_grown(store: Store, chains: Sequence[Chain]) -> bool:
+    """Return whether the last complete chain has gained a segment since it was listed."""
+    for chain in [chain for chain in chains if chain.snapshots][-1:]:
+        last_numbers = (stored.next_number for stored in chain.segments[-1:])
+        number = max((chain.snapshots[-1].number, *last_numbers))
+        objects = store.objects(f"{chain.name}/{number:08}-")
+        return any(name.endswith(SEGMENT_SUFFIX) for name, _size in objects)
+    return False
+
+
 def close_last_chain(
-    store: Store, server: Successor, stop: Event, confirm: Callable[[], None] = lambda: None
+    store: Store,
+    server: Successor,
+    stop: Event,
+    confirm: Callable[[], None] = lambda: None,
+    chains: Sequence[Chain] | None = None,
 ) -> ResumePosition | None:
     """Write an end marker so that no other backup process can extend the last chain.
 
@@ -95,7 +116,7 @@ def close_last_chain(
         ArchiveError: `archive.other_writer` if another server or process is writing
             to the backup.
     """
-    last_chain, position = require_successor(store, server, stop)
+    last_chain, position = require_successor(store, server, stop, chains)
     if not last_chain:
         return None
     confirm()
