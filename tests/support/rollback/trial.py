@@ -252,7 +252,11 @@ def _list_active(state):
 
 def is_running(difference, state):
     key = f"{difference['prefix']}:{difference['queue']}:{difference['id']}"
-    return any(job.key == key for job in _list_active(state))
+    # A held job waits for the active job that still holds an earlier one.
+    is_waiting = difference["kind"] == "held" and any(
+        item[:3] == (difference["prefix"], difference["queue"], "held") for item in state.values
+    )
+    return is_waiting or any(job.key == key for job in _list_active(state))
 
 
 def is_correctable(difference, state):

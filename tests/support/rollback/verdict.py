@@ -15,6 +15,9 @@ from tests.support.rollback.state import Item, strip_rename
 
 FIELDS_WITHOUT_EVENT = {"update": "data", "updateData": "data", "changePriority": "priority"}
 
+DOCUMENTED_KINDS = ("finished", "removed", "replaced")
+"""In export mode, an edit without an event does not protect such a job. See docs/restore.md."""
+
 NO_ITEM = Item("", "", "")
 
 
@@ -135,6 +138,10 @@ class Verdict:
         if "awaited" in fields and expected and actual:
             # A child that differs is judged itself, and its parent only has to agree with it.
             children = {*expected["awaited"]} ^ {*actual["awaited"]}
+            children -= {
+                f"{difference['prefix']}:{difference['queue']}:{difference['id']}"
+                for difference in trial.list_differences(checkpoint.status)
+            }
             if all(self._has_other_state(child, checkpoint.state) for child in children):
                 fields -= {"awaited"}
             if not fields:
@@ -153,7 +160,7 @@ class Verdict:
         """Return why the status names a difference, but cannot correct it."""
         named = self._find_differences(item, checkpoint.status)
         is_running = any(trial.is_running(difference, checkpoint.state) for difference in named)
-        if is_running and self._groups[item] & self._changed_groups:
+        if is_running and (item.kind == "held" or self._groups[item] & self._changed_groups):
             return "named jobs whose older version is running"
         if self._is_held_again(item, checkpoint):
             return "items of a named job that holds its successor again"
@@ -217,7 +224,10 @@ class Verdict:
             silent.add("is_paused")
             traceless |= {"promote", "retry"}
         named = self._find_differences(item, self._seen.checkpoints["reported"].status)
-        has_warned = any(not difference["is_certain"] for difference in named)
+        has_warned = any(
+            not difference["is_certain"] or difference["kind"] in DOCUMENTED_KINDS
+            for difference in named
+        )
         methods = self._later_methods[item]
         is_silent = methods <= traceless if methods else fields <= silent
         return scenario.mode == "exports" and is_silent and has_warned

@@ -12,6 +12,9 @@ from sturdis.model.bullmq.text import to_bytes
 HISTORY_KEY = "sturdis:removed"
 """Key suffix of the hash written by `queue.lua`. Its `format` field holds the version."""
 
+OUTDATED_FILE = "outdated"
+"""The file ID with which `correct.lua` marks the jobs that it removes."""
+
 HISTORY_TTL_SECONDS = 30 * 86_400
 """Must match the expiry in `queue.lua`."""
 

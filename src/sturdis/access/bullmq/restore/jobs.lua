@@ -60,14 +60,19 @@ end
 -- Returns the other id under which the server may have a job.
 local function alias_of(job) return former_id(job) or job.id .. "-" .. job.timestamp end
 
+-- An older owner of a deduplication key has come back with a snapshot, and does not do this job's work.
+local function is_outdated(owner, job)
+  local added = type(owner) == "string" and tonumber(redis.pcall("HGET", base .. owner, "timestamp"))
+  return added and added < (tonumber(job.timestamp) or 0)
+end
+
 -- Returns whether a newer job exists that this job would have deduplicated.
 local function is_duplicate(job)
   local owner = call("GET", base .. "de:" .. job.deduplication)
   if not owner then return false end
   local live = redis.pcall("HMGET", base .. owner, "timestamp", "deid", "finishedOn")
   if live[2] ~= job.deduplication then return owner ~= job.id and job.ends > now end
-  -- An older owner has come back with a snapshot, and does not do this job's work.
-  if (tonumber(live[1]) or math.huge) < (tonumber(job.timestamp) or 0) then return false end
+  if is_outdated(owner, job) then return false end
   if job.ends < 0 then return not live[3] end
   return (tonumber(live[1]) or 0) < job.ends
 end
@@ -126,11 +131,14 @@ local function classify(job)
   return is_plan and "back" or "stub"
 end
 
--- Restores a job's deduplication key, unless it has expired or another job owns it.
-local function deduplicate(id, first, last)
-  local name, ends = ARGV[first], tonumber(ARGV[first + 1])
+-- Restores a job's deduplication key, unless it has expired or a newer job owns it.
+local function deduplicate(job, first, last)
+  local id, name, ends = job.id, ARGV[first], tonumber(ARGV[first + 1])
   local key = base .. "de:" .. name
-  if call("EXISTS", key) == 1 or ends >= 0 and ends <= now then return end
+  local owner = redis.pcall("GET", key)
+  -- An outdated owner keeps the key if it holds another job back, which only it can release.
+  local is_free = not owner or is_outdated(owner, job) and call("EXISTS", base .. "dn:" .. name) == 0
+  if not is_free or ends >= 0 and ends <= now then return end
   if ends < 0 then
     write_later("SET", key, id)
   else
@@ -276,7 +284,7 @@ local function write_keys(job, keys)
     if not job.is_new and key.name ~= ":dependencies" and key.name ~= ":processed" then
       -- The server has the job, and lacks only the state of its children.
     elseif key.name == "deduplication" then
-      deduplicate(job.id, key.first, key.last)
+      deduplicate(job, key.first, key.last)
     elseif key.name == "expiries" then
       expire(job.id, key.first, key.last)
     elseif key.name == ":dependencies" then

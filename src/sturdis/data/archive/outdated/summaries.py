@@ -141,7 +141,7 @@ def _describe(difference: Difference) -> str:
     if difference.kind in _FIXED_DESCRIPTIONS or difference.version is None:
         return _FIXED_DESCRIPTIONS[difference.kind]
     if before == difference.version.state:
-        return "had another due time, priority or data"
+        return "had another due time, priority, data or number of attempts"
     return f"is {difference.version.state}, but was {before}"
 
 

@@ -18,6 +18,11 @@ class ChainStartRecord(SnapshotRecord, frozen=True):
     from_disk: bool | UnsetType = UNSET
     """Whether the server wrote this snapshot to its own disk."""
 
+    def get_inherited_offset(self, position: str) -> int | None:
+        """Return the offset of `inherited`, if it is in the same history as `position`."""
+        history, _colon, offset = (self.inherited or "").partition(":")
+        return int(offset) if history and position.startswith(history) else None
+
 
 def read_start_record(store: Store, chain: Chain) -> ChainStartRecord:
     """Read the record of a chain's oldest snapshot. Raises like `segments.read_record`."""

@@ -69,7 +69,8 @@ def split_export(source: Path, doubts: jobs.RerunRisk, *, with_unfinished: bool)
                 queue = get_line_queue(line)
                 last_ids[queue] = max(last_ids.get(queue, 0), number)
                 result.newest_ms = max(result.newest_ms, timestamp)
-                if export_format.is_history(line):
+                # A deduplication key must be in its job's file, to follow it to a new ID.
+                if export_format.is_history(line) and not (with_unfinished and line.deduplication):
                     history.write(content)
                     result.jobs += 1
                 elif withheld and get_job_key(line) in withheld:

@@ -18,7 +18,12 @@ from sturdis.data.archive import losses, rollbacks
 from sturdis.data.archive.exports import live
 from sturdis.data.archive.interface import Backup
 from sturdis.data.archive.outdated import reports
-from sturdis.data.archive.outdated.differences import Difference, DifferenceKind, QueueItem
+from sturdis.data.archive.outdated.differences import (
+    Difference,
+    DifferenceKind,
+    QueueItem,
+    get_held_fields,
+)
 from sturdis.data.archive.outdated.reports import RestartReport
 from sturdis.data.restore.outdated import sources
 from sturdis.data.restore.outdated.queue_set import QueueSet, open_queue_set
@@ -151,7 +156,13 @@ class _Comparison:
             current = self._current.get_same_job(queue, before)
             self.has_common_job |= current is not None
             self.repeated += judge.has_run_again(current, before)
-            yield judge.compare_held_job(current, before), QueueItem(job=before)
+            if get_held_fields(before):
+                owners = self._current.iter_jobs(
+                    queue, "deduplication = ?", before.deduplication[0]
+                )
+                is_key_held = any(map(get_held_fields, owners))
+                difference = judge.compare_held_job(current, before, is_key_held=is_key_held)
+                yield difference, QueueItem(job=before)
             if current:
                 item = QueueItem(job=replace(before, id=current.id))
                 yield judge.compare_same_job(current, before), item

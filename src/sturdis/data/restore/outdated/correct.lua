@@ -113,12 +113,13 @@ local function replace_job(old, new, mark, is_generated)
   local is_same_job = is_same_id and old.timestamp == new.timestamp
   if old then
     -- The marker tells a backup that this deletion is not a loss.
-    remember(old.id .. "@" .. old.timestamp .. "@outdated", is_same_job and "changed" or "removed")
+    remember(old.id .. "@" .. old.timestamp .. (is_same_job and "@changed" or "@outdated"), "removed")
     remove_job(old)
     if not is_same_job then emit_event("removed", "jobId", old.id, "prev", old.state) end
   end
   if new and not is_restored then
     if mark ~= "" then remember(mark, mark:find("^held ") and "held" or "restored") end
+    write("HDEL", history, new.id .. "@" .. new.timestamp .. "@outdated")  -- after an undo
     if is_generated and tonumber(new.id) > (tonumber(call("GET", base .. "id")) or 0) then
       write("SET", base .. "id", new.id)
     end
@@ -142,6 +143,8 @@ function CORRECTIONS.job()
       if not scheduler or name == scheduler then return "changed" end
     end
   end
+  -- A held job must not overtake an earlier one that the server still holds.
+  if mark:find("^held ") and call("EXISTS", base .. "dn:" .. new.deduplication[1]) == 1 then return "active" end
   return replace_job(old, new, mark, is_generated)
 end
 

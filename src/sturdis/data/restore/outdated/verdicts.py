@@ -75,13 +75,17 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
         has_same_content = (ours.data, ours.priority) == (theirs.data, theirs.priority)
         # A change log only reads a job after an event, so its content can be the older one.
         may_be_stale = not self.has_all_writes and ours.processed_on == theirs.processed_on
-        if has_same_state and (has_same_content or may_be_stale or ours.state == "completed"):
+        has_fewer_attempts = _count_attempts(current) < _count_attempts(before)
+        # Before BullMQ 5, an attempt is already counted when it starts.
+        is_counted_early = before.state == "active" and "atm" not in before.fields
+        has_missed_attempt = has_fewer_attempts and not is_counted_early
+        is_equivalent = (has_same_content or may_be_stale) and not has_missed_attempt
+        if has_same_state and (is_equivalent or ours.state == "completed"):
             return None
         order = self._order_changes(current, before)
         # Without events, a retry or a promotion leaves no time, but keeps the number of attempts.
         is_undated = not self.events.snapshot_ms and ours.state == "waiting" and not has_same_state
         if is_undated and theirs.state != "completed":
-            has_fewer_attempts = _count_attempts(current) < _count_attempts(before)
             order = order if has_fewer_attempts else "newer"
         has_finished = theirs.state in FINISHED_STATES and not has_same_state
         kind: DifferenceKind = "finished" if has_finished else "changed"
@@ -98,6 +102,8 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
         if before.state in FINISHED_STATES:
             order = self._order_changes(current, before)
             return self._build("finished", current, before, order)
+        if order == "older" and not self.events.snapshot_ms and _is_promoted(current, self.now_ms):
+            order = "unknown"
         has_started = self.events.has(current.id, "active")
         is_edited = self.events.has(current.id, *STATE_CHANGE_EVENTS) and not has_started
         difference = self._build("replaced", current, before, order)
@@ -129,18 +135,25 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
             is_in_flow=is_in_flow(before),
         )
 
-    def compare_held_job(self, current: JobLine | None, before: JobLine) -> Difference | None:
-        """Compare what `keepLastIfActive` holds behind a job, which may have finished since."""
+    def compare_held_job(
+        self, current: JobLine | None, before: JobLine, *, is_key_held: bool
+    ) -> Difference | None:
+        """Compare what `keepLastIfActive` holds behind a job, which may have finished since.
+
+        `is_key_held` means that the server holds a job with this deduplication ID.
+        """
         held = get_held_fields(before)
         if not held or held == get_held_fields(current):
             return None
-        if self.events.has(before.id, "added", "deduplicated", "removed"):
+        is_reused = self.events.has(before.id, "added") and before.id not in self.events.held_ids
+        if is_reused or self.events.has(before.id, "deduplicated", "removed"):
             return None
         has_finished = self.events.has(before.id, *FINISHED_STATES)
         # A lost job is restored with its held job, and a finished one has released its own.
-        if (current is None and not has_finished) or (
-            has_finished and held.get("jid") in self.events.held_ids
-        ):
+        is_lost = current is None and not (
+            has_finished or is_key_held or before.id in self.events.held_ids
+        )
+        if is_lost or (has_finished and held.get("jid") in self.events.held_ids):
             return None
         return Difference(
             kind="held",
@@ -267,7 +280,8 @@ def check_against_snapshot(
         and is_compared_job(difference, loaded.job)
     ):
         return None
-    has_run = difference.version.processed_on != JobVersion.from_job(loaded.job).processed_on
+    version = JobVersion.from_job(loaded.job).advance_to(now_ms)
+    has_run = version.state == "waiting" and difference.version.processed_on != version.processed_on
     return replace(difference, is_certain=True, has_conflict=difference.has_conflict or not has_run)
 
 
@@ -284,6 +298,12 @@ def _get_time(job: JobLine | None, *names: str) -> int:
 
 def _count_attempts(job: JobLine) -> int:
     return as_int(to_bytes(job.fields.get("atm") or job.fields.get("attemptsMade", "")))
+
+
+def _is_promoted(job: JobLine, now_ms: int) -> bool:
+    delay = identity.parse_options(job.fields.get("opts")).get("delay")
+    is_early = isinstance(delay, int | float) and _get_time(job, "timestamp") + delay > now_ms
+    return is_early and job.state != "delayed"
 
 
 def _is_first_run(job: JobLine) -> bool:

@@ -223,6 +223,23 @@ class QueueReplayState:
             self.load_export(lines())
         return fate == "lost" and bool(missing_jobs or missing_schedulers or missing_settings)
 
+    def has_job(self, line: QueueRecord) -> bool:
+        """Return whether a line of a later export is one of the tracked jobs."""
+        if not isinstance(line, JobLine) or (job := self.jobs.get(to_bytes(line.id))) is None:
+            return False
+        return job.timestamp == to_bytes(line.fields["timestamp"])
+
+    def forget_loaded(self, is_loaded: Callable[[bytes], bool]) -> None:
+        """Before `resume`, drop the schedulers and the pause that a restart has not lost."""
+        for name, scheduler in [*self._schedulers.items()]:
+            if any(
+                job in self.jobs and is_loaded(job)
+                for job in self.get_next_job_ids(name, scheduler)
+            ):
+                del self._schedulers[name]
+        if self.major == _BULL_MAJOR_VERSION and is_loaded(b"meta-paused"):
+            self._settings.pop("paused", None)
+
     def track_unexportable(self, ids: Collection[bytes], *, is_loss: bool) -> bool:
         """Record the current IDs of Bull jobs that cannot be exported, such as `meta`.
 

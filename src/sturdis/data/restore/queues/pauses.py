@@ -6,14 +6,18 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq import events, history, pausing, queues, version_detection
 from sturdis.access.bullmq.export_format import QueueLine
-from sturdis.access.redis import keyspace
+from sturdis.access.local import clock
+from sturdis.access.redis import client, keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
+from sturdis.data.archive import rollbacks
 from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueRestoreOutcome
 from sturdis.model.bullmq.queues import PauseRecord, Queue
 from sturdis.queues import log
 
 PAUSE_REASON = f"{pausing.RESTORE_REASON_PREFIX}a backup; some jobs may have run already"
+
+MAX_NOTICE_DELAY_MS = 15 * 60_000
 
 DEFAULT_PAUSE_VERSION = pausing.IN_PLACE_PAUSE_VERSION - 1
 """BullMQ major version (5) to assume when pausing a queue of unknown version.
@@ -85,6 +89,11 @@ def enforce_lost_pause(
         # An earlier restore already paused the queue, so it was resumed deliberately.
         if history.is_file_restored(link, queue, line.file):
             return line
+        # A restart is only noticed later, and the queue can be resumed before that.
+        info = client.info(link, "server")
+        started_ms = rollbacks.find_start_ms(info, clock.now_ms()) if isinstance(info, dict) else 0
+        if started_ms and lost_ms - started_ms < MAX_NOTICE_DELAY_MS:
+            lost_ms = min(lost_ms, started_ms - rollbacks.UPTIME_ERROR_MS)
         later_events = events.read(link, queue, f"{lost_ms}-0", events.read_last_id(link, queue))
         was_resumed = any(event.kind == "resumed" for event in later_events)
-    return line if was_resumed else replace(line, must_pause=True)
+    return replace(line, is_paused=not was_resumed, must_pause=not was_resumed)

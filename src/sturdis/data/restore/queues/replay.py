@@ -45,6 +45,8 @@ from sturdis.queues import export_run
 TempServerFactory = Callable[[AtOffset], AbstractContextManager[RedisConnection]]
 """Starts a temporary server for reading the data as of a given position."""
 
+NewKeyFinder = Callable[[], Collection[tuple[int, bytes]] | None]
+
 _OPAQUE_COMMANDS = (b"RESTORE", b"SWAPDB")
 """Commands whose effect on a queue cannot be read from the stream."""
 
@@ -171,13 +173,14 @@ class StreamReplay:
         hit: Collection[Queue],
         *,
         went_back_whole: bool,
+        find_new_keys: NewKeyFinder = lambda: None,
     ) -> bool:
         """Compare the data before and after a gap. Return True if anything was lost.
 
         `start` is the start of the next chain, or the live server if there is none. `hit` lists
         queues known to have lost jobs in the gap, for example to a drain, which emits no event.
         `went_back_whole` is true if the server is known to have restarted with no data or stale
-        data.
+        data. `find_new_keys` returns the keys that the server's snapshot lacked, if they are known.
 
         Only one temporary server runs at a time, since each uses as much memory as the live server.
         """
@@ -215,8 +218,27 @@ class StreamReplay:
                     possibly_affected[queue].export_before = self._load(link, queue)
         has_lost = False
         for queue, comparison in possibly_affected.items():
+            self._exclude_loaded(queue, comparison, find_new_keys)
             has_lost |= self._resume(self.histories[queue], comparison, period_ms)
         return has_lost
+
+    def _exclude_loaded(
+        self, queue: Queue, comparison: _GapComparison, find_new_keys: NewKeyFinder
+    ) -> None:
+        """Leave out what the application has removed from a Bull queue since the restart."""
+        history = self.histories[queue]
+        if comparison.progress.last_event or self._undo_removals:
+            return
+        lines = (line for _reference, line in self._iter_lines(comparison.export_after))
+        # Without a surviving job, the whole queue may have been deleted after the restart.
+        if not any(map(history.has_job, lines)) or (new_keys := find_new_keys()) is None:
+            return
+
+        def is_loaded(suffix: bytes) -> bool:
+            return (queue.db or 0, queue.key(suffix)) not in new_keys
+
+        history.forget_loaded(is_loaded)
+        comparison.done = {*filter(is_loaded, history.jobs)}
 
     def _read_after_gap(
         self, link: RedisConnection, comparisons: Mapping[Queue, _GapComparison]

@@ -10,7 +10,7 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cache, cached_property, partial
 from pathlib import Path
 
 from msgspec import Struct
@@ -35,9 +35,11 @@ from sturdis.data.archive.layout import Chain, StreamSegment
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream.chain_start import read_start_record
 from sturdis.data.archive.stream.loss import loss_detection, review, unrecorded
 from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex, scan
 from sturdis.data.archive.stream.loss.deletions import DeletionDetector, DeletionEvent, group_traces
+from sturdis.data.archive.stream.loss.restarts import find_new_keys
 from sturdis.data.restore import plan, points, run
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import AtOffset, AtTime
@@ -263,7 +265,9 @@ class LostJobSearch:
         start: AtOffset | RedisConnection
         went_back_whole = self._request.started_empty
         affected: set[Queue] = set()
+        inherited = None
         if isinstance(after, Chain):
+            inherited = read_start_record(self._store, after).get_inherited_offset(restart.position)
             start = _get_chain_start(self._store, after)
             until_ms = after.snapshots[0].time_ms
             for loss in self._confirmed_restart_losses:
@@ -278,7 +282,12 @@ class LostJobSearch:
                 affected.update(lost.queue for _cause, lost in deleted)
         period_ms = range(restart.time_ms, until_ms)
         if not self.replay.compare_across_gap(
-            end, start, period_ms, affected, went_back_whole=went_back_whole
+            end,
+            start,
+            period_ms,
+            affected,
+            went_back_whole=went_back_whole,
+            find_new_keys=cache(partial(find_new_keys, self._store, before, inherited)),
         ):
             return False
         self._selected_events.append(restart)

@@ -343,6 +343,11 @@ def load_restore_markers(
     if not as_int(execute_pipeline(link, [("HLEN", queue.key(RESTORE_MARKERS_SUFFIX))])[0]):
         return
     entry.has_marks = True
+    if entry.is_bull:  # a correction cannot emit a `removed` event there
+        for name, value in history.read_restore_markers(link, queue, history.OUTDATED_FILE).items():
+            if value == b"removed" and (job := parse_restore_marker(name)):
+                condition = "id = ? AND timestamp = ? AND presence = ''"
+                table.update(entry, "is_removed = 1", condition, job[0], b"%d" % job[1])
     fields = history.read_restore_markers(link, queue, table.file)
     marks = dict.fromkeys(RestoreMarkers().read(fields.items()), "restored")
     for name, value in fields.items():

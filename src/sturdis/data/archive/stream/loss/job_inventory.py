@@ -514,7 +514,7 @@ def find_lost_jobs(
         ran |= after.find_held_jobs(queue, before.last_event(queue))
 
     def is_lost(job: InventoryJob) -> bool:
-        if job.id in ran or job.is_finished:
+        if job.id in ran or job.is_finished or (seen and job.id in seen.loaded_ids):
             return False
         cutoff = seen.cutoff if seen and not job.is_scheduled else None
         if cutoff and cutoff.locate(job.number, job.timestamp) == "kept":

@@ -9,12 +9,14 @@ from dataclasses import dataclass
 from sturdis.data.archive import rollbacks, segments
 from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.losses import QueueGapComparison, StreamLoss
+from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.chain_start import ChainStartRecord
 from sturdis.data.archive.stream.loss import job_inventory
 from sturdis.data.archive.stream.loss.deletion_index import slice_chain
 from sturdis.data.archive.stream.loss.job_inventory import JobInventory
-from sturdis.data.archive.stream.parsing import parse_units
+from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, parse_units
+from sturdis.errors import suppress_codes
 from sturdis.model.bullmq.queues import Queue
 
 
@@ -36,8 +38,8 @@ class RestartGap:
         """Finish the comparisons of the queues that have no events, and lack jobs."""
         record = self.record
         increments = record.increments if isinstance(record.increments, int) else None
-        history, _colon, offset = (record.inherited or "").partition(":")
-        inherited = int(offset) if history and self.loss.position.startswith(history) else None
+        inherited = record.get_inherited_offset(self.loss.position)
+        self._mark_loaded_jobs(comparisons, before, inherited)
         has_all_writes = record.from_aof is True or (inherited or -1) >= self.loss.offset
         is_rollback_certain = any(
             comparison.was_rolled_back and comparison.survivors
@@ -79,6 +81,27 @@ class RestartGap:
         for queue in suspects:
             comparisons[queue].has_older_snapshot = True
 
+    def _mark_loaded_jobs(
+        self,
+        comparisons: Mapping[Queue, QueueGapComparison],
+        before: JobInventory,
+        offset: int | None,
+    ) -> None:
+        """Note the jobs that were in the snapshot. If they are gone, they ran or were cancelled."""
+        queues = [
+            q
+            for q, seen in comparisons.items()
+            if seen.events is None and seen.gone and seen.survivors
+        ]
+        new_keys = find_new_keys(self.store, self.previous, offset) if queues else None
+        if new_keys is None:
+            return
+        for queue in queues:
+            ids = (job.id for job in before.jobs(queue))
+            comparisons[queue].loaded_ids = frozenset(
+                job for job in ids if (queue.db or 0, queue.key(job)) not in new_keys
+            )
+
     def _find_queues_with_adds(self, queues: Iterable[Queue], offset: int) -> list[Queue]:
         """Return the queues whose ID counters changed after an offset of the previous chain."""
         counters = {(queue.db or 0, queue.key(b"id")): queue for queue in queues}
@@ -91,3 +114,28 @@ class RestartGap:
                     if args[1:] and (queue := counters.pop((db, args[1]), None)):
                         changed.append(queue)
         return changed
+
+
+def find_new_keys(store: Store, chain: Chain, offset: int | None) -> set[tuple[int, bytes]] | None:
+    """Return the jobs and Bull pauses that a chain creates after an offset, or None if unknown."""
+    if offset is None or offset < chain.snapshots[0].offset or chain.find_missing_segments():
+        return None
+    keys: set[tuple[int, bytes]] = set()
+    is_new_pause: dict[tuple[int, bytes], bool] = {}
+    stream = segments.read_segments(store, chain, slice_chain(chain, offset).segments)
+    units = (unit for segment in stream for unit in parse_units(segment) if unit.offset >= offset)
+    with suppress_codes(*UNREADABLE_ERROR_CODES):
+        for db, name, args in (write for unit in units for write in unit.writes):
+            if name in (b"RESTORE", b"SWAPDB"):
+                return None
+            is_add = name in (b"HSET", b"HMSET") and b"timestamp" in args[2::2]
+            if args[1:] and args[1].endswith(
+                b":meta-paused"
+            ):  # its first write shows if it existed
+                is_new_pause.setdefault((db, args[1]), name == b"SET")
+            elif is_add:
+                keys.add((db, args[1]))
+            elif name in DELETE_COMMANDS:
+                keys.difference_update((db, key) for key in args[1:])
+        return keys | {key for key, is_new in is_new_pause.items() if is_new}
+    return None
