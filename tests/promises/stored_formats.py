@@ -190,7 +190,7 @@ NOT_STORED = {
         model.spec.inline_yaml deploy.apply.comparison.selectors""",
     "requests to Kubernetes, Redis or a child process": """
         access.kubernetes.api access.kubernetes.credentials access.kubernetes.session
-        cli.protect.backup cli.protect.backup_child
+        access.bullmq.restore.destination cli.protect.backup cli.protect.backup_child
         data.restore.maintenance drill.load.process health.verify.redis_target queues.board""",
     "only in memory, or deleted before the command exits": """
         access.bullmq.spill data.archive.exports.ledger.job_table data.archive.stores.contract
