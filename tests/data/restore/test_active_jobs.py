@@ -63,7 +63,7 @@ def await_completed(env, job):
     wait_until(lambda: all(env.server.call_all(scores)), f"job {job} has completed")
 
 
-@pytest.mark.parametrize("mode", [()], ids=["replication"])
+@pytest.mark.parametrize("mode", [(), ("--exports",)], ids=["replication", "exports"])
 def test_workers_finish_their_jobs_after_two_crashes(mode, tmp_path):
     with ExitStack() as stack:
         env = AutoRestoreEnv(tmp_path, stack, mode)

@@ -443,7 +443,7 @@ def read_locks(
     link: RedisConnection, ids: Mapping[Queue, Collection[str]]
 ) -> Iterator[tuple[Queue, str, str]]:
     """Yield the queue, ID and lock token of each job whose lock can be read."""
-    commands = {
+    commands: dict[Queue, Command] = {
         queue: ("MGET", *(queue.key(to_bytes(f"{job}:lock")) for job in jobs))
         for queue, jobs in ids.items()
         if jobs

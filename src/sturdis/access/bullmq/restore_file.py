@@ -138,7 +138,7 @@ def read_summary(path: Path) -> ExportSummary:
     return saved
 
 
-def add_to_summary(saved: ExportSummary, line: ExportLine, offset: int) -> None:
+def add_to_summary(saved: ExportSummary, line: ExportLine | QueueRecord, offset: int) -> None:
     """Count the line at a file offset."""
     if isinstance(line, ExportHeader):
         saved.servers.add(line.source.server)

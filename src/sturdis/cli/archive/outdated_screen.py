@@ -27,12 +27,12 @@ def format_differences(differences: Sequence[DifferenceSummary]) -> str:
     groups: dict[tuple[str, str, str, bool], list[str]] = {}
     for item in differences:
         noun = "scheduler" if item.kind == "scheduler" else "flow job" if item.is_in_flow else "job"
-        key = (item.queue_name, noun, item.description, item.is_certain)
+        key = (item.queue_name, noun if item.id else "", item.description, item.is_certain)
         groups.setdefault(key, []).append(units.make_printable(item.id))
     rows = [
         (
             queue,
-            f"{noun} {units.format_list(ids, MAX_IDS_SHOWN)}" if any(ids) else "the queue",
+            f"{noun} {units.format_list(ids, MAX_IDS_SHOWN)}" if noun else "the queue",
             description,
             "backup" if is_certain else "unknown",
         )

@@ -95,7 +95,7 @@ Either replication is unavailable or the existing backup already uses export mod
     "--auto-restore",
     is_flag=True,
     help="Restore the jobs automatically if the server loses them in a restart or failover. Jobs "
-    "that were active run again. Requires a Redis user that may write the queues.",
+    "that were active may run again. Requires a Redis user that may write the queues.",
 )
 @click.option(
     "--max-unobserved",

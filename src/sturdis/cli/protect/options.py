@@ -150,7 +150,7 @@ OPTIONS = (
     _option(
         "--auto-restore",
         "Restore the jobs automatically if Redis loses them in a restart or failover. Jobs that "
-        "were active run again.",
+        "were active may run again.",
         is_flag=True,
     ),
     _option(

@@ -96,6 +96,7 @@ class RestoreOutput:
     text: str
     needs_second_pass: bool = False
     """Whether jobs may have been lost between the search and the end of this restore."""
+    has_reused_ids: bool = False
 
 
 def run(

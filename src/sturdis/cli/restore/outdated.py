@@ -26,7 +26,7 @@ from sturdis.errors import SturdisError
 from sturdis.text import units
 
 _SKIP_REASONS = {
-    "active": "a job is active. Repeat this command once it has finished",
+    "active": "a job is active. Repeat this command once it no longer is",
     "changed": "the application has made another change",
 }
 
@@ -114,7 +114,7 @@ def _format_plan(plan: summaries.RestartSummary, *, is_undo: bool) -> str:
         outdated_screen.format_differences(plan.differences),
         screen.wrap_paragraph(
             f"These return to their state before {earlier}. What the server has now is saved in "
-            "the backup location first."
+            "the backup location first. Anything that has changed since stays as it is."
         ),
     )
 
@@ -129,12 +129,15 @@ def _format_result(
         for verdict, reason in _SKIP_REASONS.items()
         if verdicts[verdict]
     )
+    purpose = "To undo this:"
+    if result.corrected > verdicts["corrected"]:
+        purpose = f"To undo all {result.corrected:,} corrections after this restart:"
     undo_command = result.undo_command if verdicts["corrected"] else None
     return screen.join_sections(
         screen.join_lines(
             screen.format_headline(headline, "green" if verdicts["corrected"] else "bold"),
             *map(screen.wrap_paragraph, skipped),
-            screen.format_suggestion("To undo this:", undo_command) if undo_command else "",
+            screen.format_suggestion(purpose, undo_command) if undo_command else "",
         ),
         "" if is_undo else outdated_screen.format_summaries([result]),
     )

@@ -125,7 +125,11 @@ def recover(
                 set[Queue]() if dry_run else _collect_affected_queues(recovery.outcomes, path)
             )
             is_racing = not dry_run and any(queue.has_lost_counter for queue in recovery.outcomes)
-            return dataclasses.replace(result, status=status, needs_second_pass=is_racing), affected
+            has_reused_ids = any(queue.added_again for queue in recovery.outcomes)
+            result = dataclasses.replace(
+                result, status=status, needs_second_pass=is_racing, has_reused_ids=has_reused_ids
+            )
+            return result, affected
         saved = (
             export_reader.read_summary(path) if recovery.outcomes else export_reader.ExportSummary()
         )

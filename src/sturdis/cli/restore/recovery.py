@@ -161,6 +161,7 @@ class QueueRestoreSession:
             request = by_loss.build_loss_request(loss, self._request)
             request = self._source.prepare(request, loss.point, server, self._output.warning)
             result = self._recover(request, server, loss)
+            self._suggest_acknowledging(loss, result)
             yield result
             if result.needs_second_pass:
                 self._output.info(
@@ -170,6 +171,16 @@ class QueueRestoreSession:
                 second_result = self._recover(request, server, replace(loss, jobs=None))
                 if second_result.values["jobs"]:
                     yield second_result
+
+    def _suggest_acknowledging(self, loss: OpenLoss, result: RestoreOutput) -> None:
+        """Say how to close a loss that stays open, so that `--new-ids` can still restore it."""
+        is_for_reader = not (self._output.json or self._opts.dry_run or self._opts.new_ids)
+        if result.has_reused_ids and loss.is_recorded and not loss.is_quiet and is_for_reader:
+            command = loss_screen.format_accept_command(
+                loss, BackupCommandBuilder(self._opts.store)
+            )
+            purpose = "If the status still lists the jobs that were added again, acknowledge them:"
+            self._output.text(screen.format_suggestion(purpose, command))
 
     def _recover(
         self,

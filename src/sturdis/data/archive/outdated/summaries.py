@@ -83,7 +83,8 @@ class RestartSummary(Struct, frozen=True, kw_only=True):
 def summarize(report: RestartReport, advice: BackupCommandBuilder) -> RestartSummary:
     """Describe a report."""
     queues = dict.fromkeys(difference.queue for difference in report.differences)
-    into = (build_target_address(advice.target, queues), *advice.options)
+    target = build_target_address(advice.target, queues) if queues else advice.target
+    into = (target, *advice.options)
 
     def build_restore_command(report_id: str) -> str:
         return DEFAULT_COMMANDS.sturdis(

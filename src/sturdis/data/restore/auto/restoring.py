@@ -8,11 +8,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import history, restore_file, scripts
-from sturdis.access.bullmq.rules import RestorePolicy
+from sturdis.access.bullmq.export_format import JobLine, to_bytes
+from sturdis.access.bullmq.restore.conflicts import Conflict, has_generated_id
+from sturdis.access.bullmq.rules import RestorePolicy, is_added_later
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.local.memory_guard import MemoryGuard
 from sturdis.access.local.temporary import temporary_folder
+from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import blocked
 from sturdis.data.archive.interface import Backup, OpenLoss
@@ -181,6 +184,7 @@ class AutoRestoreAttempt:
             lambda jobs: self._report_progress(restored_count + jobs, total),
             after_restart=True,
         )
+        _mark_added_again(conn, path, result.conflicts)
         finished = sum(result.by_state[state] for state in FINISHED_STATES)
         skipped = len(result.conflicts) + len(result.duplicates) + result.in_flows
         return replace(
@@ -199,6 +203,20 @@ class AutoRestoreAttempt:
         if clock.now_ms() - self._reported_ms >= PROGRESS_INTERVAL_MS:
             self._reported_ms = clock.now_ms()
             self._report(AutoRestoreProgress(restored, total))
+
+
+def _mark_added_again(conn: RedisConnection, path: Path, conflicts: Sequence[Conflict]) -> None:
+    """Close the loss of each job whose custom ID a newer job has taken since the search."""
+    ids = {conflict.id for conflict in conflicts}
+    for _offset, job in restore_file.iter_queue_lines(path) if ids else ():
+        if not isinstance(job, JobLine) or job.id not in ids or has_generated_id(job):
+            continue
+        queue = restore_file.get_line_queue(job)
+        timestamp = job.fields["timestamp"]
+        with keyspace.using_database(conn, queue.db):
+            current = conn.call("HGET", queue.key(to_bytes(job.id)), "timestamp")
+        if isinstance(current, bytes) and is_added_later(current, to_bytes(timestamp)):
+            history.record_replaced_jobs(conn, queue, [(job.id, timestamp, job.file)])
 
 
 def _build_memory_error(why: str) -> ServerError:

@@ -8,6 +8,7 @@ from threading import Event, Thread
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.data.archive import blocked, notices, restores
@@ -16,8 +17,6 @@ from sturdis.data.archive.exports.run import ExportStoredNotice, JobsLostNotice
 from sturdis.data.archive.interface import Backup, OpenLoss
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.losses import build_target_address, loss_command
-from sturdis.data.archive.outdated.differences import Difference, QueueItem
-from sturdis.data.archive.outdated.reports import RestartReport
 from sturdis.data.archive.restores import Outage
 from sturdis.data.restore.auto import decision, restoring, timeline
 from sturdis.data.restore.auto import jobs as lost_jobs
@@ -25,7 +24,6 @@ from sturdis.data.restore.auto import server as live
 from sturdis.data.restore.auto.decision import ServerProcessInfo
 from sturdis.data.restore.auto.observer import POLL_SECONDS, RestartObserver
 from sturdis.data.restore.auto.restoring import AutoRestoreProgress
-from sturdis.data.restore.outdated import verdicts
 from sturdis.data.restore.outdated.monitor import RestartMonitor, StoppedError
 from sturdis.errors import SturdisError
 from sturdis.model.auto_restore import AutoRestore, ServerChecked
@@ -218,8 +216,6 @@ class AutoRestorer:
         return losses
 
     def _decide(self, backup: Backup, outage: Outage, records: Sequence[AutoRestore]) -> None:
-        outdated = self.monitor.compare() if self.monitor else None
-        is_outdated = outdated is not None and outdated.is_failing
         with self._observer.server.link() as conn:
             server = live.read_process_info(conn, with_flushes=True)
             if server is None or server.run_id != outage.run_id:
@@ -227,9 +223,6 @@ class AutoRestorer:
             losses = self._find_losses(backup, server, records)
             since_ms = outage.last_contact.current_ms
             points = backup.find_restart_points(since_ms) if server.started_empty else []
-            if not (losses or points or is_outdated):
-                self._handled_run_id = server.run_id
-                return
             server = replace(server, contents=live.sample_contents(conn, outage))
         situation = decision.DecisionContext(
             server=server,
@@ -242,10 +235,13 @@ class AutoRestorer:
         )
         if situation.outages[-1] != outage:
             return
-        if outdated and is_outdated:
-            self._correct(outdated, replace(situation, is_rolled_back=True))
+        if not (losses or points):
+            rollback = replace(situation, is_rolled_back=True)  # or there is nothing to correct
+            self._correct(decision.decide(rollback, self._max_unobserved_ms))
+            self._handled_run_id = server.run_id
+            return
         record = decision.decide(situation, self._max_unobserved_ms)
-        if record.state == "skipped" or not (losses or points):
+        if record.state == "skipped":
             self._handled_run_id = server.run_id
             if losses:
                 self._finish(backup, record)
@@ -255,22 +251,21 @@ class AutoRestorer:
             self._report(record)
             self._restore(backup, [*losses], record, outage)
 
-    def _correct(self, outdated: RestartReport, situation: decision.DecisionContext) -> None:
-        """Correct outdated jobs, under the same conditions as lost jobs are restored."""
-        record = decision.decide(situation, self._max_unobserved_ms)
-        if self.monitor is None or record.state == "skipped":
-            return
+    def _correct(self, record: AutoRestore) -> int:
+        """Correct outdated jobs, and return how many lost jobs have taken their place."""
+        if self.monitor is None or record.state == "skipped" or record.started_empty:
+            return 0
         risk = lost_jobs.RerunRisk(record.doubtful_until_ms)
 
-        def is_safe(difference: Difference, wanted: QueueItem) -> bool:
-            may_have_run = wanted.job and lost_jobs.may_have_run(wanted.job, risk, is_paused=False)
-            return verdicts.may_correct_automatically(difference, wanted) and not may_have_run
+        def may_have_run(job: JobLine) -> bool:
+            return lost_jobs.may_have_run(job, risk, is_paused=False)
 
         try:
-            self.monitor.correct(outdated, is_safe)
+            return self.monitor.correct(record.run_id, may_have_run)
         except SturdisError as error:  # the lost jobs must still be restored
             cause = f"{error.what}: {error.why}"
             self._report(AutoRestoreWarning(f"could not correct the outdated jobs: {cause}"))
+            return 0
 
     def _resume(self, backup: Backup, record: AutoRestore, outage: Outage) -> None:
         """Resume a restore after an error or crash."""
@@ -299,7 +294,10 @@ class AutoRestorer:
         )
         self.is_restoring = True
         try:
+            replaced_count = self._correct(started)
             record = attempt.run(losses, started, outage)
+            if record.state == "restored":
+                record = replace(record, jobs=record.jobs + replaced_count)
         except SturdisError as error:
             cause = f"{error.what}: {error.why}"
             if error.code == "server.no_memory":  # a manual restore here would not fit either

@@ -40,8 +40,8 @@ local function has_ended(job) return job.state == "completed" or job.state == "f
 
 local function remove_job(job)
   if job.state == "waiting" then
-    write("LREM", base .. "wait", 0, job.id)
-    write("LREM", base .. "paused", 0, job.id)
+    write("LREM", base .. "wait", -1, job.id)
+    write("LREM", base .. "paused", -1, job.id)
   else
     write("ZREM", base .. job.state, job.id)
   end

@@ -86,6 +86,9 @@ def correct(
     remaining = tuple(item for item in report.differences if verdicts.get(item) != "corrected")
     report = replace(report, differences=remaining, corrected=report.corrected + len(applied))
     reports.save(store, report)
+    for undone in reports.list_reports(store) if report.kind == "undo" else ():
+        if undone.id == report.point:
+            reports.save(store, replace(undone, corrected=0))
     return report, Counter(verdicts.values())
 
 

@@ -7,6 +7,7 @@ from threading import Event, Lock, Thread
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import scripts
+from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
@@ -18,7 +19,6 @@ from sturdis.data.archive.exports.run import ExportStoredNotice
 from sturdis.data.archive.interface import Backup
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.outdated import checking, reports, summaries
-from sturdis.data.archive.outdated.differences import Difference, QueueItem
 from sturdis.data.archive.outdated.reports import RestartReport
 from sturdis.data.archive.outdated.summaries import RestartSummary
 from sturdis.data.archive.prune import DAY_MS
@@ -112,21 +112,28 @@ class RestartMonitor:
                 self._compared = synced
             return self._newest
 
-    def correct(
-        self, report: RestartReport, is_selected: Callable[[Difference, QueueItem], bool]
-    ) -> None:
-        """Apply some of a report's corrections. Raises like `compare`."""
-        from sturdis.data.restore.outdated import correcting
+    def correct(self, run_id: str, may_have_run: Callable[[JobLine], bool]) -> int:
+        """Apply the safe corrections to a server process. Return the number of lost jobs added.
 
+        Raises like `compare`.
+        """
+        from sturdis.data.restore.outdated import correcting, verdicts
+
+        if (newest := self.compare()) is None:
+            return 0
         backup = open_backup(self._address)
-        with self._lock, self._link(backup) as link:
-            for stored in reports.list_reports(backup.store):
-                if stored.id == report.id:
-                    updated, verdicts = correcting.correct(
-                        backup.store, stored, link, is_selected, self._checkpoint
-                    )
-                    if verdicts["corrected"]:
-                        self._announce(updated)
+        with self._lock, self._link(backup) as link, Masters(link) as masters:
+            stored = (report for report in reports.list_reports(backup.store) if report.is_failing)
+            report = next((report for report in stored if report.id == newest.id), None)
+            if report is None or run_id not in live.read_run_ids(masters):
+                return 0
+            is_safe = verdicts.build_automatic_filter(report, may_have_run)
+            updated, _counts = correcting.correct(
+                backup.store, report, link, is_safe, self._checkpoint
+            )
+        if applied := {*report.differences} - {*updated.differences}:
+            self._announce(updated)
+        return sum(bool(difference.new_id) for difference in applied)
 
     def _run(self) -> None:
         seconds = None

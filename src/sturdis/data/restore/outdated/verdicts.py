@@ -1,6 +1,6 @@
 """Decides whether a restarted server's job, scheduler or setting is out of date."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -17,6 +17,7 @@ from sturdis.data.archive.outdated.differences import (
     is_compared_job,
     is_open,
 )
+from sturdis.data.archive.outdated.reports import RestartReport
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.events import STATE_CHANGE_EVENTS, Event, event_sort_key
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
@@ -285,11 +286,27 @@ def check_against_snapshot(
     return replace(difference, is_certain=True, has_conflict=difference.has_conflict or not has_run)
 
 
-def may_correct_automatically(difference: Difference, wanted: QueueItem) -> bool:
-    """Return whether a correction is certain, and keeps all work that the server would do."""
-    keeps_work = difference.kind not in ("finished", "removed", "scheduler")
-    may_be_running = wanted.job and wanted.job.state == "active" and difference.kind != "held"
-    return difference.is_certain and keeps_work and not may_be_running
+def build_automatic_filter(
+    report: RestartReport, may_have_run: Callable[[JobLine], bool]
+) -> Callable[[Difference, QueueItem], bool]:
+    """Return a filter for the corrections that are certain, and neither drop nor repeat work."""
+    queues_with_repeats = {
+        difference.queue
+        for difference in report.differences
+        if difference.kind in ("finished", "removed") and not difference.is_harmless
+    }
+
+    def is_safe(difference: Difference, wanted: QueueItem) -> bool:
+        if not difference.is_certain or difference.kind in ("finished", "removed", "scheduler"):
+            return False
+        if difference.kind == "pause" and not wanted.settings:
+            return difference.queue not in queues_with_repeats
+        if wanted.job is None:
+            return True
+        may_be_running = wanted.job.state == "active" and difference.kind != "held"
+        return not (may_be_running or may_have_run(wanted.job))
+
+    return is_safe
 
 
 def _get_time(job: JobLine | None, *names: str) -> int:

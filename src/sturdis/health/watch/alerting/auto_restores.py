@@ -85,9 +85,7 @@ def _describe_restore(record: AutoRestore, commands: Commands) -> Diagnosis:
         jobs = pluralize(record.jobs, "lost job was", "lost jobs were")
     caveats = [f"jobs added in the last second before the {record.cause} may be missing"]
     if record.were_active:
-        caveats.append(
-            f"{pluralize(record.were_active, 'active job runs', 'active jobs run')} again"
-        )
+        caveats.append(f"{pluralize(record.were_active, 'active job')} may run again")
     if record.is_older:
         caveats.append("Redis came back with older data, so finished jobs may run again")
     if paused := [queue.short_name for queue in record.paused]:

@@ -638,6 +638,8 @@ class JobTable:
             job = unread.move_to_state(
                 job, state, detail=to_text(detail), time_ms=event_sort_key(event)[0], counter=step
             )
+        if step and state == "active":
+            job = replace(job, lock=to_text(detail))
         owner, held = entry.held.get(job.fields.get("deid", ""), ("", []))
         if owner == job.id and job.state not in FINISHED_STATES:
             job = replace(job, deduplication=[job.fields["deid"], "-1", *held])
