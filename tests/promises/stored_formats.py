@@ -48,6 +48,14 @@ FORMATS = {
     "backup-token": Format(
         "data.archive.ownership.records", "data.archive.ownership.records:RollCallToken"
     ),
+    "backup-outdated": Format(
+        "data.archive.outdated.reports data.restore.outdated.comparing",
+        {
+            "report": "data.archive.outdated.reports:RestartReport",
+            "contents": "data.archive.outdated.reports:_Contents",
+        },
+        FIRST,
+    ),
     "backup-proof": Format(
         "data.archive.segments",
         "data.archive.layout:RestoreTestResult",

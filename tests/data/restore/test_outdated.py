@@ -110,6 +110,27 @@ def test_fails_the_status_without_a_lost_job_until_it_is_acknowledged(env):
     assert env.server.call("HEXISTS", "bull:mails:meta", "paused")
 
 
+@needs_servers
+def test_keeps_what_the_application_does_after_the_comparison(env):
+    add = "await queue('mails').add('job', 'old', {{ jobId: '{}' }});".format
+    env.app(add("ann") + add("bob") + add("eve") + "await schedule('mails', 36e5)")
+    saved = env.save()
+    env.app(RESCHEDULE.replace("VERSION", "new"))
+    env.app("await queue('mails').remove('eve'); await queue('mails').removeJobScheduler('tick')")
+    with env.backup():
+        env.await_current()
+        env.come_back(saved=saved)
+        summary = wait_for_differences(env)
+        assert {item["id"] for item in summary["differences"]} == {"ann", "bob", "eve", "tick"}
+        env.app(
+            add("eve") + "await schedule('mails', 36e5); await queue('mails').remove('ann');"
+            "await (await queue('mails').getJob('bob')).updateData('edited')"
+        )
+        env.follow_advice(summary["command"])
+    assert read_data(env, "ann", "bob", "eve") == [None, "edited", "old"]
+    assert env.server.call("ZCARD", "bull:mails:repeat") == 1
+
+
 def test_never_takes_a_change_after_the_restart_for_an_older_one():
     rng = random.Random(105)  # noqa: S311
     for _ in range(5_000):

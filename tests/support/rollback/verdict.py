@@ -167,9 +167,16 @@ class Verdict:
         if any(not difference["command"] for difference in named):
             if any(group.startswith("flow") for group in self._groups[item]):
                 return "flow jobs that are named without a command"
-            if self._groups[item] & self._changed_groups:
+            if self._groups[item] & self._changed_groups or self._is_added_again(item):
                 return "named conflicts with a change after the restart"
         return ""
+
+    def _is_added_again(self, item):
+        return any(
+            (call["method"], call["queue"], str(call.get("result"))) == ("add", item.queue, item.id)
+            for call in self._seen.calls[item.prefix]
+            if call["step"] >= trial.STEPS
+        )
 
     def _is_held_again(self, item, checkpoint):
         """Return whether a released job is back behind its predecessor, which has no command."""

@@ -17,8 +17,8 @@ UNKNOWN_ORDER_NOTE = (
     "backup's last write. Check these first, because a correction would revert that."
 )
 MANUAL_NOTE = (
-    "A job is not replaced if it is in a flow, holds another job back, or was edited after the "
-    "restart. Change such jobs in your application, or keep them as they are."
+    "A job is not replaced if it is in a flow, holds another job back, or was edited or added "
+    "again after the restart. Change such jobs in your application, or keep them."
 )
 
 

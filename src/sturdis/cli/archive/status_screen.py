@@ -70,9 +70,9 @@ def format_status(backup: Backup, status: BackupStatus, *, has_server: bool) -> 
         _format_headline(status, has_server=has_server),
         screen.format_fields(fields),
         loss_screen.format_faults(status.faults, "problem"),
+        outdated_screen.format_summaries(status.outdated),
         *_format_losses(certain_losses, unrestored, status),
         loss_screen.format_stuck_jobs(status.stuck_problems),
-        outdated_screen.format_summaries(status.outdated),
         *_format_uncertain_losses(
             [loss for loss in status.losses if loss not in certain_losses], status.advice
         ),

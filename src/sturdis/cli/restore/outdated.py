@@ -27,6 +27,8 @@ from sturdis.text import units
 
 _SKIP_REASONS = {
     "active": "a job is active. Repeat this command once it no longer is",
+    "was active": "a worker was processing the job at the restart. To run it again, add "
+    "--rerun-active",
     "changed": "the application has made another change",
 }
 
@@ -62,7 +64,9 @@ def correct(
         selected = dict.fromkeys(
             difference
             for difference in report.differences
-            if difference.is_correctable and (difference.is_certain or report.id in opts.loss)
+            if difference.is_correctable
+            and (difference.is_certain or report.id in opts.loss)
+            and (opts.rerun_active or not difference.was_active)
         )
         plan = summaries.summarize(replace(report, differences=tuple(selected)), advice)
         if selected and not output.json:
@@ -75,6 +79,10 @@ def correct(
                     backup.store, report, link, lambda difference, _item: difference in selected
                 )
             report = _refresh(opts, backup, link, report)
+    if not opts.rerun_active:
+        verdicts["was active"] = sum(
+            item.was_active and item.is_correctable for item in report.differences
+        )
     result = summaries.summarize(report, advice)
     if not output.json and not (selected and opts.dry_run):
         output.text(_format_result(result, verdicts, is_undo=report.kind == "undo"))
@@ -100,7 +108,8 @@ def _refresh(
     opts: RestoreOptions, backup: Backup, link: RedisConnection, report: RestartReport
 ) -> RestartReport:
     with spinner("Comparing the server with the backup"):
-        if (report.omitted or report.has_failed) and not opts.dry_run:
+        is_incomplete = report.omitted or report.has_failed
+        if is_incomplete and not opts.dry_run and checking.is_compared_server(link, report):
             request = sources.ComparisonRequest(opts.store, opts.server)
             return comparing.compare(backup, report, link, request)
         return checking.recheck(link, report, is_quick=False)

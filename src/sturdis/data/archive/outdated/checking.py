@@ -6,7 +6,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq import reader, schedulers
+from sturdis.access.bullmq import events, reader, schedulers
 from sturdis.access.bullmq.export_format import JobLine, SchedulerLine
 from sturdis.access.bullmq.history import HISTORY_KEY
 from sturdis.access.bullmq.next_jobs import NextJobFinder
@@ -14,6 +14,7 @@ from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports import live
 from sturdis.data.archive.outdated import differences
 from sturdis.data.archive.outdated.differences import Difference, QueueItem
 from sturdis.data.archive.outdated.reports import RestartReport
@@ -26,12 +27,44 @@ PAGE_SIZE = 200
 
 def recheck(link: RedisConnection, report: RestartReport, *, is_quick: bool) -> RestartReport:
     """Drop the closed differences. A quick check stops once the report is known to stay open."""
+    report = report if is_quick else apply_later_events(link, report)
     remaining: list[Difference] = []
     for start in range(0, len(report.differences), PAGE_SIZE):
         page = report.differences[start : start + PAGE_SIZE]
         is_settled = is_quick and any(not difference.is_harmless for difference in remaining)
         remaining += page if is_settled else read_open_items(link, page)
     return replace(report, differences=tuple(remaining))
+
+
+def apply_later_events(link: RedisConnection, report: RestartReport) -> RestartReport:
+    """Account for the application's calls that leave only an event, such as an ignored add."""
+    updated: list[Difference | None] = []
+    with Masters(link) as masters:
+        for queue, group in groupby(report.differences, attrgetter("queue")):
+            members = [*group]
+            is_needed = any(item.new_id or item.may_absorb_adds for item in members)
+            with keyspace.using_database(master := masters.get_connection(queue), queue.db or 0):
+                last_event = members[0].last_event if is_needed else ""
+                kinds = _read_event_kinds(master, queue, last_event) if last_event else {}
+                is_complete = bool(last_event) and events.has_events(master, queue, last_event)
+            for item in members:
+                known_kinds = kinds.get(item.id, set() if is_complete else None)
+                updated.append(differences.apply_events(item, known_kinds))
+    return replace(report, differences=tuple(filter(None, updated)))
+
+
+def _read_event_kinds(link: RedisConnection, queue: Queue, after: str) -> dict[str, set[str]]:
+    kinds: dict[str, set[str]] = {}
+    for event in events.read(link, queue, after, events.read_last_id(link, queue)):
+        if event.job:
+            kinds.setdefault(to_text(event.job), set()).add(event.kind)
+    return kinds
+
+
+def is_compared_server(link: RedisConnection, report: RestartReport) -> bool:
+    """Return whether this is the server process that a report is about."""
+    with Masters(link) as masters:
+        return live.read_run_ids(masters) == report.run_ids
 
 
 def read_open_items(

@@ -5,6 +5,7 @@ the application changes after the restart wins.
 """
 
 from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
 from typing import Literal
 
 from msgspec import Struct
@@ -12,7 +13,7 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq.export_format import JobLine, SchedulerLine, get_priority
 from sturdis.data.archive.losses import digest
-from sturdis.model.bullmq import layout
+from sturdis.model.bullmq import identity, layout
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES, Queue
 
 DifferenceKind = Literal[
@@ -83,6 +84,12 @@ class Difference(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The ID and restore marker of the job that the server lacks."""
     kept_id: str = ""
     """A scheduler's next job that the backup also has, and that is compared separately."""
+    next_job_timestamp: str = ""
+    last_event: str = ""
+    """An event from before the restart. The later ones show what the application has done."""
+    may_absorb_adds: bool = False
+    """Whether an add can be ignored as a duplicate of this item, which must then stay."""
+    was_active: bool = False
     has_other_content: bool = False
     is_in_flow: bool = False
     has_conflict: bool = False
@@ -152,7 +159,12 @@ def is_open(difference: Difference, current: QueueItem, now_ms: int, *, is_marke
     has_fingerprint = current.compute_fingerprint(difference.kind) == difference.fingerprint
     if difference.kind in ("scheduler", "pause", "settings"):
         has_advanced = difference.version is not None and not is_compared_job(difference, job)
-        return has_fingerprint and not has_advanced
+        is_upserted = (
+            job is not None
+            and is_first_run(job)
+            and difference.next_job_timestamp not in ("", job.fields["timestamp"])
+        )
+        return has_fingerprint and not (has_advanced or is_upserted)
     if difference.version is None:
         return job is None and not is_marked
     if difference.kind == "held":
@@ -165,5 +177,25 @@ def is_open(difference: Difference, current: QueueItem, now_ms: int, *, is_marke
     if difference.kind != "replaced" or difference.new_id != difference.id:
         return version == compared
     # Running the older job does not do the newer one's work. One that was not due was cancelled.
-    may_have_run = compared.state == "waiting" and (job is None or is_compared_job(difference, job))
-    return not is_marked and (version == compared or may_have_run)
+    has_started = version is None or (
+        is_compared_job(difference, job) and version.processed_on != compared.processed_on
+    )
+    return not is_marked and (version == compared or (compared.state == "waiting" and has_started))
+
+
+def apply_events(difference: Difference, kinds: AbstractSet[str] | None) -> Difference | None:
+    """Update or close a difference by its job's later events, which are None if unknown."""
+    if kinds is None:
+        return replace(difference, is_certain=False) if difference.may_absorb_adds else difference
+    if difference.new_id and not kinds.isdisjoint(("added", "removed")):
+        return None
+    has_absorbed_add = not kinds.isdisjoint(("debounced", "deduplicated", "duplicated"))
+    if difference.may_absorb_adds and has_absorbed_add:
+        return replace(difference, has_conflict=True)
+    return difference
+
+
+def is_first_run(job: JobLine) -> bool:
+    """Return whether a scheduler's job comes from an upsert, which restarts the count."""
+    repeat = identity.parse_options(job.fields.get("opts")).get("repeat")
+    return isinstance(repeat, dict) and repeat.get("count") == 1

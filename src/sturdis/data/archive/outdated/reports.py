@@ -30,6 +30,7 @@ class RestartReport(Struct, frozen=True, kw_only=True):
     restart_ms: int
     """The earliest time at which the new server can have accepted a write."""
     noticed_ms: int
+    run_ids: tuple[str, ...] = ()
     is_pending: bool = False
     has_failed: bool = False
     is_rollback: bool = False
@@ -38,7 +39,9 @@ class RestartReport(Struct, frozen=True, kw_only=True):
     omitted: int = 0
     """How many more differences there were than a report can hold."""
     repeated: int = 0
-    """How many finished jobs are known to run again, without being listed."""
+    """How many finished or removed jobs are known to run again, without being listed."""
+    early_jobs: tuple[str, ...] = ()
+    """The queue and ID of jobs that have run, although the backup has them as not yet due."""
     corrected: int = 0
     unknown: str = ""
     """What could not be compared, and why."""
@@ -57,7 +60,11 @@ class RestartReport(Struct, frozen=True, kw_only=True):
     def create_undo(self) -> "RestartReport":
         """Return an empty report for the changes that undo this one's corrections."""
         return RestartReport(
-            kind="undo", point=self.id, restart_ms=self.restart_ms, noticed_ms=self.noticed_ms
+            kind="undo",
+            point=self.id,
+            run_ids=self.run_ids,
+            restart_ms=self.restart_ms,
+            noticed_ms=self.noticed_ms,
         )
 
 

@@ -59,7 +59,9 @@ class RestartSummary(Struct, frozen=True, kw_only=True):
     undo_command: str | None
     differences: Sequence[DifferenceSummary]
     omitted: int
+    is_rollback: bool
     repeated: int
+    early_jobs: Sequence[str]
     corrected: int
     unknown: str
 
@@ -75,7 +77,15 @@ class RestartSummary(Struct, frozen=True, kw_only=True):
             count = units.pluralize(self.corrected, "difference")
             yield f"corrected {count} after {restart}. To undo that, run:\n  {self.undo_command}"
         if self.repeated:
-            yield f"{restart} repeats at least {units.pluralize(self.repeated, 'finished job')}"
+            jobs = units.pluralize(self.repeated, "job")
+            yield f"{restart} brought back at least {jobs} that had finished or been removed"
+        elif self.is_rollback and not self.is_open:
+            yield f"{restart} loaded older data, so finished or removed jobs may have run"
+        if self.early_jobs:
+            names = units.format_list(
+                [*map(units.make_printable, self.early_jobs)], MAX_QUEUES_SHOWN
+            )
+            yield f"after {restart}, these jobs ran before the time they were delayed to: {names}"
         if self.unknown:
             yield f"it is unknown whether {restart} undid other changes: {self.unknown}"
 
@@ -125,14 +135,16 @@ def summarize(report: RestartReport, advice: BackupCommandBuilder) -> RestartSum
             for item in sorted(report.differences, key=lambda item: item.is_harmless)
         ],
         omitted=report.omitted,
+        is_rollback=report.is_rollback,
         repeated=report.repeated,
+        early_jobs=report.early_jobs,
         corrected=report.corrected,
         unknown=unknown,
     )
 
 
 def _describe(difference: Difference) -> str:
-    before = difference.state_before
+    before = "active" if difference.was_active else difference.state_before
     if difference.kind == "pause":
         return "is running, but was paused" if before else "is paused, but had been resumed"
     if difference.kind == "scheduler":
@@ -151,7 +163,11 @@ def _build_flow_command(difference: Difference, advice: BackupCommandBuilder) ->
     state = difference.version.state if difference.version else ""
     if difference.kind != "changed" or difference.state_before != "waiting":
         return None
-    if state not in (*FINISHED_STATES, "delayed") or difference.has_conflict:
+    if (
+        state not in (*FINISHED_STATES, "delayed")
+        or difference.has_conflict
+        or difference.was_active
+    ):
         return None
     queue = difference.queue
     target = build_target_address(advice.target, [queue])

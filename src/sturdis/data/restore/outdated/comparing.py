@@ -17,10 +17,11 @@ from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import losses, rollbacks
 from sturdis.data.archive.exports import live
 from sturdis.data.archive.interface import Backup
-from sturdis.data.archive.outdated import reports
+from sturdis.data.archive.outdated import checking, reports
 from sturdis.data.archive.outdated.differences import (
     Difference,
     DifferenceKind,
+    JobVersion,
     QueueItem,
     get_held_fields,
 )
@@ -38,6 +39,8 @@ from sturdis.model.bullmq.text import to_bytes, to_text
 MAX_DIFFERENCES = 20_000
 MAX_CONTENT_BYTES = 16 << 20
 """Limits on one report. Jobs that had ended can only fill half of it."""
+
+MAX_EARLY_JOBS = 1_000
 
 _SETTINGS_KINDS: tuple[DifferenceKind, ...] = ("pause", "settings")
 
@@ -60,6 +63,7 @@ class _Comparison:
         self.items: dict[Difference, QueueItem] = {}
         self.omitted = 0
         self.repeated = 0
+        self.early_jobs: list[str] = []
         self.is_rollback = False
         self.has_common_job = False
 
@@ -90,7 +94,12 @@ class _Comparison:
                 loaded = self._loaded.get_item(queue, difference.kind, difference.id)
                 settled = check_against_snapshot(difference, loaded, judge.now_ms)
             if settled:
+                settled = replace(settled, last_event=judge.events.snapshot_event)
                 self._add(settled, replace(item, major=major))
+        started_ids = filter(
+            judge.events.has_old_job_started, judge.events.kinds.keys() - restored_ids
+        )
+        self.repeated += sum(self._before.get_job(queue, job) is None for job in started_ids)
 
     def _add(self, difference: Difference, item: QueueItem) -> None:
         self.is_rollback |= difference.is_certain and not difference.is_harmless
@@ -155,7 +164,11 @@ class _Comparison:
         for before in self._before.iter_jobs(queue):
             current = self._current.get_same_job(queue, before)
             self.has_common_job |= current is not None
-            self.repeated += judge.has_run_again(current, before)
+            if judge.has_started_since(current, before):
+                state = JobVersion.from_job(before).advance_to(judge.now_ms).state
+                self.repeated += state == "completed"
+                if state == "delayed":
+                    self.early_jobs.append(f"{queue.short_name} {before.id}")
             if get_held_fields(before):
                 owners = self._current.iter_jobs(
                     queue, "deduplication = ?", before.deduplication[0]
@@ -219,16 +232,20 @@ def compare(
     has_overlapped = report.restart_ms < end.time_ms - rules.MAX_CLOCK_SKEW_MS
     report = replace(report, is_pending=False, has_failed=False)
     # A server that was already running, and has none of the jobs, is another server.
-    if is_behind or comparison.has_common_job or not has_overlapped:
+    is_related = comparison.has_common_job or not has_overlapped
+    if is_behind or (is_related and offset is None):
         report = replace(
             report,
             is_rollback=is_rollback,
             differences=tuple(comparison.items),
             omitted=comparison.omitted,
-            repeated=comparison.repeated,
+            repeated=comparison.repeated if is_rollback else 0,
+            early_jobs=tuple(comparison.early_jobs[:MAX_EARLY_JOBS]) if is_rollback else (),
             unknown="; ".join(unknown),
         )
-    reports.save(backup.store, report, {d.key: comparison.items[d] for d in report.differences})
+    items = {difference.key: comparison.items[difference] for difference in report.differences}
+    report = checking.apply_later_events(link, report)
+    reports.save(backup.store, report, items)
     return report
 
 

@@ -53,12 +53,13 @@ def correct(
 ) -> tuple[RestartReport, Counter[str]]:
     """Apply the selected corrections. Return the updated report, and the verdicts of correct.lua.
 
-    It is safe to repeat this, and to run it in two processes at once.
+    `added` counts the lost jobs among them. It is safe to repeat this, even concurrently.
 
     Raises:
         SturdisError: The backup location or the server refuses a read or write.
     """
     wanted_items = reports.load_items(store, report)
+    report = checking.apply_later_events(link, report)
     selected = [
         difference
         for difference in report.differences
@@ -85,11 +86,15 @@ def correct(
         save_undo(applied)
     remaining = tuple(item for item in report.differences if verdicts.get(item) != "corrected")
     report = replace(report, differences=remaining, corrected=report.corrected + len(applied))
-    reports.save(store, report)
-    for undone in reports.list_reports(store) if report.kind == "undo" else ():
-        if undone.id == report.point:
-            reports.save(store, replace(undone, corrected=0))
-    return report, Counter(verdicts.values())
+    # Correcting a copy must not close the differences that the backed-up server still has.
+    if checking.is_compared_server(link, report):
+        reports.save(store, report)
+        for undone in reports.list_reports(store) if report.kind == "undo" else ():
+            if undone.id == report.point:
+                reports.save(store, replace(undone, corrected=0))
+    counts = Counter(verdicts.values())
+    counts["added"] = sum(bool(item.difference.new_id) for item in applied)
+    return report, counts
 
 
 def _get_phase(correction: _Correction) -> int:

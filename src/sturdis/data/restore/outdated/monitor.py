@@ -128,12 +128,12 @@ class RestartMonitor:
             if report is None or run_id not in live.read_run_ids(masters):
                 return 0
             is_safe = verdicts.build_automatic_filter(report, may_have_run)
-            updated, _counts = correcting.correct(
+            updated, counts = correcting.correct(
                 backup.store, report, link, is_safe, self._checkpoint
             )
-        if applied := {*report.differences} - {*updated.differences}:
+        if counts["corrected"]:
             self._announce(updated)
-        return sum(bool(difference.new_id) for difference in applied)
+        return counts["added"]
 
     def _run(self) -> None:
         seconds = None
@@ -178,6 +178,7 @@ class RestartMonitor:
     def _find_restart(self, backup: Backup) -> RestartReport | None:
         with self._link(backup) as link, Masters(link) as masters:
             infos = live.read_master_info(masters)
+            run_ids = live.read_run_ids(masters)
         if all(rollbacks.has_started_empty(i) or rollbacks.has_replayed_aof(i) for i in infos):
             return None
         now_ms = clock.now_ms()
@@ -188,7 +189,8 @@ class RestartMonitor:
             return None
         from sturdis.data.restore.outdated import sources
 
-        return sources.find_last_restart(backup, since_ms, started_ms - rollbacks.UPTIME_ERROR_MS)
+        report = sources.find_last_restart(backup, since_ms, started_ms - rollbacks.UPTIME_ERROR_MS)
+        return report and replace(report, run_ids=run_ids)
 
     def _complete(self, backup: Backup, report: RestartReport) -> RestartReport:
         from sturdis.data.restore.outdated import comparing, sources
@@ -226,11 +228,18 @@ class RestartMonitor:
                     seconds = min(seconds, max(RETRY_SECONDS, age_ms / 10_000))
                     with self._link(backup) as link:
                         updated = checking.recheck(link, report, is_quick=False)
-                    # Another process may have corrected or acknowledged it meanwhile.
-                    if updated != report and report in reports.list_reports(store):
+                    if updated != report and _may_update(backup, report):
                         reports.save(store, updated)
             for undo in reports.list_reports(store, "undo"):
                 if clock.now_ms() - undo.noticed_ms > UNDO_RETENTION_MS:
                     with suppress_codes("archive.store"):
                         reports.remove(store, undo)
         return seconds
+
+
+def _may_update(backup: Backup, report: RestartReport) -> bool:
+    # Restoring a later loss brings the outdated jobs back.
+    losses = backup.status(None, use="routine").losses
+    has_later_loss = any(loss.time_ms > report.noticed_ms for loss in losses if loss.is_certain)
+    # Another process may have corrected or acknowledged the report meanwhile.
+    return not has_later_loss and report in reports.list_reports(backup.store)

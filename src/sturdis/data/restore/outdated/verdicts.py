@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq import rules
 from sturdis.access.bullmq.export_format import JobLine
+from sturdis.access.bullmq.restore.conflicts import has_generated_id
 from sturdis.access.bullmq.rules import VersionFacts, VersionOrder
 from sturdis.data.archive.outdated.differences import (
     Difference,
@@ -15,6 +16,7 @@ from sturdis.data.archive.outdated.differences import (
     QueueItem,
     get_held_fields,
     is_compared_job,
+    is_first_run,
     is_open,
 )
 from sturdis.data.archive.outdated.reports import RestartReport
@@ -30,6 +32,7 @@ _TIME_FIELDS = ("timestamp", "processedOn", "finishedOn")
 class LaterEvents(Struct):
     """What a queue's events show about the time after the backup's last event."""
 
+    snapshot_event: str = ""
     snapshot_ms: int = 0
     """The time of the last earlier event, or 0 if there is none, so later ones may be trimmed."""
     is_rollback: bool = False
@@ -46,6 +49,7 @@ class LaterEvents(Struct):
             if event_sort_key(event.id) > event_sort_key(last_backed_up):
                 summary.kinds.setdefault(to_text(event.job or b""), set()).add(event.kind)
                 continue
+            summary.snapshot_event = event.id
             summary.snapshot_ms = event.time_ms
             summary.is_rollback = event.id != last_backed_up
             if held_id := event.fields.get(b"deduplicatedJobId"):
@@ -55,6 +59,10 @@ class LaterEvents(Struct):
     def has(self, job_id: str, *kinds: str) -> bool | None:
         """Return whether a job has a later event of these kinds, or None if that is unknown."""
         return not self.kinds.get(job_id, set()).isdisjoint(kinds) if self.snapshot_ms else None
+
+    def has_old_job_started(self, job_id: str) -> bool:
+        """Return whether a worker has since started a job that is not new."""
+        return bool(self.has(job_id, "active")) and not self.has(job_id, "added")
 
 
 class QueueJudge(Struct, frozen=True, kw_only=True):
@@ -117,7 +125,11 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
 
     def check_surplus_job(self, current: JobLine) -> Difference | None:
         """Check a job that the backup does not have."""
-        return self._build("removed", current, None, self._order_changes(current, None))
+        order = self._order_changes(current, None)
+        # A new job can have an old timestamp, if it was added with another job's options.
+        if order == "older" and not self.events.snapshot_ms:
+            order = "unknown"
+        return self._build("removed", current, None, order)
 
     def check_missing_job(self, before: JobLine) -> Difference | None:
         """Check a job that the loss detectors take for finished, because its ID has run since."""
@@ -133,6 +145,7 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
             state_before=before.state,
             new_id=before.id,
             mark=self._get_mark(before),
+            was_active=before.state == "active",
             is_in_flow=is_in_flow(before),
         )
 
@@ -179,7 +192,7 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
                 return None
             version = JobVersion.from_job(current.job)
         # An outdated scheduler adds new jobs too, but only an upsert restarts their count.
-        if current.job and order == "newer" and _is_first_run(current.job):
+        if current.job and order == "newer" and is_first_run(current.job):
             return None
         return Difference(
             kind="scheduler",
@@ -187,6 +200,8 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
             id=current.scheduler.id,
             is_certain=order == "older",
             version=version,
+            next_job_timestamp=current.job.fields["timestamp"] if current.job else "",
+            may_absorb_adds=before.scheduler is None,
             fingerprint=fingerprint,
             has_conflict=before.scheduler is not None and before.job is None,
             state_before="scheduled" if before.scheduler else "",
@@ -209,14 +224,12 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
             state_before="paused" if "paused" in before.settings else "",
         )
 
-    def has_run_again(self, current: JobLine | None, before: JobLine) -> bool:
-        """Return whether a job that had completed is known to have been started again."""
-        if before.state != "completed":
-            return False
+    def has_started_since(self, current: JobLine | None, before: JobLine) -> bool:
+        """Return whether a job is known to have been started after the backup's last write."""
         if current is None:
-            has_started = self.events.has(before.id, "active")
-            return bool(has_started) and not self.events.has(before.id, "added")
-        return _get_time(current, "processedOn") > _get_time(before, "finishedOn") > 0
+            return self.events.has_old_job_started(before.id)
+        backed_up_ms = max(self.backup_end_ms, _get_time(before, *_TIME_FIELDS))
+        return _get_time(current, "processedOn") > backed_up_ms
 
     def _order_additions(self, current: JobLine, before: JobLine | None) -> VersionOrder:
         times = (_get_time(current, "timestamp"), _get_time(before, "timestamp"))
@@ -249,6 +262,9 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
             version=JobVersion.from_job(current),
             state_before=JobVersion.from_job(before).state if before else "",
             is_in_flow=is_in_flow(current) or (before is not None and is_in_flow(before)),
+            was_active=before is not None and before.state == "active",
+            may_absorb_adds=(kind == "removed" and not has_generated_id(current))
+            or (kind in ("finished", "removed") and bool(current.deduplication)),
             has_conflict=bool(held) and held != get_held_fields(before),
         )
 
@@ -303,8 +319,7 @@ def build_automatic_filter(
             return difference.queue not in queues_with_repeats
         if wanted.job is None:
             return True
-        may_be_running = wanted.job.state == "active" and difference.kind != "held"
-        return not (may_be_running or may_have_run(wanted.job))
+        return not (difference.was_active or may_have_run(wanted.job))
 
     return is_safe
 
@@ -321,8 +336,3 @@ def _is_promoted(job: JobLine, now_ms: int) -> bool:
     delay = identity.parse_options(job.fields.get("opts")).get("delay")
     is_early = isinstance(delay, int | float) and _get_time(job, "timestamp") + delay > now_ms
     return is_early and job.state != "delayed"
-
-
-def _is_first_run(job: JobLine) -> bool:
-    repeat = identity.parse_options(job.fields.get("opts")).get("repeat")
-    return isinstance(repeat, dict) and repeat.get("count") == 1

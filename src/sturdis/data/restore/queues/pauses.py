@@ -95,5 +95,6 @@ def enforce_lost_pause(
         if started_ms and lost_ms - started_ms < MAX_NOTICE_DELAY_MS:
             lost_ms = min(lost_ms, started_ms - rollbacks.UPTIME_ERROR_MS)
         later_events = events.read(link, queue, f"{lost_ms}-0", events.read_last_id(link, queue))
-        was_resumed = any(event.kind == "resumed" for event in later_events)
+        kinds = [event.kind for event in later_events if event.kind in ("paused", "resumed")]
+    was_resumed = kinds[-1:] == ["resumed"]
     return replace(line, is_paused=not was_resumed, must_pause=not was_resumed)
