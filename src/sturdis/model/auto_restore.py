@@ -55,6 +55,10 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
     is_resumed: bool = False
     """Whether this resumes an interrupted restore. If so, the counts might exclude jobs restored
     earlier."""
+    has_written: bool = True
+    """False until just before the restore first writes to the server."""
+    untouched_points: tuple[str, ...] = ()
+    """The `points` whose jobs no server has had since they were lost, so that none can have run."""
 
     @property
     def needs_manual_action(self) -> bool:
@@ -100,6 +104,12 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
         if self.may_have_run and self.doubtful_until_ms:
             sentences.append(
                 "If your jobs can safely run twice, raise --max-unobserved for future restarts."
+            )
+        if self.unobserved_ms // 1000 and self.state == "restored":
+            period = units.format_duration(self.unobserved_ms / 1000)
+            sentences.append(
+                f"The server was not backed up for up to {period} before the {self.cause}. "
+                "If jobs were flushed or cancelled in that time, they may have come back too."
             )
         if self.is_resumed and self.state == "restored":
             sentences.append("It continued a restore that had been interrupted.")

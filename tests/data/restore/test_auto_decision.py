@@ -196,3 +196,10 @@ def test_watch_sends_each_result_once():
     assert not [
         *auto_restores.iter_unsent_notices(records, sent, NOW / 1000 + 30, DEFAULT_COMMANDS)
     ]
+
+
+@pytest.mark.parametrize("unobserved_ms", [0, 3_000, 60_000])
+def test_reports_that_an_unobserved_flush_cannot_be_ruled_out(unobserved_ms):
+    record = decide(contact=replace(CONTACT, unobserved_ms=unobserved_ms))
+    details = " ".join(replace(record, state="restored").details)
+    assert ("flushed" in details) == bool(unobserved_ms)

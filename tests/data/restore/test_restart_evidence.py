@@ -148,3 +148,22 @@ def test_lists_a_restart_once_and_suggests_no_restore_while_one_runs(backup_env)
     assert "Restore them" not in format_status(backup, status, has_server=True)
     stopped = replace(status, faults=[BackupFault("no_archiver", "it has stopped")])
     assert "Restore them" in format_status(backup, stopped, has_server=True)
+
+
+@pytest.mark.parametrize("backup_env", ["exports"], indirect=True)
+def test_restores_waiting_jobs_if_both_stopped_before_the_first_write(backup_env):
+    backup_env.plant("mails", 5)
+    with backup_env.backup(*AUTO_RESTORE) as process:
+        backup_env.await_current()
+        with restart_before_backup(backup_env, process, None):
+            backup_env.server.call("CLIENT", "PAUSE", 600_000, "WRITE")
+        wait_until(lambda: restores.list_auto_restores(backup_env.store), "the restore starts")
+    # The restore may already have been waiting for its first write.
+    (record,) = restores.list_auto_restores(backup_env.store)
+    restores.update(backup_env.store, replace(record, has_written=False))
+    backup_env.come_back()
+    with backup_env.backup("--auto-restore", "--max-unobserved", "0s"):
+        assert backup_env.await_result()["jobs"] == 5
+    assert restores.list_auto_restores(backup_env.store)[-1].has_written
+    backup_env.restart(backup_env.save())
+    assert len(backup_env.waiting()) == 5

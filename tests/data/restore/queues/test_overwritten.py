@@ -97,7 +97,7 @@ def test_keeps_loss_open_when_the_overwriting_job_completes(backup_env):
 
 
 @pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
-def test_reports_overwrites_if_the_counter_was_evicted_during_a_gap(backup_env):
+def test_restores_overwritten_jobs_if_the_counter_was_evicted_during_a_gap(backup_env):
     backup_env.app(OLD_JOBS)
     with backup_env.backed_up():
         pass
@@ -107,3 +107,6 @@ def test_reports_overwrites_if_the_counter_was_evicted_during_a_gap(backup_env):
         backup_env.plant("mails", 2)
         backup_env.catch_up()
         assert backup_env.losses() == [({"mails": 2}, False)]
+        restore(backup_env)
+        backup_env.plant("mails", 3)
+    assert list_old_jobs(backup_env) == [*range(1, 13)]

@@ -138,6 +138,8 @@ local function deduplicate(job, first, last)
   local owner = redis.pcall("GET", key)
   -- An outdated owner keeps the key if it holds another job back, which only it can release.
   local is_free = not owner or is_outdated(owner, job) and call("EXISTS", base .. "dn:" .. name) == 0
+  -- The key of an overwritten job still has its former ID, which now belongs to another job.
+  is_free = is_free or owner == former_id(job) and redis.pcall("HGET", base .. owner, "deid") ~= name
   if not is_free or ends >= 0 and ends <= now then return end
   if ends < 0 then
     write_later("SET", key, id)

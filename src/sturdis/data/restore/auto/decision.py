@@ -148,6 +148,7 @@ def decide(situation: DecisionContext, max_unobserved_ms: int) -> AutoRestore:
         unobserved_ms=max(outage.last_contact.unobserved_ms for outage in outages),
         doubtful_until_ms=max((outage.answered_ms for outage in long_outages), default=0),
         reason=reason,
+        has_written=False,
     )
     for previous in situation.records:
         if previous.run_id == newest_outage.last_contact.run_id:
@@ -163,6 +164,8 @@ def _carry_over_unfinished(
     if is_interrupted:
         points = tuple(dict.fromkeys((*record.points, *previous.points)))
         record = replace(record, points=points, is_resumed=True)
+        if not (previous.has_written or previous.doubtful_until_ms):
+            record = replace(record, untouched_points=previous.points)
     # Jobs withheld by the previous restore may be part of the new loss, so withhold them again.
     is_recent = outage.last_contact.current_ms - previous.time_ms < BACKUP_CATCH_UP_MS
     if is_interrupted or (previous.may_have_run and is_recent):

@@ -17,7 +17,7 @@ from sturdis.access.local.memory_guard import MemoryGuard
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import blocked
+from sturdis.data.archive import blocked, restores
 from sturdis.data.archive.interface import Backup, OpenLoss
 from sturdis.data.archive.restores import Outage
 from sturdis.data.restore.auto import decision, files
@@ -80,7 +80,8 @@ class AutoRestoreAttempt:
         Raises:
             SturdisError: Same as a manual queue restore, or `server.no_memory`.
         """
-        record = replace(started, state="restored", jobs=0)
+        record = replace(started, state="restored", jobs=0, has_written=True)
+        untouched = [*map(parse_moment, started.untouched_points)]
         with (
             self._server.link() as conn,
             scripts.translate_redis_errors(conn, "cannot read the queues"),
@@ -93,12 +94,14 @@ class AutoRestoreAttempt:
                     search_result = self._source.find(request, conn, path, report_step)
                 if not search_result.outcomes:
                     continue
-                rerun_risk = RerunRisk(
-                    started.doubtful_until_ms, had_data=not started.started_empty
-                )
+                until_ms = 0 if request.wanted in untouched else started.doubtful_until_ms
+                rerun_risk = RerunRisk(until_ms, had_data=not started.started_empty)
                 split = files.split_export(path, rerun_risk, with_unfinished=is_open)
                 if reason := _recheck_preconditions(_read_facts(conn, started), outage, split):
                     return replace(started, state="failed", reason=reason)
+                if not started.has_written:  # from here on, workers may run the jobs
+                    started = replace(started, has_written=True)
+                    restores.update(self._backup.store, started)
                 restored_count = record.jobs + record.finished
                 record = self._restore_file(
                     conn,

@@ -296,10 +296,15 @@ class LostJobSearch:
         return True
 
     @cached_property
+    def _review(self) -> review.LossReview:
+        return loss_detection.load_updated_review(self._store)
+
+    @property
     def _confirmed_restart_losses(self) -> list[losses.StreamLoss]:
         """Unresolved losses that are known to have occurred during a backup gap."""
-        open_losses = loss_detection.load_updated_review(self._store).losses
-        return [loss for loss in open_losses if loss.cause == "restart" and not loss.unknown]
+        return [
+            loss for loss in self._review.losses if loss.cause == "restart" and not loss.unknown
+        ]
 
     def _scan_events(self, span: _ChainSpan) -> Iterator[DeletionEvent]:
         segment_iter = span.read(self._store, self._on_progress, "searching the archive")
@@ -312,7 +317,13 @@ class LostJobSearch:
         events = group_traces(
             DeletionIndex(self._store).add_job_counts(span.chain, traces, ("del",))
         )
-        return (event for event in events if self._scope.covers(event.db, event.base))
+        overwrites = (
+            event
+            for event in self._review.overwrites.get(span.chain.name, ())
+            if event.offset >= span.offset and event.time_ms > span.time_ms
+        )
+        all_events = sorted((*events, *overwrites), key=lambda event: event.offset)
+        return (event for event in all_events if self._scope.covers(event.db, event.base))
 
     def _select_events(self, events: Iterator[DeletionEvent], chain: Chain) -> list[DeletionEvent]:
         """Select and return the deletion events to restore."""
