@@ -25,7 +25,7 @@ from sturdis.data.restore.auto.decision import ServerProcessInfo
 from sturdis.data.restore.auto.observer import POLL_SECONDS, RestartObserver
 from sturdis.data.restore.auto.restoring import AutoRestoreProgress
 from sturdis.data.restore.outdated.monitor import RestartMonitor, StoppedError
-from sturdis.errors import SturdisError
+from sturdis.errors import SturdisError, suppress_codes
 from sturdis.model.auto_restore import AutoRestore, ServerChecked
 from sturdis.text import units
 from sturdis.text.logs import Logger
@@ -245,11 +245,16 @@ class AutoRestorer:
             self._handled_run_id = server.run_id
             if losses:
                 self._finish(backup, record)
-        elif restores.claim(backup.store, record):
+        elif restores.claim(backup.store, claimed := replace(record, has_written=True)):
+            # The record may only say that nothing was written if it can be overwritten later.
+            if record.started_empty:
+                with suppress_codes("archive.store"):
+                    restores.update(backup.store, record)
+                    claimed = record
             self._claimed_run_id = server.run_id
             self._failures = 0
             self._report(record)
-            self._restore(backup, [*losses], record, outage)
+            self._restore(backup, [*losses], claimed, outage)
 
     def _correct(self, record: AutoRestore) -> int:
         """Correct outdated jobs, and return how many lost jobs have taken their place."""

@@ -206,7 +206,8 @@ class RestartMonitor:
                 raise
             unknown = f"{error.what}: {error.why}"
             report = replace(report, is_pending=False, has_failed=True, unknown=unknown)
-            reports.save(backup.store, report)
+            with suppress_codes("archive.store"):  # it then stays pending, until the next start
+                reports.save(backup.store, report)
         self._failures = 0
         return report
 
