@@ -201,7 +201,8 @@ def _replay_until_restart(
             if block.gap and block.time_ms >= report.restart_ms:
                 interrupted.add(block.name)
             if block.name not in interrupted and block.time_ms < report.noticed_ms:
-                blocks.append(block)
+                # A queue whose events continue has no gap, but its settings can have gone back.
+                blocks.append(replace(block, settings=None) if interrupted else block)
                 end_ms = end_ms if interrupted else max(end_ms, block.time_ms)
         if segment.time_ms < report.restart_ms:
             end_ms = max(end_ms, segment.time_ms)
