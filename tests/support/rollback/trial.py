@@ -71,12 +71,12 @@ def run(scenario, seeds, directory):
         trial.expire_locks()
         trial.correct()
         trial.restart_cleanly()
-    return trial.seen
+    return trial.observations
 
 
 class Trial:
     def __init__(self, scenario, seeds, directory, stack):
-        self.seen = Observations(scenario)
+        self.observations = Observations(scenario)
         self._seeds = seeds
         self._directory = directory
         self._stack = stack
@@ -109,27 +109,29 @@ class Trial:
         self._server.kill()
         shutil.copy(self._directory / "snapshot.rdb", self._directory / "live/dump.rdb")
         self._server = self._start_server("live", port=self._server.port)
-        self.seen.restarted.append(read_state(self._server))
+        self.observations.restarted.append(read_state(self._server))
         for step in range(STEPS, STEPS + STEPS_AFTER_RESTART):
             self._play(lambda seed, step=step: [step] if seed % 3 == 0 else [])
-            self.seen.restarted.append(read_state(self._server))
+            self.observations.restarted.append(read_state(self._server))
         os.killpg(self._backup.process.pid, signal.SIGCONT)
         for seed, calls in zip(self._seeds, self._call("history"), strict=True):
-            self.seen.calls[f"{{p{seed}}}"] = calls
+            self.observations.calls[f"{{p{seed}}}"] = calls
         self._await_ready()
         self._await_comparison()
         self._record("reported")
 
     def expire_locks(self):
         """Stall the snapshot's active jobs that no worker has any longer."""
-        seen = self.seen
-        states = (*seen.restarted, seen.checkpoints["reported"].state)
-        abandoned = set.intersection(*map(_list_active, states)) - _list_active(seen.reference)
+        observations = self.observations
+        states = (*observations.restarted, observations.checkpoints["reported"].state)
+        abandoned = set.intersection(*map(_list_active, states)) - _list_active(
+            observations.reference
+        )
         self._call("stall", [(job.prefix, job.queue, job.id) for job in abandoned])
 
     def correct(self):
         """Run each printed command once, and acknowledge what has no command."""
-        status = self.seen.checkpoints["reported"].status
+        status = self.observations.checkpoints["reported"].status
         outputs = {}
         for command in _list_restore_commands(status):
             # One restore can resolve several entries.
@@ -171,10 +173,10 @@ class Trial:
         variables = {
             "REDIS_URL": self._url,
             "STURDIS_BACKUP": str(self._store),
-            "STURDIS_EXPORTS": json.dumps(self.seen.scenario.mode == "exports"),
+            "STURDIS_EXPORTS": json.dumps(self.observations.scenario.mode == "exports"),
             "STURDIS_EVERY": "10m",
         }
-        if self.seen.scenario.restore == "auto":
+        if self.observations.scenario.restore == "auto":
             variables |= {"STURDIS_AUTO_RESTORE": "true", "STURDIS_MAX_UNOBSERVED": "15m"}
         self._backup = self._stack.enter_context(Instance(self._directory, variables))
         self._backup.wait_for_log("is stored")
@@ -190,7 +192,9 @@ class Trial:
 
         wait_until(has_everything, "the append-only file has every write")
         replica.kill()
-        self.seen.reference = read_state(self._start_server("reference", "--appendonly", "yes"))
+        self.observations.reference = read_state(
+            self._start_server("reference", "--appendonly", "yes")
+        )
 
     def _call(self, *arguments):
         print(json.dumps(arguments), file=self._node.stdin, flush=True)
@@ -209,7 +213,9 @@ class Trial:
         result = self._run(command)
         output = result.stdout + result.stderr
         if result.returncode:
-            self.seen.failed_commands.append(f"{command}: exit code {result.returncode}\n{output}")
+            self.observations.failed_commands.append(
+                f"{command}: exit code {result.returncode}\n{output}"
+            )
         return output
 
     def _await_ready(self):
@@ -227,7 +233,7 @@ class Trial:
     def _await_backup(self, poll_ms=0):
         """Return the status once the backup has every write."""
         # Nothing shows that a poll has found no change.
-        clock.sleep(poll_ms / 1000 if self.seen.scenario.mode == "exports" else 0)
+        clock.sleep(poll_ms / 1000 if self.observations.scenario.mode == "exports" else 0)
         now_ms = clock.now_ms()
         status = {}
 
@@ -242,8 +248,8 @@ class Trial:
 
     def _record(self, name, poll_ms=0):
         status = self._await_backup(poll_ms)
-        self.seen.checkpoints[name] = Checkpoint(status, read_state(self._server))
-        return self.seen.checkpoints[name]
+        self.observations.checkpoints[name] = Checkpoint(status, read_state(self._server))
+        return self.observations.checkpoints[name]
 
 
 def _list_active(state):
@@ -264,7 +270,7 @@ def is_correctable(difference, state):
 
 
 def list_differences(status):
-    return [found for entry in status["outdated"] for found in entry["differences"]]
+    return [difference for entry in status["outdated"] for difference in entry["differences"]]
 
 
 def list_losses(status):

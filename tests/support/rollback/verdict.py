@@ -28,20 +28,23 @@ class Violation(NamedTuple):
 
 
 class Verdict:
-    def __init__(self, seen):
+    def __init__(self, observations):
         self.violations = [
-            Violation("B: a printed command fails", details=text) for text in seen.failed_commands
+            Violation("B: a printed command fails", details=text)
+            for text in observations.failed_commands
         ]
         self.figures = Counter()
-        self._seen = seen
+        self._observations = observations
         self._groups = defaultdict(set)
-        later_states = (checkpoint.state for checkpoint in seen.checkpoints.values())
-        for state in (seen.reference, *seen.restarted, *later_states):
+        later_states = (checkpoint.state for checkpoint in observations.checkpoints.values())
+        for state in (observations.reference, *observations.restarted, *later_states):
             for item, groups in state.groups.items():
                 self._groups[item] |= groups
-        self._changed = {item for pair in pairwise(seen.restarted) for item in _list_unequal(*pair)}
+        self._changed = {
+            item for pair in pairwise(observations.restarted) for item in _list_unequal(*pair)
+        }
         self._later_methods = defaultdict(set)
-        for prefix, calls in seen.calls.items():
+        for prefix, calls in observations.calls.items():
             for call in calls:
                 if call["step"] >= trial.STEPS and call["id"] and call["method"] != "log":
                     self._later_methods[_get_job(prefix, call)].add(call["method"])
@@ -52,27 +55,27 @@ class Verdict:
         self._changed -= {*self._iter_outdated_runs()}
         self._changed_groups = {group for item in self._changed for group in self._groups[item]}
         self._expected = self._build_expected()
-        self._check_items("A", seen.checkpoints["reported"])
-        self._check_items("B", seen.checkpoints["corrected"])
+        self._check_items("A", observations.checkpoints["reported"])
+        self._check_items("B", observations.checkpoints["corrected"])
         self._check_end()
         self._count()
 
     def _iter_outdated_runs(self):
         """Yield each outdated scheduler that a worker has merely advanced, and its next job."""
-        snapshot, *_steps, latest = (state.values for state in self._seen.restarted)
+        snapshot, *_steps, latest = (state.values for state in self._observations.restarted)
         for item in self._changed:
             if _list_unequal_fields(snapshot.get(item), latest.get(item)) != {"next"}:
                 continue
-            reference = self._seen.reference.values.get(item)
+            reference = self._observations.reference.values.get(item)
             if _list_unequal_fields(reference, snapshot.get(item)) - {"next"}:
                 yield item
                 next_job = (*item[:2], "job", f"repeat:{item.id}:{latest[item]['next']}")
                 yield from (job for job in self._changed if job[:4] == next_job)
 
     def _build_expected(self):
-        snapshot = self._seen.restarted[0].values
-        latest = self._seen.restarted[-1].values
-        expected = dict(self._seen.reference.values)
+        snapshot = self._observations.restarted[0].values
+        latest = self._observations.restarted[-1].values
+        expected = dict(self._observations.reference.values)
         # A job that the application adds again supersedes the lost job with the same custom ID,
         # deduplication ID or scheduler.
         taken = {
@@ -89,7 +92,7 @@ class Verdict:
         next_times = {
             (*item[:2], str(value["next"])) for item, value in expected.items() if "next" in value
         }
-        for item, value in self._seen.reference.values.items():
+        for item, value in self._observations.reference.values.items():
             kinds = {group.split()[0] for group in self._groups[item] & taken}
             is_next = "scheduler" in kinds and (*item[:2], item.id.rpartition(":")[2]) in next_times
             is_owner = "deduplication" in kinds and value.get("deduplicates", True)
@@ -99,7 +102,7 @@ class Verdict:
 
     def _check_items(self, name, checkpoint):
         values = checkpoint.state.values
-        known_damage = self._seen.reference.damage | self._seen.restarted[-1].damage
+        known_damage = self._observations.reference.damage | self._observations.restarted[-1].damage
         for item, damage in sorted(checkpoint.state.damage - known_damage):
             self.violations.append(Violation(f"{name}: a {item.kind} {damage}", item))
         for item in sorted({*self._expected, *values}):
@@ -174,7 +177,7 @@ class Verdict:
     def _is_added_again(self, item):
         return any(
             (call["method"], call["queue"], str(call.get("result"))) == ("add", item.queue, item.id)
-            for call in self._seen.calls[item.prefix]
+            for call in self._observations.calls[item.prefix]
             if call["step"] >= trial.STEPS
         )
 
@@ -184,7 +187,9 @@ class Verdict:
         value = checkpoint.state.values.get(held)
         if not value or not self._groups[item] & self._groups[held]:
             return False
-        if all(found["command"] for found in self._find_differences(held, checkpoint.status)):
+        if all(
+            difference["command"] for difference in self._find_differences(held, checkpoint.status)
+        ):
             return False
         expected = self._expected.get(item)
         is_owner = checkpoint.state.values.get(item, {}).get("deduplicates")
@@ -207,30 +212,33 @@ class Verdict:
 
     def _has_run_in_place_of_successor(self, item, state):
         """Return whether only a worker has changed a job, whose newer version is now back."""
-        seen = self._seen
+        observations = self._observations
         methods = self._later_methods[item]
         has_only_run = methods and all(method.startswith("moveTo") for method in methods)
-        is_outdated = item in seen.restarted[0].values and item not in seen.reference.values
-        restored = seen.reference.values.keys() & state.values.keys()
+        is_outdated = (
+            item in observations.restarted[0].values and item not in observations.reference.values
+        )
+        restored = observations.reference.values.keys() & state.values.keys()
         has_successor = any(self._groups[item] & self._groups[other] for other in restored)
         return has_only_run and is_outdated and has_successor
 
     def _has_other_state(self, key, state):
         return any(
-            _get_state(self._seen.reference.values.get(item)) != _get_state(state.values.get(item))
+            _get_state(self._observations.reference.values.get(item))
+            != _get_state(state.values.get(item))
             for item in self._groups
             if item.key == key
         )
 
     def _is_undated(self, item, fields):
         """Return whether export mode has warned that it cannot tell which version is newer."""
-        scenario = self._seen.scenario
+        scenario = self._observations.scenario
         silent = {"concurrency"}
         traceless = {*FIELDS_WITHOUT_EVENT}
         if scenario.package != "bullmq":
             silent.add("is_paused")
             traceless |= {"promote", "retry"}
-        named = self._find_differences(item, self._seen.checkpoints["reported"].status)
+        named = self._find_differences(item, self._observations.checkpoints["reported"].status)
         has_warned = any(
             not difference["is_certain"] or difference["kind"] in DOCUMENTED_KINDS
             for difference in named
@@ -241,13 +249,13 @@ class Verdict:
 
     def _explain_unknown(self, item, fields, actual):
         """Return why export mode cannot know of a difference, if the status admits that."""
-        scenario = self._seen.scenario
-        entries = self._seen.checkpoints["reported"].status["outdated"]
+        scenario = self._observations.scenario
+        entries = self._observations.checkpoints["reported"].status["outdated"]
         if scenario.mode != "exports" or not any(entry["unknown"] for entry in entries):
             return ""
         silent = set()
         is_removed = False
-        for call in self._seen.calls[item.prefix]:
+        for call in self._observations.calls[item.prefix]:
             method = call["method"]
             if call["step"] < trial.STEPS_BEFORE_BACKUP:
                 continue
@@ -266,7 +274,7 @@ class Verdict:
             return "unknown: removals in Bull"
         # Not knowing of a change is no reason to undo it.
         lost = _list_unequal_fields(
-            self._seen.restarted[0].values.get(item), self._expected.get(item)
+            self._observations.restarted[0].values.get(item), self._expected.get(item)
         )
         return "unknown: changes without an event" if actual and fields <= silent & lost else ""
 
@@ -293,8 +301,8 @@ class Verdict:
         return item.kind == "job" and item.id in ids
 
     def _check_end(self):
-        checkpoints = self._seen.checkpoints
-        known = {loss["id"] for loss in checkpoints["reported"].status["open_losses"]}
+        checkpoints = self._observations.checkpoints
+        reported_ids = {loss["id"] for loss in checkpoints["reported"].status["open_losses"]}
         for difference in trial.list_differences(checkpoints["corrected"].status):
             if trial.is_correctable(difference, checkpoints["corrected"].state):
                 title = f"B: still listed as {difference['kind']} after its command"
@@ -304,19 +312,21 @@ class Verdict:
             for problem in status["problems"]:
                 self.violations.append(Violation(f"B: the status fails ({name})", details=problem))
             for loss in trial.list_losses(status):
-                if loss["id"] not in known:
+                if loss["id"] not in reported_ids:
                     title = f"B: a new loss is reported ({name})"
                     self.violations.append(Violation(title, details=loss["description"]))
             for item in _list_unequal(checkpoints["corrected"].state, state):
                 self.violations.append(Violation(f"B: changed again ({name})", item))
 
     def _count(self):
-        seen = self._seen
-        self.figures["items in the reference"] = len(seen.reference.values)
-        self.figures["outdated items"] = len(_list_unequal(seen.reference, seen.restarted[0]))
+        observations = self._observations
+        self.figures["items in the reference"] = len(observations.reference.values)
+        self.figures["outdated items"] = len(
+            _list_unequal(observations.reference, observations.restarted[0])
+        )
         self.figures["items changed after the restart"] = len(self._changed)
-        for queue, expected in seen.reference.orders.items():
-            actual = seen.checkpoints["corrected"].state.orders.get(queue, [])
+        for queue, expected in observations.reference.orders.items():
+            actual = observations.checkpoints["corrected"].state.orders.get(queue, [])
             shared = ({*expected} & {*actual}) - self._changed
             is_reordered = sorted(shared, key=expected.index) != sorted(shared, key=actual.index)
             self.figures["B: queues whose wait order differs"] += is_reordered
@@ -336,18 +346,18 @@ class Verdict:
         return "\n".join(lines)
 
     def _iter_history(self, item):
-        seen = self._seen
-        yield f"snapshot: {seen.restarted[0].values.get(item)}"
+        observations = self._observations
+        yield f"snapshot: {observations.restarted[0].values.get(item)}"
         yield f"expected: {self._expected.get(item)}"
         for name in ("reported", "corrected"):
-            status, state = seen.checkpoints[name]
+            status, state = observations.checkpoints[name]
             kinds = [difference["kind"] for difference in self._find_differences(item, status)]
             yield f"{name}: {state.values.get(item)}, named as {kinds}"
         groups = self._groups[item]
         related = {item, *(other for other, shared in self._groups.items() if shared & groups)}
         ids = {(queue, other.id) for other in related for queue in (other.queue, "")}
         snapshot_step = trial.choose_snapshot_step(int(item.prefix.strip("{p}")))
-        for call in seen.calls[item.prefix]:
+        for call in observations.calls[item.prefix]:
             step = call["step"]
             is_setting = not call["id"] and call["method"] != "add" and call["queue"] == item.queue
             has_id = (call["queue"], call["id"] or str(call.get("result"))) in ids

@@ -372,7 +372,7 @@ def _is_restored(row: _JobRow, entry: QueueEntry) -> bool:
         return True
     if not row.mark:
         return False
-    # Its events cannot be told from those of the job that took its ID.
+    # Its events could also belong to the job that took its ID.
     if row.serial in entry.overwritten:
         return True
     # The job was restored and is gone again, which is fine if it could have run unobserved.

@@ -9,7 +9,6 @@ The table is on disk, so that memory does not grow with the queues.
 import math
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain
 from typing import Any
 
 from msgspec.structs import asdict, replace
@@ -28,7 +27,7 @@ from sturdis.access.bullmq.export_format import (
 from sturdis.access.bullmq.restore.conflicts import has_generated_id
 from sturdis.access.bullmq.restore_file import get_line_queue
 from sturdis.data.archive.exports.journal.segments import ChildStatus, JournalBlock, JournalSegment
-from sturdis.data.archive.exports.ledger import identity, unread
+from sturdis.data.archive.exports.ledger import identity, parents, unread
 from sturdis.data.archive.exports.ledger.identity import IdOwner
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.ledger.verdicts import QueueEventGap
@@ -39,7 +38,6 @@ from sturdis.model import formats
 from sturdis.model.bullmq.changes import JobChange
 from sturdis.model.bullmq.events import TERMINAL_EVENTS, event_sort_key
 from sturdis.model.bullmq.identity import NextJobIndex, may_be_generated
-from sturdis.model.bullmq.layout import FINISHED_CHILD_SUFFIXES
 from sturdis.model.bullmq.queues import FINISHED_STATES, PAUSE_FIELD, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 
@@ -75,9 +73,6 @@ TERMINAL_STATES = (*FINISHED_STATES, ORPHANED, SUPERSEDED)
 """States in which a job is not expected to run."""
 
 STATE_COLUMNS = "state, detail, event, step, place, rank, is_displaced"
-
-_REMOVE_DEPENDENCY_OPTION = rb"\"rdof\":true"
-"""The `removeDependencyOnFailure` option as it appears in an encoded job line."""
 
 _SELECT_ID_OWNER_SQL = """
 SELECT serial, timestamp, event, step, is_exported, state FROM jobs
@@ -565,7 +560,7 @@ class JobTable:
     ) -> Iterator[tuple[int, int]]:
         """Yield the serial number and the ID of each matching job that has a generated ID."""
         for serial, job_id, content in self.select(entry, "serial, id, line", condition, *values):
-            job = _decode_job(content) if may_be_generated(job_id) else None
+            job = parents.decode_job(content) if may_be_generated(job_id) else None
             if job and has_generated_id(job):
                 yield serial, int(job_id)
 
@@ -628,7 +623,7 @@ class JobTable:
         content, state, detail, event, step, place = self.select(
             entry, columns, "serial = ?", serial
         ).fetchone()
-        if (job := _decode_job(content)) is None:
+        if (job := parents.decode_job(content)) is None:
             return None
         if entry.major and not job.major:  # the job was read before the version was known
             job = replace(job, major=entry.major)
@@ -643,48 +638,8 @@ class JobTable:
         owner, held = entry.held.get(job.fields.get("deid", ""), ("", []))
         if owner == job.id and job.state not in FINISHED_STATES:
             job = replace(job, deduplication=[job.fields["deid"], "-1", *held])
-        job = self._apply_dedup_expiry(entry, self._apply_child_updates(entry, job))
-        return rules.apply_completions(job, self._iter_child_results(entry, job))
-
-    def _apply_child_updates(self, entry: QueueEntry, parent: JobLine) -> JobLine:
-        """Return the parent job with all child status changes since it was last read."""
-        query = "SELECT content FROM children WHERE db = ? AND parent = ? ORDER BY rowid"
-        rows = self._execute(query, (entry.name.db or 0, entry.name.key(to_bytes(parent.id))))
-        if not (children := [formats.decode(content, ChildStatus) for (content,) in rows]):
-            return parent
-        fields = dict(parent.fields)
-        awaited = dict.fromkeys(parent.dependencies, "")
-        ended: dict[str, dict[str, str]] = {}
-        for part in FINISHED_CHILD_SUFFIXES:
-            values = getattr(parent, part)
-            ended[part] = dict(zip(values[::2], values[1::2], strict=True))
-        for child in children:
-            if child.parent_fields["timestamp"] != parent.fields["timestamp"]:
-                continue
-            # A parent whose set of children was evicted lists none of them.
-            is_unlisted = not (child.is_awaited or child.outcomes)
-            if entry.has_evictions and is_unlisted and self._is_still_dependency(entry, child.key):
-                continue
-            fields |= child.parent_fields
-            for members in (awaited, *ended.values()):
-                members.pop(child.key, None)
-            if child.is_awaited:
-                awaited[child.key] = ""
-            for part, value in child.outcomes.items():
-                ended[part][child.key] = value
-        flat: dict[str, Any] = {part: [*chain(*pairs.items())] for part, pairs in ended.items()}
-        return replace(parent, fields=fields, dependencies=[*awaited], **flat)
-
-    def _is_still_dependency(self, entry: QueueEntry, child: str) -> bool:
-        """Return whether a child was not removed, and has no `removeDependencyOnFailure`."""
-        condition = "id = ? AND NOT is_removed AND NOT instr(line, ?)"
-        return any(
-            self.select(
-                other, "1", condition, to_bytes(child.removeprefix(base)), _REMOVE_DEPENDENCY_OPTION
-            ).fetchone()
-            for other in self.entries.values()
-            if other.name.db == entry.name.db and child.startswith(base := other.name.key(""))
-        )
+        job = self._apply_dedup_expiry(entry, parents.apply_child_updates(self, entry, job))
+        return rules.apply_completions(job, parents.iter_child_results(self, entry, job))
 
     def _apply_dedup_expiry(self, entry: QueueEntry, job: JobLine) -> JobLine:
         """Update a job's deduplication key expiry, which duplicates can extend."""
@@ -698,47 +653,8 @@ class JobTable:
                 return replace(job, deduplication=[name, str(key.expires), *next_job])
         return job
 
-    def _iter_child_results(
-        self, entry: QueueEntry, parent: JobLine
-    ) -> Iterator[rules.ChildCompletion]:
-        """Yield each child that completed after the parent was read."""
-        if not parent.dependencies:
-            return
-        for child_entry in self.entries.values():
-            if child_entry.name.db != entry.name.db:
-                continue
-            base = child_entry.name.key("")
-            for child in parent.dependencies:
-                if child.startswith(base):
-                    job = to_bytes(child.removeprefix(base))
-                    columns = "state = 'completed', step, detail, event, line"
-                    rows = self.select(
-                        child_entry, columns, "id = ? ORDER BY serial", job
-                    ).fetchall()
-                    if completion := _find_completion(parent, child, rows):
-                        yield completion
-
-
-def _decode_job(content: bytes | None) -> JobLine | None:
-    job = export_format.decode(content, "the journal") if content else None
-    return job if isinstance(job, JobLine) else None
-
-
-def _find_completion(
-    parent: JobLine, child: str, rows: Sequence[Any]
-) -> rules.ChildCompletion | None:
-    """Return a child's completion, given the rows of all jobs that have had its ID."""
-    if not any(is_completed for is_completed, *_others in rows):
-        return None
-    suffix = f"-{parent.fields['timestamp']}"  # a restore may have renamed the parent
-    parent_key = get_line_queue(parent).key(parent.id).removesuffix(suffix)
-    for is_completed, step, detail, event, content in rows:
-        job = _decode_job(content)
-        if job and job.fields.get("parentKey", "").removesuffix(suffix) != parent_key:
-            continue
-        if not is_completed:
-            return None
-        time_ms = event_sort_key(event)[0] if step else 0
-        if step and (len(rows) == 1 or time_ms >= rules.get_waiting_since_ms(parent)):
-            return rules.ChildCompletion(child, to_text(detail), time_ms)
-    return None
+    def list_child_updates(self, entry: QueueEntry, parent: JobLine) -> list[ChildStatus]:
+        """Return the status changes of a parent's children since it was last read."""
+        query = "SELECT content FROM children WHERE db = ? AND parent = ? ORDER BY rowid"
+        rows = self._execute(query, (entry.name.db or 0, entry.name.key(to_bytes(parent.id))))
+        return [formats.decode(content, ChildStatus) for (content,) in rows]

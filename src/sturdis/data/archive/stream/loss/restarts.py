@@ -89,9 +89,9 @@ class RestartGap:
     ) -> None:
         """Note the jobs that were in the snapshot. If they are gone, they ran or were cancelled."""
         queues = [
-            q
-            for q, seen in comparisons.items()
-            if seen.events is None and seen.gone and seen.survivors
+            queue
+            for queue, comparison in comparisons.items()
+            if comparison.events is None and comparison.gone and comparison.survivors
         ]
         new_keys = find_new_keys(self.store, self.previous, offset) if queues else None
         if new_keys is None:

@@ -9,7 +9,7 @@ loss is open until its jobs are restored, or the user accepts it as intended.
 
 import re
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 from msgspec import Struct
@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from sturdis.data.archive import layout, lease, losses, segments
 from sturdis.data.archive.layout import Chain, StreamSegment
 from sturdis.data.archive.losses import (
-    RESTORE_MARKERS_SUFFIX,
     SINGLE_QUEUE_CAUSES,
     LossCause,
     LostQueue,
@@ -34,12 +33,11 @@ from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex
 from sturdis.data.archive.stream.loss.deletions import Deletion, DeletionDetector, DeletionEvent
 from sturdis.data.archive.stream.loss.expiries import ExpiringKeys
 from sturdis.data.archive.stream.loss.job_inventory import JobInventory
+from sturdis.data.archive.stream.loss.job_writes import RestoredJobTracker, find_deleted_jobs
 from sturdis.data.archive.stream.loss.overwrites import JobsAboveCounter
 from sturdis.data.archive.stream.loss.replay import ChainReplay, find_snapshot_before
 from sturdis.data.archive.stream.loss.restarts import RestartGap
 from sturdis.data.archive.stream.parsing import (
-    DELETE_COMMANDS,
-    WriteCommand,
     WriteUnit,
     parse_units,
 )
@@ -47,7 +45,6 @@ from sturdis.errors import ArchiveError, suppress_codes
 from sturdis.model import formats
 from sturdis.model.aof.resp import RESTORE_FLUSH_MARKER
 from sturdis.model.bullmq.expectations import Expectations
-from sturdis.model.bullmq.layout import KeyOwnerIndex
 from sturdis.model.bullmq.queues import Queue, queue_from_base
 from sturdis.text.logs import Logger
 
@@ -485,21 +482,21 @@ class _ChainReviewer:
         may_overwrite = any(queue.key(b"") in body for queue in at_risk)
         if not (may_restore or may_overwrite or self._detector.may_have_trace(body)):
             return
-        tracker = _RestoredJobTracker(missing)
+        tracker = RestoredJobTracker(missing)
         for unit in parse_units(segment):
             names = {name for _db, name, args in unit.writes if args[1:] != [RESTORE_FLUSH_MARKER]}
             if unit.offset < self._review.offset:
                 continue
             if self._read_overwrites(unit):
-                tracker = _RestoredJobTracker(self._list_lost_queues())
+                tracker = RestoredJobTracker(self._list_lost_queues())
             if b"SWAPDB" in names:  # a full restore, which flushes the data it replaced
                 self._read_swap(unit)
             elif not names.isdisjoint(_FLUSH_CAUSES):
                 self._read_flush(unit)
-                tracker = _RestoredJobTracker(self._list_lost_queues())
+                tracker = RestoredJobTracker(self._list_lost_queues())
             else:
                 if self._read_deletions(unit):
-                    tracker = _RestoredJobTracker(self._list_lost_queues())
+                    tracker = RestoredJobTracker(self._list_lost_queues())
                 tracker.process_unit(unit)
 
     def _read_overwrites(self, unit: WriteUnit) -> bool:
@@ -604,7 +601,7 @@ class _ChainReviewer:
             try:
                 with _translate_read_errors():
                     before = self._get_inventory_at(unit.offset)
-                    deleted = _find_deleted_jobs(before, queue, writes)
+                    deleted = find_deleted_jobs(before, queue, writes)
                     if deletion.has_counter:
                         jobs = JobsAboveCounter.find(before, queue, 0)
                         jobs.ids.difference_update(deleted.by_id)
@@ -653,51 +650,3 @@ class _ChainReviewer:
                 earlier.queues.append(deleted)
                 return
         self._review.losses.append(replace(loss, queues=[deleted]))
-
-
-def _find_deleted_jobs(
-    before: JobInventory, queue: Queue, writes: Sequence[WriteCommand]
-) -> LostQueue:
-    """Return the unfinished jobs that `writes` delete. Their keys are relative to the queue."""
-    deleted = LostQueue(queue, has_older_marks=before.has_marks(queue))
-    if (queue.db or 0) in before.staging:
-        return deleted
-    for _db, name, args in writes:
-        for suffix in args[1:] if name in DELETE_COMMANDS else ():
-            job = before.get_job(queue, suffix)
-            if job is not None and not job.is_finished:
-                deleted.add_by_id(job.id, job.timestamp, is_ordinary=not job.is_scheduled)
-    return deleted
-
-
-class _RestoredJobTracker:
-    """Detects commands that re-create missing jobs."""
-
-    def __init__(self, missing: list[LostQueue]) -> None:
-        self._missing: dict[tuple[int, str], list[LostQueue]] = {}
-        for lost in missing:
-            self._missing.setdefault((lost.queue.db or 0, lost.queue.base), []).append(lost)
-        self._owners = KeyOwnerIndex(lost.queue for lost in missing)
-
-    def process_unit(self, unit: WriteUnit) -> None:
-        writes = [write for write in unit.writes if write[1] in (b"HSET", b"HMSET", b"RESTORE")]
-        for write in sorted(
-            writes, key=lambda write: not write[2][1].endswith(RESTORE_MARKERS_SUFFIX)
-        ):
-            self._process_write(write)
-
-    def _process_write(self, write: WriteCommand) -> None:
-        db, name, args = write
-        if (located := self._owners.locate(args[1])) is None:
-            return
-        try:
-            fields = job_inventory.extract_hash_fields(name, args)
-        except (ValueError, IndexError):  # payload from a newer server version
-            return
-        queue, suffix = located
-        timestamp = job_inventory.get_job_timestamp(fields)
-        for lost in self._missing.get((db, queue.base), ()):
-            if suffix == RESTORE_MARKERS_SUFFIX:
-                lost.apply_restore_markers(fields.items())
-            elif timestamp is not None:
-                lost.mark_present(suffix, timestamp)

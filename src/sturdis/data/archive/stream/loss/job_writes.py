@@ -1,0 +1,66 @@
+"""Finds the unfinished jobs that writes in the stream delete, or bring back."""
+
+from collections.abc import Sequence
+
+from sturdis.data.archive.losses import (
+    RESTORE_MARKERS_SUFFIX,
+    LostQueue,
+)
+from sturdis.data.archive.stream.loss import job_inventory
+from sturdis.data.archive.stream.loss.job_inventory import JobInventory
+from sturdis.data.archive.stream.parsing import (
+    DELETE_COMMANDS,
+    WriteCommand,
+    WriteUnit,
+)
+from sturdis.model.bullmq.layout import KeyOwnerIndex
+from sturdis.model.bullmq.queues import Queue
+
+
+def find_deleted_jobs(
+    before: JobInventory, queue: Queue, writes: Sequence[WriteCommand]
+) -> LostQueue:
+    """Return the unfinished jobs that `writes` delete. Their keys are relative to the queue."""
+    deleted = LostQueue(queue, has_older_marks=before.has_marks(queue))
+    if (queue.db or 0) in before.staging:
+        return deleted
+    for _db, name, args in writes:
+        for suffix in args[1:] if name in DELETE_COMMANDS else ():
+            job = before.get_job(queue, suffix)
+            if job is not None and not job.is_finished:
+                deleted.add_by_id(job.id, job.timestamp, is_ordinary=not job.is_scheduled)
+    return deleted
+
+
+class RestoredJobTracker:
+    """Detects commands that re-create missing jobs."""
+
+    def __init__(self, missing: list[LostQueue]) -> None:
+        self._missing: dict[tuple[int, str], list[LostQueue]] = {}
+        for lost in missing:
+            self._missing.setdefault((lost.queue.db or 0, lost.queue.base), []).append(lost)
+        self._owners = KeyOwnerIndex(lost.queue for lost in missing)
+
+    def process_unit(self, unit: WriteUnit) -> None:
+        """Mark the jobs that a command or transaction brings back."""
+        writes = [write for write in unit.writes if write[1] in (b"HSET", b"HMSET", b"RESTORE")]
+        for write in sorted(
+            writes, key=lambda write: not write[2][1].endswith(RESTORE_MARKERS_SUFFIX)
+        ):
+            self._process_write(write)
+
+    def _process_write(self, write: WriteCommand) -> None:
+        db, name, args = write
+        if (located := self._owners.locate(args[1])) is None:
+            return
+        try:
+            fields = job_inventory.extract_hash_fields(name, args)
+        except (ValueError, IndexError):  # payload from a newer server version
+            return
+        queue, suffix = located
+        timestamp = job_inventory.get_job_timestamp(fields)
+        for lost in self._missing.get((db, queue.base), ()):
+            if suffix == RESTORE_MARKERS_SUFFIX:
+                lost.apply_restore_markers(fields.items())
+            elif timestamp is not None:
+                lost.mark_present(suffix, timestamp)
