@@ -287,7 +287,9 @@ def check_against_snapshot(
         )
         return replace(difference, is_certain=True) if is_lost else None
     is_replaced = difference.kind == "replaced"
-    as_plain_change = replace(difference, kind="changed") if is_replaced else difference
+    # An outdated scheduler may have run since, so its next job is not compared.
+    kind = "changed" if is_replaced else difference.kind
+    as_plain_change = replace(difference, kind=kind, next_job_timestamp="")
     if is_open(as_plain_change, loaded, now_ms, is_marked=False):
         return replace(difference, is_certain=True)
     if not (
