@@ -395,7 +395,18 @@ def get_priority(job: JobLine) -> int:
     return int(value[:MAX_NUMERIC_ID_DIGITS]) if value.isascii() and value.isdigit() else 0
 
 
+def is_in_flow(job: JobLine) -> bool:
+    """Return whether a job has a parent or children."""
+    has_children = job.dependencies or job.processed or job.failed or job.unsuccessful
+    return bool(has_children) or "parentKey" in job.fields or job.state == "waiting-children"
+
+
+def get_held_fields(job: JobLine | None) -> dict[str, str]:
+    """Return the job that `keepLastIfActive` holds behind this one, as BullMQ stores it."""
+    values = job.deduplication[2:] if job else ()
+    return dict(zip(values[::2], values[1::2], strict=True))
+
+
 def is_history(job: JobLine) -> bool:
     """Return whether a job is finished and not part of a flow, so nothing depends on it."""
-    has_children = job.dependencies or job.processed or job.failed or job.unsuccessful
-    return job.state in FINISHED_STATES and not has_children and "parentKey" not in job.fields
+    return job.state in FINISHED_STATES and not is_in_flow(job)

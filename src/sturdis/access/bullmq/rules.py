@@ -13,7 +13,12 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.bullmq.export_format import PRIORITY_UNIT, JobLine, get_priority
+from sturdis.access.bullmq.export_format import (
+    PRIORITY_UNIT,
+    JobLine,
+    get_held_fields,
+    get_priority,
+)
 from sturdis.model.bullmq import dialects, identity
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES
 from sturdis.model.bullmq.text import to_bytes
@@ -167,8 +172,7 @@ def extract_deferred_job(job: JobLine, time_ms: int = 0) -> JobLine | None:
     BullMQ adds it when a worker finishes the job. If a restore fails the job, it must do the same.
     `time_ms` is the time of that failure, from which a delay counts.
     """
-    items = job.deduplication[2:]
-    stored = dict(zip(items[::2], items[1::2], strict=True))
+    stored = get_held_fields(job)
     if not stored:
         return None
     fields = {name: stored[key] for key, name in _DEFERRED_JOB_FIELDS.items() if key in stored}

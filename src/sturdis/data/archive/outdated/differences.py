@@ -11,7 +11,12 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.bullmq.export_format import JobLine, SchedulerLine, get_priority
+from sturdis.access.bullmq.export_format import (
+    JobLine,
+    SchedulerLine,
+    get_held_fields,
+    get_priority,
+)
 from sturdis.data.archive.losses import digest
 from sturdis.model.bullmq import identity, layout
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES, Queue
@@ -130,12 +135,6 @@ class QueueItem(Struct, frozen=True, kw_only=True, omit_defaults=True):
                 return ""
             fields = self.scheduler.fields
         return digest(*sorted(i for i in fields.items() if i[0] not in _SCHEDULER_PROGRESS_FIELDS))
-
-
-def get_held_fields(job: JobLine | None) -> dict[str, str]:
-    """Return the job that `keepLastIfActive` holds behind this one, as BullMQ stores it."""
-    values = job.deduplication[2:] if job else ()
-    return dict(zip(values[::2], values[1::2], strict=True))
 
 
 def select_settings(

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import events, history, reader, rules
 from sturdis.access.bullmq.export_format import (
     JobLine,
+    get_held_fields,
 )
 from sturdis.access.bullmq.restore.conflicts import has_generated_id
 from sturdis.access.local import clock
@@ -23,7 +24,6 @@ from sturdis.data.archive.outdated.differences import (
     DifferenceKind,
     JobVersion,
     QueueItem,
-    get_held_fields,
 )
 from sturdis.data.archive.outdated.reports import RestartReport
 from sturdis.data.restore.outdated import sources

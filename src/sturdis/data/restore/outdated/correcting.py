@@ -8,8 +8,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import history, pausing, rules, version_detection
-from sturdis.access.bullmq.export_format import LIST_STATES, JobLine, get_priority
-from sturdis.access.bullmq.restore.conflicts import has_generated_id
+from sturdis.access.bullmq.export_format import (
+    LIST_STATES,
+    JobLine,
+    get_held_fields,
+    get_priority,
+    is_in_flow,
+)
+from sturdis.access.bullmq.restore.conflicts import Conflict, has_generated_id
 from sturdis.access.bullmq.restore.destination import DestinationQueue
 from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
@@ -24,7 +30,6 @@ from sturdis.data.archive.outdated.differences import (
 )
 from sturdis.data.archive.outdated.reports import RestartReport
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.restore.outdated.verdicts import is_in_flow
 from sturdis.data.restore.queues.pauses import DEFAULT_PAUSE_VERSION
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.queues import FINISHED_STATES, PauseRecord, Queue
@@ -41,7 +46,7 @@ PAUSE_REASON = "it was paused before the server restarted"
 class _Correction(NamedTuple):
     difference: Difference
     current: QueueItem
-    wanted: QueueItem
+    replacement: QueueItem
 
 
 def correct(
@@ -58,17 +63,17 @@ def correct(
     Raises:
         SturdisError: The backup location or the server refuses a read or write.
     """
-    wanted_items = reports.load_items(store, report)
+    replacement_items = reports.load_items(store, report)
     report = checking.apply_later_events(link, report)
     selected = [
         difference
         for difference in report.differences
-        if difference.is_correctable and is_selected(difference, wanted_items[difference.key])
+        if difference.is_correctable and is_selected(difference, replacement_items[difference.key])
     ]
     verdicts: dict[Difference, str] = {}
     with Masters(link) as masters:
         corrections = [
-            _prepare(masters, _Correction(difference, current, wanted_items[difference.key]))
+            _prepare(masters, _Correction(difference, current, replacement_items[difference.key]))
             for difference, current in checking.read_open_items(link, selected).items()
             if not (current.job and is_in_flow(current.job))
         ]
@@ -100,7 +105,7 @@ def correct(
 def _get_phase(correction: _Correction) -> int:
     if correction.difference.kind != "pause":
         return 1
-    return 0 if correction.wanted.settings else 2
+    return 0 if correction.replacement.settings else 2
 
 
 def _iter_batches(corrections: Sequence[_Correction]) -> Iterator[Sequence[_Correction]]:
@@ -112,10 +117,10 @@ def _iter_batches(corrections: Sequence[_Correction]) -> Iterator[Sequence[_Corr
 
 def _prepare(masters: Masters, correction: _Correction) -> _Correction:
     """Adapt the backup's job to what has happened on the server since."""
-    difference, current, wanted = correction
-    job = wanted.job
+    difference, current, replacement = correction
+    job = replacement.job
     if current.job and current.job.id == difference.kept_id:
-        return _Correction(difference, replace(current, job=None), wanted)
+        return _Correction(difference, replace(current, job=None), replacement)
     if job is None or difference.kind == "scheduler":
         return correction
     has_owner = current.job is not None and current.job.state not in FINISHED_STATES
@@ -126,14 +131,14 @@ def _prepare(masters: Masters, correction: _Correction) -> _Correction:
         current = QueueItem()
     has_own_id = current.job is not None and current.job.id == job.id
     if has_generated_id(job) and not has_own_id and _is_id_taken(masters, difference.queue, job):
-        job = replace(job, id=f"{job.id}-{job.fields['timestamp']}")
+        job = replace(job, id=Conflict.from_job(job).new_id)
     # The counter went back, so it would generate the held job's ID a second time.
-    held = differences.get_held_fields(job)
+    held = get_held_fields(job)
     if identity.is_generated(held.get("jid", ""), held.get("opts")):
         del held["jid"]
         job = replace(job, deduplication=[*job.deduplication[:2], *chain(*held.items())])
     job = rules.prepare_for_restore(job, "lost", clock.now_ms())
-    return _Correction(difference, current, replace(wanted, job=job))
+    return _Correction(difference, current, replace(replacement, job=job))
 
 
 def _is_id_taken(masters: Masters, queue: Queue, job: JobLine) -> bool:
@@ -154,7 +159,7 @@ def _open_undo(store: Store, report: RestartReport) -> Callable[[Sequence[_Corre
         for correction in corrections:
             inverse = _invert(correction, undo.id)
             by_key[inverse.key] = inverse
-            items[inverse.key] = replace(correction.current, major=correction.wanted.major)
+            items[inverse.key] = replace(correction.current, major=correction.replacement.major)
         updated = replace(undo, differences=tuple(by_key.values()), noticed_ms=clock.now_ms())
         reports.save(store, updated, items)
 
@@ -162,55 +167,62 @@ def _open_undo(store: Store, report: RestartReport) -> Callable[[Sequence[_Corre
 
 
 def _invert(correction: _Correction, file: str) -> Difference:
-    difference, current, wanted = correction
+    difference, current, replacement = correction
     inverse = Difference(
         kind=difference.kind,
         queue=difference.queue,
         id=difference.id,
         is_certain=True,
-        fingerprint=wanted.compute_fingerprint(difference.kind),
+        fingerprint=replacement.compute_fingerprint(difference.kind),
     )
     if difference.kind in ("scheduler", "pause", "settings"):
         return inverse
-    if wanted.job:
-        version = JobVersion.from_job(wanted.job)
-        return replace(inverse, kind="changed", id=wanted.job.id, version=version)
+    if replacement.job:
+        version = JobVersion.from_job(replacement.job)
+        return replace(inverse, kind="changed", id=replacement.job.id, version=version)
     timestamp = current.job.fields["timestamp"] if current.job else ""
     return replace(inverse, kind="missing", mark=f"{difference.id}@{timestamp}@{file}")
 
 
 def _apply(masters: Masters, batch: Sequence[_Correction]) -> Sequence[str]:
-    difference, _current, wanted = batch[0]
+    difference, _current, replacement = batch[0]
     queue = replace(difference.queue, db=difference.queue.db or 0)
     with keyspace.using_database(link := masters.get_connection(queue), queue.db):
         if difference.kind == "pause":
-            return ["corrected" if _set_pause(link, queue, wanted) else "changed"]
+            return ["corrected" if _set_pause(link, queue, replacement) else "changed"]
         history.require_readable(link, queue)
-        major = wanted.major or version_detection.detect_version(link, queue)
+        major = replacement.major or version_detection.detect_version(link, queue)
         arguments = map(to_bytes, chain.from_iterable(map(_build_arguments, batch)))
         destination = DestinationQueue(link, queue, major, again=False)
         return decode_strings(destination.run("correct", "write", clock.now_ms(), *arguments))
 
 
-def _set_pause(link: RedisConnection, queue: Queue, wanted: QueueItem) -> bool:
+def _set_pause(link: RedisConnection, queue: Queue, replacement: QueueItem) -> bool:
     major = version_detection.detect_pause_version(link, queue) or DEFAULT_PAUSE_VERSION
-    if not wanted.settings:
+    if not replacement.settings:
         return pausing.resume(link, queue, major)
     note = PauseRecord(log.get_username(), PAUSE_REASON, log.format_current_time())
     return pausing.pause(link, queue, major, note)
 
 
 def _build_arguments(correction: _Correction) -> list[str]:
-    difference, current, wanted = correction
+    difference, current, replacement = correction
     if difference.kind == "settings":
-        old, new = ([s.settings.get(name, "") for name in LIMIT_FIELDS] for s in (current, wanted))
+        old, new = (
+            [s.settings.get(name, "") for name in LIMIT_FIELDS] for s in (current, replacement)
+        )
         return ["settings", *chain(*map(_encode_list, (LIMIT_FIELDS, old, new)))]
     if difference.kind == "scheduler":
-        return ["scheduler", difference.id, *_encode_scheduler(current), *_encode_scheduler(wanted)]
-    jobs = (*_encode_job(current.job), *_encode_job(wanted.job), difference.mark)
+        return [
+            "scheduler",
+            difference.id,
+            *_encode_scheduler(current),
+            *_encode_scheduler(replacement),
+        ]
+    jobs = (*_encode_job(current.job), *_encode_job(replacement.job), difference.mark)
     if difference.kind == "held" and current.job:
         return ["held", *jobs]
-    return ["job", *jobs, "1" if wanted.job and has_generated_id(wanted.job) else ""]
+    return ["job", *jobs, "1" if replacement.job and has_generated_id(replacement.job) else ""]
 
 
 def _encode_scheduler(item: QueueItem) -> list[str]:

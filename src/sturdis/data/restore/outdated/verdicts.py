@@ -6,7 +6,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import rules
-from sturdis.access.bullmq.export_format import JobLine
+from sturdis.access.bullmq.export_format import JobLine, get_held_fields, is_in_flow
 from sturdis.access.bullmq.restore.conflicts import has_generated_id
 from sturdis.access.bullmq.rules import VersionFacts, VersionOrder
 from sturdis.data.archive.outdated.differences import (
@@ -14,7 +14,6 @@ from sturdis.data.archive.outdated.differences import (
     DifferenceKind,
     JobVersion,
     QueueItem,
-    get_held_fields,
     is_compared_job,
     is_first_run,
     is_open,
@@ -107,10 +106,10 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
 
     def compare_with_successor(self, current: JobLine, before: JobLine) -> Difference | None:
         """Compare a job with another one that had its custom ID or deduplication ID."""
-        order = self._order_additions(current, before)
         if before.state in FINISHED_STATES:
             order = self._order_changes(current, before)
             return self._build("finished", current, before, order)
+        order = self._order_additions(current, before)
         if order == "older" and not self.events.snapshot_ms and _is_promoted(current, self.now_ms):
             order = "unknown"
         has_started = self.events.has(current.id, "active")
@@ -269,12 +268,6 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
         )
 
 
-def is_in_flow(job: JobLine) -> bool:
-    """Return whether a job has a parent or children."""
-    has_children = job.dependencies or job.processed or job.failed or job.unsuccessful
-    return bool(has_children) or "parentKey" in job.fields or job.state == "waiting-children"
-
-
 def check_against_snapshot(
     difference: Difference, loaded: QueueItem, now_ms: int
 ) -> Difference | None:
@@ -314,14 +307,14 @@ def build_automatic_filter(
         if difference.kind in ("finished", "removed") and not difference.is_harmless
     }
 
-    def is_safe(difference: Difference, wanted: QueueItem) -> bool:
+    def is_safe(difference: Difference, replacement: QueueItem) -> bool:
         if not difference.is_certain or difference.kind in ("finished", "removed", "scheduler"):
             return False
-        if difference.kind == "pause" and not wanted.settings:
+        if difference.kind == "pause" and not replacement.settings:
             return difference.queue not in queues_with_repeats
-        if wanted.job is None:
+        if replacement.job is None:
             return True
-        return not (difference.was_active or may_have_run(wanted.job))
+        return not (difference.was_active or may_have_run(replacement.job))
 
     return is_safe
 
