@@ -2,28 +2,37 @@
 
 from collections.abc import Iterator, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import export_format, rules
-from sturdis.access.bullmq.export_format import (
-    JobLine,
-)
+from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.bullmq.restore_file import get_line_queue
+from sturdis.data.archive.exports.journal.segments import ChildStatus
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.layout import FINISHED_CHILD_SUFFIXES
+from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
-
-if TYPE_CHECKING:
-    from sturdis.data.archive.exports.ledger.job_table import JobTable
 
 _REMOVE_DEPENDENCY_OPTION = rb"\"rdof\":true"
 """The `removeDependencyOnFailure` option as it appears in an encoded job line."""
 
 
-def apply_child_updates(table: "JobTable", entry: QueueEntry, parent: JobLine) -> JobLine:
+class JobRows(Protocol):
+    """The part of `JobTable` that is read here."""
+
+    entries: dict[Queue, QueueEntry]
+
+    def select(self, entry: QueueEntry, columns: str, condition: str, *values: object) -> Any:
+        """See `JobTable.select`."""
+
+    def list_child_updates(self, entry: QueueEntry, parent: JobLine) -> list[ChildStatus]:
+        """See `JobTable.list_child_updates`."""
+
+
+def apply_child_updates(table: JobRows, entry: QueueEntry, parent: JobLine) -> JobLine:
     """Return the parent job with all child status changes since it was last read."""
     if not (children := table.list_child_updates(entry, parent)):
         return parent
@@ -51,7 +60,7 @@ def apply_child_updates(table: "JobTable", entry: QueueEntry, parent: JobLine) -
     return replace(parent, fields=fields, dependencies=[*awaited], **flat)
 
 
-def _is_still_dependency(table: "JobTable", entry: QueueEntry, child: str) -> bool:
+def _is_still_dependency(table: JobRows, entry: QueueEntry, child: str) -> bool:
     """Return whether a child was not removed, and has no `removeDependencyOnFailure`."""
     condition = "id = ? AND NOT is_removed AND NOT instr(line, ?)"
     return any(
@@ -64,7 +73,7 @@ def _is_still_dependency(table: "JobTable", entry: QueueEntry, child: str) -> bo
 
 
 def iter_child_results(
-    table: "JobTable", entry: QueueEntry, parent: JobLine
+    table: JobRows, entry: QueueEntry, parent: JobLine
 ) -> Iterator[rules.ChildCompletion]:
     """Yield each child that completed after the parent was read."""
     if not parent.dependencies:
