@@ -110,3 +110,42 @@ def test_restores_overwritten_jobs_if_the_counter_was_evicted_during_a_gap(backu
         restore(backup_env)
         backup_env.plant("mails", 3)
     assert list_old_jobs(backup_env) == [*range(1, 13)]
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
+@pytest.mark.parametrize("command", [None, ("SET", 4), ("DECRBY", 8)])
+def test_restores_jobs_that_are_overwritten_after_the_counter_was_lowered(backup_env, command):
+    backup_env.app(OLD_JOBS)
+    if command is None:  # before the backup starts
+        backup_env.server.call("SET", "bull:mails:id", 4)
+    with backup_env.backed_up():
+        if command:
+            backup_env.server.call(command[0], "bull:mails:id", command[1])
+        backup_env.plant("mails", 2)
+        backup_env.catch_up()
+        saved = backup_env.folder / "store/lost-jobs.json.zst"
+        wait_until(saved.exists, "the backup process has found the low counter")
+        assert backup_env.losses() == [({"mails": 2}, False)]
+        restore(backup_env)
+        backup_env.plant("mails", 3)
+    assert list_old_jobs(backup_env) == [*range(1, 13)]
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
+def test_restores_a_job_that_a_held_job_overwrites_after_the_counter_was_raised(backup_env):
+    options = "{ deduplication: { id: 'sync', keepLastIfActive: true } }"
+    backup_env.app(OLD_JOBS + build_add_script("mails", 1, options))
+    with backup_env.backed_up():
+        evict_counter(backup_env.server)
+        backup_env.app(
+            "await new library.Worker('mails', null, { connection }).getNextJob('token');"
+            + build_add_script("mails", 1, options)
+        )
+        backup_env.server.call("SET", "bull:mails:id", 20)
+        backup_env.app(
+            "await (await queue('mails').getJob('13')).moveToCompleted(1, 'token', false)"
+        )
+        backup_env.catch_up()
+        assert backup_env.losses() == [({"mails": 1}, False)]
+        restore(backup_env)
+    assert list_old_jobs(backup_env) == [*range(1, 13)]

@@ -28,7 +28,7 @@ from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.chain_start import read_start_record
 from sturdis.data.archive.stream.key_count import is_large_drop, read_last_key_count
-from sturdis.data.archive.stream.loss import deletions, job_inventory
+from sturdis.data.archive.stream.loss import deletions, job_inventory, overwrites
 from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex
 from sturdis.data.archive.stream.loss.deletions import Deletion, DeletionDetector, DeletionEvent
 from sturdis.data.archive.stream.loss.expiries import ExpiringKeys
@@ -189,6 +189,9 @@ def update(
             if chain.name > review.chain:
                 if before is not None:
                     reader.read_gap(before)
+                elif quiet:  # only the backup process does this, since it reads the whole snapshot
+                    with suppress(_UnreadableError), _translate_read_errors():
+                        reader.find_low_counters()
                 review.chain = chain.name
                 review.offset = chain.snapshots[0].offset
                 review.bases = set()
@@ -201,7 +204,7 @@ def update(
                 reader.read_stream()
     starts = {chain.name: chain.snapshots[0].offset for chain in chains}
     review.explained = [name for name in review.explained if name in starts]
-    review.above_counter = [jobs for jobs in review.above_counter if jobs.ids]
+    review.above_counter = [jobs for jobs in review.above_counter if jobs.is_at_risk]
     review.overwrites = {
         name: [event for event in events if event.offset >= starts[name]]
         for name, events in review.overwrites.items()
@@ -349,6 +352,15 @@ class _ChainReviewer:
             earlier = [other for other in self._review.of_failed_jobs if other != quiet]
             self._review.of_failed_jobs = [*earlier, quiet][-MAX_QUIET_LOSSES:]
 
+    def find_low_counters(self) -> None:
+        """Find the jobs that are above their queue's counter when the chain starts."""
+        inventory = self._get_inventory_at(self._chain.snapshots[0].offset)
+        candidates = (
+            JobsAboveCounter.find(inventory, queue, inventory.get_id_counter(queue))
+            for queue in inventory.queues()
+        )
+        self._review.above_counter = [jobs for jobs in candidates if jobs.is_at_risk]
+
     def read_gap(self, before: Chain) -> None:
         """Compare the end of the previous chain with this chain's first snapshot."""
         first = self._chain.snapshots[0]
@@ -366,10 +378,7 @@ class _ChainReviewer:
                 after = self._get_inventory_at(first.offset)
                 for lost in self._list_lost_queues():
                     after.subtract_present_jobs(lost)
-                self._review.above_counter = [
-                    JobsAboveCounter.find(after, queue, after.get_id_counter(queue))
-                    for queue in after.queues()
-                ]
+                self.find_low_counters()
                 self._populate_gap_details(loss, before)
                 replay = ChainReplay(
                     store=self._store,
@@ -478,8 +487,9 @@ class _ChainReviewer:
             any(lost.queue.key(b"") in body for lost in missing)
             or _SWAPDB_PATTERN.search(body) is not None
         )
-        at_risk = (jobs.queue for jobs in self._review.above_counter if jobs.ids)
+        at_risk = (jobs.queue for jobs in self._review.above_counter if jobs.is_at_risk)
         may_overwrite = any(queue.key(b"") in body for queue in at_risk)
+        may_overwrite = may_overwrite or overwrites.may_lower_counter(body, self._detector)
         if not (may_restore or may_overwrite or self._detector.may_have_trace(body)):
             return
         tracker = RestoredJobTracker(missing)
@@ -503,18 +513,24 @@ class _ChainReviewer:
         """Record unfinished jobs that a write unit overwrites. Return True if there were any."""
         has_lost = False
         for jobs in self._review.above_counter:
-            for job_id, timestamp in jobs.apply(unit.writes) if jobs.ids else ():
+            for job_id, timestamp in jobs.apply(unit.writes) if jobs.is_at_risk else ():
                 chain = self._chain.name
                 loss = StreamLoss("del", chain, unit.position, unit.time_ms, next_chain=chain)
                 try:
                     job = self._get_inventory_at(unit.offset).get_job(jobs.queue, job_id)
                 except _UnreadableError as error:
                     self._add_loss(replace(loss, unknown=str(error)))
-                    jobs.ids = set()
+                    jobs.clear()
                     break
                 if job and not job.is_finished and job.timestamp != timestamp:
                     self._open_overwrite_loss(loss, jobs.queue).add_by_id(job.id, job.timestamp)
                     has_lost = True
+        for queue, counter in overwrites.iter_set_counters(unit.writes, self._detector):
+            # A restore sets the counter too, so a damaged backup is no sign of a loss here.
+            with suppress(_UnreadableError), _translate_read_errors():
+                before = self._get_inventory_at(unit.offset)
+                if counter < before.get_id_counter(queue):
+                    self._review.above_counter.append(JobsAboveCounter.find(before, queue, counter))
         return has_lost
 
     def _open_overwrite_loss(self, loss: StreamLoss, queue: Queue) -> LostQueue:

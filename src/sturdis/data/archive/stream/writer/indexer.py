@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from sturdis.data.archive import layout, segments
 from sturdis.data.archive.layout import Chain, StreamSegment
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.loss import deletion_index
+from sturdis.data.archive.stream.loss import deletion_index, overwrites
 from sturdis.data.archive.stream.loss.deletion_index import ANY_PREFIX, DeletedJobCounter, IndexPart
 from sturdis.data.archive.stream.loss.deletions import DeletionDetector, DeletionTrace
 from sturdis.data.archive.stream.loss.review import DeletionFreeRange
@@ -171,9 +171,8 @@ class Indexer:
             return
         self._losses.note(
             DeletionFreeRange(self._chain, head.start, head.end, frozenset(self._detector.bases)),
-            may_lose_jobs=any(
-                deletion.may_lose_jobs for trace in traces for deletion in trace.deletions
-            ),
+            may_lose_jobs=overwrites.may_lower_counter(segment.body, self._detector)
+            or any(deletion.may_lose_jobs for trace in traces for deletion in trace.deletions),
         )
         part.traces += (
             trace for trace in traces if trace.offset >= part.end and self._should_index(trace)

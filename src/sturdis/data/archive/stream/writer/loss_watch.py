@@ -13,6 +13,7 @@ from threading import Event
 from msgspec.structs import replace
 
 from sturdis.data.archive import layout
+from sturdis.data.archive.stores.listing_cache import ListingCache
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss import loss_detection, review
 from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
@@ -95,25 +96,37 @@ class LossMonitor:
             return True
         if self._request is not None and not self._request.done():
             return True
-        current = self._review
         quiet = self._quiet
-        is_quiet = current and (
-            not quiet.chain or (quiet.chain == current.chain and quiet.start <= current.offset)
-        )
-        has_crashed = self._request is not None and self._request.exception() is not None
+        current = self._get_review_before(quiet)
         # A loss is resolved when it is restored or acknowledged. Detecting that requires a listing.
-        if (
-            current is None
-            or not is_quiet
-            or (current.above_counter and quiet.end > current.offset)
-            or not self.is_healthy
-            or has_crashed
-            or self._has_skipped_review
-        ):
+        if current is None or not self.is_healthy:
+            return False
+        if (current.losses or current.above_counter) and quiet.end > current.offset:
             return False
         if not current.losses:
             self._request = self._thread.submit(self._advance_review, current, quiet)
         return True
+
+    def try_follow_up(self, cache: ListingCache) -> bool:
+        """Review known losses with a cached listing, or return False if there may be a new loss.
+
+        Raises:
+            ArchiveError: `archive.store`.
+        """
+        if self._get_review_before(self._quiet) is None:
+            return False
+        cache.followed_prefixes = loss_detection.list_acceptance_prefixes(self.found)
+        self.start_review(dict(cache.refresh(self._store).objects))
+        return True
+
+    def _get_review_before(self, quiet: DeletionFreeRange) -> LossReview | None:
+        """Return the last review if it succeeded, and no jobs were deleted since."""
+        current = self._review
+        has_crashed = self._request is not None and self._request.exception() is not None
+        if current is None or has_crashed or self.has_failed or self._has_skipped_review:
+            return None
+        is_continued = quiet.chain == current.chain and quiet.start <= current.offset
+        return current if is_continued or not quiet.chain else None
 
     def _advance_review(self, current: LossReview, quiet: DeletionFreeRange) -> None:
         current.offset = max(current.offset, quiet.end)
@@ -164,7 +177,7 @@ class LossMonitor:
 
     def _save(self, current: LossReview, job_losses: list[DetectedLoss]) -> None:
         if not self._saved[0] and not (
-            job_losses or current.explained
+            job_losses or current.explained or current.above_counter
         ):  # nothing worth caching yet
             self._saved = (current.chain, [])
             self._saved_offset = 0
