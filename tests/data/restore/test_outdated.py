@@ -131,6 +131,70 @@ def test_keeps_what_the_application_does_after_the_comparison(env):
     assert env.server.call("ZCARD", "bull:mails:repeat") == 1
 
 
+@needs_servers
+def test_lists_a_restored_scheduler_that_was_removed_after_the_restart(env):
+    env.app("await queue('mails').upsertJobScheduler('tick', { pattern: '0 1 29 2 *' })")
+    saved = env.save()
+    env.app("await queue('mails').upsertJobScheduler('tick', { pattern: '0 2 29 2 *' })")
+    with env.backup():
+        env.await_current()
+    env.come_back(saved=saved)
+    env.app("await queue('mails').removeJobScheduler('tick')")
+    with env.backup():
+        wait_for_differences(env)
+        env.follow_advice(env.status()["open_losses"][0]["command"])
+        env.follow_advice(wait_for_differences(env)["command"])
+    env.come_back(saved=env.save())
+    assert not env.server.call("EXISTS", "bull:mails:repeat", "bull:mails:delayed")
+
+
+@needs_servers
+def test_lists_a_lost_postponement_without_events(env):
+    env.app("await queue('mails').add('job', 'old', { jobId: 'ann', delay: 1 })")
+    saved = env.save()
+    env.app("await (await queue('mails').getJob('ann')).changeDelay(36e5)")
+    with env.backup():
+        env.await_current()
+    env.come_back(saved=saved)
+    env.server.call("DEL", "bull:mails:events")
+    with env.backup():
+        (difference,) = wait_for_differences(env)["differences"]
+    assert difference["description"].endswith("but was delayed")
+
+
+@needs_servers
+@pytest.mark.parametrize("options", ["", " --rerun-active"])
+def test_restores_a_held_job_once_if_its_owner_was_lost(env, options):
+    add = (
+        "await queue('mails').add('job', '{}', {{ removeOnComplete: true, deduplication }});".format
+    )
+    start = (
+        "const deduplication = { id: 'sync', keepLastIfActive: true };"
+        "const worker = new library.Worker('mails', null, { connection });"
+        "const take = () => worker.getNextJob('token', { block: false });"
+    )
+    finish = "await (await queue('mails').getJob('1')).moveToCompleted(1, 'token', false);"
+    env.app(start + add("first") + "await take();" + add("second"))
+    saved = env.save()
+    env.app(start + finish + "await take();" + add("third"))
+    with env.backup():
+        env.await_current()
+        env.come_back(saved=saved)
+        summary = wait_for_differences(env)
+    drain = (
+        "for (let job; job = await take(); ) { await queue('runs').add('run', job.data);"
+        "await job.moveToCompleted(1, 'token', false) }"
+    )
+    env.app(start + finish + drain)
+    for loss in env.status()["open_losses"]:
+        env.follow_advice(loss["command"] + options)
+    for _attempt in range(2):
+        env.app(start + drain)
+        env.follow_advice(summary["command"])
+    keys = env.server.call("KEYS", "bull:runs:[0-9]*")
+    assert [env.server.call("HGET", key, "data") for key in keys].count(b'"third"') == 1
+
+
 def test_never_takes_a_change_after_the_restart_for_an_older_one():
     rng = random.Random(105)  # noqa: S311
     for _ in range(5_000):

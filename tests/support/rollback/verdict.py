@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from itertools import pairwise
 from typing import NamedTuple
 
+from sturdis.data.restore.outdated.sources import BULL_PAUSE_LIMIT, EXPORT_MODE_LIMIT
 from tests.support.rollback import trial
 from tests.support.rollback.state import Item, strip_rename
 
@@ -204,23 +205,51 @@ class Verdict:
             return "unknown: changes without an event that a manual correction has reverted"
         if not actual and self._has_run_in_place_of_successor(item, checkpoint.state):
             return "outdated jobs that ran, and were then replaced"
+        if figure := self._explain_merge(name, item, checkpoint):
+            return figure
         if not expected:
             return self._explain_unknown(item, fields, actual)
         # A parent also waits for its restored children.
         is_kept = fields == {"awaited"} and {*expected["awaited"]} < {*actual["awaited"]}
         return "parents with both new and restored children" if is_kept else ""
 
-    def _has_run_in_place_of_successor(self, item, state):
-        """Return whether only a worker has changed a job, whose newer version is now back."""
+    def _explain_merge(self, name, item, checkpoint):
+        """Explain an item that has both a lost change and a later one."""
         observations = self._observations
+        expected = self._expected.get(item)
+        actual = checkpoint.state.values.get(item)
+        reference = observations.reference.values.get(item)
+        entries = observations.checkpoints["reported"].status["outdated"]
+        unknown = " ".join(entry["unknown"] for entry in entries)
+        if name == "A" and not expected and self._find_differences(item, checkpoint.status):
+            return "differences that are named"
+        if _list_unequal_fields(expected, actual) == {"deduplicates"}:
+            return self._explain_conflict(item, checkpoint)
+        if item.kind == "pause" and actual == reference and BULL_PAUSE_LIMIT in unknown:
+            return "unknown: pauses in Bull"
         methods = self._later_methods[item]
+        is_silent = methods and methods <= {*FIELDS_WITHOUT_EVENT} and EXPORT_MODE_LIMIT in unknown
+        if is_silent and not actual and self._has_successor(item, checkpoint.state):
+            return "unknown: changes without an event to a job that was then replaced"
+        is_waiting = _get_state(reference) == "waiting-children" and expected
+        if is_waiting and actual == reference | {"data": expected["data"]}:
+            return "parents that wait for their restored children again"
+        return ""
+
+    def _has_run_in_place_of_successor(self, item, state):
+        """Return whether a job has only been run, and its newer version is now back."""
+        methods = self._later_methods[item] - {"promote"}
         has_only_run = methods and all(method.startswith("moveTo") for method in methods)
+        return has_only_run and self._has_successor(item, state)
+
+    def _has_successor(self, item, state):
+        observations = self._observations
         is_outdated = (
             item in observations.restarted[0].values and item not in observations.reference.values
         )
         restored = observations.reference.values.keys() & state.values.keys()
         has_successor = any(self._groups[item] & self._groups[other] for other in restored)
-        return has_only_run and is_outdated and has_successor
+        return is_outdated and has_successor
 
     def _has_other_state(self, key, state):
         return any(

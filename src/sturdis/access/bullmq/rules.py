@@ -198,6 +198,15 @@ def extract_deferred_job(job: JobLine, time_ms: int = 0) -> JobLine | None:
     return _enqueue(deferred, time_ms)
 
 
+def build_held_mark(job: JobLine) -> str:
+    """Return the restore mark of the job that is held behind this one, or "" if there is none.
+
+    It is the same whether that job is restored on its own or held again.
+    """
+    held = extract_deferred_job(job)
+    return f"{held.id}@{held.fields['timestamp']}@{held.file}" if held else ""
+
+
 def _enqueue(job: JobLine, time_ms: int) -> JobLine:
     """Return a job in the state that BullMQ gives it once nothing holds it back."""
     delay = job.fields.get("delay", "").partition(".")[0]

@@ -8,8 +8,9 @@ from typing import Literal
 from weakref import WeakSet
 
 from msgspec import Struct, msgpack
+from msgspec.structs import replace
 
-from sturdis.access.bullmq import scripts
+from sturdis.access.bullmq import rules, scripts
 from sturdis.access.bullmq.export_format import (
     FULL_EXPORT_REASON,
     LIST_STATES,
@@ -165,6 +166,11 @@ class RestoreEntry(Struct, frozen=True):
         for pair in job.fields.items():
             keys += pair
         key_count = 1
+        if job.reason == FULL_EXPORT_REASON and (
+            held_mark := rules.build_held_mark(replace(job, id=self.saved_id))
+        ):
+            keys += ("held mark", 1, held_mark)
+            key_count += 1
         if any(contents := _get_parts(job)):
             for suffix, values in zip(_PARTS.values(), contents, strict=True):
                 if values:

@@ -118,7 +118,7 @@ local function classify(job)
   end
   -- It may be done by now: restored before, or taken by a worker after it was saved.
   if job.mark ~= "" and not again then
-    if seen == "restored" then return "before" end
+    if seen == "restored" or seen == "held" then return "before" end
     if not seen and is_known_file(job.file) then return is_plan and "unmarked" or "before" end
   end
   if job.deduplication ~= "" and (seen == "replaced" and not again or is_duplicate(job)) then
@@ -146,7 +146,9 @@ local function deduplicate(job, first, last)
   else
     write_later("SET", key, id, "PX", string.format("%d", ends - now))
   end
-  if last > first + 1 then
+  local is_released = job.held_mark and not again and progress_of(job.held_mark)
+  if last > first + 1 and not is_released then
+    if job.held_mark and job.mark ~= "" then write_later("HSET", history, job.held_mark, "held") end
     write_later("DEL", base .. "dn:" .. name)
     write_later("HSET", base .. "dn:" .. name, unpack(ARGV, first + 2, last))
     for at = first + 2, last, 2 do
@@ -285,6 +287,8 @@ local function write_keys(job, keys)
   for _, key in ipairs(keys) do
     if not job.is_new and key.name ~= ":dependencies" and key.name ~= ":processed" then
       -- The server has the job, and lacks only the state of its children.
+    elseif key.name == "held mark" then
+      job.held_mark = ARGV[key.first]
     elseif key.name == "deduplication" then
       deduplicate(job, key.first, key.last)
     elseif key.name == "expiries" then

@@ -94,6 +94,8 @@ class Difference(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An event from before the restart. The later ones show what the application has done."""
     may_absorb_adds: bool = False
     """Whether an add can be ignored as a duplicate of this item, which must then stay."""
+    is_cancelled: bool = False
+    """Whether a restore brings this lost item back, although the application has removed it."""
     was_active: bool = False
     has_other_content: bool = False
     is_in_flow: bool = False
@@ -155,6 +157,8 @@ def is_compared_job(difference: Difference, job: JobLine | None) -> bool:
 def is_open(difference: Difference, current: QueueItem, now_ms: int, *, is_marked: bool) -> bool:
     """Return whether the server still has a difference. `is_marked` refers to its `mark`."""
     job = current.job
+    if difference.is_cancelled and not (job or current.scheduler):
+        return not is_marked
     has_fingerprint = current.compute_fingerprint(difference.kind) == difference.fingerprint
     if difference.kind in ("scheduler", "pause", "settings"):
         has_advanced = difference.version is not None and not is_compared_job(difference, job)

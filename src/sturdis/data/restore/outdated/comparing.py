@@ -8,9 +8,12 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import events, history, reader, rules
 from sturdis.access.bullmq.export_format import (
     JobLine,
+    QueueLine,
     get_held_fields,
 )
 from sturdis.access.bullmq.restore.conflicts import has_generated_id
+from sturdis.access.bullmq.restore_file import get_line_queue
+from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
 from sturdis.access.local import clock
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
@@ -66,6 +69,7 @@ class _Comparison:
         self.early_jobs: list[str] = []
         self.is_rollback = False
         self.has_common_job = False
+        self.has_paused_bull_queue = False
 
     def add_queue(self, judge: QueueJudge, restored_ids: set[str]) -> None:
         queue = judge.queue
@@ -77,6 +81,9 @@ class _Comparison:
         is_reliable = followed is None or (queue in followed and not has_continued)
         self.is_rollback |= judge.events.is_rollback
         self.is_rollback |= before is not None and 0 < current.last_id < before.last_id
+        self.has_paused_bull_queue |= judge.is_bull and current.is_paused != bool(
+            before and before.is_paused
+        )
         major = current.major or (before.major if before else 0)
         findings = chain(
             self._compare_settings(judge),
@@ -126,6 +133,10 @@ class _Comparison:
                 if difference and not is_next_in_both and self._before.get_same_job(queue, job):
                     difference = replace(difference, kept_id=job.id)
             yield difference, before
+        for name in self._before.schedulers.get(queue, ()):
+            if name not in self._current.schedulers.get(queue, ()):
+                before = self._before.get_item(queue, "scheduler", name)
+                yield from ((item, QueueItem()) for item in judge.check_cancelled_scheduler(before))
         for kind in _SETTINGS_KINDS if queue in self._before.settings else ():
             current, before = (side.get_item(queue, kind) for side in sides)
             yield judge.compare_settings(kind, current, before), before
@@ -185,6 +196,8 @@ class _Comparison:
                 continue
             elif self._current.get_job(queue, before.id) is None:
                 yield judge.check_missing_job(before), QueueItem(job=before)
+                if loaded := self._loaded.get_job(queue, before.id):
+                    yield judge.check_cancelled_job(loaded, before), QueueItem()
 
 
 def _is_scheduled(job: JobLine) -> bool:
@@ -219,16 +232,18 @@ def compare(
             sources.read_position(AtOffset(offset, end.replication_id), request, loaded.add)
         export = sources.read_server(link, lambda _jobs: request.checkpoint(), current.add)
         comparison = _Comparison(before, loaded, current, end)
-        for queue in current.settings:
+        for queue, settings in current.settings.items():
             request.checkpoint()
             with keyspace.using_database(master := masters.get_connection(queue), queue.db or 0):
                 # The events are read last, so that they cover every change that was exported.
-                judge = _create_judge(master, queue, end, report)
+                judge = _create_judge(master, settings, end, report)
                 comparison.add_queue(judge, _read_restored_ids(master, queue))
     is_rollback = comparison.is_rollback or is_behind
     unknown = [*export.coverage.gaps]
     if is_rollback and backup.kind == "exports":
         unknown.append(sources.EXPORT_MODE_LIMIT)
+    if is_rollback and comparison.has_paused_bull_queue:
+        unknown.append(sources.BULL_PAUSE_LIMIT)
     has_overlapped = report.restart_ms < end.time_ms - rules.MAX_CLOCK_SKEW_MS
     report = replace(report, is_pending=False, has_failed=False)
     # A server that was already running, and has none of the jobs, is another server.
@@ -250,8 +265,9 @@ def compare(
 
 
 def _create_judge(
-    link: RedisConnection, queue: Queue, end: BackupEnd, report: RestartReport
+    link: RedisConnection, settings: QueueLine, end: BackupEnd, report: RestartReport
 ) -> QueueJudge:
+    queue = get_line_queue(settings)
     last_event = end.last_events.get(queue, "")
     newest_event = events.read_last_id(link, queue)
     first_event = events.read_last_id(link, queue, last_event) if last_event else ""
@@ -264,6 +280,7 @@ def _create_judge(
         restart_ms=report.restart_ms,
         now_ms=clock.now_ms(),
         has_all_writes=end.followed_queues is None,
+        is_bull=settings.major == LEGACY_BULL_VERSION and not last_event,
         file=end.file,
     )
 

@@ -102,7 +102,7 @@ local function add_job(job, old)
   enqueue(job, old)
 end
 
-local function replace_job(old, new, mark, is_generated)
+local function replace_job(old, new, mark, is_generated, is_held)
   if old and not is_unchanged(old) then return "changed" end
   if old and call("LPOS", base .. "active", old.id) then return "active" end
   local is_same_id = old and new and old.id == new.id
@@ -118,7 +118,7 @@ local function replace_job(old, new, mark, is_generated)
     if not is_same_job then emit_event("removed", "jobId", old.id, "prev", old.state) end
   end
   if new and not is_restored then
-    if mark ~= "" then remember(mark, mark:find("^held ") and "held" or "restored") end
+    if mark ~= "" then remember(mark, is_held and "held" or "restored") end
     write("HDEL", history, new.id .. "@" .. new.timestamp .. "@outdated")  -- after an undo
     if is_generated and tonumber(new.id) > (tonumber(call("GET", base .. "id")) or 0) then
       write("SET", base .. "id", new.id)
@@ -134,7 +134,7 @@ end
 
 local CORRECTIONS = {}
 
-function CORRECTIONS.job()
+function CORRECTIONS.job(is_held)
   local old, new, mark, is_generated = take_job(), take_job(), take(), take() == "1"
   -- A scheduler stops without its next job, so the scheduler must be corrected first.
   local due, scheduler = find_scheduled_run(old and old.id or "")
@@ -144,9 +144,11 @@ function CORRECTIONS.job()
     end
   end
   -- A held job must not overtake an earlier one that the server still holds.
-  if mark:find("^held ") and call("EXISTS", base .. "dn:" .. new.deduplication[1]) == 1 then return "active" end
-  return replace_job(old, new, mark, is_generated)
+  if is_held and call("EXISTS", base .. "dn:" .. new.deduplication[1]) == 1 then return "active" end
+  return replace_job(old, new, mark, is_generated, is_held)
 end
+
+function CORRECTIONS.release() return CORRECTIONS.job(true) end
 
 function CORRECTIONS.scheduler()
   local name, old_due, old_fields, old_job = take(), take(), take_list(), take_job()

@@ -75,7 +75,7 @@ def correct(
         corrections = [
             _prepare(masters, _Correction(difference, current, replacement_items[difference.key]))
             for difference, current in checking.read_open_items(link, selected).items()
-            if not (current.job and is_in_flow(current.job))
+            if (not is_in_flow(current.job) if current.job else not difference.is_cancelled)
         ]
         if not corrections:
             return report, Counter()
@@ -222,7 +222,8 @@ def _build_arguments(correction: _Correction) -> list[str]:
     jobs = (*_encode_job(current.job), *_encode_job(replacement.job), difference.mark)
     if difference.kind == "held" and current.job:
         return ["held", *jobs]
-    return ["job", *jobs, "1" if replacement.job and has_generated_id(replacement.job) else ""]
+    action = "release" if difference.kind == "held" else "job"
+    return [action, *jobs, "1" if replacement.job and has_generated_id(replacement.job) else ""]
 
 
 def _encode_scheduler(item: QueueItem) -> list[str]:

@@ -34,6 +34,10 @@ from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_text
 from sturdis.queues import export_run
 
+BULL_PAUSE_LIMIT = (
+    "Bull does not record a pause or resume, so a restore can revert one made since the restart"
+)
+
 EXPORT_MODE_LIMIT = (
     "export mode does not see changes without a job event, such as updateData, "
     "changePriority, clean, or a removal in Bull"

@@ -1,6 +1,6 @@
 """Decides whether a restarted server's job, scheduler or setting is out of date."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -37,6 +37,8 @@ class LaterEvents(Struct):
     is_rollback: bool = False
     kinds: dict[str, set[str]] = {}
     """The later events of each job. The queue's own events have an empty ID."""
+    removed_prefixes: set[str] = set()
+    """The ID of each job that was removed later, without the time that a scheduler appends."""
     held_ids: set[str] = set()
     """The jobs that were deduplicated in the earlier events."""
 
@@ -46,7 +48,10 @@ class LaterEvents(Struct):
         summary = cls()
         for event in events:
             if event_sort_key(event.id) > event_sort_key(last_backed_up):
-                summary.kinds.setdefault(to_text(event.job or b""), set()).add(event.kind)
+                job_id = to_text(event.job or b"")
+                summary.kinds.setdefault(job_id, set()).add(event.kind)
+                if event.kind == "removed":
+                    summary.removed_prefixes.add(job_id.rpartition(":")[0])
                 continue
             summary.snapshot_event = event.id
             summary.snapshot_ms = event.time_ms
@@ -65,7 +70,7 @@ class LaterEvents(Struct):
 
 
 class QueueJudge(Struct, frozen=True, kw_only=True):
-    """Compares one queue's items. Each method returns None if there is nothing to correct."""
+    """Compares one queue's items. A method returns nothing if there is no difference."""
 
     queue: Queue
     events: LaterEvents
@@ -73,6 +78,7 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
     restart_ms: int
     now_ms: int
     has_all_writes: bool
+    is_bull: bool
     file: str
     """The file ID with which a restore of the lost jobs marks them."""
 
@@ -93,8 +99,9 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
         order = self._order_changes(current, before)
         # Without events, a retry or a promotion leaves no time, but keeps the number of attempts.
         is_undated = not self.events.snapshot_ms and ours.state == "waiting" and not has_same_state
-        if is_undated and theirs.state != "completed":
-            order = order if has_fewer_attempts else "newer"
+        if is_undated and theirs.state != "completed" and not has_fewer_attempts:
+            is_unknown = order != "newer" and self._may_be_postponed(current, before)
+            order = "unknown" if is_unknown else "newer"
         has_finished = theirs.state in FINISHED_STATES and not has_same_state
         kind: DifferenceKind = "finished" if has_finished else "changed"
         # Nothing records when the data or the priority was changed.
@@ -103,6 +110,14 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
             order = "unknown"
         difference = self._build(kind, current, before, order)
         return difference and replace(difference, has_other_content=not has_same_content)
+
+    def _may_be_postponed(self, current: JobLine, before: JobLine) -> bool:
+        """Return whether a job that is due may have been delayed after the snapshot."""
+        if before.state != "delayed":
+            return False
+        has_started_later = _get_time(before, "processedOn") > _get_time(current, "processedOn")
+        # Bull has no `changeDelay`, so only a worker can postpone a job.
+        return has_started_later or current.state == "delayed" or not self.is_bull
 
     def compare_with_successor(self, current: JobLine, before: JobLine) -> Difference | None:
         """Compare a job with another one that had its custom ID or deduplication ID."""
@@ -148,6 +163,43 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
             is_in_flow=is_in_flow(before),
         )
 
+    def check_cancelled_job(self, loaded: JobLine, before: JobLine) -> Difference | None:
+        """Check a lost job whose predecessor in the snapshot is gone, without an event."""
+        is_same_job = loaded.fields["timestamp"] == before.fields["timestamp"]
+        is_due = JobVersion.from_job(loaded).advance_to(self.now_ms).state != "delayed"
+        if is_same_job or is_due or not self.is_bull:
+            return None
+        return self._build_cancelled_job(before)
+
+    def _build_cancelled_job(self, before: JobLine) -> Difference:
+        return Difference(
+            kind="removed",
+            queue=self.queue,
+            id=before.id,
+            version=JobVersion.from_job(before),
+            mark=self._get_mark(before),
+            is_cancelled=True,
+        )
+
+    def check_cancelled_scheduler(self, before: QueueItem) -> Iterator[Difference]:
+        """Check a lost scheduler, of which the application may have removed another version."""
+        if not (self.events.is_rollback and before.scheduler and before.job):
+            return
+        prefix = before.job.id.rpartition(":")[0]
+        if before.job.id in self.events.kinds or prefix not in self.events.removed_prefixes:
+            return
+        yield Difference(
+            kind="scheduler",
+            queue=self.queue,
+            id=before.scheduler.id,
+            fingerprint=before.compute_fingerprint("scheduler"),
+            next_job_timestamp=before.job.fields["timestamp"],
+            mark=self._get_mark(before.job),
+            is_cancelled=True,
+        )
+        if not self.has_all_writes:  # export mode can restore the next job on its own
+            yield self._build_cancelled_job(before.job)
+
     def compare_held_job(
         self, current: JobLine | None, before: JobLine, *, is_key_held: bool
     ) -> Difference | None:
@@ -175,7 +227,7 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
             is_certain=self.events.is_rollback and ("jid" in held or not has_finished),
             version=JobVersion.from_job(before),
             fingerprint=QueueItem(job=current).compute_fingerprint("held"),
-            mark=f"held {self._get_mark(before)}",
+            mark=rules.build_held_mark(replace(before, file=self.file)),
         )
 
     def compare_scheduler(self, current: QueueItem, before: QueueItem) -> Difference | None:
@@ -272,7 +324,7 @@ def check_against_snapshot(
     difference: Difference, loaded: QueueItem, now_ms: int
 ) -> Difference | None:
     """Settle a difference by what the server loaded. Any other state is the application's doing."""
-    if difference.kind == "held":
+    if difference.kind == "held" or difference.is_cancelled:
         return difference
     if difference.kind == "missing":
         is_lost = (
