@@ -7,15 +7,18 @@ from sturdis.access.bullmq.reader import to_fields
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
+from sturdis.data.archive.exports import live
 from sturdis.data.archive.exports.journal import capture
 from sturdis.data.archive.exports.journal.capture import EventBatchesByQueue, QueueEventBatch
 from sturdis.data.archive.exports.journal.job_relations import JobRelations
 from sturdis.data.archive.exports.journal.schedulers import SchedulerTracker
 from sturdis.data.archive.exports.journal.segments import JournalBlock
+from sturdis.data.archive.exports.records import ServerCounters
+from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.bullmq.text import to_bytes
-from sturdis.model.replies import Command, Reply, as_array
+from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.replies import Command, Reply, as_array, as_int
 
 
 class ChangeReader:
@@ -38,17 +41,21 @@ class ChangeReader:
         self._on_unread = on_unread
         self.relatives = JobRelations()
         self._schedulers = SchedulerTracker()
+        self._counters: dict[Queue, ServerCounters] = {}
+        """For each Bull queue, the counters from before any tracked repeatable job vanished."""
         self._settings: dict[Queue, dict[str, str]] = {}
         self._active: dict[Queue, set[str]] = defaultdict(set)
 
     def forget(self, queue: Queue) -> None:
         """Forget a queue that was deleted."""
-        for cache in (self._settings, self._active, self._schedulers.due):
+        for cache in (self._settings, self._active, self._schedulers.due, self._counters):
             cache.pop(queue, None)
 
     def read(self, masters: Masters, readings: EventBatchesByQueue) -> None:
         """Read all data that the events may have changed, and add it to the blocks."""
         for queue, reading in readings.items():
+            if reading.block.gap:
+                self._counters.pop(queue, None)
             active = self._active[queue]
             if reading.block.gap or reading.block.is_bull:
                 active.clear()
@@ -80,6 +87,8 @@ class ChangeReader:
         }
         changed = {}
         parents = {}
+        unwatched = {*names}.difference(cursors, self._counters)
+        counters = live.read_counters(masters) if unwatched else None
         commands = {queue: [*probes[queue].values()] for queue in names}
         for queue, replies in masters.execute_per_queue(commands).items():
             replies_by_key = dict(zip(probes[queue], replies, strict=True))
@@ -88,14 +97,34 @@ class ChangeReader:
                 self._settings[queue], changed[queue] = settings, self._new_block(queue)
                 changed[queue].settings = settings or None
             self._compare_schedulers(masters, queue, replies_by_key["repeat"])
+            if queue not in cursors:
+                self._record_bull_removals(masters, queue)
             if jobs := self._find_new_parents(queue, replies_by_key.get("waiting-children")):
                 # An id between the last event and the next one.
                 moves = [Event(f"{cursors[queue]}-1", "waiting-children", job, {}) for job in jobs]
                 parents[queue] = QueueEventBatch(self._new_block(queue), moves)
+        if counters:
+            self._counters |= dict.fromkeys(unwatched, counters)
         self.read(masters, parents)
         for reading in parents.values():
             self._store(reading.block)
         return changed
+
+    def _record_bull_removals(self, masters: Masters, queue: Queue) -> None:
+        """Record `removeRepeatable`, which publishes nothing, if every loss is ruled out."""
+        vanished = self._schedulers.pop_vanished(queue)
+        if not (vanished and (before := self._counters.get(queue))):
+            return
+        (last_id,) = masters.execute_per_queue({queue: [("GET", queue.key("id"))]})[queue]
+        now = self._counters[queue] = live.read_counters(masters)
+        # An obliterate deletes the ID counter. If a new job has recreated it, there is a gap.
+        if not as_int(last_id) or _may_have_lost_keys(before, now):
+            return
+        block = self._new_block(queue)
+        for name, due_ms in vanished.items():
+            block.unscheduled.append(to_text(name))
+            block.superseded += map(to_text, layout.next_job_ids(name, due_ms))
+        self._store(block)
 
     def _build_poll_commands(self, queue: Queue, *, is_bull: bool) -> dict[str, Command]:
         probes: dict[str, Command] = {"repeat": ("ZCARD", queue.key("repeat"))}
@@ -119,3 +148,9 @@ class ChangeReader:
             self._schedulers.read(conn, {queue: reading}, {queue: missing})
         if missing:
             self._store(reading.block)
+
+
+def _may_have_lost_keys(before: ServerCounters, now: ServerCounters) -> bool:
+    if not now.run_ids or now.run_ids != before.run_ids:
+        return True
+    return now.flushes_since(before) != 0 or now.evictions_since(before) != 0

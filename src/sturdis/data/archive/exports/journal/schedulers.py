@@ -80,6 +80,11 @@ class SchedulerTracker:
                 to_text(job) for job in jobs[queue, name] if job not in current_jobs
             )
 
+    def pop_vanished(self, queue: Queue) -> dict[bytes, int]:
+        """Return and forget the due times of the schedulers that disappeared without an event."""
+        names = [name for other, name in self._vanished if other == queue]
+        return {name: self._vanished.pop((queue, name)) for name in names}
+
     def _get_next_job_ids(self, queue: Queue, name: bytes) -> Iterable[bytes]:
         due = self.due.get(queue, {}).get(name) or self._vanished.get((queue, name))
         return layout.next_job_ids(name, due) if due else ()
