@@ -1,5 +1,6 @@
 """`sturdis archive log`: list the commands and bulk deletions recorded in a backup."""
 
+import math
 import os
 from typing import TYPE_CHECKING
 
@@ -9,11 +10,13 @@ from sturdis.cli.archive.options import store_options
 from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress import track_task
 from sturdis.errors import UsageError
 from sturdis.text import units
 
 if TYPE_CHECKING:
     from sturdis.data.archive.log import LoggedCommand
+    from sturdis.data.archive.stream.loss.deletions import DeletionEvent
     from sturdis.data.archive.stream.parsing import StreamCommand
 
 
@@ -24,6 +27,8 @@ if TYPE_CHECKING:
 @click.option("--queue", metavar="QUEUE", help="Show only this queue.")
 @click.option("--job", metavar="ID", help="Show only the commands that refer to this job.")
 @click.option("--command", "name", metavar="NAME", help="Show only this command, such as DEL.")
+@click.option("--since", metavar="TIME", help="Start at this time, such as 14:02 or '2h ago'.")
+@click.option("--until", metavar="TIME", help="End at this time.")
 @click.option(
     "--raw",
     is_flag=True,
@@ -41,6 +46,8 @@ def log_command(
     *,
     accidents: bool,
     raw: bool,
+    since: str | None = None,
+    until: str | None = None,
 ) -> None:
     """Show the Redis commands recorded in the backup.
 
@@ -49,8 +56,6 @@ def log_command(
     you can pass to `restore --to`.
     """
     from sturdis.data.archive import log
-    from sturdis.data.archive.layout import format_time_ms
-    from sturdis.data.archive.stream.loss.deletions import DeletionEvent
     from sturdis.data.archive.stream.parsing import NON_WRITE_COMMANDS
 
     wants_commands = raw or job is not None or name is not None
@@ -76,18 +81,61 @@ def log_command(
         )
 
     read = log.log if wants_commands or output.json else log.summarize_log
-    for entry in log.iter_bulk_deletions(store) if accidents else read(store, matches_filters):
-        if not isinstance(entry, DeletionEvent):
-            if output.json:
-                output.print_json(_entry_to_dict(entry))
-            else:
-                output.text(_format_entry(entry))
-        elif not (queue and entry.base) or (b":" + entry.base).endswith(b":" + queue_name):
-            line = f"{format_time_ms(entry.time_ms)}  {entry.position:>21}  {entry}"
-            if output.json:
-                output.print_json(entry.values())
-            else:
-                output.text(line)
+    period = _parse_period(since, until)
+    text = "Reading the backup"
+    with track_task(output, text) as show:
+        scope = log.LogScope(*period, lambda done, total: show(text, done, total, "segments"))
+        entries = (
+            log.iter_bulk_deletions(store, scope)
+            if accidents
+            else read(store, matches_filters, scope)
+        )
+        for entry in entries:
+            _print_entry(output, entry, queue_name)
+
+
+def _parse_period(since: str | None, until: str | None) -> tuple[float, float]:
+    since_ms = 0 if since is None else _parse_time("--since", since)
+    until_ms = math.inf if until is None else _parse_time("--until", until)
+    if since_ms > until_ms:
+        raise UsageError(
+            "usage",
+            "the period is empty",
+            why="--since is later than --until",
+            do="swap them, or add a date, as in 'yesterday 14:02'",
+        )
+    return since_ms, until_ms
+
+
+def _parse_time(option: str, text: str) -> int:
+    from sturdis.access.local import clock
+    from sturdis.data.restore import times
+
+    try:
+        return times.parse(text, clock.now_ms())
+    except ValueError as error:
+        raise UsageError(
+            "usage",
+            f"{option} is not a time",
+            why=str(error) or "its format is unknown",
+            do="use a time such as 14:02, 'yesterday 2pm' or '2h ago'",
+        ) from error
+
+
+def _print_entry(output: Output, entry: "LoggedCommand | DeletionEvent", queue: bytes) -> None:
+    from sturdis.data.archive.layout import format_time_ms
+    from sturdis.data.archive.stream.loss.deletions import DeletionEvent
+
+    if not isinstance(entry, DeletionEvent):
+        if output.json:
+            output.print_json(_entry_to_dict(entry))
+        else:
+            output.text(_format_entry(entry))
+    elif not (queue and entry.base) or (b":" + entry.base).endswith(b":" + queue):
+        if output.json:
+            output.print_json(entry.values())
+        else:
+            output.text(f"{format_time_ms(entry.time_ms)}  {entry.position:>21}  {entry}")
 
 
 def _entry_to_dict(entry: "LoggedCommand") -> dict[str, object]:
