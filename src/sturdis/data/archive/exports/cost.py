@@ -50,7 +50,7 @@ def estimate(full: ExportRecord) -> BackupLoadEstimate:
     pace = _get_polling_pace(full)
     idle = DAY_MS / 1000 / max(HEARTBEAT_SECONDS, pace.look_seconds)
     busy = DAY_MS / 1000 / max(SEGMENT_SECONDS, pace.read_seconds) if full.is_journaled else idle
-    has_bull = bool(_get_bull_queues(full))  # Bull queues need one extra change log listing
+    has_bull = bool(list_bull_queues(full))  # Bull queues need one extra change log listing
 
     def count_requests(segments: float, *, is_cached: bool) -> StorageRequestCounts:
         return StorageRequestCounts(
@@ -74,7 +74,7 @@ def estimate_daily_commands(full: ExportRecord) -> DailyCount:
     """Estimate the daily command count from a full export's metadata."""
     exports = DAY_MS / max(1, full.next_ms - full.time_ms)
     full_exports = min(exports, DAY_MS / full.full_every_ms) if full.full_every_ms else exports
-    bull_queues = [] if full.is_journaled else _get_bull_queues(full)  # always read
+    bull_queues = [] if full.is_journaled else list_bull_queues(full)  # always read
     fixed = COMMANDS_PER_MASTER * full.masters + COMMANDS_PER_BUSY_QUEUE * len(bull_queues)
     fixed += COMMANDS_PER_CHANGED_JOB * sum(state.jobs for state in bull_queues)
 
@@ -94,7 +94,8 @@ def estimate_daily_commands(full: ExportRecord) -> DailyCount:
     )
 
 
-def _get_bull_queues(record: ExportRecord) -> list[ExportQueueState]:
+def list_bull_queues(record: ExportRecord) -> list[ExportQueueState]:
+    """Return the queues without an event stream."""
     return [state for state in record.queues if not state.progress.last_event]
 
 
@@ -118,5 +119,5 @@ def _estimate_journal_commands(record: ExportRecord) -> DailyCount:
     )
     busy = per_read * day / pace.read_seconds + poll_commands + COMMANDS_PER_COUNT * counts
     # With Bull, each poll also checks the subscription and the memory available for its messages.
-    idle = polls * (3 if _get_bull_queues(record) else 1) + record.masters * DAY_MS / BLOCK_MS
+    idle = polls * (3 if list_bull_queues(record) else 1) + record.masters * DAY_MS / BLOCK_MS
     return DailyCount(round(idle), round(busy))

@@ -79,6 +79,16 @@ FATAL_ERROR_CODES = ("archive.key", "archive.foreign", "format.newer")
 """Error codes that retrying cannot fix."""
 
 
+def choose_export_interval(
+    *, is_billed: bool, has_bull: bool, has_change_log: bool = True
+) -> float:
+    """Return the default number of seconds between exports."""
+    # Jobs removed from a Bull queue can only be detected by an export.
+    if not has_change_log or (has_bull and not is_billed):
+        return EXPORT_INTERVAL_SECONDS
+    return METERED_INTERVAL_SECONDS if is_billed else JOURNALED_INTERVAL_SECONDS
+
+
 class ExportStoredNotice(Struct, frozen=True):
     """Notice that an export was stored."""
 
@@ -149,9 +159,6 @@ class ContinuousExporter:
         self._is_billed = is_billed
         if full_every is None:
             full_every = METERED_FULL_EXPORT_SECONDS if is_billed else FULL_EXPORT_SECONDS
-        self._default_interval = (
-            METERED_INTERVAL_SECONDS if is_billed else JOURNALED_INTERVAL_SECONDS
-        )
         is_incremental = full_every > (every or EXPORT_INTERVAL_SECONDS)
         self._baseline = ExportBaseline(round(1000 * full_every) if is_incremental else 0)
         self._journal = JournalRecorder(
@@ -180,10 +187,10 @@ class ContinuousExporter:
 
     @property
     def _interval(self) -> float:
-        # Jobs removed from a Bull queue can only be detected by an export.
-        is_blind = self._journal.refusal or (self._journal.has_bull and not self._is_billed)
-        return self._requested_interval or (
-            EXPORT_INTERVAL_SECONDS if is_blind else self._default_interval
+        return self._requested_interval or choose_export_interval(
+            is_billed=self._is_billed,
+            has_bull=self._journal.has_bull,
+            has_change_log=not self._journal.refusal,
         )
 
     def run(self, stop: Event) -> None:
