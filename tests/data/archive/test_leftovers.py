@@ -49,7 +49,7 @@ def test_keeps_only_the_snapshots_that_losses_and_the_retention_need(seed):
     sizes = generate_listing(rng)
     chains = layout.group_chains(sizes.items())
     *losses_ms, until_ms = sorted(locate(rng.randint(2, 60)).time_ms for _ in range(3))
-    removed = {*retention.find_redundant_snapshots(chains, until_ms, losses_ms)}
+    removed = {*retention.find_redundant_snapshots(sizes, chains, until_ms, losses_ms)}
     (chain,) = layout.group_chains(pair for pair in sizes.items() if pair[0] not in removed)
     needed = {retention.oldest_snapshot_to_keep(chains, ms)[1] for ms in (*losses_ms, until_ms)}
     others = {

@@ -93,7 +93,7 @@ def remove_expired(
     chain, snapshot = oldest
     record = segments.read_record(store, chain, snapshot)
     expired = retention.find_expired_objects(tuple(sizes), chains, since)
-    redundant = retention.find_redundant_snapshots(chains, retained_since, loss_times_ms)
+    redundant = retention.find_redundant_snapshots(sizes, chains, retained_since, loss_times_ms)
     expired = tuple(dict.fromkeys((*expired, *redundant)))
     for candidate in chains:
         if (

@@ -1,9 +1,15 @@
 """Determine which backup objects have expired under the retention policy."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from sturdis.data.archive import layout
-from sturdis.data.archive.layout import CHAIN_START_MARKER, RECORD_SUFFIX, Chain, StreamPosition
+from sturdis.data.archive.layout import (
+    CHAIN_START_MARKER,
+    RECORD_SUFFIX,
+    SNAPSHOT_SUFFIX,
+    Chain,
+    StreamPosition,
+)
 
 
 def oldest_snapshot_to_keep(
@@ -59,19 +65,25 @@ def find_expired_objects(
 
 
 def find_redundant_snapshots(
-    chains: Sequence[Chain], until_ms: int, loss_times_ms: Collection[int]
+    names: Iterable[str], chains: Sequence[Chain], until_ms: int, loss_times_ms: Collection[int]
 ) -> Iterator[str]:
     """Yield the objects of the expired snapshots that lie after an open loss, records first.
 
     The stream after a loss is kept, since it shows which lost jobs are back. So every point can
     still be restored from an earlier snapshot.
     """
-    needed = {oldest_snapshot_to_keep(chains, time_ms) for time_ms in (until_ms, *loss_times_ms)}
-    for chain in (chain for chain in chains if not chain.find_missing_segments()):
-        for snapshot in chain.snapshots[1:]:
-            is_expired = min(loss_times_ms, default=until_ms) < snapshot.time_ms <= until_ms
-            if is_expired and (chain, snapshot) not in needed:
-                yield from (chain.record_name(snapshot), chain.snapshot_name(snapshot))
+    kept = (oldest_snapshot_to_keep(chains, time_ms) for time_ms in (until_ms, *loss_times_ms))
+    needed = {(chain.name, snapshot) for chain, snapshot in filter(None, kept)}
+    intact = (chain for chain in chains if chain.snapshots and not chain.find_missing_segments())
+    starts = {chain.name: chain.snapshots[0] for chain in intact}
+    # The names also include a snapshot whose record an interrupted prune has removed.
+    for name in sorted(name for name in names if name.endswith((RECORD_SUFFIX, SNAPSHOT_SUFFIX))):
+        if (part := layout.parse(name)) is None or part.chain not in starts:
+            continue
+        snapshot = part.stored.place
+        is_expired = min(loss_times_ms, default=until_ms) < snapshot.time_ms <= until_ms
+        if is_expired and snapshot > starts[part.chain] and (part.chain, snapshot) not in needed:
+            yield name
 
 
 def _find_expired_index_parts(names: Sequence[str], chain: str, offset: int) -> list[str]:
