@@ -159,7 +159,7 @@ def test_lists_a_lost_postponement_without_events(env):
     env.server.call("DEL", "bull:mails:events")
     with env.backup():
         (difference,) = wait_for_differences(env)["differences"]
-    assert difference["description"].endswith("but was delayed")
+    assert difference["description"].startswith("had another due time")
 
 
 @needs_servers

@@ -25,7 +25,7 @@ _UTC_OFFSET_PATTERN = re.compile(
 _DOTTED_TIME_PATTERN = re.compile(r"(?:^|[T\s])\d\d?(?::\d\d)?[.,]\d")
 """Matches times like `14.02`, which `datetime.fromisoformat` parses as 14:00:00.02."""
 
-_EPOCH_PATTERN = re.compile(r"(?:(?P<seconds>[0-9]{10})|[0-9]{13})[.,][0-9]+")
+_EPOCH_PATTERN = re.compile(r"(?:(?P<seconds>[0-9]{10})|[0-9]{13})(?:[.,][0-9]+)?")
 
 _HHMM_PATTERN = re.compile(r"([01]?[0-9]|2[0-3])([0-5][0-9])")
 
