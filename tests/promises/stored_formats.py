@@ -103,6 +103,15 @@ FORMATS = {
         "data.archive.exports.records:ExportRecord",
         written=written_shapes.export_object_names,
     ),
+    "backup-export-deltas": Format(
+        "data.archive.exports.deltas data.archive.exports.last_export",
+        {
+            "marker": "data.archive.exports.records:ExportsMarker",
+            "record": "data.archive.exports.records:ExportRecord",
+        },
+        version="data.archive.exports.records:DELTA_FORMAT",
+        written=written_shapes.export_delta,
+    ),
     "journal": Format(
         "data.archive.exports.journal.segments",
         {

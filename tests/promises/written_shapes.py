@@ -7,8 +7,9 @@ from contextlib import closing
 
 import redis
 
+from sturdis.access.bullmq.spill import temporary_database
 from sturdis.data.archive import layout
-from sturdis.data.archive.exports import records
+from sturdis.data.archive.exports import deltas, records
 from sturdis.data.archive.exports.journal import segments
 from sturdis.data.migrate import services
 from sturdis.deploy.gitops import tree
@@ -155,6 +156,15 @@ def export_object_names(_written):
         ],
         accepted_queue_suffix=records.get_accepted_suffix(Queue("bull", jobs.QUEUE, 3)),
     )
+
+
+def export_delta(_written):
+    before = b'{"file":"a"}\n{"file":"a","id":"2","place":"1","rank":2}\n'
+    after = b'{"file":"b"}\n{"file":"b","id":"2","place":"","rank":1}\n{"file":"b","rank":2}\n'
+    with temporary_database(deltas.INDEX_SCHEMA) as database:
+        deltas.index_export(database, [before])
+        content = b"".join(deltas.encode(database, [after]))
+    return _examples(name=records.build_delta_name(TIME_MS + 10, TIME_MS), content=content.hex())
 
 
 def journal_object_names(_written):

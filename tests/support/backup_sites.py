@@ -155,7 +155,8 @@ class ExportsEnv(BackupEnv):
     def prune(self):
         self.export()
         inventory.prune(self.store, clock.now_ms() + HOUR_MS)
-        return len(storage.list_objects(self.store).times) - 1
+        listing = storage.list_objects(self.store)
+        return len({*listing.times, *listing.deletion_times}) - 1
 
 
 class JournalEnv(ExportsEnv):

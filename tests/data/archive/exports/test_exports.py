@@ -390,7 +390,7 @@ def test_a_parent_gets_the_result_of_a_child_that_ran_since(backup_env):
 
 
 @pytest.mark.slow
-def test_last_export_before_an_empty_restart_outlives_retention(backup_env):
+def test_only_the_jobs_of_an_open_loss_outlive_retention(backup_env):
     seed_jobs(backup_env.server, "mails", 20)
     backup_env.export()
     good = backup_env.export()
@@ -406,7 +406,12 @@ def test_last_export_before_an_empty_restart_outlives_retention(backup_env):
             next_notice(notices.ObjectsPruned)
         assert exporter.samples()[0].value == 0
     backup_env.archive("prune", "--keep", "1ms", "--yes")
-    assert backup_env.times()[:-1] == (good.time_ms,)
+    assert len(backup_env.times()) == 1
+    prefix = records.object_name(good.time_ms, "")
+    kept = [name.removeprefix(prefix) for name, _size in backup_env.store.objects(prefix)]
+    assert kept == [".gone.json", ".gone.jsonl.zst"]
+    point = format_time_ms(good.time_ms)
+    assert backup_env.restore("--dry-run", "--to", point, "--only")["jobs"] == 20
     backup_env.archive("status", status=1)
     assert backup_env.restore("--dry-run")["jobs"] == 20
 

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import partial
 from typing import ClassVar
 
 import msgspec
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock, signals
-from sturdis.data.archive import evictions
+from sturdis.data.archive import evictions, routine
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.after_restores import add_restore_history
 from sturdis.data.archive.exports import inventory, records, storage
@@ -58,6 +59,15 @@ class ExportsBackup:
         use: StatusPurpose = "check",
     ) -> BackupStatus:
         """See `Backup.status`."""
+        check = partial(self._check, server, advice, use)
+        return routine.run_check(self.store, check, use, has_server=server is not None)
+
+    def _check(
+        self,
+        server: ConnectedServer | None,
+        advice: BackupCommandBuilder | None,
+        use: StatusPurpose,
+    ) -> BackupStatus:
         status = inventory.check_status(self.store, server, is_routine=use == "routine")
         advice = advice or status.advice or BackupCommandBuilder(str(self.store))
         coverage = status.coverage
@@ -146,7 +156,7 @@ class ExportsBackup:
         return points
 
     def verify(self, tell: Callable[[int, int], None]) -> Iterator[RestorePointInfo]:
-        """See `Backup.verify`. An export is a single object, so no progress is reported."""
+        """See `Backup.verify`. No progress is reported within an export."""
         return map(_to_restore_point, inventory.list_exports(self.store, verify=True))
 
     def deletions(self, since_ms: int, seconds: float) -> DeletionSearchResult:

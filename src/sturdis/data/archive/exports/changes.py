@@ -38,6 +38,7 @@ from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import execute_pipeline
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import previous_export_index
+from sturdis.data.archive.exports.last_export import LastExport
 from sturdis.data.archive.exports.live import QueueFingerprint
 from sturdis.data.archive.exports.previous_export_index import PreviousExportIndex
 from sturdis.data.archive.exports.records import ExportQueueState
@@ -71,6 +72,8 @@ class ExportBaseline:
 
     def __init__(self, full_every_ms: int) -> None:
         self.full_every_ms = full_every_ms
+        self.stored = LastExport()
+        """The last stored export, which a full export also needs."""
         self.file: BinaryIO | None = None
         """The open, unlinked export file, or None if a full export is required next."""
         self.queues: Mapping[Queue, QueueObservation] = {}
@@ -88,7 +91,7 @@ class ExportBaseline:
         is_due = 1000 * (time.monotonic() - self._last_full_monotonic) >= self.full_every_ms
         if self.file is not None and not is_due and run_ids == self._server_run_ids:
             return self._last_full_ms
-        self.close()
+        self._forget_jobs()
         self._server_run_ids, self._last_full_ms, self._last_full_monotonic = (
             run_ids,
             time_ms,
@@ -98,13 +101,17 @@ class ExportBaseline:
 
     def update(self, path: Path, found: Mapping[Queue, QueueObservation]) -> None:
         """Make an export file the baseline. The file is held open, so the caller may delete it."""
-        self.close()
+        self._forget_jobs()
         if self.full_every_ms:
             self.file = path.open("rb")
             self.queues = found
 
     def close(self) -> None:
-        """Drop the file, so that the next export reads every job."""
+        """Drop the file, so that the next export reads and stores every job."""
+        self.stored.close()
+        self._forget_jobs()
+
+    def _forget_jobs(self) -> None:
         if self.file is not None:
             self.file.close()
         self.file = None

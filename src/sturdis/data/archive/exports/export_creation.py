@@ -4,7 +4,8 @@ A record is an export's metadata, and the change log holds job changes between t
 deleted since the previous export are also stored, grouped by cause.
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 from msgspec.structs import asdict, replace
@@ -21,10 +22,14 @@ from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import changes, live, losses, promotion, retention, storage
 from sturdis.data.archive.exports.changes import ExportBaseline, QueueChanges, QueueObservation
 from sturdis.data.archive.exports.journal.recorder import JournalRecorder
+from sturdis.data.archive.exports.last_export import LastExport
 from sturdis.data.archive.exports.ledger import bulk_deletions
 from sturdis.data.archive.exports.ledger.recording import LossFindings, ObservedServerState
 from sturdis.data.archive.exports.live import PairedServer, QueueFingerprint
 from sturdis.data.archive.exports.records import (
+    DELTA_FORMAT,
+    MAX_DELETIONS_PER_EXPORT,
+    VERSION,
     ExportListing,
     ExportRecord,
     MissedEvents,
@@ -48,12 +53,7 @@ logger = Logger(__name__)
 MAX_ATTEMPTS = 3
 """Maximum number of export attempts. An export restarts if a queue is deleted mid-read."""
 
-MAX_DELETIONS_PER_EXPORT = 10
-"""The maximum number of bulk deletions per export. Each reserves 1 ms for its name."""
-
 MAX_GAPS_RECORDED = 20
-
-CHUNK_SIZE = 1 << 20
 
 Checkpoint = Callable[[], None]
 """A callback invoked between the steps of a long operation. It raises to cancel."""
@@ -73,8 +73,8 @@ def create_export(
     """Export all queues, store any jobs lost since the last export, and return the record.
 
     Pass the record from the last call as `previous` to avoid listing a large backup, and the same
-    `baseline` to read only changed jobs. If `journal` is given, it is started, and `every_ms` can
-    be a function that depends on its findings.
+    `baseline` to read and store only changed jobs. If `journal` is given, it is started, and
+    `every_ms` can be a function that depends on its findings.
 
     Raises:
         ArchiveError: The backup belongs to another server and `adopt` is not set
@@ -83,62 +83,105 @@ def create_export(
         OutputError: `output.file`.
     """
     listing, previous = _find_base_export(server, store, previous, checkpoint, journal, adopt=adopt)
-    base = baseline or ExportBaseline(0)
-    with temporary_folder("export") as folder:
+    with (
+        temporary_folder("export") as folder,
+        nullcontext(baseline) if baseline else closing(ExportBaseline(0)) as base,
+    ):
         path = folder / "export.jsonl"
-        with (
-            server.link() as conn,
-            scripts.translate_redis_errors(conn, f"{server.name} cannot be exported"),
-        ):
-            with Masters(conn) as masters:
-                sources = live.list_source_addresses(server, masters)
-                count = masters.count
-                counters = live.read_counters(masters)
-                paired = _pair_server(
-                    store, previous, server, masters=masters, run_ids=counters.run_ids, adopt=adopt
-                )
-                started_ms = _start_export(store, listing, previous, base=base, journal=journal)
-                known_losses = _refresh_losses(
-                    store, listing, previous, paired=paired, checkpoint=checkpoint
-                )
-            base.has_evictions = bool(previous and counters.evictions_since(previous.counters))
-            full_ms = base.start_export(started_ms, counters.run_ids)
-            observations, commands = _export(
-                conn, server.name, path, baseline=base, checkpoint=checkpoint
-            )
-            states = {queue.state.name: queue.state for queue in observations.values()}
-            later = ObservedServerState(
-                time_ms=started_ms,
-                end_ms=max(started_ms, clock.now_ms()),
-                queues=states,
-                counters=counters,
-                previous_ms=previous.time_ms if previous else 0,
-            )
-            findings = _compare_with_previous(
-                store, previous, later, path=path, paired=paired, journal=journal, check=checkpoint
-            )
-        size, sha256 = storage.upload(store, started_ms, _read_chunks(path, checkpoint))
+        record, observations = _read_server(
+            server,
+            store,
+            listing,
+            previous,
+            path=path,
+            base=base,
+            journal=journal,
+            checkpoint=checkpoint,
+            adopt=adopt,
+        )
+        uploaded = base.stored.upload(store, record.time_ms, path, checkpoint)
         base.update(path, observations)
-    every_ms = every_ms() if callable(every_ms) else every_ms
+        record = replace(
+            record,
+            format=DELTA_FORMAT if uploaded.ancestors else VERSION,
+            took_ms=max(0, clock.now_ms() - record.time_ms),
+            every_ms=every_ms() if callable(every_ms) else every_ms,
+            journal_ms=journal.window_ms if journal else 0,
+            size=uploaded.size,
+            sha256=uploaded.sha256,
+            ancestors=uploaded.ancestors,
+        )
+        base.stored.commit(store, record, uploaded, path)
+    return record
+
+
+def _read_server(
+    server: ConnectedServer,
+    store: Store,
+    listing: ExportListing,
+    previous: ExportRecord | None,
+    *,
+    path: Path,
+    base: ExportBaseline,
+    journal: JournalRecorder | None,
+    checkpoint: Checkpoint,
+    adopt: bool,
+) -> tuple[ExportRecord, dict[Queue, QueueObservation]]:
+    """Write the export to `path`, and store lost jobs. The record lacks the upload's fields."""
+    with (
+        server.link() as conn,
+        scripts.translate_redis_errors(conn, f"{server.name} cannot be exported"),
+    ):
+        with Masters(conn) as masters:
+            sources = live.list_source_addresses(server, masters)
+            count = masters.count
+            counters = live.read_counters(masters)
+            paired = _pair_server(
+                store, previous, server, masters=masters, run_ids=counters.run_ids, adopt=adopt
+            )
+            started_ms = _start_export(store, listing, previous, base=base, journal=journal)
+            known_losses = _refresh_losses(
+                store, listing, previous, paired=paired, checkpoint=checkpoint
+            )
+        base.has_evictions = bool(previous and counters.evictions_since(previous.counters))
+        full_ms = base.start_export(started_ms, counters.run_ids)
+        observations, commands = _export(
+            conn, server.name, path, baseline=base, checkpoint=checkpoint
+        )
+        states = {queue.state.name: queue.state for queue in observations.values()}
+        later = ObservedServerState(
+            time_ms=started_ms,
+            end_ms=max(started_ms, clock.now_ms()),
+            queues=states,
+            counters=counters,
+            previous_ms=previous.time_ms if previous else 0,
+        )
+        findings = _compare_with_previous(
+            store,
+            previous,
+            later,
+            path=path,
+            paired=paired,
+            journal=journal,
+            last=base.stored,
+            check=checkpoint,
+        )
     record = ExportRecord(
         time_ms=started_ms,
-        took_ms=max(0, clock.now_ms() - started_ms),
-        every_ms=every_ms,
+        took_ms=0,
+        every_ms=0,
         sources=sources,
         masters=count,
-        size=size,
-        sha256=sha256,
+        size=0,
+        sha256="",
         queues=tuple(states.values()),
         losses=known_losses,
         full_ms=full_ms,
         full_every_ms=base.full_every_ms,
         commands=commands + conn.sent,
-        journal_ms=journal.window_ms if journal else 0,
         **asdict(counters),
     )
-    record = _merge_history(record, previous, findings, listing)
-    storage.write_record(store, record)
-    return record
+    return _merge_history(record, previous, findings, listing), observations
 
 
 def require_same_source(server: ConnectedServer, store: Store, *, adopt: bool) -> None:
@@ -182,7 +225,7 @@ def _start_export(
     # The newest export must still sort last if the clock is set back.
     after_ms = max(clock.now_ms(), max(listing.times, default=0) + MAX_DELETIONS_PER_EXPORT)
     if EXPORTS_MARKER not in listing.sizes:
-        storage.write_marker(store)
+        storage.write_marker(store, listing.sizes)
     encryption.adopt_keys(store, EXPORTS_MARKER, after_ms)
     if journal is None:
         return after_ms
@@ -199,6 +242,7 @@ def _compare_with_previous(
     paired: PairedServer,
     *,
     journal: JournalRecorder | None,
+    last: LastExport,
     check: Checkpoint,
 ) -> LossFindings:
     """Record the bulk deletions between the previous export and the export at `path`."""
@@ -226,6 +270,7 @@ def _compare_with_previous(
                 into=store,
                 followed=followed,
                 checkpoint=check,
+                read_lines=last.read_lines,
             )
 
         with suppress_codes(*key_periods.UNREADABLE_ERROR_CODES):
@@ -451,10 +496,3 @@ def _collect_exported_queues(
             exported = replace(observation.state, counts=counts.get(queue, {}), progress=now)
             observations[queue] = replace(observation, state=exported)
     return observations
-
-
-def _read_chunks(path: Path, checkpoint: Checkpoint) -> Iterator[bytes]:
-    with path.open("rb") as file:
-        while chunk := file.read(CHUNK_SIZE):
-            checkpoint()
-            yield chunk

@@ -7,7 +7,7 @@ bulk deletion file holds the jobs removed by a single deletion, such as a flush.
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -18,6 +18,7 @@ from sturdis.data.archive import lease, segments
 from sturdis.data.archive import losses as lost_jobs
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.exports import records, retention, storage
+from sturdis.data.archive.exports.chain_reader import ChainReader
 from sturdis.data.archive.exports.comparison import ServerComparison, compare
 from sturdis.data.archive.exports.journal import segments as journal
 from sturdis.data.archive.exports.ledger.lag import BackupCoverage
@@ -34,7 +35,7 @@ from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.layout import RestoreTestResult, format_time_ms
 from sturdis.data.archive.lease import ArchiverRecord
 from sturdis.data.archive.prune import ExpiredObjects, group_undecryptable
-from sturdis.data.archive.stores import encryption, key_periods
+from sturdis.data.archive.stores import encryption, key_periods, listings
 from sturdis.data.archive.stores.store import ExistsError, Store, exists
 from sturdis.errors import ArchiveError
 from sturdis.text import units
@@ -51,6 +52,9 @@ _EMPTY_BACKUP_FAULT = BackupFault("empty", "no export is stored yet")
 
 OVERDUE_GRACE_MS = 15_000
 """Grace period before a late export is considered overdue."""
+
+MIN_EXPORT_BYTES_PER_MS = 1000
+"""The slowest expected rate of a restore test and a full export, one after the other."""
 
 
 class StoredExport(Struct, frozen=True):
@@ -96,7 +100,7 @@ def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterat
     listing = storage.list_objects(store)
     times = listing.times[-last:]
 
-    def describe(time_ms: int) -> StoredExport:
+    def describe(time_ms: int, reader: ChainReader | None = None) -> StoredExport:
         name = records.object_name(time_ms, DATA_SUFFIX)
         if period := encryption.find_locked_period(store, name):
             reason = key_periods.describe_missing_key(period)
@@ -107,10 +111,11 @@ def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterat
                 problems=(reason,),
                 unknown=reason,
             )
-        return _inspect_export(store, listing, time_ms, verify=verify)
+        return _inspect_export(store, listing, time_ms, reader)
 
     if verify:
-        yield from map(describe, times)
+        with closing(ChainReader(store)) as reader:
+            yield from (describe(time_ms, reader) for time_ms in times)
         yield from _find_damaged_change_files(store, storage.filter_decryptable(store, listing))
         return
     pool = ThreadPoolExecutor(segments.DOWNLOAD_CONCURRENCY)
@@ -137,28 +142,36 @@ def _find_damaged_change_files(store: Store, listing: ExportListing) -> Iterator
 
 
 def _inspect_export(
-    store: Store, listing: ExportListing, time_ms: int, *, verify: bool = False
+    store: Store, listing: ExportListing, time_ms: int, verifier: ChainReader | None = None
 ) -> StoredExport:
-    name = records.object_name(time_ms, DATA_SUFFIX)
+    """Check that an export's objects exist. With a `verifier`, also read them."""
+    names = [records.object_name(time_ms, DATA_SUFFIX)]
     record = None
-    problems = [] if listing.sizes.get(name) else [f"{name} is missing"]
+    problems = []
     try:
         record = storage.read_record(store, time_ms)
-        if verify and not problems:
-            deque(storage.read(store, record), maxlen=0)
+        names = record.data_names
+        problems += [f"{name} is missing" for name in names if not listing.sizes.get(name)][:1]
+        if verifier and not problems:
+            deque(storage.read(store, record, verifier), maxlen=0)
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise
         problems.append(f"{error.what}: {error.why}")
-    damage_marker = records.object_name(time_ms, DAMAGED_SUFFIX)
-    with suppress(ArchiveError):  # the backup location may be read-only
-        if verify and problems:
-            store.create(damage_marker, b"")
-        elif verify and damage_marker in listing.sizes:
-            store.remove(damage_marker)
-        elif damage_marker in listing.sizes and not problems:
-            problems.append(f"{name} was found damaged")
-    return StoredExport(time_ms, listing.sizes.get(name, 0), record, tuple(problems))
+    if verifier and problems:
+        storage.mark_damaged(store, time_ms)
+    elif record and not problems:
+        for name, marked_ms in zip(names, record.chain, strict=True):
+            if not listing.has_object(marked_ms, DAMAGED_SUFFIX):
+                continue
+            if not verifier:
+                problems.append(f"{name} was found damaged")
+                break
+            # An ancestor that still has a record is verified on its own.
+            if marked_ms == time_ms or not listing.has_object(marked_ms, records.RECORD_SUFFIX):
+                with suppress(ArchiveError):  # the backup location may be read-only
+                    store.remove(records.object_name(marked_ms, DAMAGED_SUFFIX))
+    return StoredExport(time_ms, listing.sizes.get(names[-1], 0), record, tuple(problems))
 
 
 @contextmanager
@@ -172,8 +185,12 @@ def record_damage_on_error(store: Store) -> Iterator[None]:
     except ArchiveError as error:
         time_ms = records.parse_object_time(error.object_name)
         if error.code == "archive.damaged" and time_ms is not None:
-            with suppress(ArchiveError):
-                _inspect_export(store, storage.list_objects(store), time_ms, verify=True)
+            with (
+                suppress(ArchiveError),
+                listings.using_scope(None),
+                closing(ChainReader(store)) as reader,
+            ):
+                _inspect_export(store, storage.list_objects(store), time_ms, reader)
         raise
 
 
@@ -210,7 +227,10 @@ def check_status(
     comparison = ServerComparison(retention.list_recorded_losses(record, listing))
     if server is not None:
         comparison = compare(store, listing, record, server, is_routine=is_routine)
-    last_segments = journal.list_since(store, record.time_ms)
+    if is_routine:
+        last_segments = journal.filter_since(listing.sizes, record.time_ms)
+    else:  # the comparison may have taken a long time
+        last_segments = journal.list_since(store, record.time_ms)
     last_ms = journal.parse_timestamp(max(last_segments, default="")) or 0
     reported_ms = max(record.time_ms + record.took_ms, last_ms)
     has_stopped = journal.has_stopped(store, last_segments)
@@ -221,6 +241,7 @@ def check_status(
         *_iter_failure_faults(record, restore_test, exporter, hints),
     )
     open_losses = retention.filter_unresolved(comparison.losses, listing)
+    listings.follow(store, names=_iter_followed_names(record, open_losses))
     problems = [str(fault) for fault in faults]
     major_losses = (loss for loss in open_losses if loss.is_major)
     problems += (describe_loss(loss, store, hints.target, hints.options) for loss in major_losses)
@@ -239,6 +260,16 @@ def check_status(
         reported_ms=reported_ms,
         auto_restore=exporter.auto_restore,
     )
+
+
+def _iter_followed_names(newest: ExportRecord, losses: Sequence[RecordedLoss]) -> Iterator[str]:
+    """Yield the older objects whose creation or deletion the next check must notice."""
+    yield newest.data_names[0]
+    for loss in losses:
+        if loss.is_major or loss is losses[-1]:
+            yield records.object_name(loss.export_ms, ACCEPTED_SUFFIX)
+            # The loss stays open until this queue is acknowledged too.
+            yield records.object_name(loss.export_ms, records.get_accepted_suffix(loss.queues[0]))
 
 
 def _diagnose_backup_lag(
@@ -318,8 +349,14 @@ def drop_journal(store: Store, before_ms: int, checkpoint: Callable[[], None]) -
 
 
 def is_overdue(newest: ExportRecord, now_ms: int) -> bool:
-    """Return whether the next export is overdue, allowing it twice the previous duration."""
-    return now_ms > newest.time_ms + newest.window_ms + newest.took_ms + OVERDUE_GRACE_MS
+    """Return whether the next export is overdue.
+
+    It can take much longer than the last one, which may have had nothing to read or compare.
+    """
+    # With a change log, jobs are saved meanwhile, and its heartbeat reveals a stopped process.
+    extra_ms = newest.took_ms * (4 if newest.is_journaled else 1)
+    extra_ms += newest.size // MIN_EXPORT_BYTES_PER_MS
+    return now_ms > newest.time_ms + newest.window_ms + extra_ms + OVERDUE_GRACE_MS
 
 
 def describe_loss(
@@ -374,6 +411,7 @@ def accept(
     return accepted
 
 
+@listings.using_scope(None)
 def prune(
     store: Store,
     since_ms: int,
@@ -383,7 +421,7 @@ def prune(
 ) -> tuple[ExpiredObjects, tuple[RecordedLoss, ...]]:
     """Delete exports that are not needed to restore to `since_ms` or later.
 
-    Return the deleted objects and the losses for which an older export was retained. Nothing is
+    Return the deleted objects and the losses whose jobs were kept for longer. Nothing is
     deleted unless the oldest remaining export is intact. Objects whose encryption key was not
     provided are always kept.
 
@@ -403,7 +441,10 @@ def prune(
     )
     pinning_losses = tuple(loss for loss in open_losses if loss.export_ms < older_times[-1])
     names = retention.find_expired_objects(
-        listing, since_ms, [loss.export_ms for loss in pinning_losses]
+        listing,
+        since_ms,
+        kept=[loss.export_ms for loss in pinning_losses if not loss.noticed_ms],
+        deletions={loss.export_ms for loss in pinning_losses},
     )
     needed_segments = journal.filter_since(listing.sizes, older_times[-1])
     names += tuple(sorted({*journal.filter_since(listing.sizes, 0)}.difference(needed_segments)))

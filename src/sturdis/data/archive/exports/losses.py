@@ -1,6 +1,7 @@
 """Checks the live server to see whether lost jobs have been restored."""
 
 from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -30,6 +31,22 @@ from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes
 
 BATCH_SIZE = 500
+
+MAX_REMEMBERED_QUEUES = 5000
+
+
+class _MissingSample(NamedTuple):
+    """A job or scheduler that was missing. While it is, the loss's file need not be read again."""
+
+    line: JobLine | SchedulerLine
+    exported: ExportQueueState
+    restored: int
+    """The number of jobs with a restore marker."""
+    missing: int
+
+
+_samples: dict[tuple[int, str, Queue], _MissingSample] = {}
+"""By loss and queue. They belong to the process, since each check opens its store again."""
 
 
 def mark_restored_queues(
@@ -91,6 +108,35 @@ def _check_queues(
     checkpoint: Callable[[], None],
 ) -> "list[_QueueRestoreCheck]":
     """Check which lost jobs have been restored to the queues in `states`."""
+    unchanged = []
+    others = []
+    for state in states:
+        if sample := _samples.get((loss.export_ms, loss.file, state.name)):
+            check = _QueueRestoreCheck(server, state, sample.exported, loss)
+            if check.confirm(sample):
+                unchanged.append(check)
+                continue
+        others.append(state)
+    checks = (
+        _compare_with_file(store, loss, server, states=others, checkpoint=checkpoint)
+        if others
+        else []
+    )
+    if len(_samples) > MAX_REMEMBERED_QUEUES:
+        _samples.clear()
+    for check in checks:
+        if sample := check.build_sample():
+            _samples[loss.export_ms, loss.file, check.name] = sample
+    return [*unchanged, *checks]
+
+
+def _compare_with_file(
+    store: Store,
+    loss: RecordedLoss,
+    server: PairedServer,
+    states: Sequence[ExportQueueState],
+    checkpoint: Callable[[], None],
+) -> "list[_QueueRestoreCheck]":
     with suppress_codes("archive.damaged"):  # `verify` reports damage
         record = storage.read_loss_record(store, loss)
         exported = {state.name: state for state in record.queues}
@@ -107,7 +153,7 @@ def _check_queues(
                 if checks[name].lacks_one and not checks[name].is_partly_restored:
                     pending.discard(name)
             if not pending:
-                return []
+                break
         for check in checks.values():
             check.finish()
         return [*checks.values()]
@@ -131,6 +177,8 @@ class _QueueRestoreCheck:
     ) -> None:
         self.name = now.name
         self._live = now
+        self._exported = exported
+        self._missing_line: JobLine | SchedulerLine | None = None
         self._file = loss.file
         self._is_eviction = loss.kind == "eviction"
         # Events do not show that these jobs ran: a new job may have the ID of a lost one, and the
@@ -160,6 +208,26 @@ class _QueueRestoreCheck:
     def is_partly_restored(self) -> bool:
         """Whether some, but not all, of the jobs have been restored."""
         return self.lacks_one and bool(self._restored)
+
+    def build_sample(self) -> _MissingSample | None:
+        """Return what `confirm` needs to repeat this result, or None if it cannot."""
+        if (line := self._missing_line) is None:
+            return None
+        if isinstance(line, JobLine):  # job data can be large
+            fields = {"timestamp": line.fields["timestamp"]}
+            line = replace(line, fields=fields, logs=(), dependencies=(), processed=())
+        with keyspace.using_database(self._link, self._queue.db):
+            restored = len(self._read_history(line.file))
+        return _MissingSample(line, self._exported, restored, self.missing)
+
+    def confirm(self, sample: _MissingSample) -> bool:
+        """Return whether the sample is still missing, and no job was restored since."""
+        with keyspace.using_database(self._link, self._queue.db):
+            restored = len(self._read_history(sample.line.file))
+        self._batch = [sample.line]
+        self._check_batch()
+        self.missing = sample.missing
+        return self.lacks_one and restored == sample.restored
 
     def add(self, line: QueueRecord) -> None:
         if isinstance(line, SchedulerLine) or (  # a scheduler stands in for its jobs
@@ -197,7 +265,14 @@ class _QueueRestoreCheck:
         with keyspace.using_database(link, queue.db):
             due_times = stuck.read_due_times(link, queue, schedulers)
             unfinished += self._iter_scheduled_jobs(schedulers, due_times)
-            self.missing += due_times.count(None) + len(self._find_missing_jobs(unfinished))
+            missing_jobs = self._find_missing_jobs(unfinished)
+            self.missing += due_times.count(None) + len(missing_jobs)
+            missing_ids = {job for job, _timestamp in missing_jobs}
+            missing_lines: list[JobLine | SchedulerLine] = [
+                *(job for job in jobs if to_bytes(job.id) in missing_ids),
+                *(line for line, due in zip(schedulers, due_times, strict=True) if due is None),
+            ]
+            self._missing_line = next(iter(missing_lines), self._missing_line)
             self.lacks_one |= self.missing > 0
             if self._is_eviction:  # A parent can keep its hash, and lose only its set of children.
                 parents = [to_bytes(job.id) for job in unfinished if job.dependencies]

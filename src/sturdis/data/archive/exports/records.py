@@ -6,7 +6,9 @@ log holds job changes between two exports. The user can acknowledge ("accept") a
 
 import re
 from collections.abc import Iterable, Mapping
-from datetime import UTC, datetime
+from datetime import datetime
+from functools import lru_cache
+from itertools import pairwise
 
 from msgspec import Struct
 
@@ -21,6 +23,11 @@ from sturdis.text import units
 
 VERSION = formats.FIRST_VERSION
 
+DELTA_FORMAT = 3
+"""The format of a delta's record, and of the marker of a backup with deltas.
+
+Records skip format 2, which is that of an encrypted backup's marker."""
+
 EXPORTS_PREFIX = "exports/"
 
 # Name suffixes: an export file, its record, and the marker of an accepted loss.
@@ -31,13 +38,24 @@ ACCEPTED_SUFFIX = ".accepted"
 DELETION_SUFFIX = ".gone"
 """Inserted before `DATA_SUFFIX` and `RECORD_SUFFIX` in the object names of a bulk deletion."""
 
+MAX_DELETIONS_PER_EXPORT = 10
+"""The maximum number of bulk deletions per export. Each reserves 1 ms for its name."""
+
 DAMAGED_SUFFIX = ".damaged"
 """Name suffix of the empty object that marks an export as damaged."""
 
 _OBJECT_NAME_PATTERN = re.compile(
     rf"{EXPORTS_PREFIX}(\d{{8}}T\d{{6}}\.\d{{3}})Z"
-    r"((\.gone)?(\.jsonl\.zst|\.json)|\.damaged|\.accepted(-\w+)?)"
+    r"((\.gone)?(\.jsonl\.zst|\.json)|\.damaged|\.accepted(-\w+)?|\.delta-[\dT.]{19}Z\.zst)"
 )
+_DELTA_NAME_PATTERN = re.compile(rf"{EXPORTS_PREFIX}([\dT.]{{19}})Z\.delta-([\dT.]{{19}})Z\.zst")
+
+
+class ExportsMarker(Struct, frozen=True):
+    """The fields of the marker, apart from its key periods."""
+
+    format: int = VERSION
+    deltas: bool = False
 
 
 class QueueCounters(Struct, frozen=True):
@@ -117,6 +135,11 @@ class RecordedLoss(Struct, frozen=True):
     file: str = ""
     """The ID of the file containing the lost jobs, which a restore records on the server."""
     came_back: RestartDataState = ""
+
+    @property
+    def record_suffix(self) -> str:
+        """The name suffix of the record of the file that has the lost jobs."""
+        return DELETION_SUFFIX + RECORD_SUFFIX if self.noticed_ms else RECORD_SUFFIX
 
     def __str__(self) -> str:
         names = units.format_list([queue.short_name for queue in self.queues], 5)
@@ -258,6 +281,20 @@ class ExportRecord(Struct, frozen=True, kw_only=True):
     accident: DeletionDetails | None = None
     replication_ids: tuple[str, ...] = ()
     """The `master_replid` of each master that reports one. A promoted replica inherits it."""
+    ancestors: tuple[int, ...] = ()
+    """For a delta, the times of the whole export and the deltas that it builds on, in order."""
+
+    @property
+    def chain(self) -> tuple[int, ...]:
+        """The times of the ancestors and of this export."""
+        return (*self.ancestors, self.time_ms)
+
+    @property
+    def data_names(self) -> list[str]:
+        """The names of the objects that make up the file, in the order of `chain`."""
+        suffix = DELETION_SUFFIX + DATA_SUFFIX if self.accident else DATA_SUFFIX
+        deltas = (build_delta_name(child, parent) for parent, child in pairwise(self.chain))
+        return [object_name(self.chain[0], suffix), *deltas]
 
     @property
     def server(self) -> ServerIdentity:
@@ -336,18 +373,31 @@ class ExportListing(Struct, frozen=True):
 
     def has_loss_record(self, loss: RecordedLoss) -> bool:
         """Return whether the metadata record for a loss exists in the backup."""
-        return self.has_object(
-            loss.export_ms, DELETION_SUFFIX + RECORD_SUFFIX if loss.noticed_ms else RECORD_SUFFIX
-        )
+        return self.has_object(loss.export_ms, loss.record_suffix)
 
     def has_object(self, time_ms: int, ending: str) -> bool:
         """Return whether the store has the object with this time and name suffix."""
         return object_name(time_ms, ending) in self.sizes
 
 
+@lru_cache(1024)  # the exports of a chain need the same names
 def object_name(time_ms: int, ending: str) -> str:
     """Build an export object name that sorts chronologically."""
     return f"{EXPORTS_PREFIX}{layout.format_compact_time(time_ms)}{ending}"
+
+
+def build_delta_name(time_ms: int, parent_ms: int) -> str:
+    """Build a delta's name. It includes the parent, so a listing shows every dependency."""
+    return object_name(time_ms, f".delta-{layout.format_compact_time(parent_ms)}.zst")
+
+
+def parse_delta_name(name: str) -> tuple[int, int] | None:
+    """Return the times of a delta and its parent, or None for other names."""
+    if match := _DELTA_NAME_PATTERN.fullmatch(name):
+        time_ms, parent_ms = map(parse_time, match.groups())
+        if time_ms is not None and parent_ms is not None:
+            return time_ms, parent_ms
+    return None
 
 
 def get_accepted_suffix(queue: Queue) -> str:
@@ -364,7 +414,7 @@ def parse_object_time(name: str) -> int | None:
 def parse_time(text: str) -> int | None:
     """Parse the time in an object name, without its `Z`. Return None if it is invalid."""
     try:
-        moment = datetime.strptime(text, "%Y%m%dT%H%M%S.%f").replace(tzinfo=UTC)
+        moment = datetime.fromisoformat(f"{text}Z")
     except ValueError:
         return None
     return round(moment.timestamp() * 1000)

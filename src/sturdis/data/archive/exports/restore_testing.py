@@ -55,11 +55,12 @@ def run_restore_test(
         path = folder / "export.jsonl"
         try:
             storage.write_file(
-                path, _iter_with_checkpoints(storage.read(store, record), check_progress)
+                path, storage.iter_with_checkpoints(storage.read(store, record), check_progress)
             )
         except ArchiveError as error:
             if error.code != "archive.damaged":
                 raise
+            storage.mark_damaged(store, record.time_ms)
             differences = [f"{error.what}: {error.why}"]
         else:
             logger.debug("restore test: the following restore goes to a temporary server")
@@ -77,12 +78,6 @@ def run_restore_test(
     )
     segments.save_restore_test(store, result)
     return result
-
-
-def _iter_with_checkpoints(chunks: Iterator[bytes], checkpoint: Checkpoint) -> Iterator[bytes]:
-    for chunk in chunks:
-        checkpoint()
-        yield chunk
 
 
 @contextmanager

@@ -10,8 +10,10 @@ from collections.abc import Collection, Sequence
 from msgspec.structs import replace
 
 from sturdis.data.archive import layout
+from sturdis.data.archive.exports import chains
 from sturdis.data.archive.exports.records import (
     ACCEPTED_SUFFIX,
+    DELETION_SUFFIX,
     RECORD_SUFFIX,
     ExportListing,
     ExportRecord,
@@ -154,7 +156,7 @@ def list_unresolved_losses(
 
 
 def find_expired_objects(
-    listing: ExportListing, since_ms: int, kept: Sequence[int]
+    listing: ExportListing, since_ms: int, kept: Sequence[int], deletions: Collection[int] = ()
 ) -> tuple[str, ...]:
     """Return the objects not needed to restore from `since_ms` onward, records first.
 
@@ -162,17 +164,26 @@ def find_expired_objects(
         listing: The objects in the store.
         since_ms: The last export up to this time is also kept, so the newest is never pruned.
         kept: The timestamps of additional exports to keep.
+        deletions: The timestamps of bulk deletions to keep, which need no export.
     """
     first = max((time_ms for time_ms in listing.times if time_ms <= since_ms), default=None)
     if first is None:
         return ()
-    older_names = (
-        name
-        for name in listing.sizes
-        if (time_ms := parse_object_time(name)) is not None
-        and time_ms < first
-        and time_ms not in kept
-    )
+    times = {
+        name: time_ms for name in listing.sizes if (time_ms := parse_object_time(name)) is not None
+    }
+    # A delta without a record counts too, because its record may be about to be written.
+    retained = {time_ms for time_ms in times.values() if time_ms >= first}.union(kept)
+    ancestors = chains.find_ancestors(times, retained)
+
+    def is_needed(name: str) -> bool:
+        if times[name] in retained:
+            return True
+        if DELETION_SUFFIX in name or ACCEPTED_SUFFIX in name:
+            return times[name] in deletions
+        return times[name] in ancestors and not name.endswith(RECORD_SUFFIX)
+
+    older_names = (name for name in times if not is_needed(name))
     names = sorted(older_names, key=lambda name: not name.endswith(RECORD_SUFFIX))
     restore_tests = sorted(
         name for name in listing.sizes if name.startswith(layout.RESTORE_TESTS_PREFIX)

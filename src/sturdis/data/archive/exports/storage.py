@@ -8,7 +8,7 @@ as a flush, are stored the same way.
 
 import hashlib
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -17,16 +17,24 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import export_format
 from sturdis.access.bullmq.export_format import BadLineError, QueueRecord
 from sturdis.data.archive import layout, lease, segments
+from sturdis.data.archive.exports import deltas
+from sturdis.data.archive.exports.chain_reader import ChainReader
 from sturdis.data.archive.exports.records import (
+    ACCEPTED_SUFFIX,
+    DAMAGED_SUFFIX,
     DATA_SUFFIX,
     DELETION_SUFFIX,
+    DELTA_FORMAT,
     EXPORTS_PREFIX,
     RECORD_SUFFIX,
     VERSION,
     ExportListing,
     ExportRecord,
+    ExportsMarker,
     RecordedLoss,
+    get_accepted_suffix,
     object_name,
+    parse_delta_name,
 )
 from sturdis.data.archive.layout import EXPORTS_MARKER
 from sturdis.data.archive.stores import encryption, key_periods
@@ -38,6 +46,11 @@ from sturdis.text import units
 
 _LEFTOVER_OBJECTS = (layout.MARKER_FILENAME, layout.LEASE_FILENAME, stores.PROBE_NAME)
 """Objects that `archive run` leaves behind when the server refuses replication."""
+
+_DELTA_MARKER = msgspec.structs.asdict(ExportsMarker(DELTA_FORMAT, deltas=True))
+
+MAX_QUEUE_LOOKUPS = 10
+"""For a loss in more queues, one listing costs less than looking up each acknowledgement."""
 
 
 def require_usable(store: Store) -> ExportListing:
@@ -76,10 +89,33 @@ def require_usable(store: Store) -> ExportListing:
     return objects
 
 
-def write_marker(store: Store) -> None:
-    """Write the marker that identifies an export-mode backup."""
+def write_marker(store: Store, names: Iterable[str] = ()) -> None:
+    """Write the marker that identifies an export-mode backup with these objects."""
+    fields = _DELTA_MARKER if any(map(parse_delta_name, names)) else {"format": VERSION}
     with suppress(ExistsError):
-        store.create(EXPORTS_MARKER, msgspec.json.encode({"format": VERSION}))
+        store.create(EXPORTS_MARKER, msgspec.json.encode(fields))
+
+
+def allow_delta(store: Store, base_ms: int) -> bool:
+    """Raise the marker's format, and return whether a delta may build on this whole export."""
+    # Whole exports still work if the marker is damaged or may not be replaced.
+    with suppress_codes("archive.damaged", "archive.store"):
+        marker = _read_marker(store)
+        periods = key_periods.parse_marker(EXPORTS_MARKER, marker)
+        # After a rotation, the new key alone must restore new exports.
+        if any(period.since_ms > base_ms for period in periods):
+            return False
+        if formats.version_of(marker) < DELTA_FORMAT:
+            fields = msgspec.json.decode(marker) | _DELTA_MARKER
+            store.upload(EXPORTS_MARKER, (msgspec.json.encode(fields),))
+        return True
+    return False
+
+
+def list_since(store: Store, time_ms: int) -> ExportListing:
+    """List only the exports and bulk deletions at or after a time. It is never cached."""
+    start = object_name(time_ms, "")
+    return ExportListing.from_objects(stores.list_after(store, start, EXPORTS_PREFIX))
 
 
 def list_objects(store: Store) -> ExportListing:
@@ -107,38 +143,56 @@ def filter_decryptable(store: Store, found: ExportListing) -> ExportListing:
 def list_required_objects(store: Store, record: ExportRecord) -> ExportListing | None:
     """List the objects the next export needs, or None if `record` or the marker is gone.
 
-    This avoids listing a large store. Sizes are 0, and only unrestored major losses are looked up.
+    This avoids listing a large store. Sizes are 0, and only open major losses are checked in full.
     """
     names = [EXPORTS_MARKER, object_name(record.time_ms, RECORD_SUFFIX)]
     if not all(stores.exists(store, name) for name in names):
         return None
+    has_stored_loss = False
     for loss in record.losses:
+        name = object_name(loss.export_ms, loss.record_suffix)
+        is_prunable = loss.is_made_up or loss.is_finished
         if len(loss.back) < len(loss.queues) and loss.is_major:
-            names += [name for name, _size in store.objects(object_name(loss.export_ms, ""))]
-        else:
-            names.append(
-                object_name(
-                    loss.export_ms, (DELETION_SUFFIX if loss.noticed_ms else "") + RECORD_SUFFIX
-                )
-            )
+            names += _list_loss_objects(store, loss)
+        # Pruning removes the oldest first, so only those need a lookup.
+        elif has_stored_loss or not is_prunable or stores.exists(store, name):
+            names.append(name)
+            has_stored_loss |= is_prunable
     # The marker is read each time, since another exporter may have turned encryption on.
     return _require_readable(store, ExportListing.from_objects((name, 0) for name in names))
 
 
+def _list_loss_objects(store: Store, loss: RecordedLoss) -> list[str]:
+    """Return the names of a loss's record and acknowledgements, if they exist."""
+    if encryption.has_keys(store) or len(loss.queues) > MAX_QUEUE_LOOKUPS:
+        return [
+            name for name, _size in stores.list_after(store, "", object_name(loss.export_ms, ""))
+        ]
+    suffixes = (loss.record_suffix, ACCEPTED_SUFFIX, *map(get_accepted_suffix, loss.queues))
+    names = (object_name(loss.export_ms, suffix) for suffix in suffixes)
+    return [name for name in names if stores.exists(store, name)]
+
+
 def _require_readable(store: Store, objects: ExportListing) -> ExportListing:
-    marker = b"".join(store.read(EXPORTS_MARKER))
-    formats.require_readable(str(store), marker, key_periods.get_supported_format(marker))
-    if formats.version_of(marker) == key_periods.ENCRYPTED_FORMAT:
-        encryption.require_key(store, EXPORTS_MARKER, marker)
+    _read_marker(store)
     return replace(objects, expected=lease.read_queue_rules(store))
 
 
-def upload(store: Store, time_ms: int, chunks: Iterable[bytes]) -> tuple[int, str]:
-    """Upload an export file and return its size and hash. Call `write_record` to commit it."""
+def _read_marker(store: Store) -> bytes:
+    marker = b"".join(store.read(EXPORTS_MARKER))
+    newest = DELTA_FORMAT if b'"deltas"' in marker else key_periods.get_supported_format(marker)
+    formats.require_readable(str(store), marker, newest)
+    if formats.version_of(marker) >= key_periods.ENCRYPTED_FORMAT:
+        encryption.require_key(store, EXPORTS_MARKER, marker)
+    return marker
+
+
+def upload(store: Store, time_ms: int, chunks: Iterable[bytes]) -> segments.SnapshotUpload:
+    """Upload a whole export, and return its sizes and hash. Call `write_record` to commit it."""
     encryption.adopt_keys(store, EXPORTS_MARKER, time_ms)
     stream = segments.SnapshotUpload(chunks)
     store.upload(object_name(time_ms, DATA_SUFFIX), stream)
-    return stream.size, stream.sha256
+    return stream
 
 
 def upload_deleted_jobs(store: Store, time_ms: int, chunks: Iterable[bytes]) -> tuple[int, str]:
@@ -150,11 +204,14 @@ def upload_deleted_jobs(store: Store, time_ms: int, chunks: Iterable[bytes]) -> 
 
 def write_record(store: Store, record: ExportRecord) -> None:
     """Write the metadata record for an uploaded export or bulk deletion."""
-    store.upload(_build_object_name(record, RECORD_SUFFIX), (formats.encode(record),))
+    suffix = DELETION_SUFFIX + RECORD_SUFFIX if record.accident else RECORD_SUFFIX
+    store.upload(object_name(record.time_ms, suffix), (formats.encode(record),))
 
 
-def _build_object_name(record: ExportRecord, suffix: str) -> str:
-    return object_name(record.time_ms, DELETION_SUFFIX + suffix if record.accident else suffix)
+def mark_damaged(store: Store, time_ms: int) -> None:
+    """Mark an export as damaged, so that `status` fails and no delta builds on it."""
+    with suppress(ArchiveError):  # the backup location may be read-only
+        store.create(object_name(time_ms, DAMAGED_SUFFIX), b"")
 
 
 def read_loss_record(store: Store, loss: RecordedLoss) -> ExportRecord:
@@ -172,13 +229,16 @@ def read_record(store: Store, time_ms: int, *, of_accident: bool = False) -> Exp
     name = object_name(time_ms, DELETION_SUFFIX + RECORD_SUFFIX if of_accident else RECORD_SUFFIX)
     content = b"".join(store.read(name))
     encryption.reject_encrypted(name, content)
-    formats.require_readable(name, content, VERSION)
+    if (version := formats.version_of(content)) != DELTA_FORMAT:
+        formats.require_known(name, version, DELTA_FORMAT if version > DELTA_FORMAT else VERSION)
     try:
         record = formats.decode(content, ExportRecord)
     except ValueError as error:
         raise layout.corruption_error(name, str(error)) from error
     if record.time_ms != time_ms:
         raise layout.corruption_error(name, "it describes a different export")
+    if not all(0 <= ancestor_ms < time_ms for ancestor_ms in record.ancestors):
+        raise layout.corruption_error(name, "it lists an invalid ancestor")
     return record
 
 
@@ -189,17 +249,26 @@ def iter_newest_records(store: Store, times: Iterable[int]) -> Iterator[ExportRe
             yield read_record(store, time_ms)
 
 
-def read(store: Store, record: ExportRecord) -> Iterator[bytes]:
+def read(store: Store, record: ExportRecord, reader: ChainReader | None = None) -> Iterator[bytes]:
     """Yield an export file's decompressed chunks, and verify its hash at the end.
+
+    To read many exports, pass the same `reader`, and start with the oldest.
 
     Raises:
         ArchiveError: `archive.damaged`.
+        OutputError: `output.file`.
     """
-    name = _build_object_name(record, DATA_SUFFIX)
+    names = record.data_names
+    name = names[-1]
     digest = hashlib.sha256()
-    for chunk in segments.decompress(name, store.read(name)):
-        digest.update(chunk)
-        yield chunk
+    with translate_file_errors(), closing(ChainReader(store)) as own_reader:
+        if record.ancestors:
+            chunks = (reader or own_reader).read(names)
+        else:
+            chunks = segments.decompress(name, store.read(name))
+        for chunk in chunks:
+            digest.update(chunk)
+            yield chunk
     if digest.hexdigest() != record.sha256:
         raise layout.corruption_error(name, "its checksum does not match the recorded one")
 
@@ -212,20 +281,30 @@ def read_lines(
     Lines that cannot be restored are skipped. Raises the same errors as `read`. `checkpoint` can
     raise an exception to cancel.
     """
-    pending: list[bytes] = []
-    for chunk in read(store, record):
+    return parse_lines(read(store, record), checkpoint)
+
+
+def parse_lines(
+    chunks: Iterable[bytes], checkpoint: Callable[[], None]
+) -> Iterator[tuple[QueueRecord, bytes]]:
+    """Like `read_lines`, for the content of a file."""
+    for raw_line in deltas.split_lines(iter_with_checkpoints(chunks, checkpoint)):
+        content = raw_line.removesuffix(b"\n")
+        try:
+            line = export_format.decode(content, "the export")
+        except BadLineError:
+            continue
+        if isinstance(line, QueueRecord):
+            yield line, content
+
+
+def iter_with_checkpoints(
+    chunks: Iterable[bytes], checkpoint: Callable[[], None]
+) -> Iterator[bytes]:
+    """Call `checkpoint` before yielding each chunk."""
+    for chunk in chunks:
         checkpoint()
-        *line_ends, partial_line = chunk.split(b"\n")
-        for end in line_ends:
-            content = b"".join((*pending, end))
-            pending = []
-            try:
-                line = export_format.decode(content, "the export")
-            except BadLineError:
-                continue
-            if isinstance(line, QueueRecord):
-                yield line, content
-        pending.append(partial_line)
+        yield chunk
 
 
 def write_file(path: Path, chunks: Iterable[bytes]) -> None:
@@ -234,9 +313,15 @@ def write_file(path: Path, chunks: Iterable[bytes]) -> None:
     Raises:
         OutputError: `output.file`.
     """
+    with translate_file_errors(), path.open("xb") as file:
+        file.writelines(chunks)
+
+
+@contextmanager
+def translate_file_errors() -> Iterator[None]:
+    """Convert a failure of a temporary file into an `output.file` error."""
     try:
-        with path.open("xb") as file:
-            file.writelines(chunks)
+        yield
     except OSError as error:
         raise temp_file_error(error.strerror or str(error)) from error
 

@@ -12,6 +12,7 @@ from msgspec import Struct
 from sturdis.data.archive import layout
 from sturdis.data.archive.keys import KEY_ENV_VAR, KEY_FILE_ENV_VAR, EncryptionKeys
 from sturdis.errors import ArchiveError
+from sturdis.model import formats
 from sturdis.text import units
 
 ENCRYPTED_FORMAT = 2
@@ -70,7 +71,8 @@ def get_supported_format(content: bytes) -> int:
 def update_marker(content: bytes, periods: Sequence[KeyPeriod]) -> bytes:
     """Return the marker with its key periods replaced and its other fields preserved."""
     fields = msgspec.json.decode(content)
-    return msgspec.json.encode(fields | {"format": ENCRYPTED_FORMAT, "encryption": periods})
+    version = max(ENCRYPTED_FORMAT, formats.version_of(content))
+    return msgspec.json.encode(fields | {"format": version, "encryption": periods})
 
 
 def select_recipients(keys: EncryptionKeys, periods: Sequence[KeyPeriod]) -> tuple[str, ...]:

@@ -4,8 +4,9 @@ Bulk deletions include flushes and drains. The change log records job changes be
 Legacy exports come from older versions of Sturdis, which did not record deletions.
 """
 
+import math
 from collections.abc import Iterator, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain, islice, pairwise
 
 from msgspec import Struct
@@ -19,6 +20,7 @@ from sturdis.data.archive.exports.ledger import bulk_deletions
 from sturdis.data.archive.exports.ledger.recording import LossFindings, ObservedServerState
 from sturdis.data.archive.exports.records import (
     ACCEPTED_SUFFIX,
+    MAX_DELETIONS_PER_EXPORT,
     ExportListing,
     ExportQueueState,
     ExportRecord,
@@ -27,6 +29,7 @@ from sturdis.data.archive.exports.records import (
 )
 from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.pairing import DatabasePairing
+from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore import plan
 from sturdis.data.restore.queues import selection
@@ -113,7 +116,7 @@ class ExportDeletionFinder:
 
     def get_loss_part(self, loss: RecordedLoss) -> ExportPart:
         """Return the export file for an unresolved loss, limited to the queues still missing."""
-        for deletion in self._list_candidates(loss.export_ms, is_searching=False):
+        for deletion in self._list_candidates(loss.export_ms, loss.export_ms, is_searching=False):
             if deletion.time_ms == loss.export_ms and (part := deletion.part):
                 missing = [state for state in part.queues if state.name in loss.queues]
                 return replace(part, queues=missing)
@@ -136,12 +139,23 @@ class ExportDeletionFinder:
     def _select_after(self, time_ms: int, *, only: bool) -> DeletionSelection:
         base_ms = self.find_last_export_before(time_ms)
         is_export = time_ms in self.listing.times
-        later = selection.select_all_after(
-            self._list_candidates(base_ms or 0),
-            time_ms,
+        select = partial(
+            selection.select_all_after,
+            time_ms=time_ms,
             is_export=is_export,
             names_queues=bool(self._names),
         )
+        if only:  # a named loss needs no search through all the deletions since
+            nearby = select(
+                self._list_candidates(
+                    base_ms or 0, time_ms + MAX_DELETIONS_PER_EXPORT, is_searching=False
+                )
+            )
+            if nearby.named and nearby.named.time_ms == time_ms in self.listing.deletion_times:
+                return selection.select_first(
+                    nearby, self._list_candidates(None, is_searching=False)
+                )
+        later = select(self._list_candidates(base_ms or 0))
         if base_ms is None and not later.chosen:
             what = f"no export was complete at {format_time_ms(time_ms)}"
             why = f"the oldest export started at {format_time_ms(self.listing.times[0])}"
@@ -218,9 +232,12 @@ class ExportDeletionFinder:
             )
 
     def _list_candidates(
-        self, since_ms: int | None, *, is_searching: bool = True
+        self, since_ms: int | None, until_ms: float = math.inf, *, is_searching: bool = True
     ) -> list[DeletionCandidate]:
-        """Return deletions since `since_ms`, or recent ones if it is None, oldest first."""
+        """Return deletions since `since_ms`, or recent ones if it is None, oldest first.
+
+        Stored records after `until_ms` are not read.
+        """
         newest = self._newest_export
         current_losses = self._recent_findings.reconcile_losses(newest.losses, newest.losses)
         losses = {
@@ -230,8 +247,9 @@ class ExportDeletionFinder:
         if since_ms is None:
             stored = sorted({*stored[-MAX_SEARCHED_EXPORTS:], *losses.keys() & {*stored}})
         candidates = []
-        for time_ms in (time_ms for time_ms in stored if time_ms >= (since_ms or 0)):
-            record = storage.read_record(self._store, time_ms, of_accident=True)
+        for time_ms in (time_ms for time_ms in stored if (since_ms or 0) <= time_ms <= until_ms):
+            read = partial(storage.read_record, self._store, time_ms, of_accident=True)
+            record = listings.read_once(self._store, ("deletion", time_ms), read)
             candidates.append(self._candidate_from_record(record, losses.get(time_ms), None))
         legacy_losses = (loss for loss in losses.values() if not loss.noticed_ms)
         candidates += (

@@ -53,6 +53,11 @@ class JobCountTracker:
     sizes: Mapping[str, int] | None = None
     """The size of each state's key at the last count."""
 
+    @property
+    def was_counted_empty(self) -> bool:
+        """Whether the latest count covered every state, and found no unfinished job."""
+        return self.counted == 0 and len(self.sizes or ()) == len(_UNFINISHED_STATES)
+
     def note(self, changes: Collection[JobChange], *, has_new_ids: bool) -> None:
         """Update the bound from changes. Bull does not flag new jobs, so its bound is weaker."""
         ended = sum(change.state in TERMINAL_EVENTS for change in changes)

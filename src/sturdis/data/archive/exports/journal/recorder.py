@@ -28,10 +28,11 @@ from sturdis.data.archive import notices
 from sturdis.data.archive.exports.journal import capture, segments
 from sturdis.data.archive.exports.journal.capture import QueueEventBatch
 from sturdis.data.archive.exports.journal.change_poller import ChangePoller, JobCountTracker
+from sturdis.data.archive.exports.journal.finished_queues import FinishedQueueTracker
 from sturdis.data.archive.exports.journal.rereader import ChangeReader
 from sturdis.data.archive.exports.journal.segments import JournalBlock
 from sturdis.data.archive.exports.journal.uploader import SEGMENT_SECONDS, SegmentUploader
-from sturdis.data.archive.exports.live import read_run_ids
+from sturdis.data.archive.exports.live import read_counters, read_run_ids
 from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import SturdisError
@@ -109,6 +110,7 @@ class JournalRecorder:
         self._follower = EventFollower()
         self._waiter = EventWaiter()
         self._census = ChangePoller()
+        self._finished = FinishedQueueTracker()
         self._rereader = ChangeReader(self._new_block, self._store_block, self.export_wanted.set)
         self._polled_blocks: dict[Queue, JournalBlock] = {}
         """Blocks held until the next read, which shows whether a bulk deletion preceded them."""
@@ -140,6 +142,7 @@ class JournalRecorder:
             ArchiveError: `archive.store`.
         """
         self.has_export = previous is not None
+        self._finished.start_export()
         if self.uploader is None:
             names = segments.list_since(self._store, previous.time_ms if previous else 0)
             if previous:
@@ -200,6 +203,8 @@ class JournalRecorder:
     def register_export(self, record: ExportRecord, held: Collection[Queue]) -> None:
         """Start following an export's queues, and watch the `held` queues for restores."""
         self._exported = record
+        if self._finished.finish_export(record):
+            self._suspect_loss()
         names = frozenset(map(self._to_server_queue, filter(self._is_in_scope, held)))
         self._suspect_queues = (
             self._suspect_queues | names if self.export_wanted.is_set() else names
@@ -243,6 +248,10 @@ class JournalRecorder:
         else:
             self._waiter.close()
             self._rereader.relatives.close()
+
+    def _suspect_loss(self) -> None:
+        self.export_wanted.set()
+        self.loss_suspected.set()
 
     def _stop(self) -> None:
         with self._changed:
@@ -373,7 +382,7 @@ class JournalRecorder:
             cursors = dict(self._follower.cursors)
             batches = self._follower.read(masters)
             is_blind = time.monotonic() - self._current_at > MAX_READ_GAP_SECONDS
-            self._record(masters, batches, cursors, is_blind=is_blind)
+            postponed = self._record(masters, batches, cursors, is_blind=is_blind)
             has_events |= bool(batches)
             if not any(batch.has_more for batch in batches):
                 self._current_at = started_at
@@ -385,9 +394,8 @@ class JournalRecorder:
         self._record_recovery()
         shrunk = [queue for queue, counts in self._census.tallies.items() if counts.reconcile()]
         broken = [batch.queue for batch in batches if batch.gap in ("reset", "rollback")]
-        if shrunk or broken:
-            self.export_wanted.set()
-            self.loss_suspected.set()
+        if shrunk or {*broken} - postponed:
+            self._suspect_loss()
         self._suspect_queues = self._suspect_queues.union(shrunk, broken)
         if self._census.was_restored(
             masters, self._suspect_queues & {batch.queue for batch in batches}
@@ -411,8 +419,11 @@ class JournalRecorder:
         cursors: dict[Queue, str],
         *,
         is_blind: bool,
-    ) -> None:
-        """Record batches. If the server fails, keep the events without the jobs' data."""
+    ) -> set[Queue]:
+        """Record batches, and return the queues whose deletion needs no early export.
+
+        If the server fails, keep the events without the jobs' data.
+        """
         readings: dict[Queue, QueueEventBatch] = {}
         for batch in batches:
             block = self._new_block(batch.queue, cursors.get(batch.queue, ""))
@@ -423,7 +434,11 @@ class JournalRecorder:
             block.is_blind = bool(batch.gap) and (is_blind or is_unread)
             block.was_busy = batch.gap == "reset" and batch.queue in self._busy
             readings[batch.queue] = QueueEventBatch(block, batch.events)
-            if batch.gap or any(event.is_truncated for event in batch.events):
+        postponed = self._postpone_deletions(masters, readings)
+        for queue, reading in readings.items():
+            has_gap = reading.block.gap and queue not in postponed
+            is_truncated = any(event.is_truncated for event in reading.events)
+            if self._finished.apply(reading.block) or has_gap or is_truncated:
                 self.export_wanted.set()
         self._busy = {queue for queue, reading in readings.items() if reading.changes}
         self._follower.schedule_gap_check(self._busy)
@@ -438,6 +453,29 @@ class JournalRecorder:
                 self._store_block(reading.block)
                 counts = self._census.tallies.setdefault(queue, JobCountTracker())
                 counts.note(reading.changes, has_new_ids=not reading.block.is_bull)
+        return postponed
+
+    def _postpone_deletions(
+        self, masters: Masters, readings: dict[Queue, QueueEventBatch]
+    ) -> set[Queue]:
+        """Flag and return the queues that were obliterated after their jobs had finished."""
+        deleted = {
+            queue: reading.block
+            for queue, reading in readings.items()
+            if reading.block.gap == "reset" and not reading.events
+        }
+        if not deleted:
+            return set()
+        try:
+            counters = read_counters(masters)
+        except (SturdisError, RefusedError):  # the events must still be stored
+            return set()
+        for queue, block in deleted.items():
+            counts = self._census.tallies.get(queue, JobCountTracker())
+            if self._finished.can_postpone(block, counters, counts.at_least):
+                block.is_obliterate = True
+                self._census.tallies[queue] = JobCountTracker()
+        return {queue for queue, block in deleted.items() if block.is_obliterate}
 
     def _add_bull_details(
         self, masters: Masters, readings: dict[Queue, QueueEventBatch], *, is_blind: bool
@@ -450,8 +488,7 @@ class JournalRecorder:
             if last_id < self._last_ids.get(queue, 0):  # a deletion or rollback
                 bull_readings[queue].block.gap = "reset"
                 bull_readings[queue].block.is_blind |= is_blind
-                self.export_wanted.set()
-                self.loss_suspected.set()
+                self._suspect_loss()
             self._last_ids[queue] = last_id
         readings |= capture.resolve_delayed_job_ids(masters, bull_readings)
 
@@ -485,6 +522,10 @@ class JournalRecorder:
         for queue in self._follower.queues:
             census.tallies.setdefault(queue, JobCountTracker())
         census.count(masters)
+        for queue, counts in census.tallies.items():
+            if counts.was_counted_empty and self._follower.cursors.get(queue):
+                self._finished.track(self._to_stored_queue(queue))
+        self._finished.enforce_limit()
         if census.has_writes:
             follower = self._follower
             self._polled_blocks |= self._rereader.poll(masters, follower.queues, follower.cursors)
@@ -538,6 +579,7 @@ class JournalRecorder:
             if not cursor and queue not in exported and counts and not counts.has_events:
                 self._follower.forget(queue)
                 self._rereader.forget(queue)
+                self._finished.forget(self._to_stored_queue(queue))
                 del self._census.tallies[queue]
         self._census.clear_non_queue_cache()
 
@@ -553,6 +595,7 @@ class JournalRecorder:
         if is_new:
             self._follower.follow(queue)
             block = self._new_block(queue)
+            self._finished.track(block.name)
             block.major = get_major_version(snapshot)
             self._store_block(block)
             return

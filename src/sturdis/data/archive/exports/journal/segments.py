@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import copy_context
 
 from msgspec import Struct
 
@@ -18,8 +19,8 @@ from sturdis.access.local import clock
 from sturdis.data.archive import layout
 from sturdis.data.archive.exports.records import parse_time
 from sturdis.data.archive.segments import DOWNLOAD_CONCURRENCY, SnapshotUpload, decompress
-from sturdis.data.archive.stores import key_periods
-from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stores import key_periods, listings
+from sturdis.data.archive.stores.store import Store, list_after
 from sturdis.errors import suppress_codes
 from sturdis.model import formats
 from sturdis.model.bullmq.changes import JobChange
@@ -34,6 +35,9 @@ HEARTBEAT_SECONDS = 30.0
 
 OVERDUE_MS = 100_000
 """Age at which the change log is overdue. Exceeds one heartbeat plus the slowest poll."""
+
+MAX_REUSED_BYTES = 8 << 10
+"""The steps of a command download a segment of up to this size only once."""
 
 _SEGMENT_NAME_PATTERN = re.compile(rf"{JOURNAL_PREFIX}(\d{{8}}T\d{{6}}\.\d{{3}})Z-\w+\.jsonl\.zst")
 
@@ -108,6 +112,8 @@ class JournalBlock(Struct, omit_defaults=True, gc=False):
     """The queue's `meta` hash, if it has changed."""
     is_paused: bool | None = None
     """The pause state after these events, or None if they did not pause or resume the queue."""
+    is_obliterate: bool = False
+    """Whether the gap is known not to be a flush, restart or eviction, and caused no export."""
 
     @property
     def name(self) -> Queue:
@@ -149,7 +155,10 @@ def filter_since(names: Iterable[str], time_ms: int) -> list[str]:
 
 def list_since(store: Store, time_ms: int) -> list[str]:
     """List the stored segment names at or after `time_ms`, in order."""
-    return filter_since((name for name, _size in store.objects(JOURNAL_PREFIX)), time_ms)
+    objects = list_after(
+        store, JOURNAL_PREFIX + layout.format_compact_time(time_ms), JOURNAL_PREFIX
+    )
+    return filter_since((name for name, _size in objects), time_ms)
 
 
 def is_overdue(last_ms: int) -> bool:
@@ -186,13 +195,18 @@ def read(store: Store, names: Sequence[str]) -> Iterator[JournalSegment]:
     """
 
     def download(name: str) -> bytes:
-        return b"".join(store.read(name))
+        return listings.read_once(
+            store,
+            name,
+            lambda: b"".join(store.read(name)),
+            lambda content: len(content) <= MAX_REUSED_BYTES,
+        )
 
     pool = ThreadPoolExecutor(DOWNLOAD_CONCURRENCY)
     pending: deque[tuple[str, Future[bytes]]] = deque()
     try:
         for name in names:
-            pending.append((name, pool.submit(download, name)))
+            pending.append((name, pool.submit(copy_context().run, download, name)))
             if len(pending) > DOWNLOAD_CONCURRENCY:
                 yield _parse(*pending.popleft())
         while pending:

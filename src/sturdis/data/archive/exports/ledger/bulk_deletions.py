@@ -6,7 +6,7 @@ Every function raises `ArchiveError` if the store fails or the export is damaged
 
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import islice
 
 from msgspec.structs import replace
@@ -29,11 +29,9 @@ from sturdis.data.archive.exports.ledger.recording import (
 )
 from sturdis.data.archive.exports.live import PairedServer
 from sturdis.data.archive.exports.records import (
-    DAMAGED_SUFFIX,
     ExportQueueState,
     ExportRecord,
     QueueCounters,
-    object_name,
 )
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, suppress_codes
@@ -52,6 +50,7 @@ MAX_FALLBACK_EXPORTS = 3
 """Maximum number of older exports to try if the newest is corrupt."""
 
 Checkpoint = Callable[[], None]
+LineReader = Callable[[Store, ExportRecord, Checkpoint], Iterable[tuple[QueueRecord, bytes]]]
 
 
 def compare_with_fallback(
@@ -63,10 +62,12 @@ def compare_with_fallback(
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise
-        with suppress(ArchiveError):  # the marker is for `status`; the store may be read-only
-            store.create(object_name(newest.time_ms, DAMAGED_SUFFIX), b"")
+        storage.mark_damaged(store, newest.time_ms)
+        # Skip the deltas that need the same damaged object.
+        chain = dict(zip(newest.data_names, newest.chain, strict=True))
+        damaged_ms = chain.get(error.object_name, newest.time_ms)
         older_times = [
-            time_ms for time_ms in storage.list_objects(store).times if time_ms < newest.time_ms
+            time_ms for time_ms in storage.list_objects(store).times if time_ms < damaged_ms
         ]
         for record in islice(storage.iter_newest_records(store, older_times), MAX_FALLBACK_EXPORTS):
             with suppress_codes("archive.damaged"):
@@ -84,6 +85,7 @@ def record_between_exports(
     into: Store,
     followed: Collection[Queue] = (),
     checkpoint: Checkpoint = lambda: None,
+    read_lines: LineReader = storage.read_lines,
 ) -> LossFindings:
     """Detect and record the bulk deletions between two exports.
 
@@ -96,6 +98,7 @@ def record_between_exports(
         into: The store to write the deletion records to.
         followed: The queues whose events are logged up to the end of the later export.
         checkpoint: Called between steps. It raises to cancel.
+        read_lines: Reads the earlier export.
     """
     names = segments.list_since(store, base.time_ms) if base.is_journaled or followed else []
 
@@ -104,7 +107,7 @@ def record_between_exports(
             for name in unchanged:
                 table.get_entry(name).is_unchanged = True
             if table.changed_entries:
-                table.load(storage.read_lines(store, base, checkpoint))
+                table.load(read_lines(store, base, checkpoint))
             for segment in compact_segments(segments.read(store, names)):
                 checkpoint()
                 table.replay(segment, is_early=segment.time_ms < later.time_ms)

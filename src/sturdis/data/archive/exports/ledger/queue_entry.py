@@ -77,6 +77,8 @@ class QueueEntry:
     """The earlier `STATE_COLUMNS` of each job that is assumed to be restored under its own ID."""
     overwritten: set[int] = field(default_factory=set)
     """The jobs that new jobs overwrote. Like the two fields above, it holds serial numbers."""
+    obliterated_ms: int = 0
+    """When the queue was deleted, if its last change has `JournalBlock.is_obliterate`."""
 
     @property
     def is_bull(self) -> bool:
@@ -130,6 +132,7 @@ class QueueEntry:
 
     def record_activity(self, block: JournalBlock) -> None:
         """Update the producer and worker activity counters from a block."""
+        self.obliterated_ms = block.time_ms if block.is_obliterate else 0
         if block.gap == "reset":
             self.ends_by_read.clear()
         if not block.changes:

@@ -139,26 +139,24 @@ def record_deletions(
 
     # Store one record per kind of deletion, real losses first, in order of detection.
     by_kind = _group_missing_jobs(table, by_queue)
-    if "eviction" in by_kind and any(
-        queue_evidence.reset == "obliterate" for queue_evidence in by_queue.values()
-    ):
-        by_kind = _group_missing_jobs(table, _reclassify_as_evicted(by_queue))
+    obliterated = {
+        name
+        for name, queue_evidence in by_queue.items()
+        if queue_evidence.reset == "obliterate" and not table.entries[name].obliterated_ms
+    }
+    if "eviction" in by_kind and obliterated:  # an evicted event stream looks the same
+        by_queue |= {name: by_queue[name]._replace(reset="eviction") for name in obliterated}
+        by_kind = _group_missing_jobs(table, by_queue)
     deletions = []
     losses = []
-    detected_ms = {
-        kind: min(later.end_ms, *(group.noticed_ms or later.end_ms for group in groups.values()))
-        for kind, groups in by_kind.items()
-    }
-    kinds = sorted(by_kind, key=lambda kind: (kind not in DATA_LOSS_KINDS, detected_ms[kind], kind))
-    for time_ms, kind in enumerate(kinds, start=later.previous_ms):
-        deletion = DeletionDetails(
-            kind=kind, base_ms=table.base.time_ms, noticed_ms=detected_ms[kind]
-        )
+    ordered = _order_deletions(table, by_kind, later.end_ms)
+    for time_ms, (kind, noticed_ms, groups) in enumerate(ordered, start=later.previous_ms):
+        deletion = DeletionDetails(kind=kind, base_ms=table.base.time_ms, noticed_ms=noticed_ms)
         record = _store_deletion(
-            table, groups=by_kind[kind], later=later, into=into, deletion=deletion, time_ms=time_ms
+            table, groups=groups, later=later, into=into, deletion=deletion, time_ms=time_ms
         )
         deletions.append(record)
-        if loss := _build_loss(record, by_kind[kind]):
+        if loss := _build_loss(record, groups):
             came_back = _classify_restart_data(store, table, later, server=server, kind=kind)
             losses.append(replace(loss, file=table.file, came_back=came_back))
     logger.debug("compared with the last export: queues=%d losses=%d", len(by_queue), len(losses))
@@ -178,14 +176,31 @@ def record_deletions(
     )
 
 
-def _reclassify_as_evicted(by_queue: Mapping[Queue, ServerEvidence]) -> dict[Queue, ServerEvidence]:
-    """Reclassify obliterates as evictions, since an evicted event stream looks the same."""
-    return {
-        name: queue_evidence._replace(reset="eviction")
-        if queue_evidence.reset == "obliterate"
-        else queue_evidence
-        for name, queue_evidence in by_queue.items()
-    }
+def _order_deletions(
+    table: JobTable, by_kind: Mapping[DeletionKind, Mapping[Queue, MissingJobGroup]], end_ms: int
+) -> list[tuple[DeletionKind, int, Mapping[Queue, MissingJobGroup]]]:
+    """Return the kind, detection time and queues of each record to store.
+
+    Obliterates that caused no export get their own record, so a later loss does not include them.
+    """
+    ranked = {}
+    for kind, groups in by_kind.items():
+        postponed = {
+            name: group
+            for name, group in groups.items()
+            if kind == "obliterate" and table.entries[name].obliterated_ms and not group.lost
+        }
+        if times := [table.entries[name].obliterated_ms for name in postponed]:
+            ranked[False, min(times), ""] = (kind, min(end_ms, max(times)), postponed)
+        if rest := {name: groups[name] for name in groups if name not in postponed}:
+            noticed_ms = min(end_ms, *(group.noticed_ms or end_ms for group in rest.values()))
+            ranked[kind not in DATA_LOSS_KINDS, noticed_ms, kind] = (kind, noticed_ms, rest)
+    # A record without jobs would hide the real deletion from `--to before:obliterate`.
+    return [
+        (kind, noticed_ms, groups)
+        for kind, noticed_ms, groups in map(ranked.__getitem__, sorted(ranked))
+        if kind != "obliterate" or any(group.doubts for group in groups.values())
+    ]
 
 
 def _classify_restart_data(
@@ -269,7 +284,12 @@ def _collect_server_evidence(
 
     # A flush or restart affects every queue in a database on one master.
     databases: dict[tuple[int | None, str], list[QueueEntry]] = defaultdict(list)
+    by_queue = {}
     for name, entry in table.entries.items():
+        # The queue was already gone, unless an older snapshot has brought it back.
+        if entry.obliterated_ms and name not in later.queues:
+            by_queue[name] = ServerEvidence(later.end_ms, "obliterate", None, unexplained)
+            continue
         state = later.queues.get(name) or entry.exported
         databases[name.db, state.master if state else ""].append(entry)
     rolled_back = {
@@ -277,7 +297,6 @@ def _collect_server_evidence(
         for (_db, master), entries in databases.items()
         if has_restarted and any(_was_rolled_back(table, entry) for entry in entries)
     }
-    by_queue = {}
     for (_db, master), entries in databases.items():
         if flushes or has_restarted:
             evidence.propagate_database_reset(table, entries, followed)

@@ -1,0 +1,118 @@
+"""Recognize the deletion of a queue whose jobs had finished, which needs no early export.
+
+The invariant: a deletion waits for the next regular export only if that export would raise no
+alert for it. A queue is therefore tracked only while all of its unfinished jobs are known.
+"""
+
+from collections import Counter
+from dataclasses import dataclass, field
+from threading import Lock
+
+from sturdis.data.archive.exports.journal.segments import JournalBlock
+from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
+from sturdis.data.archive.exports.ledger.verdicts import QueueEventGap, may_have_finished
+from sturdis.data.archive.exports.records import ExportRecord, ServerCounters
+from sturdis.model.bullmq.events import TERMINAL_EVENTS
+from sturdis.model.bullmq.queues import Queue, count_unfinished
+
+MAX_TRACKED_JOBS = 50_000
+
+
+@dataclass
+class _TrackedQueue:
+    activity: QueueEntry
+    states: dict[str, str] = field(default_factory=dict)
+    """The state of each unfinished job."""
+    seen: int = 0
+    """How many jobs were unfinished at any time since the last export started."""
+    is_deleted: bool = False
+
+
+class FinishedQueueTracker:
+    """Tracks the unfinished jobs of BullMQ queues, by their stored names. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._queues: dict[Queue, _TrackedQueue] = {}
+        self._counters = ServerCounters()
+        self._deleted_earlier: set[Queue] = set()
+        self._lock = Lock()
+
+    def track(self, name: Queue) -> None:
+        """Track a queue that has no unfinished jobs, except for those in its unread events."""
+        with self._lock:
+            self._queues.setdefault(name, _TrackedQueue(QueueEntry(0, name)))
+
+    def enforce_limit(self) -> None:
+        """Stop tracking the largest queues if they take too much memory."""
+        with self._lock:
+            total = 0
+            for name in sorted(self._queues, key=lambda name: len(self._queues[name].states)):
+                total += len(self._queues[name].states)
+                if total > MAX_TRACKED_JOBS and not self._queues[name].is_deleted:
+                    del self._queues[name]
+
+    def can_postpone(self, block: JournalBlock, counters: ServerCounters, min_jobs: int) -> bool:
+        """Return whether a block shows an obliterate that raises no alert.
+
+        `min_jobs` is a lower bound on the queue's unfinished jobs, from counting them.
+        """
+        with self._lock:
+            queue = self._queues.get(block.name)
+            if queue is None or block.is_blind or min_jobs > len(queue.states):
+                return False
+            before = self._counters
+            if counters.run_ids != before.run_ids or counters.flushes_since(before) != 0:
+                return False
+            if counters.evictions_since(before):
+                return False
+            pace = queue.activity.pace if block.was_busy else 0
+            gap = QueueEventGap(block.gap, 0, block.time_ms, is_blind=False, pace=pace)
+            return may_have_finished(Counter(queue.states.values()), gap)
+
+    def apply(self, block: JournalBlock) -> bool:
+        """Apply a block's changes, and return whether a postponed export is due now."""
+        with self._lock:
+            queue = self._queues.get(block.name)
+            if queue is None:
+                return block.is_obliterate
+            # If the name is used again, a later loss would get the deleted queue's jobs and pause.
+            if queue.is_deleted or block.is_bull or (block.gap and not block.is_obliterate):
+                return self._queues.pop(block.name).is_deleted
+            queue.is_deleted = block.is_obliterate
+            queue.activity.record_activity(block)
+            for change in block.changes:
+                queue.seen += change.id not in queue.states
+                queue.states[change.id] = change.state
+                if change.state in TERMINAL_EVENTS:
+                    del queue.states[change.id]
+            return False
+
+    def start_export(self) -> None:
+        """Note that an export starts, which will record the deletions so far."""
+        with self._lock:
+            self._deleted_earlier = {
+                name for name, queue in self._queues.items() if queue.is_deleted
+            }
+            for name, queue in self._queues.items():
+                queue.seen = len(queue.states)
+                queue.activity = QueueEntry(0, name)
+
+    def finish_export(self, record: ExportRecord) -> bool:
+        """Compare with a stored export, and return whether a postponed export is due now."""
+        with self._lock:
+            self._counters = record.counters
+            is_due = False
+            for state in record.queues:
+                queue = self._queues.get(state.name)
+                # Restored jobs have no events.
+                if queue and count_unfinished(state.counts) > queue.seen:
+                    is_due |= self._queues.pop(state.name).is_deleted
+            for name in self._deleted_earlier:
+                self._queues.pop(name, None)
+            return is_due
+
+    def forget(self, name: Queue) -> None:
+        """Stop tracking a queue, unless its deletion is yet to be exported."""
+        with self._lock:
+            if name in self._queues and not self._queues[name].is_deleted:
+                del self._queues[name]
