@@ -13,7 +13,12 @@ from sturdis.data.archive.notices import BackupInterrupted, BackupRecovered, InS
 from sturdis.data.archive.stores import contract
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stores.store import ExistsError, exists, supports_atomic_create
+from sturdis.data.archive.stores.store import (
+    ExistsError,
+    exists,
+    list_after,
+    supports_atomic_create,
+)
 from sturdis.errors import ArchiveError, UsageError
 from tests import tiers
 from tests.support import buckets
@@ -80,6 +85,16 @@ def test_restores_encrypted_multipart_snapshot(store, tmp_path):
         name for name, size in store.objects() if size and read_content(store, name)[:4] != b"age-"
     ]
     assert plain == [layout.MARKER_FILENAME]
+
+
+def test_lists_after_any_name(store):
+    names = ["1/01-a", "1/02-a", "1/accepted", "1/accepted-f", "2/01-a", "a.json", "b/c/d", "b/e"]
+    for name in names:
+        store.create(name, b"x")
+    for after in ("", "1/02", "1/02-a", "1/z", "b", "z"):
+        for below in ("", "1/", "1/accepted", "a", "b/c/", "b/e"):
+            expected = [(name, 1) for name in names if name > after and name.startswith(below)]
+            assert list_after(store, after, below) == expected, (after, below)
 
 
 def test_one_concurrent_create_wins(store):

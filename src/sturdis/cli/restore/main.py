@@ -13,7 +13,7 @@ from click.core import ParameterSource
 from sturdis.access.local import clock
 from sturdis.cli.restore import replace as restore_replace
 from sturdis.cli.restore.restore_options import RestoreOptions
-from sturdis.cli.shared import backup_env, in_cluster, screen
+from sturdis.cli.shared import backup_env, in_cluster, rerun, screen
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.options import (
     connection_options,
@@ -33,7 +33,6 @@ from sturdis.cli.shared.targets import (
     reject_address_like_args,
 )
 from sturdis.errors import OK, SturdisError, UsageError
-from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
@@ -157,9 +156,11 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
     STORE defaults to $STURDIS_BACKUP. Lost jobs are then restored into $STURDIS_TARGET, $REDIS_URL
     or $REDIS_HOST. A full restore always requires --into.
     """
+    from sturdis.data.archive.stores import listings
     from sturdis.data.restore import plan
 
     ctx = click.get_current_context()
+    ctx.with_resource(listings.reusing_listings())
     if target is not None and place is not None:
         raise multiple_targets_error(ctx)
     is_server = target is not None or "://" in (place or "")
@@ -474,10 +475,7 @@ def _stage_restore(
     def finish() -> int:
         if not opts.dry_run:
             output.text(point.format_plan(restored, opts.store, resolved) + "\n", err=True)
-            into_args = ("--into", str(opts.place))
-            rerun_command = DEFAULT_COMMANDS.sturdis(
-                "restore", opts.store, "--to", opts.moment, *into_args, "--yes"
-            )
+            rerun_command = rerun.suggest_rerun("--yes")
             advice = f"to restore without being asked, run:\n  {rerun_command}"
             cli_output.confirm(
                 "Restore this data?", yes=opts.yes, refused="nothing was written", do=advice

@@ -9,6 +9,7 @@ it. A loss is "accepted" once the user has declared it intended, with `archive a
 import re
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
+from functools import lru_cache
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
@@ -158,6 +159,16 @@ class RestoreTestResult(Struct, frozen=True):
     """The corrupt chain that caused the restore to fail, if any."""
     lacks_server: bool = False
     """Whether the test failed because no installed server could load the archive."""
+    left_out: str = ""
+    """Why other keys than the queues' were only checked by checksum. `keys` is then 0."""
+
+    @property
+    def scope_note(self) -> str:
+        """What a partial test has left out and why, or an empty string."""
+        return self.left_out and (
+            "only the queues were restored in the test, and other keys were verified by checksum: "
+            f"{self.left_out}"
+        )
 
     def has_failed_for(self, chain: str) -> bool:
         """Return whether the test failed for this chain, ignoring damage in other chains."""
@@ -340,11 +351,25 @@ def group_chains(objects: Iterable[tuple[str, int]]) -> tuple[Chain, ...]:
     Args:
         objects: (name, size) pairs in any order. Non-chain objects are ignored.
     """
-    by_chain: dict[str, list[ParsedObjectName]] = {}
-    for name, size in objects:
-        if part := parse(name, size):
-            by_chain.setdefault(part.chain, []).append(part)
-    return tuple(_build_chain(name, by_chain[name]) for name in sorted(by_chain))
+    by_folder: dict[str, list[tuple[str, int]]] = {}
+    for entry in objects:
+        by_folder.setdefault(entry[0].partition("/")[0], []).append(entry)
+    names = sorted(name for name in by_folder if re.fullmatch(_CHAIN_PATTERN, name))
+    chains = []
+    for name in names:
+        # Every check groups the same old chains again.
+        is_settled = name != names[-1] and len(by_folder[name]) <= _MAX_CACHED_OBJECTS
+        chains.append((_parse_old_chain if is_settled else _parse_chain)(tuple(by_folder[name])))
+    return tuple(filter(None, chains))
+
+
+def _parse_chain(objects: tuple[tuple[str, int], ...]) -> Chain | None:
+    parts = [part for name, size in objects if (part := parse(name, size))]
+    return _build_chain(parts[0].chain, parts) if parts else None
+
+
+_MAX_CACHED_OBJECTS = 250
+_parse_old_chain = lru_cache(64)(_parse_chain)
 
 
 def _build_chain(name: str, parts: Iterable[ParsedObjectName]) -> Chain:

@@ -5,12 +5,15 @@ These records are informational, so damaged ones are skipped.
 
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Literal, TypeVar
 
 from msgspec import Struct
 
+from sturdis.access.local import clock
 from sturdis.data.archive import layout, segments
 from sturdis.data.archive.losses import digest
+from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.store import ExistsError, Store
 from sturdis.errors import suppress_codes
@@ -106,13 +109,21 @@ def list_auto_restores(store: Store) -> list[AutoRestore]:
         FormatError: `format.newer`.
     """
     records = (
-        read_record(store, name, AutoRestore) for name, _size in store.objects(_AUTO_RESTORE_PREFIX)
+        listings.read_once(
+            store, (name, size), partial(read_record, store, name, AutoRestore), _is_settled
+        )
+        for name, size in listings.list_prefix(store, _AUTO_RESTORE_PREFIX)
     )
     by_run: dict[str, AutoRestore] = {}
     # One backup process may have skipped what another one restored.
     for record in sorted(filter(None, records), key=lambda record: record.state != "skipped"):
         by_run[record.run_id] = record
     return sorted(by_run.values(), key=lambda record: record.time_ms)
+
+
+def _is_settled(record: AutoRestore | None) -> bool:
+    # A recent record can still be overwritten, possibly by one of the same size.
+    return record is not None and record.state != "started" and not record.is_recent(clock.now_ms())
 
 
 def claim(store: Store, record: AutoRestore) -> bool:

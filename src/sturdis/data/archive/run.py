@@ -12,6 +12,7 @@ from sturdis.access.connect import failover
 from sturdis.access.connect.server import ConnectedServer, at_address
 from sturdis.data.archive import lease, losses, segments
 from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.dataset_sampling import find_restore_obstacle
 from sturdis.data.archive.heartbeat import HeartbeatSender, send_heartbeats
 from sturdis.data.archive.log import LoggedCommand, log
 from sturdis.data.archive.notices import (
@@ -30,8 +31,9 @@ from sturdis.data.archive.status import (
     status,
     stored_offset,
 )
+from sturdis.data.archive.stores import listing_cache, listings
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stores.store import Store, is_unused
 from sturdis.data.archive.stream import stale_snapshot
 from sturdis.data.archive.stream.inventory import (
     ArchivedChain,
@@ -84,6 +86,7 @@ CLAIM_INTERVAL_SECONDS = 10.0
 """How often a waiting process retries the lease, since a killed holder never releases it."""
 
 
+@listings.reusing_listings(listing_cache.MAX_AGE_SECONDS)
 def run(
     target: TargetRequest | str | None,
     address: str,
@@ -100,6 +103,7 @@ def run(
     refuse_stale_snapshot: bool = False,
     auto_restore: bool = False,
     has_buffered_writes: Event | None = None,
+    refuse_unrestorable: bool = False,
 ) -> None:
     """Back up every write to a server until `stop` is set.
 
@@ -121,6 +125,8 @@ def run(
             server.
         auto_restore: Whether this process restores lost jobs, to be recorded in the lease.
         has_buffered_writes: Kept set while writes have been received but not stored.
+        refuse_unrestorable: For a new backup with `maintenance`, raise
+            `archive.not_restorable` if this machine could not restore its jobs.
 
     Raises:
         UsageError: An address is invalid, or the server would not enforce `max_loss`.
@@ -134,6 +140,8 @@ def run(
     server.require_one_server("archive run", CLUSTER_HINT)
     if refuse_stale_snapshot:
         stale_snapshot.reject_unsafe_new_backup(server.address, store)
+    if refuse_unrestorable and maintenance:
+        _reject_unrestorable_new_backup(server.address, store, maintenance.server)
     find_master = _make_master_finder(server)
     can_move = server.kind == "sentinel"
     source = None if max_loss else SourceSelector(find_master, has_sentinels=can_move)
@@ -159,6 +167,11 @@ def run(
         archiver.has_buffered_writes = has_buffered_writes or archiver.has_buffered_writes
         if _try_run_archiver(archiver, stop, maintenance, beat, may_wait=may_wait):
             return
+
+
+def _reject_unrestorable_new_backup(address: Address, store: Store, binary: str | None) -> None:
+    if is_unused(store) and (error := find_restore_obstacle(address, binary)):
+        raise error
 
 
 def _iter_claim_attempts(
@@ -223,6 +236,7 @@ def accept(address: str) -> DetectedLoss | None:
     return next(reversed(accept_losses(address)), None)
 
 
+@listings.reusing_listings()
 def accept_losses(
     address: str, queues: Sequence[str] = (), point: str | None = None
 ) -> list[DetectedLoss]:

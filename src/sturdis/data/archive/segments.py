@@ -27,7 +27,7 @@ from sturdis.data.archive.layout import (
     StreamSegment,
     StreamSegmentHeader,
 )
-from sturdis.data.archive.stores import encryption, key_periods
+from sturdis.data.archive.stores import encryption, key_periods, listings
 from sturdis.data.archive.stores.store import ExistsError, Store, list_backup_objects
 from sturdis.errors import ArchiveError
 from sturdis.model import formats
@@ -81,7 +81,7 @@ def last_restore_test(store: Store) -> RestoreTestResult | None:
     Raises:
         ArchiveError: `archive.damaged` or `archive.store`.
     """
-    names = [name for name, _size in store.objects(layout.RESTORE_TESTS_PREFIX)]
+    names = [name for name, _size in listings.list_prefix(store, layout.RESTORE_TESTS_PREFIX)]
     if not names:
         return None
     try:

@@ -21,8 +21,9 @@ from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.layout import Chain, RestoreTestResult
 from sturdis.data.archive.lease import ArchiverRecord
 from sturdis.data.archive.losses import QuietLoss
+from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.opening import open_store
-from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stores.store import Store, list_backup_objects
 from sturdis.data.archive.stream import damage, limits, stale_snapshot
 from sturdis.data.archive.stream.inventory import ArchivedChain, describe
 from sturdis.data.archive.stream.loss import loss_detection
@@ -91,6 +92,8 @@ class StreamCoverage(Struct, frozen=True):
     """The highest offset acknowledged by any backup process, or None if none is connected."""
     lacking: str = ""
     """The reason that acknowledged writes may be missing from this backup."""
+    objects: Sequence[tuple[str, int]] = ()
+    """The listing that the chains come from."""
 
 
 def status(address: str, target: TargetRequest | None) -> StreamStatus:
@@ -149,8 +152,9 @@ def check_status(
         advice = BackupCommandBuilder(
             str(store), _find_source_address(store, coverage.chains) if name == "TARGET" else name
         )
-    review = loss_detection.load_updated_review(store)
+    review = loss_detection.load_updated_review(store, dict(coverage.objects))
     losses = loss_detection.list_open_losses(store, coverage.chains, review)
+    listings.follow(store, prefixes=loss_detection.list_acceptance_prefixes(losses))
     test_result, test_problems = check_restore_tests(store, archiver)
     unreadable = limits.find_restore_problems(store, coverage.chains, test_result)
     faults = [*_check_newest_chain(store, coverage, advice), *faults]
@@ -266,10 +270,13 @@ def get_store_timeout(archiver: ArchiverRecord | None) -> float:
 
 
 def _read_coverage(store: Store, acknowledged: int | None = None) -> StreamCoverage:
-    chains = segments.load_chains(store)
-    return StreamCoverage(chains, describe(store, chains[-1]) if chains else None, acknowledged)
+    objects = list_backup_objects(store)
+    chains = segments.load_chains(store, objects)
+    newest = describe(store, chains[-1]) if chains else None
+    return StreamCoverage(chains, newest, acknowledged, objects=objects)
 
 
+@listings.reusing_listings()
 def wait_for_coverage(
     store: Store, link: RedisConnection, info: Mapping[str, str], seconds: float
 ) -> StreamCoverage:

@@ -567,7 +567,8 @@ class Watcher(AbstractContextManager["Watcher"]):
             or has_recovered
             or round_.at - archive.at >= ARCHIVE_CACHE_SECONDS
         ):
-            archive = backup.summarize_backup(advice, self._target.key_files, round_.at)
+            previous = None if has_news else archive
+            archive = backup.summarize_backup(advice, self._target.key_files, round_.at, previous)
         return backup.apply_check(archive, round_.diagnoses, self._target.key_files)
 
 

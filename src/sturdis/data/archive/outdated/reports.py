@@ -5,6 +5,7 @@ raise `archive.store`.
 """
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Literal
 
 from msgspec import Struct
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 from sturdis.data.archive import layout, restores
 from sturdis.data.archive.losses import short_id
 from sturdis.data.archive.outdated.differences import Difference, QueueItem
+from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError
 from sturdis.model import formats
@@ -76,13 +78,20 @@ class _Contents(Struct, frozen=True):
 def list_reports(store: Store, kind: ReportKind = "outdated") -> list[RestartReport]:
     """Return the reports of one kind, oldest first. An unreadable one says so in `unknown`."""
     reports = []
-    for name, _size in store.objects(f"{layout.RESTORES_PREFIX}{kind}-"):
-        report = restores.read_record(store, name, RestartReport)
+    for name, size in listings.list_prefix(store, f"{layout.RESTORES_PREFIX}{kind}-"):
+        read = partial(restores.read_record, store, name, RestartReport)
+        report = listings.read_once(store, (name, size), read, _is_closed)
         unknown = f"{name} is damaged, or needs another encryption key"
         reports.append(
             report or RestartReport(point=name, restart_ms=0, noticed_ms=0, unknown=unknown)
         )
     return sorted(reports, key=lambda report: report.noticed_ms)
+
+
+def _is_closed(report: RestartReport | None) -> bool:
+    if report is None or report.kind == "undo":
+        return False
+    return not (report.is_pending or report.differences or report.omitted)
 
 
 def save(store: Store, report: RestartReport, items: Mapping[str, QueueItem] | None = None) -> None:

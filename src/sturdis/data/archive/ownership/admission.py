@@ -16,6 +16,7 @@ from sturdis.data.archive.ownership.decision import (
     OwnershipVerdict,
 )
 from sturdis.data.archive.ownership.records import DeploymentRecord, DeploymentRecords
+from sturdis.data.archive.stores import listing_cache, listings
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, TargetError, suppress_codes
 
@@ -58,6 +59,7 @@ class Admission:
         self.unrecorded_owner: DeploymentIdentity | None = None
         """The server that an older version backed up, if it is only assumed to be gone."""
 
+    @listings.reusing_listings(listing_cache.MAX_AGE_SECONDS)
     def wait(
         self, on_wait: Callable[[ArchiveError | None], None], patience: float
     ) -> DeploymentIdentity | None:
@@ -85,6 +87,7 @@ class Admission:
             self._wait_for_change(min(pause, MAX_RECHECK_SECONDS, patience - waited))
         return None
 
+    @listings.reusing_listings()
     def check(self, *, may_ask: bool = True) -> OwnershipVerdict:
         """Decide once. Without `may_ask`, nothing is written and the verdict may be to wait."""
         stored = self._records.read_owner()

@@ -187,15 +187,34 @@ class BucketStore(ABC):
 
     def objects(self, below: str = "") -> list[tuple[str, int]]:
         """See `Store.objects`."""
-        # obstore only lists whole directories, so filter the names afterwards.
-        folder = below.rpartition("/")[0]
-
-        def attempt() -> list[tuple[str, int]]:
-            pages = obstore.list(self._bucket, prefix=folder or None, chunk_size=1000)
-            return [(item["path"], item["size"]) for page in pages for item in page]
-
         with self._request("list", below):
-            return sorted(entry for entry in self._retry(attempt) if entry[0].startswith(below))
+            return self._retry(lambda: self._list(below, ""))
+
+    def objects_after(self, after: str, below: str = "") -> list[tuple[str, int]]:
+        """See `list_after`. It also works if the provider ignores or rejects the start name."""
+        start = max(after, below[:-1])
+        if "/" in below and len(start) <= below.rindex("/") + 1 and below.startswith(start):
+            start = ""  # some providers reject a start outside of the directory
+        with self._request("list after", start or below):
+            try:
+                listing = self._retry(lambda: self._list(below, start))
+            except exceptions.GenericError as error:
+                if not (is_not_implemented(error) or _get_http_status(error) == "400"):
+                    raise
+                listing = self._retry(lambda: self._list(below, ""))
+        return [entry for entry in listing if entry[0] > after]
+
+    def _list(self, below: str, start: str) -> list[tuple[str, int]]:
+        # obstore only lists whole directories, so filter the names afterwards.
+        folder = below.rpartition("/")[0] or None
+        listing: list[tuple[str, int]] = []
+        for page in obstore.list(self._bucket, folder, offset=start or None, chunk_size=1000):
+            entries = [(item["path"], item["size"]) for item in page]
+            listing += (entry for entry in entries if entry[0].startswith(below))
+            has_passed = any(name[: len(below)] > below for name, _size in entries[-1:])
+            if start and has_passed and entries == sorted(entries):  # not every provider sorts
+                break
+        return sorted(listing)
 
     def remove(self, name: str) -> None:
         """See `Store.remove`."""

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from threading import Lock
 from typing import Any
 
-from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stores.store import Store, list_after
 
 MAX_BYTES = 4 << 20
 
@@ -56,6 +56,10 @@ class CachingStore:
     def objects(self, below: str = "") -> list[tuple[str, int]]:
         """See `Store.objects`."""
         return self._store.objects(below)
+
+    def objects_after(self, after: str, below: str = "") -> list[tuple[str, int]]:
+        """See `list_after`."""
+        return list_after(self._store, after, below)
 
     def remove(self, name: str) -> None:
         """See `Store.remove`."""

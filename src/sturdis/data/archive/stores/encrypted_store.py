@@ -78,7 +78,8 @@ class EncryptedStore:
 
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
         """See `Store.upload`."""
-        recipients = () if name.startswith(stores.PROBE_NAME) else self._get_recipients()
+        is_plain = name.startswith((*MARKERS, stores.PROBE_NAME))
+        recipients = () if is_plain else self._get_recipients()
         self._plain.upload(name, age.encrypt(chunks, recipients) if recipients else chunks)
 
     def read(self, name: str) -> Iterator[bytes]:
@@ -113,12 +114,18 @@ class EncryptedStore:
     def exists(self, name: str) -> bool:
         """Return whether an object exists."""
         if match := _SENSITIVE_NAME_PATTERN.fullmatch(name):
-            return name in dict(self.objects(match[1]))
+            return name in dict(self.objects_after("", match[1]))
         return stores.exists(self._plain, name)
 
     def objects(self, below: str = "", *more: Any, **options: Any) -> list[tuple[str, int]]:
         """See `Store.objects`."""
-        listing = self._plain.objects(below, *more, **options)
+        return self._reveal_names(self._plain.objects(below, *more, **options))
+
+    def objects_after(self, after: str, below: str = "") -> list[tuple[str, int]]:
+        """See `list_after`. Neither argument may include a part of a hidden digest."""
+        return self._reveal_names(stores.list_after(self._plain, after, below))
+
+    def _reveal_names(self, listing: list[tuple[str, int]]) -> list[tuple[str, int]]:
         hidden = {
             name
             for name, size in listing

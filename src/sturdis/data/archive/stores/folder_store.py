@@ -19,6 +19,11 @@ TEMP_FILE_PREFIX = ".part-"
 """Prefix for temporary files, which can be left behind if a writer is killed."""
 
 
+def _may_hold(folder: str, after: str, below: str) -> bool:
+    is_below = folder.startswith(below) or below.startswith(folder)
+    return is_below and (folder > after or after.startswith(folder))
+
+
 class FolderStore:
     """A `Store` backed by a directory, which is created on the first write."""
 
@@ -61,17 +66,23 @@ class FolderStore:
 
     def objects(self, below: str = "") -> list[tuple[str, int]]:
         """See `Store.objects`."""
+        return self.objects_after("", below)
+
+    def objects_after(self, after: str, below: str = "") -> list[tuple[str, int]]:
+        """See `list_after`."""
         listing: list[tuple[str, int]] = []
         with self._request("list", below):
             if self._root.exists():
                 next(self._root.iterdir(), None)  # walk() hides an unreadable folder
-            for folder, _folders, files in os.walk(self._root):
+            for folder, folders, files in os.walk(self._root):
+                prefix = "".join(f"{part}/" for part in Path(folder).relative_to(self._root).parts)
+                folders[:] = [sub for sub in folders if _may_hold(f"{prefix}{sub}/", after, below)]
                 for file in files:
-                    path = Path(folder, file)
-                    name = path.relative_to(self._root).as_posix()
-                    if name.startswith(below) and not file.startswith(TEMP_FILE_PREFIX):
+                    name = prefix + file
+                    is_wanted = name > after and name.startswith(below)
+                    if is_wanted and not file.startswith(TEMP_FILE_PREFIX):
                         with contextlib.suppress(FileNotFoundError):  # removed meanwhile
-                            listing.append((name, path.stat().st_size))
+                            listing.append((name, Path(folder, file).stat().st_size))
         return sorted(listing)
 
     def remove(self, name: str) -> None:

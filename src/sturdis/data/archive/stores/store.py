@@ -5,7 +5,8 @@ tests/data/archive/test_stores.py defines the contract that every store must mee
 
 import contextlib
 import secrets
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
 from typing import Protocol
 
 from sturdis.data.archive.layout import LEASE_FILENAME, MARKER_FILENAME, WATCH_PREFIX
@@ -62,13 +63,39 @@ def exists(store: Store, name: str) -> bool:
     return name in dict(store.objects(name))
 
 
-def list_backup_objects(store: Store) -> list[tuple[str, int]]:
-    """List all objects except the watcher's state.
+def can_list_after(store: Store) -> bool:
+    """Return whether a store has the optional method that makes `list_after` cheap."""
+    # Ask the class, because a wrapper that forwards unknown attributes must not be bypassed.
+    return hasattr(type(store), "objects_after")
+
+
+def list_after(store: Store, after: str, below: str = "") -> list[tuple[str, int]]:
+    """Like `Store.objects`, but skip the names up to and including `after`.
+
+    A bucket starts at `after` or `below`, and stops after the last page that has the prefix.
 
     Raises:
         ArchiveError: `archive.store`.
     """
-    return [entry for entry in store.objects() if not entry[0].startswith(WATCH_PREFIX)]
+    if can_list_after(store):
+        return list(store.objects_after(after, below))  # type: ignore[attr-defined]
+    return [entry for entry in store.objects(below) if entry[0] > after]
+
+
+shared_lister: ContextVar[Callable[[Store], Iterable[tuple[str, int]]] | None] = ContextVar(
+    "shared_lister", default=None
+)
+
+
+def list_backup_objects(store: Store) -> list[tuple[str, int]]:
+    """List all objects except the watcher's state. See `listings` for how to share the result.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+    lister = shared_lister.get()
+    objects = lister(store) if lister else store.objects()
+    return [entry for entry in objects if not entry[0].startswith(WATCH_PREFIX)]
 
 
 def is_unused(store: Store) -> bool:

@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise, takewhile
 from typing import ClassVar
 
@@ -14,7 +15,7 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
-from sturdis.data.archive import evictions, lease, run, segments
+from sturdis.data.archive import evictions, lease, routine, run, segments
 from sturdis.data.archive import losses as lost_jobs
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.after_restores import add_restore_history
@@ -35,6 +36,7 @@ from sturdis.data.archive.layout import Chain, StreamSegment, format_time_ms
 from sturdis.data.archive.losses import SINGLE_QUEUE_CAUSES, QuietLoss
 from sturdis.data.archive.prune import DAY_MS, ExpiredObjects
 from sturdis.data.archive.status import CLUSTER_HINT, belongs_to_server, check_status
+from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage, inventory
 from sturdis.data.archive.stream.inventory import ArchivedChain, ChainVerification
@@ -80,6 +82,15 @@ class StreamBackup:
         use: StatusPurpose = "check",
     ) -> BackupStatus:
         """See `Backup.status`."""
+        check = partial(self._check, server, advice, use)
+        return routine.run_check(self.store, check, use, has_server=server is not None)
+
+    def _check(
+        self,
+        server: ConnectedServer | None,
+        advice: BackupCommandBuilder | None,
+        use: StatusPurpose,
+    ) -> BackupStatus:
         suspected = None
         deleted = list[QuietLoss]()
         compared_ms = clock.now_ms()
@@ -194,7 +205,12 @@ class StreamBackup:
     def ranges(self) -> RestorableRanges:
         """See `Backup.ranges`."""
         chains = segments.load_chains(self.store)
-        return RestorableRanges(chains=[inventory.describe(self.store, chain) for chain in chains])
+        closed = (
+            listings.read_once(self.store, chain, partial(inventory.describe, self.store, chain))
+            for chain in chains[:-1]
+        )
+        newest = (inventory.describe(self.store, chain) for chain in chains[-1:])
+        return RestorableRanges(chains=[*closed, *newest])
 
     def last_stored_ms(self) -> int:
         """See `Backup.last_stored_ms`."""

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from sturdis.data.archive import layout, segments
 from sturdis.data.archive.layout import Chain
+from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, SturdisError
@@ -94,6 +95,7 @@ def read_damage_record(store: Store, chain: Chain) -> DamageRecord | None:
     return record if record.snapshot >= newest else None
 
 
+@listings.using_scope(None)
 def recheck(store: Store, name: str = "") -> DamageFinding | None:
     """Verify a chain from its last snapshot, and write or remove its damage record.
 
@@ -127,6 +129,7 @@ def recheck(store: Store, name: str = "") -> DamageFinding | None:
     return DamageFinding(damage, is_recorded=True)
 
 
+@listings.using_scope(None)
 def recheck_after_error(store: Store, error: SturdisError) -> DamageFinding | None:
     """Recheck the newest chain if an error may mean damage. Return None if none is confirmed.
 

@@ -6,12 +6,14 @@ file on its next start, so jobs that have finished since then run again.
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.notices import StaleSnapshot
+from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.store import Store, is_unused
 from sturdis.data.archive.stream.chain_start import read_start_record
 from sturdis.errors import AccessError, ArchiveError, TargetError
@@ -105,7 +107,8 @@ def was_file_written(store: Store, chains: Sequence[Chain], info: Mapping[str, s
     for chain in chains:
         if chain.snapshots and any(history.startswith(chain.history) for history in histories):
             with suppress(ArchiveError):  # other checks report unreadable records
-                if read_start_record(store, chain).from_disk is True:
+                read = partial(read_start_record, store, chain)
+                if listings.read_once(store, ("start", chain.name), read).from_disk is True:
                     return True
     return False
 

@@ -18,6 +18,7 @@ from sturdis.data.archive.interface import Backup, OpenLoss
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.losses import build_target_address, loss_command
 from sturdis.data.archive.restores import Outage
+from sturdis.data.archive.stores import listings
 from sturdis.data.restore.auto import decision, restoring, timeline
 from sturdis.data.restore.auto import jobs as lost_jobs
 from sturdis.data.restore.auto import server as live
@@ -163,6 +164,7 @@ class AutoRestorer:
         if self._stop.is_set():
             raise StoppedError
 
+    @listings.reusing_listings()
     def _handle_process(self, run_id: str) -> None:
         """Evaluate the current server process's losses, and restore them if it is safe."""
         outages = self._observer.timeline.outages

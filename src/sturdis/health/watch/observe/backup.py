@@ -7,11 +7,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.local import clock
-from sturdis.data.archive import layout, lease, losses, restores
+from sturdis.data.archive import layout, lease, losses, restores, routine
 from sturdis.data.archive.advice import BackupCommandBuilder, build_list_losses_command
 from sturdis.data.archive.interface import DeletionSearchResult, OpenLoss
 from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.overview import BackupOverview
+from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stream.inventory import ArchivedChain
 from sturdis.data.archive.stream.loss import deletions
 from sturdis.errors import SturdisError
@@ -77,9 +78,30 @@ class ArchiveView(Struct, frozen=True):
 
 
 def summarize_backup(
-    advice: BackupCommandBuilder, key_files: Sequence[str], at: float
+    advice: BackupCommandBuilder,
+    key_files: Sequence[str],
+    at: float,
+    previous: ArchiveView | None = None,
 ) -> ArchiveView:
-    """Summarize a backup. Read failures are stored in `error` instead of being raised."""
+    """Summarize a backup. Read failures are stored in `error` instead of being raised.
+
+    The listing of the routine checks is enough if it shows the same problems as `previous`.
+    """
+    if previous is not None and not previous.error:
+        with routine.reusing_checked_listing():
+            archive = _read_summary(advice, key_files, at)
+        if not archive.error and _list_problems(archive) == _list_problems(previous):
+            return archive
+    with listings.reusing_listings():
+        return _read_summary(advice, key_files, at)
+
+
+def _list_problems(archive: ArchiveView) -> list[str]:
+    damage = (problem for chain in archive.chains for problem in chain.problems)
+    return [*damage, *(loss.what for loss in archive.accidents if loss.is_missing)]
+
+
+def _read_summary(advice: BackupCommandBuilder, key_files: Sequence[str], at: float) -> ArchiveView:
     archive = ArchiveView(advice.store, at)
     try:
         backup = open_backup(advice.store, key_files)

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from sturdis.data.archive import layout, segments
 from sturdis.data.archive.layout import Chain, StreamSegment
+from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.loss import deletions
 from sturdis.data.archive.stream.loss.deletions import Deletion, DeletionDetector, DeletionTrace
@@ -81,7 +82,7 @@ def load(store: Store, name: str) -> IndexPart | None:
 def list_index_objects(store: Store) -> dict[str, list[str]]:
     """List the index objects for each chain, sorted by offset."""
     by_chain: dict[str, list[str]] = {}
-    for name, _size in store.objects(layout.DELETION_INDEX_PREFIX):
+    for name, _size in listings.list_prefix(store, layout.DELETION_INDEX_PREFIX):
         if parsed := layout.parse_index(name):
             by_chain.setdefault(parsed[0], []).append(name)
     return by_chain

@@ -9,6 +9,7 @@ of the search for lost jobs; see review.py.
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 
 from msgspec import Struct
@@ -17,6 +18,7 @@ from sturdis.data.archive import layout, losses, segments
 from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.losses import SINGLE_QUEUE_CAUSES, LossCause, StreamLoss
 from sturdis.data.archive.notices import DataLossDetected
+from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import ExistsError, Store
@@ -162,7 +164,7 @@ def load_updated_review(store: Store, sizes: Mapping[str, int] | None = None) ->
     Raises:
         ArchiveError: `archive.store`.
     """
-    sizes = dict(store.objects()) if sizes is None else sizes
+    sizes = dict(stores.list_backup_objects(store)) if sizes is None else sizes
     current = review.load(store, sizes)
     review.update(store, current, sizes)
     return current
@@ -213,11 +215,17 @@ def find_key_count_drops(
     complete = [chain for chain in chains if chain.snapshots][-MAX_CHAINS_COMPARED:]
     if all(chain.name in skipped for chain in complete[1:]):
         return
+    # Chains before the first unexplained restart cannot affect the result.
+    while complete[1].name in skipped:
+        del complete[0]
     max_later_keys = 0
     next_chain = None
     for chain in reversed(complete):
         try:
-            keys, is_at_end = read_last_key_count(store, chain)
+            end = ("key count", chain.name, chain.snapshots[-1], chain.segments[-1:])
+            keys, is_at_end = listings.read_once(
+                store, end, partial(read_last_key_count, store, chain)
+            )
             if (
                 next_chain is not None
                 and next_chain.name not in skipped
@@ -261,6 +269,12 @@ def record_recovery(store: Store, found: DetectedLoss) -> None:
     """
     with suppress(ExistsError):
         store.create(_build_acceptance_name(found.chain), RECOVERED_MARKER_CONTENT)
+
+
+def list_acceptance_prefixes(open_losses: Sequence[DetectedLoss]) -> frozenset[str]:
+    """Return the name prefixes of the markers that can acknowledge these losses."""
+    chains = (chain for loss in open_losses for chain in (loss.held_chain, loss.chain))
+    return frozenset(_build_acceptance_name(chain) for chain in chains if chain)
 
 
 def _build_acceptance_name(chain: str) -> str:

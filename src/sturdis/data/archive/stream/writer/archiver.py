@@ -17,7 +17,7 @@ from sturdis.data.archive.notices import (
     ResumePosition,
 )
 from sturdis.data.archive.resyncs import ResyncHistory
-from sturdis.data.archive.stores import encryption
+from sturdis.data.archive.stores import encryption, listing_cache, listings
 from sturdis.data.archive.stores.store import ExistsError, supports_atomic_create
 from sturdis.data.archive.stream import damage
 from sturdis.data.archive.stream.writer import succession
@@ -26,7 +26,6 @@ from sturdis.data.archive.stream.writer.archiver_state import (
     LOW_MEMORY_REPORT_KEY,
     ArchiverState,
 )
-from sturdis.data.archive.stream.writer.integrity import ChainMonitor
 from sturdis.data.archive.stream.writer.session import RETRY_SECONDS, ReplicationSession
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model.address import RotatingPassword
@@ -49,6 +48,7 @@ PERMANENT_ERROR_CODES = (
 class Archiver(ArchiverState):
     """Keeps one backup up to date until it is stopped. See `ArchiverState` for the arguments."""
 
+    @listings.reusing_listings(listing_cache.MAX_AGE_SECONDS)
     def run(self, stop: Event) -> None:
         """Replicate from the server until `stop` is set, then flush any buffered data.
 
@@ -96,10 +96,13 @@ class Archiver(ArchiverState):
                         raise
                     if error.code == "archive.damaged":
                         session.position = position = None
+                        listings.forget(self.store)
                         self._recreate_marker()
                     pause = self._report_and_backoff(error, pause, is_urgent=session.went_silent)
                 finally:
                     self.stored = None
+                    if session.has_begun:
+                        listings.forget(self.store)
                 is_first = is_first and not session.has_begun
                 if session.position != position:
                     position = session.position
@@ -131,13 +134,7 @@ class Archiver(ArchiverState):
             self.report_delay(known_damage.what, known_damage.why, "archive.damaged")
             position = None
         if position is not None and not has_new_keys:
-            self.chain_watch = ChainMonitor(
-                store=self.store,
-                chain=chains[-1],
-                seconds=self.watch,
-                listed=self.use_listing,
-                keep_up=self.losses.try_advance,
-            )
+            self.chain_watch = self.create_chain_monitor(chains[-1])
         last_times = (chain.last.time_ms for chain in chains if chain.snapshots)
         ends = (
             *last_times,

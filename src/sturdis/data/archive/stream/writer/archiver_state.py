@@ -4,10 +4,10 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from threading import Event
-from typing import TYPE_CHECKING
 
 from sturdis.data.archive import resyncs
 from sturdis.data.archive.advice import BackupCommandBuilder
+from sturdis.data.archive.layout import Chain
 from sturdis.data.archive.lease import Lease
 from sturdis.data.archive.notices import (
     BackupInterrupted,
@@ -27,9 +27,6 @@ from sturdis.data.archive.stream.writer.replicas import SourceSelector
 from sturdis.data.archive.stream.writer.stamps import TimestampGenerator
 from sturdis.model import liveness
 from sturdis.model.address import Address
-
-if TYPE_CHECKING:
-    from sturdis.data.archive.stream.writer.integrity import ChainMonitor
 
 SEGMENT_INTERVAL_SECONDS = 1.0
 """Segment upload interval in seconds while the server is receiving writes."""
@@ -177,6 +174,17 @@ class ArchiverState:
         self._failures = 0
         self._failing_since = None
         self._reported.discard(LOW_MEMORY_REPORT_KEY)
+
+    def create_chain_monitor(self, chain: Chain) -> ChainMonitor:
+        """Return a monitor for the chain that this process is about to extend."""
+        return ChainMonitor(
+            store=self.store,
+            chain=chain,
+            seconds=self.watch,
+            listed=self.use_listing,
+            keep_up=self.losses.try_advance,
+            follow_up=self.losses.try_follow_up,
+        )
 
     def use_listing(self, sizes: Mapping[str, int]) -> None:
         """Pass a listing of the whole backup to the background tasks that need one."""

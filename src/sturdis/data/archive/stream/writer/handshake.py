@@ -18,7 +18,6 @@ from sturdis.data.archive.stream.chain_start import ChainStartRecord
 from sturdis.data.archive.stream.primary import FullResync, PartialResync, ReplicationConnection
 from sturdis.data.archive.stream.writer import resync_gate, succession
 from sturdis.data.archive.stream.writer.archiver_state import ArchiverState
-from sturdis.data.archive.stream.writer.integrity import ChainMonitor
 from sturdis.data.archive.stream.writer.succession import Successor
 from sturdis.errors import SturdisError
 from sturdis.model import replies
@@ -153,13 +152,7 @@ class ReplicationHandshake:
         succession.require_sole_writer(store, chain, existing_chains)
         store.create(chain.record_name(start), segments.pack_record(record))
         archiver.lease.record_resyncs(replace(archiver.lease.resyncs, replication_id=reply.history))
-        archiver.chain_watch = ChainMonitor(
-            store=store,
-            chain=chain,
-            seconds=archiver.watch,
-            listed=archiver.use_listing,
-            keep_up=archiver.losses.try_advance,
-        )
+        archiver.chain_watch = archiver.create_chain_monitor(chain)
         return ResumePosition(
             chain=chain.name,
             history=reply.history,

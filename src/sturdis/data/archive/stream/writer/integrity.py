@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from sturdis.data.archive import layout, segments
 from sturdis.data.archive.layout import Chain, StreamPosition
 from sturdis.data.archive.stores import store as stores
+from sturdis.data.archive.stores.listing_cache import ListingCache
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage
 from sturdis.errors import ArchiveError
@@ -42,6 +43,7 @@ class ChainMonitor:
         seconds: Check interval. Larger backups are listed on fewer of the checks.
         listed: Called with all object sizes after each periodic listing.
         keep_up: Called on checks that skip the listing. Returns False to request one.
+        follow_up: Called before a requested listing. Returns True if the cached one was enough.
     """
 
     def __init__(
@@ -51,7 +53,12 @@ class ChainMonitor:
         seconds: float,
         listed: Callable[[Mapping[str, int]], None] = lambda _sizes: None,
         keep_up: Callable[[], bool] = lambda: True,
+        *,
+        follow_up: Callable[[ListingCache], bool] = lambda _cache: False,
     ) -> None:
+        self._cache = ListingCache()
+        self._follow_up = follow_up
+        self._min_list_seconds = 0.0
         self._store = store
         self.chain = chain.name
         self._snapshot: StreamPosition = chain.snapshots[-1]
@@ -81,8 +88,7 @@ class ChainMonitor:
         """
         try:
             now = time.monotonic()
-            is_due = now >= self._list_at or (now >= self._may_list_at and not self._keep_up())
-            if is_due or self._may_be_damaged(now):
+            if self._needs_listing(now) or self._may_be_damaged(now):
                 self._on_listing(self._require_complete(number))
         except ArchiveError as error:
             if error.code == "archive.damaged":
@@ -90,6 +96,16 @@ class ChainMonitor:
             self.is_reachable = False
         else:
             self.is_reachable = True
+
+    def _needs_listing(self, now: float) -> bool:
+        if now >= self._list_at:
+            return True
+        if now < self._may_list_at or self._keep_up():
+            return False
+        if not self._follow_up(self._cache):
+            return True
+        self._may_list_at = now + self._min_list_seconds
+        return False
 
     def _may_be_damaged(self, now: float) -> bool:
         is_recent = now - self._snapshot_found_at < RECENT_CHECK_FRACTION * self._seconds
@@ -104,9 +120,10 @@ class ChainMonitor:
 
     def _require_complete(self, number: int) -> dict[str, int]:
         """Check that the chain is complete, and return the sizes of all stored objects."""
-        objects = self._store.objects()
+        objects = self._cache.reload(self._store).objects
         if segments.find_first_missing(objects, self.chain, number):
-            objects = self._store.objects()  # a listing may overlap a prune or a merge
+            # A listing may overlap a prune or a merge.
+            objects = self._cache.reload(self._store).objects
             if missing := segments.find_first_missing(objects, self.chain, number):
                 raise stores.missing_object_error(str(self._store), missing)
         chain = next(
@@ -121,7 +138,8 @@ class ChainMonitor:
         now = time.monotonic()
         scale = min(1, self._seconds / DEFAULT_CHECK_SECONDS)
         self._list_at = now + scale * LIST_SECONDS_PER_OBJECT * len(objects)
-        self._may_list_at = now + min(
+        self._min_list_seconds = min(
             self._seconds * (len(objects) // PAGE_SIZE), MAX_LIST_INTERVAL_SECONDS
         )
+        self._may_list_at = now + self._min_list_seconds
         return dict(objects)

@@ -22,7 +22,7 @@ from sturdis.data.archive.layout import (
 )
 from sturdis.data.archive.lease import WATCH_SECONDS, other_writer_error
 from sturdis.data.archive.notices import ResumePosition
-from sturdis.data.archive.stores.store import ExistsError, Store
+from sturdis.data.archive.stores.store import ExistsError, Store, list_after
 from sturdis.data.archive.stream import wire
 from sturdis.errors import ArchiveError, suppress_codes
 from sturdis.model.commands import DEFAULT_COMMANDS
@@ -95,7 +95,7 @@ def has_grown(store: Store, chains: Sequence[Chain]) -> bool:
     for chain in [chain for chain in chains if chain.snapshots][-1:]:
         last_numbers = (stored.next_number for stored in chain.segments[-1:])
         number = max((chain.snapshots[-1].number, *last_numbers))
-        objects = store.objects(f"{chain.name}/{number:08}-")
+        objects = list_after(store, "", f"{chain.name}/{number:08}-")
         return any(name.endswith(SEGMENT_SUFFIX) for name, _size in objects)
     return False
 
@@ -167,10 +167,18 @@ def require_no_active_writer(store: Store, stop: Event) -> None:
     Raises:
         ArchiveError: `archive.other_writer`.
     """
-    before = segments.load_chains(store)
+    before = _read_chain_ends(store)
     stop.wait(WATCH_SECONDS)
-    if segments.load_chains(store) != before:
+    if _read_chain_ends(store) - before:
         raise other_writer_error(store, "the backup grew, although this process saved nothing")
+
+
+def _read_chain_ends(store: Store) -> set[tuple[str, bool, int]]:
+    """Return how far each chain has got, regardless of how its segments are merged."""
+    return {
+        (chain.name, bool(chain.snapshots), chain.segments[-1].next_number if chain.segments else 0)
+        for chain in segments.load_chains(store)
+    }
 
 
 def _write_end_marker(store: Store, position: ResumePosition) -> ResumePosition:
