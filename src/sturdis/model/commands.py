@@ -287,7 +287,7 @@ class Commands:
     master_of: tuple[str, str] | None = None
     """A (sentinel, master) address pair. Redis commands are sent to the master."""
     saved_jobs: str = SAVED_JOBS_FILENAME
-    """The suggested file name for exporting jobs before a risky step."""
+    """The suggested file name for exporting jobs before a risky step. Empty if none is writable."""
     implied: "tuple[str | None, Commands] | None" = None
     """An address from `.env`, and a builder that omits it from read-only commands."""
 
@@ -327,6 +327,17 @@ class Commands:
         pairs = key_options if name in _COMMANDS_WITH_KEYS and not is_in_cluster else []
         keys = [arg for pair in pairs for arg in pair]
         return f"{sturdis()} {shell_command(*verb.split(' '), *target, *options, *rest, *keys)}"
+
+    def with_address(self, address: str) -> "Commands":
+        """Return the builder for another server with the same credentials."""
+        return Commands(address, self.password_file, self.tls, saved_jobs=self.saved_jobs)
+
+    def has_default_backup(self) -> bool:
+        """Return whether STURDIS_BACKUP is the backup of this target, with all its databases."""
+        defaults = None if self.context else _backup_defaults
+        return bool(
+            defaults and self.address in defaults.urls and not defaults.is_limited_to_db_zero
+        )
 
     def format_rerun(self, verb: str, *typed: str) -> str:
         """Return the command line that the user typed, to suggest running it again."""

@@ -188,6 +188,8 @@ class TargetRequest:
     """Whether REDIS_URL and REDIS_HOST come before the local server, regardless of `fallbacks`."""
     on_insecure_env: Callable[[], None] | None = field(default=None, compare=False)
     """Called whenever STURDIS_TLS_INSECURE turns off certificate verification."""
+    is_selected: bool = field(default=False, compare=False)
+    """Whether this is a server of the running command, to which suggested commands should refer."""
 
 
 @dataclass(frozen=True)
@@ -225,6 +227,8 @@ class ResolvedTarget(Struct, frozen=True):
     """The file in STURDIS_PASSWORD_FILE, if the password must be read from it."""
     has_env_login: bool = False
     """Whether a suggested command finds the URL's password in the environment."""
+    is_selected: bool = False
+    """See `TargetRequest.is_selected`."""
 
 
 def resolve_target(
@@ -295,6 +299,7 @@ def resolve_target(
         commands=commands,
         origin=origin,
         master_name=master_name,
+        is_selected=request.is_selected,
         on_billed=request.on_billed,
         on_eviction_risk=request.on_eviction_risk,
         password_file=password_file,

@@ -15,7 +15,7 @@ from sturdis.access.local import dotenv, passwords
 from sturdis.access.local.server_registry import resolve
 from sturdis.access.redis import client
 from sturdis.errors import AccessError, TargetError, UsageError
-from sturdis.model import providers
+from sturdis.model import providers, running_command
 from sturdis.model.address import APP_PASSWORD_ENV_VAR, PASSWORD_ENV_VAR, URL_ENV_VAR
 from sturdis.model.spec import Spec
 from sturdis.model.spec.load import load_spec
@@ -62,6 +62,8 @@ def locate(
         resolved = _from_dotenv(request, Path(request.dotenv))
         request.on_dotenv(f"Using {resolved.address} from {resolved.origin}")
     logger.debug("address: %s, from %s", resolved.address.without_login(), resolved.origin)
+    if resolved.is_selected:
+        running_command.note_server(resolved.address, resolved.commands)
     tls = resolved.address.tls
     if tls and tls.insecure and not request.tls.insecure and request.on_insecure_env:
         request.on_insecure_env()
@@ -137,6 +139,8 @@ def connect_resolved(found: ResolvedTarget, identity: LoginResult | None = None)
             address=str(requested_address),
             master_of=(str(requested_address), str(address)),
         )
+    if found.is_selected:
+        running_command.note_server(found.address, commands)
     kind: Kind = "replica" if identity.is_replica else "sentinel" if group else "single"
     server = ConnectedServer(
         address=address,

@@ -22,6 +22,7 @@ from sturdis.access.kubernetes.session import (
     resource_path,
 )
 from sturdis.errors import ClusterError, UsageError, suppress_codes
+from sturdis.model import running_command
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.manifests import SECRET, STATEFUL_SET, Manifest, Ref, ResourceKind, get_ref
 from sturdis.model.render import objects
@@ -408,6 +409,7 @@ def connect(
             f"  {Commands(context=request.context).kubectl('get', 'namespaces')}",
         )
     with Cluster(request.context, commands) as cluster:
+        running_command.note_server(None, cluster.commands)
         spec = msgspec.structs.replace(spec, namespace=namespace)
         live = _get_stateful_set(cluster, spec)
         if live and helm_values:

@@ -9,7 +9,7 @@ from sturdis.cli.archive.log import log_command
 from sturdis.cli.archive.options import BackupSourceArgs, source_options, store_options
 from sturdis.cli.archive.run import run_command
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared import screen
+from sturdis.cli.shared import rerun, screen
 from sturdis.cli.shared.durations import Days
 from sturdis.cli.shared.help import SturdisGroup
 from sturdis.cli.shared.options import AGE, dry_run_option, json_option, yes_option
@@ -240,11 +240,6 @@ def prune_command(
         preview = DEFAULT_COMMANDS.sturdis("archive", "prune", "--keep", "30d", "--dry-run", store)
         advice = f"pass how long to keep restore points, for example:\n  {preview}"
         raise UsageError("usage", "the retention period is missing or invalid", why=why, do=advice)
-    retention_option = (
-        ("--days", f"{days:g}")
-        if keep is None
-        else ("--keep", f"{keep:f}".rstrip("0").rstrip(".") + "s")
-    )
 
     def format_plan(expired: "ExpiredObjects") -> str:
         size = units.human_bytes(expired.size)
@@ -262,9 +257,7 @@ def prune_command(
 
     def confirm(expired: "ExpiredObjects") -> None:
         output.info(format_plan(expired))
-        rerun_command = DEFAULT_COMMANDS.sturdis(
-            "archive", "prune", *retention_option, "--yes", store
-        )
+        rerun_command = rerun.suggest_rerun("--yes")
         advice = f"to remove them without being asked, run:\n  {rerun_command}"
         cli_output.confirm("Remove them?", yes=yes, refused="nothing was removed", do=advice)
 

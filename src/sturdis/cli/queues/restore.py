@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from sturdis.cli.queues.options import ServerOptions, bullmq_version_option, server_options
+from sturdis.cli.shared import rerun
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import spinner
@@ -81,11 +82,10 @@ def restore(
     with spinner(f"reading {file}"):
         export = read_summary(file)
     with place.connect(output, target, "queues restore", str(file)) as server:
-        rerun_command = server.commands.sturdis(
-            "queues restore", str(file), *_iter_rerun_args(options)
-        )
+        # A restore with other options has another plan, which the user has not confirmed.
+        typed = rerun.get_command_line().without("--yes", "--dry-run", "--json")
         if not skip_damaged:
-            _require_intact_export(file, export, rerun_command)
+            _require_intact_export(file, export, typed.with_option("--skip-damaged").render())
         with server.link() as conn:
             db_notes = [
                 *_iter_database_notes(export, map_destinations(conn, export, source_db), conn.db)
@@ -96,7 +96,7 @@ def restore(
             [*db_notes, *_iter_notes(export, allow_rerun=allow_rerun)],
             again=allow_rerun,
             saved=export,
-            repeat=rerun_command + (" --skip-damaged" if skip_damaged else ""),
+            repeat=typed,
         )
         choices = restore_jobs.JobRestoreArgs(
             dry_run=dry_run, yes=yes, new_ids=new_ids, release=version, source_db=source_db
@@ -104,19 +104,11 @@ def restore(
         return restore_jobs.run(output, server, path=file, origin=origin, choices=choices)
 
 
-def _iter_rerun_args(options: "Mapping[str, Any]") -> "Iterator[str]":
-    """Yield the options to carry over into suggested commands."""
-    if options["source_db"] is not None:
-        yield from ("--source-db", str(options["source_db"]))
-    if options["release"]:
-        yield from ("--release", str(options["release"]))
-
-
 def _require_intact_export(file: Path, export: "ExportSummary", rerun_command: str) -> None:
     from sturdis.cli.restore.jobs import MAX_IDS_SHOWN, format_line_numbers
 
     readable = f"The file contains {pluralize(export.jobs.total(), 'readable job')}."
-    advice = f"to restore the readable jobs, run:\n  {rerun_command} --skip-damaged"
+    advice = f"to restore the readable jobs, run:\n  {rerun_command}"
     if export.damaged:
         causes = [
             f"line {n}: {truncate(escape_unprintable(export.causes[n]))}"

@@ -20,13 +20,14 @@ from sturdis.access.redis.client import RedisConnection
 from sturdis.cli.queues.changes import log_change
 from sturdis.cli.restore.counts import WAS_ACTIVE, RestoreJobCounts
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared import progress, screen
+from sturdis.cli.shared import progress, rerun, screen
 from sturdis.cli.shared.output import Output
 from sturdis.data.restore.queues.outcomes import QueueRestoreOutcome
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.health.doctor.rules.advice import queue_command
 from sturdis.model.bullmq.queues import Queue, queue_to_dict
 from sturdis.model.bullmq.text import escape_unprintable
+from sturdis.model.command_line import CommandLine
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands, escape_positionals
 from sturdis.queues import restore
 from sturdis.text import units
@@ -73,8 +74,8 @@ class RestoreOrigin:
     """Number of jobs omitted from the file because they still exist or have already run."""
     saved: ExportSummary | None = None
     """The parsed user-supplied export file, or None when restoring from a backup."""
-    repeat: str = ""
-    """Base command for suggested reruns. Empty unless the user supplied the file."""
+    repeat: CommandLine | None = None
+    """Base command for suggested reruns. None unless the user supplied the file."""
     conclude: Callable[[RedisConnection], None] = lambda _link: None
     """Called after the last job is written."""
     outcomes: Sequence[QueueRestoreOutcome] | None = None
@@ -150,7 +151,7 @@ def perform_restore(
         summary = plan_output
     else:
         output.text(plan_output + "\n", err=True)
-        advice = "run the same command again with --yes"
+        advice = f"to restore them without being asked, run:\n  {rerun.suggest_rerun('--yes')}"
         cli_output.confirm(
             "Restore them?", yes=choices.yes, refused="nothing was restored", do=advice
         )
@@ -369,7 +370,7 @@ def _describe_skipped_jobs(
 
     def format_hint(option: str, purpose: str) -> str:
         if origin.repeat:
-            return f"{purpose}, run:\n  {origin.repeat} {option}"
+            return f"{purpose}, run:\n  {origin.repeat.with_option(option).render()}"
         return f"{purpose}, add {option}."
 
     if result.conflicts:

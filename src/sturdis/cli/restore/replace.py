@@ -6,10 +6,9 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared import screen
+from sturdis.cli.shared import rerun, screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copy_progress
-from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text import units
 
 if TYPE_CHECKING:
@@ -45,11 +44,9 @@ def run(
     from sturdis.cli.restore.point import format_resume_hint
     from sturdis.data.restore import replacing
 
-    def build_command(position: str, *extra_args: str) -> str:
-        target_args = ("--into", str(target.address), "--replace")
-        return DEFAULT_COMMANDS.sturdis(
-            "restore", request.store, "--to", position, *target_args, *extra_args
-        )
+    def build_undo_command(position: str) -> str:
+        line = rerun.get_command_line().without("--yes", "--json", "--pause", "--no-pause")
+        return line.with_option("--to", position).render()
 
     def confirm(replacement: "Replacement") -> bool:
         if not output.json:
@@ -58,8 +55,8 @@ def run(
                 f"{text}\n\n{screen.DRY_RUN_MESSAGE}" if dry_run else f"{text}\n", err=not dry_run
             )
         if not dry_run:
-            pause = {None: (), True: ("--pause",), False: ("--no-pause",)}[request.pause]
-            rerun_command = build_command(replacement.restored.position, *pause, "--yes")
+            line = rerun.get_command_line().with_option("--to", replacement.restored.position)
+            rerun_command = line.with_option("--yes").render()
             advice = f"to replace the data without being asked, run:\n  {rerun_command}"
             cli_output.confirm(
                 "Replace its data?", yes=yes, refused="nothing was changed", do=advice
@@ -69,7 +66,7 @@ def run(
     def on_emptied(position: str) -> None:
         output.info(
             screen.format_suggestion(
-                f"The server was emptied. {_UNDO_HINT}", build_command(position)
+                f"The server was emptied. {_UNDO_HINT}", build_undo_command(position)
             )
         )
 
@@ -85,7 +82,7 @@ def run(
         undo = (
             ""
             if result.undo is None
-            else screen.format_suggestion(_UNDO_HINT, build_command(result.undo))
+            else screen.format_suggestion(_UNDO_HINT, build_undo_command(result.undo))
         )
         headline = screen.format_headline(
             f"Restored {keys} as of {result.restored.position}", "green"

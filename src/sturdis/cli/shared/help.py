@@ -17,6 +17,8 @@ from sturdis.text.invocation import sturdis
 TARGETS_TOPIC = "targets"
 """Name of the help topic that explains how commands select a server."""
 
+_ARGS_KEY = f"{__name__}.args"
+
 
 class SharedOption(click.Option):
     """A connection or authentication option that is shared across commands."""
@@ -59,13 +61,18 @@ class SturdisCommand(StyledHelpCommand):
             from sturdis.cli.shared.completion import enable_path_completion
 
             enable_path_completion(self.params)
+        ctx.meta[_ARGS_KEY] = [*args]
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
         """Log the command, and run it."""
-        if not isinstance(self, click.Group):
-            debug.log_command(ctx)
-        return super().invoke(ctx)
+        if isinstance(self, click.Group):
+            return super().invoke(ctx)
+        from sturdis.cli.shared import rerun
+
+        debug.log_command(ctx)
+        with rerun.recording(ctx, ctx.meta[_ARGS_KEY]):
+            return super().invoke(ctx)
 
     def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the description and the examples."""

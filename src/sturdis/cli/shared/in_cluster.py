@@ -15,7 +15,7 @@ from click.core import ParameterSource
 
 from sturdis import errors
 from sturdis.access import debug_log
-from sturdis.cli.shared import options
+from sturdis.cli.shared import options, rerun
 from sturdis.cli.shared.options import ClusterOptions, Command
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.terminal import get_text_width, is_terminal
@@ -151,11 +151,7 @@ def build_pod_args(ctx: click.Context) -> list[str]:
             (`usage.moment`).
     """
     json = ["--json"] if ctx.ensure_object(Output).json else []
-    return [*_get_subcommand_path(ctx), *_iter_explicit_options(ctx), *json]
-
-
-def _get_subcommand_path(ctx: click.Context) -> list[str]:
-    return [] if ctx.parent is None else [*_get_subcommand_path(ctx.parent), str(ctx.info_name)]
+    return [*rerun.get_subcommand_path(ctx), *_iter_explicit_options(ctx), *json]
 
 
 def _iter_explicit_options(ctx: click.Context) -> Iterator[str]:
@@ -186,18 +182,8 @@ def _iter_explicit_options(ctx: click.Context) -> Iterator[str]:
 def _format_option_value(option: click.Option, flag: str, value: object) -> str:
     if isinstance(option.type, options.DurationParamType):
         return f"{value:f}s"
-    return _to_absolute_time(str(value)) if flag == "--to" else str(value)
-
-
-def _to_absolute_time(point: str) -> str:
-    """Convert a time to absolute UTC, since `10m ago` would drift while the pod starts."""
-    from sturdis.data.archive.layout import format_time_ms
-    from sturdis.data.restore import plan
-
-    restore_point = plan.parse_moment(point, time.time_ns() // 1_000_000)
-    return (
-        format_time_ms(restore_point.time_ms) if isinstance(restore_point, plan.AtTime) else point
-    )
+    now_ms = time.time_ns() // 1_000_000
+    return rerun.to_absolute_time(str(value), now_ms) if flag == "--to" else str(value)
 
 
 def iter_implied_args(ctx: click.Context, archived: "BackupEndpoints") -> Iterator[str]:

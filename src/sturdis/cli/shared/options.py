@@ -220,7 +220,7 @@ def make_command_builder(spec_file: Path | None, environment: str | None) -> Com
     return Commands(
         spec_file=file,
         environment=environment,
-        saved_jobs=_find_unused_filename(SAVED_JOBS_FILENAME),
+        saved_jobs=_find_unused_filename(SAVED_JOBS_FILENAME) if os.access(".", os.W_OK) else "",
     )
 
 
@@ -344,6 +344,7 @@ class ConnectionOptions:
             on_dotenv=functools.cache(output.info),  # print the message only once
             on_eviction_risk=EvictionGuard(output, verb),
             prefers_env=prefers_env,
+            is_selected=True,
             on_insecure_env=functools.cache(
                 lambda: _warn_about_insecure_tls(output, TLS_INSECURE_ENV_VAR)
             ),

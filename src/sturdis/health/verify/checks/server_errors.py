@@ -27,7 +27,7 @@ from sturdis.health.verify.checks.settings import (
 )
 from sturdis.model import providers, replies
 from sturdis.model.address import Address
-from sturdis.model.commands import DEFAULT_COMMANDS, Commands
+from sturdis.model.commands import Commands
 from sturdis.model.facts import HostFacts, ServerFacts, Unavailable
 from sturdis.model.report import Finding, Verdict
 from sturdis.model.spec import Spec
@@ -264,7 +264,8 @@ def _suggest_snapshot_fix(folder: str | None, facts: ServerFacts) -> Steps:
             "again after the next successful snapshot"
         )
     allow_writes = commands.redis("config", "set", "stop-writes-on-bgsave-error", "no")
-    move = commands.sturdis("migrate", "--copy", "--from", facts.address, "--to", "ADDRESS")
+    login = () if commands.context else commands.archive_options()
+    move = commands.sturdis("migrate", "--copy", "--from", facts.address, "--to", "ADDRESS", *login)
     migration_steps = keep_together(
         make_step(
             "let the server accept writes again. They will not survive a restart", allow_writes
@@ -356,7 +357,7 @@ def diagnose_replica(spec: Spec, facts: ServerFacts, master: Address) -> CheckRe
                     "connect your clients to the master, or to the primary endpoint of a "
                     "managed service. To check the master"
                 ),
-                DEFAULT_COMMANDS.sturdis("verify", str(master)),
+                facts.commands.with_address(str(master)).sturdis("verify"),
             ),
         )
     if (down_seconds := facts.info_or_empty.get("master_link_down_since_seconds", "")).isdecimal():

@@ -1,0 +1,97 @@
+"""Derives "run this again with X" from the parsed command line, so that no option is dropped."""
+
+import time
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+
+import click
+
+from sturdis.model import address as addresses
+from sturdis.model import running_command
+from sturdis.model.command_line import CommandLine, Option
+from sturdis.model.commands import options_to_args
+
+_ADDRESS_OPTIONS = ("--from", "--target", "--to")
+_SECRET_URL_OPTIONS = ("--heartbeat", "--metrics", "--notify")
+
+
+def recording(ctx: click.Context, args: Sequence[str]) -> AbstractContextManager[None]:
+    """Make a subcommand the running command during the block."""
+    parse = partial(parse_command_line, ctx, args, time.time_ns() // 1_000_000)
+    locations = (ctx.params.get(name) for name in ("store", "archive", "backup"))
+    store = next((location for location in locations if isinstance(location, str)), None)
+    return running_command.running(parse, store)
+
+
+def get_command_line() -> CommandLine:
+    """Return the command that the user typed."""
+    line = running_command.find_command_line()
+    assert line is not None  # noqa: S101  every subcommand records itself
+    return line
+
+
+def suggest_rerun(name: str, value: str | None = None) -> str:
+    """Return the command that the user typed, with one more option."""
+    return get_command_line().with_option(name, value).render()
+
+
+def get_subcommand_path(ctx: click.Context) -> list[str]:
+    """Return the words after `sturdis` that select a command."""
+    return [] if ctx.parent is None else [*get_subcommand_path(ctx.parent), str(ctx.info_name)]
+
+
+def to_absolute_time(point: str, now_ms: int) -> str:
+    """Convert a restore point that is a time to UTC, since `10m ago` means another time later."""
+    from sturdis.data.archive.layout import format_time_ms
+    from sturdis.data.restore import plan
+
+    restore_point = plan.parse_moment(point, now_ms)
+    if isinstance(restore_point, plan.AtTime):
+        return format_time_ms(restore_point.time_ms)
+    return point
+
+
+def parse_command_line(ctx: click.Context, args: Sequence[str], started_ms: int) -> CommandLine:
+    """Parse a subcommand's arguments again, without converting them or adding defaults."""
+    values, _rest, order = ctx.command.make_parser(ctx).parse_args([*args])
+    arguments: list[str] = []
+    options: list[Option] = []
+    implied: list[Option] = []
+    for parameter in dict.fromkeys(order):
+        value = values.get(str(parameter.name))
+        items = value if isinstance(value, list | tuple) else [value]
+        texts = [item for item in items if isinstance(item, str)]
+        name = max(parameter.opts, key=len)
+        if not isinstance(parameter, click.Option):
+            arguments += texts
+        elif parameter.is_flag:
+            is_negated = parameter.secondary_opts and not value
+            options.append(Option(parameter.secondary_opts[0] if is_negated else name))
+        elif parameter.name == "moment":
+            options += (Option(name, to_absolute_time(text, started_ms)) for text in texts)
+        else:
+            for text in texts:
+                option, *login = _hide_secrets(name, text)
+                options.append(option)
+                implied += login
+    options += (item for item in implied if all(item.name != typed.name for typed in options))
+    verb = " ".join(get_subcommand_path(ctx))
+    return CommandLine(verb, tuple(arguments), tuple(options))
+
+
+def _hide_secrets(name: str, value: str) -> list[Option]:
+    """Return an option without secrets, and the options that replace the omitted parts of a URL."""
+    if name in _SECRET_URL_OPTIONS:
+        return [Option(name, "URL")]
+    is_address = name in _ADDRESS_OPTIONS or (name == "--into" and "://" in value)
+    if not is_address or {"@", "?", ","}.isdisjoint(value):
+        return [Option(name, value)]
+    address = addresses.parse(value)
+    server = running_command.find_server(address)
+    url = (server and server.address) or str(address)
+    # A printed address omits database 0, and would then select all databases.
+    if address.explicit_db == 0:
+        url += "?db=0" if address.path else "/0"
+    login = options_to_args(server.connection_options()) if server else []
+    return [Option(name, url), *map(Option, login[::2], login[1::2])]

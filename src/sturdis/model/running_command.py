@@ -1,0 +1,80 @@
+"""Builds suggested commands for the server and the backup of the command that is running.
+
+This is for code that has no `Commands` at hand, such as an error deep in a restore. A value that is
+unknown, as it is in a library call, appears as a placeholder.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from sturdis.model.address import Address
+from sturdis.model.command_line import CommandLine
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
+
+
+@dataclass
+class _RunningCommand:
+    parse: Callable[[], CommandLine] | None = None
+    store: str | None = None
+    servers: dict[object, Commands] = field(default_factory=dict)
+    """The builder for each server that the user has selected, by its endpoint."""
+
+
+_stack = [_RunningCommand()]
+
+
+@contextmanager
+def running(parse: Callable[[], CommandLine], store: str | None) -> Iterator[None]:
+    """Set the running command during the block, for all threads. Only the CLI calls this."""
+    _stack.append(_RunningCommand(parse, store))
+    try:
+        yield
+    finally:
+        _stack.pop()
+
+
+def note_server(address: Address | None, commands: Commands) -> None:
+    """Record how to reach a server that the user has selected. In Kubernetes, it has no address."""
+    if _stack[-1].parse:
+        _stack[-1].servers[address and _get_endpoint(address)] = commands
+
+
+def find_server(address: Address) -> Commands | None:
+    """Return the builder for an address on the command line, once that has been resolved."""
+    return _stack[-1].servers.get(_get_endpoint(address))
+
+
+def _get_endpoint(address: Address) -> object:
+    return address.host, address.port, address.path
+
+
+def get_commands() -> Commands:
+    """Return the builder for the running command's server."""
+    first, *others = [*_stack[-1].servers.values()] or [DEFAULT_COMMANDS]
+    return Commands(address="ADDRESS") if others else first
+
+
+def get_store() -> str:
+    """Return the running command's backup location."""
+    return _stack[-1].store or "STORE"
+
+
+def suggest(verb: str, *words: str) -> str:
+    """Return a command for the same server, like `Commands.sturdis`."""
+    return get_commands().sturdis(verb, *words)
+
+
+def suggest_archive(task: str, *words: str, with_server: bool = False) -> str:
+    """Return an `archive` command for the same backup, and optionally for the same server."""
+    commands = get_commands()
+    if commands.context:
+        return commands.sturdis("archive", task, *words)
+    server = (*commands.archive_options(), commands.address or "TARGET") if with_server else ()
+    return DEFAULT_COMMANDS.sturdis("archive", task, *words, *server, get_store())
+
+
+def find_command_line() -> CommandLine | None:
+    """Return the running command, or None in a library call."""
+    parse = _stack[-1].parse
+    return parse() if parse else None
