@@ -90,6 +90,7 @@ def correct(
         "id": report.id,
         "differences": msgspec.to_builtins(plan.differences),
         "corrected": verdicts["corrected"],
+        "blocked": verdicts["active"],
         "remaining": len(report.differences) + report.omitted,
         "undo_command": result.undo_command,
     }

@@ -27,7 +27,7 @@ from sturdis.data.restore.queues import by_loss
 from sturdis.data.restore.queues.other_databases import find_skipped_losses
 from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueRestoreRequest
 from sturdis.data.restore.queues.run import create_source
-from sturdis.errors import OK, USAGE, SturdisError, TargetError, UsageError
+from sturdis.errors import CHECK_FAILED, OK, USAGE, SturdisError, TargetError, UsageError
 from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
@@ -119,19 +119,29 @@ class QueueRestoreSession:
             has_default_db = opts.uses_env and server is not None and server.address.db == 0
             is_by_id = by_loss.ALL_LOSSES not in opts.loss
             return self.restore_losses(losses, in_all_databases=has_default_db and is_by_id)
+        return self._report_no_losses(status)
+
+    def _report_no_losses(self, status: BackupStatus) -> int:
+        problems = [str(fault) for fault in status.faults]
+        values = self._results_to_dict([]) | self._report_stuck_jobs() | {"problems": problems}
+        if not self._corrections and (error := by_loss.find_unreadable_backup_error(status)):
+            self._output.error(error, values)
+            return error.exit_status
         if self._output.json:
-            problems = [str(fault) for fault in status.faults]
-            self._output.print_json(self._results_to_dict([]) | {"stuck": [], "problems": problems})
-        elif not restarts:
+            self._output.print_json(values)
+        elif not self._corrections:
             self._output.text(self._format_no_losses(status))
-        return OK
+        return self._get_correction_status()
+
+    def _get_correction_status(self) -> int:
+        return CHECK_FAILED if any(result["blocked"] for result in self._corrections) else OK
 
     def restore_losses(self, losses: Sequence[OpenLoss], *, in_all_databases: bool = True) -> int:
         """Confirm and restore each loss in turn, and return the exit code.
 
         `in_all_databases` overrides a database in the address, for losses chosen from a list.
         """
-        status = OK
+        status = self._get_correction_status()
         results = list[dict[str, object]]()
         # Restored jobs go to the front of the queue. Restore newest first so that the oldest run
         # first.

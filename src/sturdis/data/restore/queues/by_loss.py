@@ -8,8 +8,9 @@ from sturdis.data.archive import evictions
 from sturdis.data.archive.interface import BackupStatus, OpenLoss
 from sturdis.data.restore import plan
 from sturdis.data.restore.queues.outcomes import QueueRestoreRequest
-from sturdis.errors import UsageError
+from sturdis.errors import ArchiveError, UsageError
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.running_command import suggest_archive
 from sturdis.text import units
 
 ALL_LOSSES = "all"
@@ -66,4 +67,17 @@ def _unknown_loss_error(
         f"no open loss has the ID {units.make_printable(name)}, so nothing was changed",
         why=why,
         do=f"list the losses:\n  {status.advice.build_archive_command('status')}",
+    )
+
+
+def find_unreadable_backup_error(status: BackupStatus) -> ArchiveError | None:
+    """Return the error that takes the place of "no losses" if the backup could not be searched."""
+    faults = [fault for fault in status.faults if fault.code in ("empty", "damaged")]
+    if not faults:
+        return None
+    return ArchiveError(
+        "archive.none" if faults[0].code == "empty" else "archive.damaged",
+        "it is unknown whether jobs were lost, so nothing was restored",
+        why="\n".join(fault.message for fault in faults),
+        do=f"check what can still be restored:\n  {suggest_archive('verify')}",
     )
