@@ -280,7 +280,8 @@ class Journal(AbstractContextManager["Journal"]):
 
     def _write(self, line: bytes) -> None:
         try:
-            os.write(self._file, line)
+            while line:
+                line = line[os.write(self._file, line) :]
             os.fsync(self._file)
         except OSError as error:
             raise _journal_access_error(self.path, error) from error

@@ -311,6 +311,7 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
             self._log.record_sent(commands)
         with self._translate_errors():
             self._unread = len(commands)
+            self.sent += len(commands)
             self._active_socket.sendall(b"".join(map(hiredis.pack_command, commands)))  # type: ignore[arg-type]
             self._active_socket.begin_reply()
             while self._unread > 0:

@@ -35,7 +35,5 @@ def infer_changes(stats: Mapping[str, str] | Unavailable) -> SettingChanges:
 
 def _has_successful_calls(stats: Mapping[str, str], command: str) -> bool:
     counts = replies.parse_subfields(stats.get(command, ""))
-    failed = replies.get_int_field(counts, "rejected_calls") + replies.get_int_field(
-        counts, "failed_calls"
-    )
-    return replies.get_int_field(counts, "calls") > failed
+    # `calls` includes the failed calls, but not the rejected ones.
+    return replies.get_int_field(counts, "calls") > replies.get_int_field(counts, "failed_calls")

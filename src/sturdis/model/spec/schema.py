@@ -23,7 +23,14 @@ DIALECT = "https://json-schema.org/draft/2020-12/schema"
 SCHEMA_ID = "urn:sturdis:spec"
 """The schema's `$id`. It is a URN, so that validators do not try to fetch it."""
 
-SECRET_PATH_SUFFIXES = (("passwordSecret",), ("secret",))
+SECRET_PATH_SUFFIXES = (
+    ("caSecret",),
+    ("keySecret",),
+    ("passwordSecret",),
+    ("pullSecrets",),
+    ("secret",),
+    ("tlsSecret",),
+)
 """Path suffixes of the settings that hold a Secret name."""
 
 DURATION_UNITS: Mapping[KeyPath, str] = {("archive", "keep"): "d", ("archive", "maxLoss"): "s"}
@@ -161,7 +168,10 @@ def _describe_invalid_value(data: object, path: KeyPath, error: Any) -> str:
     if value is None:
         missing = "keys, or {}" if expected_types == ["object"] else "a value"
         return f"the value is empty; add {missing}, or remove the key"
-    if path[-1:] in SECRET_PATH_SUFFIXES:  # it may be the password itself
+    setting = path[-2:-1] if isinstance(path[-1], int) else path[-1:]
+    if setting in SECRET_PATH_SUFFIXES:  # it may be the password itself
+        if "array" in expected_types:
+            return "expected a list of Secret names"
         return (
             "not a valid Secret name; expected "
             f"{PATTERN_DESCRIPTIONS[value_types.DNS_SUBDOMAIN_PATTERN]}"

@@ -480,7 +480,7 @@ def _reject_running_node(
         why = f"pod {_pod_name(deployment)} on that node still responds through the API server"
     if why:
         commands = deployment.commands
-        drain = commands.kubectl("drain", name, namespace="")
+        drain = commands.kubectl("drain", name, "--ignore-daemonsets", namespace="")
         raise ClusterError(
             "cluster.node",
             f"node {name} is not powered off",
