@@ -491,7 +491,8 @@ current_context_option = click.option(
 """The `--context` option for Kubernetes-only subcommands."""
 
 CONNECTION_OPTIONS = tuple(
-    click.option(name, cls=SharedOption, metavar=metavar, is_flag=metavar is None, help=text)
+    # With `is_flag=False`, click would silently ignore an option whose value is missing.
+    click.option(name, cls=SharedOption, metavar=metavar, is_flag=not metavar or None, help=text)
     for name, metavar, text in (
         (
             "--password-file",
