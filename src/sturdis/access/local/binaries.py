@@ -172,3 +172,13 @@ def _find_recorded_binary(
         do="specify that version or a newer one of the same product:\n"
         f"  {sturdis()} up --server PATH",
     )
+
+
+def list_usable(requested: str | None) -> list[ServerBinary]:
+    """Return the requested server binary, or all installed binaries if none was requested.
+
+    Raises:
+        ServerError: No server is installed, or the requested one was not found.
+    """
+    installed = list_installed() if requested is None else []
+    return installed or [servers.choose_server(iter_candidates(requested, None)).server]

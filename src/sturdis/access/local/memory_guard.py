@@ -71,10 +71,10 @@ def parse_configured_limit(environ: Mapping[str, str] = os.environ) -> int:
 
 
 def make_budget_reader(
-    root: Path = Path("/"), environ: Mapping[str, str] = os.environ
+    root: Path = Path("/"), environ: Mapping[str, str] = os.environ, *, with_host: bool = True
 ) -> BudgetReader:
     """Find this process's memory limits, and return a function that reads the tightest one."""
-    readers = [partial(_read_host_budget, root)]
+    readers = [partial(_read_host_budget, root)] if with_host else []
     readers += (
         partial(_read_cgroup_budget, directory, limit)
         for directory, limit in machine.read_cgroup_limits(root, "self").items()
@@ -178,6 +178,11 @@ class MemoryGuard:
         if self._shortage:
             raise self._build_error(self._shortage)
 
+    def reset(self) -> None:
+        """Allow another attempt, once the failed one has released its memory."""
+        with self._lock:
+            self._shortage = ""
+
     @contextmanager
     def track_server(self, pid: int) -> Iterator[None]:
         """Guard a server that leads its own process group."""
@@ -192,14 +197,31 @@ class MemoryGuard:
                 self._pids.remove(pid)
 
     def _poll(self, initial: MemoryBudget, stop: Event) -> None:
-        while (budget := self._read_budget()) is None or budget.available:
-            if stop.wait(POLL_SECONDS):
-                return
-        with self._lock:
-            self._shortage = f"only {initial}, and it was stopped when it needed more"
-            for pid in self._pids:
-                with suppress(ProcessLookupError):
-                    os.killpg(pid, signal.SIGKILL)  # includes the fork of an AOF rewrite
+        while not stop.is_set():
+            with self._lock:
+                if (budget := self._read_budget()) and not budget.available:
+                    self._shortage = f"only {initial}, and it was stopped when it needed more"
+                    for pid in self._pids:
+                        with suppress(ProcessLookupError):
+                            os.killpg(pid, signal.SIGKILL)  # includes the fork of an AOF rewrite
+            stop.wait(POLL_SECONDS)
+
+
+@contextmanager
+def ensure_guard(build_error: ErrorBuilder) -> Iterator[MemoryGuard]:
+    """Yield this thread's guard, or else run one for the container's limit.
+
+    The new guard ignores the machine's memory, because a user's command may rely on swap.
+    """
+    if (guard := get_active_guard()) is None:
+        with MemoryGuard(build_error, make_budget_reader(with_host=False)).running() as guard:
+            yield guard
+        return
+    try:
+        yield guard
+    except SturdisError:
+        guard.raise_if_exhausted()
+        raise
 
 
 def get_active_guard() -> MemoryGuard | None:

@@ -16,6 +16,8 @@ EMPTY_SERVER_BYTES = 8 << 20
 CHILD_PROCESS_BYTES = 48 << 20
 """The memory of the process that runs a restore test in replication mode."""
 
+BACKUP_PROCESS_BYTES = 48 << 20
+
 _BUFFER_FIELDS = ("mem_replication_backlog", "mem_clients_slaves", "mem_clients_normal")
 
 
@@ -41,6 +43,16 @@ def build_memory_error(why: str) -> ServerError:
         "there is not enough memory for a restore test",
         why=why,
         do="add memory, or run `archive prove` and `archive prune` on a larger machine",
+    )
+
+
+def build_restore_memory_error(why: str) -> ServerError:
+    """Build the error for a restore that does not fit."""
+    return ServerError(
+        "server.no_memory",
+        "there is not enough memory to load the backup",
+        why=why,
+        do="raise the container's memory limit, or run this command on a larger machine",
     )
 
 

@@ -9,7 +9,8 @@ import mmap
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 import hiredis
@@ -23,10 +24,12 @@ from sturdis.data.archive.stream import wire
 from sturdis.data.archive.stream.translation import Translator
 from sturdis.data.restore import plan
 from sturdis.data.restore.plan import RestoreObjects
-from sturdis.errors import ArchiveError
+from sturdis.errors import ArchiveError, DataError
 from sturdis.model.aof import guard, resp
 from sturdis.model.aof.copying import CopyProgress
 from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry
+from sturdis.model.rdb import checksum
+from sturdis.model.rdb.records import CHECKSUM_BYTES, HEADER_BYTES
 
 BASE_FILENAME = b"appendonly.aof.1.base.rdb"
 INCREMENT_FILENAME = b"appendonly.aof.1.incr.aof"
@@ -81,6 +84,27 @@ class DownloadResult(Struct, frozen=True):
     """Streams that were restored without their XADD IDMP records."""
 
 
+@dataclass(frozen=True)
+class PointContent:
+    """The data of a restore point, which is downloaded as it is read."""
+
+    record: SnapshotRecord
+    snapshot: Iterator[bytes]
+    stream: Iterator[tuple[bytes, DownloadResult]]
+    segments: int
+
+
+def open_point(store: Store, selection: RestoreObjects) -> PointContent:
+    """Read a restore point's snapshot record, and prepare to download its data."""
+    record = segments.read_record(store, selection.chain, selection.snapshot)
+    return PointContent(
+        record=record,
+        snapshot=segments.read_snapshot(store, selection.chain, selection.snapshot, record),
+        stream=iter_stream(store, selection, record),
+        segments=sum(part.count for part in selection.segments),
+    )
+
+
 class RestoreDownload:
     """Downloads AOF files that a server can start loading before they are complete.
 
@@ -98,6 +122,7 @@ class RestoreDownload:
         tell: ProgressCallback,
         *,
         for_any_user: bool = False,
+        content: PointContent | None = None,
     ) -> None:
         """Download enough of the snapshot for a server to start.
 
@@ -107,14 +132,14 @@ class RestoreDownload:
             parts: An empty directory for the AOF files.
             tell: Called with progress updates.
             for_any_user: Make the files loadable regardless of the `default` user's ACL.
+            content: The data to write instead of the whole restore point.
         """
         self._for_any_user = for_any_user
         self._translator: Translator | None = None
-        self._store = store
-        self._selection = selection
+        self._content = content or open_point(store, selection)
         self._aof_dir = parts
         self._on_progress = tell
-        self.record = segments.read_record(store, selection.chain, selection.snapshot)
+        self.record = self._content.record
         (parts / guard.MANIFEST_FILENAME).write_bytes(DOWNLOAD_MANIFEST.write())
         # The server checks that all files exist first.
         (parts / os.fsdecode(INCREMENT_FILENAME)).touch()
@@ -157,10 +182,10 @@ class RestoreDownload:
         """Download the rest of the snapshot, and the stream up to the restore point."""
         self.finish_snapshot()
         translator = self._translator
-        total = sum(part.count for part in self._selection.segments)
+        total = self._content.segments
         with (self._aof_dir / os.fsdecode(INCREMENT_FILENAME)).open("wb") as increment:
             increment.write(translator.get_field_expiry_commands() if translator else b"")
-            for body, fetched in iter_stream(self._store, self._selection, self.record):
+            for body, fetched in self._content.stream:
                 if translator:
                     increment.write(translator.translate_stream(body))
                 else:
@@ -175,11 +200,9 @@ class RestoreDownload:
 
     def _write_snapshot(self) -> Iterator[int]:
         """Write the base file, and yield its size after each chunk."""
-        chain = self._selection.chain
-        snapshot_position = self._selection.snapshot
         done = 0
         with (self._aof_dir / os.fsdecode(BASE_FILENAME)).open("xb") as base:
-            for chunk in segments.read_snapshot(self._store, chain, snapshot_position, self.record):
+            for chunk in self._content.snapshot:
                 base.write(chunk)
                 done += len(chunk)
                 self._on_progress(
@@ -196,14 +219,45 @@ def strip_transactions(body: bytes) -> bytes:
     """
     if resp.MULTI not in body:
         return body
+    return b"".join(
+        hiredis.pack_command(tuple(args))  # type: ignore[arg-type]  # its stub allows one word
+        for args in iter_commands(body)  # parsed, since a job's data may look like MULTI
+        if len(args) > 1 or args[0].upper() not in (b"MULTI", b"EXEC")
+    )
+
+
+def iter_commands(body: bytes) -> Iterator[list[bytes]]:
+    """Parse a part of the stream that holds only complete commands."""
     reader = hiredis.Reader()
-    commands = []
-    for start in range(0, len(body), FEED_BYTES):  # parsed, since a job's data may look like MULTI
+    for start in range(0, len(body), FEED_BYTES):
         reader.feed(body[start : start + FEED_BYTES])
         while args := reader.gets():
-            if len(args) > 1 or args[0].upper() not in (b"MULTI", b"EXEC"):
-                commands.append(hiredis.pack_command(tuple(args)))
-    return b"".join(commands)
+            yield args
+
+
+def iter_verified(snapshot: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield a snapshot's chunks, then raise `data.not_proven` if its RDB checksum is wrong."""
+    crc = 0
+    head = b""
+    tail = b""
+    for chunk in snapshot:
+        crc = checksum.crc64(chunk, crc)
+        head += chunk[: HEADER_BYTES - len(head)]
+        tail = (tail + chunk[-CHECKSUM_BYTES:])[-CHECKSUM_BYTES:]
+        yield chunk
+    # Given only the head and tail, this passes only for files written without a checksum.
+    if crc != 0 and not checksum.passes_checksum(head + tail):
+        raise build_load_error("the snapshot's checksum does not match")
+
+
+def build_load_error(why: str) -> DataError:
+    """Build the error for a restore point that the temporary server rejects."""
+    return DataError(
+        "data.not_proven",
+        "the server cannot load this restore point",
+        why=why,
+        do="add --server PATH with a binary of the version that was backed up",
+    )
 
 
 def has_enough_head_start(done: int, size: int, seconds: float) -> bool:

@@ -3,9 +3,11 @@
 import os
 import re
 import shutil
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from msgspec import Struct
@@ -14,7 +16,7 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import queues
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.connect.server import at_address
-from sturdis.access.local import archives, binaries, signals
+from sturdis.access.local import archives, binaries, memory_guard, signals
 from sturdis.access.local.aof_guard import iter_chunks
 from sturdis.access.local.archives import KnownArchive
 from sturdis.access.local.temporary import temporary_folder
@@ -22,6 +24,7 @@ from sturdis.access.redis.client import RedisConnection, RefusedError, execute_p
 from sturdis.access.temp_server import DISABLE_DEFAULT_USER_ARGS, ServerExitedError
 from sturdis.data.archive import segments
 from sturdis.data.archive.layout import Chain
+from sturdis.data.archive.restore_memory import build_restore_memory_error
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stream import limits
 from sturdis.data.archive.stream.damage import recording_damage
@@ -50,19 +53,21 @@ from sturdis.data.restore.live import (
 from sturdis.data.restore.plan import AtOffset, ChainGap, RequestedPoint
 from sturdis.data.restore.points import FlushPredicate
 from sturdis.data.restore.points import select_restore_objects as select_restore_objects  # noqa: PLC0414  released here
+from sturdis.data.restore.queue_fetching import QueueFetcher
 from sturdis.data.shared.copy_folder import CopyDestination, find_installed_server
 from sturdis.data.shared.job_states import CorrectiveCommand
 from sturdis.data.shared.scratch_server import LoadedTempServer, TemporaryDataDir
-from sturdis.errors import DataError, TargetError
+from sturdis.errors import DataError, SturdisError, TargetError
 from sturdis.model import servers
 from sturdis.model.aof import guard
-from sturdis.model.aof.copying import AofLocation
+from sturdis.model.aof.copying import AofLocation, CopyProgress
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
-from sturdis.model.rdb import checksum
-from sturdis.model.rdb.records import CHECKSUM_BYTES
 from sturdis.model.servers import ServerBinary, ServerVersion
 from sturdis.model.target import TargetRequest
 from sturdis.text.invocation import sturdis
+
+OTHER_DATA_ERROR_CODES = ("server.no_memory", "data.newer_server")
+"""Errors that loading only the queues may avoid."""
 
 
 class RestoreResult(Struct, frozen=True):
@@ -128,7 +133,7 @@ def restore(
             code such as `archive.damaged`.
         DataError: The directory is not empty or not writable, verification failed
             (`data.not_proven`), or the data needs a newer server (`data.newer_server`).
-        ServerError: No server binary was found.
+        ServerError: No server binary was found, or `server.no_memory`.
     """
     session = RestoreSession(request, tell)
     archives.load_archive_record(folder)  # fail early if a newer version wrote the record
@@ -273,7 +278,7 @@ def temporary_restore(
 
 @contextmanager
 def temporary_server_at(
-    restoring: "RestoreSession", *, for_any_user: bool = False
+    restoring: "RestoreSession", *, for_any_user: bool = False, fetcher: QueueFetcher | None = None
 ) -> Iterator[tuple[DownloadResult, LoadedTempServer]]:
     """Run a temporary server that holds the unmodified data of a restore point.
 
@@ -282,6 +287,7 @@ def temporary_server_at(
     Args:
         restoring: The restore session.
         for_any_user: Write and load the files the same way as a directory restore.
+        fetcher: If given, keys that belong to no queue may be omitted too.
 
     Raises:
         SturdisError: Same as `restore`.
@@ -289,10 +295,37 @@ def temporary_server_at(
     with signals.interrupt_on_signal(), temporary_folder("restore") as folder:
         files = CopyDestination(folder / "data")
         loading = restoring.load(
-            files, *NO_CHECKSUM_ARGS, *NO_COMPRESSION_ARGS, for_any_user=for_any_user
+            files,
+            *NO_CHECKSUM_ARGS,
+            *NO_COMPRESSION_ARGS,
+            for_any_user=for_any_user,
+            fetcher=fetcher,
         )
         with files.open_work_dir(), loading as (fetched, temp_server, _program):
             yield fetched, temp_server
+
+
+@contextmanager
+def load_queues(
+    session: "RestoreSession", fetcher: QueueFetcher
+) -> Iterator[tuple[DownloadResult, LoadedTempServer]]:
+    """Run a temporary server that holds at least the queues of a restore point.
+
+    Raises:
+        SturdisError: Same as `restore`.
+    """
+    with memory_guard.ensure_guard(build_restore_memory_error) as guard, ExitStack() as stack:
+        loaded = None
+        try:
+            loaded = stack.enter_context(temporary_server_at(session, fetcher=fetcher))
+        except SturdisError as error:
+            if fetcher.must_filter or error.code not in OTHER_DATA_ERROR_CODES:
+                raise
+        if loaded is None:  # the fetcher's sample may have missed the other data
+            fetcher.must_filter = True
+            guard.reset()
+            loaded = stack.enter_context(temporary_server_at(session, fetcher=fetcher))
+        yield loaded
 
 
 def make_flush_checker(
@@ -306,7 +339,7 @@ def make_flush_checker(
 
     def has_deleted_jobs(flush: DeletionEvent) -> bool:
         request = RestoreRequest(store, AtOffset(flush.offset, flush.history), server)
-        with temporary_server_at(RestoreSession(request, tell)) as (_fetched, temp_server):
+        with load_queues(RestoreSession(request, tell), QueueFetcher()) as (_fetched, temp_server):
             staging = set(find_staging_databases(temp_server.link))
             temp_server.link.call("SELECT", 0)
             return any(
@@ -352,7 +385,11 @@ class RestoreSession:
         return [chain.name for chain in self._chains if chain.snapshots][-1]
 
     def fetch(
-        self, files: CopyDestination, *, for_any_user: bool = False
+        self,
+        files: CopyDestination,
+        *,
+        for_any_user: bool = False,
+        fetcher: QueueFetcher | None = None,
     ) -> tuple[RestoreDownload, ServerBinary]:
         """Start the download, and return it with a server binary that can read the snapshot.
 
@@ -360,11 +397,11 @@ class RestoreSession:
             ServerError: No server is installed, or the requested one was not found.
             DataError: `data.newer_server`.
         """
-        download = self._download(files, for_any_user=for_any_user)
+        download = self._download(files, fetcher, for_any_user=for_any_user)
         with (files.parts / os.fsdecode(BASE_FILENAME)).open("rb") as base:
             format_ = servers.parse_rdb_format(base.read(servers.RDB_HEADER_BYTES))
         source_version = servers.parse_server_version(download.record.server)
-        candidates = _find_candidate_servers(self._request.server)
+        candidates = binaries.list_usable(self._request.server)
         readers = [
             server for server in candidates if not format_ or servers.can_read_rdb(server, format_)
         ]
@@ -381,19 +418,35 @@ class RestoreSession:
             raise limits.no_compatible_server_error(download.record.server, why)
         return download, plan.choose_temp_server(readers, source_version, self._target)
 
-    def _download(self, files: CopyDestination, *, for_any_user: bool) -> RestoreDownload:
+    def _download(
+        self, files: CopyDestination, fetcher: QueueFetcher | None, *, for_any_user: bool
+    ) -> RestoreDownload:
+        open_point = partial(fetching.open_point, self.store, self.selection)
         with files.translate_write_errors():
             return RestoreDownload(
                 self.store,
                 self.selection,
                 files.parts,
-                self._on_progress,
+                self._report_step,
                 for_any_user=for_any_user,
+                content=fetcher.fetch(open_point, files.work, self._report_step)
+                if fetcher
+                else None,
             )
+
+    def _report_step(self, step: CopyProgress) -> None:
+        if guard := memory_guard.get_active_guard():
+            guard.raise_if_exhausted()
+        self._on_progress(step)
 
     @contextmanager
     def load(
-        self, files: CopyDestination, *settings: str, for_any_user: bool, is_kept: bool = False
+        self,
+        files: CopyDestination,
+        *settings: str,
+        for_any_user: bool,
+        is_kept: bool = False,
+        fetcher: QueueFetcher | None = None,
     ) -> Iterator[tuple[DownloadResult, LoadedTempServer, ServerBinary]]:
         """Download the restore point and yield a temporary server that has loaded it.
 
@@ -401,8 +454,9 @@ class RestoreSession:
             SturdisError: See `fetch` and `load_while_downloading`.
         """
         settings = (*settings, *(DISABLE_DEFAULT_USER_ARGS if for_any_user else ()))
-        download, program = self.fetch(files, for_any_user=for_any_user)
-        with ExitStack() as stack:
+        with ExitStack() as stack, ExitStack() as guarding:
+            guard = guarding.enter_context(memory_guard.ensure_guard(build_restore_memory_error))
+            download, program = self.fetch(files, for_any_user=for_any_user, fetcher=fetcher)
             try:
                 running = stack.enter_context(
                     load_while_downloading(files, download, program, *settings, is_kept=is_kept)
@@ -410,19 +464,21 @@ class RestoreSession:
             except DataError as error:
                 # The version alone does not show which modules the original server had loaded.
                 fallback = limits.find_translation_server(
-                    _find_candidate_servers(self._request.server)
+                    binaries.list_usable(self._request.server)
                 )
                 if error.code != "data.newer_server" or download.is_translated or not fallback:
                     raise
                 with files.translate_write_errors():
                     shutil.rmtree(files.parts)
                     files.parts.mkdir(mode=0o700)
-                download = self._download(files, for_any_user=for_any_user)
+                download = self._download(files, fetcher, for_any_user=for_any_user)
                 program = fallback
                 _translate_snapshot(files, download)
                 running = stack.enter_context(
                     load_while_downloading(files, download, program, *settings, is_kept=is_kept)
                 )
+            guarding.close()  # a restore that has started to write must not be interrupted
+            guard.raise_if_exhausted()
             yield *running, program
 
     def prepare(self, fetched: DownloadResult, life: LoadedTempServer) -> RestoreResult:
@@ -482,7 +538,7 @@ def require_complete_data(fetched: DownloadResult) -> None:
 def require_loaded(scratch: LoadedTempServer) -> None:
     """Raise `data.not_proven` if the server rejected any command while loading the files."""
     if refused := scratch.read_load_errors():
-        raise _load_failed_error("\n".join(refused))
+        raise fetching.build_load_error("\n".join(refused))
 
 
 def _apply_changes(link: RedisConnection, changes: Sequence[CorrectiveCommand]) -> None:
@@ -493,7 +549,7 @@ def _apply_changes(link: RedisConnection, changes: Sequence[CorrectiveCommand]) 
             (command for change in changes for command in (("SELECT", change.db), change.words)),
         )
     except RefusedError as error:
-        raise _load_failed_error(str(error)) from error
+        raise fetching.build_load_error(str(error)) from error
 
 
 _UNSUPPORTED_DATA_PATTERN = (
@@ -563,7 +619,7 @@ def load_while_downloading(
         if re.search(_UNSUPPORTED_DATA_PATTERN, str(error)):
             why = f"{program} exited with: {error}"
             raise limits.no_compatible_server_error(coming.record.server, why) from error
-        raise _load_failed_error(str(error)) from error
+        raise fetching.build_load_error(str(error)) from error
 
 
 def _verify_checksum(base: Path) -> None:
@@ -571,40 +627,12 @@ def _verify_checksum(base: Path) -> None:
 
     The file is read in chunks because a memory-mapped file would stay resident.
     """
-    crc = 0
-    head = b""
-    tail = b""
-    for chunk in iter_chunks(base):
-        crc = checksum.crc64(chunk, crc)
-        head = head or chunk[: servers.RDB_HEADER_BYTES]
-        tail = (tail + chunk[-CHECKSUM_BYTES:])[-CHECKSUM_BYTES:]
-    # Given only the head and tail, `fits` is true only for files written without a checksum.
-    if crc != 0 and not checksum.passes_checksum(head + tail):
-        raise _load_failed_error("the snapshot's checksum does not match")
+    deque(fetching.iter_verified(iter_chunks(base)), maxlen=0)
 
 
 def matches_minor_version(server: ServerBinary, wanted: str) -> bool:
     """Return whether a binary matches a version such as `valkey 9.1.2`, ignoring the patch."""
     return str(server.release).rpartition(".")[0] == wanted.rpartition(".")[0]
-
-
-def _find_candidate_servers(requested: str | None) -> list[ServerBinary]:
-    """Return the requested server binary, or all installed binaries if none was requested.
-
-    Raises:
-        ServerError: No server is installed, or the requested one was not found.
-    """
-    installed = binaries.list_installed() if requested is None else []
-    return installed or [servers.choose_server(binaries.iter_candidates(requested, None)).server]
-
-
-def _load_failed_error(why: str) -> DataError:
-    return DataError(
-        "data.not_proven",
-        "the server cannot load this restore point",
-        why=why,
-        do="add --server PATH with a binary of the version that was backed up",
-    )
 
 
 def iter_queue_snapshots(

@@ -18,7 +18,6 @@ SHARED_FORMAT = RdbFormat("REDIS", servers.MAX_SHARED_RDB_VERSION)
 UNOWNED_CONSUMER_NAME = b""
 """The consumer name for entries released by XNACK, matching what XPENDING reports."""
 
-_MODULE_TYPE = 7
 _SHARED_STREAM_TYPE = 21
 _LAST_SHARED_TYPE = 21
 _TIME_BYTES = 8
@@ -68,7 +67,7 @@ def downgrade_value(reader: Reader, record: RdbRecord) -> DowngradedValue | Newe
     """
     data = reader.data
     kind = record.kind
-    if kind == _MODULE_TYPE:
+    if kind == layouts.MODULE:
         return NewerType(f"module type {decode_module_name(data, record.value)}")
     if kind <= _LAST_SHARED_TYPE or (reader.format and reader.format.magic == "VALKEY"):
         return None

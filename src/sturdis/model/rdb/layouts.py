@@ -14,6 +14,7 @@ STRING = 0
 SET = 2
 HASH = 4
 SORTED_SET = 5
+MODULE = 7
 ZIPMAP = 9
 VALKEY_HASH_WITH_TTLS = 22
 REDIS_HASH_WITH_TTLS = 24
@@ -274,7 +275,7 @@ _SHARED_SKIPPERS: dict[int, ValueSkipper] = {
     3: _skip_text_scores,
     HASH: partial(skip_counted, each=2),
     SORTED_SET: partial(skip_counted, each=1, after=8),
-    7: skip_module,
+    MODULE: skip_module,
     **dict.fromkeys((ZIPMAP, 10, 11, 12, 13, 16, 17, 20), _skip_single_string),
     14: partial(skip_counted, each=1),
     18: partial(skip_counted, each=1, numbered=True),

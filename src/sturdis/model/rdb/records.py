@@ -187,6 +187,22 @@ class Reader:
             raise RecordError(start, "zero bytes")
         return record
 
+    def read_until_value(self, start: int) -> tuple[RdbRecord, layouts.ValueSkipper] | None:
+        """Return a key or module record that ends before its value, and the value's skipper.
+
+        Return None for other records, and if the data ends before the value.
+        """
+        try:
+            kind, offset, expires = self._skip_prefixes(start)
+            if kind == MODULE_AUX:
+                return RdbRecord(kind, start, offset, value=offset), layouts.skip_module
+            skip = self._values[kind]
+            key, value = read_string(self.data, offset)
+        except (LookupError, ValueError):
+            return None
+        record = RdbRecord(kind, start, end=value, key=key, expires=expires, value=value)
+        return (record, skip) if value <= len(self.data) else None
+
     def _skip_prefixes(self, offset: int) -> tuple[int, int, bool]:
         """Return the type or opcode, the offset after it, and whether the key expires."""
         data = self.data

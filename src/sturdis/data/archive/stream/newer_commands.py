@@ -132,6 +132,11 @@ def translate(name: bytes, words: CommandArgs) -> Sequence[CommandArgs]:
     raise ValueError("unknown command")
 
 
+def is_known(name: bytes) -> bool:
+    """Return whether the embedded server supports a command, at least after translation."""
+    return name in SUPPORTED_COMMANDS or name in _TRANSLATIONS
+
+
 def get_unsupported_type(name: bytes, words: CommandArgs) -> tuple[str, CommandArgs]:
     """Return (type, keys) if a command writes an unsupported type, otherwise ("", ())."""
     if name in SUPPORTED_COMMANDS or not (

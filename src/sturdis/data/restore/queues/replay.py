@@ -182,7 +182,7 @@ class StreamReplay:
         `went_back_whole` is true if the server is known to have restarted with no data or stale
         data. `find_new_keys` returns the keys that the server's snapshot lacked, if they are known.
 
-        Only one temporary server runs at a time, since each uses as much memory as the live server.
+        Only one temporary server runs at a time, since each holds all the queues in memory.
         """
         comparisons = {}
         with self._start_temp_server(end) as link:

@@ -43,6 +43,7 @@ from sturdis.data.archive.stream.loss.restarts import find_new_keys
 from sturdis.data.restore import plan, points, run
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import AtOffset, AtTime
+from sturdis.data.restore.queue_fetching import QueueFetcher
 from sturdis.data.restore.queues import locks, pauses
 from sturdis.data.restore.queues.bulk_deletions import RestartEvent, is_same_deletion
 from sturdis.data.restore.queues.lost_jobs import LostJobs
@@ -408,12 +409,13 @@ def iter_stored_queues(
 def make_temp_server_factory(
     store: str, server: str | None, tell: ProgressCallback
 ) -> TempServerFactory:
-    """Return a function that starts a temporary server on this machine."""
+    """Return a function that starts a temporary server with the queues on this machine."""
+    fetcher = QueueFetcher()
 
     @contextmanager
     def scratch(position: AtOffset) -> Iterator[RedisConnection]:
         restore = run.RestoreSession(run.RestoreRequest(store, position, server), tell)
-        with run.temporary_server_at(restore) as (_fetched, temp_server):
+        with run.load_queues(restore, fetcher) as (_fetched, temp_server):
             yield temp_server.link
 
     return scratch

@@ -1,13 +1,12 @@
 """Stream keys from a snapshot download, without a server or temporary file."""
 
 import struct
-from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 
 from sturdis.data.archive.losses import EventId
-from sturdis.model.rdb import layouts, packed, records, templates, values
-from sturdis.model.rdb.records import RdbRecord, Reader, RecordError, UnknownTypeError
+from sturdis.model.rdb import layouts, packed, records, streaming, templates, values
+from sturdis.model.rdb.records import RdbRecord
 
 MAX_KEY_BYTES = 48 << 20
 """Maximum size in bytes of a key loaded into memory. The backup pod has 256 MiB."""
@@ -151,41 +150,9 @@ def iter_keys(chunks: Iterable[bytes]) -> Iterator[tuple[int, SnapshotKey]]:
     Raises:
         RecordError: The RDB is corrupt or too new, or a key exceeds `MAX_KEY_BYTES`.
     """
-    source = iter(chunks)
-    data = _read_chunks(source, records.HEADER_BYTES)
-    head = data[: records.HEADER_BYTES]  # with the hash templates, which every window needs
-    reader = Reader(data)
-    offset = len(head)
     db = 0
-    while True:
-        try:
-            record = reader.read(offset)
-        except RecordError as error:  # the record probably extends past the window
-            if isinstance(error, UnknownTypeError):
-                raise
-            if len(data) - offset > MAX_KEY_BYTES:
-                raise RecordError(offset, "a key is too large to be read") from None
-            if not (chunk := _read_chunks(source, min(len(data) - offset, MAX_KEY_BYTES // 4))):
-                raise
-            data = b"".join((head, memoryview(data)[offset:], chunk))
-            reader, offset = Reader(data), len(head)
-            continue
-        offset = record.end
+    for data, record in streaming.iter_records(chunks, MAX_KEY_BYTES):
         if record.key is not None:
             yield db, SnapshotKey(data, record)
         elif record.kind == records.SELECTDB:
             db = record.numbers[0]
-        elif record.fields:
-            head += data[record.start : record.end]
-        elif record.kind == records.EOF:
-            break
-    deque(source, maxlen=0)  # exhaust the source so that it verifies its hash
-
-
-def _read_chunks(source: Iterator[bytes], size: int) -> bytes:
-    """Read chunks until more than `size` bytes are read or the source is exhausted."""
-    chunks = []
-    while size >= 0 and (chunk := next(source, None)) is not None:
-        chunks.append(chunk)
-        size -= len(chunk)
-    return b"".join(chunks)
