@@ -273,6 +273,18 @@ def _check_dash() -> str:
     return _on_path("dash")() or missing("pod-tools")
 
 
+OWN_PROCESSES = ("unshare", "--map-root-user", "--pid", "--kill-child", "--mount-proc")
+"""Runs a command that sees only its own processes, as in a container."""
+
+
+def _check_pid_namespaces() -> str:
+    try:
+        subprocess.run([*OWN_PROCESSES, "true"], check=True, capture_output=True)
+    except (OSError, subprocess.CalledProcessError):
+        return "this system does not let its users create PID namespaces (unshare --pid)"
+    return ""
+
+
 def _check_mounts() -> str:
     try:
         unshare = ["unshare", "--map-root-user", "--mount", "true"]
@@ -342,6 +354,7 @@ TIERS: dict[str, tuple[str, Callable[[], str]]] = {
     "address-limit": ("a limit on the address space of a process", _check_address_limit),
     "loopback-range": ("loopback addresses other than 127.0.0.1", _check_loopback_range),
     "strace": ("strace, for an fsync that fails in a pod", _on_path("strace")),
+    "pid-namespaces": ("PID namespaces, for a memory limit", _check_pid_namespaces),
     "mounts": ("mounts of our own, for a disk that is small", _check_mounts),
     "firewall": ("nftables, for packets that are dropped", network.check_firewall_support),
     "memory-limit": ("a limit of the kernel's for memory", _check_memory_limit),

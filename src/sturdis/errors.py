@@ -86,6 +86,7 @@ CODES: Mapping[str, str] = {
     "archive.refused": "the server refuses replication",
     "archive.no_room": "the server has too little free memory for a replication backlog",
     "archive.stale_snapshot": "replication would leave a stale snapshot on the server",
+    "archive.not_restorable": "this machine could not restore a backup in replication mode",
     "archive.not_ours": "the backup may belong to another server",
     "archive.behind": "the backup is behind the server",
     "archive.other_writer": "another process is writing to the same backup",

@@ -19,8 +19,9 @@ from sturdis.data.archive.stores.opening import open_store
 from sturdis.health.watch.state import StateFolder, WatchState
 from tests.support.archives import SETTINGS, archiving
 from tests.support.faults import url_of
+from tests.support.protecting import Instance
 from tests.support.running import SERVERS, sturdis
-from tests.support.servers import LOOPBACK, start_server
+from tests.support.servers import LOOPBACK, start_server, wait_until
 from tests.support.watching import build_waiting_queue, hook
 
 DAY = 86_400
@@ -189,3 +190,35 @@ def test_default_retention_applies_only_to_a_new_backup(server, tmp_path, schedu
         lease.publish_schedule("", 1, *schedule)
     assert choose_retention(store, None) == retention
     assert choose_retention(store, DAY) == DAY
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("exports", ["false", "true"])
+def test_predicts_a_lower_cost_with_thrifty(server, tmp_path, exports):
+    def predict(thrifty):
+        rows = check(server, tmp_path, STURDIS_EXPORTS=exports, STURDIS_THRIFTY=thrifty)
+        return float(rows["Cost"]["detail"].split("$")[1].split()[0])
+
+    assert 0 < predict("true") < predict("false") / 2
+
+
+@pytest.mark.slow
+def test_fails_if_another_servers_instance_has_the_port(server, tmp_path):
+    variables = {"REDIS_URL": url_of(server)}
+    with hook() as team, Instance(tmp_path, variables | {"STURDIS_NOTIFY": team.url}) as running:
+        wait_until(lambda: running.get("/healthz")[0] == 200, "it listens")
+        listen = running.variables["STURDIS_LISTEN"]
+        same = check(server, tmp_path, STURDIS_LISTEN=listen)
+        # One in 256 addresses has the same hash.
+        for attempt in range(3):
+            with start_server(tmp_path / f"other-{attempt}", *SETTINGS) as other_server:
+                other = check(other_server, tmp_path, STURDIS_LISTEN=listen)
+            if list_failures(other):
+                break
+    assert not list_failures(same)
+    assert list_failures(other) == {"Dashboard"}
+
+
+def test_suggests_forever_instead_of_never():
+    result = sturdis("protect", "--check", env=os.environ | {"STURDIS_KEEP": "never"})
+    assert "use forever" in result.stderr

@@ -80,3 +80,8 @@ def test_protect_warns_before_it_rejects_the_configuration():
     assert "STURDIS_BACKUP?" in result.stderr
     assert "STURDIS_AUTO_RESTORE?" in result.stderr
     assert "s3cret" not in result.stdout + result.stderr
+
+
+def test_warns_about_a_misnamed_encryption_key():
+    (warning,) = describe_misspelled_variables(["STURDIS_ENCRYPTION_KEY"])
+    assert warning.endswith(" STURDIS_KEY?")

@@ -13,9 +13,11 @@ from sturdis.access import temp_server
 from sturdis.access.local import binaries, memory_guard
 from sturdis.access.local.memory_guard import LIMIT_ENV_VAR, MemoryBudget, MemoryGuard
 from sturdis.data.archive import restore_memory, segments
+from sturdis.data.archive.notices import InSync
 from sturdis.errors import ServerError, UsageError
 from sturdis.model import replies, servers
 from tests.data.restore.auto_site import AutoRestoreEnv
+from tests.support.archives import maintained
 from tests.support.running import STURDIS, error_code, sturdis
 from tests.support.servers import wait_until
 
@@ -108,6 +110,9 @@ def test_backup_continues_and_reports_the_shortage(tmp_path, mode):
     with ExitStack() as stack:
         env = AutoRestoreEnv(tmp_path, stack, mode)
         env.plant("mails", 3)
+        if not mode:  # with this limit, a new backup would use export mode
+            with maintained(env.url, env.store, None) as next_notice:
+                next_notice(InSync)
         env.logs.append(log := tmp_path / "log")
         options = ("--json", "--auto-restore", "--keep", "1s", "--snapshot-every", "1s", *mode)
         command = [*STURDIS, "archive", "run", env.url, env.address, *options]

@@ -23,7 +23,6 @@ from sturdis.data.restore import restore_testing, run
 from sturdis.data.restore.maintenance import run_maintenance
 from sturdis.data.restore.plan import Latest
 from sturdis.data.restore.run import RestoreRequest
-from sturdis.errors import DataError
 from sturdis.model.address import Address
 from tests import matrix, tiers
 from tests.support import SUPPORT
@@ -207,7 +206,7 @@ def test_the_plan_names_streams_that_lose_their_idempotency_records(tmp_path):
 
 
 @needs_redis_88
-def test_status_fails_while_a_key_needs_a_newer_server(tmp_path):
+def test_only_the_queues_are_tested_while_a_key_needs_a_newer_server(tmp_path):
     def problems():
         wait_until_stored(live)
         return " ".join(archive.status(store, url(live)).problems)
@@ -218,14 +217,19 @@ def test_status_fails_while_a_key_needs_a_newer_server(tmp_path):
         outcome = run_maintenance(
             MaintenanceRequest(store, Address(LOOPBACK, live.port), MaintenancePolicy(keep=0.001))
         )
-        assert "seats (array)" in outcome.obstacle
-        assert outcome.removed is None
-        with pytest.raises(DataError, match="only the queues"):
-            restore_testing.run_restore_test(url(live), store, None)
-        assert "seats (array)" in problems()
-        assert "the last restore test could not run: only the queues" in problems()
+        assert "seats (array)" in outcome.proven.proof.left_out
+        assert outcome.renewed is None
+        assert outcome.needs_full_resync
+        assert problems() == ""
+        for verb in ("prove", "status"):
+            result = sturdis("archive", verb, url(live), store)
+            assert result.returncode == 0
+            assert "only the queues" in (result.stdout + result.stderr).lower()
+            assert "seats (array)" in result.stdout + result.stderr
         live.call("DEL", "seats")
-        assert restore_testing.run_restore_test(url(live), store, None).differences == ()
+        full_test = restore_testing.run_restore_test(url(live), store, None)
+        assert full_test.differences == ()
+        assert full_test.left_out == ""
         assert problems() == ""
 
 

@@ -110,7 +110,7 @@ def test_a_flush_is_reported_and_its_jobs_are_restored(product, tmp_path):
 
 
 @each_product
-def test_an_unknown_command_fails_the_status_and_the_restore_test(product, tmp_path):
+def test_an_unknown_command_in_a_queue_fails_the_status_and_the_restore_test(product, tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     new_command = ("--rename-command", "SADD", "NEWADD")
     with (
@@ -121,6 +121,9 @@ def test_an_unknown_command_fails_the_status_and_the_restore_test(product, tmp_p
         live.call("NEWADD", "tags", "a")
         wait_until_stored(live)
         (problem,) = archive.status(str(store), url(live)).problems
+        partial_test = restore_testing.run_restore_test(url(live), str(store), None)
+        assert "tags (written by NEWADD)" in partial_test.left_out
+        live.call("NEWADD", "bull:mails:tags", "a")
         with pytest.raises(DataError) as failure:
             restore_testing.run_restore_test(url(live), str(store), None)
     assert "tags (written by NEWADD)" in problem

@@ -230,6 +230,9 @@ def _format_restore_notice(
         case notices.RestoreTestFinished(proof=proof) if proof.differences:
             failed = colorize("restore test failed", "red", sys.stderr)
             return f"{failed}\n{screen.format_bullets(proof.differences)}"
+        case notices.RestoreTestFinished(proof=proof) if proof.left_out:
+            jobs = units.pluralize(proof.jobs, "job")
+            return f"restore test passed with {jobs}, but {proof.scope_note}"
         case notices.RestoreTestFinished(proof=proof):
             keys_text = units.pluralize(proof.keys, "key")
             jobs = units.pluralize(proof.jobs, "job")

@@ -42,8 +42,8 @@ HEARTBEAT_ENV_VAR = "STURDIS_ARCHIVE_HEARTBEAT"
 LISTENER_KEY = "sturdis.archive.listener"
 """The key in click's `Context.meta` under which `protect` passes its callback for notices."""
 
-UNSAFE_REPLICATION_CODES = ("archive.no_room", "archive.stale_snapshot")
-"""Error codes meaning that the server must be reconfigured before a replica can attach."""
+UNSAFE_REPLICATION_CODES = ("archive.no_room", "archive.stale_snapshot", "archive.not_restorable")
+"""Error codes meaning that replication mode needs a change to the server or this machine."""
 
 EXPORT_FALLBACK_CODES = (
     "archive.refused",
@@ -62,7 +62,8 @@ Either replication is unavailable or the existing backup already uses export mod
     is_flag=True,
     help="Use export mode, which saves the queues periodically and logs their changes. This mode "
     "is chosen automatically for a new backup if the server does not allow replication, "
-    "has too little memory for it, or would be left with a stale dump.rdb.",
+    "has too little memory for it, or would be left with a stale dump.rdb, or if this "
+    "machine could not restore jobs in replication mode.",
 )
 @click.option(
     "--every",
@@ -384,6 +385,7 @@ def _run_replication_mode(
                 beat=beat,
                 patience=TAKEOVER_TIMEOUT_SECONDS,
                 refuse_stale_snapshot=max_loss is None,
+                refuse_unrestorable=max_loss is None,
                 auto_restore=auto_restore,
                 has_buffered_writes=has_buffered_writes,
             )

@@ -107,7 +107,8 @@ def _format_restore_test(proof: RestoreTestResult | None) -> str:
     if proof.damaged_chain and proof.differences:
         return "not run since damage was found"
     verdict = "failed" if proof.differences else "passed"
-    return f"{verdict} {_format_age(proof.time_ms)} ago"
+    scope = ", for the queues only" if proof.left_out else ""
+    return f"{verdict} {_format_age(proof.time_ms)} ago{scope}"
 
 
 def _format_age(time_ms: int) -> str:
@@ -198,6 +199,8 @@ def _iter_notes(status: BackupStatus, *, has_server: bool) -> Iterator[str]:
     yield from (*status.notes, *status.iter_drain_hints())
     advice = status.advice
     proof = status.proof
+    if proof and proof.left_out:
+        yield proof.scope_note
     if not has_server:
         command = advice.build_archive_command("status")
         yield f"the backup was not compared with the server. To do that, run:\n  {command}"

@@ -10,14 +10,18 @@ from msgspec import Struct
 
 from sturdis.access.connect.server import ConnectedServer, at_address
 from sturdis.access.redis import client
+from sturdis.cli.archive.run import THRIFTY_FLUSH_SECONDS
 from sturdis.cli.protect.backup import describe_error
 from sturdis.cli.protect.config import ProtectConfig, choose_retention, describe_retention
 from sturdis.cli.shared import progress
 from sturdis.cli.shared.output import Output
-from sturdis.data.archive import preflight, restore_memory
+from sturdis.data.archive import cost, preflight, restore_memory
+from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.ownership import admission, observing
+from sturdis.data.archive.restorability import RestoreForecast
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import is_bucket, open_store
+from sturdis.data.archive.stream.writer.archiver_state import SEGMENT_INTERVAL_SECONDS
 from sturdis.data.restore.auto.server import require_usable
 from sturdis.errors import SturdisError
 from sturdis.health.doctor.diagnosis import Diagnoses
@@ -38,7 +42,7 @@ MODE_NAMES = {"stream": "replication mode", "exports": "export mode"}
 
 MAX_TITLES_SHOWN = 5
 
-BACKUP_PROCESS_BYTES = 48 << 20
+BACKUP_PROCESS_BYTES = restore_memory.BACKUP_PROCESS_BYTES
 """The memory of the backup process, which does not run during the check."""
 
 
@@ -58,6 +62,7 @@ def run_checks(output: Output, config: ProtectConfig) -> tuple[list[PartResult],
         "Redis": checker.check_redis,
         "Backup": checker.check_backup,
         "Restore test": checker.check_restore_test,
+        "Cost": checker.check_cost,
         "Auto-restore": checker.check_auto_restore,
         "Alerts": checker.check_notifications,
         "Alert state": checker.check_state,
@@ -93,6 +98,7 @@ class _Checker:
         self._info: Mapping[str, str] = {}
         self._mode: preflight.Mode | None = None
         self._is_backup_writable = False
+        self._test_exports = list[ExportRecord]()
         self.queue_count: int | None = None
 
     def check_redis(self) -> Iterator[PartResult]:
@@ -132,9 +138,19 @@ class _Checker:
         if self._server is None:
             yield PartResult("Backup", "unknown", f"{access}, but Redis could not be checked")
             return
+        fallbacks: list[SturdisError] = []
         self._mode = preflight.predict_mode(
-            self._server, self._info, store, exports=options.exports, adopt=options.adopt
+            self._server,
+            self._info,
+            store,
+            exports=options.exports,
+            adopt=options.adopt,
+            binary=options.server,
+            on_fallback=fallbacks.append,
         )
+        for reason in fallbacks:
+            detail = f"only the queues are backed up, because {reason.what} ({reason.why})"
+            yield PartResult("Other keys", "warn", detail, f"before the first start, {reason.do}")
         labels = observing.read_labels(os.environ, options.name, adopt=options.adopt)
         if not admission.reject_copy(self._server, store, labels, may_ask=True):
             detail = "another Redis server was just being backed up there. This one has to wait"
@@ -161,16 +177,34 @@ class _Checker:
         if not (self._server and self._mode):
             yield PartResult("Restore test", "unknown", "it needs both Redis and the backup")
         elif self._mode == "exports":
-            jobs = pluralize(preflight.try_export(self._server, self._options.server), "job")
+            count = preflight.try_export(
+                self._server, self._options.server, self._test_exports.append
+            )
+            jobs = pluralize(count, "job")
             yield PartResult("Restore test", "ok", f"a test export of {jobs} was restored")
         else:
             preflight.try_temporary_server(self._info, self._options.server)
-            other_processes = BACKUP_PROCESS_BYTES + restore_memory.CHILD_PROCESS_BYTES
-            restore_memory.require_memory(restore_memory.get_data_size(self._info), other_processes)
-            detail = (
-                "a temporary Redis server starts. The first full test runs after the deployment"
+            yield _describe_forecast(
+                preflight.predict_restore_test(self._server, self._options.server)
             )
-            yield PartResult("Restore test", "ok", detail)
+
+    def check_cost(self) -> Iterator[PartResult]:
+        thrifty = self._options.thrifty
+        if self._mode == "stream":
+            load = cost.estimate_replication_load(
+                THRIFTY_FLUSH_SECONDS if thrifty else SEGMENT_INTERVAL_SECONDS
+            )
+        elif self._server and self._test_exports:
+            load = preflight.estimate_export_load(
+                self._server, self._test_exports[0], thrifty=thrifty
+            )
+        else:
+            return
+        detail = (
+            f"on S3, requests would cost about ${load.steady.monthly_dollars:.2f} a month at a few "
+            f"jobs a second, or ${load.idle.monthly_dollars:.2f} if idle. Storage is extra"
+        )
+        yield PartResult("Cost", "ok", detail)
 
     def check_auto_restore(self) -> Iterator[PartResult]:
         if not self._options.backup:
@@ -236,6 +270,11 @@ class _Checker:
     def check_dashboard(self) -> Iterator[PartResult]:
         host, port = self._options.listen
         password = os.environ.get(PASSWORD_ENV_VAR)
+        if is_dashboard_at(host, port, other_than=self._service.name):
+            detail = f"port {port} is in use by an instance for another Redis address"
+            fix = "stop that instance, or set PORT or STURDIS_LISTEN"
+            yield PartResult("Dashboard", "fail", detail, fix)
+            return
         if is_dashboard_at(host, port):
             yield PartResult("Dashboard", "ok", f"a running instance already serves port {port}")
             return
@@ -247,6 +286,20 @@ class _Checker:
         else:
             access = "with a password" if password else "on this machine only"
             yield PartResult("Dashboard", "ok", f"port {port}, {access}")
+
+
+def _describe_forecast(forecast: RestoreForecast) -> PartResult:
+    if forecast.scope == "nothing":
+        detail = f"not even the queues can be restored here, because {forecast.why}"
+        fix = f"{forecast.fix}, or set STURDIS_EXPORTS=true and use an empty location"
+        return PartResult("Restore test", "fail", detail, fix)
+    if forecast.scope == "queues":
+        detail = (
+            f"all keys are backed up, but only the queues will be tested, because {forecast.why}"
+        )
+        return PartResult("Restore test", "warn", detail, f"to test all keys, {forecast.fix}")
+    detail = "a temporary Redis server starts. The first full test runs after the deployment"
+    return PartResult("Restore test", "ok", detail)
 
 
 def _describe_diagnoses(diagnoses: Diagnoses) -> Iterator[PartResult]:

@@ -12,6 +12,9 @@ PREFIX = "STURDIS_"
 
 MIN_SIMILARITY = 0.75
 
+_LIKELY_GUESSES = {"ENCRYPTION_KEY": "STURDIS_KEY", "ENCRYPTION_KEY_FILE": "STURDIS_KEY_FILE"}
+"""Wrong names that are not similar to the right ones, and would leave the backup unencrypted."""
+
 Section = dict[str, str]
 """Maps a variable, or several related ones separated by spaces, to a description in Markdown."""
 
@@ -47,7 +50,7 @@ _BACKUP: Section = {
     "STURDIS_KEY_FILE": "Files with private keys, separated by colons.",
     "STURDIS_RECIPIENTS": "Public keys to encrypt the backup for, separated by commas or spaces.",
     "STURDIS_MEMORY_LIMIT": "Memory limit of the Sturdis container, such as `512Mi`, if its cgroup "
-    "does not show it. [Restore tests](protect.md#memory) stay below this limit.",
+    "does not show it. [Restores and their tests](protect.md#memory) stay below this limit.",
     "RAILWAY_ENVIRONMENT_ID RENDER_SERVICE_ID FLY_APP_NAME HEROKU_APP_ID": "Set by the platform. "
     "The backup uses it to recognize [a copied environment](protect.md#copied-environments).",
     "STURDIS_ARCHIVE_HEARTBEAT": "URL that `archive run` pings while the backup is current.",
@@ -149,7 +152,7 @@ def describe_misspelled_variables(names: Iterable[str]) -> list[str]:
     """Return a warning for each unknown STURDIS_ variable whose name is close to a known one."""
     documented = list_documented_names()
     # The common prefix would make all names look similar.
-    by_suffix = {
+    by_suffix = _LIKELY_GUESSES | {
         name.removeprefix(PREFIX): name for name in documented if name.startswith((PREFIX, "REDIS"))
     }
     warnings: list[str] = []

@@ -71,6 +71,10 @@ def _parse_retention(ctx: click.Context, option: click.Parameter, text: str | No
         return None
     if text.strip().lower() == KEEP_FOREVER:
         return math.inf
+    if text.strip().isalpha():
+        raise click.BadParameter(
+            f"expected a period such as 30d. To keep everything, use {KEEP_FOREVER}."
+        )
     if re.fullmatch(r"[0-9.]*[1-9][0-9.]*", number := text.strip()):
         raise click.BadParameter(
             f"the unit is missing. Write {number}d for days, or {number}h for hours."

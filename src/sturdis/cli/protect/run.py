@@ -93,8 +93,7 @@ def run_service(output: Output, config: ProtectConfig) -> int:
     if not backup:
         return OK
     exit_code = backup.wait_for_exit(max(0, stopped_at + STOP_SECONDS - time.monotonic()))
-    exit_timer.cancel()
-    deadline.exit_within(max(0, stopped_at + EXIT_SECONDS - time.monotonic()), exit_code)
+    exit_timer.args = (exit_code,)  # in case a thread still delays the exit
     return exit_code
 
 

@@ -1,19 +1,28 @@
 """Tests whether a backup could start, without starting it or disturbing one that is running."""
 
 import secrets
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from threading import Event
 from typing import Literal
 
+from msgspec.structs import replace
+
 from sturdis.access import temp_server
 from sturdis.access.connect.connected_server import ConnectedServer
-from sturdis.access.local import binaries
+from sturdis.access.local import binaries, memory_guard
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import backlog
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive import layout, segments
+from sturdis.data.archive.cost import BackupLoadEstimate
+from sturdis.data.archive.dataset_sampling import find_restore_obstacle, read_dataset
+from sturdis.data.archive.exports import cost as export_cost
 from sturdis.data.archive.exports import export_creation, restore_testing
+from sturdis.data.archive.exports import run as export_run
+from sturdis.data.archive.exports.journal.recorder import DEFAULT_INTERVALS, METERED_INTERVALS
+from sturdis.data.archive.exports.records import ExportRecord
+from sturdis.data.archive.restorability import RestoreForecast, predict_restores
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.opening import open_store
@@ -28,7 +37,7 @@ from sturdis.data.archive.stream import limits, stale_snapshot
 from sturdis.data.archive.stream.primary import ReplicationConnection
 from sturdis.data.archive.stream.writer import succession
 from sturdis.errors import ArchiveError, ServerError, TargetError
-from sturdis.model import servers
+from sturdis.model import providers, servers
 from sturdis.model.replies import ErrorReply
 
 Mode = Literal["stream", "exports"]
@@ -63,9 +72,18 @@ def probe_location(store: Store) -> bool:
 
 
 def predict_mode(
-    server: ConnectedServer, info: Mapping[str, str], store: Store, *, exports: bool, adopt: bool
+    server: ConnectedServer,
+    info: Mapping[str, str],
+    store: Store,
+    *,
+    exports: bool,
+    adopt: bool,
+    binary: str | None = None,
+    on_fallback: Callable[[ArchiveError], None] = lambda _reason: None,
 ) -> Mode:
     """Return the mode that `archive run` would use.
+
+    `on_fallback` is called if export mode is chosen because of what this machine can restore.
 
     Raises:
         ArchiveError: The location cannot be used for this server.
@@ -81,7 +99,11 @@ def predict_mode(
         segments.require_readable(store)
     encryption.require_current_key(store)
     if is_new:
-        return "exports" if obstacle or stale_snapshot.read_risk(server.address) else "stream"
+        if obstacle or stale_snapshot.read_risk(server.address):
+            return "exports"
+        if reason := find_restore_obstacle(server.address, binary):
+            on_fallback(reason)
+        return "exports" if reason else "stream"
     if obstacle:
         raise ArchiveError(
             "archive.refused",
@@ -133,7 +155,11 @@ def _find_replication_obstacle(server: ConnectedServer, info: Mapping[str, str])
     return ""
 
 
-def try_export(server: ConnectedServer, binary: str | None) -> int:
+def try_export(
+    server: ConnectedServer,
+    binary: str | None,
+    on_export: Callable[[ExportRecord], None] = lambda _record: None,
+) -> int:
     """Export the queues to a temporary directory, test the restore, and return the job count.
 
     Raises:
@@ -142,9 +168,37 @@ def try_export(server: ConnectedServer, binary: str | None) -> int:
     with temporary_folder("check") as folder:
         store = FolderStore(str(folder))
         record = export_creation.create_export(server, store, every_ms=60_000)
+        on_export(record)
         if differences := restore_testing.run_restore_test(store, record, binary).differences:
             raise layout.corruption_error("a test export", differences[0])
     return sum(queue.jobs for queue in record.queues)
+
+
+def estimate_export_load(
+    server: ConnectedServer, test_export: ExportRecord, *, thrifty: bool | None
+) -> BackupLoadEstimate:
+    """Estimate the load of export mode from a test export, assuming that the change log works."""
+    is_billed = providers.is_billed_per_command(server.address) if thrifty is None else thrifty
+    has_bull = bool(export_cost.list_bull_queues(test_export))
+    seconds = export_run.choose_export_interval(is_billed=is_billed, has_bull=has_bull)
+    record = replace(
+        test_export,
+        every_ms=round(1000 * seconds),
+        journal_ms=(METERED_INTERVALS if is_billed else DEFAULT_INTERVALS).window_ms,
+    )
+    return export_cost.estimate(record)
+
+
+def predict_restore_test(server: ConnectedServer, binary: str | None) -> RestoreForecast:
+    """Return how much of a backup in replication mode could be tested with today's free memory.
+
+    Raises:
+        ServerError: No server is installed.
+        UsageError: The configured memory limit is invalid.
+    """
+    memory_guard.parse_configured_limit()
+    budget = memory_guard.make_budget_reader()()
+    return predict_restores(read_dataset(server.address), binaries.list_usable(binary), budget)
 
 
 def try_temporary_server(info: Mapping[str, str], binary: str | None) -> None:
@@ -154,7 +208,7 @@ def try_temporary_server(info: Mapping[str, str], binary: str | None) -> None:
         SturdisError: No such server is installed, or it did not start.
     """
     chosen = servers.choose_server(binaries.iter_candidates(binary, None)).server
-    installed = [chosen] if binary else binaries.list_installed()
+    installed = binaries.list_usable(binary)
     release = servers.parse_product_version(*servers.get_reported_version(info))
     if release and not (
         limits.find_translation_server(installed)

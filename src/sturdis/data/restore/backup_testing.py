@@ -19,6 +19,7 @@ def run_backup_test(
     result = run_restore_test(target, str(backup.store), program, tell)
     keys = units.pluralize(result.keys, "key")
     jobs = units.pluralize(result.jobs, "job")
-    summary = f"{keys}, {jobs} in {units.pluralize(result.queues, 'queue')}, at {result.position}"
+    summary = f"{jobs} in {units.pluralize(result.queues, 'queue')}, at {result.position}"
+    summary = f"{summary}, but {result.scope_note}" if result.left_out else f"{keys}, {summary}"
     description = "the restored data does not match the server" if result.differences else summary
     return RestoreTestReport(result.differences, description, msgspec.to_builtins(result))

@@ -54,18 +54,21 @@ def run_maintenance(request: MaintenanceRequest) -> MaintenanceResult:
     store = open_store(request.store)
     try:
         with RedisConnection(request.server) as conn:
-            _require_memory(conn)
+            shortage = _describe_shortage(conn)
             now_ms = restore_testing.get_conservative_now_ms(conn)
             # Lost jobs need not block snapshots: they are reported elsewhere and never pruned.
             measurement = restore_testing.measure(conn, request.store, with_losses=False)
         binary, listed_at = request.policy.server, time.monotonic()
         test_result, tested_snapshot = restore_testing.restore_and_compare(
-            measurement, request.store, binary
+            measurement, request.store, binary, shortage=shortage
         )
         outcome.proven = RestoreTestFinished(test_result)
         if test_result.differences or request.is_proof_only:
             return outcome
         try:
+            if test_result.left_out:  # a snapshot needs all keys, so only Redis can write it
+                outcome.needs_full_resync = _has_writes_since_snapshot(store)
+                return outcome
             is_recent = time.monotonic() - listed_at < MAX_LISTING_AGE_SECONDS
             with memory_guard.MemoryGuard(_build_snapshot_memory_error).running() as guard:
                 new_snapshot = snapshot.create_snapshot(
@@ -121,11 +124,12 @@ def _has_writes_since_snapshot(store: Store) -> bool:
     return bool(chain.snapshots) and segments.read_end_position(store, chain) > chain.snapshots[-1]
 
 
-def _require_memory(live: RedisConnection) -> None:
+def _describe_shortage(live: RedisConnection) -> str:
+    """Return why the whole dataset does not fit. Raise if not even an empty server does."""
+    restore_memory.require_memory(0)
     info = client.info(live, "memory")
-    restore_memory.require_memory(
-        0 if isinstance(info, Unavailable) else restore_memory.get_data_size(info)
-    )
+    size = 0 if isinstance(info, Unavailable) else restore_memory.get_data_size(info)
+    return restore_memory.describe_shortage(size, memory_guard.make_budget_reader()())
 
 
 def main() -> None:

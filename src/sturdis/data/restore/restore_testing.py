@@ -1,5 +1,6 @@
 """`archive prove`: restore a backup and compare it with the live server at the same offset."""
 
+import textwrap
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -22,17 +23,18 @@ from sturdis.data.archive.stream.loss import loss_detection
 from sturdis.data.archive.stream.primary import diagnose_master_link
 from sturdis.data.restore.fetching import ProgressCallback
 from sturdis.data.restore.plan import LiveOffset
+from sturdis.data.restore.queue_fetching import QueueFetcher
 from sturdis.data.restore.run import (
+    OTHER_DATA_ERROR_CODES,
     RestoreRequest,
     RestoreSession,
     require_complete_data,
     require_loaded,
     temporary_server_at,
 )
-from sturdis.errors import ArchiveError, DataError, TargetError
+from sturdis.errors import ArchiveError, DataError, SturdisError, TargetError
 from sturdis.model import replies
 from sturdis.model.address import Address
-from sturdis.model.aof.copying import CopyProgress
 from sturdis.model.bullmq.keys import STATES
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import Command, Reply
@@ -49,6 +51,10 @@ REQUIRED_ACL_RULES = ("+@read", "+@transaction", "+select", "+time", "~*")
 """ACL rules that a restore test needs on the live server, in addition to replication rules."""
 
 POLL_SECONDS = 0.1
+
+MAX_REASON_CHARACTERS = 400
+
+_NO_MEMORY_PREFIX = "there is not enough memory for a full test: "
 
 DAMAGE_ERROR_CODES = damage.DAMAGE_ERROR_CODES
 """Error codes that indicate a damaged backup object."""
@@ -75,6 +81,11 @@ class LiveMeasurement(Struct, frozen=True):
     """Job losses on the server. These fail the test even though the backup is valid."""
     chains: tuple[Chain, ...] = ()
     """The backup's chains, listed after the backup process acknowledged this position."""
+
+    def list_bases_with_jobs(self) -> set[bytes]:
+        """Return the key prefixes of the queues that have jobs. Others may be mere lookalikes."""
+        counts = enumerate(self.counted.jobs)
+        return {self.queues[index // len(STATES)].base_bytes for index, jobs in counts if jobs}
 
     def is_backup_valid(self, proof: RestoreTestResult) -> bool:
         """Return whether the restore test passed, ignoring data loss on the server itself."""
@@ -132,33 +143,46 @@ def restore_and_compare(
     address: str,
     server: str | None,
     tell: ProgressCallback = lambda _step: None,
+    *,
+    shortage: str = "",
 ) -> tuple[RestoreTestResult, StreamPosition]:
     """Finish a test restore after `measure`. Return its result and the snapshot it used.
+
+    Only the queues are restored if the whole dataset cannot be loaded, or if `shortage` says why it
+    would not fit in memory.
 
     Raises:
         SturdisError: Same as `run_restore_test`.
     """
-    guard = MemoryGuard(restore_memory.build_memory_error)
-
-    def report_progress(step: CopyProgress) -> None:
-        guard.raise_if_exhausted()
-        tell(step)
-
     try:
-        restore = RestoreSession(
-            RestoreRequest(address, live.place, server), report_progress, chains=live.chains
-        )
-        with (
-            guard.running(),
-            temporary_server_at(restore, for_any_user=True) as (fetched, temp_server),
-        ):
-            require_complete_data(fetched)
-            require_loaded(temp_server)
-            return compare(live, temp_server.link, restore.store), restore.selection.snapshot
+        request = RestoreRequest(address, live.place, server)
+        session = RestoreSession(request, tell, chains=live.chains)
+        left_out = shortage and _NO_MEMORY_PREFIX + shortage
+        try:
+            return _load_and_compare(live, session, left_out), session.selection.snapshot
+        except SturdisError as error:
+            if left_out or error.code not in OTHER_DATA_ERROR_CODES:
+                raise
+            prefix = _NO_MEMORY_PREFIX if error.code == "server.no_memory" else ""
+            left_out = prefix + textwrap.shorten(error.why, MAX_REASON_CHARACTERS)
+        return _load_and_compare(live, session, left_out), session.selection.snapshot
     except ArchiveError as error:
         if advice := record_failure(live, open_store(address), error):
             error.do = f"{advice}\nTo restore in the meantime, {error.do}"
         raise
+
+
+def _load_and_compare(
+    live: LiveMeasurement, session: RestoreSession, left_out: str
+) -> RestoreTestResult:
+    fetcher = QueueFetcher(live.list_bases_with_jobs(), must_filter=True) if left_out else None
+    with (
+        MemoryGuard(restore_memory.build_memory_error).running(),
+        temporary_server_at(session, for_any_user=True, fetcher=fetcher) as (fetched, temp_server),
+    ):
+        require_complete_data(fetched)
+        require_loaded(temp_server)
+        return compare(live, temp_server.link, session.store, left_out)
 
 
 def record_failure(live: LiveMeasurement, store: Store, error: ArchiveError) -> str:
@@ -253,10 +277,19 @@ def get_conservative_now_ms(live: RedisConnection) -> int:
     return local_ms
 
 
-def compare(live: LiveMeasurement, restored: RedisConnection, store: Store) -> RestoreTestResult:
-    """Compare the restored server with the live measurement and save the result."""
+def compare(
+    live: LiveMeasurement, restored: RedisConnection, store: Store, left_out: str = ""
+) -> RestoreTestResult:
+    """Compare the restored server with the live measurement and save the result.
+
+    If `left_out` says why only the queues were restored, only the jobs are compared.
+    """
     _position, counts, _info = _read_counts(restored, live.queues)
-    result = _build_result(live, _compare_counts(live.queues, live.counted, counts))
+    if left_out:
+        live = replace(live, counted=replace(live.counted, lasting={}))
+        counts = replace(counts, lasting={})
+    differences = _compare_counts(live.queues, live.counted, counts)
+    result = replace(_build_result(live, differences), left_out=left_out)
     if result.differences or not live.problems:  # `status` detects these problems directly
         result = _save_result(store, result)
     return replace(result, differences=(*result.differences, *live.problems, *live.losses))
@@ -308,7 +341,8 @@ def _read_counts(
         name: replies.get_int_field(fields, "keys") - replies.get_int_field(fields, "expires")
         for name, fields in parts.items()
     }
-    jobs = tuple(count for count in counts if isinstance(count, int))
+    # SELECT answers with a string. A key of the wrong type answers with an error, and has no jobs.
+    jobs = tuple(n if isinstance(n, int) else 0 for n in counts if not isinstance(n, bytes))
     info = _parse_info(replication)
     histories = info.get("master_replid", ""), info.get("master_replid2", "")
     position = LiveOffset(replies.get_int_field(info, "master_repl_offset"), histories)

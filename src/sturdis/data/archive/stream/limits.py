@@ -84,7 +84,8 @@ def find_restore_problems(
         archived, installed = servers.parse_server_version(record.server), binaries.list_installed()
         if archived is None or any(servers.can_read(server, archived) for server in installed):
             return []
-        is_tested = proof is not None and proof.time_ms >= chain.started_ms
+        # A partial test already reports such keys, and is often followed by a new chain.
+        is_tested = proof is not None and (proof.time_ms >= chain.started_ms or proof.left_out)
         if find_translation_server(installed) is None:
             error = no_compatible_server_error(record.server, _format_installed(installed))
         elif not is_tested and (left_out := _find_unsupported_keys(store, chain, record)):

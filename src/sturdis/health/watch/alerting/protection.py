@@ -130,7 +130,9 @@ def build_ready_notice(
     round_: CheckRound, tracked: Iterable[TrackedFinding], backup_settings: str
 ) -> Notice:
     """Return the one message that confirms a new setup."""
-    sentences = ["the first restore test passed", backup_settings]
+    test = round_.diagnoses.backup.restore_test if round_.diagnoses.backup else None
+    scope = f", but {test.scope_note}" if test and test.left_out else ""
+    sentences = [f"the first restore test passed{scope}", backup_settings]
     findings = [entry.finding for entry in tracked if entry.is_open]
     groups = {
         "Open problems": [finding for finding in findings if is_problem(finding)],

@@ -48,7 +48,7 @@ def _render_restore_test(overview: BackupOverview, now: float) -> str:
         return f"{render_tag('serious', 'failed')} <small>{age}</small>"
     if is_blocked:
         return f"{render_tag('serious', 'not running')} <small>passed {age}</small>"
-    return f"passed <small>{age}</small>"
+    return f"passed <small>{age}{', queues only' if result.left_out else ''}</small>"
 
 
 def _render_auto_restore(overview: BackupOverview) -> str:

@@ -259,6 +259,8 @@ def _describe_backup_checks(view: ArchiveView, now: float) -> Iterator[tuple[str
     if restore_test := view.proof:
         timestamp = restore_test.time_ms / 1000
         passed = f"passed, with {pluralize(restore_test.jobs, 'job')}"
+        if restore_test.left_out:
+            passed += f", but {restore_test.scope_note}"
         result = (
             f"failed: {'; '.join(restore_test.differences)}" if restore_test.differences else passed
         )

@@ -6,6 +6,7 @@ import ipaddress
 import socket
 import threading
 import time
+import zlib
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, suppress
@@ -30,6 +31,7 @@ PASSWORD_ENV_VAR = "STURDIS_WATCH_PASSWORD"  # noqa: S105  a name
 ALL_INTERFACES = "::"
 
 HEALTH_HEADER = "X-Sturdis"
+NAME_HASH_HEADER = "X-Sturdis-Name-Hash"
 
 INACTIVE_MESSAGE = b"This instance is starting, on standby, or has failed. See its log.\n"
 
@@ -83,14 +85,25 @@ class DashboardServer(AbstractContextManager["DashboardServer"]):
         self._server.server_close()
 
 
-def is_dashboard_at(host: str, port: int) -> bool:
-    """Return whether a dashboard already listens at an address of this machine."""
+def is_dashboard_at(host: str, port: int, *, other_than: str = "") -> bool:
+    """Return whether a dashboard already listens at an address of this machine.
+
+    With `other_than`, it must also be known to monitor a server with a different name.
+    """
     host = host.strip("[]")
     connection = HTTPConnection("127.0.0.1" if host == ALL_INTERFACES else host, port, timeout=2)
     with closing(connection), suppress(OSError, HTTPException):
         connection.request("GET", "/healthz")
-        return connection.getresponse().getheader(HEALTH_HEADER) is not None
+        response = connection.getresponse()
+        if other_than:
+            return response.getheader(NAME_HASH_HEADER) not in (None, _hash_name(other_than))
+        return response.getheader(HEALTH_HEADER) is not None
     return False
+
+
+def _hash_name(name: str) -> str:
+    """Return one byte of a hash, which is too little to reveal the name on an open route."""
+    return f"{zlib.crc32(ascii(name).encode()) & 0xFF:02x}"
 
 
 def _listen(host: str, port: int, *, may_be_public: bool) -> socket.socket:
@@ -172,7 +185,10 @@ class _Server(MetricsServer):
             is_stuck = watcher is not None and is_stale(watcher.view, time.time())
             is_ok = self._is_ready() if path == "/readyz" else not is_stuck
             status = HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE
-            return Response(status, f"{status.phrase}\n".encode(), {HEALTH_HEADER: "1"})
+            headers = {HEALTH_HEADER: "1"}
+            if isinstance(self._source, WatchService):
+                headers[NAME_HASH_HEADER] = _hash_name(self._source.name)
+            return Response(status, f"{status.phrase}\n".encode(), headers)
         return self._renderer.submit(self._render, path, query).result()
 
     def _render(self, path: str, query: str) -> Response:

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Struct, field
 
 from sturdis.access.local import clock
-from sturdis.data.archive import restore_memory, schedule, segments
+from sturdis.data.archive import restore_memory, resyncs, schedule, segments
 from sturdis.data.archive.layout import RestoreTestResult
 from sturdis.data.archive.notices import (
     MaintenanceFailed,
@@ -46,14 +46,24 @@ SETTLE_SECONDS = 60.0
 """The minimum pause after startup and between runs, capped at the interval."""
 
 RETRY_SECONDS = 3600.0
-"""The pause after a failed maintenance run, capped at the interval."""
+"""The pause after a failed or partial maintenance run, capped at the interval."""
 
 REPLAY_THRESHOLD_BYTES = 256 << 20
 """Maintenance runs early once the stream exceeds both this and twice the snapshot size."""
 
+RESYNCS_PER_RETENTION = 4
+"""How often Redis forks for pruning if only the queues are tested. Pruning lags accordingly."""
+
 POLL_SECONDS = 0.2
 
 CHILD_COMMAND = (sys.executable, "-P", "-m", "sturdis.data.restore.maintenance")
+
+_NO_SNAPSHOT_NOTICE = MaintenanceFailed(
+    "no new snapshot was created, so pruning cannot advance",
+    "this machine can load only the queues, and with --max-loss, a snapshot from the server would "
+    "make it refuse writes",
+    "run `archive snapshot` on a machine that can load all keys",
+)
 
 
 class MaintenancePolicy(Struct, frozen=True):
@@ -71,6 +81,10 @@ class MaintenancePolicy(Struct, frozen=True):
         """Seconds between maintenance runs."""
         by_retention = DAY_SECONDS if self.keep is None else max(self.keep, MIN_INTERVAL_SECONDS)
         return self.every or min(DAY_SECONDS, by_retention)
+
+    def is_resync_due(self, snapshot_age: float) -> bool:
+        """Return whether a snapshot of this age in seconds holds back pruning for too long."""
+        return self.keep is not None and snapshot_age >= self.keep / RESYNCS_PER_RETENTION
 
 
 class MaintenanceRequest(Struct, frozen=True):
@@ -107,6 +121,11 @@ class MaintenanceResult(Struct):
         return [notice for notice in candidates if notice is not None]
 
     @property
+    def is_partial(self) -> bool:
+        """Whether only the queues were tested."""
+        return self.proven is not None and bool(self.proven.proof.left_out)
+
+    @property
     def should_retry(self) -> bool:
         """Whether maintenance should be retried before its next scheduled run."""
         differs = self.proven is not None and bool(self.proven.proof.differences)
@@ -123,6 +142,7 @@ class MaintenanceBaseline(Struct, frozen=True):
     maintained: float
     """The time of the last maintenance, as a Unix timestamp in seconds."""
     proof: RestoreTestResult | None
+    snapshot_ms: int = 0
 
     def needs_new_snapshot(self, offset: int) -> bool:
         """Return whether stream replay would dominate the time to restore to `offset`."""
@@ -140,6 +160,7 @@ class MaintenanceBaseline(Struct, frozen=True):
             size=snapshot.size,
             maintained=snapshot.time_ms / 1000,
             proof=test_result,
+            snapshot_ms=snapshot.time_ms,
         )
 
 
@@ -164,6 +185,7 @@ def read_baseline(store: Store) -> MaintenanceBaseline | None:
                 size=record.size,
                 maintained=maintained,
                 proof=test_result,
+                snapshot_ms=record.time_ms,
             )
     return None
 
@@ -234,17 +256,24 @@ class MaintenanceScheduler:
         )
         self._archiver.is_unproven = bool(problem)
         is_first = self._due is None
+        is_stale = self._policy.is_resync_due(time.time() - baseline.snapshot_ms / 1000)
         if self._due is None:
-            age = max(0.0, time.time() - baseline.maintained)
+            maintained = baseline.maintained
+            # Most partial tests are followed by no snapshot, which must not repeat them at startup.
+            if (last := baseline.proof) and last.left_out and not (last.differences or is_stale):
+                maintained = last.time_ms / 1000
+            age = max(0.0, time.time() - maintained)
             self._due = time.monotonic() + interval - age
         is_outgrown = baseline.needs_new_snapshot(stored.offset)
         is_due = time.monotonic() >= self._due or is_outgrown
         # Surface missing permissions or a missing server binary right away, not a day later.
         if not (is_due or (is_first and (baseline.proof is None or problem))):
             return POLL_SECONDS
-        outcome = self._run_maintenance(is_proof_only=not is_due, is_outgrown=is_outgrown)
+        outcome = self._run_maintenance(
+            is_proof_only=not is_due, is_outgrown=is_outgrown, is_stale=is_stale
+        )
         failed = outcome.should_retry
-        pause = min(RETRY_SECONDS if failed else SETTLE_SECONDS, interval)
+        pause = min(RETRY_SECONDS if failed or outcome.is_partial else SETTLE_SECONDS, interval)
         if failed:
             logger.debug("retrying the restore test and pruning in %.0fs", pause)
         if is_due or failed:
@@ -253,7 +282,9 @@ class MaintenanceScheduler:
         self.last_proof = self._baseline.proof if self._baseline else self.last_proof
         return pause
 
-    def _run_maintenance(self, *, is_proof_only: bool, is_outgrown: bool) -> MaintenanceResult:
+    def _run_maintenance(
+        self, *, is_proof_only: bool, is_outgrown: bool, is_stale: bool
+    ) -> MaintenanceResult:
         archiver = self._archiver
         before = self._archiver.stored
         started_at = time.monotonic()
@@ -270,11 +301,23 @@ class MaintenanceScheduler:
         # restores much faster. With bounded loss, the server refuses writes until its snapshot is
         # stored.
         is_useful = outcome.proven is not None or is_outgrown
+        if outcome.is_partial:
+            # The backoff is not waited for, since no writes would be backed up in the meantime.
+            delay = resyncs.compute_delay(
+                archiver.lease.resyncs, {}, clock.now_ms(), archiver.resync_delay
+            )
+            is_useful = (is_outgrown or is_stale) and not delay
+            if is_stale and outcome.needs_full_resync and archiver.most_behind != math.inf:
+                archiver.tell(_NO_SNAPSHOT_NOTICE)
         is_resync_justified = outcome.is_damaged or (is_useful and archiver.most_behind == math.inf)
         should_resync = outcome.needs_full_resync and is_resync_justified and is_same_chain
         # Snapshots must be written by the backed-up server version. If it is not installed, the
         # live server writes them.
-        is_remedied = should_resync and outcome.proven is not None and not outcome.is_damaged
+        is_remedied = (
+            should_resync
+            and outcome.proven is not None
+            and not (outcome.is_damaged or outcome.is_partial)
+        )
         for notice in outcome.notices:
             if not (is_remedied and notice is outcome.failed):
                 archiver.tell(notice)
