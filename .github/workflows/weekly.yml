@@ -40,3 +40,22 @@ jobs:
           .venv/bin/python -m tests.cluster.machine build helm
           make tiers
       - run: ${{ matrix.run }}
+
+  # This job has not run on GitHub yet. The images are unpinned on purpose.
+  latest-server:
+    name: ${{ matrix.image }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    strategy:
+      fail-fast: false
+      matrix:
+        image: ["redis:latest", "valkey/valkey:latest"]
+    services:
+      server:
+        image: ${{ matrix.image }}
+        ports: ["6379:6379"]
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with: { persist-credentials: false }
+      - run: make .venv/dev.stamp examples/bullmq/node_modules/.stamp
+      - run: .ci/latest-server 6379
