@@ -5,17 +5,22 @@ alert for it. A queue is therefore tracked only while all of its unfinished jobs
 """
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from threading import Lock
 
 from sturdis.data.archive.exports.journal.segments import JournalBlock
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.ledger.verdicts import QueueEventGap, may_have_finished
-from sturdis.data.archive.exports.records import ExportRecord, ServerCounters
-from sturdis.model.bullmq.events import TERMINAL_EVENTS
+from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord, ServerCounters
+from sturdis.model.bullmq.changes import merge_events
+from sturdis.model.bullmq.events import TERMINAL_EVENTS, Event
 from sturdis.model.bullmq.queues import Queue, count_unfinished
 
 MAX_TRACKED_JOBS = 50_000
+
+MAX_REPLAYED_EVENTS = 2000
+"""The most events that are read to start tracking a queue that already has jobs."""
 
 
 @dataclass
@@ -41,6 +46,24 @@ class FinishedQueueTracker:
         """Track a queue that has no unfinished jobs, except for those in its unread events."""
         with self._lock:
             self._queues.setdefault(name, _TrackedQueue(QueueEntry(0, name)))
+
+    def needs_history(self, state: ExportQueueState) -> bool:
+        """Return whether an untracked queue has jobs, and is young enough for `track_history`."""
+        counters = state.progress
+        is_young = counters.is_untrimmed and 0 < (counters.events_added or 0) <= MAX_REPLAYED_EVENTS
+        return is_young and state.name not in self._queues and count_unfinished(state.counts) > 0
+
+    def track_history(self, state: ExportQueueState, events: Sequence[Event]) -> None:
+        """Track an exported queue, if its events so far account for its unfinished jobs."""
+        if not events or events[0].id != state.progress.first_event:
+            return
+        last = {change.id: change.state for change in merge_events(events, details=False)}
+        states = {job: kind for job, kind in last.items() if kind not in TERMINAL_EVENTS}
+        if len(states) >= count_unfinished(state.counts):
+            with self._lock:
+                self._queues[state.name] = _TrackedQueue(
+                    QueueEntry(0, state.name), states, len(states)
+                )
 
     def enforce_limit(self) -> None:
         """Stop tracking the largest queues if they take too much memory."""

@@ -4,10 +4,11 @@ The change log (journal) holds the job changes between two exports, stored in se
 range of missed events.
 """
 
+import heapq
 import math
 import time
 from collections.abc import Callable, Collection, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from threading import Condition, Event, Thread
@@ -28,7 +29,10 @@ from sturdis.data.archive import notices
 from sturdis.data.archive.exports.journal import capture, segments
 from sturdis.data.archive.exports.journal.capture import QueueEventBatch
 from sturdis.data.archive.exports.journal.change_poller import ChangePoller, JobCountTracker
-from sturdis.data.archive.exports.journal.finished_queues import FinishedQueueTracker
+from sturdis.data.archive.exports.journal.finished_queues import (
+    MAX_REPLAYED_EVENTS,
+    FinishedQueueTracker,
+)
 from sturdis.data.archive.exports.journal.rereader import ChangeReader
 from sturdis.data.archive.exports.journal.segments import JournalBlock
 from sturdis.data.archive.exports.journal.uploader import SEGMENT_SECONDS, SegmentUploader
@@ -74,6 +78,9 @@ MAX_RECONNECT_SECONDS = 5.0
 SYNC_TIMEOUT_SECONDS = 60.0
 
 STOP_TIMEOUT_SECONDS = 1.0
+
+MAX_HISTORY_READS = 5
+"""How many queues' earlier events are read after an export, which delays new events."""
 
 
 class JournalRecorder:
@@ -516,6 +523,7 @@ class JournalRecorder:
         if record := self._exported:
             self._exported = None
             self._follow_exported_queues(record)
+            self._track_young_queues(masters, record)
         for snapshot in census.scan_new_queues(masters, self._follower.queues):
             self._add_queue(masters, snapshot, is_new=True)
             has_changed = True
@@ -582,6 +590,21 @@ class JournalRecorder:
                 self._finished.forget(self._to_stored_queue(queue))
                 del self._census.tallies[queue]
         self._census.clear_non_queue_cache()
+
+    def _track_young_queues(self, masters: Masters, record: ExportRecord) -> None:
+        """Track the queues that an export found first, or each deletion would cause the next."""
+        states = filter(self._finished.needs_history, record.queues)
+        for state in heapq.nlargest(
+            MAX_HISTORY_READS, states, lambda state: state.progress.created_ms
+        ):
+            queue = self._to_server_queue(state.name)
+            if cursor := self._follower.cursors.get(queue):
+                conn = masters.get_connection(queue)
+                with suppress(RefusedError), keyspace.using_database(conn, queue.db):
+                    history = events.read_range(conn, queue, verb="XRANGE", first="-", last=cursor)
+                    batch = events.take_batch(history, MAX_REPLAYED_EVENTS)
+                    if batch and batch[-1].id == cursor:
+                        self._finished.track_history(state, batch)
 
     def _add_queue(self, masters: Masters, snapshot: QueueSnapshot, *, is_new: bool) -> None:
         queue = snapshot.queue
