@@ -1,9 +1,15 @@
 """The keys of a snapshot and of a RESTORE are read as the server has them."""
 
+from itertools import chain, repeat
+
 import pytest
 
 from sturdis.data.archive.stream.loss import snapshot_keys
 from sturdis.data.archive.stream.loss.snapshot_keys import SnapshotKey
+from sturdis.model.rdb import layouts
+from sturdis.model.rdb.records import RecordError
+from sturdis.model.rdb.writer import encode_length
+from tests.model.rdb.handmade import jobs, rdb, record
 from tests.support.running import SERVERS
 from tests.support.servers import start_server
 
@@ -41,3 +47,15 @@ def test_hashes_and_streams_are_read_in_small_chunks(program, tmp_path):
     later = list(stream.entries((130, 0)))
     assert later == expected[-len(later) :]
     assert expected[0][0] < later[0][0] <= (130, 0)
+
+
+def test_skips_a_huge_key_unless_it_may_be_a_job():
+    def count_keys(name):
+        start = b"REDIS0011" + record(layouts.HASH, name, encode_length(40))
+        strings = repeat(encode_length(1 << 20) + bytes(1 << 20), 80)
+        rest = rdb(b"", jobs(range(3)), checksum=False)
+        return len([*snapshot_keys.iter_keys(chain([start], strings, [rest]))])
+
+    assert count_keys(b"cache:pages") == 3
+    with pytest.raises(RecordError, match="too large"):
+        count_keys(b"bull:mails:7")

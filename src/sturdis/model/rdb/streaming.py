@@ -12,7 +12,8 @@ from sturdis.model.rdb.records import RdbRecord, Reader, RecordError, UnknownTyp
 MAX_BUFFERED_BYTES = 1 << 20
 """The size above which `filter_keys` passes a value through instead of buffering it."""
 
-_MAX_READ_BYTES = 12 << 20
+MAX_RECORD_BYTES = 48 << 20
+"""The most that is ever buffered for one record. The backup pod has 256 MiB."""
 
 _KEPT_OPCODES = (records.AUX, records.SELECTDB, layouts.HASH_TEMPLATE)
 """RESIZEDB is not among them, since the server would allocate a table for the omitted keys."""
@@ -31,7 +32,7 @@ def iter_records(
     A record that is still incomplete after `max_bytes` goes to `on_large` instead.
 
     Raises:
-        RecordError: The RDB is corrupt or too new, or a large record has no handler.
+        RecordError: The RDB is corrupt or too new, or a record exceeds `MAX_RECORD_BYTES`.
     """
     source = iter(chunks)
     data = _read_chunks(source, records.HEADER_BYTES)
@@ -45,13 +46,13 @@ def iter_records(
             raise
         except RecordError:  # the record probably extends past the window
             is_large = len(data) - offset > max_bytes
-            if is_large and on_large is None:
-                raise RecordError(offset, "a key is too large to be read") from None
             if is_large and on_large and (start := reader.read_until_value(offset)):
                 record, skip = start
                 value = _ForwardBuffer(data[record.value :], source, on_large(data, record))
                 data = head + value.pass_through(skip)
-            elif chunk := _read_chunks(source, min(len(data) - offset, _MAX_READ_BYTES)):
+            elif len(data) - offset > MAX_RECORD_BYTES:
+                raise RecordError(offset, "a record is too large to be read") from None
+            elif chunk := _read_chunks(source, min(len(data) - offset, MAX_RECORD_BYTES // 4)):
                 data = b"".join((head, memoryview(data)[offset:], chunk))
             else:
                 raise

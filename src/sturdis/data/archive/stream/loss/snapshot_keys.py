@@ -5,11 +5,12 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 
 from sturdis.data.archive.losses import EventId
+from sturdis.model.bullmq.layout import may_be_job_key
 from sturdis.model.rdb import layouts, packed, records, streaming, templates, values
-from sturdis.model.rdb.records import RdbRecord
+from sturdis.model.rdb.records import RdbRecord, RecordError
 
-MAX_KEY_BYTES = 48 << 20
-"""Maximum size in bytes of a key loaded into memory. The backup pod has 256 MiB."""
+MAX_KEY_BYTES = streaming.MAX_RECORD_BYTES
+"""Maximum size in bytes of a key loaded into memory."""
 
 HASH_TYPES = frozenset(
     (records.HASH, layouts.ZIPMAP, 13, 16, *layouts.HASHES_WITH_TTLS, *templates.TYPES)
@@ -147,12 +148,21 @@ def _iter_node_entries(
 def iter_keys(chunks: Iterable[bytes]) -> Iterator[tuple[int, SnapshotKey]]:
     """Yield (database, key) pairs from an RDB, consuming the entire input.
 
+    Keys above `MAX_KEY_BYTES` are omitted, unless they may hold a job or a queue's events.
+
     Raises:
-        RecordError: The RDB is corrupt or too new, or a key exceeds `MAX_KEY_BYTES`.
+        RecordError: The RDB is corrupt or too new, or such a key is too large.
     """
     db = 0
-    for data, record in streaming.iter_records(chunks, MAX_KEY_BYTES):
+    for data, record in streaming.iter_records(chunks, MAX_KEY_BYTES, _skip_large_key):
         if record.key is not None:
             yield db, SnapshotKey(data, record)
         elif record.kind == records.SELECTDB:
             db = record.numbers[0]
+
+
+def _skip_large_key(_data: bytes, record: RdbRecord) -> streaming.ByteSink:
+    name = record.key or b""
+    if name.endswith(b":events") or (record.kind in HASH_TYPES and may_be_job_key(name)):
+        raise RecordError(record.start, "a key is too large to be read")
+    return lambda _value: None
