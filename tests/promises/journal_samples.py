@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import secrets
 import shutil
 import subprocess
 import tempfile
@@ -29,6 +30,7 @@ def write(build):
     _write_bull_export(build)
     _journal(build)
     _marked_exports(build)
+    _delta_exports(build)
     _archive_with_obliterate(build)
     _archive_with_clock_step(build)
 
@@ -77,6 +79,22 @@ def _journal(build):
             wait_until(lambda: has_journaled("of-bull", "last"), "the journal has the jobs")
         build.expect("journaled", jobs.contents(url))
     assert len([*store.glob("exports/*.json")]) == 1
+
+
+def _delta_exports(build):
+    """Store exports that are large enough for deltas, if the build writes any."""
+    store = build.folder / "delta-exports"
+    with build.up("--ephemeral", *EMBEDDED) as variables:
+        url = variables["REDIS_URL"]
+        _add(url, "bullmq", jobs.QUEUE, ("waiting", "large"), ("waiting", "small"))
+        with redis.Redis.from_url(url) as client:
+            client.hset(f"bull:{jobs.QUEUE}:large", "data", json.dumps(secrets.token_hex(12_000)))
+        with build.started("archive", "run", "--exports", "--every", "1s", url, store.name):
+            wait_until(lambda: len([*store.glob("exports/*.json")]) > 2, "exports are stored")
+        if any(store.glob("exports/*.delta-*")):
+            build.expect("delta-exports", jobs.contents(url))
+        else:
+            shutil.rmtree(store)
 
 
 def _marked_exports(build):

@@ -21,6 +21,7 @@ from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.restore import plan
 from sturdis.data.restore.queues.choice import ExportDeletionFinder
+from tests.support import buckets
 from tests.support.delta_exports import ReadLog, add_large_jobs
 from tests.support.export_sites import (
     HOUR_MS,
@@ -77,6 +78,20 @@ def test_deltas_need_no_download_and_restore_after_pruning(env, full_every_ms):
     env.restore()
     assert get_waiting_ids(env.server) == [*map(str, range(1, 47))]
     assert env.server.call_all(reads) == data
+
+
+@pytest.mark.slow
+@pytest.mark.tier("s3")
+def test_a_bucket_holds_deltas(env, tmp_path):
+    add_large_jobs(env.server, random.Random(1))
+    with buckets.s3_server(tmp_path / "s3"):  # sets the credentials and a loopback endpoint
+        bucket = DeltaEnv(env.server, f"s3://{buckets.BUCKET}/backup", env.baseline)
+        for number in range(12):
+            seed_jobs(env.server, "mails", 1)
+            assert len(bucket.export().ancestors) == number
+        inventory.prune(bucket.store, bucket.last.time_ms)
+        env.server.call("FLUSHALL")
+        assert bucket.restore()["jobs"] == 52
 
 
 def test_a_restore_test_reads_the_store_and_ends_a_damaged_chain(env):

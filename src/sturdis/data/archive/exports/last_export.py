@@ -61,7 +61,7 @@ class LastExport:
         with path.open("rb") as file:
             if delta := self._upload_delta(store, time_ms, file, checkpoint):
                 return delta
-            stream = storage.upload(store, time_ms, _read_chunks(file, checkpoint))
+            stream = storage.upload_whole(store, time_ms, _read_chunks(file, checkpoint))
         sizes = {records.object_name(time_ms, records.DATA_SUFFIX): stream.compressed_size}
         return UploadedExport(stream.size, stream.sha256, (), sizes)
 
