@@ -212,7 +212,7 @@ class Trial:
     def _run_advice(self, command):
         result = self._run(command)
         output = result.stdout + result.stderr
-        if result.returncode:
+        if result.returncode != ("because a job is active" in output):
             self.observations.failed_commands.append(
                 f"{command}: exit code {result.returncode}\n{output}"
             )

@@ -373,7 +373,6 @@ class _Comparison:
             outcome = self._outcomes[name]
             has_priorities = name in self._prioritized_queues
             outcome.major = line.major
-            pauses.plan_pause(self._masters, outcome, self._options, has_priorities=has_priorities)
             deletion = self._part.record.accident
             if deletion and deletion.kind in SERVER_WIDE_KINDS and line.is_paused:
                 # Only after a rollback does the queue have events from before the loss.
@@ -381,6 +380,11 @@ class _Comparison:
                 link = self._masters.get_connection(outcome.queue)
                 line = pauses.enforce_lost_pause(link, outcome.queue, line, lost_ms)
                 outcome.files.add(line.file)
+            # `queues resume --restored` must not resume a queue that was paused before the loss.
+            if self._options.pause or not line.must_pause:
+                pauses.plan_pause(
+                    self._masters, outcome, self._options, has_priorities=has_priorities
+                )
             return replace(line, major=outcome.pause_as or line.major)
         return None if self._was_restored(name) else line
 
