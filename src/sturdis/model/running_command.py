@@ -6,9 +6,10 @@ unknown, as it is in a library call, appears as a placeholder.
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from sturdis.model.address import Address
+from sturdis.model.address import Address, has_scheme
+from sturdis.model.address import parse as parse_address
 from sturdis.model.command_line import CommandLine
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 
@@ -78,3 +79,20 @@ def find_command_line() -> CommandLine | None:
     """Return the running command, or None in a library call."""
     parse = _stack[-1].parse
     return parse() if parse else None
+
+
+def suggest_again(verb: str, *words: str) -> str:
+    """Return a command that ends with an option and its value, such as `up --data DIR`.
+
+    If that subcommand is running, the option is added to what the user typed instead.
+    """
+    line = find_command_line()
+    if line is None or line.verb != verb:
+        return suggest(verb, *words)
+    return line.with_option(*words[-2:]).render()
+
+
+def get_commands_for(url: str) -> Commands:
+    """Return the builder for a printed address, with its credentials if the user selected it."""
+    known = find_server(parse_address(url)) if has_scheme(url) else None
+    return replace(known or DEFAULT_COMMANDS, address=url, implied=None)

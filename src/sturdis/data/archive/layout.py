@@ -15,7 +15,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from sturdis.errors import ArchiveError
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest_archive
 
 VERSION = 1
 MARKER_FILENAME = "sturdis-archive.json"
@@ -499,5 +499,5 @@ def corruption_error(name: str, why: str) -> ArchiveError:
         "archive.damaged",
         f"{name} is damaged",
         why=why,
-        do=f"check what can still be restored:\n  {sturdis()} archive verify STORE",
+        do=f"check what can still be restored:\n  {suggest_archive('verify')}",
     ).about(name)

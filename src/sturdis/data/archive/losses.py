@@ -24,8 +24,9 @@ from sturdis.model.bullmq.layout import SCHEDULED_JOB_PREFIX
 from sturdis.model.bullmq.queues import Queue, parse_queue_name
 from sturdis.model.bullmq.text import to_text
 from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.running_command import suggest_archive
 from sturdis.text import units
-from sturdis.text.invocation import pod_namespace, sturdis
+from sturdis.text.invocation import pod_namespace
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -395,7 +396,8 @@ def select_queues(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
                 "usage",
                 f"the backup has recorded no lost jobs for {name}, so nothing was acknowledged",
                 why=f"it only has lost jobs for {queue_names}",
-                do=f"pass one of the queues that `{sturdis()} archive status` lists",
+                do=f"pass one of the queues that `{suggest_archive('status', with_server=True)}` "
+                "lists",
             )
         selected.update(matches)
     return selected
@@ -414,7 +416,7 @@ def require_point(point: str | None, points: Sequence[str]) -> None:
             why=f"it only has lost jobs at {units.format_list(points, 5)}"
             if points
             else "no loss was detected",
-            do=f"pass --loss with an ID that `{sturdis()} archive status` lists",
+            do=f"pass --loss with an ID that `{suggest_archive('status', with_server=True)}` lists",
         )
 
 

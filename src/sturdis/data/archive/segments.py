@@ -33,7 +33,6 @@ from sturdis.errors import ArchiveError
 from sturdis.model import formats
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text import units
-from sturdis.text.invocation import sturdis
 
 COMPRESSION_LEVEL = 3
 """The zstd level. It compresses BullMQ's stream tenfold at about 300 MB/s per core."""
@@ -413,7 +412,7 @@ def require_readable(store: Store, owner: str = "") -> None:
             f"the backup at {store} may belong to another server",
             why=f"{ownership}, and this server is {owner}. The other server's jobs could run twice",
             do="use an empty backup location. If the other server is gone, restore its jobs "
-            f"with `{sturdis()} restore`",
+            f"with `{DEFAULT_COMMANDS.sturdis('restore')}`",
         )
 
 

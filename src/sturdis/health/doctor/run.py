@@ -53,10 +53,10 @@ from sturdis.model.facts import NotVisible, ServerFacts, Unavailable
 from sturdis.model.manifests import NODE
 from sturdis.model.render import metadata
 from sturdis.model.report import Verdict
+from sturdis.model.running_command import get_store
 from sturdis.model.spec import Spec, has_only_rules
 from sturdis.model.spec.load import load_spec
 from sturdis.model.target import ClusterRequest, TargetRequest
-from sturdis.text.invocation import sturdis
 from sturdis.text.logs import Logger
 
 if TYPE_CHECKING:
@@ -261,7 +261,8 @@ def doctor(
             "--archive requires the address of a single server",
             why="a backup is compared with its server. For a deployment, the backup is checked "
             "automatically",
-            do=f"pass the server's address:\n  {sturdis()} doctor ADDRESS --archive STORE",
+            do="pass the server's address:\n"
+            f"  {DEFAULT_COMMANDS.sturdis('doctor', 'ADDRESS', '--archive', get_store())}",
         )
     rules = ignoring.parse(ignore).with_rules(spec.ignore if spec else ())
     queue_rules = (expect,) if isinstance(expect, str) else tuple(expect)

@@ -27,7 +27,7 @@ from sturdis.model.bullmq.keys import STATES
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.facts import Unavailable
 from sturdis.model.replies import Command, Reply, as_int, as_text, get_int_field, sum_command_stats
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest
 
 _RESTORE_MARKERS_KEY = RESTORE_MARKERS_SUFFIX.decode()
 
@@ -190,7 +190,7 @@ def require_complete(gaps: Sequence[str]) -> None:
             why="; ".join(gaps),
             do="to back up a single database, end the address with its number. To see what can "
             "be read, run:\n"
-            f"  {sturdis()} queues TARGET",
+            f"  {suggest('queues')}",
         )
 
 

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from sturdis.data.archive.layout import LEASE_FILENAME, MARKER_FILENAME, WATCH_PREFIX
 from sturdis.errors import ArchiveError, suppress_codes
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest_archive
 
 PROBE_NAME = "probe"
 """Name of the object used to test conditional creates. Left behind if deletion is denied."""
@@ -149,5 +149,5 @@ def missing_object_error(address: str, name: str) -> ArchiveError:
         "archive.damaged",
         f"{name} is missing",
         why=f"the file no longer exists at {address}",
-        do=f"check what can still be restored:\n  {sturdis()} archive verify STORE",
+        do=f"check what can still be restored:\n  {suggest_archive('verify')}",
     ).about(name)

@@ -20,18 +20,19 @@ from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model import formats
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 DAMAGE_ERROR_CODES = ("archive.damaged", "archive.moment")
 """Error codes raised when a restore encounters a damaged object."""
 
 RECORDED_HINT = (
     "the backup process now takes a new snapshot. If it is not running, start "
-    f"`{sturdis()} archive run`"
+    f"`{DEFAULT_COMMANDS.sturdis('archive', 'run')}`"
 )
 NOT_RECORDED_HINT = (
     "the damage could not be recorded, so the backup process does not know about it. To make it "
-    f"take a new snapshot, run `{sturdis()} archive verify` with write permission, and with the "
+    f"take a new snapshot, run `{DEFAULT_COMMANDS.sturdis('archive', 'verify')}` with write "
+    "permission, and with the "
     "same --recipient options as the backup process"
 )
 

@@ -15,7 +15,8 @@ from sturdis.access.timing import TimedRequest
 from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.model import replies, servers
 from sturdis.model.address import Address
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.running_command import suggest_archive
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -44,9 +45,9 @@ RDB_HEADER_BYTES = 1024
 
 USE_EXPORTS_HINT = (
     "use export mode, which backs up the queues without replication:\n"
-    f"  {sturdis()} archive run --exports TARGET STORE"
+    f"  {DEFAULT_COMMANDS.sturdis('archive', 'run', '--exports', 'TARGET', 'STORE')}"
 )
-"""Hint shown when a server cannot be backed up through replication."""
+"""The released form of `suggest_export_mode`, with placeholders."""
 
 _STREAM_DB_PATTERN = re.compile(
     rb"\xfa\x0erepl-stream-db(?:\xc0(.)|\xc1(..)|\xc2(....))", re.DOTALL
@@ -174,13 +175,13 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
         if servers.is_dragonfly(self.info):  # check first, as it can emulate Redis Cluster
             headline = f"{self._address} is a Dragonfly server"
             why = "Dragonfly does not support PSYNC, so Sturdis cannot replicate from it"
-            raise ArchiveError("archive.refused", headline, why=why, do=USE_EXPORTS_HINT)
+            raise ArchiveError("archive.refused", headline, why=why, do=suggest_export_mode())
         if self.info.get("cluster_enabled") == "1":
             raise ArchiveError(
                 "archive.refused",
                 f"{self._address} is a node of a Redis Cluster",
                 why="its replication stream contains only some of the keys",
-                do=USE_EXPORTS_HINT,
+                do=suggest_export_mode(),
             )
         self._execute(b"REPLCONF", b"capa", b"eof", b"capa", b"psync2")
         product, version = servers.get_reported_version(self.info)
@@ -209,7 +210,7 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
             f"{self._address} does not allow replication",
             why=reply[1:].decode(errors="replace"),
             do="connect as a user with permission for PSYNC, REPLCONF, PING and INFO.\n"
-            "On a managed server, " + USE_EXPORTS_HINT,
+            "On a managed server, " + suggest_export_mode(),
         )
 
     def read_snapshot(self) -> Iterator[bytes]:
@@ -347,3 +348,9 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
         return connection_errors.connection_lost_error(
             self._address, self._disconnect_reason or why
         )
+
+
+def suggest_export_mode() -> str:
+    """Return the advice for a server that cannot be backed up through replication."""
+    command = suggest_archive("run", "--exports", with_server=True)
+    return f"use export mode, which backs up the queues without replication:\n  {command}"

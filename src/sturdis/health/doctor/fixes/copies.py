@@ -31,8 +31,8 @@ from sturdis.model.aof import guard, manifest, stamp
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.replies import Command, Reply, as_text
+from sturdis.model.running_command import suggest
 from sturdis.queues.export_run import export
-from sturdis.text.invocation import sturdis
 
 JOB_STATE_KEYS = (
     "wait", "paused", "active", "delayed", "prioritized", "priority", "waiting-children", "stalled",
@@ -92,7 +92,7 @@ def find_copies(folder: Path) -> list[Path]:
                 "Sentinel deployment"
             ),
             why=f"a saved copy contains {guard.AOF_DIRNAME}/, and is not in use by a server",
-            do=f"list the saved copies:\n  {sturdis()} doctor",
+            do=f"list the saved copies:\n  {suggest('doctor')}",
         )
     return [folder]
 

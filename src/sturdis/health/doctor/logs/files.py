@@ -19,7 +19,7 @@ import zstandard
 
 from sturdis.errors import UsageError
 from sturdis.health.doctor.logs.text import BLOCK_SIZE
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text.units import make_printable
 
 if TYPE_CHECKING:
@@ -176,5 +176,6 @@ def _unreadable_log_error(name: str, why: str) -> UsageError:
         "usage",
         f"cannot read {name} as a log",
         why=why,
-        do=f"pass a text file, or pipe the log into `{sturdis()} doctor --logs -`",
+        do="pass a text file, or pipe the log into "
+        f"`{DEFAULT_COMMANDS.sturdis('doctor', '--logs', '-')}`",
     )

@@ -13,10 +13,10 @@ from sturdis.health.doctor.logs import files, findings, merging, observe
 from sturdis.health.doctor.logs.scan import scan_logs
 from sturdis.model import ignore as ignoring
 from sturdis.model.address import TARGET_ENV_VAR
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import Unavailable
 from sturdis.model.spec import Spec
 from sturdis.model.target import ORIGIN_COMMAND_LINE, ClusterRequest, ResolvedTarget, TargetRequest
-from sturdis.text.invocation import sturdis
 
 NO_TARGET_ERROR_CODES = ("target.none", "target.ambiguous")
 
@@ -109,7 +109,10 @@ def _get_explicit_address(resolved_target: ResolvedTarget) -> tuple[str, int] | 
 
 
 def _suggest_server_check(log_report: Diagnoses) -> Diagnoses:
-    next_step = f"also check the server and its queues:\n  {sturdis()} doctor ADDRESS --logs FILE"
+    next_step = (
+        "also check the server and its queues:\n"
+        f"  {DEFAULT_COMMANDS.sturdis('doctor', 'ADDRESS', '--logs', 'FILE')}"
+    )
     return replace(log_report, next_steps=(next_step,))
 
 

@@ -17,7 +17,6 @@ from sturdis.model.commands import DEFAULT_COMMANDS, Commands, shell_command
 from sturdis.model.facts import OldSnapshot
 from sturdis.model.report import Severity
 from sturdis.model.steps import Steps, keep_together, make_step
-from sturdis.text.invocation import sturdis
 from sturdis.text.units import capitalize, human_bytes, pluralize
 
 IN_PROGRESS_TAILS = (TailKind.TORN_COMMAND, TailKind.OPEN_TRANSACTION)
@@ -83,7 +82,10 @@ def format_conversion_note(name: str, steps: str) -> str:
         form = (
             "a snapshot without an append-only file. A server with appendonly yes would start empty"
         )
-    convert = f". `{sturdis()} up` cannot use this file until it is converted\n{capitalize(steps)}"
+    convert = (
+        f". `{DEFAULT_COMMANDS.sturdis('up')}` cannot use this file until it is converted\n"
+        f"{capitalize(steps)}"
+    )
     return f"{name} is {form}{convert if steps else ''}"
 
 
@@ -113,7 +115,7 @@ def explain_invalid_data_dir(
     return (
         f"{folder} contains no Redis or Valkey data (found {examples}). "
         "Pass the directory from the "
-        f"server's `dir` setting: {sturdis()} doctor --data DIR"
+        f"server's `dir` setting: {DEFAULT_COMMANDS.sturdis('doctor', '--data', 'DIR')}"
     )
 
 

@@ -42,7 +42,7 @@ from sturdis.health.verify.checks.settings import explain_hidden_settings
 from sturdis.health.verify.own_keys import VERIFY_KEY_PREFIX
 from sturdis.model import replies
 from sturdis.model.bullmq.coverage import SearchCoverage
-from sturdis.model.commands import Commands
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.facts import (
     NotVisible,
     ServerFacts,
@@ -56,7 +56,6 @@ from sturdis.model.precautions import (
 from sturdis.model.report import Finding, Severity, Verdict
 from sturdis.model.spec import Spec
 from sturdis.model.steps import collect_steps, keep_together, make_step
-from sturdis.text.invocation import sturdis
 from sturdis.text.units import human_bytes, pluralize
 
 MIN_DISK_SAMPLES = 5
@@ -470,7 +469,8 @@ def collect_file_notes(
             is_routine=True,
             summary="the append-only file was not checked",
             steps=make_step(
-                "to check it, pass the server's data directory", f"{sturdis()} doctor --data DIR"
+                "to check it, pass the server's data directory",
+                DEFAULT_COMMANDS.sturdis("doctor", "--data", "DIR"),
             ),
         ),
     )
@@ -580,8 +580,9 @@ def iter_unread_file_reasons(files: DataFiles | NotVisible | Unavailable) -> Ite
     elif isinstance(files, DataFiles) and files.unread:
         yield Unavailable(
             f"the time limit was reached with {pluralize(files.unread, 'byte')} of "
-            f"{files.folder} still unread. To check all of the data, run `{sturdis()} repair "
-            "DATA --dry-run` on a copy",
+            f"{files.folder} still unread. To check all of the data, run "
+            f"`{DEFAULT_COMMANDS.sturdis('repair', 'DATA', '--dry-run')}` "
+            "on a copy",
             ("files",),
         )
 

@@ -14,8 +14,8 @@ from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
+from sturdis.model.running_command import suggest
 from sturdis.model.steps import Steps, keep_together, make_step
-from sturdis.text.invocation import sturdis
 from sturdis.text.units import capitalize, format_list, pluralize
 
 LAST_AFFECTED_VERSIONS = {"redis": (8, 4, 0), "valkey": (9, 1, 0)}
@@ -275,7 +275,7 @@ def _diagnose_restart_risk(activity: ServerActivity, commands: Commands) -> Diag
         summary="the default user is not allowed to run "
         f"{format_list(activity.denied_to_default, MAX_NAMES_SHOWN)} on the queues' "
         "keys",
-        impact=f"{CAUSE_MESSAGE} Nearly all writes by BullMQ and `{sturdis()} queues` are "
+        impact=f"{CAUSE_MESSAGE} Nearly all writes by BullMQ and `{suggest('queues')}` are "
         "stored in the file as "
         "transactions, so a restart would lose their changes since the last rewrite.",
         steps=keep_together(

@@ -34,7 +34,7 @@ from sturdis.health.watch.notify.services import (
     set_body_limit,
 )
 from sturdis.model.address import LOOPBACK_HOSTS
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 if TYPE_CHECKING:
     from apprise import Apprise, AppriseResult
@@ -331,5 +331,6 @@ def _invalid_url_error(name: str, why: str) -> UsageError:
         "usage",
         f"{name} is not valid",
         why=why,
-        do=f"see docs/watch.md for examples. To test a URL, use `{sturdis()} watch --test`",
+        do="see docs/watch.md for examples. To test a URL, use "
+        f"`{DEFAULT_COMMANDS.sturdis('watch', '--test')}`",
     )

@@ -23,9 +23,9 @@ from sturdis.health.watch.notify.message import AlertMessage
 from sturdis.health.watch.notify.sender import BatchSender, NoticeBatch
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.health.watch.state import StateFolder, WatchState
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.report import Severity
 from sturdis.model.steps import make_step
-from sturdis.text.invocation import sturdis
 from sturdis.text.logs import Logger
 from sturdis.text.units import pluralize
 
@@ -116,7 +116,9 @@ class Dispatcher:
             title="heartbeat pings are failing",
             summary=self._state.heartbeat_failure,
             impact="If the watcher stops, you may not be notified.",
-            steps=make_step("check the heartbeat URL, then test it", f"{sturdis()} watch --test"),
+            steps=make_step(
+                "check the heartbeat URL, then test it", DEFAULT_COMMANDS.sturdis("watch", "--test")
+            ),
         )
         return [finding] if self._heartbeat and self._state.heartbeat_failure else []
 

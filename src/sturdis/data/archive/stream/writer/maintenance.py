@@ -32,6 +32,7 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.writer.archiver import Archiver
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model.address import Address
+from sturdis.model.running_command import suggest_archive
 from sturdis.text.invocation import sturdis
 from sturdis.text.logs import Logger
 
@@ -339,7 +340,7 @@ class MaintenanceScheduler:
             why = f"its process could not be started: {error.strerror}"
         except msgspec.DecodeError:
             why = f"its process ended with status {child.returncode}"
-        advice = f"for details, run:\n  {sturdis()} archive prove TARGET STORE"
+        advice = f"for details, run:\n  {suggest_archive('prove', with_server=True)}"
         failed = MaintenanceFailed("the backup maintenance failed", why, advice)
         return MaintenanceResult(failed=failed, obstacle=why)
 

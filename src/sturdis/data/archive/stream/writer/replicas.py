@@ -15,7 +15,7 @@ from sturdis.errors import AccessError, TargetError
 from sturdis.model import replies
 from sturdis.model.address import LOOPBACK_HOSTS, Address
 from sturdis.model.facts import Unavailable
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest
 
 MAX_LAG_SECONDS = 5
 """The lag in seconds after which a replica is considered disconnected from its master."""
@@ -156,7 +156,7 @@ def _no_replica_error(master: Address) -> TargetError:
         f"no replica of {master.without_login()} is in sync",
         why="the backup process connects to a replica, so that the master never mistakes it "
         "for one",
-        do=f"check the state of each server:\n  {sturdis()} doctor",
+        do=f"check the state of each server:\n  {suggest('doctor')}",
     )
 
 
@@ -234,7 +234,7 @@ def discover_master(sentinel: Address) -> Address:
             "target.unreachable",
             f"no Sentinel at {sentinel.without_login()} reports a master",
             why=why,
-            do=f"check the state of each Sentinel:\n  {sturdis()} doctor",
+            do=f"check the state of each Sentinel:\n  {suggest('doctor')}",
         )
     return replace(sentinel, host=master[0], port=master[1])
 
