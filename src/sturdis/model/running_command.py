@@ -71,7 +71,7 @@ def suggest_archive(task: str, *words: str, with_server: bool = False) -> str:
     commands = get_commands()
     if commands.context:
         return commands.sturdis("archive", task, *words)
-    server = (*commands.archive_options(), commands.address or "TARGET") if with_server else ()
+    server = get_server_args() if with_server else ()
     return DEFAULT_COMMANDS.sturdis("archive", task, *words, *server, get_store())
 
 
@@ -96,3 +96,9 @@ def get_commands_for(url: str) -> Commands:
     """Return the builder for a printed address, with its credentials if the user selected it."""
     known = find_server(parse_address(url)) if has_scheme(url) else None
     return replace(known or DEFAULT_COMMANDS, address=url, implied=None)
+
+
+def get_server_args() -> tuple[str, ...]:
+    """Return the server's address and connection options, for `archive` and `restore --into`."""
+    commands = get_commands()
+    return commands.address or "TARGET", *commands.archive_options()

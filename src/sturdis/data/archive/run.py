@@ -30,6 +30,7 @@ from sturdis.data.archive.status import (
     StreamStatus,
     status,
     stored_offset,
+    suggest_cluster_backup,
 )
 from sturdis.data.archive.stores import listing_cache, listings
 from sturdis.data.archive.stores.opening import open_store
@@ -137,7 +138,7 @@ def run(
     """
     store = open_store(address)
     server = at_address(target, reads_only=True)
-    server.require_one_server("archive run", CLUSTER_HINT)
+    server.require_one_server("archive run", suggest_cluster_backup())
     if refuse_stale_snapshot:
         stale_snapshot.reject_unsafe_new_backup(server.address, store)
     if refuse_unrestorable and maintenance:

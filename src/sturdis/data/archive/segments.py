@@ -32,6 +32,7 @@ from sturdis.data.archive.stores.store import ExistsError, Store, list_backup_ob
 from sturdis.errors import ArchiveError
 from sturdis.model import formats
 from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.running_command import get_server_args
 from sturdis.text import units
 
 COMPRESSION_LEVEL = 3
@@ -352,7 +353,7 @@ def load_chains(
             why=f"the location does not contain {layout.MARKER_FILENAME}"
             + (f", only {units.pluralize(len(objects), 'other file')}" if objects else ""),
             do="check the location. To start a new backup there, run:\n"
-            f"  {DEFAULT_COMMANDS.sturdis('archive', 'run', 'TARGET', str(store))}",
+            f"  {DEFAULT_COMMANDS.sturdis('archive', 'run', *get_server_args(), str(store))}",
         )
     return parsed
 
@@ -360,7 +361,7 @@ def load_chains(
 def _reject_export_mode(store: Store, objects: Sequence[tuple[str, int]]) -> None:
     if any(name == layout.EXPORTS_MARKER for name, _size in objects):
         restore = DEFAULT_COMMANDS.sturdis(
-            "restore", str(store), "--queue", "QUEUE", "--into", "TARGET"
+            "restore", str(store), "--queue", "QUEUE", "--into", *get_server_args()
         )
         raise ArchiveError(
             "archive.foreign",

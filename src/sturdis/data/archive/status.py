@@ -33,6 +33,7 @@ from sturdis.data.archive.stream.primary import (
     PartialResync,
     ReplicationConnection,
     diagnose_master_link,
+    suggest_export_mode,
 )
 from sturdis.data.archive.stream.wire import MAX_NON_WRITE_BYTES, ReplicationBuffer, StreamError
 from sturdis.data.archive.stream.writer import replicas, stamps
@@ -52,7 +53,8 @@ POLL_SECONDS = 0.2
 
 PING_BYTES = len(b"*1\r\n$4\r\nPING\r\n")
 
-CLUSTER_HINT = f"{USE_EXPORTS_HINT}\nThis backs up the queues of all masters"
+_ALL_MASTERS_NOTE = "This backs up the queues of all masters"
+CLUSTER_HINT = f"{USE_EXPORTS_HINT}\n{_ALL_MASTERS_NOTE}"
 
 NO_ARCHIVER_MESSAGE = (
     "no backup process is connected to the server, so its writes are not backed up"
@@ -112,7 +114,7 @@ def status(address: str, target: TargetRequest | None) -> StreamStatus:
     if target is None:
         return check_status(store, None)
     server = at_address(target, reads_only=True)
-    server.require_one_server("archive status", CLUSTER_HINT)
+    server.require_one_server("archive status", suggest_cluster_backup())
     with RedisConnection(server.address) as link:
         return check_status(
             store, link, advice=BackupCommandBuilder.from_server(str(store), server)
@@ -439,3 +441,8 @@ def _has_writes(server: Address, info: Mapping[str, str], start: int, end: int) 
             pending.feed(received[:remaining])
         return pending.has_data
     return None
+
+
+def suggest_cluster_backup() -> str:
+    """Return the advice for a Redis Cluster, which cannot be backed up through replication."""
+    return f"{suggest_export_mode()}\n{_ALL_MASTERS_NOTE}"

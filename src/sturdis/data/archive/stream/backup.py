@@ -35,7 +35,7 @@ from sturdis.data.archive.interface import (
 from sturdis.data.archive.layout import Chain, StreamSegment, format_time_ms
 from sturdis.data.archive.losses import SINGLE_QUEUE_CAUSES, QuietLoss
 from sturdis.data.archive.prune import DAY_MS, ExpiredObjects
-from sturdis.data.archive.status import CLUSTER_HINT, belongs_to_server, check_status
+from sturdis.data.archive.status import belongs_to_server, check_status, suggest_cluster_backup
 from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage, inventory
@@ -100,7 +100,7 @@ class StreamBackup:
             status = check_status(self.store, None, advice=advice)
             advice = status.advice or BackupCommandBuilder(str(self.store))
         else:
-            server.require_one_server("archive status", CLUSTER_HINT)
+            server.require_one_server("archive status", suggest_cluster_backup())
             advice = advice or BackupCommandBuilder.from_server(str(self.store), server)
             with RedisConnection(server.address) as conn:
                 status = check_status(self.store, conn, advice=advice)

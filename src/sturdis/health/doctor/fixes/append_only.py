@@ -122,4 +122,4 @@ def plan_enable_aof(seen: EnableAofFacts, commands: Commands) -> EnableAofPlan |
             "free. Redis refuses writes when its disk is full",
             do=f"free some disk space, and then run:\n  {retry_command}",
         )
-    return EnableAofPlan(seen, f"{retry_command} --yes")
+    return EnableAofPlan(seen, commands.sturdis("doctor", "--append-only", "--yes"))

@@ -26,6 +26,7 @@ from sturdis.data.archive.stores.store import ExistsError, Store, list_after
 from sturdis.data.archive.stream import wire
 from sturdis.errors import ArchiveError, suppress_codes
 from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.running_command import get_commands
 
 
 class Successor(Struct, frozen=True):
@@ -207,7 +208,9 @@ def _write_end_marker(store: Store, position: ResumePosition) -> ResumePosition:
 
 
 def _wrong_server_error(store: Store, old_address: str, new_address: str) -> ArchiveError:
-    adopt_command = DEFAULT_COMMANDS.sturdis("archive", "run", "--adopt", new_address, str(store))
+    adopt_command = DEFAULT_COMMANDS.sturdis(
+        "archive", "run", "--adopt", *get_commands().archive_options(), new_address, str(store)
+    )
     return ArchiveError(
         "archive.other_writer",
         f"the backup at {store} belongs to another server",
