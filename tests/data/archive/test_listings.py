@@ -1,7 +1,9 @@
 """Routine work lists only the end of a backup, and still sees what has changed."""
 
+import gc
 import random
 import shutil
+import threading
 
 import pytest
 
@@ -208,10 +210,13 @@ def test_backup_process_follows_open_loss_without_complete_listings(server, stor
         (tmp_path / "backup" / "0-other" / str(number)).touch()
     with archiving(server, store, known=True, watch=0.2) as archiver:
         archiver.next(DataLossDetected)
+        write_segments(server, 1)
         store.listings.clear()
+        store.reads.clear()
         StreamBackup(other, str(other)).accept()
         wait_until(lambda: archiver.is_healthy, "the acknowledgement is seen")
         assert store.complete_listings == 0
+        assert not [name for name in store.reads if name.endswith(layout.SEGMENT_SUFFIX)]
 
 
 def test_nothing_is_listed_completely_between_psync_and_snapshot(server, other, tmp_path):
@@ -233,3 +238,14 @@ def test_nothing_is_listed_completely_between_psync_and_snapshot(server, other, 
         assert archiver.next(InSync).anew
     # The first listing is the test helper's own.
     assert events[1 : events.index("snapshot")] == [("list", "1")]
+
+
+def test_finding_a_loss_leaves_no_download_threads(server, store):
+    store_chain(server, store, ("FLUSHALL",))
+    before = set(threading.enumerate())
+    gc.disable()  # a long-running process rarely collects old objects
+    try:
+        assert check(store).losses
+        wait_until(lambda: set(threading.enumerate()) <= before, "the threads end", seconds=10)
+    finally:
+        gc.enable()

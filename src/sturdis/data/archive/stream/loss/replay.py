@@ -72,17 +72,22 @@ class ChainReplay(Generic[_Model]):
             self._checkpoint()
             self.model.load(db, key.name, key)
         later_segments = [entry for entry in chain.segments if entry.next_number > snapshot.number]
-        return self._iter_units(
+        return _iter_units(
             segments.read_chained(
                 store,
                 chain,
                 objects=later_segments,
                 number=snapshot.number,
                 before=record.chain_end,
-            )
+            ),
+            self._checkpoint,
         )
 
-    def _iter_units(self, stream: Iterator[StreamSegment]) -> Iterator[WriteUnit]:
-        for segment in stream:
-            self._checkpoint()
-            yield from parse_units(segment)
+
+def _iter_units(
+    stream: Iterator[StreamSegment], checkpoint: Callable[[], None]
+) -> Iterator[WriteUnit]:
+    # As a method, this would form a reference cycle that keeps the download threads alive.
+    for segment in stream:
+        checkpoint()
+        yield from parse_units(segment)

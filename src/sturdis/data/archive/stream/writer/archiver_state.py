@@ -15,6 +15,7 @@ from sturdis.data.archive.notices import (
     Notice,
     ResumePosition,
 )
+from sturdis.data.archive.stores.caching_store import CachingStore
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import stale_snapshot
 from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
@@ -33,6 +34,8 @@ SEGMENT_INTERVAL_SECONDS = 1.0
 
 CHAIN_CHECK_SECONDS = 10.0
 """Seconds between chain integrity checks. One LIST per check costs $1.30 per month."""
+
+SEGMENT_CACHE_BYTES = 1 << 20
 
 FAILURES_BEFORE_ALERT = 2
 """Consecutive failures before an alert is sent. Reconnecting usually succeeds immediately."""
@@ -105,7 +108,9 @@ class ArchiverState:
         )
         self.every = min(every, self.most_behind / 2)
         self.owner = owner
-        self.merging = merging or SegmentMerger(store)
+        self.segment_cache = CachingStore(store, SEGMENT_CACHE_BYTES)
+        """While a loss is open, every new segment is searched for the restored jobs."""
+        self.merging = merging or SegmentMerger(store, uploads=self.segment_cache)
         self.watch = watch
         self.quiet = quiet
         self.known = known
@@ -118,7 +123,7 @@ class ArchiverState:
         self.wants_snapshot = Event()
         """Event that requests a full resync to start a new chain."""
         self.chain_watch: ChainMonitor | None = None
-        self.losses = LossMonitor(store)
+        self.losses = LossMonitor(self.segment_cache)
         self.indexer = Indexer(store, self.losses)
         self.lease = Lease(store, self._can_keep_lease, tell, expect, auto_restore=auto_restore)
         self.stamps = TimestampGenerator()

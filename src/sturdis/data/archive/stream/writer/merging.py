@@ -38,11 +38,18 @@ class SegmentMerger:
         store: The backup location.
         at_once: Number of segments to merge into one object.
         kept_seconds: How long to keep the original segments after a merge.
+        uploads: A wrapper of `store` through which to create the merged objects.
     """
 
     def __init__(
-        self, store: Store, *, at_once: int = BATCH_SIZE, kept_seconds: float = DELETE_DELAY_SECONDS
+        self,
+        store: Store,
+        *,
+        at_once: int = BATCH_SIZE,
+        kept_seconds: float = DELETE_DELAY_SECONDS,
+        uploads: Store | None = None,
     ) -> None:
+        self._uploads = uploads or store
         self._store = store
         self._batch_size = at_once
         self._kept_seconds = kept_seconds
@@ -95,7 +102,7 @@ class SegmentMerger:
         last = waiting[-1][0]
         merged = SegmentObject(first.place, last.next_number - first.number)
         content = segments.merge_compressed(packed for _stored, packed in waiting)
-        self._store.create(self._chain.segment_name(merged), content)
+        self._uploads.create(self._chain.segment_name(merged), content)
         until = time.monotonic() + self._kept_seconds
         self._merged += [(until, self._chain.segment_name(stored)) for stored, _content in waiting]
         if not level and 4 * (last.place.offset - first.place.offset) < MAX_STREAM_BYTES:

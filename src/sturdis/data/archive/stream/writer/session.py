@@ -39,7 +39,7 @@ from sturdis.data.archive.stream.writer.master_watch import MasterChangeDetector
 from sturdis.data.archive.stream.writer.stamps import ObjectTimestamp
 from sturdis.errors import ArchiveError, TargetError
 from sturdis.model import replies
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest_archive
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -376,7 +376,7 @@ class ReplicationSession(ReplicationHandshake):
         check = deadline.start_call(self._chain_watch.require_snapshot)
         try:
             self._archiver.stamps.record(self._archiver.store, stamp)
-            self._archiver.store.create(name, content)
+            self._archiver.segment_cache.create(name, content)
         finally:
             futures.wait([check])
         check.result()
@@ -479,5 +479,6 @@ def _flush_timeout_error(store: Store, upload: _Upload, pending: ReplicationBuff
         "archive.store",
         f"the last {size} bytes were not backed up",
         why=f"{store} did not accept them within {FLUSH_TIMEOUT_SECONDS:.0f}s",
-        do=f"keep the server running until `{sturdis()} archive run` has caught up",
+        do=f"keep the server running until `{suggest_archive('run', with_server=True)}` has "
+        "caught up",
     )
