@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -150,3 +151,14 @@ def test_keeps_recent_runs_and_those_with_pending_undo():
     with pytest.raises(DrillError) as exc_info:
         store.require_no_abandoned_runs()
     assert exc_info.value.code == "drill.left_behind"
+
+
+def test_reports_a_short_write(tmp_path):
+    script = (
+        "import pathlib, resource; from sturdis.drill.journal import Journal;"
+        "journal = Journal(pathlib.Path());"
+        "resource.setrlimit(resource.RLIMIT_FSIZE, (500, 500)); journal._write(bytes(1000))"
+    )
+    command = [sys.executable, "-B", "-c", script]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert "File too large" in result.stderr

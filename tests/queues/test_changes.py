@@ -415,6 +415,7 @@ def test_truncated_file_restores_its_complete_jobs(server, tmp_path):
         target = f"redis://{LOOPBACK}:{server.port}"
         result = sturdis("queues", "restore", "jobs", "--yes", "--target", target, cwd=tmp_path)
         assert "The file is truncated" in result.stderr
+        assert result.returncode == 1
         assert "Restored 2 jobs" in result.stdout
         assert as_int(link.call("ZCARD", "bull:mails:failed")) == 2
 

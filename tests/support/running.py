@@ -64,11 +64,13 @@ def run_printed_command(line: str) -> str:
     ).stdout
 
 
-def run_unprivileged(*arguments: str) -> subprocess.CompletedProcess[str]:
+def run_unprivileged(
+    *arguments: str, env: Mapping[str, str] | None = None, cwd: Path | None = None
+) -> subprocess.CompletedProcess[str]:
     """Run a command without root capabilities, even if the tests run as root."""
     drop = ("setpriv", "--bounding-set=-all", "--inh-caps=-all") if os.geteuid() == 0 else ()
     command = [*drop, *STURDIS, *arguments]
-    return subprocess.run(command, capture_output=True, text=True, check=False)
+    return subprocess.run(command, env=env, cwd=cwd, capture_output=True, text=True, check=False)
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from sturdis.errors import MachineError
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 if TYPE_CHECKING:
     import socket
@@ -52,7 +52,7 @@ def require_posix(what: str) -> None:
             why="it relies on POSIX processes, signals and file locks, which Windows does not have",
             do="install WSL with `wsl --install`, and run Sturdis there.\n"
             "To run Redis in Docker Desktop instead, generate a Compose file:\n"
-            f"  {sturdis()} render --as compose",
+            f"  {DEFAULT_COMMANDS.sturdis('render', '--as', 'compose')}",
         )
 
 

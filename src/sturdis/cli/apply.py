@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared import plan_screen, screen
+from sturdis.cli.shared import plan_screen, rerun, screen
 from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import (
@@ -92,9 +92,7 @@ def command(
     target = ClusterRequest(
         context, namespace, commands=make_command_builder(spec_file, environment)
     )
-    progress = _ApplyProgress(
-        output=output, spec=spec, adopt=adopt, dry_run=dry_run, yes=yes, prepare=prepare
-    )
+    progress = _ApplyProgress(output=output, spec=spec, dry_run=dry_run, yes=yes)
     line = KubernetesProgress(output)
     run_apply = functools.partial(run.apply, adopt=adopt, seconds=seconds, waiting=line.show)
 
@@ -150,10 +148,8 @@ class _ApplyProgress:
 
     output: Output
     spec: "Spec"
-    adopt: bool
     dry_run: bool
     yes: bool
-    prepare: bool = False
     plan: "ApplyPlan | None" = None
     agreed: bool = False
     applied: "list[ApplyStep]" = field(default_factory=list)
@@ -179,14 +175,10 @@ class _ApplyProgress:
             or not plan.mutating_steps
             or (plan.is_create_only and not cli_output.can_prompt())
         )
-        advice = f"apply the plan without being asked:\n  {self._rerun_command(plan, '--yes')}"
+        advice = f"apply the plan without being asked:\n  {rerun.suggest_rerun('--yes')}"
         cli_output.confirm("Apply this plan?", yes=yes, refused="nothing was applied", do=advice)
         self.agreed = True
         return True
-
-    def _rerun_command(self, plan: "ApplyPlan", *extra_args: str) -> str:
-        flags = {"--adopt": self.adopt, "--prepare": self.prepare}
-        return plan.commands.sturdis("apply", *(flag for flag in flags if flags[flag]), *extra_args)
 
     def on_step_done(self, step: "ApplyStep") -> None:
         """Record and print a completed step."""
@@ -197,7 +189,7 @@ class _ApplyProgress:
         """Print how far the deployment got and how to resume it."""
         if self.plan is None or not self.agreed:
             return
-        rerun_command = self._rerun_command(self.plan)
+        rerun_command = rerun.suggest_resuming()
         if len(self.applied) < len(self.plan.mutating_steps):
             step = self.plan.mutating_steps[len(self.applied)]
             purpose = (

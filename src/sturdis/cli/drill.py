@@ -25,8 +25,8 @@ from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TARGET_FLAG, TargetCommand
 from sturdis.cli.shared.terminal import colorize, get_text_width, is_terminal
 from sturdis.errors import SturdisError, UsageError
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.report import Verdict, exit_status, format_verdict_counts
-from sturdis.text.invocation import sturdis
 from sturdis.text.units import pluralize
 
 if TYPE_CHECKING:
@@ -260,8 +260,8 @@ def run(
             "usage",
             "cannot combine --all with drill names" if every else "no drill specified",
             why="this command needs either drill names or --all",
-            do=f"run a drill by name:\n  {sturdis()} drill run kill-9\n"
-            f"To list the available drills:\n  {sturdis()} drill list",
+            do=f"run a drill by name:\n  {DEFAULT_COMMANDS.sturdis('drill run', 'kill-9')}\n"
+            f"To list the available drills:\n  {DEFAULT_COMMANDS.sturdis('drill list')}",
         )
     choices = structs.replace(
         choices, guarded=not no_guard, configuration=configuration, modules=modules
@@ -307,7 +307,9 @@ def _make_progress_callback(output: Output) -> "Callable[[DrillProgressEvent], N
                 output.text(format_run(finished_run))
                 if finished_run.verdict is not Verdict.PASS:
                     hint = f"The run's files are in {folder}. To see its report:"
-                    output.info(screen.format_suggestion(hint, f"{sturdis()} drill report"))
+                    output.info(
+                        screen.format_suggestion(hint, DEFAULT_COMMANDS.sturdis("drill report"))
+                    )
 
     return (lambda _notice: None) if output.json else show
 

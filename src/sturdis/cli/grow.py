@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared import plan_screen, screen
+from sturdis.cli.shared import plan_screen, rerun, screen
 from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import (
@@ -144,9 +144,7 @@ class _GrowProgress:
         if self.dry_run:
             return False
         yes = self.yes or not growth.mutating_steps
-        advice = (
-            f"expand the volume without being asked:\n  {growth.commands.sturdis('grow', '--yes')}"
-        )
+        advice = f"expand the volume without being asked:\n  {rerun.suggest_rerun('--yes')}"
         cli_output.confirm("Expand the volume?", yes=yes, refused="nothing was expanded", do=advice)
         self.agreed = growth
         return True
@@ -158,7 +156,7 @@ class _GrowProgress:
     def on_interrupt(self) -> None:
         """Print instructions for resuming if the expansion had already started."""
         if self.agreed is not None:
-            rerun_command = self.agreed.commands.sturdis("grow")
+            rerun_command = rerun.suggest_resuming()
             purpose = "Interrupted. The pod is still running. Continue the expansion:"
             self.output.info(screen.format_suggestion(purpose, rerun_command))
 
@@ -209,7 +207,7 @@ def _format_gitops_steps(deployment: _GrowTarget, growth: "GrowPlan") -> Iterato
     yield screen.format_suggestion(
         f"The StatefulSet is managed by {growth.keeper}, so its size must also change in Git. "
         "Render the manifests:",
-        growth.commands.sturdis("render", "-o", "DIR"),
+        growth.commands.sturdis("render"),
     )
     yield "Commit the files that changed:"
     yield screen.format_bullets(deployment.files)

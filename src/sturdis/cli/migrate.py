@@ -9,7 +9,7 @@ import click
 
 from sturdis.cli.queues.options import ServerOptions, server_options
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared import screen
+from sturdis.cli.shared import rerun, screen
 from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import (
@@ -23,6 +23,7 @@ from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import StageProgress
 from sturdis.errors import TargetError
 from sturdis.model.address import DEFAULT_TLS
+from sturdis.model.command_line import CommandLine
 from sturdis.text.units import capitalize, format_list, human_bytes, pluralize
 
 if TYPE_CHECKING:
@@ -229,7 +230,7 @@ class _MigrationProgress(AbstractContextManager["_MigrationProgress"]):
             self.output.text(screen.join_sections(text, note), err=not self.dry_run)
         if self.dry_run:
             return False
-        rerun_command = _build_rerun_command(planned, *self._get_rerun_flags(planned), "--yes")
+        rerun_command = rerun.suggest_rerun("--yes")
         advice = f"to continue without a prompt, add --yes:\n  {rerun_command}"
         question = _CONFIRM_PROMPTS[planned.goal.value]
         cli_output.confirm(question, yes=self.yes, refused="nothing was changed", do=advice)
@@ -255,22 +256,16 @@ class _MigrationProgress(AbstractContextManager["_MigrationProgress"]):
         self.output.info(
             screen.join_lines(
                 screen.wrap_paragraph(" ".join(("The command did not finish.", *parts))),
-                screen.format_suggestion(
-                    resume, _build_rerun_command(plan, *self._get_rerun_flags(plan))
-                ),
+                screen.format_suggestion(resume, _get_command_line(plan).render()),
                 _rollback_suggestion(plan) if is_move else "",
             )
         )
-
-    def _get_rerun_flags(self, plan: "MigrationPlan") -> tuple[str, ...]:
-        flags = {"--forward": self.forward, "--copy": plan.survey.asked_to_copy}
-        return tuple(option for option, enabled in flags.items() if enabled)
 
     def print_result(self, moved: "MigrationResult") -> None:
         """Print the result of the migration."""
         self.line.end()
         if self.output.json:
-            self.output.print_json(_result_to_dict(moved))
+            self.output.print_json(_result_to_dict(moved) | {"dry_run": self.dry_run})
         elif moved.done or moved.plan.is_done:
             self.output.text(_format_result(moved))
 
@@ -282,14 +277,24 @@ _CONFIRM_PROMPTS = {
 }
 
 
-def _build_rerun_command(plan: "MigrationPlan", *options: str) -> str:
-    target_args = () if plan.commands.context else plan.to or ("--to", plan.target)
-    goal = () if plan.goal.value == "move" else (f"--{plan.goal.value}",)
-    return plan.commands.sturdis("migrate", "--from", plan.source, *target_args, *goal, *options)
+def _get_command_line(plan: "MigrationPlan") -> CommandLine:
+    """Return the typed command without --yes, with a destination that survives a failover."""
+    line = rerun.get_command_line().without("--yes")
+    for name, value in zip(plan.to[::2], plan.to[1::2], strict=True):
+        line = line.with_option(name, value)
+    return line
+
+
+def _build_final_command(plan: "MigrationPlan", goal: str) -> str:
+    """Return the command that ends a migration with --confirm or --abort."""
+    if plan.commands.context:
+        return plan.commands.sturdis("migrate", "--from", plan.source, goal)
+    line = _get_command_line(plan).without("--forward", "--copy", "--json", "--dry-run")
+    return line.with_option(goal).render()
 
 
 def _rollback_suggestion(plan: "MigrationPlan") -> str:
-    return screen.format_suggestion("To roll back:", _build_rerun_command(plan, "--abort"))
+    return screen.format_suggestion("To roll back:", _build_final_command(plan, "--abort"))
 
 
 TEST_JOB_STEPS = ("Run a BullMQ test job on the new server. If it fails, nothing is changed.",)
@@ -469,7 +474,7 @@ def _format_next_steps(result: "MigrationResult") -> str:
         ),
         screen.format_suggestion(
             "When everything works, make the migration final:",
-            _build_rerun_command(plan, "--confirm"),
+            _build_final_command(plan, "--confirm"),
         ),
         # Do not suggest a rollback if the old server may have accepted writes.
         "" if result.still_open else _rollback_suggestion(plan),

@@ -104,7 +104,7 @@ def command(
             plan = run.render_compose(
                 folder or Path(), spec, environment=environment, agree=confirm
             )
-            return _report_changes(output, plan, check)
+            return _report_changes(output, plan, check, yes=yes)
         _print_compose(output, spec, environment)
     elif form:
         _print_resources(output, run.operator_resources(form, spec_file, environment))
@@ -119,23 +119,23 @@ def command(
             helm=helm,
             commands=make_command_builder(spec_file, None),
         )
-        return _report_changes(output, plan, check)
+        return _report_changes(output, plan, check, yes=yes)
     return errors.OK
 
 
-def _report_changes(output: Output, plan: "RenderPlan", check: bool) -> int:
+def _report_changes(output: Output, plan: "RenderPlan", check: bool, *, yes: bool) -> int:
     """Print the changes, or a diff if `check` is set, and return the exit code."""
     from sturdis.deploy.gitops import tree
 
     if output.json:
-        output.print_json(_plan_to_dict(plan))
+        output.print_json(_plan_to_dict(plan) | {"dry_run": check})
         return errors.CHECK_FAILED if check and plan.changes else errors.OK
     for warning in plan.warnings:
         plan_screen.warn(output, warning)
     if check:
         for warning in (*plan.problems, *plan.notes):
             plan_screen.warn(output, warning)
-    text = "\n".join(tree.format_diff(plan)) if check else _format_written_files(plan)
+    text = "\n".join(tree.format_diff(plan)) if check else _format_written_files(plan, yes=yes)
     location = "The current directory" if plan.folder == "." else plan.folder
     output.text(text or screen.format_headline(f"{location} is up to date", "green"))
     if check and plan.changes:
@@ -144,8 +144,8 @@ def _report_changes(output: Output, plan: "RenderPlan", check: bool) -> int:
     return errors.OK
 
 
-def _format_written_files(plan: "RenderPlan") -> str:
-    """Format the files written and any accepted problems, or return an empty string."""
+def _format_written_files(plan: "RenderPlan", *, yes: bool) -> str:
+    """Format the files written and the problems that no prompt has shown, if there are any."""
     rows = [
         (change.change.value + (" (edits lost)" if change.edited else ""), change.path)
         for change in plan.changes
@@ -156,7 +156,7 @@ def _format_written_files(plan: "RenderPlan") -> str:
     return screen.join_sections(
         screen.format_headline(headline, "green") if rows else "",
         screen.format_table(("Change", "File"), rows),
-        *(plan_screen.format_message("problem", problem) for problem in plan.problems),
+        *(plan_screen.format_message("problem", problem) for problem in plan.problems if yes),
         screen.join_lines(*(screen.format_advice(note, "Note:") for note in plan.notes)),
     )
 
@@ -231,7 +231,10 @@ def _confirm_write(output: Output, yes: bool, plan: "RenderPlan") -> None:
     problems = (
         plan_screen.format_message("problem", problem, sys.stderr) for problem in plan.problems
     )
-    output.text(screen.join_sections(edited if plan.edited else "", *problems), err=True)
+    # With --yes, nobody is asked, and the result lists the problems.
+    shown = () if yes and not output.json else problems
+    if text := screen.join_sections(edited if plan.edited else "", *shown):
+        output.text(text, err=True)
     if plan.problems:
         cli_output.confirm(
             "Write the files anyway?",

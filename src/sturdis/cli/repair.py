@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared import screen
+from sturdis.cli.shared import rerun, screen
 from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
@@ -211,7 +211,7 @@ def _describe_losses(plan: "RepairPlan") -> Iterator[str]:
         )
 
 
-def _require_database(plan: "RepairPlan", command: Sequence[str]) -> None:
+def _require_database(plan: "RepairPlan") -> None:
     """Abort if most keys would be skipped and `--assume-database` could keep them.
 
     Raises:
@@ -220,12 +220,13 @@ def _require_database(plan: "RepairPlan", command: Sequence[str]) -> None:
     if plan.losses.unplaced_keys <= sum(plan.keys_after.values()):
         return
     lowest = str(plan.losses.unplaced[0].lowest)
+    line = rerun.get_command_line().with_option("--assume-database", lowest)
     raise UsageError(
         "usage.not_agreed",
         "nothing was changed",
         why="most of the readable keys would be skipped, because their database is unknown",
         do=f"if they were in database {lowest}, keep them:\n"
-        f"  {DEFAULT_COMMANDS.sturdis(*command, '--assume-database', lowest, '--yes')}\n"
+        f"  {line.with_option('--yes').render()}\n"
         "To skip them, run the command in a terminal without --yes",
     )
 
@@ -436,18 +437,11 @@ def command(
         return
     from sturdis.data.repair import run
 
-    rerun_args = (
-        "repair",
-        str(data),
-        *options_to_args({"--server": server, "--keep": str(keep or "")}),
-    )
-    database_args = () if assume_database is None else ("--assume-database", str(assume_database))
-
     def confirm(plan: "RepairPlan") -> bool:
         output.text(format_plan(plan), err=True)
         if yes:
-            _require_database(plan, rerun_args)
-        advice = _format_yes_hint(*rerun_args, *database_args)
+            _require_database(plan)
+        advice = _format_yes_hint()
         cli_output.confirm("Apply this repair?", yes=yes, refused="nothing was changed", do=advice)
         return True
 
@@ -461,13 +455,13 @@ def command(
         assume_database=assume_database,
     )
     if output.json:
-        output.print_json(result_to_dict(result))
+        output.print_json(result_to_dict(result) | {"dry_run": dry_run})
     else:
         output.text(format_result(result, dry_run=dry_run, server=server))
 
 
-def _format_yes_hint(*args: str) -> str:
-    return f"to continue without a prompt, add --yes:\n  {DEFAULT_COMMANDS.sturdis(*args, '--yes')}"
+def _format_yes_hint() -> str:
+    return f"to continue without a prompt, add --yes:\n  {rerun.suggest_rerun('--yes')}"
 
 
 def _undo_repair(
@@ -480,8 +474,7 @@ def _undo_repair(
         if dry_run:
             return False
         output.text(format_undo_result(plan), err=True)
-        rerun_args = options_to_args({"--keep": str(keep or "")})
-        advice = _format_yes_hint("repair", "--undo", str(data), *rerun_args)
+        advice = _format_yes_hint()
         cli_output.confirm("Undo the repair?", yes=yes, refused="nothing was changed", do=advice)
         return True
 
@@ -491,6 +484,7 @@ def _undo_repair(
         "done": result.done,
         "from": result.source,
         "copy": result.keep,
+        "dry_run": dry_run,
     }
     note = screen.DRY_RUN_MESSAGE if dry_run and result.source else ""
     output.print_result(values, screen.join_sections(format_undo_result(result), note))

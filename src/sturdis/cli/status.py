@@ -10,7 +10,7 @@ from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.terminal import colorize
 from sturdis.errors import CHECK_FAILED, OK
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 if TYPE_CHECKING:
     from sturdis.deploy.up.background import LocalServerStatus
@@ -35,7 +35,9 @@ def command(output: Output) -> int:
     elif statuses:
         output.text(screen.join_sections(*map(_format_status, statuses)))
     else:
-        start = screen.format_suggestion("Start one in the background:", f"{sturdis()} up -d")
+        start = screen.format_suggestion(
+            "Start one in the background:", DEFAULT_COMMANDS.sturdis("up", "-d")
+        )
         output.text(
             screen.join_sections(screen.format_headline("No local server is running"), start)
         )

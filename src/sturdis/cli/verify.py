@@ -1,12 +1,15 @@
 """`sturdis verify`: check that a running server meets BullMQ's requirements."""
 
 import functools
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
 import click
 
 from sturdis.cli.queues.options import ServerOptions, pass_server_options
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared import rerun
 from sturdis.cli.shared.ignore import collect_ignore_rules, ignore_option, warn_about_unused_rules
 from sturdis.cli.shared.options import (
     cluster_options,
@@ -97,7 +100,7 @@ def command(
         output.info(report.environment_notice)
     parts = (part for finding in report.findings for part in (finding, *finding.parts))
     warn_about_unused_rules(output, ignore, ((part.ids, part.queue, part.prefix) for part in parts))
-    _print_report(output, report, junit, verbose=verbose)
+    _print_report(output, report, junit, verbose=verbose, dry_run=dry_run)
     return report.exit_status
 
 
@@ -117,10 +120,10 @@ def _reject_conflicting_options(*, read_only: bool, write: bool) -> None:
 
 
 def _print_report(
-    output: Output, report: "ServerReport", junit: str | None, *, verbose: bool
+    output: Output, report: "ServerReport", junit: str | None, *, verbose: bool, dry_run: bool
 ) -> None:
     if output.json:
-        output.print_json(_report_to_dict(report))
+        output.print_json(asdict(_report_to_json(report, dry_run=dry_run)))
     else:
         from sturdis.cli import verify_screen
 
@@ -162,22 +165,38 @@ def _confirm_restart(output: Output, yes: bool, dry_run: bool, plan: "RestartPla
         _DryRunError: This is a dry run.
     """
     if dry_run:
-        output.print_result({"target": plan.target, "dry_run": True, "plan": str(plan)}, str(plan))
+        output.print_result(
+            asdict(_VerifyJson(plan.target, dry_run=True, plan=str(plan))), str(plan)
+        )
         raise _DryRunError
     output.text(str(plan), err=True)
     decline_message = "the server was not restarted"
-    advice = f"to restart it without being asked, run:\n  {plan.agreed}"
+    advice = f"to restart it without being asked, run:\n  {rerun.suggest_rerun('--yes')}"
     cli_output.confirm("Restart it?", yes=yes, refused=decline_message, do=advice)
 
 
-def _report_to_dict(report: "ServerReport") -> dict[str, object]:
-    return {
-        "target": report.target,
-        "origin": report.origin,
-        "verdict": report.verdict.value,
-        "coverage": report.coverage.to_dict(),
-        "nodes": [{"target": node.target, "verdict": node.verdict.value} for node in report.nodes],
-        "checks": [
+@dataclass(frozen=True)
+class _VerifyJson:
+    """The JSON result. `--restart --dry-run` has a plan, and no verdict."""
+
+    target: str
+    origin: str | None = None
+    verdict: str | None = None
+    coverage: Mapping[str, object] | None = None
+    nodes: Sequence[object] = ()
+    checks: Sequence[object] = ()
+    dry_run: bool = False
+    plan: str | None = None
+
+
+def _report_to_json(report: "ServerReport", *, dry_run: bool) -> _VerifyJson:
+    return _VerifyJson(
+        target=report.target,
+        origin=report.origin,
+        verdict=report.verdict.value,
+        coverage=report.coverage.to_dict(),
+        nodes=[{"target": node.target, "verdict": node.verdict.value} for node in report.nodes],
+        checks=[
             {
                 "id": finding.check,
                 "promise": finding.promise,
@@ -200,4 +219,5 @@ def _report_to_dict(report: "ServerReport") -> dict[str, object]:
             }
             for finding in report.findings
         ],
-    }
+        dry_run=dry_run,
+    )

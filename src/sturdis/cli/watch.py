@@ -29,7 +29,7 @@ from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.cli.shared.urls import read_heartbeat_url, read_urls
 from sturdis.errors import CHECK_FAILED, OK, UsageError
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text.units import pluralize
 
 if TYPE_CHECKING:
@@ -357,7 +357,8 @@ def _send_test_notification(output: Output, settings: "WatchSettings") -> int:
             "usage",
             "--test needs a URL to send the notification to",
             why=f"neither --notify nor {NOTIFY_ENV_VAR} is set",
-            do=f"pass your webhook's URL:\n  {sturdis()} watch --test --notify URL",
+            do="pass your webhook's URL:\n"
+            f"  {DEFAULT_COMMANDS.sturdis('watch', '--test', '--notify', 'URL')}",
         )
     failures = send_test(settings, "sturdis watch")
     if output.json:

@@ -26,8 +26,8 @@ from sturdis.errors import DrillError, FormatError, SturdisError
 from sturdis.model import address as addresses
 from sturdis.model import formats
 from sturdis.model.address import PASSWORD_ENV_VAR
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.replies import ErrorReply
-from sturdis.text.invocation import sturdis
 
 START_TIME_INDEX = 19
 """Index of `starttime` in /proc/PID/stat, counting from after the process name. See proc(5)."""
@@ -160,7 +160,7 @@ def undo_failed_error(step: object, why: str) -> DrillError:
         "drill.not_undone",
         f"cannot undo a change made by a drill: {step}",
         why=why,
-        do=f"fix the cause, then try again:\n  {sturdis()} drill undo",
+        do=f"fix the cause, then try again:\n  {DEFAULT_COMMANDS.sturdis('drill undo')}",
     )
 
 
@@ -333,7 +333,7 @@ def _require_known_format(path: Path, content: bytes) -> None:
         error.why += ". Its drill may have left changes behind"
         error.do = (
             "upgrade Sturdis, then undo the changes:\n"
-            f"  {sturdis()} drill undo\n"
+            f"  {DEFAULT_COMMANDS.sturdis('drill undo')}\n"
             f"To run drills with this version afterward, move {path.parent} elsewhere"
         )
         raise
@@ -379,7 +379,7 @@ def _journal_access_error(path: Path, error: Exception) -> DrillError:
         f"cannot access the undo journal {path}",
         why=why,
         do=format_write_advice(
-            error, f", then undo the drill's changes:\n  {sturdis()} drill undo"
+            error, f", then undo the drill's changes:\n  {DEFAULT_COMMANDS.sturdis('drill undo')}"
         ),
     )
 

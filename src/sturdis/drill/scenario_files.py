@@ -7,8 +7,8 @@ from sturdis import errors
 from sturdis.drill import scenario
 from sturdis.drill.scenario import Scenario
 from sturdis.errors import DrillError
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.spec import document, yaml_lines
-from sturdis.text.invocation import sturdis
 
 SCENARIOS_DIR = Path(__file__).with_name("scenarios")
 """Directory of built-in drills, with one YAML file named after each drill."""
@@ -36,7 +36,7 @@ def load_scenario(named: str) -> Scenario:
         f"unknown drill {named!r}",
         why=errors.did_you_mean(named, paths),
         do="pass a path ending in .yaml to run your own drill, or list the built-in drills:\n"
-        f"  {sturdis()} drill list",
+        f"  {DEFAULT_COMMANDS.sturdis('drill list')}",
     )
 
 
@@ -44,7 +44,8 @@ def _read(path: Path) -> Scenario:
     text = read_yaml(
         path,
         "drill",
-        do=f"pass a readable YAML file, or choose a built-in drill:\n  {sturdis()} drill list",
+        do="pass a readable YAML file, or choose a built-in drill:\n"
+        f"  {DEFAULT_COMMANDS.sturdis('drill list')}",
     )
     return scenario.parse_scenario(text, source=str(path))
 

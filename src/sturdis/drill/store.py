@@ -23,7 +23,6 @@ from sturdis.drill.report import StoredRun
 from sturdis.errors import DrillError, FormatError
 from sturdis.model import formats
 from sturdis.model.commands import DEFAULT_COMMANDS
-from sturdis.text.invocation import sturdis
 from sturdis.text.units import pluralize
 
 MAX_STORED_RUNS = 50
@@ -85,7 +84,7 @@ def require_no_abandoned_runs() -> None:
             "drill.left_behind",
             f"{pluralize(len(runs), 'earlier drill')} left changes behind",
             why=f"the drill in {runs[0]} was killed before it could clean up",
-            do=f"undo the changes:\n  {sturdis()} drill undo",
+            do=f"undo the changes:\n  {DEFAULT_COMMANDS.sturdis('drill undo')}",
         )
 
 
@@ -193,7 +192,7 @@ def find_run_dir(named: str | None) -> Path:
         f"no drill run matches {named!r}" if named else "no drills have been run yet",
         why=f"{get_runs_dir()} contains {pluralize(len(runs), 'run')}. "
         f"Only the last {MAX_STORED_RUNS} are kept",
-        do=f"run a drill, for example:\n  {sturdis()} drill run kill-9",
+        do=f"run a drill, for example:\n  {DEFAULT_COMMANDS.sturdis('drill run', 'kill-9')}",
     )
 
 

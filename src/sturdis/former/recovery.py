@@ -30,9 +30,9 @@ from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueResto
 from sturdis.data.restore.queues.replay import TempServerFactory
 from sturdis.errors import ArchiveError
 from sturdis.model.bullmq.queues import Queue, count_unfinished
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.queues.undo_file import UndoFile
 from sturdis.text import units
-from sturdis.text.invocation import sturdis
 
 EXAMPLES = 8
 PAGE = 500
@@ -194,8 +194,8 @@ def require_queues(store: Store, record: ExportRecord, names: Sequence[Queue]) -
             "archive.moment",
             f"the export of {format_time_ms(record.time_ms)} has no queue {name}",
             why=f"it contains {units.format_list(exported, 8) or 'no queues'}",
-            do=f"pass a time with --to. To list the exports, run `{sturdis()} archive list "
-            f"{store}`",
+            do=f"pass a time with --to. To list the exports, run "
+            f"`{DEFAULT_COMMANDS.sturdis('archive', 'list', str(store))}`",
         )
 
 

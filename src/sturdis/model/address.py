@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 from sturdis.errors import UsageError
-from sturdis.text.invocation import sturdis
 from sturdis.text.redaction import redact_passwords as redact_passwords  # noqa: PLC0414  public here
 
 DEFAULT_PORT = 6379
@@ -558,8 +557,7 @@ def parse_metrics_url(text: str) -> str:
         "usage.address",
         "the metrics URL is not valid",
         why="it must start with http:// or https://, and have a host but no username",
-        do="pass the URL of the exporter:\n"
-        f"  {sturdis()} verify TARGET --metrics http://HOST:9121/metrics",
+        do="pass the URL of the exporter, as in --metrics http://HOST:9121/metrics",
     )
 
 

@@ -41,7 +41,8 @@ class CommandLine:
                 words.append(value)
             else:
                 options += [name] if value is None else [name, value]
-        if any(map(is_ambiguous_argument, self.arguments)):
+        runs_program = self.verb == "up" and self.arguments
+        if runs_program or any(map(is_ambiguous_argument, self.arguments)):
             words += (*options, "--", *self.arguments)
         else:
             words += (*self.arguments, *options)

@@ -328,6 +328,11 @@ class Commands:
         keys = [arg for pair in pairs for arg in pair]
         return f"{sturdis()} {shell_command(*verb.split(' '), *target, *options, *rest, *keys)}"
 
+    def migrate_from(self, source: str, *flags: str) -> str:
+        """Return the command that moves the target's data to a server that the user chooses."""
+        login = () if self.context else self.archive_options()
+        return self.sturdis("migrate", *flags, "--from", source, "--to", "ADDRESS", *login)
+
     def with_address(self, address: str) -> "Commands":
         """Return the builder for another server with the same credentials."""
         return Commands(address, self.password_file, self.tls, saved_jobs=self.saved_jobs)

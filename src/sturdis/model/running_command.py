@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
-from sturdis.model.address import Address, has_scheme
+from sturdis.model.address import Address, Tls, has_scheme
 from sturdis.model.address import parse as parse_address
 from sturdis.model.command_line import CommandLine
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
@@ -63,7 +63,31 @@ def get_store() -> str:
 
 def suggest(verb: str, *words: str) -> str:
     """Return a command for the same server, like `Commands.sturdis`."""
-    return get_commands().sturdis(verb, *words)
+    commands = get_commands() if _stack[-1].servers else _get_typed_commands()
+    return commands.sturdis(verb, *words)
+
+
+def _get_typed_commands() -> Commands:
+    """Return the builder for a server that is not resolved yet, as in an early usage error."""
+    line = find_command_line()
+    typed = dict(line.options if line else ())
+    tls = Tls(
+        ca=typed.get("--tls-ca"),
+        cert=typed.get("--tls-cert"),
+        key=typed.get("--tls-key"),
+        server_name=typed.get("--tls-server-name"),
+        insecure="--tls-insecure" in typed,
+    )
+    return Commands(
+        address=typed.get("--target"),
+        password_file=typed.get("--password-file"),
+        tls=tls,
+        context=typed.get("--context"),
+        namespace=typed.get("--namespace") or "",
+        spec_file=typed.get("--spec"),
+        environment=typed.get("--env"),
+        master_name=typed.get("--master-name"),
+    )
 
 
 def suggest_archive(task: str, *words: str, with_server: bool = False) -> str:
@@ -102,3 +126,8 @@ def get_server_args() -> tuple[str, ...]:
     """Return the server's address and connection options, for `archive` and `restore --into`."""
     commands = get_commands()
     return commands.address or "TARGET", *commands.archive_options()
+
+
+def find_deployment() -> Commands | None:
+    """Return the builder for the Kubernetes deployment that the user has selected."""
+    return _stack[-1].servers.get(None)

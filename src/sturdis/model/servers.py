@@ -9,7 +9,8 @@ from msgspec import Struct
 
 from sturdis.errors import DataError, ServerError
 from sturdis.model import formats
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.running_command import suggest_again
 
 RDB_HEADER_BYTES = 4096
 """How many bytes of an RDB to read to get its creation time and key count. The header is about 100
@@ -336,7 +337,7 @@ def require_readable_data(server: ServerVersion, record: ServerRecord | None) ->
         f"{server} cannot read the data that {record.server} wrote in this directory",
         why="the append-only file is in the format of a newer version or a different product",
         do=f"specify {record.server} or a newer version of {record.server.product}:\n"
-        f"  {sturdis()} up --server PATH",
+        f"  {suggest_again('up', '--server', 'PATH')}",
     )
 
 
@@ -407,7 +408,7 @@ def require_readable_base(server: ServerBinary, base: RdbFormat | None, folder: 
         f"{server} cannot read the append-only file in {folder}",
         why=f"its base snapshot has the format {base}, from a newer version or a different product",
         do=f"specify the version of {product} that wrote it, or a newer one:\n"
-        f"  {sturdis()} up --server PATH",
+        f"  {suggest_again('up', '--server', 'PATH')}",
     )
 
 
@@ -497,7 +498,9 @@ class ServerBug(Struct, frozen=True):
 _TORN_WRITE_MESSAGE = (
     "if a crash interrupts a transaction, the second restart after it loses all later writes"
 )
-_TORN_WRITE_ADVICE = f"use the Compose file or the manifests from `{sturdis()} render`"
+_TORN_WRITE_ADVICE = (
+    f"use the Compose file or the manifests from `{DEFAULT_COMMANDS.sturdis('render')}`"
+)
 
 TORN_WRITE_FIX_VERSION = ServerVersion("valkey", (9, 1, 2))
 """The first version that recovers from a partly written transaction. Redis has no such fix."""

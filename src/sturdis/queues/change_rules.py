@@ -10,11 +10,11 @@ from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import UsageError
 from sturdis.model.bullmq.queues import PauseRecord, Queue
 from sturdis.model.replies import as_text
+from sturdis.model.running_command import suggest
 from sturdis.queues import find, log, lookup
 from sturdis.queues.changes import Action, JobChanger
 from sturdis.queues.find import JobSearch, JobSelection, UnevaluatedJobs
 from sturdis.queues.undo_file import UndoFile
-from sturdis.text.invocation import sturdis
 from sturdis.text.units import join_with_semicolons, make_printable
 
 DEFAULT_STATES: Mapping[Action, Sequence[str]] = {
@@ -113,7 +113,8 @@ def plan_change(
             "usage",
             f"nothing to {action} in {queue}",
             why=describe_skipped_jobs(skipped),
-            do=f"inspect the job with `{sturdis()} queues show QUEUE ID`, or select a different "
+            do=f"inspect the job with `{suggest('queues show', queue.base, 'ID')}`, or select a "
+            "different "
             "state with --state",
         )
     return JobChangePlan(

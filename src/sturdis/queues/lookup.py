@@ -12,7 +12,7 @@ from sturdis.errors import UsageError
 from sturdis.model.bullmq.keys import STATES
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import as_text
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest
 from sturdis.text.units import make_printable
 
 LIST_PAGE_SIZE = 2_000
@@ -126,5 +126,5 @@ def inspect_job(link: RedisConnection, queue: Queue, job: bytes) -> JobDetail:
         f"job {make_printable(as_text(job))} not found in {queue}",
         why="the job was never added, or has been removed (for example by removeOnComplete or "
         "removeOnFail)",
-        do=f"run `{sturdis()} queues find` with the same queue and server to list its jobs",
+        do=f"run `{suggest('queues find', queue.base)}` to list its jobs",
     )

@@ -2,7 +2,7 @@
 
 For example, the user may have run `./node_modules/.bin/sturdis`.
 
-Write advice as f"{sturdis()} doctor", or with `Commands` if it names a target. Text for a rendered
+Build advice with `Commands`, or with `model.running_command` if there is none. Text for a rendered
 file or a container says plain "sturdis".
 """
 

@@ -35,7 +35,9 @@ def test_tree_is_unchanged_until_the_upgrade_is_confirmed(downgrade_args):
     assert (result.returncode, read_base(downgrade_args)) == (2, before)
     assert "error[usage.not_agreed]" in result.stderr
     assert f"problem: {NEVER}" in result.stderr
-    assert sturdis(*downgrade_args, "--yes").returncode == 0
+    confirmed = sturdis(*downgrade_args, "--yes")
+    assert confirmed.returncode == 0
+    assert (confirmed.stdout + confirmed.stderr).count(NEVER) == 1
     assert "redis:7.0.15" in read_base(downgrade_args)
 
 
@@ -52,7 +54,9 @@ def test_check_reports_the_upgrade_with_the_diff(downgrade_args):
 @pytest.mark.slow
 def test_irreversible_upgrade_is_written_with_a_note(downgrade_args):
     spec = Path(downgrade_args[2])
-    assert sturdis(*downgrade_args, "--yes").returncode == 0
+    confirmed = sturdis(*downgrade_args, "--yes")
+    assert confirmed.returncode == 0
+    assert (confirmed.stdout + confirmed.stderr).count(NEVER) == 1
     spec.write_text(SPEC.replace("IMAGE", "redis:8.0.2"))
     result = sturdis(*downgrade_args)
     assert result.returncode == 0

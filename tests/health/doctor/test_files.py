@@ -100,8 +100,8 @@ def test_misconf_distinguishes_aof_from_snapshot(words, is_ours):
 
 
 @given(st.floats(0, 1e6))
-def test_writes_are_held_back_for_a_bounded_time(rewrite):
-    assert 10 <= heal.compute_pause_limit(rewrite) <= heal.MAX_PAUSE_SECONDS
+def test_writes_are_paused_for_as_long_as_the_plan_says(rewrite):
+    assert heal.compute_pause_limit(rewrite) == max(10, 2 * rewrite)
 
 
 def test_the_releases_that_need_more_than_a_rewrite_are_known():

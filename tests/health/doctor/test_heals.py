@@ -184,3 +184,15 @@ def test_names_the_permissions_that_healing_needs(tmp_path):
         server.call("ACL", "SETUSER", "default", "-info")
         result = sturdis("doctor", "--heal", url_of(server))
         assert (result.returncode, error_code(result)) == (13, "target.not_allowed")
+
+
+@pytest.mark.tier("embedded")
+def test_says_if_the_pause_ends_before_the_rewrite(tmp_path):
+    with start_server(tmp_path) as server:
+        server.call("SET", "key", 1)
+        server.call("CONFIG", "SET", "rdb-key-save-delay", 30_000_000)
+        with pytest.raises(TargetError) as raised:
+            HealTarget(Address(LOOPBACK, server.port), "redis").toggle_aof(0.2)
+        assert "a crash would lose their writes" in raised.value.why
+        assert server.info("persistence")["aof_enabled"] == "1"
+        server.call("CONFIG", "SET", "appendonly", "no")  # ends the rewrite's process

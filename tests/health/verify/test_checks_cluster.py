@@ -388,7 +388,7 @@ def test_advice_under_argo_cd_points_to_git():
     kept = copy_and_modify(LIVE[ref], lambda it: it["spec"].update(replicas=3))
     kept["metadata"]["managedFields"] = [{"manager": "argocd-controller", "operation": "Apply"}]
     do = get_check_finding(with_cluster(live=LIVE | {ref: kept}), "cluster.drift").do
-    assert extract_commands(do) == ["sturdis render -o DIR"]
+    assert extract_commands(do) == ["sturdis render"]
     assert do.endswith("\nThen commit the rendered files")
 
 

@@ -7,11 +7,11 @@ from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import UsageError
+from sturdis.model import running_command
 from sturdis.model.bullmq import suggest
 from sturdis.model.bullmq.coverage import FULL_COVERAGE, SearchCoverage
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.replies import ErrorReply
-from sturdis.text.invocation import sturdis
 
 
 def find_queues(
@@ -101,9 +101,8 @@ def require_queue(link: RedisConnection, queue: Queue) -> QueueSnapshot:
             "usage",
             f"queue {queue} not found",
             why="no BullMQ keys exist under that name",
-            do=f"{_suggest_queue_name(link, queue)}run `{sturdis()} queues` "
-            "with the same options to "
-            "list all queues.\n"
+            do=f"{_suggest_queue_name(link, queue)}run `{running_command.suggest('queues')}` "
+            "to list all queues.\n"
             "For a queue with a custom prefix, pass PREFIX:QUEUE as its name",
         )
     return snapshots[0]

@@ -32,7 +32,7 @@ from sturdis.access.bullmq.gzipped import open_decompressed
 from sturdis.errors import UsageError
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.queues import Queue
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 _L = TypeVar("_L")
 
@@ -311,5 +311,8 @@ def _iter_raw_lines(file: BinaryIO) -> Iterator[tuple[int, bytes | BadLineError]
 
 
 def _invalid_file_error(headline: str, why: str) -> UsageError:
-    advice = f"pass a file written by `{sturdis()} queues export`, `clean`, `remove` or `repair`"
+    advice = (
+        f"pass a file written by `{DEFAULT_COMMANDS.sturdis('queues export')}`, `clean`, "
+        "`remove` or `repair`"
+    )
     return UsageError("usage", headline, why=why, do=advice)

@@ -14,8 +14,8 @@ from sturdis.model.bullmq.dialects import FIRST_RELEASES
 from sturdis.model.bullmq.keys import PART_TYPES, STATES
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import ErrorReply, Reply, as_text
+from sturdis.model.running_command import suggest
 from sturdis.model.slots import extract_hash_tag
-from sturdis.text.invocation import sturdis
 
 ScriptName = Literal[
     "change",
@@ -69,16 +69,14 @@ SCRIPTS: Mapping[ScriptName, bytes] = {
 }
 
 ADVICE_BY_ERROR_CODE = {
-    "BOTH": f"run `{sturdis()} queues resume` to merge the two lists, then pause the queue again",
+    "BOTH": "run `{queues resume}` to merge the two lists, then pause the queue again",
     "BUSY": "wait for the other client's script to finish, then try again",
-    "CLUSTERDOWN": f"run `{sturdis()} doctor` on the same server to find the missing master",
+    "CLUSTERDOWN": "run `{doctor}` to find the missing master",
     "LOADING": "wait until the server has loaded its data, then try again",
     "MASTERDOWN": "connect to the master. This server is a replica that has lost its master",
-    "MISCONF": f"run `{sturdis()} doctor` on the same server to find out why it cannot write to "
-    "disk",
-    "NOREPLICAS": f"run `{sturdis()} doctor` on the same server to find out why too few replicas "
-    "are connected",
-    "OOM": f"free memory with `{sturdis()} queues clean` on the same server, then try again",
+    "MISCONF": "run `{doctor}` to find out why it cannot write to disk",
+    "NOREPLICAS": "run `{doctor}` to find out why too few replicas are connected",
+    "OOM": "free memory with `{queues clean}`, then try again",
     "PAUSED": "resume the queue first",
     "READONLY": "connect to the master instead of this replica. INFO replication shows its address",
     "TRYAGAIN": "try again after the queue's hash slot has moved to its new master",
@@ -189,7 +187,7 @@ def translate_redis_errors(link: RedisConnection, what: str) -> Iterator[None]:
             do="increase maxmemory until the free memory is three times the size of the key "
             "(see MEMORY USAGE). Also increase maxmemory-clients, if it is set.\n"
             "If you do not need to save completed jobs, you can free memory by running "
-            f"`{sturdis()} queues clean --no-export` on the same server",
+            f"`{suggest('queues clean', '--no-export')}`",
         ) from error
     except RefusedError as error:
         why = str(error)
@@ -221,4 +219,5 @@ def get_error_advice(error: str, user: str, keys: str = "") -> str:
     # Dragonfly's wording.
     error_codes = {*re.findall(r"[A-Z]+", error.replace("Out of memory", "OOM"))}
     remedies = (remedy for code, remedy in ADVICE_BY_ERROR_CODE.items() if code in error_codes)
-    return next(remedies, f"run `{sturdis()} doctor` on the same server to check its health")
+    remedy = next(remedies, "run `{doctor}` to check the server's health")
+    return re.sub(r"\{(.+?)\}", lambda verb: suggest(verb[1]), remedy)

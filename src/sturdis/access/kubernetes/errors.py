@@ -11,7 +11,7 @@ from sturdis.errors import ClusterError, SturdisError
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import Ref, ResourceKind
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest
 from sturdis.text.units import join_with_semicolons
 
 UNAUTHORIZED = 401
@@ -158,8 +158,8 @@ def _conflict_error(body: Mapping[str, Any], what: Ref | str, commands: Commands
             "cluster.conflict",
             f"{what} now points to another server",
             why="`sturdis migrate` moved its clients there, and the old server rejects writes",
-            do=f"leave the Service as it is, or undo the migration with `{sturdis()} migrate … "
-            "--abort`",
+            do=f"leave the Service as it is, or undo the migration with "
+            f"`{suggest('migrate', '--from', 'OLD', '--abort')}`",
         )
     return ClusterError(
         "cluster.conflict",

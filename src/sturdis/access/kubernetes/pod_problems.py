@@ -8,10 +8,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.model import servers
-from sturdis.model.commands import Commands
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.manifests import Manifest, get_claim_names
 from sturdis.model.render import metadata, workload
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest
 from sturdis.text.units import pluralize
 
 
@@ -75,7 +75,8 @@ KNOWN_LOG_PATTERNS: tuple[tuple[str, LogDiagnosis], ...] = (
         LogDiagnosis(
             "the append-only file is damaged",
             (
-                f"recover as much as possible with `{sturdis()} repair` ({REPAIR_GUIDE}). Do not "
+                f"recover as much as possible with `{DEFAULT_COMMANDS.sturdis('repair')}` "
+                f"({REPAIR_GUIDE}). Do not "
                 "use `redis-check-aof --fix`, which deletes everything after the damage"
             ),
         ),
@@ -148,7 +149,7 @@ def diagnose_log(log: str) -> LogDiagnosis | None:
             f"{what}: {why['text']}" if why else what,
             _rewrite_logged_advice(advice["text"])
             if advice
-            else f"check the deployment for details:\n  {sturdis()} verify",
+            else f"check the deployment for details:\n  {suggest('verify')}",
             is_complete=True,
         )
     return next((diagnosis for line, diagnosis in KNOWN_LOG_PATTERNS if re.search(line, log)), None)
@@ -156,7 +157,9 @@ def diagnose_log(log: str) -> LogDiagnosis | None:
 
 def _rewrite_logged_advice(text: str) -> str:
     advice = OFFLINE_HINT_PATTERN.sub(OFFLINE_HINT_TEMPLATE, text.replace("\n  ", "\n").strip("\n"))
-    return REPAIR_HINT_PATTERN.sub(lambda _: f"`{sturdis()} repair` ({REPAIR_GUIDE})", advice)
+    return REPAIR_HINT_PATTERN.sub(
+        lambda _: f"`{DEFAULT_COMMANDS.sturdis('repair')}` ({REPAIR_GUIDE})", advice
+    )
 
 
 IMAGE_PULL_ERRORS = ("ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull")

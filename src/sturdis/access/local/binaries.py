@@ -12,8 +12,8 @@ from pathlib import Path
 from sturdis.access.local import binary_records
 from sturdis.errors import ServerError
 from sturdis.model import servers
+from sturdis.model.running_command import suggest_again
 from sturdis.model.servers import CandidateOrigin, ServerBinary, ServerCandidate, ServerRecord
-from sturdis.text.invocation import sturdis
 
 EMBEDDED = "embedded"
 """The `--server` value that selects the bundled server."""
@@ -170,7 +170,7 @@ def _find_recorded_binary(
         f"cannot find {writer}, which was last used with this data directory",
         why=f"the binary {binary} no longer exists" if binary else f"{writer} is not on PATH",
         do="specify that version or a newer one of the same product:\n"
-        f"  {sturdis()} up --server PATH",
+        f"  {suggest_again('up', '--server', 'PATH')}",
     )
 
 

@@ -28,8 +28,8 @@ from sturdis.model import formats
 from sturdis.model.aof import guard, legacy_formats
 from sturdis.model.commands import DEFAULT_COMMANDS, shell_command
 from sturdis.model.render import redis_conf
+from sturdis.model.running_command import suggest_again
 from sturdis.model.servers import ServerRecord
-from sturdis.text.invocation import sturdis
 from sturdis.text.redaction import redact_server_log
 from sturdis.text.units import format_list
 
@@ -371,7 +371,7 @@ def translate_os_errors(
             or (
                 "check the directory's permissions and free disk space, or use another "
                 "directory:\n"
-                f"  {sturdis()} up --data DIR"
+                f"  {suggest_again('up', '--data', 'DIR')}"
             ),
         ) from error
 
@@ -439,7 +439,7 @@ def _invalid_path_error(path: Path) -> DataError:
         "data.not_writable",
         f"cannot use the data directory {str(path)!r}",
         why="its path contains a line break, which Redis does not support",
-        do=f"use another directory:\n  {sturdis()} up --data DIR",
+        do=f"use another directory:\n  {suggest_again('up', '--data', 'DIR')}",
     )
 
 
@@ -460,7 +460,7 @@ def _unrelated_files_error(path: Path, unexpected: Sequence[str]) -> DataError:
         "data.foreign",
         f"{path} contains unrelated files",
         why=f"found {format_list(unexpected, MAX_NAMES_SHOWN)}",
-        do=f"use a new or empty directory:\n  {sturdis()} up --data DIR",
+        do=f"use a new or empty directory:\n  {suggest_again('up', '--data', 'DIR')}",
     )
 
 
@@ -489,7 +489,10 @@ def _locked_error(path: Path, holder: LockHolder | None, *, up_is_gone: bool) ->
         why=f"{owner} holds the lock {path / LOCK_FILENAME}",
         do="use the server that is already running, or start a second one with its own "
         "directory and ports:\n"
-        f"  {sturdis()} up --data DIR --port 6380 --metrics-port 9122",
+        "  "
+        + DEFAULT_COMMANDS.sturdis(
+            "up", "--data", "DIR", "--port", "6380", "--metrics-port", "9122"
+        ),
     )
 
 

@@ -4,8 +4,9 @@ from sturdis.access.redis import tls
 from sturdis.errors import AccessError, TargetError
 from sturdis.model import providers
 from sturdis.model.address import Address
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.replies import ErrorReply
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest
 
 MAX_CLIENTS_ERROR_PREFIX = "ERR max number of clients"
 """Prefix of the error returned when a server has reached `maxclients`."""
@@ -71,8 +72,9 @@ def setup_rejected_error(address: Address, reply: ErrorReply) -> TargetError:
         address=address,
         why=reply.text,
         server_text=reply.text,
-        do=f"stop the script that is blocking the server. For instructions, run `{sturdis()} "
-        "doctor` with the same URL, but without the database number"
+        do="stop the script that is blocking the server. For instructions, run "
+        f"`{DEFAULT_COMMANDS.sturdis('doctor')}`"
+        " with the same URL, but without the database number"
         if reply.text.startswith("BUSY")
         else "check the database number and the user's ACL permissions",
     )
@@ -113,7 +115,7 @@ def connection_lost_error(address: Address, why: str) -> TargetError:
             why=why,
             server_text=why,
             do="restart the application with the most connections, not the server.\n"
-            f"Then run `{sturdis()} doctor` to see which clients hold the remaining "
+            f"Then run `{suggest('doctor')}` to see which clients hold the remaining "
             "connections",
         )
     if why.startswith(PROTECTED_MODE_PREFIX):
@@ -131,7 +133,7 @@ def connection_lost_error(address: Address, why: str) -> TargetError:
         f"lost the connection to {address}",
         address=address,
         why=why,
-        do=f"try again. If the error persists, check the server with `{sturdis()} verify`",
+        do=f"try again. If the error persists, check the server with `{suggest('verify')}`",
     )
 
 

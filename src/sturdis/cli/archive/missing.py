@@ -22,8 +22,8 @@ from sturdis.cli.shared.progress import show_copy_progress
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.running_command import get_commands, get_commands_for
 from sturdis.text import units
-from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -52,7 +52,7 @@ RUN_STATUS_LABELS = {"yes": "yes", "no": "no", "perhaps": "was active", "unknown
     "--export",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help=f"Save the lost jobs to this file, for `{sturdis()} queues restore`.",
+    help=f"Save the lost jobs to this file, for `{DEFAULT_COMMANDS.sturdis('queues restore')}`.",
 )
 @click.option(
     "--include-removed",
@@ -98,6 +98,7 @@ def command(
     from sturdis.access.bullmq.rules import RestorePolicy
     from sturdis.access.connect.server import at_address
     from sturdis.access.local import signals
+    from sturdis.cli.archive import unreadable
     from sturdis.cli.restore.queues import wait_for_archiver
     from sturdis.data.archive.advice import BackupCommandBuilder
     from sturdis.data.archive.kinds import open_backup
@@ -122,6 +123,8 @@ def command(
             with live_server.link() as live:
                 wait_for_archiver(output, store, live)  # only the stream shows the latest deletions
                 report = missing.search(request, live, export, show_copy_progress)
+    if not report.has_missing:
+        unreadable.require_searchable(backup)
     _print_report(output, report, export, advice)
     return CHECK_FAILED if report.has_missing else OK
 
@@ -206,7 +209,9 @@ def _format_report(
             f"Saved {units.pluralize(report.saved, 'job')}, "
             "with schedulers and settings. To restore "
             "them, run:",
-            DEFAULT_COMMANDS.sturdis("queues", "restore", "--target", "ADDRESS", str(export)),
+            get_commands_for(get_commands().address or "ADDRESS").sturdis(
+                "queues restore", str(export)
+            ),
         )
     return screen.join_sections(
         headline,

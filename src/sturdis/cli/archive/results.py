@@ -19,9 +19,9 @@ from sturdis.data.archive.interface import AcknowledgedLosses, Backup, RestorePo
 from sturdis.data.archive.outdated import reports, summaries
 from sturdis.data.archive.prune import ExpiredObjects
 from sturdis.errors import CHECK_FAILED, OK, UNDETERMINED, UsageError
+from sturdis.model.running_command import suggest_archive
 from sturdis.model.target import TargetRequest
 from sturdis.text import units
-from sturdis.text.invocation import sturdis
 
 MAX_POINTS_SHOWN = 10
 """Maximum number of restore points that `archive list` prints in text mode."""
@@ -56,6 +56,7 @@ def print_status(
         "notes": [*result.notes, *result.iter_drain_hints()],
         "stored_until_ms": result.stored_until_ms,
         "open_losses": [loss_screen.loss_to_dict(loss, result.advice) for loss in result.losses],
+        "closed_losses": msgspec.to_builtins(result.closed_losses),
         "stuck": [*map(loss_screen.stuck_job_to_dict, result.stuck)],
     }
     check_fields = {"problems": result.problems, "server_checked": target is not None}
@@ -170,7 +171,8 @@ def run_restore_test(
     # The restore test also passes on an emptied server, so warn about lost jobs separately.
     for loss in [loss for loss in backup.status().losses if loss.is_certain][-MAX_LOSS_WARNINGS:]:
         output.warning(
-            loss.description, do=f"see `{sturdis()} archive status` for how to restore them"
+            loss.description,
+            do=f"see `{suggest_archive('status', with_server=True)}` for how to restore them",
         )
     return OK
 
@@ -217,12 +219,15 @@ def _accept_outdated(backup: Backup, is_selected: Callable[[str], bool]) -> dict
 
 def accept_losses(output: Output, backup: Backup, address: str, typed: Sequence[str]) -> None:
     """Acknowledge and print the losses selected by `--loss`."""
+    from sturdis.cli.archive import unreadable
     from sturdis.data.restore.queues import by_loss
 
     status = backup.status(None, BackupCommandBuilder(address))
     report_ids = {summary.id for summary in status.outdated}
     try:
-        losses = by_loss.select_losses(status, [name for name in typed if name not in report_ids])
+        losses = unreadable.select_losses(
+            status, [name for name in typed if name not in report_ids]
+        )
     except UsageError as error:
         if backup.kind == "exports":
             error.why += f". {_NEXT_EXPORT_HINT}"
@@ -257,6 +262,10 @@ def _print_accepted(
     result: AcknowledgedLosses,
     stuck: Sequence[restores.StuckItem] = (),
 ) -> None:
+    from sturdis.cli.archive import unreadable
+
+    if not (result.lines or stuck):
+        unreadable.require_searchable(backup)
     if result.lines:
         headline = f"Acknowledged {units.pluralize(len(result.lines), 'loss', 'losses')}"
         text = screen.join_lines(

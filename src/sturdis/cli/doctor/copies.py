@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from sturdis.access import system
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared import screen
+from sturdis.cli.shared import rerun, screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import announce_server
@@ -57,7 +57,7 @@ def compare(
     if dry_run:
         removed = []
     if removed:
-        rerun_command = server.commands.sturdis("doctor", "--copies", str(folder), "--yes")
+        rerun_command = rerun.suggest_rerun("--yes")
         question = "Delete the copies whose data is all on the master?"
         advice = f"to delete them without being asked, run:\n  {rerun_command}"
         cli_output.confirm(question, yes=yes, refused="nothing was deleted", do=advice)

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from sturdis.cli.doctor import plans
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared import screen
+from sturdis.cli.shared import rerun, screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import KubernetesProgress
 from sturdis.errors import OK, UsageError
@@ -146,7 +146,7 @@ def _confirm_node_off(output: Output, plan: "NodeOffPlan", *, yes: bool) -> None
         f"Have you checked that {plan.node} is powered off?",
         yes=yes,
         refused=f"node {plan.node} was not marked as powered off",
-        do=f"check that the node is powered off, and then run:\n  {plan.retry_command} --yes",
+        do=f"check that the node is powered off, and then run:\n  {rerun.suggest_rerun('--yes')}",
     )
 
 

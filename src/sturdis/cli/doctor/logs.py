@@ -14,7 +14,7 @@ from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.terminal import is_terminal
 from sturdis.errors import UsageError
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.text.units import format_list, make_printable
 
 if TYPE_CHECKING:
@@ -42,7 +42,11 @@ def diagnose(
 
     if isinstance(request, TargetRequest) and request.dotenv:
         purpose = f"Note: --logs ignores {request.dotenv}. To check a server too, pass its address:"
-        output.info(screen.format_suggestion(purpose, f"{sturdis()} doctor ADDRESS --logs FILE"))
+        output.info(
+            screen.format_suggestion(
+                purpose, DEFAULT_COMMANDS.sturdis("doctor", "ADDRESS", "--logs", "FILE")
+            )
+        )
         request = replace(request, dotenv=None)
     rules = collect_ignore_rules(output, ignore, spec)
     paths = list(dict.fromkeys(paths))
@@ -80,7 +84,8 @@ def reject_file_as_target(target: str | None) -> None:
             "usage",
             f"{make_printable(target)} is a file, not a server",
             why="each log file needs its own --logs option",
-            do=f"repeat the option:\n  {sturdis()} doctor --logs FILE --logs FILE",
+            do="repeat the option:\n"
+            f"  {DEFAULT_COMMANDS.sturdis('doctor', '--logs', 'FILE', '--logs', 'FILE')}",
         )
 
 
@@ -104,5 +109,5 @@ def _open_log(path: str, label: str) -> BufferedReader:
             f"cannot read {label} passed to --logs",
             why=error.strerror or "the file cannot be opened",
             do="pass the path of a log file, or pipe the log to standard input:\n"
-            f"  docker compose logs | {sturdis()} doctor --logs -",
+            f"  docker compose logs | {DEFAULT_COMMANDS.sturdis('doctor', '--logs', '-')}",
         ) from error

@@ -31,7 +31,7 @@ from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import UsageError
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 if TYPE_CHECKING:
     from sturdis.model.spec import Spec
@@ -337,7 +337,8 @@ class DoctorOptions:
                 "usage",
                 f"the directory {self.data} does not exist",
                 why="--data expects a Redis data directory, which contains appendonlydir/",
-                do=f"pass the path of the data directory:\n  {sturdis()} doctor --data DIR",
+                do="pass the path of the data directory:\n"
+                f"  {DEFAULT_COMMANDS.sturdis('doctor', '--data', 'DIR')}",
             )
         return self.data
 

@@ -1,11 +1,13 @@
 """`sturdis doctor` options that modify a server: --append-only, --heal and --free-memory."""
 
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
 from sturdis.cli.doctor import plans
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared import progress, screen
+from sturdis.cli.shared import progress, rerun, screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import announce_server
 from sturdis.errors import CHECK_FAILED, OK
@@ -20,6 +22,37 @@ if TYPE_CHECKING:
     from sturdis.model.bullmq.coverage import SearchCoverage
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest
+
+
+@dataclass(frozen=True)
+class _FixJson:
+    """The JSON result of a fix. The defaults describe a dry run, which stops at the plan."""
+
+    target: str
+    changed: bool = False
+    nodes: Sequence[object] = ()
+
+
+@dataclass(frozen=True)
+class _AppendOnlyJson(_FixJson):
+    file: str | None = None
+    kept: Sequence[str] = ()
+    seconds: float = 0.0
+
+
+@dataclass(frozen=True)
+class _HealJson(_FixJson):
+    steps: Sequence[str] = ()
+    seconds: float = 0.0
+
+
+@dataclass(frozen=True)
+class _FreeMemoryJson(_FixJson):
+    jobs: int = 0
+    events: int = 0
+    used: int | None = None
+    maxmemory: int | None = None
+    coverage: Mapping[str, object] | None = None
 
 
 class FixSession(ExitStack):
@@ -86,7 +119,7 @@ class FixSession(ExitStack):
             f" on {plan.target}" if self._is_announced else ""
         )
         self._is_announced = True
-        advice = f"to continue without being asked, run:\n  {plan.agreed}"
+        advice = f"to continue without being asked, run:\n  {rerun.suggest_rerun('--yes')}"
         cli_output.confirm("Continue?", yes=self._yes, refused=decline_message, do=advice)
         self._steps = []
         self._details = {"command": f"doctor {self._option}", "origin": self.origin}
@@ -95,10 +128,19 @@ class FixSession(ExitStack):
         else:
             self.enter_context(log_change(self._output, self._task, plan.target, self._details))
 
-    def report_dry_run(self) -> int:
+    def report_dry_run(self, result_type: type[_FixJson] = _FixJson) -> int:
         """Print the result of a dry run, and return the exit status."""
         target = self._server.name if self._server else ""
-        return plans.report_dry_run(self._output, target, self.plans)
+        self._output.print_result(self.to_dict(result_type(target)), screen.DRY_RUN_MESSAGE)
+        return OK
+
+    def to_dict(self, result: _FixJson) -> dict[str, object]:
+        """Return a result's JSON fields, with those that all fixes have."""
+        return asdict(result) | {
+            "origin": self.origin,
+            "dry_run": self._dry_run,
+            "plans": self.plans,
+        }
 
     def on_step_done(self, step: str, label: str = "") -> None:
         """Show and log a completed step."""
@@ -132,26 +174,24 @@ def enable_aof(
                 reached=change.on_connected,
             )
         except run.DryRunExit:
-            return change.report_dry_run()
+            return change.report_dry_run(_AppendOnlyJson)
     if output.json:
-        output.print_json(
-            {
-                "target": result.facts.target,
-                "origin": change.origin,
-                "changed": result.seconds > 0,
-                "file": result.facts.place,
-                "kept": [str(path) for path in result.kept],
-                "seconds": round(result.seconds, 3),
-                "nodes": [
-                    {
-                        "target": node.facts.target,
-                        "changed": node.seconds > 0,
-                        "file": node.facts.place,
-                    }
-                    for node in result.nodes
-                ],
-            }
+        values = _AppendOnlyJson(
+            target=result.facts.target,
+            changed=result.seconds > 0,
+            file=result.facts.place,
+            kept=[str(path) for path in result.kept],
+            seconds=round(result.seconds, 3),
+            nodes=[
+                {
+                    "target": node.facts.target,
+                    "changed": node.seconds > 0,
+                    "file": node.facts.place,
+                }
+                for node in result.nodes
+            ],
         )
+        output.print_json(change.to_dict(values))
         return OK
     text = screen.join_lines(*map(_format_aof_enabled, result.nodes or (result,)))
     restart_hint = "To see how to keep the append-only file enabled after a restart, run:"
@@ -198,20 +238,16 @@ def repair_aof(
                 done=change.on_step_done,
             )
         except run.DryRunExit:
-            return change.report_dry_run()
+            return change.report_dry_run(_HealJson)
     if output.json:
-        output.print_json(
-            {
-                "target": result.target,
-                "origin": change.origin,
-                "changed": bool(result.steps),
-                "steps": list(result.steps),
-                "seconds": round(result.seconds, 3),
-                "nodes": [
-                    {"target": node.target, "changed": bool(node.steps)} for node in result.nodes
-                ],
-            }
+        values = _HealJson(
+            target=result.target,
+            changed=bool(result.steps),
+            steps=list(result.steps),
+            seconds=round(result.seconds, 3),
+            nodes=[{"target": node.target, "changed": bool(node.steps)} for node in result.nodes],
         )
+        output.print_json(change.to_dict(values))
         return OK
     output.text(screen.join_lines(*map(_format_repair_result, result.nodes or (result,))))
     return OK
@@ -248,16 +284,19 @@ def free_memory(
                 deleted=change.on_deleted,
             )
         except run.DryRunExit:
-            return change.report_dry_run()
+            return change.report_dry_run(_FreeMemoryJson)
     if output.json:
-        output.print_json(
-            _cleanup_result_to_dict(result)
-            | {
-                "origin": change.origin,
-                "coverage": result.coverage.to_dict(),
-                "nodes": [_cleanup_result_to_dict(node) for node in result.nodes],
-            }
+        values = _FreeMemoryJson(
+            target=result.target,
+            changed=bool(result.jobs or result.events),
+            jobs=result.jobs,
+            events=result.events,
+            used=result.after.used,
+            maxmemory=result.after.limit,
+            coverage=result.coverage.to_dict(),
+            nodes=[_cleanup_result_to_dict(node) for node in result.nodes],
         )
+        output.print_json(change.to_dict(values))
     else:
         text = screen.join_lines(*map(_format_cleanup_result, result.nodes or (result,)))
         retention = (

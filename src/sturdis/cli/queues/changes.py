@@ -1,6 +1,7 @@
 """`sturdis queues clean`, plus confirmation, export and logging helpers for job changes."""
 
 import functools
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -13,10 +14,11 @@ import click
 from sturdis.cli.queues.coverage import exit_code_for_write, format_gaps, search_progress
 from sturdis.cli.queues.options import ServerOptions, queues_argument, server_options
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared import progress, screen
+from sturdis.cli.shared import progress, rerun, screen
 from sturdis.cli.shared.options import AGE, Command, dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
+from sturdis.errors import OutputError
 from sturdis.model.commands import Commands
 from sturdis.text.units import human_bytes, make_printable, pluralize
 
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
     from sturdis.access.redis.client import RedisConnection
     from sturdis.model.bullmq.queues import Queue
     from sturdis.queues.clean import CleanPlan, CleanupResult, PlannedDeletion, Retention
+    from sturdis.queues.memory import MemoryUsage
 
 MAX_ENTRIES_SHOWN = 12
 """Maximum number of entries listed in a plan, largest first."""
@@ -93,8 +96,43 @@ def confirm_change(how: ChangeOptions, refused: str) -> None:
         UsageError: `usage.not_agreed`.
     """
     cli_output.confirm(
-        "Continue?", yes=how.yes, refused=refused, do="add --yes to the same command"
+        "Continue?",
+        yes=how.yes,
+        refused=refused,
+        do=f"to continue without a prompt, add --yes:\n  {rerun.suggest_rerun('--yes')}",
     )
+
+
+def choose_export_path(output: Output, how: ChangeOptions, task: str) -> Path | None:
+    """Return the undo file's path, and warn if the file would not outlast a container.
+
+    Raises:
+        OutputError: `output.file` if the default directory is read-only.
+    """
+    path = how.get_export_path(task)
+    if path is None:
+        return None
+    is_read_only = not os.access(".", os.W_OK)
+    if is_read_only and how.export is None:
+        raise OutputError(
+            "output.file",
+            "cannot save the jobs first, so nothing was changed",
+            why="the current directory is read-only",
+            do="run the command on your own machine, or save the jobs to a volume. A container's "
+            f"temporary directory does not last:\n  {rerun.suggest_rerun('--export', 'FILE')}\n"
+            "If you do not need to undo the change, run:\n"
+            f"  {rerun.get_command_line().without('--yes').with_option('--no-export').render()}",
+        )
+    temporary = os.environ.get("TMPDIR") or "/tmp"  # noqa: S108  only compared
+    # Our image has its home in the temporary directory.
+    is_container = is_read_only or os.environ.get("HOME") == temporary
+    if is_container and path.absolute().is_relative_to(temporary):
+        output.warning(
+            f"{path.absolute()} is in a temporary directory",
+            why="in a container, it is lost at the next restart or deployment",
+            do="copy it elsewhere afterwards, since you need it to undo this change",
+        )
+    return path
 
 
 def format_undo_hint(commands: Commands, export: Path | None) -> str:
@@ -139,6 +177,38 @@ def report_on_interrupt(
             jobs = pluralize(int(str(job_count)), "job")
             output.info(screen.join_lines(f"Stopped {task} after at least {jobs}.", undoing))
         raise
+
+
+@dataclass(frozen=True)
+class _CleanOutcome:
+    """The result of `queues clean`, also for a dry run or if there is nothing to delete."""
+
+    target: str
+    plan: "CleanPlan"
+    text: str
+    dry_run: bool = False
+    cleaned: "CleanupResult | None" = None
+    after: "MemoryUsage | None" = None
+    file: Path | None = None
+
+    def report(self, output: Output) -> int:
+        """Print the result, and return the exit code."""
+        usage = self.after or self.plan.use
+        values = {
+            "target": self.target,
+            "dry_run": self.dry_run,
+            "jobs": self.cleaned.jobs if self.cleaned else 0,
+            "events": self.cleaned.events if self.cleaned else 0,
+            "export": self.file and str(self.file.absolute()),
+            "others": self.cleaned.others if self.cleaned else [],
+            "used": usage.used,
+            "maxmemory": usage.limit,
+            "bytes": self.plan.size,
+            "parts": [*map(_part_to_dict, self.plan.parts)],
+            "coverage": self.plan.coverage.to_dict(),
+        }
+        output.print_result(values, self.text)
+        return exit_code_for_write(self.plan.coverage)
 
 
 @click.command("clean", cls=TargetCommand)
@@ -188,13 +258,13 @@ def clean(
             retention = cleaning.Retention(keep, keep_failed)
             plan = cleaning.plan_cleanup(conn, names, retention, progress=on_progress)
         if how.dry_run or not plan.parts:
-            _show_plan(output, name, plan, retention)
-            return exit_code_for_write(plan.coverage)
-        file = how.get_export_path("clean")
+            text = _format_unapplied_plan(name, plan, retention)
+            return _CleanOutcome(name, plan, text, how.dry_run).report(output)
+        file = choose_export_path(output, how, "clean")
         output.text(_format_plan(name, plan, file) + "\n", err=True)
         confirm_change(how, "nothing was deleted")
         undo_hint = format_undo_hint(commands, file)
-        _clean(
+        outcome = _clean(
             output,
             conn,
             target=name,
@@ -203,7 +273,7 @@ def clean(
             undo_hint=undo_hint,
             until_free=until_free,
         )
-    return exit_code_for_write(plan.coverage)
+    return outcome.report(output)
 
 
 def _clean(
@@ -215,8 +285,8 @@ def _clean(
     undo_hint: str,
     *,
     until_free: bool,
-) -> None:
-    """Execute a cleanup plan, then print and log the deletions, even if interrupted."""
+) -> _CleanOutcome:
+    """Execute a cleanup plan, and log the deletions, even if interrupted."""
     from sturdis.access.redis.masters import Masters
     from sturdis.queues import clean as cleaning
     from sturdis.queues import memory
@@ -238,12 +308,7 @@ def _clean(
         record_progress(cleaned)
     with Masters(conn) as masters:
         after = memory.get_total_usage(masters)
-    if output.json:
-        memory_now = {"used": after.used, "maxmemory": after.limit}
-        extra_fields = {"others": cleaned.others, **memory_now, "coverage": plan.coverage.to_dict()}
-        output.print_json({"target": target, **log_entry, **extra_fields})
-        return
-    if cleaned.others:
+    if cleaned.others and not output.json:
         entry_names = ", ".join(map(make_printable, cleaned.others[:MAX_ENTRIES_SHOWN]))
         others = pluralize(
             len(cleaned.others), "entry that is not a job", "entries that are not jobs"
@@ -251,47 +316,38 @@ def _clean(
         output.warning(f"skipped {others}: {entry_names}")
     deleted = f"{pluralize(cleaned.jobs, 'job')} and {pluralize(cleaned.events, 'event')}"
     usage_text = f"Memory usage is now {after}. Before, it was {human_bytes(plan.use.used)}."
-    output.text(
-        screen.join_sections(
-            screen.join_lines(
-                screen.format_headline(f"Deleted {deleted} from {target}", "green"),
-                screen.wrap_paragraph(usage_text),
-            ),
-            _format_coverage_gaps(plan),
-            undo_hint if cleaned.jobs else "",
-        )
+    text = screen.join_sections(
+        screen.join_lines(
+            screen.format_headline(f"Deleted {deleted} from {target}", "green"),
+            screen.wrap_paragraph(usage_text),
+        ),
+        _format_coverage_gaps(plan),
+        undo_hint if cleaned.jobs else "",
     )
+    return _CleanOutcome(target, plan, text, cleaned=cleaned, after=after, file=file)
 
 
 def _format_coverage_gaps(plan: "CleanPlan") -> str:
     return format_gaps("Some queues may have been missed:", plan.coverage.gaps)
 
 
-def _show_plan(output: Output, target: str, plan: "CleanPlan", retention: "Retention") -> None:
-    if output.json:
-        parts = [
-            {
-                **queue_name_fields(part.queue),
-                "db": part.queue.db,
-                "kind": part.kind,
-                "count": part.count,
-                "bytes": part.size,
-                "error": part.error,
-            }
-            for part in plan.parts
-        ]
-        coverage = plan.coverage.to_dict()
-        output.print_json(
-            {"target": target, "bytes": plan.size, "parts": parts, "coverage": coverage}
-        )
-    elif plan.parts:
-        output.text(screen.join_sections(_format_plan(target, plan, None), screen.DRY_RUN_MESSAGE))
-    else:
-        output.text(
-            screen.join_sections(
-                _format_empty_plan(target, plan, retention), _format_coverage_gaps(plan)
-            )
-        )
+def _part_to_dict(part: "PlannedDeletion") -> dict[str, object]:
+    return {
+        **queue_name_fields(part.queue),
+        "db": part.queue.db,
+        "kind": part.kind,
+        "count": part.count,
+        "bytes": part.size,
+        "error": part.error,
+    }
+
+
+def _format_unapplied_plan(target: str, plan: "CleanPlan", retention: "Retention") -> str:
+    if plan.parts:
+        return screen.join_sections(_format_plan(target, plan, None), screen.DRY_RUN_MESSAGE)
+    return screen.join_sections(
+        _format_empty_plan(target, plan, retention), _format_coverage_gaps(plan)
+    )
 
 
 def _format_empty_plan(target: str, plan: "CleanPlan", retention: "Retention") -> str:

@@ -23,8 +23,8 @@ from sturdis.model.bullmq.failures import (
 )
 from sturdis.model.bullmq.problems import format_queue_argument
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
+from sturdis.model.running_command import suggest
 from sturdis.queues.detail import MAX_JOBS_READ, MAX_ROWS_SHOWN, QueueDetail, SchedulerSummary
-from sturdis.text.invocation import sturdis
 from sturdis.text.units import capitalize, format_duration, make_printable, pluralize, truncate
 
 
@@ -71,7 +71,7 @@ def _format_summary(detail: QueueDetail, facts: Sequence[str]) -> str:
         paused_by = snapshot.paused_by
         notes.append(f"The queue was paused {paused_by}" if paused_by else "The queue is paused.")
     if detail.has_groups:
-        check = f"`{sturdis()} queues check`"
+        check = f"`{suggest('queues check')}`"
         notes.append(f"The queue uses BullMQ Pro groups. Run {check} to count the jobs in them.")
     if snapshot.is_limited:
         notes.append("The queue is currently rate limited.")

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -13,6 +14,7 @@ import click
 from sturdis.cli.queues.changes import (
     ChangeOptions,
     change_options,
+    choose_export_path,
     confirm_change,
     format_undo_hint,
     queue_name_fields,
@@ -588,14 +590,16 @@ def _run_job_action(
                 resets_attempts=resets,
             )
         if options.dry_run or not plan.selected.count:
-            _show_plan(output, server, plan)
-            return CHECK_FAILED if plan.selected.count < len(search.ids) else OK
+            note = screen.DRY_RUN_MESSAGE if plan.selected.count else ""
+            text = screen.join_sections(format_plan(plan, None), note)
+            outcome = _ActionOutcome(server, plan, len(search.ids), plan.stayed, options.dry_run)
+            return outcome.report(output, text)
         change_rules.require_known_version(link, plan)
         is_exported = change_rules.should_export(action, is_requested=options.export is not None)
-        file = options.get_export_path(action) if is_exported else None
+        file = choose_export_path(output, options, action) if is_exported else None
         output.text(format_plan(plan, file) + "\n", err=True)
         confirm_change(options, "no jobs were changed")
-        summary = queue_name_fields(queue) | {"jobs": 0, "export": file and str(file.absolute())}
+        summary: dict[str, object] = {"jobs": 0}
         undo_hint = format_undo_hint(commands, file) if action == "remove" else ""
         skip_reasons = {**plan.stayed}
         label = f"{_PROGRESS_LABELS[action]} jobs (Ctrl-C stops safely)"
@@ -617,17 +621,11 @@ def _run_job_action(
                 warn=output.warning,
                 stayed=skip_reasons,
             )
-    if output.json:
-        output.print_json(
-            {"target": server, **summary, **_skipped_jobs_to_dict(plan, skip_reasons)}
-        )
-    else:
-        output.text(
-            screen.join_sections(
-                format_result(plan, total, skip_reasons), undo_hint if total else ""
-            )
-        )
-    return CHECK_FAILED if total < len(search.ids) else OK
+    text = screen.join_sections(
+        format_result(plan, total, skip_reasons), undo_hint if total else ""
+    )
+    outcome = _ActionOutcome(server, plan, len(search.ids), skip_reasons, changed=total, file=file)
+    return outcome.report(output, text)
 
 
 _PROGRESS_LABELS = {"retry": "Retrying", "promote": "Promoting", "remove": "Removing"}
@@ -643,13 +641,35 @@ def _skipped_jobs_to_dict(
     return _unevaluated_to_dict(plan.unevaluated) | reasons
 
 
-def _show_plan(output: Output, server: str, plan: "JobChangePlan") -> None:
-    states = {state: len(positions) for state, positions in plan.selected.places.items()}
-    values = {"target": server, **queue_name_fields(plan.queue), "jobs": states}
-    values |= {"searched_states": plan.states, **_skipped_jobs_to_dict(plan, plan.stayed)}
-    output.print_result(
-        values,
-        screen.join_sections(
-            format_plan(plan, None), screen.DRY_RUN_MESSAGE if plan.selected.count else ""
-        ),
-    )
+@dataclass(frozen=True)
+class _ActionOutcome:
+    """The result of `retry`, `promote` or `remove`, also for a dry run or if no job matches."""
+
+    target: str
+    plan: "JobChangePlan"
+    id_count: int
+    """How many jobs the user selected by ID."""
+    stayed: Mapping[bytes, str]
+    dry_run: bool = False
+    changed: int | None = None
+    """None if the plan was not executed."""
+    file: Path | None = None
+
+    def report(self, output: Output, text: str) -> int:
+        """Print the result, and return the exit code."""
+        plan = self.plan
+        selected = {state: len(positions) for state, positions in plan.selected.places.items()}
+        values = {
+            "target": self.target,
+            **queue_name_fields(plan.queue),
+            "dry_run": self.dry_run,
+            "jobs": selected if self.changed is None else self.changed,  # both were released
+            "selected": selected,
+            "changed_jobs": self.changed or 0,
+            "export": self.file and str(self.file.absolute()),
+            "searched_states": plan.states,
+            **_skipped_jobs_to_dict(plan, self.stayed),
+        }
+        output.print_result(values, text)
+        count = plan.selected.count if self.changed is None else self.changed
+        return CHECK_FAILED if count < self.id_count else OK

@@ -6,7 +6,13 @@ import click
 
 from sturdis import errors
 from sturdis.cli.queues import check as queue_check
-from sturdis.cli.queues.changes import ChangeOptions, change_options, confirm_change, log_change
+from sturdis.cli.queues.changes import (
+    ChangeOptions,
+    change_options,
+    choose_export_path,
+    confirm_change,
+    log_change,
+)
 from sturdis.cli.queues.coverage import format_gaps, step_progress
 from sturdis.cli.queues.options import (
     ServerOptions,
@@ -19,7 +25,7 @@ from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest
 from sturdis.text.units import pluralize
 
 if TYPE_CHECKING:
@@ -121,7 +127,7 @@ def repair(
         )
         outcomes = file = None
         if plan.steps and not how.dry_run:
-            file = how.get_export_path("repair")
+            file = choose_export_path(output, how, "repair")
             output.text(_format_plan(server, plan, file) + "\n", err=True)
             confirm_change(how, "nothing was changed")
             outcomes = _apply_repairs(
@@ -137,8 +143,10 @@ def repair(
         outcomes=outcomes,
         file=file,
         server_info=(server, commands),
+        dry_run=how.dry_run,
     )
-    if plan.left or plan.stuck or any(outcome.skipped for outcome in outcomes or ()):
+    is_unrepaired = plan.left or (how.dry_run and plan.steps)
+    if is_unrepaired or plan.stuck or any(outcome.skipped for outcome in outcomes or ()):
         return errors.CHECK_FAILED
     return errors.OK if check_result.report.is_complete else errors.UNDETERMINED
 
@@ -149,7 +157,7 @@ def _require_queue_names(repair_choices: "RepairChoices", queues: "Sequence[str]
             "usage",
             "--abandoned requires a queue name",
             why="a queue is deleted only if you specify it",
-            do=f"pass the queues to delete. Run `{sturdis()} queues check` to see which queues "
+            do=f"pass the queues to delete. Run `{suggest('queues check')}` to see which queues "
             "look abandoned",
         )
     if repair_choices.unproven_keys and not queues:
@@ -157,15 +165,16 @@ def _require_queue_names(repair_choices: "RepairChoices", queues: "Sequence[str]
             "usage",
             "--unproven-keys requires a queue name",
             why="these keys may belong to another program",
-            do=f"pass only queues whose prefix no other program writes to. Run `{sturdis()} "
-            "queues check` to list the keys",
+            do="pass only queues whose prefix no other program writes to. Run "
+            f"`{suggest('queues check')}`"
+            " to list the keys",
         )
     if repair_choices.conflicts and not queues:
         raise errors.UsageError(
             "usage",
             "--conflicts requires a queue name",
             why="otherwise the job IDs would be removed from every queue in the conflict",
-            do=f"pass the queue whose jobs were overwritten. Run `{sturdis()} queues check` to "
+            do=f"pass the queue whose jobs were overwritten. Run `{suggest('queues check')}` to "
             "list the conflicts",
         )
 
@@ -239,6 +248,7 @@ def _print_result(
     file: "Path | None",
     *,
     server_info: "tuple[str, Commands]",
+    dry_run: bool,
 ) -> None:
     """Print the repair outcomes (or the plan if there are none) and remaining problems."""
     server, commands = server_info
@@ -249,7 +259,7 @@ def _print_result(
         output.print_json(
             {
                 "target": server,
-                "dry_run": outcomes is None and bool(plan.steps),
+                "dry_run": dry_run,
                 "fixed": sum(fixed),
                 "steps": [
                     _step_to_dict(*row, commands) for row in zip(plan.steps, fixed, strict=True)

@@ -11,7 +11,7 @@ from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.errors import UsageError
+from sturdis.errors import CHECK_FAILED, UsageError
 from sturdis.model.bullmq.text import escape_unprintable
 from sturdis.text.units import make_printable, pluralize, truncate
 
@@ -101,7 +101,15 @@ def restore(
         choices = restore_jobs.JobRestoreArgs(
             dry_run=dry_run, yes=yes, new_ids=new_ids, release=version, source_db=source_db
         )
-        return restore_jobs.run(output, server, path=file, origin=origin, choices=choices)
+        status = restore_jobs.run(output, server, path=file, origin=origin, choices=choices)
+    if export.is_cut and not skip_damaged:
+        output.warning(
+            f"{file} is truncated, so some jobs may be missing from it",
+            why="either this is a partial copy, or the command that wrote it was killed",
+            do="if you have a complete copy, restore that too. No job is restored twice",
+        )
+        return CHECK_FAILED
+    return status
 
 
 def _require_intact_export(file: Path, export: "ExportSummary", rerun_command: str) -> None:

@@ -13,7 +13,7 @@ from sturdis.cli.shared.targets import (
 )
 from sturdis.errors import UsageError
 from sturdis.model import address as addresses
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 DELETE_COMMANDS = {"del", "hdel", "srem", "unlink", "zrem"}
 """Variadic delete commands, which would silently take a trailing address as one more argument."""
@@ -61,9 +61,9 @@ def _reject_trailing_url(args: Sequence[str]) -> None:
             "the Redis URL must come before the Redis command, so nothing was sent",
             why="the URL would be treated as another key to delete, on the default server",
             do="put the URL first:\n"
-            f"  {sturdis()} cli ADDRESS COMMAND\n"
+            f"  {DEFAULT_COMMANDS.sturdis('cli', 'ADDRESS', 'COMMAND')}\n"
             "If it really is a key, put -- before the command:\n"
-            f"  {sturdis()} cli -- COMMAND",
+            f"  {DEFAULT_COMMANDS.sturdis('cli', '--', 'COMMAND')}",
         )
 
 
@@ -84,9 +84,9 @@ def _extract_redis_command(args: Sequence[str], options: set[str]) -> list[str]:
         f"{option} must come before the Redis command, so nothing was sent",
         why="everything after the command name is sent to Redis as an argument",
         do="put the option first:\n"
-        f"  {sturdis()} cli {option} … COMMAND\n"
+        f"  {DEFAULT_COMMANDS.sturdis('cli', option)} … COMMAND\n"
         "To send it to Redis as an argument, put -- before the command:\n"
-        f"  {sturdis()} cli -- COMMAND",
+        f"  {DEFAULT_COMMANDS.sturdis('cli', '--', 'COMMAND')}",
     )
 
 
@@ -106,7 +106,7 @@ def resolve_target_address(
                 "-h requires a host",
                 why="the value may have come from an unset shell variable",
                 do=f"pass -h HOST or {TARGET_FLAG} ADDRESS. To see all options, run:\n"
-                f"  {sturdis()} cli --help",
+                f"  {DEFAULT_COMMANDS.sturdis('cli', '--help')}",
             )
         candidates.append(addresses.from_host_and_port(host or "127.0.0.1", str(port or "")))
     if len(candidates) > 1:

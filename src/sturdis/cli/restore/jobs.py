@@ -29,9 +29,9 @@ from sturdis.model.bullmq.queues import Queue, queue_to_dict
 from sturdis.model.bullmq.text import escape_unprintable
 from sturdis.model.command_line import CommandLine
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands, escape_positionals
+from sturdis.model.running_command import suggest
 from sturdis.queues import restore
 from sturdis.text import units
-from sturdis.text.invocation import sturdis
 from sturdis.text.pasteable import COMMAND_INDENT
 from sturdis.text.units import pluralize
 
@@ -276,7 +276,7 @@ def iter_plan_notes(
         yield from _describe_extra_items(plan)
     for queue in plan.pauses:
         yield (
-            f"{queue} will be paused, as it was before. Use `{sturdis()} queues resume` to "
+            f"{queue} will be paused, as it was before. Use `{suggest('queues resume')}` to "
             "resume it."
         )
     if plan.saved.fixes:
@@ -478,12 +478,13 @@ def _serialize_children(children: Sequence[FailedChild]) -> list[dict[str, objec
 
 
 def plan_to_dict(plan: JobRestorePlan, origin: RestoreOrigin | None = None) -> dict[str, object]:
-    """Convert a plan to a JSON-serializable dict."""
+    """Convert a plan to JSON, with all the fields that the result of a restore has."""
     origin = origin or RestoreOrigin()
     by_queue = _count_by_queue(plan)
     saved = plan.saved
     counts = origin.count_jobs(plan)
     return {
+        **_result_to_dict(JobRestoreResult.from_plan(plan), origin, None),
         "jobs": plan.jobs.total(),
         **({"unfinished_jobs": counts.unfinished} if counts else {}),
         "counts": sum(map(Counter, by_queue.values()), Counter[str]()),

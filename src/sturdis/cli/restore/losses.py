@@ -9,6 +9,7 @@ from sturdis.cli.archive import loss_screen, outdated_screen
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import CancelledError, Output
 from sturdis.data.archive.interface import BackupStatus, OpenLoss
+from sturdis.data.restore.queues import by_loss
 from sturdis.data.restore.queues.offer import RestoreOffer
 from sturdis.errors import SturdisError
 from sturdis.model.address import redact_passwords
@@ -78,7 +79,20 @@ class LossListView:
             "problems": [str(fault) for fault in status.faults],
             "notes": status.notes,
         }
-        return {"store": status.advice.store, "losses": losses, **warning_fields}
+        return {
+            "store": status.advice.store,
+            "dry_run": "--dry-run" in self.options,
+            "losses": losses,
+            **warning_fields,
+        }
+
+    def report_unreadable_backup(self, output: Output, offer: RestoreOffer) -> int | None:
+        """Print an error and return its exit code, if damage may be why no loss is listed."""
+        error = None if offer.losses else by_loss.find_unreadable_backup_error(self.status)
+        if error is None:
+            return None
+        output.error(error, self.to_dict(offer))
+        return error.exit_status
 
     def print_without_restoring(self, output: Output, offer: RestoreOffer) -> int:
         """Print the restore commands and why nothing was restored. Return the exit code."""

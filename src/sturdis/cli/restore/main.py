@@ -33,7 +33,6 @@ from sturdis.cli.shared.targets import (
     reject_address_like_args,
 )
 from sturdis.errors import OK, SturdisError, UsageError
-from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
     from sturdis.cli.restore.losses import LossListView
@@ -218,7 +217,7 @@ def _validate_loss_options(opts: RestoreOptions, *, has_point: bool) -> None:
             "--loss cannot be combined with a directory",
             why="this option restores lost jobs into a running server",
             do="pass the server with --into:\n"
-            f"  {sturdis()} restore STORE --into redis://HOST:PORT --loss ID",
+            f"  {rerun.suggest_rerun('--into', 'redis://HOST:PORT')}",
         )
 
 
@@ -281,6 +280,8 @@ def _restore_env_losses(output: Output, opts: RestoreOptions) -> int:
     loss_offer = offer.build_offer(listing.status, obstacle, is_agreed=opts.yes)
     if loss_offer.losses:
         return _offer_losses(output, opts, listing, loss_offer, {})
+    if code := listing.report_unreadable_backup(output, loss_offer):
+        return code
     if output.json:
         output.print_json(listing.to_dict(loss_offer))
     else:
@@ -296,6 +297,8 @@ def _offer_losses(
     latest: dict[str, object] | None,
 ) -> int:
     """Restore the losses that the user selects, or only list them if nobody can be asked."""
+    if code := listing.report_unreadable_backup(output, loss_offer):
+        return code
     if not loss_offer.losses or opts.yes or output.json or not cli_output.can_prompt():
         if not opts.dry_run:
             return listing.print_without_restoring(output, loss_offer)

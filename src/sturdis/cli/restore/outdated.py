@@ -12,7 +12,7 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis.client import RedisConnection
 from sturdis.cli.archive import outdated_screen
 from sturdis.cli.restore.restore_options import RestoreOptions
-from sturdis.cli.shared import screen
+from sturdis.cli.shared import rerun, screen
 from sturdis.cli.shared.output import Output, confirm
 from sturdis.cli.shared.progress import spinner
 from sturdis.data.archive.advice import BackupCommandBuilder
@@ -73,7 +73,12 @@ def correct(
             output.text(_format_plan(plan, is_undo=report.kind == "undo"))
         if selected and not opts.dry_run:
             question = "Replace them?"
-            confirm(question, yes=opts.yes, refused="nothing was changed", do="add --yes")
+            confirm(
+                question,
+                yes=opts.yes,
+                refused="nothing was changed",
+                do=f"to continue without a prompt, add --yes:\n  {rerun.suggest_rerun('--yes')}",
+            )
             with spinner("Correcting the queues"):
                 report, verdicts = correcting.correct(
                     backup.store, report, link, lambda difference, _item: difference in selected

@@ -16,8 +16,8 @@ from sturdis.data.restore import plan, points, times
 from sturdis.data.restore.points import AmbiguousError, ResolvedPoint
 from sturdis.data.restore.run import RestoreResult
 from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.running_command import get_commands, suggest_archive
 from sturdis.text import units
-from sturdis.text.invocation import sturdis
 
 MAX_QUEUES_SHOWN = 10
 """Maximum number of queues in the text output. JSON output is not truncated."""
@@ -87,7 +87,8 @@ def format_resume_hint(restored: RestoreResult) -> str:
 
 
 def _build_resume_command(restored: RestoreResult) -> str:
-    target = ("--target", restored.place) if "://" in restored.place else ()
+    login = get_commands().archive_options()
+    target = ("--target", restored.place, *login) if "://" in restored.place else ()
     return DEFAULT_COMMANDS.sturdis("queues resume", "--restored", *target)
 
 
@@ -184,5 +185,5 @@ def warn_about_other_flushes(output: Output, resolved: ResolvedPoint) -> None:
         output.warning(
             f"not chosen: {units.pluralize(hidden_count, 'more flush', 'more flushes')}. "
             "To list all, run "
-            f"`{sturdis()} archive log --accidents`."
+            f"`{suggest_archive('log', '--accidents')}`."
         )

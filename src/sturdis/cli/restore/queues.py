@@ -17,12 +17,13 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import signals
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis.client import RedisConnection
-from sturdis.cli.archive import loss_screen
+from sturdis.cli.archive import loss_screen, unreadable
 from sturdis.cli.restore import jobs as restore_jobs
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copy_progress
 from sturdis.data.archive.interface import OpenLoss
+from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.stores.key_periods import ADD_KEY_HINT
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore import times
@@ -40,8 +41,8 @@ from sturdis.errors import OK, UNDETERMINED, ArchiveError
 from sturdis.model.bullmq.queues import Queue, queue_from_base, queue_to_dict
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.running_command import suggest_archive
 from sturdis.text import units
-from sturdis.text.invocation import sturdis
 
 ExcludedLossFinder = Callable[[Collection[Queue]], Sequence[OtherDatabaseLoss]]
 """A callable that takes the restored queues and returns the losses in excluded databases."""
@@ -141,6 +142,8 @@ def recover(
         if recovery.unopened:
             raise ArchiveError("archive.key", what, why=str(recovery.unopened), do=ADD_KEY_HINT)
         source.require_coverage(request, recovery, what, has_server=server is not None)
+        if loss is None:
+            unreadable.require_searchable(open_backup(request.store))
     plan = JobRestorePlan(saved, saved.jobs, schedulers=saved.schedulers)
     values = {"target": server and server.name, "dry_run": dry_run, **origin.values}
     values |= restore_jobs.plan_to_dict(plan, origin)
@@ -229,6 +232,8 @@ def build_origin(
         closing_notes.append(
             "Some lost jobs were not restored. The plan above shows how to get them."
         )
+    if loss and loss.came_back == "empty":
+        closing_notes.append("Keys outside the queues, such as a cache, were not restored.")
     values = {"store": store, "other_databases": [part.to_dict() for part in left_out]}
     causes = [*source.causes(found)]
     # The list of losses shows what else is missing. The other deletions may have been restored.
@@ -327,7 +332,8 @@ def _describe_unwritable_jobs(recovery: SearchResult, store: str) -> Iterator[st
     point = deletions[0].position if len(deletions) == 1 else "TIME"
     yield "A full restore brings them back:"
     yield f"  {DEFAULT_COMMANDS.sturdis('restore', store, '--to', point, '--into', 'DIR')}"
-    yield f"Until you acknowledge the loss, `{sturdis()} archive status` keeps reporting it."
+    status = suggest_archive("status", with_server=True)
+    yield f"Until you acknowledge the loss, `{status}` keeps reporting it."
 
 
 def _count_already_restored(recovery: SearchResult) -> int:

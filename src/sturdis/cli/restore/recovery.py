@@ -10,12 +10,12 @@ from msgspec.structs import replace
 from sturdis.access.bullmq.rules import RestorePolicy
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.connect.server import at_address
-from sturdis.cli.archive import loss_screen
+from sturdis.cli.archive import loss_screen, unreadable
 from sturdis.cli.restore import outdated, point, queues
 from sturdis.cli.restore.jobs import RestoreOutput
 from sturdis.cli.restore.losses import LossListView
 from sturdis.cli.restore.restore_options import RestoreOptions
-from sturdis.cli.shared import screen
+from sturdis.cli.shared import rerun, screen
 from sturdis.cli.shared.output import CancelledError, Output
 from sturdis.cli.shared.progress import show_copy_progress, spinner
 from sturdis.data.archive import blocked
@@ -27,8 +27,15 @@ from sturdis.data.restore.queues import by_loss
 from sturdis.data.restore.queues.other_databases import find_skipped_losses
 from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueRestoreRequest
 from sturdis.data.restore.queues.run import create_source
-from sturdis.errors import CHECK_FAILED, OK, USAGE, SturdisError, TargetError, UsageError
-from sturdis.text.invocation import sturdis
+from sturdis.errors import (
+    CHECK_FAILED,
+    OK,
+    UNDETERMINED,
+    USAGE,
+    SturdisError,
+    TargetError,
+    UsageError,
+)
 
 if TYPE_CHECKING:
     from sturdis.model.bullmq.queues import Queue
@@ -62,6 +69,7 @@ class QueueRestoreSession:
             only=typed.only,
             server=typed.server,
         )
+        self._problems: list[str] = []
         self._corrections: list[dict[str, object]] = []
         self._affected_queues: dict[str, tuple[ConnectedServer, set[Queue]]] = {}
         """The queues to check, keyed by the server address used to restore them."""
@@ -106,7 +114,8 @@ class QueueRestoreSession:
             known_losses = [*status.losses, *filter(None, [status.suspected])]
             if not all(any(loss.has_id(name) for loss in known_losses) for name in ids):
                 status = self._backup.status(server, advice, "restore")
-        losses = by_loss.select_losses(status, typed)
+        self._problems = [str(fault) for fault in status.faults]
+        losses = unreadable.select_losses(status, typed)
         # Outdated jobs go first, since they can have the IDs of lost ones.
         for report in restarts:
             assert server is not None  # noqa: S101
@@ -118,12 +127,16 @@ class QueueRestoreSession:
             # ends in /0.
             has_default_db = opts.uses_env and server is not None and server.address.db == 0
             is_by_id = by_loss.ALL_LOSSES not in opts.loss
-            return self.restore_losses(losses, in_all_databases=has_default_db and is_by_id)
+            code = self.restore_losses(losses, in_all_databases=has_default_db and is_by_id)
+            if not is_by_id and (error := by_loss.find_unreadable_backup_error(status)):
+                what = "it is unknown whether other jobs were lost too"
+                self._output.warning(what, why=error.why, do=error.do)
+                return code or UNDETERMINED
+            return code
         return self._report_no_losses(status)
 
     def _report_no_losses(self, status: BackupStatus) -> int:
-        problems = [str(fault) for fault in status.faults]
-        values = self._results_to_dict([]) | self._report_stuck_jobs() | {"problems": problems}
+        values = self._results_to_dict([]) | self._report_stuck_jobs()
         if not self._corrections and (error := by_loss.find_unreadable_backup_error(status)):
             self._output.error(error, values)
             return error.exit_status
@@ -243,13 +256,14 @@ class QueueRestoreSession:
             **single_result,
             "losses": results,
             "outdated": self._corrections,
+            "problems": self._problems,
         }
 
     def _fail(self, error: SturdisError, results: Sequence[dict[str, object]]) -> int:
         """Report an error along with any losses that were restored before it occurred."""
         if not results:
             raise error
-        self._output.error(error, {"losses": results, **self._report_stuck_jobs()})
+        self._output.error(error, self._results_to_dict(results) | self._report_stuck_jobs())
         return error.exit_status
 
     def _finish(self, values: dict[str, object]) -> None:
@@ -314,14 +328,15 @@ class QueueRestoreSession:
             "--replace": opts.replace,
         }
         for other in (other for other, is_set in conflicts.items() if is_set):
-            selection = option if opts.all_queues else "--queue QUEUE"
+            line = rerun.get_command_line().without(other)
+            if not opts.is_server:
+                line = line.with_option("--into", "redis://HOST:PORT")
             raise UsageError(
                 "usage",
                 f"{option} cannot be combined with {other}",
                 why="this option restores lost jobs into a running server, while its workers keep "
                 "running",
-                do="pass the server with --into:\n"
-                f"  {sturdis()} restore STORE {selection} --into redis://HOST:PORT",
+                do=f"pass the server with --into:\n  {line.render()}",
             )
 
 

@@ -7,7 +7,7 @@ import click
 
 from sturdis.cli.shared.output import Output
 from sturdis.errors import closest
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 if TYPE_CHECKING:
     from sturdis.model.spec import Spec
@@ -44,8 +44,9 @@ def collect_ignore_rules(
     spec, error = (named, None) if named else load_rules()
     if error:
         output.warning(
-            f"{error.what}, so only its valid rules apply. For details, run `{sturdis()} spec "
-            "show`."
+            f"{error.what}, so only its valid rules apply. For details, run "
+            f"`{DEFAULT_COMMANDS.sturdis('spec show')}`"
+            "."
         )
     return *typed, *spec.ignore
 

@@ -20,7 +20,7 @@ from sturdis.cli.shared.options import ClusterOptions, Command
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.terminal import get_text_width, is_terminal
 from sturdis.errors import ClusterError, UsageError
-from sturdis.model.commands import Commands
+from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.text.invocation import COMMAND_ENV_VAR, DEFAULT_COMMAND, sturdis
 
 if TYPE_CHECKING:
@@ -111,7 +111,8 @@ def _run_in_pod(
     if status == errors.USAGE and relay.saw_unknown_option:
         output.warning(
             f"{task.image} contains an older version of Sturdis",
-            do=f"update tools.image in sturdis.yaml, then deploy it with `{sturdis()} apply`",
+            do="update tools.image in sturdis.yaml, then deploy it with "
+            f"`{DEFAULT_COMMANDS.sturdis('apply')}`",
         )
     return status
 

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from functools import partial
 
 import click
@@ -77,7 +78,17 @@ def parse_command_line(ctx: click.Context, args: Sequence[str], started_ms: int)
                 implied += login
     options += (item for item in implied if all(item.name != typed.name for typed in options))
     verb = " ".join(get_subcommand_path(ctx))
-    return CommandLine(verb, tuple(arguments), tuple(options))
+    return _pin_deployment(CommandLine(verb, tuple(arguments), tuple(options)))
+
+
+def _pin_deployment(line: CommandLine) -> CommandLine:
+    """Name the cluster, since the kubeconfig's current context can change before the rerun."""
+    deployment = running_command.find_deployment()
+    if not (deployment and deployment.context):
+        return line
+    words = deployment.archive_options()
+    others = line.without("--namespace", *words[::2]).options
+    return replace(line, options=(*map(Option, words[::2], words[1::2]), *others))
 
 
 def _hide_secrets(name: str, value: str) -> list[Option]:
@@ -94,4 +105,11 @@ def _hide_secrets(name: str, value: str) -> list[Option]:
     if address.explicit_db == 0:
         url += "?db=0" if address.path else "/0"
     login = options_to_args(server.connection_options()) if server else []
+    if name == "--to":  # the new server of `migrate` can have its own password
+        login = options_to_args({"--to-password-file": server.password_file}) if server else []
     return [Option(name, url), *map(Option, login[::2], login[1::2])]
+
+
+def suggest_resuming() -> str:
+    """Return the command that the user typed, but without agreeing to its next plan."""
+    return get_command_line().without("--yes").render()

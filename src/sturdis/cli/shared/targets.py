@@ -11,7 +11,7 @@ from sturdis.cli.shared.help import SharedOption, SturdisCommand
 from sturdis.cli.shared.output import Output
 from sturdis.errors import UsageError
 from sturdis.model import address as addresses
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 if TYPE_CHECKING:
     from sturdis.access.connect.connected_server import ConnectedServer
@@ -22,7 +22,8 @@ TARGETS_HELP = (
     f"TARGET is the address of a Redis server: {addresses.URL_FORMATS_HELP}.\n"
     "\n"
     "Without an address, a command uses $STURDIS_TARGET, and then the local server started by "
-    f"`{sturdis()} up`. Read-only commands then also try $REDIS_URL, $REDIS_HOST, .env.local and "
+    f"`{DEFAULT_COMMANDS.sturdis('up')}`. Read-only commands then also try $REDIS_URL, "
+    "$REDIS_HOST, .env.local and "
     ".env.\n"
     "\n"
     "If $STURDIS_BACKUP is set and you pass no backup location, `archive`, `restore` and `doctor` "

@@ -14,7 +14,7 @@ from sturdis.cli.shared.options import AGE, json_option, key_option, spec_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copy_progress, spinner
 from sturdis.errors import OK, UsageError
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 if TYPE_CHECKING:
     from sturdis.deploy.up.request import UpRequest
@@ -81,7 +81,7 @@ PORT_RANGE = click.IntRange(0, 65535)
     "-d",
     "--detach",
     is_flag=True,
-    help=f"Run in the background. Stop the server with `{sturdis()} down`.",
+    help=f"Run in the background. Stop the server with `{DEFAULT_COMMANDS.sturdis('down')}`.",
 )
 @click.option(
     "--adopt",
@@ -98,7 +98,8 @@ PORT_RANGE = click.IntRange(0, 65535)
 @click.option(
     "--drills",
     is_flag=True,
-    help=f"Allow fault injection with `{sturdis()} drill`. Drills can destroy data.",
+    help=f"Allow fault injection with `{DEFAULT_COMMANDS.sturdis('drill')}`. Drills can destroy "
+    "data.",
 )
 @click.option("--board", is_flag=True, help="Also run the bull-board web UI, from ./node_modules.")
 @click.option(
@@ -251,7 +252,7 @@ def _run_detached(output: Output, dashboard_port: int | None) -> int:
     if output.json:
         output.print_json(up_notices.build_ready_event(result))
     else:
-        stop = screen.format_suggestion("Stop the server:", f"{sturdis()} down")
+        stop = screen.format_suggestion("Stop the server:", DEFAULT_COMMANDS.sturdis("down"))
         dashboard = f"http://127.0.0.1:{dashboard_port}" if dashboard_port else ""
         output.text(up_notices.format_banner(result, stop, dashboard=dashboard))
     return OK
@@ -268,7 +269,8 @@ def _reject_input_when_detached(command_line: tuple[str, ...], *files: Path | No
             "usage",
             f"-d cannot be combined with {'a command' if command_line else 'standard input'}",
             why="a background process has no terminal",
-            do=f"start the server first, then run your command:\n  {sturdis()} up -d"
+            do="start the server first, then run your command:\n"
+            f"  {DEFAULT_COMMANDS.sturdis('up', '-d')}"
             if command_line
             else "pass the path of a file instead of -",
         )
@@ -299,8 +301,8 @@ def _reject_board_when_detached(board: bool) -> None:
             "-d cannot be combined with --board",
             why="the bull-board URL is only shown in the foreground",
             do="start the server, then start bull-board separately:\n"
-            f"  {sturdis()} up -d\n"
-            f"  {sturdis()} queues board",
+            f"  {DEFAULT_COMMANDS.sturdis('up', '-d')}\n"
+            f"  {DEFAULT_COMMANDS.sturdis('queues board')}",
         )
 
 
@@ -326,7 +328,8 @@ def _restore_if_empty(output: Output, request: "UpRequest") -> None:
             output.warning(
                 "the restored queues are paused",
                 why="the backup is missing the last writes, so finished jobs could run again",
-                do=f"check each queue, then resume it:\n  {sturdis()} queues resume QUEUE",
+                do="check each queue, then resume it:\n"
+                f"  {DEFAULT_COMMANDS.sturdis('queues resume', 'QUEUE')}",
             )
 
 

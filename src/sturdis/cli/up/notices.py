@@ -13,9 +13,9 @@ from sturdis.data.archive.notices import Notice as ArchiveNotice
 from sturdis.deploy.up import supervisor
 from sturdis.deploy.up.supervisor import Notice
 from sturdis.model.aof.guard import GuardResult
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.target import LocalServerInfo
 from sturdis.text import units
-from sturdis.text.invocation import sturdis
 
 ServerNoticeHandler = Callable[[Notice], None]
 CombinedNoticeHandler = Callable[[Notice | ArchiveNotice], None]
@@ -69,7 +69,7 @@ def make_text_printer(output: Output, *, beside_command: bool) -> ServerNoticeHa
             case supervisor.ServerReady(serving=serving) if not beside_command:
                 verify = screen.format_suggestion(
                     "Check that the server is safe for BullMQ, in another terminal:",
-                    f"{sturdis()} verify",
+                    DEFAULT_COMMANDS.sturdis("verify"),
                 )
                 footer = screen.join_sections(verify, "Press Ctrl-C to stop the server.")
                 text = format_banner(serving, footer)
@@ -249,10 +249,11 @@ def format_banner(serving: LocalServerInfo, following: str, *, dashboard: str = 
     ]
     drills = screen.format_suggestion(
         "Fault injection is allowed on this server. Run a drill:",
-        f"{sturdis()} drill run kill-9 --target up",
+        DEFAULT_COMMANDS.sturdis("drill run", "kill-9", "--target", "up"),
     )
     connect = screen.format_suggestion(
-        "Print the connection code for your Node or Python workers:", f"{sturdis()} connect"
+        "Print the connection code for your Node or Python workers:",
+        DEFAULT_COMMANDS.sturdis("connect"),
     )
     return screen.join_sections(
         screen.format_headline(f"Redis is running at {serving.url}", "green"),

@@ -21,6 +21,7 @@ from sturdis.model.address import Address
 from sturdis.model.aof.copying import AofLocation, CopyProgress
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.replies import ErrorReply, Reply
+from sturdis.model.running_command import get_commands_for
 from sturdis.model.servers import ServerBinary, ServerVersion
 
 
@@ -221,7 +222,11 @@ class CopySource:
             raise unresponsive_error(self._address, f"INFO reports an invalid version: {version!r}")
         if release.is_too_old:
             archive_command = DEFAULT_COMMANDS.sturdis(
-                "archive", "run", str(self._address), "file:///DIR"
+                "archive",
+                "run",
+                str(self._address),
+                "file:///DIR",
+                *get_commands_for(str(self._address)).archive_options(),
             )
             raise ServerError(
                 "server.too_old",

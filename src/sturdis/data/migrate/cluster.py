@@ -26,10 +26,10 @@ from sturdis.model.manifests import SERVICE, Ref
 from sturdis.model.render import metadata, objects
 from sturdis.model.render.objects import ClusterDeployment
 from sturdis.model.render.redis_conf import STURDIS_USER
+from sturdis.model.running_command import get_commands_for
 from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
 from sturdis.model.spec import Spec
 from sturdis.model.target import ClusterRequest
-from sturdis.text.invocation import sturdis
 
 
 @contextmanager
@@ -103,7 +103,7 @@ def _adapt_advice_to_cluster(advice: str, environment: ClusterEnvironment) -> st
         DEFAULT_COMMANDS.sturdis(
             "migrate", "--from", new, "--to", "EMPTY"
         ): empty_target_commands.sturdis("migrate", "--from", new),
-        DEFAULT_COMMANDS.sturdis("cli", "--target", old, "client", "list"): list_pods_command,
+        get_commands_for(old).redis("client", "list"): list_pods_command,
         ON_OLD_SERVER_HINT: f"{ON_OLD_SERVER_HINT}. To open a Redis prompt in its pod:\n  "
         f"{environment.format_cli_command(environment.old)}",
         ON_NEW_SERVER_HINT: f"{ON_NEW_SERVER_HINT}. To open a Redis prompt in its pod:\n  "
@@ -139,7 +139,7 @@ def _validate_target(old_pod: OldServer, spec: Spec, source: Address) -> None:
             why="the config file does not specify a TLS certificate",
             do="set access.tlsSecret in the config file to a Secret that contains tls.crt, "
             "tls.key and ca.crt, then apply the change:\n"
-            f"  {sturdis()} apply",
+            f"  {DEFAULT_COMMANDS.sturdis('apply')}",
         )
 
 

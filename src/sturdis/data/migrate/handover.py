@@ -48,8 +48,8 @@ from sturdis.data.migrate.server_state import ServerState
 from sturdis.data.migrate.sync_progress import MAX_SYNC_ATTEMPTS, SyncProgress
 from sturdis.data.shared import functions, key_copy
 from sturdis.errors import MigrateError, SturdisError
-from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.replies import get_int_field
+from sturdis.model.running_command import get_commands_for
 from sturdis.text.units import pluralize
 
 if TYPE_CHECKING:
@@ -565,7 +565,7 @@ def _data_mismatch_error(old: MigrationServer, new: MigrationServer, why: str) -
 def _early_writes_error(
     server: MigrationServer, source: MigrationServer, key_count: int
 ) -> MigrateError:
-    queues_command = DEFAULT_COMMANDS.sturdis("queues", str(server))
+    queues_command = get_commands_for(str(server)).sturdis("queues")
     return MigrateError(
         "migrate.clients",
         f"clients started writing to {server} before all keys were copied",

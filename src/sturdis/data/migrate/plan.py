@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from sturdis.errors import MigrateError
 from sturdis.model import formats
 from sturdis.model.commands import DEFAULT_COMMANDS
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import find_command_line
 
 # Phrases that end a line of advice, and say on which server to run a Redis command. On Kubernetes,
 # `cluster.py` adds a command that reaches that server's pod. The old address is unsafe there: it
@@ -114,10 +114,10 @@ class MigrationMarker(Struct, frozen=True):
     unknown_writes: Mapping[str, int] = {}
     """Call counts at switchover for write commands that the old server does not support."""
 
-    def format_command(self, option: str) -> str:
+    def format_command(self, option: str, *more: str) -> str:
         """Return the command line to `--abort` or `--confirm` this migration."""
         return DEFAULT_COMMANDS.sturdis(
-            "migrate", "--from", self.source, "--to", self.target, option
+            "migrate", "--from", self.source, "--to", self.target, option, *more, *_get_login_args()
         )
 
 
@@ -358,7 +358,7 @@ def _plan_confirmation(pair: MigrationState) -> MigrationStep | None:
             why="clients have not been switched to the new server yet, or the migration was "
             "rolled back",
             do="start or resume the migration first:\n"
-            f"  {sturdis()} migrate --from ADDRESS --to ADDRESS",
+            f"  {DEFAULT_COMMANDS.sturdis('migrate', '--from', 'ADDRESS', '--to', 'ADDRESS')}",
         )
     if source.role is not MigrationRole.CLOSED:
         return MigrationStep(StepKind.CLOSE, Side.SOURCE)
@@ -372,7 +372,7 @@ def _already_confirmed_error(pair: MigrationState) -> MigrateError:
         "the old server is read-only, and there is no migration to resume",
         why=f"its data was migrated to {destination}, and that migration was confirmed",
         do="to migrate again, start from the server that has the jobs now:\n"
-        f"  {sturdis()} migrate --from NEW --to EMPTY",
+        f"  {DEFAULT_COMMANDS.sturdis('migrate', '--from', 'NEW', '--to', 'EMPTY')}",
     )
 
 
@@ -395,7 +395,7 @@ def _split_brain_error() -> MigrateError:
         why="the old server was emptied or written to after clients were switched to the new one",
         do="do not empty either server until you know which one has the newest jobs. Check the "
         "jobs on each:\n"
-        f"  {sturdis()} queues ADDRESS",
+        f"  {DEFAULT_COMMANDS.sturdis('queues', 'ADDRESS')}",
     )
 
 
@@ -461,7 +461,7 @@ def _rollback_not_empty_error(pair: MigrationState) -> MigrateError:
             why="it cannot replicate from the new server, so the keys must be copied. It only "
             "contains the data from before the switch",
             do="delete that outdated data and copy all keys back, once clients are stopped:\n"
-            f"  {marker.format_command('--abort')} --copy\n"
+            f"  {marker.format_command('--abort', '--copy')}\n"
             "Or, to delete nothing, confirm this migration:\n"
             f"  {confirm_command}\n"
             "Then migrate to an empty server:\n"
@@ -491,3 +491,12 @@ def _unexpected_state_error(why: str) -> MigrateError:
         do="run INFO REPLICATION on both servers to see their roles, and undo any changes that "
         "were made outside of Sturdis",
     )
+
+
+def _get_login_args() -> list[str]:
+    """Return the password files and TLS options of the running `migrate`."""
+    line = find_command_line()
+    if line is None or line.verb != "migrate":
+        return []
+    names = {*DEFAULT_COMMANDS.connection_options(), "--to-password-file", "--tls-insecure"}
+    return [word for option in line.options if option.name in names for word in option if word]

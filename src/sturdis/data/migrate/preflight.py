@@ -16,9 +16,9 @@ from sturdis.model.bullmq.queues import QueueSnapshot
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import Unavailable
 from sturdis.model.providers import RedisProvider
+from sturdis.model.running_command import get_commands_for, suggest
 from sturdis.model.servers import DEFAULT_DATABASE_COUNT
 from sturdis.model.steps import render_steps
-from sturdis.text.invocation import sturdis
 from sturdis.text.units import format_list, human_bytes, pluralize
 
 MEMORY_HEADROOM_FACTOR = 1.1
@@ -223,7 +223,7 @@ def _find_blockers(facts: PreflightFacts) -> Iterator[tuple[str, str]]:
     if facts.replicas[1] and not facts.replicas[0]:
         yield (
             "all replicas of the new server are down",
-            f"start the replicas. To find out why they are down:\n  {sturdis()} doctor",
+            f"start the replicas. To find out why they are down:\n  {suggest('doctor')}",
         )
     if not facts.uses_copy and (shortfall := backlog.check_backlog_memory(source.info)):
         yield (
@@ -400,8 +400,9 @@ def clients_connected_error(address: str, found: Sequence[ApplicationClient]) ->
             why="INFO reports these connections, but the server does not allow CLIENT LIST to "
             "identify them",
             do="stop your clients, then run the same command again. If only your provider's "
-            f"connections remain, move the jobs with `{sturdis()} queues export` and "
-            f"`{sturdis()} queues restore`",
+            "connections remain, move the jobs with "
+            f"`{DEFAULT_COMMANDS.sturdis('queues export')}` and "
+            f"`{DEFAULT_COMMANDS.sturdis('queues restore')}`",
         )
     addresses = format_list([client.address for client in found], 5)
     return MigrateError(
@@ -410,6 +411,6 @@ def clients_connected_error(address: str, found: Sequence[ApplicationClient]) ->
         why=f"the connections come from {addresses}. No client was disconnected, and replication "
         "continues",
         do="find the remaining clients:\n"
-        f"  {DEFAULT_COMMANDS.sturdis('cli', '--target', address, 'client', 'list')}\n"
+        f"  {get_commands_for(address).redis('client', 'list')}\n"
         "Stop them, then run the same command again",
     )

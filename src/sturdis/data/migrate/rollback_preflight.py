@@ -63,7 +63,7 @@ def check_rollback(
     if not (source.is_empty or can_reload) and (unsupported := find_unsupported_writes(old, new)):
         advice = (
             "copy all keys instead, once clients are stopped:\n  "
-            f"{marker.format_command('--abort')} --copy"
+            f"{marker.format_command('--abort', '--copy')}"
         )
         if not source.can_replace:
             advice = (

@@ -14,9 +14,9 @@ from sturdis.model import servers, slots
 from sturdis.model.address import Address
 from sturdis.model.bullmq import keys
 from sturdis.model.bullmq.queues import VERIFY_KEY_PREFIX
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import JobRun, RefusedAttempt, Unavailable
 from sturdis.model.replies import as_int
-from sturdis.text.invocation import sturdis
 from sturdis.text.units import format_list
 
 # Prefixes of the trial queue, with and without a hash tag. They are fixed, so that a later run can
@@ -94,7 +94,10 @@ def _suggest_fix(
             "that supports these commands"
         )
     if not (servers.is_dragonfly(facts.target.info) and "undeclared key" in outcome.reason):
-        return f"find out what the new server is missing:\n  {sturdis()} verify --write ADDRESS"
+        return (
+            "find out what the new server is missing:\n"
+            f"  {DEFAULT_COMMANDS.sturdis('verify', '--write', 'ADDRESS')}"
+        )
     advice = "start Dragonfly with --default_lua_flags=allow-undeclared-keys --proactor_threads=1"
     if untagged:
         return (

@@ -17,8 +17,8 @@ from sturdis.access.local.aof_guard import CHUNK_BYTES
 from sturdis.errors import DataError
 from sturdis.model.aof import guard
 from sturdis.model.aof.copying import CopyProgress
+from sturdis.model.running_command import suggest_again
 from sturdis.text import units
-from sturdis.text.invocation import sturdis
 
 
 def is_file(path: Path) -> bool:
@@ -38,7 +38,8 @@ def backup_exists_error(keep: Path) -> DataError:
         "data.not_empty",
         f"{keep} already exists",
         why="the backup needs its own directory",
-        do=f"pass a path that does not exist yet:\n  {sturdis()} repair DIR --keep BACKUP",
+        do="pass a path that does not exist yet:\n"
+        f"  {suggest_again('repair', 'DIR', '--keep', 'BACKUP')}",
     )
 
 
@@ -56,7 +57,7 @@ def require_disk_space(place: Path, wanted: int) -> None:
             why=f"the repair needs {units.human_bytes(wanted)}, but only "
             f"{units.human_bytes(free)} is free",
             do="free some disk space, or put the backup on another disk:\n"
-            f"  {sturdis()} repair DIR --keep BACKUP",
+            f"  {suggest_again('repair', 'DIR', '--keep', 'BACKUP')}",
         )
 
 
@@ -67,7 +68,8 @@ def copy_mismatch_error(path: Path) -> DataError:
         f"{path} does not match the original file",
         why="its checksum was different when it was read back. The disk may be failing, or "
         "another process wrote to the file",
-        do=f"put the backup on another disk:\n  {sturdis()} repair DIR --keep BACKUP",
+        do="put the backup on another disk:\n"
+        f"  {suggest_again('repair', 'DIR', '--keep', 'BACKUP')}",
     )
 
 

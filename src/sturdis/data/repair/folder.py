@@ -31,12 +31,11 @@ from sturdis.model.aof.legacy_formats import FolderScan
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.rdb.checksum import RdbCheckResult
 from sturdis.model.servers import ServerRecord
-from sturdis.text.invocation import sturdis
 
 
-def _format_command(path: Path | str, *, undo: bool) -> str:
+def _format_command(path: Path | str, *more: str, undo: bool) -> str:
     options = ("--undo",) if undo else ()
-    return DEFAULT_COMMANDS.sturdis("repair", *options, str(path))
+    return DEFAULT_COMMANDS.sturdis("repair", *options, str(path), *more)
 
 
 def require_folder(path: Path, *, undo: bool = False) -> FolderScan:
@@ -177,7 +176,7 @@ def read_only_folder_error(path: Path, *, undo: bool = False) -> DataError:
         why="it is read-only, or belongs to another user",
         do="check its permissions, or repair a copy. To see the plan without changing "
         "anything:\n"
-        f"  {_format_command('DIR', undo=undo)} --dry-run",
+        f"  {_format_command(path, '--dry-run', undo=undo)}",
     )
 
 
@@ -273,7 +272,8 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
                 advice = (
                     "make a copy of the directory, and rename the manifest in that copy:\n"
                     f"  {{}}\n"
-                    f"Then run `{sturdis()} repair` on the copy, and change the manifest's name "
+                    f"Then run `{DEFAULT_COMMANDS.sturdis('repair')}` on the copy, and change the "
+                    "manifest's name "
                     "back"
                 )
                 guard.reject_custom_filename(str(self.parts), list_names(self.parts), advice)

@@ -35,7 +35,7 @@ from sturdis.model.bullmq.keys import HighestJobIds
 from sturdis.model.bullmq.text import to_text
 from sturdis.model.rdb import checksum
 from sturdis.model.rdb.checksum import ChecksumStatus
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest_again
 
 ProgressCallback = Callable[[CopyProgress], None]
 
@@ -512,7 +512,7 @@ class RepairPlanner:
             ),
             why=why,
             do="use the server version that wrote the data, with the same modules:\n"
-            f"  {sturdis()} repair DIR --server PATH",
+            f"  {suggest_again('repair', 'DIR', '--server', 'PATH')}",
         )
 
 

@@ -16,8 +16,8 @@ from sturdis.model import servers
 from sturdis.model.aof import guard
 from sturdis.model.aof.copying import CopyProgress
 from sturdis.model.rdb import newer_formats
+from sturdis.model.running_command import suggest_again
 from sturdis.model.servers import ServerBinary
-from sturdis.text.invocation import sturdis
 
 
 def repair(
@@ -111,7 +111,10 @@ def _choose_server(requested: str | None, contents: FolderContents, data: Path) 
         ServerError: No server is installed, or the requested one was not found.
         DataError: `data.newer_server`.
     """
-    advice = f"use the server version that wrote the data:\n  {sturdis()} repair DIR --server PATH"
+    advice = (
+        "use the server version that wrote the data:\n"
+        f"  {suggest_again('repair', 'DIR', '--server', 'PATH')}"
+    )
     offers = binaries.iter_candidates(requested, contents.record, data, or_compatible=True)
     if requested is None and contents.record is None:
         offers = (

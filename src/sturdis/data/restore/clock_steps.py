@@ -19,7 +19,7 @@ from sturdis.data.archive.stream.writer import stamps
 from sturdis.data.archive.stream.writer.stamps import TOLERANCE_MS, ObjectTimestamp
 from sturdis.data.restore.plan import AtOffset, AtTime
 from sturdis.errors import suppress_codes
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest_archive
 
 
 class _TimedPosition(Struct, frozen=True):
@@ -69,7 +69,7 @@ def adjust_for_clock_steps(
             f"the backup process's clock was ahead: the next writes are dated "
             f"{format_time_ms(after.stamp.time_ms)}, and may have been made before "
             f"{format_time_ms(time_ms)}. They are not restored. "
-            f"`{sturdis()} archive log` shows their "
+            f"`{suggest_archive('log')}` shows their "
             "positions"
         )
     return wanted, ""

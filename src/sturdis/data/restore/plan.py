@@ -15,8 +15,8 @@ from sturdis.data.archive.stream.loss.deletions import BULK_DELETION_KINDS
 from sturdis.data.restore import times
 from sturdis.errors import ArchiveError, UsageError
 from sturdis.model import servers
+from sturdis.model.running_command import suggest_archive
 from sturdis.model.servers import ServerBinary, ServerVersion
-from sturdis.text.invocation import sturdis
 
 RESTORE_POINT_FORMATS = (
     "latest, a time such as 14:02 or '2026-12-17 14:02 UTC', '10m ago', epoch milliseconds, "
@@ -113,7 +113,7 @@ def ambiguous_number_error(text: str) -> UsageError:
         why="the value could be a time or a replication offset",
         do=f"for a time, pass --to {times.expand_compact_time(text) or 'HH:MM'}. For an offset, "
         "pass "
-        f"--to ID:{int(text)}, using the replication ID from `{sturdis()} archive log`",
+        f"--to ID:{int(text)}, using the replication ID from `{suggest_archive('log')}`",
     )
 
 
@@ -138,8 +138,7 @@ def parse_numeric_point(number: int, *, is_held: bool, times_ms: range) -> AtOff
             why="in this backup, the value is valid both as a replication offset and as a Unix "
             "time",
             do=f"pass --to {format_time_ms(time_ms)}, "
-            f"or the full position from `{sturdis()} archive "
-            "log`",
+            f"or the full position from `{suggest_archive('log')}`",
         )
     return AtOffset(number) if is_held else AtTime(time_ms)
 
@@ -343,7 +342,7 @@ def point_not_found_error(why: str, do: str) -> ArchiveError:
         "archive.moment",
         "cannot restore this point in time",
         why=why,
-        do=f"{do}\nTo list what can be restored, run:\n  {sturdis()} archive list STORE",
+        do=f"{do}\nTo list what can be restored, run:\n  {suggest_archive('list')}",
     )
 
 
@@ -373,7 +372,7 @@ def deletion_not_found_error(sought: str, gaps: Sequence[ChainGap]) -> ArchiveEr
         why += f", and has a gap between {since} and {until}"
     return point_not_found_error(
         why,
-        (f"list the bulk deletions in the backup:\n  {sturdis()} archive log --accidents STORE"),
+        (f"list the bulk deletions in the backup:\n  {suggest_archive('log', '--accidents')}"),
     )
 
 

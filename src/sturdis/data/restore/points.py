@@ -43,7 +43,7 @@ from sturdis.data.restore.plan import (
 from sturdis.errors import ArchiveError, UsageError, suppress_codes
 from sturdis.model.aof.copying import CopyProgress
 from sturdis.model.bullmq.queues import Queue
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest_archive
 
 ConcretePoint = Latest | AtTime | AtOffset | LiveOffset
 
@@ -81,7 +81,7 @@ class AmbiguousError(UsageError):
             for deletion in deletions[-MAX_DELETIONS_SHOWN:]
         ]
         footer = (
-            [f"`{sturdis()} archive log --accidents` lists all"]
+            [f"`{suggest_archive('log', '--accidents')}` lists all"]
             if len(deletions) > MAX_DELETIONS_SHOWN
             else []
         )

@@ -38,6 +38,7 @@ from sturdis.model.aof.copying import CopyProgress
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import Unavailable
 from sturdis.model.replies import Command, ErrorReply, Reply, as_text
+from sturdis.model.running_command import get_commands
 from sturdis.model.target import TargetRequest
 
 BACKUP_WAIT_SECONDS = 60.0
@@ -371,7 +372,12 @@ class _LiveServer:
             raise self._not_archived_error(reason)
 
     def _not_archived_error(self, why: str) -> ArchiveError:
-        check = DEFAULT_COMMANDS.sturdis("archive status", str(self._address), str(self._store))
+        check = DEFAULT_COMMANDS.sturdis(
+            "archive status",
+            str(self._address),
+            str(self._store),
+            *get_commands().archive_options(),
+        )
         return ArchiveError(
             "archive.behind",
             (

@@ -38,8 +38,8 @@ from sturdis.model.address import Address
 from sturdis.model.bullmq.keys import STATES
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import Command, Reply
+from sturdis.model.running_command import suggest_archive
 from sturdis.model.target import TargetRequest
-from sturdis.text.invocation import sturdis
 
 MAX_QUEUES = 100
 """Maximum number of queues to count jobs in. The 800 commands block the server for 1 ms."""
@@ -111,7 +111,7 @@ def run_restore_test(
         SturdisError: The server is unreachable, or the backup cannot be restored.
     """
     live_server = at_address(target, reads_only=True)
-    live_server.require_one_server("archive prove", status.CLUSTER_HINT)
+    live_server.require_one_server("archive prove", status.suggest_cluster_backup())
     encryption.require_key_early(open_store(address))
     return run_restore_test_at(live_server.address, address, server, tell)
 
@@ -259,7 +259,7 @@ def _backup_behind_error(address: str, why: str, do: str = "") -> ArchiveError:
         do=do
         or (
             "start the backup process, and check its output:\n"
-            f"  {sturdis()} archive run TARGET STORE"
+            f"  {suggest_archive('run', with_server=True)}"
         ),
     )
 

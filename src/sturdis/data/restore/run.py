@@ -62,9 +62,9 @@ from sturdis.model import servers
 from sturdis.model.aof import guard
 from sturdis.model.aof.copying import AofLocation, CopyProgress
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.running_command import get_store, suggest_again
 from sturdis.model.servers import ServerBinary, ServerVersion
 from sturdis.model.target import TargetRequest
-from sturdis.text.invocation import sturdis
 
 OTHER_DATA_ERROR_CODES = ("server.no_memory", "data.newer_server")
 """Errors that loading only the queues may avoid."""
@@ -137,7 +137,7 @@ def restore(
     """
     session = RestoreSession(request, tell)
     archives.load_archive_record(folder)  # fail early if a newer version wrote the record
-    files = CopyDestination(folder, f"{sturdis()} restore … --into DIR")
+    files = CopyDestination(folder, suggest_again("restore", get_store(), "--into", "DIR"))
     with signals.interrupt_on_signal(), recording_damage(session.store), files.open_work_dir():
         loading = session.load(files, *NO_CHECKSUM_ARGS, for_any_user=True, is_kept=True)
         with loading as (fetched, temp_server, binary):

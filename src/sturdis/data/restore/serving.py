@@ -50,8 +50,9 @@ from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.model import address as addresses
 from sturdis.model import replies
 from sturdis.model.address import Address
+from sturdis.model.commands import DEFAULT_COMMANDS
+from sturdis.model.running_command import get_store
 from sturdis.model.target import TargetRequest
-from sturdis.text.invocation import sturdis
 
 SOCKET_TIMEOUT_SECONDS = 60.0
 """The socket timeout. A server that is loading data sends a newline every few seconds."""
@@ -348,7 +349,7 @@ class _RequestHandler(LimitedHandler):
             f"another server requested the data of {login}, which is still running",
             why="the jobs would run twice",
             do="if you want a copy, restore the backup explicitly:\n"
-            f"  {sturdis()} restore STORE --into PLACE",
+            f"  {DEFAULT_COMMANDS.sturdis('restore', get_store(), '--into', 'PLACE')}",
         )
 
     def _restore(self, replica: Address) -> Notice:

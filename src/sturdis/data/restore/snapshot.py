@@ -28,8 +28,8 @@ from sturdis.data.restore.run import (
 from sturdis.data.shared.copy_folder import CopyDestination
 from sturdis.errors import DataError, ServerError
 from sturdis.model import servers
+from sturdis.model.running_command import suggest_archive
 from sturdis.model.servers import ServerBinary
-from sturdis.text.invocation import sturdis
 
 NO_EXPIRY_ARGS = ("--replicaof", "127.0.0.1 0")
 """Server flags that disable key expiry by replicating from a nonexistent master.
@@ -91,7 +91,7 @@ def create_snapshot(
                     "no snapshot was created",
                     why="the temporary server did not rewrite its append-only file",
                     do=f"pass a binary of {version}:\n"
-                    f"  {sturdis()} archive snapshot --server PATH STORE",
+                    f"  {suggest_archive('snapshot', '--server', 'PATH')}",
                 )
             content = iter_chunks(files.parts / os.fsdecode(manifest.base.name))
             origin = SnapshotOrigin(version, keys, fetched.record.address)
@@ -184,6 +184,6 @@ def _resolve_snapshot_version(program: ServerBinary, wanted: str) -> str:
             ),
             why=f"{version} might write a snapshot that the original version cannot read",
             do="pass a binary of that version:\n"
-            f"  {sturdis()} archive snapshot --server PATH STORE",
+            f"  {suggest_archive('snapshot', '--server', 'PATH')}",
         )
     return wanted

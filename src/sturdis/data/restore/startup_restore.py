@@ -120,11 +120,14 @@ def _foreign_backup_error(folder: Path, address: str, *, was_here: bool) -> Arch
         f"use an empty backup location, or restore this backup explicitly:\n  {restore_command}"
     )
     if was_here:  # another server has written to the backup since
+        restore_point_command = DEFAULT_COMMANDS.sturdis(
+            "restore", address, "--into", str(folder), "--to", "TIME"
+        )
         list_command = DEFAULT_COMMANDS.sturdis("archive", "list", address)
         advice = (
             "use an empty backup location, "
             f"or list the time range of each server:\n  {list_command}\n"
-            f"Then restore the one you want:\n  {restore_command} --to TIME"
+            f"Then restore the one you want:\n  {restore_point_command}"
         )
     return ArchiveError(
         "archive.not_ours",

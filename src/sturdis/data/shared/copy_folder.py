@@ -20,7 +20,7 @@ from sturdis.model.aof import copying, guard, scan
 from sturdis.model.aof.copying import AofCopyResult, AofLocation, CopyProgress
 from sturdis.model.aof.manifest import FileKind, Manifest, ManifestEntry
 from sturdis.model.aof.scan import TailKind
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest
 
 WORK_DIR_NAME = ".copying"
 """Subdirectory for a copy in progress. `sturdis up` refuses to start if it exists."""
@@ -61,7 +61,7 @@ class CopyDestination:
     def __init__(self, path: Path, again: str = "", source: SourceFiles | None = None) -> None:
         self._source = source or LocalFiles()
         self._path = path.absolute()
-        self._retry_command = again or f"{sturdis()} copy DIR"
+        self._retry_command = again or suggest("copy", "DIR")
         """The command to suggest after a failure, with DIR as the placeholder for a directory."""
         self.work = self._path / WORK_DIR_NAME
         self.parts = self.work / data_folder.AOF_FOLDER

@@ -23,10 +23,11 @@ from sturdis.model.aof import manifest as manifests
 from sturdis.model.aof.manifest import Manifest
 from sturdis.model.aof.scan import MAX_NAME_BYTES
 from sturdis.model.bullmq.queues import Queue, queue_from_base
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import Unavailable
 from sturdis.model.replies import ErrorReply, Reply, as_array, as_text
+from sturdis.model.running_command import find_command_line, suggest_again
 from sturdis.model.servers import ServerBinary
-from sturdis.text.invocation import sturdis
 
 _WRITE_FLAGS = {b"write", b"may_replicate"}
 """COMMAND flags that identify commands which can appear in an AOF."""
@@ -339,7 +340,8 @@ class LoadedTempServer:
                     "data.not_proven",
                     "the temporary Redis server rejected one of the repair's commands",
                     why=error.text,
-                    do=f"try a different server version:\n  {sturdis()} repair DIR --server PATH",
+                    do="try a different server version:\n"
+                    f"  {suggest_again('repair', 'DIR', '--server', 'PATH')}",
                 )
         return self._folder.last_file.stat().st_size
 
@@ -374,5 +376,10 @@ def _translate_disk_errors(path: Path) -> Iterator[None]:
             why=error.strerror or str(error),
             do="use a temporary directory with free space for twice the size of the append-only "
             "file:\n"
-            f"  TMPDIR=OTHER {sturdis()} repair DIR",
+            f"  TMPDIR=OTHER {_suggest_same_command()}",
         ) from error
+
+
+def _suggest_same_command() -> str:
+    line = find_command_line()
+    return line.render() if line else DEFAULT_COMMANDS.sturdis("repair", "DIR")

@@ -167,7 +167,7 @@ def _check_namespace_active(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterEr
 def _check_gitops_ownership(
     spec: Spec, existing: dict[Ref, Manifest], facts: ApplyFacts
 ) -> Iterator[ClusterError]:
-    command = facts.commands.sturdis("render", "-o", "DIR")
+    command = facts.commands.sturdis("render")
     advice = f"render the manifests, and commit them to that repository:\n  {command}"
     is_unsafe = isinstance(facts.open_transaction, str) and facts.open_transaction
     if topology.is_changed(spec, facts) or takeover.is_handwritten(spec, facts) or is_unsafe:

@@ -10,15 +10,15 @@ from sturdis.deploy.gitops import chart, previous_render, tree
 from sturdis.deploy.gitops.tree import RenderPlan
 from sturdis.model import servers
 from sturdis.model import spec as specs
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import hand_over, metadata, objects, plain, workload
 from sturdis.model.render.narrowing import get_stricter_policy_warnings
 from sturdis.model.servers import ServerChangeVerdict
 from sturdis.model.spec import Spec
 from sturdis.model.spec.file import SpecFile
-from sturdis.text.invocation import sturdis
 
-MIGRATE_ADVICE = f"move them with `{sturdis()} migrate` (see docs/migrate.md)"
+MIGRATE_ADVICE = f"move them with `{DEFAULT_COMMANDS.sturdis('migrate')}` (see docs/migrate.md)"
 
 ENVIRONMENT_FILE_PATTERN = re.compile(
     r"/overlays/([^/]+)/kustomization\.yaml$|/environments/([^/]+)\.yaml$"

@@ -19,6 +19,7 @@ from sturdis.errors import OutputError, SturdisError, UsageError
 from sturdis.model import address as addresses
 from sturdis.model import replies
 from sturdis.model import target as aims
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.target import LocalServerInfo, TargetRequest
 from sturdis.text.invocation import COMMAND_ENV_VAR, sturdis
 from sturdis.text.logs import Logger
@@ -166,9 +167,10 @@ def _find_process(
     raise UsageError(
         "usage",
         f"no local server is running at {target.address}",
-        why=f"this command only stops servers that were started with `{sturdis()} up` on this "
+        why="this command only stops servers that were started with "
+        f"`{DEFAULT_COMMANDS.sturdis('up')}` on this "
         "machine",
-        do=f"list the local servers:\n  {sturdis()} status",
+        do=f"list the local servers:\n  {DEFAULT_COMMANDS.sturdis('status')}",
     )
 
 

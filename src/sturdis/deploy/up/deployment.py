@@ -34,7 +34,6 @@ from sturdis.model.commands import DEFAULT_COMMANDS, shell_command
 from sturdis.model.render import redis_conf
 from sturdis.model.servers import REDIS_PORT, CandidateOrigin, ServerCandidate
 from sturdis.model.target import LocalServerInfo, RunningLocalServer
-from sturdis.text.invocation import sturdis
 from sturdis.text.units import human_bytes
 
 if TYPE_CHECKING:
@@ -86,7 +85,10 @@ def reject_single_server_options(request: UpRequest, *, board: bool = False) -> 
         "--board": (board, "bull-board does not switch to the new master after a failover"),
         "--drills": (
             request.drills,
-            f"`{sturdis()} drill run failover` starts its own servers and sentinels",
+            (
+                f"`{DEFAULT_COMMANDS.sturdis('drill run', 'failover')}` starts its own servers and "
+                "sentinels"
+            ),
         ),
     }
     for option, (is_given, why) in reasons.items():
@@ -170,7 +172,7 @@ def _access_denied_error(folder: DataFolder, reply: str) -> AccessError:
         f"cannot authenticate with the server that uses {folder.path}",
         why=reply.removeprefix("-"),
         do="pass the password that the server was started with:\n"
-        f"  {sturdis()} up --adopt --password-file FILE",
+        f"  {DEFAULT_COMMANDS.sturdis('up', '--adopt', '--password-file', 'FILE')}",
     )
 
 
@@ -407,7 +409,7 @@ def resolve_data_dir(request: UpRequest) -> Path:
                 why="anything that a standalone server writes there would be overwritten the "
                 "next time the deployment starts",
                 do="to run this server on its own, use a copy of its data:\n"
-                f"  mkdir NEW && {copy} && {sturdis()} up --data NEW\n"
+                f"  mkdir NEW && {copy} && {DEFAULT_COMMANDS.sturdis('up', '--data', 'NEW')}\n"
                 "Or start the whole deployment, where FILE sets topology: sentinel:\n"
                 f"  {data_folder.sentinel_start_command(group)}",
             )
@@ -419,7 +421,7 @@ def resolve_data_dir(request: UpRequest) -> Path:
             "data.not_writable",
             "cannot find a default data directory",
             why="HOME is not set, and this user has no home directory",
-            do=f"specify a data directory:\n  {sturdis()} up --data DIR",
+            do=f"specify a data directory:\n  {DEFAULT_COMMANDS.sturdis('up', '--data', 'DIR')}",
         ) from error
 
 

@@ -50,8 +50,8 @@ from sturdis.errors import ServerError
 from sturdis.model import liveness
 from sturdis.model.aof.guard import GuardResult
 from sturdis.model.liveness import PROBE_SECONDS
+from sturdis.model.running_command import suggest_again
 from sturdis.model.servers import ServerBinary
-from sturdis.text.invocation import sturdis
 
 LOG_TAIL_LINES = 3
 """Number of lines to show from the end of the server log."""
@@ -169,7 +169,7 @@ class ServerRunner:
                 f"the server did not apply {self._folder.conf}, so it was stopped without saving",
                 why=", and ".join(self._mismatches),
                 do=f"check whether {self._server.path} is a script that overrides settings, or "
-                f"specify another binary:\n  {sturdis()} up --server PATH",
+                f"specify another binary:\n  {suggest_again('up', '--server', 'PATH')}",
             )
         return event
 
@@ -193,7 +193,8 @@ class ServerRunner:
                 "server.missing",
                 f"cannot start {self._server.path}",
                 why=error.strerror or str(error),
-                do=f"specify a working Redis or Valkey binary:\n  {sturdis()} up --server PATH",
+                do="specify a working Redis or Valkey binary:\n"
+                f"  {suggest_again('up', '--server', 'PATH')}",
             ) from error
 
     def perform_action(self, action: Action) -> None:

@@ -15,12 +15,12 @@ from sturdis.errors import ClusterError, DrillError, SturdisError, TargetError
 from sturdis.health.doctor.observe import cluster as observe_cluster
 from sturdis.model import replies
 from sturdis.model.address import Address
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.manifests import CONFIG_MAP, NODE, POD, Ref, is_ready
 from sturdis.model.render import metadata
 from sturdis.model.render.redis_conf import STURDIS_USER
 from sturdis.model.replies import ErrorReply, as_text
 from sturdis.model.servers import REDIS_PORT
-from sturdis.text.invocation import sturdis
 
 KINDS = {kind.kind: kind for kind in (POD, CONFIG_MAP)}
 """The kinds of objects that a drill creates in a cluster."""
@@ -66,7 +66,8 @@ def wait_for_node_ready(cluster: Cluster, node: str, seconds: float) -> None:
         "cluster.node",
         f"node {node} did not come back within {seconds:.0f}s",
         why="the node has not reported that it is ready",
-        do=f"power on the node, then finish the cleanup:\n  {sturdis()} drill undo",
+        do="power on the node, then finish the cleanup:\n"
+        f"  {DEFAULT_COMMANDS.sturdis('drill undo')}",
     )
 
 
@@ -114,7 +115,7 @@ class InfoPoller(AbstractContextManager["InfoPoller"]):
                 "drill.not_served",
                 "the server was not available for the drill",
                 why="it did not respond to INFO before it was killed",
-                do=f"check the server for problems:\n  {sturdis()} doctor",
+                do=f"check the server for problems:\n  {DEFAULT_COMMANDS.sturdis('doctor')}",
             )
         return self
 

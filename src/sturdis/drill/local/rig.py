@@ -30,10 +30,10 @@ from sturdis.model import servers
 from sturdis.model.address import Address
 from sturdis.model.aof import guard, manifest
 from sturdis.model.aof.scan import scan
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.render import redis_conf
 from sturdis.model.replies import Reply
 from sturdis.model.spec import Spec
-from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
     from sturdis.access.local.process import ServerProcess
@@ -419,7 +419,7 @@ def missing_capability_error(what: str, why: str) -> DrillError:
         "drill.lacking",
         f"cannot set up {what} for the drill on this machine",
         why=why,
-        do=f"see which drills can run on this machine:\n  {sturdis()} drill list",
+        do=f"see which drills can run on this machine:\n  {DEFAULT_COMMANDS.sturdis('drill list')}",
     )
 
 

@@ -19,8 +19,8 @@ from sturdis.drill.events import ServerKilled, ServerRecovered
 from sturdis.errors import DrillError, SturdisError
 from sturdis.model import replies
 from sturdis.model.address import Address
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.replies import Command, Reply
-from sturdis.text.invocation import sturdis
 
 
 class SystemClock:
@@ -256,7 +256,7 @@ def _unowned_server_error(address: Address, pid: int) -> DrillError:
         f"cannot verify that the drill is allowed to kill the server at {address}",
         why=f"it reports process ID {pid}, which is not the process that Sturdis started",
         do="check which server is listening there. To start a server that drills may kill:\n"
-        f"  {sturdis()} up --drills",
+        f"  {DEFAULT_COMMANDS.sturdis('up', '--drills')}",
     )
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 import platformdirs
 
 from sturdis.errors import DrillError
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 SOURCE_PATH = Path(__file__).with_name("shim.c")
 
@@ -310,5 +310,6 @@ def _compile_error(why: str) -> DrillError:
         "drill.lacking",
         "cannot compile the LD_PRELOAD library that injects disk and clock faults",
         why=why,
-        do=f"install a C compiler. To see which drills need one:\n  {sturdis()} drill list",
+        do="install a C compiler. To see which drills need one:\n"
+        f"  {DEFAULT_COMMANDS.sturdis('drill list')}",
     )

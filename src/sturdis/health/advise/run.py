@@ -21,9 +21,9 @@ from sturdis.health.verify.redis_target import RedisTarget
 from sturdis.model.address import Address
 from sturdis.model.bullmq.coverage import SearchCoverage, merge_node_coverage
 from sturdis.model.facts import ServerFacts
+from sturdis.model.running_command import suggest
 from sturdis.model.spec import Spec
 from sturdis.model.target import ClusterRequest, TargetRequest
-from sturdis.text.invocation import sturdis
 
 DEFAULT_SAMPLE_SECONDS = 10.0
 """Default sampling duration in seconds."""
@@ -176,7 +176,7 @@ def _measurement_error(
         return error
     if error is None or "CLUSTERDOWN" in error.server_text:
         why = "; ".join(failures) or str(error)
-        advice = f"run `{sturdis()} doctor` on the same server to find the missing master"
+        advice = f"run `{suggest('doctor')}` to find the missing master"
         return TargetError(
             "target.cluster", f"cannot measure any master of {name}", why=why, do=advice
         )

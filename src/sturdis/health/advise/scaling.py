@@ -8,7 +8,7 @@ from sturdis.health.advise import resource_headroom
 from sturdis.health.advise.resource_headroom import MIN_SAFE_HEADROOM, Headroom
 from sturdis.health.advise.workload import Workload
 from sturdis.model.bullmq.coverage import FULL_COVERAGE, SearchCoverage
-from sturdis.text.invocation import sturdis
+from sturdis.model.commands import DEFAULT_COMMANDS
 
 
 class ScalingOption(Struct, frozen=True):
@@ -30,9 +30,11 @@ SCALING_OPTIONS: Sequence[ScalingOption] = (
         helps=frozenset({"memory", "disk", "connections"}),
         gain="More memory, more disk space or a faster core. Additional cores barely help.",
         jobs=(
-            f"None if you move the jobs with `{sturdis()} migrate`. A restart or a plan change may "
-            f"empty the server, so run `{sturdis()} queues export` first and `{sturdis()} queues "
-            "restore` afterward."
+            f"None if you move the jobs with `{DEFAULT_COMMANDS.sturdis('migrate')}`. A restart "
+            "or a plan change may "
+            f"empty the server, so run `{DEFAULT_COMMANDS.sturdis('queues export')}` first and "
+            f"`{DEFAULT_COMMANDS.sturdis('queues restore')}` "
+            "afterward."
         ),
         work="Increase memory.limit and storage.size in sturdis.yaml.",
     ),
@@ -60,7 +62,8 @@ SCALING_OPTIONS: Sequence[ScalingOption] = (
             "stalled before the failure."
         ),
         work=(
-            f"Set `topology: sentinel` in sturdis.yaml and run `{sturdis()} apply`. This deploys "
+            "Set `topology: sentinel` in sturdis.yaml and run "
+            f"`{DEFAULT_COMMANDS.sturdis('apply')}`. This deploys "
             "three servers and three Sentinels. Clients keep the same address."
         ),
     ),
@@ -92,7 +95,8 @@ SCALING_OPTIONS: Sequence[ScalingOption] = (
             "apart."
         ),
         work=(
-            f"Deploy it with its operator (`{sturdis()} render --as dragonfly`). Use a "
+            "Deploy it with its operator "
+            f"(`{DEFAULT_COMMANDS.sturdis('render', '--as', 'dragonfly')}`). Use a "
             "single thread, "
             "or add a hash tag to each queue name."
         ),

@@ -4,8 +4,8 @@ from msgspec import Struct
 
 from sturdis.errors import DataError, TargetError
 from sturdis.model.aof.manifest import Manifest
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.servers import ServerBinary
-from sturdis.text.invocation import sturdis
 
 
 class AofLocation(Struct, frozen=True):
@@ -68,7 +68,8 @@ def inaccessible_files_error(origin: AofLocation, why: str) -> TargetError:
         "target.files_elsewhere",
         f"cannot access the files of {origin.address} in {origin.folder}",
         why=why,
-        do=f"run `{sturdis()} copy` on the server's machine, as a user with permission to read "
+        do=f"run `{DEFAULT_COMMANDS.sturdis('copy')}` on the server's machine, as a user with "
+        "permission to read "
         "its files",
     )
 

@@ -24,7 +24,7 @@ from sturdis.model.bullmq.events import next_stream_id
 from sturdis.model.bullmq.keys import STATES, is_marker
 from sturdis.model.bullmq.text import escape_unprintable, to_bytes, to_text
 from sturdis.model.replies import Command, Reply, as_int, as_text, decode_strings
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest
 
 QUEUE_SCAN_PATTERN = "*:[im][de]*"
 """SCAN pattern that matches both `:id` and `:meta` keys in one pass."""
@@ -284,7 +284,7 @@ def parse_queue_name(name: str) -> Queue:
             "usage",
             "the queue name is empty",
             why="the value may have come from an unset shell variable",
-            do=f"pass a queue name. To list the queues, run:\n  {sturdis()} queues",
+            do=f"pass a queue name. To list the queues, run:\n  {suggest('queues')}",
         )
     return Queue(prefix if colon else "bull", rest)
 

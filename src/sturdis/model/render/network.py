@@ -3,11 +3,11 @@
 from collections.abc import Iterator, Mapping
 
 from sturdis.model import manifests
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import metadata, workload
 from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
 from sturdis.model.spec import Spec
-from sturdis.text.invocation import sturdis
 
 POD_SECURITY_LABEL = "pod-security.kubernetes.io/enforce"
 
@@ -161,7 +161,7 @@ def get_access_warnings(spec: Spec) -> Iterator[str]:
         keys = f"{metadata.PASSWORD_KEY}, {metadata.EXPORTER_KEY} and {metadata.STURDIS_KEY}"
         yield (
             f"{spec.name} needs the Secret {metadata.secret_name(spec)} with the keys {keys}, "
-            f"which `{sturdis()} apply` creates"
+            f"which `{DEFAULT_COMMANDS.sturdis('apply')}` creates"
         )
     elif spec.access.password_secret is None:
         allowed_pods = (

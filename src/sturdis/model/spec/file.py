@@ -10,12 +10,12 @@ from msgspec import Struct
 
 from sturdis import errors
 from sturdis.errors import SpecError, UsageError
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.spec import Spec, document, rules, schema, yaml_lines
 from sturdis.model.spec import environments as spec_environments
 from sturdis.model.spec.environments import ConfigTree, ResolvedSpec
 from sturdis.model.spec.rules import RuleViolation
 from sturdis.model.spec.yaml_lines import ParsedYaml, YamlProblem
-from sturdis.text.invocation import sturdis
 from sturdis.text.units import pluralize
 
 MAX_BYTES = yaml_lines.MAX_BYTES
@@ -91,7 +91,7 @@ def read(text: str, *, source: str) -> SpecFile:
         f"{count} in {source}",
         why="\n".join(map(str, sorted(problems)[: schema.MAX_PROBLEMS_SHOWN])),
         do=f"edit {source}. To list every setting with its description, run:\n"
-        f"  {sturdis()} spec show --spec /dev/null",
+        f"  {DEFAULT_COMMANDS.sturdis('spec show', '--spec', '/dev/null')}",
     )
 
 

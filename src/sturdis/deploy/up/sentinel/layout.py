@@ -17,7 +17,7 @@ from sturdis.errors import AccessError, DataError, SpecError
 from sturdis.model import formats
 from sturdis.model.commands import DEFAULT_COMMANDS, shell_command
 from sturdis.model.render.sentinel_conf import SentinelPeer
-from sturdis.text.invocation import sturdis
+from sturdis.model.running_command import suggest_again
 
 RECORD_FILENAME = data_folder.SENTINEL_RECORD_FILENAME
 PASSWORD_FILENAME = "password"  # noqa: S105  a file's name
@@ -130,7 +130,7 @@ def _require_unused_directory(path: Path) -> None:
             "data.foreign",
             f"{path} contains unrelated files",
             why=f"found {', '.join(unexpected[: data_folder.MAX_NAMES_SHOWN])}",
-            do=f"use a new or empty directory:\n  {sturdis()} up --data DIR",
+            do=f"use a new or empty directory:\n  {suggest_again('up', '--data', 'DIR')}",
         )
 
 

@@ -19,13 +19,14 @@ from sturdis.model import replies, servers, slots
 from sturdis.model.address import Address
 from sturdis.model.commands import Commands
 from sturdis.model.replies import ErrorReply, Reply, as_text
+from sturdis.model.running_command import suggest
 from sturdis.text.units import pluralize
 
 DEFAULT_PAUSE_SECONDS = 10.0
 """Default write pause limit. Increased to twice the rewrite duration if that is longer."""
 
 MAX_PAUSE_SECONDS = 120.0
-"""Maximum write pause, regardless of rewrite duration."""
+"""Unused, and kept because it was released. A fixed limit ends the pause during a long rewrite."""
 
 AOF_MISCONF_PATTERN = re.compile(r"MISCONF .*\bAOF\b")
 """Matches the error for a failed AOF write (Redis 7.0 to 8.0, Valkey 8.1 to 9.1). The MISCONF
@@ -94,7 +95,8 @@ class HealPlan:
         )
         crash = (
             "If the server crashes while appendonly is off, it loads the file from step 1. No "
-            "acknowledged write is lost, because clients wait during the pause."
+            "acknowledged write is lost, because clients wait during the pause. If the pause "
+            "ends before the rewrite, the command fails and says so."
         )
         return PlanSummary(title, (rewrite, toggle), evidence=self.seen, notes=(crash,))
 
@@ -117,7 +119,7 @@ class HealResult:
 
 def compute_pause_limit(rewrite_seconds: float) -> float:
     """Return the write pause limit in seconds for a given rewrite duration."""
-    return min(max(DEFAULT_PAUSE_SECONDS, 2 * rewrite_seconds), MAX_PAUSE_SECONDS)
+    return max(DEFAULT_PAUSE_SECONDS, 2 * rewrite_seconds)
 
 
 def plan_heal(seen: WriteProbeResult, commands: Commands) -> HealPlan | None:
@@ -176,6 +178,17 @@ def aof_disabled_error(target: str, why: str, commands: Commands) -> TargetError
         do="repeat this command until it replies OK:\n"
         f"  {switch_on}\n"
         "Do not restart the server before that. The previous file is unchanged",
+    )
+
+
+def _pause_ended_error(target: str, seconds: float) -> TargetError:
+    return TargetError(
+        "target.not_healed",
+        f"the write pause on {target} ended after {seconds:.0f}s, before the rewrite did",
+        why="clients can write again, but a crash would lose their writes until the rewrite "
+        "finishes",
+        do="do not restart the server until this shows aof_rewrite_in_progress:0 and "
+        f"aof_last_bgrewrite_status:ok:\n  {suggest('cli', 'info', 'persistence')}",
     )
 
 
@@ -324,6 +337,9 @@ class HealTarget:
         """Turn the AOF off and on with writes paused, and return an error message or "".
 
         The AOF is re-enabled even if the call is interrupted.
+
+        Raises:
+            TargetError: `target.not_healed` if the pause ends before the rewrite.
         """
         with RedisConnection(self.address) as conn:
             deadline = time.monotonic() + seconds
@@ -334,7 +350,10 @@ class HealTarget:
                     self._await_rewrite(conn, deadline)  # a running rewrite would block the next
                 finally:
                     failure = self._enable_aof(conn, deadline)
-                return failure or self._await_rewrite(conn, deadline)
+                outcome = failure or self._await_rewrite(conn, deadline)
+                if outcome is None:
+                    raise _pause_ended_error(self.target, seconds)
+                return outcome
             finally:
                 conn.call("CLIENT", "UNPAUSE")
 
@@ -347,12 +366,11 @@ class HealTarget:
                 return reply.text
             clock.sleep(POLL_SECONDS)
 
-    def _await_rewrite(self, conn: RedisConnection, deadline: float) -> str:
+    def _await_rewrite(self, conn: RedisConnection, deadline: float) -> str | None:
+        """Return the rewrite's error or "", or None if it is still running at the deadline."""
         for _info in redis_rewrite.poll_rewrite(lambda: self._read_info(conn)):
             if time.monotonic() > deadline:
-                return (
-                    "the rewrite is still running. The append-only file is enabled when it finishes"
-                )
+                return None
         return self._failure(conn)
 
     def _failure(self, conn: RedisConnection) -> str:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from sturdis.health.verify.checks.advice import suggest_config_get, suggest_info
 from sturdis.model import servers
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.explanation import Explanation, ExplanationParts
 from sturdis.model.facts import (
     SKIPPED_WRITE_CHECK,
@@ -22,7 +23,6 @@ from sturdis.model.providers import MAXMEMORY_ENV_VAR
 from sturdis.model.report import Finding, Severity, Verdict
 from sturdis.model.spec import Spec
 from sturdis.model.steps import StepsLike, make_step
-from sturdis.text.invocation import sturdis
 
 Fact = TypeVar("Fact")
 
@@ -185,7 +185,10 @@ def require_cluster(facts: ServerFacts) -> ClusterFacts:
         InconclusiveCheckError: The target is not a Kubernetes deployment.
     """
     if facts.cluster is None:
-        advice = make_step("pass the Kubernetes context", f"{sturdis()} verify --context CONTEXT")
+        advice = make_step(
+            "pass the Kubernetes context",
+            DEFAULT_COMMANDS.sturdis("verify", "--context", "CONTEXT"),
+        )
         raise InconclusiveCheckError(
             not_applicable("the server was not reached through Kubernetes", advice)
         )

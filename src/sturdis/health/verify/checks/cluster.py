@@ -249,7 +249,7 @@ def adapt_for_gitops(do: StepsLike, spec: Spec, facts: ServerFacts) -> Steps:
         return collect_steps(do)
     commands = facts.cluster.commands
     # The rendered tree covers all environments, so omit the environment option.
-    render = replace(commands, environment=None).sturdis("render", "-o", "DIR")
+    render = replace(commands, environment=None).sturdis("render")
     apply = re.compile(re.escape(commands.sturdis("apply")) + "(?! --prepare)")
     steps = []
     for step in collect_steps(do):

@@ -32,10 +32,10 @@ from sturdis.health.verify.checks.settings import (
 )
 from sturdis.model.facts import HostFacts, NotVisible, RefusedAttempt, ServerFacts, Unavailable
 from sturdis.model.report import Severity, Verdict
+from sturdis.model.running_command import suggest
 from sturdis.model.spec import Spec
 from sturdis.model.steps import StepsLike, collect_steps, keep_together, make_step
 from sturdis.text import units
-from sturdis.text.invocation import sturdis
 
 FSYNC_POLICIES = ("no", "everysec", "always")
 """Values of appendfsync, from the weakest guarantee to the strongest."""
@@ -276,7 +276,7 @@ def _check_restart(_spec: Spec, facts: ServerFacts) -> CheckResult:
     result = facts.restarted
     if result is None or isinstance(result, NotVisible):
         reason = result.reason if result else "no restart was requested"
-        verify = f"{sturdis()} verify --restart"
+        verify = suggest("verify", "--restart")
         return not_applicable(
             reason,
             make_step("to test a restart, start the local server with `up`, then run", verify),

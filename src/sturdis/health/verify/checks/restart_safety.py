@@ -135,9 +135,7 @@ def _check_startup_drift(spec: Spec, facts: ServerFacts) -> CheckResult | None:
 
 
 def _suggest_separate_dir(facts: ServerFacts) -> Steps:
-    migrate = facts.commands.sturdis(
-        "migrate", "--copy", "--from", facts.address, "--to", "ADDRESS"
-    )
+    migrate = facts.commands.migrate_from(facts.address, "--copy")
     return guard_steps(
         Precaution(
             "do not restart either server or take a snapshot, because that may overwrite the "

@@ -14,13 +14,13 @@ from sturdis.health.verify.checks.check import (
     unknown_result,
     warn_result,
 )
+from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import SentinelFacts, ServerFacts
 from sturdis.model.render.hand_over import SUSPENDED_DOWN_AFTER_MS
 from sturdis.model.report import Severity
 from sturdis.model.servers import SENTINEL_PORT
 from sturdis.model.spec import Spec
 from sturdis.model.steps import make_step
-from sturdis.text.invocation import sturdis
 
 MIN_SENTINELS = 3
 """Minimum number of sentinels needed to keep a failover majority if one is lost."""
@@ -31,7 +31,8 @@ _NO_MASTER_MESSAGE = "no sentinel reports a master"
 def _require_sentinels(facts: ServerFacts) -> SentinelFacts:
     if facts.sentinels is None:
         advice = make_step(
-            "pass the address of a sentinel", f"{sturdis()} verify redis://SENTINEL:26379"
+            "pass the address of a sentinel",
+            DEFAULT_COMMANDS.sturdis("verify", "redis://SENTINEL:26379"),
         )
         raise InconclusiveCheckError(not_applicable("no sentinel was found", advice))
     return facts.sentinels

@@ -264,8 +264,7 @@ def _suggest_snapshot_fix(folder: str | None, facts: ServerFacts) -> Steps:
             "again after the next successful snapshot"
         )
     allow_writes = commands.redis("config", "set", "stop-writes-on-bgsave-error", "no")
-    login = () if commands.context else commands.archive_options()
-    move = commands.sturdis("migrate", "--copy", "--from", facts.address, "--to", "ADDRESS", *login)
+    move = commands.migrate_from(facts.address, "--copy")
     migration_steps = keep_together(
         make_step(
             "let the server accept writes again. They will not survive a restart", allow_writes

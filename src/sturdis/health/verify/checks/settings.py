@@ -21,7 +21,7 @@ from sturdis.health.verify.checks.check import (
     unknown_result,
 )
 from sturdis.model import replies
-from sturdis.model.commands import shell_command
+from sturdis.model.commands import DEFAULT_COMMANDS, shell_command
 from sturdis.model.facts import ColocatedServer, HostFacts, NotVisible, ServerFacts, Unavailable
 from sturdis.model.providers import RedisProvider
 from sturdis.model.spec import MAXMEMORY_PERCENT
@@ -34,7 +34,6 @@ from sturdis.model.steps import (
     keep_together,
     make_step,
 )
-from sturdis.text.invocation import sturdis
 from sturdis.text.units import human_bytes
 
 INFO_FIELD_BY_SETTING = {
@@ -199,7 +198,7 @@ def _suggest_config_set(facts: ServerFacts, values: Mapping[str, str]) -> Steps:
         if owners := [
             other.name for other in get_colocated_servers(facts) if other.shares_only_aof
         ]:
-            migrate = facts.commands.sturdis("migrate", "--from", facts.address, "--to", "ADDRESS")
+            migrate = facts.commands.migrate_from(facts.address)
             return guard_steps(
                 Precaution(
                     "do not turn it on for this server, because that would overwrite the "
@@ -237,7 +236,8 @@ def _suggest_manual_aof_setup(facts: ServerFacts, command: str) -> Steps:
     config = facts.config if isinstance(facts.config, Mapping) else {}
     if config.get("dir") == "":
         return collect_steps(
-            f"move the jobs to a new server with `{sturdis()} migrate`, because this server's "
+            f"move the jobs to a new server with `{DEFAULT_COMMANDS.sturdis('migrate')}`, because "
+            "this server's "
             "data directory was deleted"
         )
     file = config.get("appenddirname") or config.get("appendfilename", "appendonly.aof")
