@@ -36,6 +36,7 @@ from bench import (
     throughput,
     watch,
 )
+from bench.aging import run as aging
 
 BENCHES: Mapping[str, Callable[..., bool]] = {
     "startup": startup.run,
@@ -57,6 +58,7 @@ BENCHES: Mapping[str, Callable[..., bool]] = {
     "check": lambda: all([check.run(), distance.measure_queue_commands()]),
     "watch": watch.run,
     "protect": protect.run,
+    "aging": aging.run,
     "harm": harm.run,
     "logs": logs.run,
 }
