@@ -146,7 +146,7 @@ def test_rejects_server_too_old_for_the_base(data):
     (data / BASE).write_bytes(b"VALKEY080" + (data / BASE).read_bytes()[9:])
     assert run_rejected_repair(data, "--server", matrix.ROWS[0].server) == "data.newer_server"
     result = sturdis("repair", str(data), "--dry-run", "--server", matrix.ROWS[0].server)
-    assert "repair DIR --server PATH" in result.stderr
+    assert f"repair {data} --dry-run --server PATH" in result.stderr
 
 
 def _run_on_small_disk(folder: Path, size: str, script: str) -> subprocess.CompletedProcess[str]:
