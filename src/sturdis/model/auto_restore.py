@@ -79,7 +79,7 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
         is_partial = self.state == "restored" and self.reason
         names = units.format_list([queue.short_name for queue in self.queues], MAX_QUEUES_SHOWN)
         if names and not is_partial:
-            jobs += f" in {names}"
+            jobs += ' in the queue "jobs"' if names == "jobs" else f" in {names}"
         return {
             "started": f"began to restore {jobs} after a {self.cause}",
             "restored": f"restored {jobs} automatically after a {self.cause}",

@@ -1,6 +1,7 @@
 """Tests for how the probe evaluates queue samples."""
 
 import pytest
+from msgspec.structs import replace
 
 from sturdis.health.probe import evaluation
 from sturdis.health.probe.evaluation import ProbeSample, ProbeStatus
@@ -19,9 +20,15 @@ def make_waiting_sample(next_job: str = "7", release: str = "") -> ProbeSample:
 def test_moving_queue_is_healthy():
     assert evaluation.find_healthy_reason(make_waiting_sample(), make_waiting_sample()) == ""
     assert (
-        evaluation.find_healthy_reason(make_waiting_sample(), make_waiting_sample("8"))
+        evaluation.find_healthy_reason(
+            make_waiting_sample(), replace(make_waiting_sample("8"), has_started_job=True)
+        )
         == "jobs are being processed, 2 waiting"
     )
+
+
+def test_new_job_at_the_head_is_not_progress():
+    assert evaluation.find_healthy_reason(make_waiting_sample(), make_waiting_sample("8")) == ""
 
 
 def test_prioritized_and_overdue_jobs_count_as_waiting():

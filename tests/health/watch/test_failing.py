@@ -6,6 +6,7 @@ from itertools import cycle
 import pytest
 from msgspec.structs import replace
 
+from sturdis.health.doctor.rules.outcomes import STALLED_ERROR
 from sturdis.health.watch.alerting.resolution import OUTCOME_FAILED_JOBS_REMAIN, OUTCOME_IN_BACKOFF
 from sturdis.health.watch.stats.event_counts import MAX_EXTRA_JOBS
 from sturdis.model.bullmq.events import Event
@@ -359,3 +360,35 @@ def test_a_broken_name_outlasts_an_outage_of_the_others(others, end):
             story.run(name, outcome)
         story.round(*(["jobs.retrying"] if outcome == "delayed" else []))
     assert {notice.kind for notice in story.told} == {"problem"}
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_retrying_an_old_job_does_not_hide_a_new_failure(is_restarted):
+    story = Story("mails:failures=none")
+    story.run(end="failed")
+    story.steadily(5)
+    if is_restarted:
+        story.restart()
+    story.run(end="failed")
+    story.retry([1])
+    assert story.round() == [("problem", "jobs.failed")]
+
+
+@pytest.mark.parametrize(("jobs", "told"), [(1, []), (8, [("problem", "jobs.failed")])])
+def test_alerts_if_a_killed_worker_fails_several_jobs(jobs, told):
+    story = Story()
+    story.steadily(30)
+    for _job in range(jobs):
+        story.run(end="failed", error=STALLED_ERROR)
+    assert story.steadily(1) == told
+
+
+def test_suggests_no_retry_that_cannot_be_limited_to_the_failing_names():
+    story = Story()
+    story.steadily(60)
+    for number in range(1000, 1030):
+        story.run(f"invoice-{number}", "failed", error="a bug")
+        story.steadily(1, jobs=20)
+    (alert,) = story.told
+    assert "queues find" in alert.finding.do
+    assert "queues retry" not in alert.finding.do

@@ -10,15 +10,19 @@ import pytest
 from msgspec import structs
 
 from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnosis
+from sturdis.health.doctor.run import doctor
 from sturdis.health.watch.alerting import auto_restores
 from sturdis.health.watch.alerting.backed_up_losses import repeats_reported_flush
 from sturdis.health.watch.alerting.events import DetectedEvent
+from sturdis.health.watch.alerting.loss_endings import summarize_events
 from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.notify.message import AlertMessage
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.report import Severity
+from sturdis.model.target import TargetRequest
 from tests.data.restore.auto_site import AutoRestoreEnv
 from tests.health.watch.watchers import make_watcher
-from tests.support.running import extract_commands, run_printed_command
+from tests.support.running import extract_commands, run_printed_command, sturdis
 from tests.support.servers import wait_until
 from tests.support.watching import hook
 
@@ -53,6 +57,16 @@ class WatchedEnv(AutoRestoreEnv):
             stop = threading.Event()
             watcher.run(stop, lambda _view, stop=stop: stop.set())
         return [json.loads(body) for body in self.receiver.bodies]
+
+    def await_recorded_loss(self):
+        def is_recorded():
+            status = json.loads(sturdis("archive", "status", self.address, "--json").stdout)
+            return status["open_losses"]
+
+        wait_until(is_recorded, "the loss is recorded")
+
+    def diagnose(self):
+        return doctor(TargetRequest(self.url), None, store=self.address)
 
     @contextmanager
     def suspend_backup(self):
@@ -102,10 +116,65 @@ def test_a_repaired_restart_is_one_message(site, checks_before_restore):
         (message,) = site.run_checks(watcher, 3)
     assert message["title"].endswith("] Redis restarted, and 100 lost jobs were restored")
     assert "sturdis restore" not in message["text"]
+    (event,) = summarize_events(watcher.history.notices())
+    assert event.finding.id == "jobs.restored"
     assert {notice["id"]: notice["merged_into"] for notice in message["notices"]} == {
         "server.restarted": "jobs.restored",
         "jobs.restored": None,
     }
+
+
+@in_both_modes
+@pytest.mark.parametrize("is_restored", [True, False])
+def test_reports_the_end_of_a_flush_everywhere(site, is_restored):
+    site.server.call("FLUSHALL")
+    site.plant("mails", 1)
+    site.await_recorded_loss()
+    with site.open_watcher() as watcher:
+        # After one check, the loss is only an event. After two, it is also an open alert.
+        site.run_checks(watcher, 1 if is_restored else 2)
+        if is_restored:
+            sturdis("restore", site.address, "--into", site.url, "--loss", "all", "--yes")
+        else:
+            sturdis("archive", "accept", site.address)
+        (message,) = site.run_checks(watcher)
+        assert site.run_checks(watcher) == []
+    ending = "100 lost jobs were restored" if is_restored else "100 jobs were acknowledged as lost"
+    assert message["title"].endswith(ending)
+    assert [event.finding.title for event in summarize_events(watcher.history.notices())] == [
+        ending
+    ]
+    assert ending in sturdis("archive", "status", site.url, site.address).stdout
+    diagnoses = site.diagnose()
+    assert "keys.flushed" not in {finding.id for finding in diagnoses.found}
+    assert f"over: {ending}" in str(diagnoses.notes)
+
+
+@in_both_modes
+def test_keeps_reporting_a_flush_that_the_backup_did_not_observe(site):
+    site.process.terminate()
+    site.process.wait()
+    site.plant("other", 5)
+    site.server.call("FLUSHALL")
+    site.server.call("CONFIG", "SET", "repl-backlog-size", "16kb")
+    for _write in range(3):
+        site.server.call("SET", "cache", "x" * (1 << 16))
+    with site.backup():
+        site.await_recorded_loss()
+        sturdis("restore", site.address, "--into", site.url, "--loss", "all", "--yes")
+        site.await_current()
+        assert "keys.flushed" in {finding.id for finding in site.diagnose().found}
+
+
+@pytest.mark.parametrize("counts", [(20, 20, 20, 20), (50, 30)])
+def test_adds_up_the_losses_of_all_queues_in_the_title(counts):
+    finding = Diagnosis.create(id="jobs.lost", severity=Severity.CRITICAL, title="", summary="lost")
+    notices = []
+    for name, jobs in zip("abcd", counts, strict=False):
+        loss = BackedUpLoss(subject=name, at=0, places=(), jobs=jobs)
+        part = structs.replace(finding, what=f"{jobs} jobs", losses=(loss,))
+        notices.append(Notice("event", 1, part.with_queue(Queue("bull", name))))
+    assert AlertMessage("", notices).title.endswith(": 80 unfinished jobs were lost")
 
 
 def test_a_held_alert_is_sent_once_if_no_restore_follows(site):

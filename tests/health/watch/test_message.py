@@ -1,6 +1,7 @@
 """Tests for the formatting of notifications."""
 
 import re
+import shlex
 from math import inf
 from random import Random
 
@@ -14,7 +15,11 @@ from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.watch.alerting import recovery
 from sturdis.health.watch.notices import OUTCOMES_BY_NOTE, Notice, add_details_command
 from sturdis.health.watch.notify import incidents
-from sturdis.health.watch.notify.markup import render_markdown
+from sturdis.health.watch.notify.markup import (
+    escape_discord_title,
+    escape_mentions,
+    render_markdown,
+)
 from sturdis.health.watch.notify.message import TRUNCATION_NOTE, AlertMessage, Priority
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.model.bullmq.queues import Queue
@@ -382,3 +387,15 @@ def test_problems_with_one_cause_have_one_fix():
         "clients",
     ]
     assert len(extract_commands(message.body)) == len(notices)
+
+
+@pytest.mark.parametrize("queue", ["mail@all", "a @everyone", "<!here>"])
+def test_disables_mentions_without_changing_a_command(queue):
+    words = ["sturdis", "queues", "show", queue]
+    escaped = escape_mentions(f"  {shlex.join(words)}")
+    assert queue not in escaped
+    assert shlex.split(escaped) == words
+
+
+def test_escapes_markdown_in_discord_titles():
+    assert escape_discord_title("a__b *c* ||d|| e_f") == r"a\_\_b \*c\* \|\|d\|\| e_f"

@@ -1,5 +1,7 @@
 """Tests for opening and resolving alerts on waiting jobs."""
 
+from random import Random
+
 import pytest
 
 from tests.health.watch.story import DAY, HOUR, MINUTE, Story
@@ -29,15 +31,18 @@ def test_workers_may_be_away_for_a_deployment(every, seconds, told):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("minutes", "fetched"), [(5, 12), (60, 5), (300, 6)])
+@pytest.mark.parametrize(("minutes", "fetched"), [(10, 12), (60, 5), (300, 6)])
 def test_a_draining_backlog_belongs_to_its_outage(minutes, fetched):
     story = Story()
     story.steadily(30)
     assert work(story, minutes, 4, 0, "workers.none") == [("problem", "workers.none")]
+    assert work(story, 2, 4, fetched, "queue.backlog") == [("resolved", "workers.none")]
     while len(story.waiting) > 3 * fetched:
         assert work(story, 1, 4, fetched, "queue.backlog") == []
-    assert work(story, 30, 4, fetched) == [("resolved", "workers.none")]
-    problem, end = story.told
+    assert work(story, 30, 4, fetched) == [("resolved", "queue.backlog")]
+    problem, easing, end = story.told
+    assert easing.resolution_headline == "Partly resolved: workers are back"
+    assert easing.note.startswith("Still open: ")
     assert (end.effective_outcome, end.key) == ("Resolved", problem.key)
 
 
@@ -57,7 +62,7 @@ def test_an_outage_ends_in_a_queue_that_is_never_empty():
     work(story, 1, 8, 0)
     work(story, 30, 4, 4)
     assert work(story, 4, 4, 0, "workers.none") == [("problem", "workers.none")]
-    assert work(story, 40, 4, 4) == [("resolved", "workers.none")]
+    assert work(story, 40, 4, 4) == [("resolved", "workers.none"), ("resolved", "queue.backlog")]
 
 
 def test_a_burst_that_drains_is_only_unusual_and_not_even_that_the_next_night():
@@ -192,7 +197,8 @@ def test_an_incident_does_not_change_the_usual_wait_or_run_time(fetched, seconds
     work(story, 60, 4, fetched, *cause, seconds=seconds)
     story.restart()
     work(story, 30, 4, 20, seconds=1)
-    assert [notice.kind for notice in story.told] == ["problem", "resolved"]
+    kinds = ["problem", "resolved", "resolved"] if cause else ["problem", "resolved"]
+    assert [notice.kind for notice in story.told] == kinds
     assert story.activity.names["mail"].wait == pytest.approx(usual.wait, abs=1)
     assert story.activity.names["mail"].duration == pytest.approx(usual.duration, abs=0.1)
 
@@ -218,3 +224,38 @@ def test_batches_of_slow_jobs_are_one_incident_until_the_jobs_are_fast_again():
         work(story, 100, 0, 2, seconds=30)
     assert [notice.kind for notice in story.told] == ["problem"]
     assert work(story, 4, 4, 4, seconds=1) == [("resolved", "queue.backlog")]
+
+
+def test_sends_one_resolution_if_the_backlog_drains_quickly():
+    story = Story()
+    story.steadily(30)
+    work(story, 5, 4, 0, "workers.none")
+    assert work(story, 30, 4, 12) == [("resolved", "workers.none")]
+
+
+@pytest.mark.parametrize("fetched", [0, 1])
+def test_alerts_on_a_backlog_behind_lifo_jobs(fetched):
+    story = Story()
+    work(story, 30, 4, 4, seconds=1)
+    for _round in range(20):
+        story.now += MINUTE
+        for _job in range(4):
+            story.add()
+            story.waiting.insert(0, story.waiting.pop())
+        for _job in range(fetched):
+            story.work()
+        story.round(after=1)
+    assert [notice.finding.id for notice in story.told] == ["queue.backlog"]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_alerts_on_a_backlog_while_another_job_name_fails(seed):
+    random = Random(seed)  # noqa: S311  no secret
+    story = Story()
+    work(story, 60, 8, 8, seconds=1)
+    for minute in range(60):
+        story.add("invoice")
+        story.waiting.insert(0, story.waiting.pop())
+        story.work("failed")
+        work(story, 1, 8, 8 if minute < 20 else random.randint(2, 4), seconds=1)
+    assert [notice.finding.id for notice in story.told] == ["jobs.name_failing", "queue.backlog"]

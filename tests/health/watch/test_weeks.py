@@ -24,6 +24,13 @@ def test_a_first_week_is_quiet_and_its_incidents_are_told(application, seed):
             assert result.delay is not None, result
 
 
+def test_reports_overlapping_incidents_with_lifo_and_priorities():
+    score = trial("dispatch", 11, weeks=1)
+    assert score.false_alarms == []
+    for result in score.incidents:
+        assert not result.is_large or len(result.alarms) == 1, result
+
+
 def test_every_job_that_fails_for_good_is_counted_in_a_digest():
     worlds = {name: rest for name, *rest in generate("office", 13, 1)}
     _healthy, world, absences = worlds["webhooks"]

@@ -8,7 +8,8 @@ import re
 import selectors
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
+from itertools import compress
 from typing import Literal
 
 from msgspec import Struct
@@ -85,6 +86,10 @@ class EventFollower(AbstractContextManager["EventFollower"]):
         self._subscriptions: dict[str, Subscription] = {}
 
     def __exit__(self, *_error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the Pub/Sub connections. The next read reopens those that are needed."""
         for address in [*self._subscriptions]:
             self._unsubscribe(address)
 
@@ -113,6 +118,7 @@ class EventFollower(AbstractContextManager["EventFollower"]):
         self.cursors.pop(queue, None)
         self._bull_queues.pop(queue, None)
         self.emptied.discard(queue)
+        self.refused.pop(queue, None)
 
     def schedule_gap_check(self, names: Collection[Queue] | None = None) -> None:
         """Check the given streams (default: all) for gaps on the next read, even if idle.
@@ -331,6 +337,20 @@ def build_xread(
 def can_subscribe(link: RedisConnection) -> bool:
     """Return whether the server has enough free memory for Bull messages of unknown size."""
     return budget.reply_limits(link).item >= PUBSUB_RESERVE_BYTES
+
+
+def find_shared_channels(link: RedisConnection, queues: Sequence[Queue]) -> set[Queue]:
+    """Return the Bull queues whose name is also used in another database.
+
+    Pub/Sub ignores databases, so the events of such queues cannot be told apart.
+    """
+    shared: set[Queue] = set()
+    for db in keyspace.list_databases(link) if queues else ():
+        if others := [queue for queue in queues if queue.db != db]:
+            with suppress(RefusedError), keyspace.using_database(link, db):
+                counters = execute_pipeline(link, [("EXISTS", queue.key("id")) for queue in others])
+                shared.update(compress(others, counters))
+    return shared
 
 
 class Subscription:

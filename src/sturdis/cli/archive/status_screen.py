@@ -64,6 +64,7 @@ def format_status(backup: Backup, status: BackupStatus, *, has_server: bool) -> 
     notes = (
         *encryption.iter_notes(backup.store),
         *restore_notes,
+        *status.iter_closed_loss_notes(clock.now_ms()),
         *_iter_notes(status, has_server=has_server),
     )
     return screen.join_sections(

@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from typing import Literal
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from sturdis.access.connect.server import ConnectedServer, at_address
 from sturdis.access.redis import client
@@ -28,6 +28,7 @@ from sturdis.health.doctor.diagnosis import Diagnoses
 from sturdis.health.doctor.run import doctor
 from sturdis.health.watch.alerting.visibility import SUBJECT_DESCRIPTIONS
 from sturdis.health.watch.notices import is_problem, should_alert
+from sturdis.health.watch.observe.event_reader import check_bull_events
 from sturdis.health.watch.page.server import PASSWORD_ENV_VAR, DashboardServer, is_dashboard_at
 from sturdis.health.watch.remote.snapshot import read_snapshot
 from sturdis.health.watch.run import send_test
@@ -107,6 +108,9 @@ class _Checker:
             info = client.info(conn)
         settings = self._config.watch_settings
         diagnoses = doctor(self._config.target, ignore=settings.ignore, expect=settings.expect)
+        with server.link() as conn:
+            unseen = (*diagnoses.unseen, *check_bull_events(conn, diagnoses.queues))
+        diagnoses = structs.replace(diagnoses, unseen=unseen)
         self._server = server
         self._info = info if isinstance(info, Mapping) else {}
         version = " ".join(servers.get_reported_version(self._info)) if self._info else ""

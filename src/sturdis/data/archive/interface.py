@@ -14,7 +14,7 @@ from msgspec import Struct
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.faults import BackupFault
-from sturdis.data.archive.layout import RestoreTestResult
+from sturdis.data.archive.layout import RestoreTestResult, format_time_ms
 from sturdis.data.archive.losses import RestartDataState, short_id
 from sturdis.data.archive.outdated.summaries import RestartSummary
 from sturdis.data.archive.overview import BackupOverview
@@ -26,6 +26,7 @@ from sturdis.data.archive.stream.loss.deletions import DeletionEvent
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.expectations import DRAIN_OPERATIONS
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.closed_losses import ClosedLoss, describe_closed_losses
 from sturdis.model.commands import shell_command
 
 BackupKind = Literal["stream", "exports"]
@@ -37,7 +38,9 @@ StatusPurpose = Literal["check", "routine", "restore"]
 
 MAX_DRAIN_HINTS = 3
 
-KEPT_FOR_LOSS_MESSAGE = "older restore points are kept, because"
+MAX_CLOSED_LOSS_NOTES = 5
+
+KEPT_FOR_LOSS_MESSAGE = "older data is kept, because"
 
 QUIET_LOSS_MESSAGE = "the jobs had failed, may have run, or were deleted on purpose"
 
@@ -131,6 +134,10 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
     """The size of the writes that are not backed up. Only measured in replication mode."""
     last_write_ms: int | None = None
     """When the backup process last wrote to the backup. Only set in export mode."""
+    closed_losses: Sequence[ClosedLoss] = ()
+    """The latest losses that were restored or acknowledged."""
+    covered_flushes: int = 0
+    """How many flushes of the current server process the backup has checked for lost jobs."""
 
     def build_overview(self, now_ms: int) -> BackupOverview:
         """Return the facts that the dashboard shows on its first screen."""
@@ -140,6 +147,7 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
             restore_test=self.proof,
             auto_restore=self.auto_restore,
             fault_codes=tuple(fault.code for fault in self.faults),
+            closed_losses=tuple(self.closed_losses),
         )
 
     @property
@@ -154,6 +162,13 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
         )
         return [*map(str, self.faults), *losses, *stuck, *outdated]
 
+    def iter_closed_loss_notes(self, now_ms: int) -> Iterator[str]:
+        """Yield how recent losses ended, unless the record of an automatic restore says so."""
+        recent = [loss for loss in self.closed_losses if loss.is_recent(now_ms)]
+        for loss in exclude_auto_restored(recent, self.auto_restores)[-MAX_CLOSED_LOSS_NOTES:]:
+            event = f"the {loss.kind or 'loss'} at {format_time_ms(loss.time_ms)}"
+            yield f"{describe_closed_losses([loss])} after {event}"
+
     def iter_drain_hints(self) -> Iterator[str]:
         """Yield advice for the queues that were emptied repeatedly."""
         emptying = (loss for loss in self.losses if loss.kind in DRAIN_OPERATIONS)
@@ -165,6 +180,14 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
                     f"{base} was emptied {times} times. If that is intended, start the backup "
                     f"process with {option}"
                 )
+
+
+def exclude_auto_restored(
+    losses: Sequence[ClosedLoss], records: Sequence[AutoRestore]
+) -> list[ClosedLoss]:
+    """Return the losses that were not closed by an automatic restore alone."""
+    ids = {name for record in records if not record.needs_manual_action for name in record.losses}
+    return [loss for loss in losses if short_id(loss.point) not in ids]
 
 
 class RestorePointInfo(Struct, frozen=True, kw_only=True):

@@ -192,6 +192,8 @@ class StreamLoss(Struct):
     """The reason the loss is uncertain, or an empty string if it is confirmed."""
     is_partly_accepted: bool = False
     came_back: RestartDataState = ""
+    total_jobs: int = 0
+    """The number of lost jobs, including those that have been restored since."""
 
     @property
     def offset(self) -> int:

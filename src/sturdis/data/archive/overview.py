@@ -3,6 +3,7 @@
 from msgspec import Struct
 
 from sturdis.data.archive.layout import RestoreTestResult
+from sturdis.model.closed_losses import ClosedLoss
 
 
 class BackupOverview(Struct, frozen=True, kw_only=True):
@@ -16,3 +17,4 @@ class BackupOverview(Struct, frozen=True, kw_only=True):
     auto_restore: bool | None = None
     """Whether the backup process has `--auto-restore`, or None if unknown."""
     fault_codes: tuple[str, ...] = ()
+    closed_losses: tuple[ClosedLoss, ...] = ()

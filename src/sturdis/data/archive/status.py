@@ -40,6 +40,7 @@ from sturdis.data.archive.stream.writer import replicas, stamps
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model import replies
 from sturdis.model.address import Address
+from sturdis.model.closed_losses import ClosedLoss
 from sturdis.model.facts import Unavailable
 from sturdis.model.target import TargetRequest
 
@@ -83,6 +84,9 @@ class StreamStatus(Struct, frozen=True):
     """Recent flushes and restarts in which only failed jobs were lost."""
     auto_restore: bool | None = None
     """Whether the backup process has `--auto-restore`, or None if unknown."""
+    closed_losses: tuple[ClosedLoss, ...] = ()
+    covered_flushes: int = 0
+    """See `BackupStatus`."""
 
 
 class StreamCoverage(Struct, frozen=True):
@@ -174,6 +178,7 @@ def check_status(
         was_written = stale_snapshot.was_file_written(store, coverage.chains, info)
         if risk := stale_snapshot.read_risk(link.address, was_written=was_written):
             notes.append(f"{risk.what}: {risk.why}. To fix this {risk.fix}")
+    history = info.get("master_replid", "") if isinstance(info, Mapping) else ""
     return StreamStatus(
         chain=coverage.newest,
         behind=lag_bytes,
@@ -185,6 +190,8 @@ def check_status(
         faults=tuple(faults),
         of_failed_jobs=tuple(review.of_failed_jobs),
         auto_restore=archiver.auto_restore if archiver else None,
+        closed_losses=tuple(review.closed),
+        covered_flushes=review.flushes.count if history.startswith(review.flushes.history) else 0,
     )
 
 

@@ -1,7 +1,7 @@
 """Diagnose a backup that is out of date, cannot be restored, or contains lost jobs."""
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -10,6 +10,7 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.local import clock
 from sturdis.access.redis import client
 from sturdis.access.redis.client import RedisConnection
+from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import keys, status
 from sturdis.data.archive.advice import BackupCommandBuilder, build_list_losses_command
 from sturdis.data.archive.faults import BackupFault
@@ -20,6 +21,7 @@ from sturdis.data.archive.outdated.summaries import RestartSummary
 from sturdis.data.archive.stores.opening import is_bucket
 from sturdis.data.archive.stream.primary import diagnose_master_link
 from sturdis.errors import ArchiveError, SturdisError
+from sturdis.health.doctor import ended_incidents
 from sturdis.health.doctor.backup_losses import diagnose_losses
 from sturdis.health.doctor.catalog import BACKUP_FAULT_TITLE
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
@@ -98,9 +100,13 @@ def add_backup_pod_findings(
             f"to start one, {get_enable_backup_advice(spec)}",
             _suggest_deploying(cluster.commands, stateful_set),
         )
-        return found.with_findings(
-            notes=[Note.create("no_backup", summary=NO_BACKUP_MESSAGE, steps=steps)]
+        note = Note.create(
+            "no_backup",
+            summary="this deployment has no built-in backup",
+            evidence=("if you run `protect`, run `doctor` in its pod to check that backup",),
+            steps=steps,
         )
+        return found.with_findings(notes=[note])
     if not archiver or not any(state.get("ready") for state in container_statuses(archiver)):
         return found  # Reported separately as `pod.archiver`.
     try:
@@ -154,7 +160,18 @@ def _check_backup_location(
             _diagnose_backup_faults([fault], BackupCommandBuilder.from_server(address, server))
         )
     losses = [loss for loss in result.losses if not _is_expected_loss(loss, expected)]
+    if ended_incidents.may_have_ended(diagnoses, result):
+        infos = _read_master_infos(server)
+        diagnoses = ended_incidents.mark_ended(diagnoses, result, infos, clock.now_ms())
     return add_status_findings(diagnoses, replace(result, losses=losses))
+
+
+def _read_master_infos(server: ConnectedServer) -> list[Mapping[str, str]]:
+    """Return the INFO of every master, or nothing if any is unavailable."""
+    with server.link() as conn, Masters(conn) as masters:
+        infos = [client.info(link, "all") for link in masters.links.values()]
+        readable = [info for info in infos if not isinstance(info, Unavailable)]
+        return readable if len(readable) == len(infos) and not masters.failures else []
 
 
 def _is_expected_loss(loss: OpenLoss, expected: Expectations) -> bool:
@@ -189,10 +206,12 @@ def add_status_findings(found: Diagnoses, result: BackupStatus) -> Diagnoses:
     recent_restores = (
         record for record in result.auto_restores if record.is_recent(clock.now_ms())
     )
+    is_described = any(note.kind == "incident_over" for note in found.note_structures)
     notes = (
         *result.notes,
         *(item.description for item in result.outdated if item.is_open and not item.is_certain),
         *result.iter_drain_hints(),
+        *(() if is_described else result.iter_closed_loss_notes(clock.now_ms())),
         *(f"{record.summary} ({format_time_ms(record.time_ms)})" for record in recent_restores),
     )
     found = replace(

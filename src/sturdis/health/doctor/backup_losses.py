@@ -15,8 +15,15 @@ from sturdis.model.report import Severity
 from sturdis.model.steps import Step, Steps, keep_together, make_step, select_first_step
 from sturdis.text.units import pluralize
 
+LOSS_TITLE = "the server has lost data that the backup holds"
+
 MAX_LOSSES_SHOWN = 3
 """Maximum number of recent losses to describe. `restore` lists all of them."""
+
+
+def format_loss_subject(point: str) -> str:
+    """Return the name under which `watch` tracks the loss at a restore point."""
+    return f"the loss at {point}"
 
 
 def diagnose_losses(
@@ -41,7 +48,7 @@ def diagnose_losses(
     finding = Diagnosis.create(
         id="archive",
         severity=Severity.SERIOUS,
-        title="the server has lost data that the backup holds",
+        title=LOSS_TITLE,
         summary=summary,
         listing=earlier,
         impact="The backup keeps the lost jobs until you restore them or acknowledge the loss.",
@@ -94,7 +101,7 @@ def _to_backed_up_loss(
         queue_names.append("")
     restore = _suggest_restore(loss, advice).with_precautions(RESTART_PRECAUTION)
     return BackedUpLoss(
-        subject=f"the loss at {loss.id}",
+        subject=format_loss_subject(loss.id),
         at=loss.time_ms / 1000,
         places=tuple(queue_names),
         kind=loss.kind,

@@ -251,13 +251,24 @@ class QueueSamples(Struct, frozen=True):
         ]
         added = self.after.counter - self.before.counter
         # A new LIFO or higher-priority job can change the head of the queue without any fetch.
-        only_grew = 0 < added == self.after.waiting - self.before.waiting
+        only_grew = added > 0 and (
+            added == self.after.waiting - self.before.waiting or self._is_idle
+        )
         return (
             all(sample.waiting or sample.held for sample in samples)
             and (self.before.next_jobs == self.after.next_jobs or only_grew)
             and self.before.active == self.after.active
             and finished[0] == finished[1]
         )
+
+    @property
+    def _is_idle(self) -> bool:
+        """Whether the events show that no job was started or finished for a while."""
+        if not (self.history and self.history.events):
+            return False
+        age = self.history.last_activity_age
+        span = self.history.events[0].age
+        return min(span, span if age is None else age) > max(SETTLE_SECONDS, self.seconds)
 
     @property
     def may_be_hung(self) -> bool:

@@ -79,6 +79,8 @@ class SampledJob(Struct, frozen=True):
     """ID of the worker holding an active job's lock, or an empty string if unknown."""
     custom_backoff: str = ""
     """The job's backoff type, if it is a custom one."""
+    repeat_ms: int | None = None
+    """The scheduler's interval when it added the job, 0 for a cron pattern, or None if unknown."""
 
     @property
     def has_lock_error(self) -> bool:

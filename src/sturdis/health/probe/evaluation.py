@@ -6,6 +6,7 @@ jobs to be waiting.
 
 from collections.abc import Mapping
 from enum import Enum
+from operator import gt
 
 from msgspec import Struct
 
@@ -49,13 +50,21 @@ class ProbeSample(Struct, frozen=True):
     A CPU-bound worker cannot renew its locks.
     """
     exists: bool = True
+    last_finished: tuple[int, ...] = ()
+    """When the newest retained job of each finished state ended, in Unix milliseconds."""
+    start_times: Mapping[str, int] = {}
+    """When each of the next jobs last started, or 0 if it has never run."""
+    has_started_job: bool = False
+    """Whether a worker has started one of the previous sample's next jobs."""
 
     @property
-    def progress_marker(self) -> object:
-        """A value that changes whenever a job is started or finished."""
-        return self.snapshot.next_jobs, [
-            self.snapshot.counts.get(state) for state in FINISHED_STATES
-        ]
+    def progress_marker(self) -> tuple[int, ...]:
+        """Values that only rise if a job is started or finished.
+
+        The head of the queue is not among them, because `lifo` and priorities also change it.
+        """
+        finished = (self.snapshot.counts.get(state, 0) for state in FINISHED_STATES)
+        return self.has_started_job, *finished, *self.last_finished
 
 
 def find_healthy_reason(first: ProbeSample, now: ProbeSample) -> str:
@@ -72,7 +81,7 @@ def find_healthy_reason(first: ProbeSample, now: ProbeSample) -> str:
             "a worker is connected, and the active job has lost its lock (the worker may be busy)",
         ),
         (
-            now.progress_marker != first.progress_marker,
+            any(map(gt, now.progress_marker, first.progress_marker)),
             f"jobs are being processed, {waiting:,} waiting",
         ),
     )

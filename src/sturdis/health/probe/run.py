@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from sturdis import errors
 from sturdis.access.bullmq import queues, search
@@ -20,7 +21,7 @@ from sturdis.model.bullmq import suggest
 from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.facts import Unavailable
-from sturdis.model.replies import as_int, decode_strings
+from sturdis.model.replies import Command, as_array, as_int, decode_strings
 from sturdis.model.spec import Spec
 from sturdis.model.target import ClusterRequest, TargetRequest
 
@@ -137,7 +138,7 @@ def _poll_queues(
     }
     started_at = time.monotonic()
     pause = threading.Event()
-    first = last = _sample_all(masters, requested_queues)
+    first = last = _sample_all(masters, requested_queues, {})
     verdicts = {
         queue: evaluation.report_missing_queue(queue)
         for queue, sample in first.items()
@@ -154,7 +155,7 @@ def _poll_queues(
         if not undecided or elapsed >= seconds:
             break
         pause.wait(min(POLL_SECONDS, seconds - elapsed))
-        last = _sample_all(masters, undecided)
+        last = _sample_all(masters, undecided, last)
     for name, conn, node_queues in masters.iter_queue_owners(undecided):
         with masters.use_master(name):
             current = _count_rejected_writes(conn)
@@ -171,12 +172,44 @@ def _poll_queues(
     return verdicts
 
 
-def _sample_all(masters: Masters, requested_queues: Sequence[Queue]) -> dict[Queue, ProbeSample]:
+def _sample_all(
+    masters: Masters, requested_queues: Sequence[Queue], previous: Mapping[Queue, ProbeSample]
+) -> dict[Queue, ProbeSample]:
     samples: dict[Queue, ProbeSample] = {}
     for name, conn, node_queues in masters.iter_queue_owners(requested_queues):
         with masters.use_master(name):
-            samples.update(_sample_queues(masters, conn, node_queues))
+            for queue, sample in _sample_queues(masters, conn, node_queues):
+                samples[queue] = _add_progress(masters, conn, sample, previous.get(queue, sample))
     return samples
+
+
+def _add_progress(
+    masters: Masters, conn: RedisConnection, sample: ProbeSample, previous: ProbeSample
+) -> ProbeSample:
+    """Add the evidence of jobs that are too short to be seen while they are active."""
+    if evaluation.find_healthy_reason(previous, sample):
+        return sample
+    queue = sample.snapshot.queue
+    next_jobs = sample.snapshot.next_jobs
+    jobs = [*{*next_jobs, *previous.start_times}]
+    reads: list[Command] = [("EXISTS", queue.key("stalled-check"))]
+    reads += (("ZRANGE", queue.key(part), -1, -1, "WITHSCORES") for part in bullmq.FINISHED_STATES)
+    reads += (
+        ("HGET", queue.key(job), name) for job in jobs for name in ("timestamp", "processedOn")
+    )
+    has_stalled_check, completed, failed, *fields = execute_pipeline(conn, reads)
+    starts = dict(zip(jobs, map(as_int, fields[1::2]), strict=True))
+    deleted = {job for job, added in zip(jobs, fields[::2], strict=True) if added is None}
+    has_started = any(starts[job] > start for job, start in previous.start_times.items())
+    if not has_started and deleted.difference(next_jobs):
+        # removeOnComplete leaves no trace. Without a worker, the job was cancelled.
+        has_started = bool(has_stalled_check) or _has_worker(masters, queue) is not False
+    return replace(
+        sample,
+        last_finished=tuple(sum(map(as_int, as_array(last)[1:])) for last in (completed, failed)),
+        start_times={job: starts[job] for job in next_jobs},
+        has_started_job=has_started,
+    )
 
 
 def _sample_queues(

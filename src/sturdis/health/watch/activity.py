@@ -60,7 +60,7 @@ class QueueActivity(Struct, frozen=True):
     """Statistics by job name, most frequent first. An ID within a name is replaced by `*`."""
     schedulers: Sequence[SchedulerStats] = ()
     wait: float = 0.0
-    """How long the next job has been waiting, or 0 if no job is waiting."""
+    """The longest known wait of a waiting job, or 0 if no job is waiting."""
     is_complete: bool = False
     """Whether all events since the previous check were read. If not, `recent` undercounts."""
     settled: int = 0
@@ -74,6 +74,12 @@ class QueueActivity(Struct, frozen=True):
     """Number of delayed jobs known to be waiting for a retry, or None for Bull."""
     first_failure: float | None = None
     """The time of the first failure counted in `recent`."""
+    new_failures: int = 0
+    """Number of the failures in `recent` whose jobs have not been retried since."""
+    stall_failures: int = 0
+    """Number of the failures in `recent` whose jobs had exceeded maxStalledCount."""
+    waiting_names: Mapping[str, int] = {}
+    """Number of waiting jobs by name, as far as their events were read."""
 
 
 class AffectedJobs(Struct, frozen=True):

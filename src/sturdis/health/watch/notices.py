@@ -14,13 +14,14 @@ from sturdis.health.doctor.catalog import (
     has_trait,
     is_verified_setting,
 )
-from sturdis.health.doctor.diagnosis import RISK_IDS, SEVERITY_ORDER, Diagnosis
+from sturdis.health.doctor.diagnosis import RISK_IDS, SEVERITY_ORDER, BackedUpLoss, Diagnosis
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
 from sturdis.model.steps import (
     collect_steps,
 )
+from sturdis.text.units import pluralize
 
 NoticeKind = Literal["event", "problem", "reminder", "resolved", "risk", "test", "digest", "ready"]
 
@@ -243,6 +244,28 @@ def get_finding_key(finding: Diagnosis) -> str:
     # Backup findings share one ID, and an unrestored loss must not mask a stopped backup.
     variant = finding.what if finding.id == "archive" else finding.kind
     return "\n".join((finding.id, finding.place or finding.node, variant))
+
+
+def format_loss_title(losses: Sequence[BackedUpLoss]) -> str:
+    """Return a title with the total of these losses. One loss can affect several queues."""
+    jobs = sum({loss.subject: loss.jobs or 0 for loss in losses}.values())
+    return f"{pluralize(jobs, 'unfinished job was', 'unfinished jobs were')} lost"
+
+
+def get_group_key(finding: Diagnosis) -> tuple[str, Severity, str]:
+    """Return the key of the findings that share a title. Losses in queues are added up."""
+    return finding.id, finding.severity, "" if _is_queue_loss(finding) else finding.what
+
+
+def format_group_title(findings: Sequence[Diagnosis]) -> str:
+    """Return the title for findings that have the same `get_group_key`."""
+    if findings[1:] and _is_queue_loss(findings[0]):
+        return format_loss_title([loss for finding in findings for loss in finding.losses])
+    return findings[0].what
+
+
+def _is_queue_loss(finding: Diagnosis) -> bool:
+    return bool(finding.queue and finding.losses) and not finding.is_over
 
 
 def format_short_location(finding: Diagnosis) -> str:

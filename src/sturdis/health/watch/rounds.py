@@ -10,11 +10,13 @@ from functools import cached_property
 
 from msgspec import Struct
 
+from sturdis.health.doctor.backup_losses import format_loss_subject
 from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import ClientConnection, KeyCheck, QueueSamples, ServerActivity
 from sturdis.health.doctor.rules.client_errors import WRITE_BLOCKING_IDS
 from sturdis.health.watch.activity import AffectedJobs, QueueActivity
+from sturdis.model.closed_losses import ClosedLoss
 from sturdis.model.facts import Unavailable
 
 UNREACHABLE_FINDING_ID = "server.unreachable"
@@ -63,6 +65,12 @@ class CheckRound(Struct, frozen=True, dict=True):
         """The queues that were read, keyed like `Diagnosis.place`."""
         return {queue.name: queue for master in self.masters for queue in master.visible_queues}
 
+    @cached_property
+    def closed_losses(self) -> Mapping[str, ClosedLoss]:
+        """The losses that the backup shows as ended, keyed like `BackedUpLoss.subject`."""
+        closed = self.diagnoses.backup.closed_losses if self.diagnoses.backup else ()
+        return {format_loss_subject(loss.point): loss for loss in closed}
+
     def get_workers(self, queue: QueueSamples) -> Sequence[ClientConnection]:
         """Return a queue's worker connections from the master with the most workers."""
         return max(
@@ -91,6 +99,7 @@ class CheckRound(Struct, frozen=True, dict=True):
             fact
             for fact in unavailable
             if not (fact.ids and ESTIMATED_CHECK_IDS.issuperset(fact.ids))
+            if fact.ids != ("queues.events",)  # such queues are sampled instead
         )
         spots = set(map(_to_blind_spot, unavailable))
         if any(master.after.get("role") == "slave" for master in self.masters):
@@ -163,6 +172,9 @@ class CheckRound(Struct, frozen=True, dict=True):
             known_spots: The blind spots that existed when it was last detected.
         """
         if finding.id == UNREACHABLE_FINDING_ID:
+            return True
+        # Whatever else cannot be checked, the backup's status decides about the backup.
+        if finding.id in ("archive", "unseen.archive") and self.diagnoses.backup:
             return True
         if not finding.node and any(result.check == finding.id for result in self.diagnoses.passed):
             return True

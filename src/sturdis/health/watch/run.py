@@ -26,6 +26,7 @@ from sturdis.health.watch.alerting import (
     counters,
     events,
     ids,
+    loss_endings,
     outages,
     protection,
     safety_net,
@@ -341,6 +342,8 @@ class Watcher(AbstractContextManager["Watcher"]):
         if process and (advice := self._backup_advice):
             status_command = advice.build_archive_command("status")
             findings = protection.explain_unreadable_backup(findings, status_command)
+        if process:
+            findings = [*map(protection.explain_denied_login, findings)]
         if process and (failure := process.failure):
             findings = protection.add_process_failure(findings, failure)
         is_explained = self._is_state_in_backup and any(
@@ -423,7 +426,16 @@ class Watcher(AbstractContextManager["Watcher"]):
                 _log_not_sent(update.finding, "its automatic restore was already reported")
             else:
                 notices.append(update)
-        return all_events, notices
+        return all_events, self._add_loss_endings(notices, round_)
+
+    def _add_loss_endings(self, notices: list[Notice], round_: CheckRound) -> list[Notice]:
+        if round_.diagnoses.backup is None:
+            return notices
+        state = self._state
+        known = [*round_.closed_losses] if state.closed_losses is None else state.closed_losses
+        state.closed_losses = [*dict.fromkeys((*known, *round_.closed_losses))][-MAX_STORED_EVENTS:]
+        notices = loss_endings.add_loss_endings(notices, round_, known)
+        return [notice for notice in notices if not self._is_ignored(notice.finding)]
 
     def _report_events(
         self, changes: Sequence[events.DetectedEvent], round_: CheckRound, notified: set[str]
@@ -455,7 +467,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             all_events.append(notice or Notice("event", round_.at, event))
             notices += [notice] if notice else []
         for notice in auto_restores.iter_unsent_notices(
-            () if state.is_partial else round_.diagnoses.auto_restores,
+            () if state.is_partial else auto_restores.select_current_records(round_),
             state.events,
             round_.at,
             self._target.commands,

@@ -56,6 +56,8 @@ class WatchState(Struct):
     """Whether this state started empty, because the stored state could not be read."""
     confirmed_backup: str = ""
     """The backup location whose first restore test `protect` has announced."""
+    closed_losses: list[str] | None = None
+    """The subjects of the losses that are known to have ended. None until the backup is read."""
 
 
 def default_state_dir(target: str) -> Path:

@@ -57,16 +57,23 @@ def is_generated(job_id: str | bytes, options: str | bytes | None) -> bool:
     return not may_have_option or parse_options(options).get("jobId") in (None, "")
 
 
-def find_scheduled_run(job_id: str, fields: Mapping[str, str]) -> ScheduledRun | None:
-    """Return the run that a job was created for, or None if no scheduler has created it."""
+def split_run_id(job_id: str) -> tuple[str, int] | None:
+    """Return the ID prefix that a scheduler's jobs share, with its colon, and the run's time."""
     due = job_id.rpartition(":")[2]
     if not (job_id.startswith("repeat:") and due.isascii() and due.isdigit()):
+        return None
+    return job_id.removesuffix(due), int(due[:18])
+
+
+def find_scheduled_run(job_id: str, fields: Mapping[str, str]) -> ScheduledRun | None:
+    """Return the run that a job was created for, or None if no scheduler has created it."""
+    if (parts := split_run_id(job_id)) is None:
         return None
     repeat = parse_options(fields.get("opts")).get("repeat")
     scheduler = fields.get("rjk")
     if not scheduler and isinstance(repeat, dict):
         scheduler = str(repeat.get("key") or "")
-    return None if scheduler is None else ScheduledRun(scheduler, int(due[:18]))
+    return None if scheduler is None else ScheduledRun(scheduler, parts[1])
 
 
 def decode_scheduler_fields(fields: Mapping[bytes, bytes]) -> dict[str, str]:

@@ -209,7 +209,40 @@ def bookings(make):
     }
 
 
+def dispatch(make):
+    """A delivery service whose urgent jobs jump the queue."""
+    rollups = make.batches("rollup", make.every(DAY, 2 * HOUR), 400, 3)
+    return {
+        "routes": (
+            2,
+            make.steady("plan", evenings(2), 4, 0.01),
+            with_options(make.steady("replan", evenings(1), 2), lifo=True),
+        ),
+        "positions": (1, with_options(make.steady("track", evenings(2), 3), lifo=True)),
+        "texts": (
+            1,
+            with_options(make.steady("code", evenings(1), 1, 0.01), priority=1),
+            with_options(make.steady("status", evenings(1), 2), priority=5),
+            with_options(rollups, priority=10),
+        ),
+        "labels": (
+            2,
+            make.steady("print", evenings(3), 3, 0.005),
+            make.steady("customs", evenings(0.5), 2),
+        ),
+    }
+
+
+OVERLAPPING = ("labels",)
+"""The queues that slow down or stop while one of their job names is failing."""
+
 LIMITERS = {"calendars": Limiter(5, 1), "geocoding": Limiter(100, HOUR)}
 
-APPLICATIONS = {"office": office, "shop": shop, "assistant": assistant, "bookings": bookings}
+APPLICATIONS = {
+    "office": office,
+    "shop": shop,
+    "assistant": assistant,
+    "bookings": bookings,
+    "dispatch": dispatch,
+}
 """The rules were tuned on seeds below 100 of these."""

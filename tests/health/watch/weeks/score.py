@@ -83,6 +83,7 @@ def trial(application, seed, weeks=WEEKS):
                 for minute, alarm in alarms
                 if incident.start <= minute < incident.end + 12 * HOUR
                 and (minute, alarm.id) not in anyway
+                and incident.symptom in ("", get_symptom(alarm))
             ]
             delay = own[0][0] - incident.start if own and own[0][0] < incident.end + 15 else None
             texts = [

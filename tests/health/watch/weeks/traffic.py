@@ -30,6 +30,12 @@ class Job(NamedTuple):
     """Minutes before the second attempt. It doubles with each further one."""
     pause: float = 0
     """Minutes for which its processor moves it to `delayed`, without an error."""
+    lifo: bool = False
+    priority: int = 0
+
+    def rank(self, ready):
+        """Return the job's place in the queue, if it became ready at this time."""
+        return self.priority, -ready if self.lifo else ready
 
 
 class Limiter(NamedTuple):

@@ -1,5 +1,6 @@
 """Feed simulated events to the real statistics, rules, tracking and digest each minute."""
 
+import heapq
 from bisect import bisect_right
 from collections import deque
 from math import ceil
@@ -56,6 +57,7 @@ class Server:
         self._times = [event[0] for event in world.events]
         self.spans = world.schedulers(end)
         self.waiting = {}
+        self._order = []
         self._delayed = {}
         self._active = set()
         self._outcomes = deque(maxlen=50)
@@ -93,10 +95,13 @@ class Server:
     def _apply(self, at, kind, job_id, job):
         if kind == "waiting":
             self.waiting[job_id] = job.due
+            heapq.heappush(self._order, (job.rank(at), job_id))
             self._delayed.pop(job_id, None)
             self._in_backoff.pop(job_id, None)
         elif kind == "active":
             del self.waiting[job_id]
+            while self._order and self._order[0][1] not in self.waiting:
+                heapq.heappop(self._order)
             self._active.add(job_id)
             self._fetched = at
         elif kind != "added":
@@ -119,13 +124,13 @@ class Server:
     def sample(self, minute):
         counts = {"waiting": len(self.waiting), "active": len(self._active), "failed": self._failed}
         counts["delayed"] = len(self._delayed)
-        for job_id, due in self.waiting.items():
+        for _rank, job_id in self._order[:1]:
             return QueueSample(
                 QUEUE,
                 counts,
                 is_limited=self.limited_seconds(minute) > 0,
                 next_jobs=(job_id,),
-                added_ms=1000 * seconds(due),
+                added_ms=1000 * seconds(self.waiting[job_id]),
             )
         return QueueSample(QUEUE, counts)
 

@@ -6,7 +6,8 @@ from collections import Counter
 from dataclasses import dataclass
 from random import Random
 
-from tests.health.watch.weeks.applications import APPLICATIONS, LIMITERS
+from sturdis.health.watch.notices import FAILING_SYMPTOM, WAITING_SYMPTOM
+from tests.health.watch.weeks.applications import APPLICATIONS, LIMITERS, OVERLAPPING
 from tests.health.watch.weeks.traffic import (
     DAY,
     HOUR,
@@ -47,6 +48,8 @@ class Incident:
     error: str = ""
     harmed: int = 0
     """Jobs that failed after all attempts, were never added, or waited 5 minutes more."""
+    symptom: str = ""
+    """If it overlaps another incident, only alerts with this symptom count for it."""
 
     def strength(self, at, first, last):
         """Return `last`, or for a gradual incident a value that grows to it exponentially."""
@@ -86,8 +89,18 @@ def plan_incidents(make, jobs):
             yield Incident(kind=kind, start=minute, end=end, name=name, error=error)
 
 
+def plan_overlapping_incidents(make, jobs):
+    """Yield two unrelated incidents for each week. The second lies within the first."""
+    name, _jobs = Counter(job.name for job in jobs).most_common()[-1]
+    for week in range(START, make.end, WEEK):
+        start = week + make.random.randint(DAY, 5 * DAY)
+        kind = make.random.choice(["workers slower", "jobs slower", "workers gone"])
+        yield Incident("name fails", start, start + 8 * HOUR, name, BUG, symptom=FAILING_SYMPTOM)
+        yield Incident(kind, start + 3 * HOUR, start + 5 * HOUR, symptom=WAITING_SYMPTOM)
+
+
 class World:
-    """The events of a queue whose jobs run first in, first out, as (time, kind, job, detail)."""
+    """The events of a queue, as (time, kind, job, detail)."""
 
     def __init__(self, concurrency, jobs, deployments, incidents=(), limiter=None, *, healthy=None):
         self.jobs = jobs
@@ -129,9 +142,15 @@ class World:
                 self.events.append((job.due, "delayed", number, (job.due + delay, "")))
             heapq.heappush(ready, (job.due + delay, number, 0 if job.pause else 1))
         free = [0.0] * concurrency
-        while ready:
-            due, number, attempt = heapq.heappop(ready)
-            started = self._reserve_start_time(max(due + 1 / 30_000, heapq.heappop(free)))
+        waiting = []
+        started = 0
+        while ready or waiting:
+            earliest = started if waiting else ready[0][0] + 1 / 30_000
+            started = self._reserve_start_time(max(earliest, heapq.heappop(free)))
+            while ready and ready[0][0] + 1 / 30_000 <= started:
+                due, number, attempt = heapq.heappop(ready)
+                heapq.heappush(waiting, (jobs[number].rank(due), due, number, attempt))
+            _rank, due, number, attempt = heapq.heappop(waiting)
             is_free, next_attempt = self._run(number, attempt, due, started)
             heapq.heappush(free, is_free)
             if next_attempt:
@@ -243,7 +262,6 @@ def generate(application, seed, weeks):
         jobs = sorted(job for jobs in lists for job in jobs)
         setting = concurrency, jobs, deployments
         healthy = World(*setting, (), LIMITERS.get(name))
-        troubled = World(
-            *setting, [*plan_incidents(make, jobs)], LIMITERS.get(name), healthy=healthy
-        )
+        plan = plan_overlapping_incidents if name in OVERLAPPING else plan_incidents
+        troubled = World(*setting, [*plan(make, jobs)], LIMITERS.get(name), healthy=healthy)
         yield name, healthy, troubled, absences

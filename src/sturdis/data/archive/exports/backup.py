@@ -99,6 +99,8 @@ class ExportsBackup:
                 replace(loss, description=QUIET_LOSS_MESSAGE, is_quiet=True)
                 for loss in quiet_losses
             ],
+            closed_losses=status.closed_losses,
+            covered_flushes=status.covered_flushes,
             stored_until_ms=coverage.stored_until_ms or None,
             advice=advice,
             values=msgspec.to_builtins(values | {"chain": None, "behind": None}),

@@ -82,6 +82,7 @@ def create_export(
         TargetError: Some queues could not be read.
         OutputError: `output.file`.
     """
+    is_continuous = previous is not None
     listing, previous = _find_base_export(server, store, previous, checkpoint, journal, adopt=adopt)
     with (
         temporary_folder("export") as folder,
@@ -110,9 +111,21 @@ def create_export(
             size=uploaded.size,
             sha256=uploaded.sha256,
             ancestors=uploaded.ancestors,
+            covered_flushes=_count_covered_flushes(record, previous, is_continuous=is_continuous),
         )
         base.stored.commit(store, record, uploaded, path)
     return record
+
+
+def _count_covered_flushes(
+    record: ExportRecord, previous: ExportRecord | None, *, is_continuous: bool
+) -> int:
+    if previous is None or not record.flushes:
+        return 0
+    new = record.counters.flushes_since(previous.counters) or 0
+    # A restart or CONFIG RESETSTAT removes the earlier flushes from the server's counter.
+    earlier = min(previous.covered_flushes, record.flushes - new)
+    return earlier + new if is_continuous else earlier
 
 
 def _read_server(

@@ -38,6 +38,7 @@ from sturdis.data.archive.prune import ExpiredObjects, group_undecryptable
 from sturdis.data.archive.stores import encryption, key_periods, listings
 from sturdis.data.archive.stores.store import ExistsError, Store, exists
 from sturdis.errors import ArchiveError
+from sturdis.model.closed_losses import ClosedLoss
 from sturdis.text import units
 
 GAP_REPORT_WINDOW_MS = 86_400_000
@@ -90,6 +91,9 @@ class ExportBackupStatus(Struct, frozen=True):
     """When the backup process last wrote to the backup."""
     auto_restore: bool | None = None
     """Whether the backup process has `--auto-restore`, or None if unknown."""
+    closed_losses: tuple[ClosedLoss, ...] = ()
+    covered_flushes: int = 0
+    """See `BackupStatus`."""
 
 
 def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterator[StoredExport]:
@@ -259,6 +263,8 @@ def check_status(
         coverage=comparison.coverage,
         reported_ms=reported_ms,
         auto_restore=exporter.auto_restore,
+        closed_losses=retention.list_closed_losses((*record.losses, *comparison.losses), listing),
+        covered_flushes=record.covered_flushes,
     )
 
 

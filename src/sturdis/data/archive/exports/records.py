@@ -283,6 +283,8 @@ class ExportRecord(Struct, frozen=True, kw_only=True):
     """The `master_replid` of each master that reports one. A promoted replica inherits it."""
     ancestors: tuple[int, ...] = ()
     """For a delta, the times of the whole export and the deltas that it builds on, in order."""
+    covered_flushes: int = 0
+    """How many of `flushes` happened while a backup process was running."""
 
     @property
     def chain(self) -> tuple[int, ...]:

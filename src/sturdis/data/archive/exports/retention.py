@@ -24,6 +24,7 @@ from sturdis.data.archive.exports.records import (
     parse_object_time,
 )
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.closed_losses import MAX_CLOSED_LOSSES, ClosedLoss, LossOutcome
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -95,6 +96,45 @@ def filter_unresolved(
         if queues and (loss.is_major or not loss.is_finished):
             losses.append(restrict_to_queues(loss, queues, listing))
     return tuple(losses)
+
+
+def list_closed_losses(
+    losses: Sequence[RecordedLoss], listing: ExportListing
+) -> tuple[ClosedLoss, ...]:
+    """Return the major losses that have ended. Of several entries for a loss, the last counts."""
+    closed = []
+    latest = {loss.export_ms: loss for loss in losses if loss.is_major}
+    for loss in latest.values():
+        is_accepted = listing.has_object(loss.export_ms, ACCEPTED_SUFFIX)
+        if not is_accepted and get_missing_queues(loss, listing):
+            continue
+        outcome: LossOutcome = "mixed"
+        if {*loss.queues} <= {*loss.back}:
+            outcome = "restored"
+        elif not loss.back and sum(loss.counts) == loss.jobs:
+            outcome = "acknowledged"
+        closed.append(
+            ClosedLoss(
+                point=layout.format_time_ms(loss.export_ms),
+                time_ms=loss.noticed_ms or loss.export_ms,
+                kind=loss.kind,
+                jobs=loss.jobs,
+                outcome=outcome,
+            )
+        )
+    # `back` also lists the queues whose jobs a newer loss has taken over.
+    still_lost = {
+        queue: loss.export_ms
+        for loss in latest.values()
+        for queue in loss.queues
+        if queue not in loss.back
+    }
+    superseded = {
+        layout.format_time_ms(loss.export_ms)
+        for loss in latest.values()
+        if any(still_lost.get(queue, 0) > loss.export_ms for queue in loss.back)
+    }
+    return tuple(loss for loss in closed if loss.point not in superseded)[-MAX_CLOSED_LOSSES:]
 
 
 def _log_decisions(loss: RecordedLoss, listing: ExportListing) -> None:

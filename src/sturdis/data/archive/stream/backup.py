@@ -9,6 +9,7 @@ from itertools import pairwise, takewhile
 from typing import ClassVar
 
 import msgspec
+from msgspec.structs import replace
 
 from sturdis.access.bullmq import scripts
 from sturdis.access.connect.connected_server import ConnectedServer
@@ -129,6 +130,11 @@ class StreamBackup:
             suspected=suspected,
             quiet=[_convert_quiet_loss(loss) for loss in deleted],
             stored_until_ms=compared_ms if status.behind == 0 else None,
+            closed_losses=[
+                replace(loss, kind=LOSS_KIND_BY_COMMAND.get(loss.kind, loss.kind))
+                for loss in status.closed_losses
+            ],
+            covered_flushes=status.covered_flushes,
         )
         return add_restore_history(result, self.store, server, use)
 

@@ -98,6 +98,7 @@ class _JobOptions(Struct, rename="camel"):
     job_id: object = None
     remove_on_complete: object = None
     remove_on_fail: object = None
+    repeat: object = None
 
 
 def read_histories(
@@ -348,6 +349,7 @@ def _parse_job(
         starts=as_int(fields["ats"]),
         drops_failure=_is_removed_immediately(options.remove_on_fail),
         custom_backoff=_get_custom_backoff(options.backoff),
+        repeat_ms=_get_repeat_interval(options.repeat),
     )
 
 
@@ -368,6 +370,10 @@ def _is_removed_immediately(option: object) -> bool:
     """Return whether a `removeOnFail` value removes jobs immediately (true or count 0)."""
     keep_count = option.get("count") if isinstance(option, dict) else option
     return keep_count is True or (keep_count == 0 and keep_count is not False)
+
+
+def _get_repeat_interval(repeat: object) -> int | None:
+    return as_int(str(repeat.get("every")).encode()) if isinstance(repeat, dict) else None
 
 
 def _get_custom_backoff(option: object) -> str:

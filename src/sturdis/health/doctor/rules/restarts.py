@@ -25,6 +25,9 @@ different times."""
 
 WRITE_ERROR_CODES = ("MISCONF", "OOM", "READONLY", "NOREPLICAS")
 
+NEVER_USED_CONCERN = Concern("", "this server has never had a job, and may have lost its data")
+STARTED_EMPTY_CONCERN = Concern("", "Redis started empty, and may have lost jobs and schedulers")
+
 ADD_SCHEDULERS_ADVICE = (
     "restart the application that adds your schedulers or repeatable jobs. No scheduled job runs "
     "until it adds them again"
@@ -111,9 +114,9 @@ def iter_restart_concerns(activity: ServerActivity) -> Iterator[Concern]:
     if _has_other_explanation(activity) or _is_empty_since_restart(activity):
         return
     if is_unused(activity):
-        yield Concern("", "this server has never had a job, and may have lost its data")
+        yield NEVER_USED_CONCERN
     elif _is_likely_empty_restart(activity) and _has_lost_settings(activity):
-        yield Concern("", "Redis started empty, and may have lost jobs and schedulers")
+        yield STARTED_EMPTY_CONCERN
 
 
 def _has_other_explanation(activity: ServerActivity) -> bool:

@@ -17,7 +17,7 @@ from sturdis.health.doctor.rules import (
     worker_time,
 )
 from sturdis.health.doctor.rules.advice import format_jobs_with_verb, join_sentences
-from sturdis.model.bullmq import bullmq_versions
+from sturdis.model.bullmq import bullmq_versions, identity
 from sturdis.model.bullmq.bullmq_versions import Symptom
 from sturdis.model.bullmq.schedulers import Scheduler
 from sturdis.model.facts import Unavailable
@@ -134,20 +134,28 @@ def _iter_facts_by_kind(
 def _describe_scheduler(
     scheduler: Scheduler, prefix: str, history: RecentQueueHistory
 ) -> tuple[str, bool]:
-    pending = sum(job.id.startswith(prefix) for job in history.pending if job not in history.active)
+    def get_due_time(job_id: str) -> float:
+        """Return when a job of this scheduler was due, or 0 for any other job."""
+        parts = identity.split_run_id(job_id)
+        return parts[1] / 1000 if parts and parts[0] == prefix else 0
+
+    pending = sum(get_due_time(job.id) > 0 for job in history.pending if job not in history.active)
     fact = f"scheduler {scheduler} has {pluralize(pending, 'pending job')} in the sample"
     starts = {job.id: job.started for job in history.jobs if job.started is not None}
     starts |= {event.job: event.age for event in history.filter_events("active")}
-    runs = {
-        int(due) / 1000: age
-        for job, age in starts.items()
-        if job.startswith(prefix) and (due := job.removeprefix(prefix)).isdecimal()
+    runs = {due: age for job, age in starts.items() if (due := get_due_time(job))}
+    # The interval may have changed, so it only applies to the runs that were added with it.
+    current = {
+        get_due_time(job.id) for job in history.jobs if job.repeat_ms in (None, scheduler.every)
     }
+    has_interval = len(current & runs.keys()) >= MIN_PATTERN_JOBS
+    if has_interval:
+        runs = {due: runs[due] for due in current & runs.keys()}
     if len(runs) < MIN_PATTERN_JOBS:
         return fact, pending > 1
     # Job IDs end with their scheduled time, so there is no need to parse cron patterns.
     actual = _median_gap([*runs.values()])
-    planned = scheduler.every / 1000 or _median_gap([*runs])
+    planned = scheduler.every / 1000 if has_interval and scheduler.every else _median_gap([*runs])
     is_off = (
         not planned / MAX_SCHEDULE_DRIFT_FACTOR <= actual <= planned * MAX_SCHEDULE_DRIFT_FACTOR
     )

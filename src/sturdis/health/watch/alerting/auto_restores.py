@@ -4,16 +4,18 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
+from sturdis.health.doctor.backup_losses import format_loss_subject
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.alerting.events import MAX_DETECTION_LAG_SECONDS, SERVER_CHANGE_IDS
 from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN
 from sturdis.health.watch.notices import Notice
-from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID
+from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID, CheckRound
 from sturdis.model.auto_restore import AutoRestore
+from sturdis.model.closed_losses import RESTART_KINDS
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
 from sturdis.model.steps import Steps, make_step
-from sturdis.text.units import format_list, pluralize
+from sturdis.text.units import capitalize, format_list, pluralize
 
 RESTORED_ID = "jobs.restored"
 
@@ -28,6 +30,24 @@ MAX_HOLD_SECONDS = 50
 RECHECK_SECONDS = 20
 """The maximum check interval while an alert waits. A backup process that has not reconnected by
 then is not waited for."""
+
+
+def select_current_records(round_: CheckRound) -> list[AutoRestore]:
+    """Omit each successful restore whose jobs the server does not have at this check."""
+    run_ids = {master.after.get("run_id", "") for master in round_.masters}
+    losses = [loss for finding in round_.diagnoses.found for loss in finding.losses]
+
+    def is_outdated(record: AutoRestore) -> bool:
+        has_restarted = run_ids.isdisjoint((record.run_id, ""))
+        # The status may have read the losses just before the restore finished.
+        own_subjects = {*map(format_loss_subject, record.points)}
+        return has_restarted or any(
+            loss.subject in own_subjects or ("" in loss.places and 1000 * loss.at > record.time_ms)
+            for loss in losses
+        )
+
+    records = round_.diagnoses.auto_restores
+    return [record for record in records if record.needs_manual_action or not is_outdated(record)]
 
 
 def iter_unsent_notices(
@@ -62,14 +82,16 @@ def _describe_cause(record: AutoRestore) -> str:
 
 def _describe_missing_jobs(record: AutoRestore, restore_steps: Steps) -> Diagnosis:
     summary = f"the backup process {record.summary}"
+    outcome = "lost jobs were not"
     if record.state == "restored":
+        outcome = f"only {record.jobs:,} of {record.jobs + record.may_have_run:,} lost jobs were"
         summary += (
             f", but not {pluralize(record.may_have_run, 'other job')}, because {record.reason}"
         )
     return Diagnosis.create(
         id=NOT_RESTORED_ID,
         severity=Severity.CRITICAL,
-        title=f"{_describe_cause(record)}, and lost jobs were not restored automatically",
+        title=f"{_describe_cause(record)}, and {outcome} restored automatically",
         summary=summary,
         listing=record.details if record.may_have_run else (),
         impact="The backup still has the jobs.",
@@ -94,7 +116,7 @@ def _describe_restore(record: AutoRestore, commands: Commands) -> Diagnosis:
         id=RESTORED_ID,
         severity=Severity.SERIOUS,
         title=f"{_describe_cause(record)}, and {jobs} restored",
-        summary=", and ".join(caveats),
+        summary=". ".join((caveats[0], *map(capitalize, caveats[1:]))),
         evidence=(f"the backup process {record.summary}",),
         listing=record.details,
         steps=make_step("check why the server lost the jobs", commands.sturdis("verify")),
@@ -107,20 +129,18 @@ def merge_with_restarts(notices: Sequence[Notice]) -> list[Notice]:
     """Mark each restart that the notice of its automatic restore already describes."""
     restores = [notice for notice in notices if _is_restore(notice)]
     restarts = [notice for notice in notices if notice.finding.id in SERVER_CHANGE_IDS]
-    # With several of either, it is not known which restore belongs to which restart.
-    if len(restores) != 1 or len(restarts) != 1:
+    # With several restores, it is not known which belongs to which restart.
+    if len(restores) != 1 or not restarts:
         return list(notices)
     (restore,) = restores
-    (restart,) = restarts
-    is_earlier = (restore.finding.since or 0) < (restart.finding.since or 0)
-    is_still_missing = restart.at == restore.at and bool(restart.finding.losses)
+    last = restarts[-1]
+    is_earlier = (restore.finding.since or 0) < (last.finding.since or 0)
+    is_still_missing = last.at == restore.at and bool(last.finding.losses)
     if is_earlier or (is_still_missing and restore.finding.id == RESTORED_ID):
         return list(notices)
     # A silence only keeps the events that lost jobs, so both notices need the count.
-    merged = {
-        restart: replace(restart, merged_into=restore.finding.id),
-        restore: replace(restore, lost_jobs=restart.lost_jobs),
-    }
+    merged = {restart: replace(restart, merged_into=restore.finding.id) for restart in restarts}
+    merged[restore] = replace(restore, lost_jobs=max(restart.lost_jobs for restart in restarts))
     return [merged.get(notice, notice) for notice in notices]
 
 
@@ -129,7 +149,7 @@ def is_closed_by_restore(notice: Notice, sent: Sequence[Notice]) -> bool:
     losses = notice.finding.losses
     if notice.kind != "resolved" or not losses:
         return False
-    if any(loss.kind not in ("restart", "rollback") for loss in losses):
+    if any(loss.kind not in RESTART_KINDS for loss in losses):
         return False
     # Without an event that lost jobs, the loss had its own alert, which needs its resolution.
     later = [

@@ -12,15 +12,14 @@ from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnosis
 from sturdis.health.watch.alerting import events
 from sturdis.health.watch.alerting.events import DetectedEvent
 from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN
-from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.notices import Notice, format_loss_title
+from sturdis.model.closed_losses import RESTART_KINDS
 from sturdis.model.report import Severity
 from sturdis.model.steps import keep_together, select_first_step
 from sturdis.text.units import format_list, pluralize
 
 FLUSH_TIME_ERROR_SECONDS = 2
 """The backup dates a flush by the segment that contains it."""
-
-_RESTART_KINDS = ("restart", "rollback")
 
 
 def apply_backup_losses(
@@ -64,7 +63,7 @@ def repeats_reported_flush(event: DetectedEvent, sent: Sequence[Notice]) -> bool
 
 def _is_same_loss(event: DetectedEvent, loss: BackedUpLoss) -> bool:
     # A restart's loss is dated by the last write before it, which can be much earlier.
-    if event.finding.id in events.SERVER_CHANGE_IDS and loss.kind in _RESTART_KINDS:
+    if event.finding.id in events.SERVER_CHANGE_IDS and loss.kind in RESTART_KINDS:
         return True
     if loss.at < (event.finding.since or 0) - events.MAX_DETECTION_LAG_SECONDS:
         return False
@@ -84,7 +83,7 @@ def _describe_losses(event: DetectedEvent, losses: Sequence[BackedUpLoss]) -> De
     jobs = sum(loss.jobs or 0 for loss in losses)
     queues = list(dict.fromkeys(queue for loss in losses for queue in loss.queues))
     names = format_list([queue.short_name for queue in queues], MAX_NAMES_SHOWN)
-    title = f"{pluralize(jobs, 'unfinished job was', 'unfinished jobs were')} lost"
+    title = format_loss_title(losses)
     cause = event.cause
     if cause and len(losses) == 1 and losses[0].command:
         title = f"{losses[0].command} deleted {pluralize(jobs, 'unfinished job')}"

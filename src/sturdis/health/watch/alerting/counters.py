@@ -40,7 +40,8 @@ def _read_counters(master: ServerActivity) -> dict[str, int]:
 def expire_counter_findings(round_: CheckRound, rises: CounterStates) -> CheckRound:
     """Update the counter states in `rises` and drop resolved findings from the check.
 
-    A counter seen for the first time is assumed to have just increased.
+    A counter seen for the first time is assumed to have just increased, except for rejected
+    connections, which leave no lasting damage.
     """
     # Without a connection there are no counters, and doctor's finding is current.
     if not round_.masters:
@@ -49,6 +50,8 @@ def expire_counter_findings(round_: CheckRound, rises: CounterStates) -> CheckRo
     totals: Counter[str] = Counter()
     for master in round_.masters:
         totals.update(_read_counters(master))
+    if not any(master.get_counter_delta("rejected_connections") for master in round_.masters):
+        rises.setdefault("clients", (totals["clients"], CONNECTION_QUIET_CHECKS))
     for name, count in totals.items():
         previous_count, quiet_checks = rises.get(name, (0, 0))
         # A lower count means that the server restarted and the counter has risen from zero.

@@ -251,7 +251,7 @@ def _build_restart_finding(
         title="Redis restarted",
         summary=f"the uptime is {format_duration(new.uptime)}, "
         f"and was {format_duration(old.uptime)} at the previous check",
-        impact="Writes that were not yet on disk are lost, and active jobs may run twice.",
+        impact="Active jobs may run twice.",
         steps=(
             "check the Redis log to see why it stopped",
             make_step("check whether a restart can lose jobs", commands.sturdis("verify")),

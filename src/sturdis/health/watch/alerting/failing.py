@@ -102,7 +102,7 @@ def evaluate_failures(context: QueueContext, from_doctor: Sequence[Diagnosis]) -
         return findings
     # The digest has its own count of failed jobs.
     context.unusual += (cause for cause in from_doctor if cause.id != "jobs.failing")
-    finding = _check_no_failures_rule(context)
+    finding = _check_no_failures_rule(context) or _diagnose_stall_failures(context)
     return [finding] if finding else []
 
 
@@ -160,7 +160,7 @@ def _drop_incidents(context: QueueContext) -> None:
         subjects = _find_failing_subjects(context)
         if context.has_queue_wide_alert:
             subjects = {WHOLE_QUEUE_SUBJECT: (OVERFLOW_JOB_NAME, context.record.total)}
-        context.affected += _list_affected_jobs(subjects)
+        context.affected += _list_affected_jobs(subjects, context.record)
 
     for runs in context.record.get_all_run_stats():
         incident = runs.failing
@@ -184,13 +184,18 @@ def _drop_incidents(context: QueueContext) -> None:
             context.lapsed.add(FAILING_SYMPTOM)
 
 
-def _list_affected_jobs(subjects: FailingSubjects) -> list[AffectedJobs]:
+def _list_affected_jobs(subjects: FailingSubjects, record: QueueStatsRecord) -> list[AffectedJobs]:
+    def can_select(name: str) -> bool:
+        # `--name` cannot match a group such as `invoice-*`, and other names may share its error.
+        is_whole_queue = name == OVERFLOW_JOB_NAME or record.names.keys() <= {name}
+        return is_whole_queue or bool(reruns.to_name_filter(name))
+
     return [
         AffectedJobs(
             runs.failing.since,
             runs.last_failed,
             reruns.to_name_filter(name),
-            runs.incident_errors,
+            runs.incident_errors if can_select(name) else (),
             has_usual_error=any(map(runs.errors.get, runs.incident_errors)),
         )
         for name, runs in subjects.values()
@@ -251,7 +256,9 @@ def _diagnose_from_counts(
     context.certain.add(FAILING_SYMPTOM)
     finding = build_failure_alert(context, subjects, every_job_fails=every_job_fails)
     return add_retry_advice(
-        add_error_details(finding, context, doctor_findings), context, _list_affected_jobs(subjects)
+        add_error_details(finding, context, doctor_findings),
+        context,
+        _list_affected_jobs(subjects, record),
     )
 
 
@@ -388,18 +395,35 @@ def _select_doctor_finding(
     return None
 
 
+def _find_missed_failures(context: QueueContext) -> list[float]:
+    """Return the times of the sampled failures that were neither counted nor reported."""
+    record = context.record
+    history = context.queue.history
+    if context.activity.is_complete or history is None:
+        return []
+    known_until = max(
+        (record.total.last_failed or 0) + reruns.CLOCK_SKEW_SECONDS,
+        record.last_sampled_failure,
+        record.watched_since - HOUR,
+    )
+    times = (round(history.read_ms / 1000 - failure.age, 3) for failure in history.failures)
+    return [time for time in times if time > known_until]
+
+
 def _check_no_failures_rule(context: QueueContext) -> Diagnosis | None:
     """Return the finding for the `failures=none` rule, open until a later job completes."""
     total = context.record.total
-    recent = context.activity.recent
     open_alert = context.notified.get(FAILING_SYMPTOM)
-    last = total.last_failed or 0
-    if not context.queue.expected.tells_any_failure or last < context.record.watched_since - HOUR:
+    if not context.queue.expected.tells_any_failure:
         return None
-    if recent.failed > recent.retried:
+    missed = _find_missed_failures(context)
+    context.record.last_sampled_failure = max(missed, default=context.record.last_sampled_failure)
+    last = max(total.last_failed or 0, context.record.last_sampled_failure)
+    if last < context.record.watched_since - HOUR:
+        return None
+    if jobs := context.activity.new_failures + len(missed):
         context.certain.add(FAILING_SYMPTOM)
-        jobs = recent.failed - recent.retried
-        first = context.activity.first_failure
+        first = min((context.activity.first_failure or last, *missed))
         queue = replace(context.queue, is_watched=True)
         finding = queue_rules.diagnose_any_failure(
             queue, jobs, age=context.now - last, began=first, commands=context.commands
@@ -411,6 +435,27 @@ def _check_no_failures_rule(context: QueueContext) -> Diagnosis | None:
     elif open_alert and open_alert.id == "jobs.failed" and total.failed_in_a_row:
         return open_alert
     return None
+
+
+def _diagnose_stall_failures(context: QueueContext) -> Diagnosis | None:
+    """Return a finding if several jobs failed together because they lost their worker."""
+    jobs = min(context.activity.stall_failures, context.activity.new_failures)
+    if jobs < MIN_PATTERN_JOBS:
+        return None
+    context.certain.add(FAILING_SYMPTOM)
+    finding = Diagnosis.create(
+        id="jobs.failed",
+        severity=Severity.SERIOUS,
+        title="stalled jobs have failed permanently",
+        subject=context.queue.name,
+        summary=f"{jobs:,} jobs failed because they exceeded maxStalledCount",
+        impact="These jobs are not retried automatically.",
+        causes=list_possible_causes(("a worker was killed", "a worker's event loop was blocked")),
+        steps="check why the worker stopped, and whether its jobs need to run again",
+        since=context.activity.first_failure,
+    )
+    stalled = _select_jobs_since_alert(context, finding, signature_id(STALLED_ERROR))
+    return add_retry_advice(finding, context, [stalled])
 
 
 def _diagnose_crashing_workers(context: QueueContext) -> Diagnosis | None:

@@ -11,6 +11,8 @@ from sturdis.model.steps import collect_steps, keep_together
 from sturdis.text.redaction import redact_passwords
 from sturdis.text.units import format_list, pluralize
 
+DENIED_VARIANT = "denied"
+
 SERVER_WIDE_FINDING_IDS = COMMAND_REJECTION_IDS | {UNREACHABLE_FINDING_ID, "memory.used"}
 
 
@@ -32,6 +34,7 @@ def diagnose_unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosi
         summary=redact_passwords(f"{error.what}: {error.why}"),
         impact="If your application cannot connect either, no jobs are being added or processed.",
         steps=steps,
+        variant=DENIED_VARIANT if isinstance(error, AccessError) else "",
     )
 
 

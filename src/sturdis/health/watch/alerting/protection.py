@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.catalog import BACKUP_FAULT_TITLE
 from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch.alerting.outages import DENIED_VARIANT
 from sturdis.health.watch.alerting.tracking import TrackedFinding
 from sturdis.health.watch.notices import Notice, is_problem
 from sturdis.health.watch.rounds import UNREACHABLE_FINDING_ID, CheckRound
@@ -49,6 +50,17 @@ def explain_unreadable_backup(
         else finding
         for finding in findings
     ]
+
+
+def explain_denied_login(finding: Diagnosis) -> Diagnosis:
+    """Name the settings of `protect` in a login failure, and its effect on the backup."""
+    if finding.id != UNREACHABLE_FINDING_ID or finding.variant != DENIED_VARIANT:
+        return finding
+    return finding.revise(
+        summary=f"{finding.explanation.summary.rstrip('.')}. The backup process uses the same "
+        "login, so new jobs are probably not being backed up",
+        steps="check the user and password in REDIS_URL, REDIS_PASSWORD or STURDIS_PASSWORD_FILE",
+    )
 
 
 def add_process_failure(findings: Sequence[Diagnosis], failure: ProcessFailure) -> list[Diagnosis]:

@@ -39,6 +39,10 @@ def describe_recovery(finding: Diagnosis, doubt: str, round_: CheckRound) -> str
         return ""
     if doubt in _UNCONFIRMED_FIX_PHRASES:
         return _UNCONFIRMED_FIX_PHRASES[doubt]
+    queue = round_.queues.get(finding.place)
+    has_no_workers = queue and round_.can_list_all_workers(queue) and not round_.get_workers(queue)
+    if finding.id == "workers.none" and has_no_workers:
+        return "jobs were picked up, but the workers have disconnected again"
     if finding.job_names:
         names = format_list([make_printable(name) for name in finding.job_names], MAX_NAMES_SHOWN)
         return f"{names} jobs are succeeding again"

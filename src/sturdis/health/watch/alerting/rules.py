@@ -12,19 +12,26 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis, rank_diagnoses
+from sturdis.health.doctor.facts import QueueSample, QueueSamples
 from sturdis.health.doctor.history import DAY, HOUR
 from sturdis.health.doctor.rules import queue_rules
+from sturdis.health.watch.activity import QueueActivity
 from sturdis.health.watch.alerting import delayed, failing, safety_net, waiting
-from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN, QueueContext
+from sturdis.health.watch.alerting.queue_context import (
+    MAX_NAMES_SHOWN,
+    WHOLE_QUEUE_SUBJECT,
+    QueueContext,
+)
 from sturdis.health.watch.notices import FAILING_SYMPTOM, WAITING_SYMPTOM, get_symptom
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.health.watch.stats.event_counts import QueueEventCounter, normalize_job_name
 from sturdis.health.watch.stats.record import SchedulerRecord
 from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
+from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import list_possible_causes
 from sturdis.model.report import Severity
-from sturdis.model.steps import keep_together
+from sturdis.model.steps import keep_together, make_step
 from sturdis.text.logs import Logger
 from sturdis.text.units import format_duration, format_list
 
@@ -146,7 +153,7 @@ def evaluate_queue(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> l
 
     # Failures come first, because they can be the reason why other jobs wait.
     failing_alerts = failing.evaluate_failures(context, failure_findings)
-    is_failing = bool(failing_alerts) and _is_currently_failing(context)
+    is_failing = _covers_waiting_jobs(context, failing_alerts) and _is_currently_failing(context)
     waiting_alert = waiting.diagnose_waits(context, waiting_findings, is_failing=is_failing)
     is_postponed = any(finding.id == "jobs.postponed" for finding in others)
     is_in_backoff = bool(failing_alerts) and context.activity.retrying != 0
@@ -161,6 +168,47 @@ def evaluate_queue(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> l
     # Keep alerts that were already sent, so that they do not appear resolved.
     consequences = BACKLOG_SYMPTOM_IDS - context.notified.keys()
     return [finding for finding in findings if finding.id not in consequences]
+
+
+def _covers_waiting_jobs(context: QueueContext, alerts: Sequence[Diagnosis]) -> bool:
+    """Return whether the failure alerts are about most of the jobs that are waiting."""
+    patterns = [alert for alert in alerts if alert.id != "jobs.failed"]
+    if any(WHOLE_QUEUE_SUBJECT in alert.subjects or not alert.subjects for alert in patterns):
+        return True
+    subjects = {subject for alert in patterns for subject in alert.subjects}
+    names = context.activity.waiting_names
+    covered = sum(jobs for name, jobs in names.items() if context.get_job_label(name) in subjects)
+    return 2 * covered > sum(names.values())
+
+
+def diagnose_missing_queue(
+    queue: Queue,
+    counter: QueueEventCounter,
+    notified: Iterable[Diagnosis],
+    *,
+    now: float,
+    expectations: Expectations,
+    commands: Commands,
+) -> Iterator[Diagnosis]:
+    """Yield the violations of a `runsEvery` rule by a queue that does not exist."""
+    empty = QueueSample(queue)
+    context = QueueContext(
+        queue=QueueSamples(empty, empty, expected=expectations.for_queue(queue)),
+        record=counter.record,
+        activity=QueueActivity(),
+        now=now,
+        every=counter.every,
+        commands=commands,
+        notified={finding.id: finding for finding in notified if finding.place == str(queue)},
+        workers=None,
+        is_server_stopped=False,
+    )
+    for finding in _add_missed_runs([], context):
+        yield finding.with_queue(queue).revise(
+            summary=f"the queue does not exist, and {finding.explanation.summary}",
+            causes=list_possible_causes(("the queue was deleted", "the queue has another name")),
+            steps=make_step("list the queues", commands.sturdis("queues")),
+        )
 
 
 def _is_currently_failing(context: QueueContext) -> bool:

@@ -57,6 +57,8 @@ def should_always_sample(
         is_throttled = queue.is_limited and tally.limited_seconds <= MAX_RATE_LIMITED_SECONDS
         if has_workers and is_idle and not is_throttled:
             return True
+    if expected.tells_any_failure and not tally.is_complete:
+        return True
     if queue.counts.get("active") and are_workers_gone:
         return True
     if record.is_stuck_retrying(now, tally.every) and tally.kinds["active"]:

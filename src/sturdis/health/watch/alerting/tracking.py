@@ -20,6 +20,7 @@ from sturdis.health.watch.activity import QueueActivity
 from sturdis.health.watch.alerting import recovery, resolution
 from sturdis.health.watch.alerting.queue_context import WHOLE_QUEUE_SUBJECT
 from sturdis.health.watch.alerting.resolution import IncidentCounts
+from sturdis.health.watch.alerting.waiting import BACKLOG_FINDING_ID
 from sturdis.health.watch.notices import (
     OUTCOME_PARTLY_RESOLVED,
     Notice,
@@ -154,7 +155,10 @@ def update_tracked_findings(
     for key in {**current, **tracked}:
         entry: TrackedFinding | None
         if key in current:
-            entry = _deescalate(_record_detection(tracked.get(key), current[key], round_))
+            entry = _record_detection(tracked.get(key), current[key], round_)
+            if _has_eased(entry, round_):
+                due_notices += _report_easing(entry, key, round_)
+                entry = _deescalate(entry)
             if kind := _get_due_notice_kind(entry, round_, repeat_seconds):
                 notice = Notice(
                     kind, round_.at, entry.finding, _build_alert_note(entry), incident=key
@@ -166,7 +170,7 @@ def update_tracked_findings(
             entry = _record_absence(tracked[key], round_)
             if entry and entry.finding.place in emptied:
                 entry = replace(entry, is_deleted=True)
-            if entry and entry.notified_urgency and entry.absent >= entry.checks_to_resolve:
+            if entry and entry.notified_urgency and _is_resolved(entry, round_):
                 _log(entry, "resolved")
                 due_notices.append(
                     replace(_build_resolution_notice(entry, round_, commands), incident=key)
@@ -176,6 +180,12 @@ def update_tracked_findings(
             updated[key] = entry
     still_open = [other.finding for other in updated.values() if other.notified_urgency]
     return updated, [_add_open_problems(notice, still_open) for notice in due_notices]
+
+
+def _is_resolved(tracked: TrackedFinding, round_: CheckRound) -> bool:
+    losses = tracked.finding.losses
+    is_proven = bool(losses) and all(loss.subject in round_.closed_losses for loss in losses)
+    return is_proven or tracked.absent >= tracked.checks_to_resolve
 
 
 def _log(tracked: TrackedFinding, decision: str) -> None:
@@ -257,7 +267,7 @@ def needs_full_check(tracked: TrackedFinding, round_: CheckRound) -> bool:
 
 def _build_alert_note(tracked: TrackedFinding) -> str:
     """Return a note if the finding is flapping or affects new jobs or schedulers."""
-    if tracked.ends and not tracked.notified_urgency:
+    if tracked.ends and not tracked.notified_urgency and not tracked.finding.losses:
         return FLAPPING_MESSAGE.format(tracked.checks_to_resolve)
     if tracked.notified_urgency and tracked.new_subjects:
         names = [
@@ -335,18 +345,49 @@ def _record_detection(
     )
 
 
-def _deescalate(tracked: TrackedFinding) -> TrackedFinding:
-    """Lower a server problem's recorded urgency, so that it alerts again if it worsens.
+def _has_eased(tracked: TrackedFinding, round_: CheckRound) -> bool:
+    """Return whether the reported problem has given way to a less urgent one."""
+    finding = tracked.finding
+    if get_urgency(finding) >= tracked.notified_urgency:
+        return False
+    # A failure rate varies by chance, but an outage clearly ends when jobs are started again.
+    if finding.queue:
+        activity = round_.activity.get(finding.place, QueueActivity())
+        if finding.id != BACKLOG_FINDING_ID or not activity.started:
+            return False
+    checks = CONFIRMATION_CHECKS if finding.queue else DEESCALATION_CHECKS
+    return tracked.consecutive_rounds >= min(MAX_RESOLVE_CHECKS, checks << tracked.easings)
 
-    Memory or connections can run out again while the earlier warning is still open.
-    """
-    level = get_urgency(tracked.finding)
-    if tracked.finding.queue or level >= tracked.notified_urgency:
-        return tracked
-    if tracked.consecutive_rounds < min(MAX_RESOLVE_CHECKS, DEESCALATION_CHECKS << tracked.easings):
-        return tracked
+
+def _report_easing(tracked: TrackedFinding, key: str, round_: CheckRound) -> list[Notice]:
+    """Return the notice that the reported problem is gone, although a lesser one remains."""
+    sent = tracked.notified_as
+    if sent is None or not is_problem(sent) or sent.title == tracked.finding.title:
+        return []
+    phrase = f'"{sent.title}" no longer applies'
+    if sent.id != tracked.finding.id:
+        phrase = recovery.describe_recovery(sent, "", round_) or phrase
+    return [
+        Notice(
+            "resolved",
+            round_.at,
+            sent,
+            outcome=OUTCOME_PARTLY_RESOLVED,
+            incident=key,
+            recovery=phrase,
+        )
+    ]
+
+
+def _deescalate(tracked: TrackedFinding) -> TrackedFinding:
+    """Lower a problem's recorded urgency, so that it alerts again if it worsens."""
     _log(tracked, "less urgent now, so a relapse will be sent")
-    return replace(tracked, notified_urgency=level, easings=tracked.easings + 1)
+    return replace(
+        tracked,
+        notified_urgency=get_urgency(tracked.finding),
+        notified_as=tracked.finding,
+        easings=tracked.easings + 1,
+    )
 
 
 def _update_notified_subjects(previous: TrackedFinding, finding: Diagnosis) -> dict[str, int]:

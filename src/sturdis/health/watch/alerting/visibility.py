@@ -12,7 +12,7 @@ from sturdis.model import replies
 from sturdis.model.commands import Commands
 from sturdis.model.ignore import UNAVAILABLE_ID_PREFIX
 from sturdis.model.report import Severity
-from sturdis.model.steps import make_step
+from sturdis.model.steps import Step, make_step
 from sturdis.text.units import pluralize
 
 SUBJECT_DESCRIPTIONS = {
@@ -30,6 +30,9 @@ SUBJECT_DESCRIPTIONS = {
 
 SERVER_CHECKS_ID = "checks"
 """Shared ID for server checks that previously passed but can no longer run."""
+
+REQUIRED_SUBJECTS = frozenset({"queues", "queues.events"})
+"""Alerts on jobs depend on these, so they are reported even if they were never readable."""
 
 COMMAND_REJECTION_IDS = WRITE_BLOCKING_IDS | {"clients", "quota"}
 """Findings that mean the server rejects commands. Checks that this blocks are not reported."""
@@ -84,7 +87,7 @@ def compare_visibility(
             followers[name] = ExpectedFollowers()
             lapsed = lapsed | {(name, "")}
     # A configured backup must be readable, even if this watcher has never read it.
-    expected = before.visible | {"archive"} if has_store else before.visible
+    expected = before.visible | REQUIRED_SUBJECTS | ({"archive"} if has_store else set())
     findings = [*_diagnose_blind_spots(expected, round_, commands, reported)]
     # Doctor gives better findings for replicas managed by Sentinel and for a backup it can read.
     if not any(master.has_sentinels for master in round_.masters):
@@ -125,12 +128,19 @@ def _diagnose_blind_spots(
             severity=Severity.SERIOUS,
             title=f"{SUBJECT_DESCRIPTIONS.get(name, 'parts of the server')} could not be checked",
             summary=reason,
-            impact="Until this is fixed, problems in this area raise no alert.",
-            steps=(
-                "check the credentials and permissions that the watcher uses",
-                make_step("run the same checks from your machine", commands.sturdis("doctor")),
-            ),
+            impact="Until this is fixed, problems in this area may raise no alert.",
+            steps=_suggest_restoring_visibility(name, commands),
         )
+
+
+def _suggest_restoring_visibility(name: str, commands: Commands) -> Step:
+    if name == "queues.events":
+        return make_step(
+            "if access was denied, allow the watcher's user to read the queues' streams, and for "
+            "Bull to subscribe to channels (the ACL rule allchannels)"
+        )
+    # The cause can be a time limit as well as a permission, and only the summary says which.
+    return make_step("for the cause and its fix, run the same checks", commands.sturdis("doctor"))
 
 
 def _count_followers(round_: CheckRound) -> dict[str, int]:

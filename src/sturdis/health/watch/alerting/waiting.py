@@ -89,7 +89,7 @@ def diagnose_waits(
     Args:
         context: The queue's alerting context.
         from_doctor: The `doctor` findings about waiting jobs, most severe first.
-        is_failing: Whether jobs are currently failing, which would explain a backlog.
+        is_failing: Whether an alert on failures already covers the waiting jobs.
     """
     stop_finding = _find_stop_cause(context, from_doctor)
     # `doctor` skips queues whose workers have just disconnected.
@@ -191,6 +191,8 @@ def _exceeds_grace_period(context: QueueContext, stop_finding: Diagnosis) -> boo
     waiting_since = stop_finding.since or 0
     if added_ms := context.queue.after.added_ms:
         waiting_since = added_ms / 1000
+    # With `lifo` or priorities, the next job can always be a new one.
+    waiting_since = min(waiting_since, context.record.waiting_since or waiting_since)
     return context.now - waiting_since >= min(DEPLOYMENT_GRACE_SECONDS, 2 * context.every)
 
 

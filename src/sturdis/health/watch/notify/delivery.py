@@ -17,7 +17,9 @@ from sturdis.errors import UsageError
 from sturdis.health.watch.notices import OUTCOME_RESOLVED
 from sturdis.health.watch.notify.calls import MAX_CONNECTION_SECONDS, CallFailure, CallLimiter
 from sturdis.health.watch.notify.markup import (
+    escape_discord_title,
     escape_mentions,
+    quote_mentions_in_commands,
     render_adaptive_card,
     render_markdown,
     split_posts,
@@ -135,6 +137,8 @@ class AlertDestination:
         if self.is_pager:
             plugin.source = choose_incident_source(plugin, message)
         title = escape_mentions(message.title)
+        if kind == "NotifyDiscord":
+            title = escape_discord_title(title)
         posts = 1 if self.is_pager else MAX_POSTS
         post_length = plugin.body_maxlen
         if kind in MAX_POST_BYTES:
@@ -143,7 +147,7 @@ class AlertDestination:
                 posts = 1
         max_length = posts * (post_length - len(title) - RESERVED_CHARACTERS) - len(message.link)
         render, body_format = _select_renderer(plugin, options)
-        texts = [message.summary(max_length)]
+        texts = [quote_mentions_in_commands(message.summary(max_length))]
         if kind == "NotifyDiscord":
             # Apprise would escape each part after splitting, which can exceed the limit.
             max_post_length = post_length - utf16_length(title + message.link) - RESERVED_CHARACTERS

@@ -51,7 +51,20 @@ def _escape_word(match: re.Match[str]) -> str:
 
 def escape_mentions(text: str) -> str:
     """Insert zero-width spaces to disable mentions (such as @everyone) and masked links."""
-    return _MENTION_PATTERN.sub("\\g<0>\u200b", text)
+    return _MENTION_PATTERN.sub("\\g<0>\u200b", quote_mentions_in_commands(text))
+
+
+def quote_mentions_in_commands(text: str) -> str:
+    """Break the mentions in commands with an empty pair of quotes, which the shell removes."""
+    return "\n".join(
+        _MENTION_PATTERN.sub("\\g<0>''", line) if line.startswith(COMMAND_INDENT) else line
+        for line in text.split("\n")
+    )
+
+
+def escape_discord_title(title: str) -> str:
+    """Escape the Markdown that Discord renders in a title."""
+    return re.sub(r"[*~|\\`]|\b_|_\b|_(?=_)|(?<=_)_", r"\\\g<0>", title)
 
 
 def utf16_length(text: str) -> int:

@@ -13,7 +13,12 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import SEVERITY_ORDER, Diagnosis
 from sturdis.health.doctor.problems import group_by_cause
-from sturdis.health.watch.notices import NOTICE_KINDS, Notice, format_short_location
+from sturdis.health.watch.notices import (
+    NOTICE_KINDS,
+    Notice,
+    format_short_location,
+    get_group_key,
+)
 from sturdis.health.watch.notify.markup import escape_mentions
 from sturdis.health.watch.notify.paragraphs import (
     MAX_EVIDENCE_LENGTH,
@@ -85,7 +90,7 @@ class AlertMessage(Struct, frozen=True, dict=True):
             # A group shows only its first queue's note, so the note is part of the key.
             note = notice.resolution_headline if notice.effective_outcome else notice.note
             cause = self._causes.get(notice)
-            key = notice.at, notice.kind, finding.id, finding.what, finding.severity, note, cause
+            key = notice.at, notice.kind, get_group_key(finding), note, cause
             groups.setdefault(key[:2] if notice.kind in ("digest", "risk") else key, []).append(
                 notice
             )

@@ -6,7 +6,12 @@ from datetime import UTC, datetime
 from enum import IntEnum
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.notices import Notice, format_short_location, format_time_seconds
+from sturdis.health.watch.notices import (
+    Notice,
+    format_group_title,
+    format_short_location,
+    format_time_seconds,
+)
 from sturdis.model.explanation import Explanation, Likelihood
 from sturdis.model.steps import (
     Steps,
@@ -72,7 +77,8 @@ def format_headline(group: NoticeGroup) -> str:
         line = " in ".join(filter(None, (first.resolution_headline, names)))
     else:
         label = {"risk": "Configuration warning", "test": "Test"}.get(first.kind)
-        line = ": ".join(filter(None, (label, names, first.finding.what)))
+        title = format_group_title([notice.finding for notice in group])
+        line = ": ".join(filter(None, (label, names, title)))
     return _to_single_line(line)
 
 

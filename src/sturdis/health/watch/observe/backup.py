@@ -22,6 +22,7 @@ from sturdis.health.watch.alerting.events import DetectedEvent
 from sturdis.model import address
 from sturdis.model.bullmq.expectations import Expectations
 from sturdis.model.bullmq.queues import Queue, queue_from_base
+from sturdis.model.closed_losses import describe_closed_losses
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.precautions import RESTART_PRECAUTION
 from sturdis.model.steps import (
@@ -112,11 +113,14 @@ def _read_summary(advice: BackupCommandBuilder, key_files: Sequence[str], at: fl
         deleted = backup.deletions(
             int(1000 * (at - DELETION_LOOKBACK_SECONDS)), SEARCH_TIMEOUT_SECONDS
         )
+        restored = {loss.point: loss for loss in status.closed_losses if loss.outcome == "restored"}
         for event in deleted.events:
             restore_advice = (
                 "restore the jobs, unless you already have:\n  "
                 f"{_build_undo_command(event, advice)}"
             )
+            if ending := restored.get(event.position):
+                restore_advice = f"none is needed, because {describe_closed_losses([ending])}"
             losses_by_position.setdefault(
                 event.position, RestorableLoss(event.time_ms / 1000, str(event), restore_advice)
             )

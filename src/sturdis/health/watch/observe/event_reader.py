@@ -1,12 +1,14 @@
 """Reads job events and schedulers from one master, and updates each queue's statistics."""
 
 import time
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import groupby, islice
 from typing import TYPE_CHECKING
 
 from sturdis.access.bullmq import events
-from sturdis.access.bullmq.follow import EventFollower
+from sturdis.access.bullmq.follow import EventFollower, find_shared_channels
+from sturdis.access.bullmq.queues import snapshot_queues
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
 from sturdis.access.redis.interleaving import map_interleaved
@@ -18,7 +20,9 @@ from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot, count_unfinished
 from sturdis.model.bullmq.schedulers import Scheduler
 from sturdis.model.bullmq.text import to_bytes, to_text
+from sturdis.model.facts import Unavailable
 from sturdis.model.replies import Reply, as_array, as_byte_strings
+from sturdis.text.units import format_list
 
 if TYPE_CHECKING:
     from sturdis.model.address import Address
@@ -40,6 +44,11 @@ MAX_PAST_EVENTS = 1_000
 MIN_PAST_EVENTS = 10
 MAX_TOTAL_PAST_EVENTS = 10_000
 
+SHARED_CHANNELS_REASON = (
+    "another database has a queue with the same name, and Bull publishes the events of both on "
+    "the same channels. To separate them, use different prefixes"
+)
+
 
 class EventFeed:
     """Follows the job events on one master, reusing the check's connection during a check.
@@ -59,6 +68,7 @@ class EventFeed:
         self.seconds_to_overflow = float("inf")
         """Estimated seconds until the busiest stream trims unread events, at its current rate."""
         self._limits: dict[Queue, int] = {}
+        self._shared: set[Queue] = set()
         self._tracked_jobs = 0
         """The sum over `tallies`. Recounted before each read, since gaps and checks drop jobs."""
         self._streams = EventFollower(by_slot=is_node)
@@ -75,6 +85,11 @@ class EventFeed:
     def has_channels(self) -> bool:
         """Whether any queue is a Bull queue, whose events come over Pub/Sub."""
         return bool(self._channels.queues)
+
+    @property
+    def unobserved(self) -> dict[Queue, str]:
+        """The Bull queues whose events cannot be counted, each with the reason."""
+        return self._channels.refused | dict.fromkeys(self._shared, SHARED_CHANNELS_REASON)
 
     def close(self) -> None:
         """Close the feed's own connections."""
@@ -103,6 +118,10 @@ class EventFeed:
         for queue in self.tallies.keys() - {snapshot.queue for snapshot in snapshots}:
             del self.tallies[queue]
             self._streams.forget(queue)
+            self._channels.forget(queue)
+        bull_queues = [snapshot.queue for snapshot in snapshots if snapshot.is_bull]
+        self._shared = find_shared_channels(link, bull_queues)
+        for queue in self.unobserved:  # a denied subscription is retried at every check
             self._channels.forget(queue)
         self._limits = {snapshot.queue: snapshot.events_limit for snapshot in snapshots}
         new_queues = {snapshot.queue for snapshot in snapshots if not known(snapshot.queue)}
@@ -167,8 +186,9 @@ class EventFeed:
             if snapshot.is_bull:
                 self._streams.forget(queue)
                 if not self._channels.is_subscribed(queue):
-                    self._channels.subscribe(queue)
                     counter.mark_events_missed(self.now)
+                if queue not in self._shared:
+                    self._channels.subscribe(queue)
             elif queue not in self._streams.cursors:
                 self._channels.forget(queue)
                 self._streams.follow(queue, counter.record.cursor)
@@ -176,7 +196,7 @@ class EventFeed:
     def _update_schedulers(
         self, link: RedisConnection, snapshot: QueueSnapshot, reply: Reply
     ) -> None:
-        """Update a queue's schedulers from its `repeat` set, and read the hashes of new members."""
+        """Update a queue's schedulers from its `repeat` set, and read those that may differ."""
         queue = snapshot.queue
         counter = self.tallies[queue]
         items = as_byte_strings(reply)
@@ -184,13 +204,17 @@ class EventFeed:
         due_ms = {
             member: int(float(score)) for member, score in scores if not score.endswith(b"inf")
         }
-        new_members = [
-            member for member in due_ms if to_text(member) not in counter.record.schedules
+        # A new schedule changes the time of the next run, at the latest after that run.
+        known = counter.record.schedules
+        members = [
+            member
+            for member, due in due_ms.items()
+            if to_text(member) not in known or known[to_text(member)].next_run != due / 1000
         ]
-        keys = (queue.key(layout.SCHEDULED_JOB_PREFIX + member) for member in new_members)
+        keys = (queue.key(layout.SCHEDULED_JOB_PREFIX + member) for member in members)
         hashes = execute_pipeline(link, [("HMGET", key, *_SCHEDULER_FIELDS) for key in keys])
         schedulers = []
-        for member, values in zip(new_members, hashes, strict=True):
+        for member, values in zip(members, hashes, strict=True):
             pairs = zip(_SCHEDULER_FIELDS, as_array(values), strict=False)
             stored_fields = {name: value for name, value in pairs if isinstance(value, bytes)}
             schedulers.append(
@@ -243,6 +267,8 @@ class EventFeed:
         masters = Masters(link, one_node=True)
         lagging_queues = set(counts)
         try:
+            if not counts:
+                follower.close()  # unread messages would pile up on the server
             for _read in range(MAX_READS):
                 if not lagging_queues:
                     break
@@ -305,6 +331,28 @@ class EventFeed:
             counter.record_errors(
                 {job: to_text(errors.get(to_bytes(job), b"")) for job in in_backoff}
             )
+
+
+def check_bull_events(link: RedisConnection, queues: Sequence[Queue]) -> Iterator[Unavailable]:
+    """Yield the reasons why a watcher could not count the events of the Bull queues."""
+    with suppress(RefusedError), Masters(link) as masters, EventFollower() as follower:
+        for conn, db, group in masters.group_by_location(dict.fromkeys(queues)):
+            with keyspace.using_database(conn, db):
+                for snapshot in snapshot_queues(conn, [*group]):
+                    if snapshot.is_bull:
+                        follower.subscribe(snapshot.queue)
+        follower.read(masters)
+        shared = find_shared_channels(link, [*follower.queues])
+        yield from report_unobserved(
+            follower.refused | dict.fromkeys(shared, SHARED_CHANNELS_REASON)
+        )
+
+
+def report_unobserved(reasons: Mapping[Queue, str]) -> Iterator[Unavailable]:
+    """Yield each reason for unread events once, with the queues that it applies to."""
+    for reason in dict.fromkeys(reasons.values()):
+        names = sorted(queue.short_name for queue in reasons if reasons[queue] == reason)
+        yield Unavailable(f"the events of {format_list(names, 3)}: {reason}", ("queues.events",))
 
 
 def _read_field(

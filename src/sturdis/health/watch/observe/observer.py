@@ -3,7 +3,7 @@
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 
@@ -18,7 +18,7 @@ from sturdis.health.doctor.observe.routine import MasterSnapshot, SamplingScope
 from sturdis.health.verify.checks import CHECKS
 from sturdis.health.watch.alerting import rules, sampling, waiting
 from sturdis.health.watch.alerting.tracking import TrackedFinding
-from sturdis.health.watch.observe.event_reader import EventFeed
+from sturdis.health.watch.observe.event_reader import EventFeed, report_unobserved
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.health.watch.stats.event_counts import QueueEventCounter, normalize_job_name
 from sturdis.health.watch.stats.record import QueueStatsRecord
@@ -152,7 +152,9 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
         is_strained = sampling.is_under_pressure(
             previous_info, glance.info, glance.at - previous_at
         )
-        return SamplingScope(selected_queues, "" in affected_queues or is_strained)
+        return SamplingScope(
+            selected_queues | feed.unobserved.keys(), "" in affected_queues or is_strained
+        )
 
     def _read_events(self, link: RedisConnection, feed: EventFeed, glance: MasterSnapshot) -> None:
         def get_counter(queue: Queue, first_event: float | None) -> QueueEventCounter:
@@ -161,7 +163,9 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
                 self._counters[str(queue)] = QueueEventCounter(record, self._interval)
             counter = self._counters[str(queue)]
             counter.start_round(self._started_at + feed.clock_offset)
-            for name in self._expectations.for_queue(queue).runs_every.keys() - {ANY_NAME}:
+            intervals = self._expectations.for_queue(queue).runs_every
+            counter.record.queue = queue if intervals else None
+            for name in intervals.keys() - {ANY_NAME}:
                 runs = counter.record.names.get(normalize_job_name(name))
                 last = runs.last_completed if runs else None
                 counter.record.last_completed.setdefault(normalize_job_name(name), last or 0)
@@ -216,12 +220,9 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
         counters: dict[str, tuple[QueueEventCounter, float]] = {}
         unavailable = [*round_.diagnoses.unseen]
         for feed in self._active_feeds.values():
-            if feed.refusal:
-                unavailable.append(
-                    Unavailable(f"the events of jobs: {feed.refusal}", ("queues.events",))
-                )
+            unavailable += _report_unread_events(feed)
             counters |= {str(queue): (counter, feed.now) for queue, counter in feed.tallies.items()}
-        notified = (entry.finding for entry in self._open_findings if entry.notified_urgency)
+        notified = [entry.finding for entry in self._open_findings if entry.notified_urgency]
         round_ = replace(round_, diagnoses=replace(round_.diagnoses, unseen=tuple(unavailable)))
         round_ = rules.apply_alert_rules(
             round_,
@@ -230,8 +231,34 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
             expectations=self._expectations,
             commands=commands,
         )
+        now = max((feed.now for feed in self._active_feeds.values()), default=round_.at)
+        for queue in self._find_missing_queues(round_):
+            new_counter = QueueEventCounter(QueueStatsRecord.create(now, now), self._interval)
+            counter = self._counters.setdefault(str(queue), new_counter)
+            counter.record.last_round = now  # keeps the record from expiring
+            missed_runs = rules.diagnose_missing_queue(
+                queue,
+                counter,
+                notified,
+                now=now,
+                expectations=self._expectations,
+                commands=commands,
+            )
+            round_ = replace(round_, diagnoses=round_.diagnoses.with_findings(*missed_runs))
         self._end_round(round_)
         return round_
+
+    def _find_missing_queues(self, round_: CheckRound) -> list[Queue]:
+        """Return the queues of the `runsEvery` rules that match no existing queue."""
+        existing = [samples.queue for samples in round_.queues.values()]
+        known = [queue for counter in self._counters.values() if (queue := counter.record.queue)]
+        missing: list[Queue] = []
+        for rule in self._expectations.statements if round_.has_all_queues else ():
+            if rule.key == "runsEvery" and not any(map(rule.matches_queue, existing)):
+                prefix, has_prefix, name = rule.queue.rpartition(":")
+                never_seen = Queue(prefix if has_prefix else "bull", name)
+                missing += [*filter(rule.matches_queue, known)] or [never_seen]
+        return [*dict.fromkeys(missing)]
 
     def _end_round(self, round_: CheckRound) -> None:
         self._snapshots = {samples.queue: samples.after for samples in round_.queues.values()}
@@ -264,6 +291,12 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
             temp_path.replace(self._path)
         except OSError as error:
             self._warn(f"{self._path} could not be written: {error.strerror or error}")
+
+
+def _report_unread_events(feed: EventFeed) -> Iterator[Unavailable]:
+    if feed.refusal:
+        yield Unavailable(f"the events of jobs: {feed.refusal}", ("queues.events",))
+    yield from report_unobserved(feed.unobserved)
 
 
 def _load_records(path: Path) -> dict[str, QueueStatsRecord]:

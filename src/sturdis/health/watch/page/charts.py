@@ -32,6 +32,8 @@ class TimelineMark(NamedTuple):
     end: float
     what: str
     place: str = ""
+    lane: str = ""
+    """The label of the mark's row in the timeline, if it is not `what`."""
 
 
 class TimeAxis(NamedTuple):

@@ -8,8 +8,9 @@ from urllib.parse import urlencode
 from sturdis import __version__
 from sturdis.errors import OutputError
 from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch.alerting.loss_endings import summarize_events
 from sturdis.health.watch.history import DAY, HOUR, WEEK, HistoryDatabase
-from sturdis.health.watch.notices import Notice, get_urgency
+from sturdis.health.watch.notices import Notice, format_group_title, get_group_key, get_urgency
 from sturdis.health.watch.page import backup, findings, jobs, markup, queues, status
 from sturdis.health.watch.page.charts import TimeAxis, format_datetime
 from sturdis.health.watch.page.markup import render_section
@@ -106,7 +107,7 @@ class _DashboardRenderer:
             memory_samples = history.get_memory_series(WEEK, now) if history else []
             span = DAY if memory_samples and memory_samples[0][0] < now - 2 * HOUR else HOUR
         self._axis = TimeAxis(now, span, view.every or DEFAULT_INTERVAL_SECONDS)
-        self._events: list[Notice] = []
+        events_and_endings = []
         self._resolutions: deque[Notice] = deque(maxlen=QUEUES_PER_PAGE)
         marks = [
             build_mark(finding, now) for finding in health.problems if self._should_show(finding)
@@ -114,12 +115,18 @@ class _DashboardRenderer:
         for notice in history.iter_notices(now - WEEK) if history else ():
             if notice.kind not in ("event", "resolved") or not self._should_show(notice.finding):
                 continue
-            if notice.kind == "event":
-                self._events.append(notice)
-            else:
+            if notice.kind == "event" or notice.finding.losses:
+                events_and_endings.append(notice)
+            if notice.kind == "resolved":
                 self._resolutions.append(notice)
-            if notice.at > now - span:
-                marks.append(build_mark(notice.finding, notice.at, is_event=notice.kind == "event"))
+                if notice.at > now - span:
+                    marks.append(build_mark(notice.finding, notice.at))
+        self._events = summarize_events(events_and_endings)
+        marks += (
+            build_mark(event.finding, event.at, is_event=True)
+            for event in self._events
+            if event.at > now - span
+        )
         self._trends = TrendCharts(view, self._axis, [mark for mark in marks if mark])
 
     def _should_show(self, finding: Diagnosis) -> bool:
@@ -170,8 +177,12 @@ class _DashboardRenderer:
         now = self._axis.now
         if recent := [event for event in self._events if event.at > now - DAY]:
             worst = max(recent, key=lambda event: (get_urgency(event.finding), event.at))
+            key = worst.at, get_group_key(worst.finding)
+            group = [
+                item.finding for item in recent if (item.at, get_group_key(item.finding)) == key
+            ]
             yield (
-                f"{format_duration(now - worst.at)} ago: {worst.finding.what}. "
+                f"{format_duration(now - worst.at)} ago: {format_group_title(group)}. "
                 "See the events below."
             )
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.notices import Notice, get_finding_key
+from sturdis.health.watch.notices import Notice, format_group_title, get_finding_key, get_group_key
 from sturdis.health.watch.observe.backup import ArchiveView
 from sturdis.health.watch.page import markup
 from sturdis.health.watch.page.charts import format_datetime
@@ -84,7 +84,7 @@ def render_collapsed_list(name: str, rows: Sequence[str], label: str = "") -> It
 def _group_findings(findings: Iterable[Diagnosis]) -> list[list[Diagnosis]]:
     groups: dict[tuple[object, ...], list[Diagnosis]] = {}
     for finding in findings:
-        groups.setdefault((finding.id, finding.severity, finding.what), []).append(finding)
+        groups.setdefault(get_group_key(finding), []).append(finding)
     return list(groups.values())
 
 
@@ -120,7 +120,8 @@ def render_finding_rows(
         rank = first.severity.value
         subject = pluralize(len(group), "queue" if first.place else "finding")
         locations = [truncate(finding.place or finding.node) for finding in group]
-        what = f"{first.what} ({format_list(locations, 3)})" if all(locations) else first.what
+        title = format_group_title(group)
+        what = f"{title} ({format_list(locations, 3)})" if all(locations) else title
         has_one_note = len(set(map(note, group))) == 1
         summary = _render_summary(
             markup.render_tag(rank, rank), subject, what, note(first) if has_one_note else ""

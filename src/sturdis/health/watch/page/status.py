@@ -150,6 +150,10 @@ class HealthSummary:
 
     def _get_problem_status(self, problem: Diagnosis, others: int) -> DashboardStatus:
         label = get_entry(problem.id).status or "problem"
+        stats = self._view.queues.get(problem.place)
+        if problem.id == "queue.backlog" and stats and not stats.waiting:
+            # Only slow jobs keep this alert confirmed after the backlog has drained.
+            label = "recovering" if problem in self._view.unconfirmed else "slow"
         if others:
             label += f" +{others}"
         if problem in self._view.unconfirmed:

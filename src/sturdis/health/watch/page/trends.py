@@ -4,6 +4,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch.alerting import events
+from sturdis.health.watch.alerting.loss_endings import RESTART_EVENT_IDS
 from sturdis.health.watch.history import HistoryDatabase, RoundMetrics
 from sturdis.health.watch.notices import is_problem
 from sturdis.health.watch.page import charts, markup, scales
@@ -34,11 +36,20 @@ _SERIES = (
 )
 
 
+_EVENT_LANES = {
+    **dict.fromkeys(RESTART_EVENT_IDS, "restarts and failovers"),
+    events.FLUSHED_ID: "flushes",
+    events.JOBS_LOST_ID: "lost jobs",
+}
+"""The titles of these events include counts, so each event would get its own lane."""
+
+
 def build_mark(finding: Diagnosis, end: float, *, is_event: bool = False) -> TimelineMark | None:
     """Build the chart mark for an event or problem. Return None for configuration warnings."""
     if is_event:
         return TimelineMark(
             kind=f"{finding.severity.value} event",
+            lane=_EVENT_LANES.get(finding.id, ""),
             begin=end,
             end=end,
             what=finding.what,
@@ -76,8 +87,9 @@ class TrendCharts(NamedTuple):
     def _build_incident_lanes(self) -> dict[str, list[TimelineMark]]:
         groups: dict[str, list[TimelineMark]] = {}
         for mark in sorted(self.marks, key=lambda mark: -mark.end):
-            is_named = mark.what in groups or len(groups) < MAX_LANES
-            groups.setdefault(mark.what if is_named else "others", []).append(mark)
+            lane = mark.lane or mark.what
+            is_named = lane in groups or len(groups) < MAX_LANES
+            groups.setdefault(lane if is_named else "others", []).append(mark)
         lanes = {}
         for what, group in groups.items():
             first, *others = {mark.place for mark in group}

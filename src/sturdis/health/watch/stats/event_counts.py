@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from itertools import islice
+from operator import attrgetter
 
 from msgspec import Struct
 
@@ -41,6 +42,8 @@ MAX_EXTRA_JOBS = 200
 """Maximum number of jobs tracked in excess of the queue's unfinished job count.
 
 Also limits how many failed jobs are remembered in order to detect retries."""
+
+STALLED_SIGNATURE = signature_id(STALLED_ERROR)
 
 _ID_PATTERN = re.compile(
     r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?=[a-f]*\d)[0-9a-f]{12,}|\d{3,}", re.IGNORECASE
@@ -93,6 +96,9 @@ class QueueEventCounter:
         self._round_started_at = float("inf")
         self._jobs: dict[bytes, _Job] = {}
         self._failed: dict[bytes, _Job] = {}
+        self._new_failures: set[bytes] = set()
+        self._stall_failures = 0
+        self._retried_new_failures = 0
         self._forgotten_failures = record.total.failed
         """Number of counted failures whose job IDs are not in `_failed`."""
         self._named_late: set[str] = set()
@@ -154,6 +160,7 @@ class QueueEventCounter:
             self._get_or_create_job(job_id).was_put_back = True
         if event.kind == "added":
             self._failed.pop(job_id, None)  # the ID has been reused
+            self._new_failures.discard(job_id)
             name = normalize_job_name(to_text(event.fields.get(b"name", b"")))
             self._jobs[job_id] = _Job(name, self._round)
             self._record_arrival(job_id, at)
@@ -178,6 +185,8 @@ class QueueEventCounter:
 
     def _enqueue(self, event: Event, job_id: bytes, at: float) -> None:
         failed = self._failed.get(job_id)
+        self._retried_new_failures += job_id in self._new_failures
+        self._new_failures.discard(job_id)
         job = self._get_or_create_job(job_id)
         # Some versions also set `prev` to failed between attempts of an active job.
         if job.started is not None:
@@ -273,6 +282,7 @@ class QueueEventCounter:
         if event.kind == "failed":
             message = to_text(event.detail)
             error = signature_id(STALLED_ERROR if message == PUBLISHED_STALL_ERROR else message)
+            self._stall_failures += error == STALLED_SIGNATURE and at >= record.watched_since
             total, name_stats, *scheduled = all_runs
             total.record_failure(at, error)
             name_stats.record_failure(at, error)
@@ -296,6 +306,8 @@ class QueueEventCounter:
         self._first_failure = self._first_failure or at
         self.record.record_outcome(has_failed=True)
         self._failed[job_id] = job
+        if len(self._new_failures) < MAX_RETRYING:
+            self._new_failures.add(job_id)
         if len(self._failed) > MAX_EXTRA_JOBS:
             del self._failed[next(iter(self._failed))]
             self._forgotten_failures += 1
@@ -356,7 +368,7 @@ class QueueEventCounter:
     def update_schedulers(
         self, now: float, due_ms: Mapping[bytes, int], new: Sequence[Scheduler], *, is_all: bool
     ) -> None:
-        """Update the queue's schedulers from their due times, and add the `new` ones.
+        """Update the queue's schedulers from their due times, and store the `new` ones.
 
         `is_all` indicates that `due_ms` is complete, in which case missing schedulers are marked as
         removed.
@@ -364,16 +376,13 @@ class QueueEventCounter:
         schedules = self.record.schedules
         for scheduler in new:
             name = normalize_job_name(to_text(scheduler.name or scheduler.id))
-            is_finite = bool(scheduler.limit or scheduler.end_ms)
-            schedule = SchedulerRecord(
-                title=str(scheduler),
-                job_name=name,
-                first_seen=now,
-                last_seen=now,
-                next_run=0,
-                is_finite=is_finite,
+            schedule = schedules.setdefault(
+                to_text(scheduler.id),
+                SchedulerRecord("", name, first_seen=now, last_seen=now, next_run=0),
             )
-            schedules[to_text(scheduler.id)] = schedule
+            schedule.title = str(scheduler)
+            schedule.job_name = name
+            schedule.is_finite = bool(scheduler.limit or scheduler.end_ms)
         for member, schedule in [*schedules.items()]:
             due = due_ms.get(to_bytes(member))
             schedule.is_gone = due is None
@@ -396,8 +405,18 @@ class QueueEventCounter:
         self._reset_unconfirmed_backoffs()
         self._jobs.clear()  # job IDs may be reused
 
+    def _list_waiting_jobs(self, snapshot: QueueSnapshot) -> list[_Job]:
+        """Return the tracked jobs that are waiting, oldest first."""
+        if not snapshot.waiting:
+            return []
+        # Drained jobs stay tracked. Assuming that they are the oldest never overstates a wait.
+        since = self.record.last_empty
+        jobs = [job for job in self._jobs.values() if job.ready and job.ready >= since]
+        return sorted(jobs, key=attrgetter("ready"))[-snapshot.waiting :]
+
     def wait(self, snapshot: QueueSnapshot, now: float) -> float:
-        """Return how long the queue's next job has been waiting."""
+        """Return the longest known wait. With `lifo` or priorities, the next job is a newer one."""
+        record = self.record
         waits = [0.0]
         for job_id in snapshot.next_jobs:
             job = self._jobs.get(to_bytes(job_id))
@@ -407,6 +426,11 @@ class QueueEventCounter:
                 waits.append(job.waited)
             elif snapshot.added_ms and job_id == snapshot.next_jobs[0]:
                 waits.append(now - max(snapshot.added_ms / 1000, self.record.last_empty))
+        if waits[1:]:  # otherwise the wait is unknown, since older jobs are not tracked
+            waits += (now - (job.ready or now) for job in self._list_waiting_jobs(snapshot)[:1])
+        is_idle = self.is_complete and now - record.waits.last_fetch > self.every
+        if snapshot.waiting and record.waiting_since and is_idle:
+            waits.append(now - max(record.waiting_since, record.waits.last_fetch))
         return max(waits)
 
     def earliest_start(self, active: int) -> float | None:
@@ -436,6 +460,7 @@ class QueueEventCounter:
             record.retrying.clear()  # drain and clean remove jobs without an event
         if not snapshot.waiting:
             record.last_empty = now
+        record.waiting_since = (record.waiting_since or now) if snapshot.waiting else 0
         record.last_round = now
         names = sorted(record.names.items(), key=lambda item: -item[1].completed - item[1].failed)
         completed = self.kinds["completed"]
@@ -456,6 +481,9 @@ class QueueEventCounter:
             failed_lately=max(runs.recent_failures for runs in record.get_all_run_stats()),
             retrying=None if snapshot.is_bull else min(delayed, len(record.retrying)),
             first_failure=self._first_failure,
+            stall_failures=self._stall_failures,
+            new_failures=failed - self._retried_new_failures,
+            waiting_names=Counter(job.name for job in self._list_waiting_jobs(snapshot)),
         )
         self.was_idle = not self.kinds
         self.kinds = Counter()
@@ -467,6 +495,9 @@ class QueueEventCounter:
         self._latest_wait = 0.0
         self._removed = 0
         self._retried = 0
+        self._new_failures.clear()
+        self._stall_failures = 0
+        self._retried_new_failures = 0
         self._round += 1
         self._round_started_at = float("inf")
         # Drained or cleaned jobs have no terminal event.

@@ -11,6 +11,7 @@ from sturdis.health.watch.activity import UNNAMED
 from sturdis.health.watch.stats.delay_baseline import DelayBaseline
 from sturdis.health.watch.stats.failure_baseline import RunStats
 from sturdis.health.watch.stats.traffic_baseline import ArrivalStats, WaitStats
+from sturdis.model.bullmq.queues import Queue
 
 # How long failed attempts without a success count as transient. The shorter limit applies.
 RETRY_GRACE_CHECKS = 5
@@ -81,6 +82,12 @@ class QueueStatsRecord(Struct, omit_defaults=True):
     latest_failures: int = 0
     """Bitmask of the last `OUTCOME_WINDOW_SIZE` outcomes. A set bit is a failure, and bit 0 is the
     most recent."""
+    waiting_since: float = 0
+    """Time of the first of the consecutive checks that found waiting jobs, or 0 if none wait."""
+    last_sampled_failure: float = 0
+    """Time of the last failure that was reported from a sample, because its event was missed."""
+    queue: Queue | None = None
+    """Only set if the queue has a `runsEvery` rule, which still applies after it is deleted."""
 
     @classmethod
     def create(cls, since: float, now: float) -> "QueueStatsRecord":

@@ -46,6 +46,7 @@ from sturdis.model import formats
 from sturdis.model.aof.resp import RESTORE_FLUSH_MARKER
 from sturdis.model.bullmq.expectations import Expectations
 from sturdis.model.bullmq.queues import Queue, queue_from_base
+from sturdis.model.closed_losses import MAX_CLOSED_LOSSES, ClosedLoss, LossOutcome
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -67,6 +68,14 @@ OVERWRITE_BATCH_MS = 30_000
 NO_EVIDENCE_MESSAGE = "nothing shows whether they have run meanwhile, or were cancelled"
 
 
+class FlushCount(Struct, frozen=True):
+    """The number of flushes in one replication history, up to and including `offset`."""
+
+    history: str = ""
+    offset: int = 0
+    count: int = 0
+
+
 class LossReview(Struct):
     """Unresolved losses and scan progress, as stored in `layout.LOST_JOBS_FILENAME`."""
 
@@ -86,6 +95,9 @@ class LossReview(Struct):
     """While any jobs can be overwritten, no part of the stream is skipped."""
     overwrites: dict[str, list[DeletionEvent]] = {}
     """For each chain, where overwrites began. A search for deletions cannot find them."""
+    closed: list[ClosedLoss] = []
+    """The latest losses that have ended. Their `kind` is a `LossCause`."""
+    flushes: FlushCount = FlushCount()
 
 
 class DeletionFreeRange(Struct, frozen=True):
@@ -217,8 +229,31 @@ def update(
         elif _is_open(loss, sizes, expected):
             _log_loss(loss, "open")
             open_losses.append(loss)
+        elif not loss.unknown and (loss.total_jobs or _count_missing_jobs(loss)):
+            review.closed = [*review.closed, _close_loss(loss)][-MAX_CLOSED_LOSSES:]
     review.losses = open_losses
     logger.debug("searched up to offset %d: open_losses=%d", review.offset, len(open_losses))
+
+
+def _count_missing_jobs(loss: StreamLoss) -> int:
+    return sum(lost.jobs for lost in loss.queues)
+
+
+def _close_loss(loss: StreamLoss) -> ClosedLoss:
+    missing = _count_missing_jobs(loss)
+    outcome: LossOutcome = "mixed"
+    if not missing and not loss.is_partly_accepted:
+        outcome = "restored"
+    elif missing == loss.total_jobs:
+        outcome = "acknowledged"
+    is_restart = loss.cause == "restart"
+    return ClosedLoss(
+        point=loss.position,
+        time_ms=Chain(loss.next_chain, (), ()).started_ms if is_restart else loss.time_ms,
+        kind=loss.cause,
+        jobs=loss.total_jobs,
+        outcome=outcome,
+    )
 
 
 def _log_loss(loss: StreamLoss, decision: str) -> None:
@@ -330,7 +365,7 @@ class _ChainReviewer:
         # After an error, the same part of the stream is read again.
         recorded = [(other.chain, other.position, other.unknown) for other in self._review.losses]
         if (loss.chain, loss.position, loss.unknown) not in recorded:
-            self._review.losses.append(loss)
+            self._review.losses.append(replace(loss, total_jobs=_count_missing_jobs(loss)))
 
     def _record_failed_job_loss(self, loss: StreamLoss, failed: Mapping[Queue, int]) -> None:
         """Record a flush or restart as a quiet loss if it removed only failed jobs."""
@@ -497,6 +532,7 @@ class _ChainReviewer:
             names = {name for _db, name, args in unit.writes if args[1:] != [RESTORE_FLUSH_MARKER]}
             if unit.offset < self._review.offset:
                 continue
+            self._count_flushes(unit)
             if self._read_overwrites(unit):
                 tracker = RestoredJobTracker(self._list_lost_queues())
             if b"SWAPDB" in names:  # a full restore, which flushes the data it replaced
@@ -508,6 +544,14 @@ class _ChainReviewer:
                 if self._read_deletions(unit):
                     tracker = RestoredJobTracker(self._list_lost_queues())
                 tracker.process_unit(unit)
+
+    def _count_flushes(self, unit: WriteUnit) -> None:
+        if count := sum(name in _FLUSH_CAUSES for _db, name, _args in unit.writes):
+            last = self._review.flushes
+            if last.history != unit.history:
+                self._review.flushes = FlushCount(unit.history, unit.offset, count)
+            elif unit.offset > last.offset:  # after an error, a segment is read again
+                self._review.flushes = FlushCount(unit.history, unit.offset, last.count + count)
 
     def _read_overwrites(self, unit: WriteUnit) -> bool:
         """Record unfinished jobs that a write unit overwrites. Return True if there were any."""
@@ -540,10 +584,11 @@ class _ChainReviewer:
             if is_recent and (earlier.chain, earlier.cause) == (loss.chain, loss.cause):
                 for lost in earlier.queues:
                     if lost.queue == queue and lost.jobs:
+                        earlier.total_jobs += 1
                         return lost
         has_marks = self._get_inventory_at(loss.offset).has_marks(queue)
         lost = LostQueue(queue, has_older_marks=has_marks)
-        self._review.losses.append(replace(loss, queues=[lost]))
+        self._review.losses.append(replace(loss, queues=[lost], total_jobs=1))
         location = (loss.position.rpartition(":")[0], loss.offset, loss.time_ms)
         event = DeletionEvent("del", queue.db or 0, queue.base_bytes, *location, end=loss.offset)
         self._review.overwrites.setdefault(loss.chain, []).append(event)
@@ -654,8 +699,10 @@ class _ChainReviewer:
                 continue
             for lost in earlier.queues:
                 if lost.queue == deleted.queue:
+                    counted = lost.jobs
                     lost.by_id |= deleted.by_id
                     lost.schedulers |= deleted.schedulers
+                    earlier.total_jobs += lost.jobs - counted
                     # An obliterate starts with a pause, and can only be recognized by its last
                     # step.
                     earlier.cause = loss.cause
@@ -664,5 +711,6 @@ class _ChainReviewer:
                     return
             if earlier.offset == loss.offset:  # one command affected several queues
                 earlier.queues.append(deleted)
+                earlier.total_jobs += deleted.jobs
                 return
-        self._review.losses.append(replace(loss, queues=[deleted]))
+        self._review.losses.append(replace(loss, queues=[deleted], total_jobs=deleted.jobs))

@@ -1,0 +1,50 @@
+"""Losses that have ended. `archive status`, `doctor` and `watch` share this description."""
+
+from collections.abc import Sequence
+from typing import Literal
+
+from msgspec import Struct
+
+from sturdis.model.auto_restore import MAX_RECENT_AGE_MS
+from sturdis.text.units import pluralize
+
+MAX_CLOSED_LOSSES = 20
+
+RESTART_KINDS = ("restart", "rollback")
+
+LossOutcome = Literal["restored", "acknowledged", "mixed"]
+"""`mixed` means that not all jobs are known to have ended in the same way."""
+
+
+class ClosedLoss(Struct, frozen=True, kw_only=True):
+    """A confirmed loss whose jobs have all been restored or acknowledged."""
+
+    point: str
+    """The restore point, which also identified the loss while it was open."""
+    time_ms: int
+    """When the jobs were deleted, or found missing after a restart."""
+    kind: str
+    jobs: int
+    """The number of jobs that were lost, or 0 if an earlier version did not record it."""
+    outcome: LossOutcome
+
+    def is_recent(self, now_ms: int) -> bool:
+        """Return whether the loss is recent enough to show in the backup status."""
+        return now_ms - self.time_ms <= MAX_RECENT_AGE_MS
+
+
+def describe_closed_losses(losses: Sequence[ClosedLoss]) -> str:
+    """Return a clause such as `21 lost jobs were restored`."""
+    clauses = []
+    for outcome in dict.fromkeys(loss.outcome for loss in losses):
+        counts = [loss.jobs for loss in losses if loss.outcome == outcome]
+        jobs = pluralize(sum(counts), "lost job was", "lost jobs were")
+        ending = {
+            "restored": "restored",
+            "acknowledged": "acknowledged as lost",
+            "mixed": "restored or acknowledged",
+        }[outcome]
+        if outcome == "acknowledged":
+            jobs = pluralize(sum(counts), "job was", "jobs were")
+        clauses.append(f"{jobs if all(counts) else 'the jobs were'} {ending}")
+    return ", and ".join(clauses)

@@ -1,0 +1,129 @@
+"""Problems that must not look healthy, with a real server and real libraries."""
+
+import socket
+from contextlib import ExitStack
+
+import pytest
+
+from sturdis.access.redis.client import RedisConnection
+from sturdis.health.doctor.run import doctor
+from sturdis.health.probe.evaluation import ProbeStatus
+from sturdis.health.probe.run import probe
+from sturdis.health.watch.observe.event_reader import check_bull_events
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.target import TargetRequest
+from tests.health.watch.watchers import make_watcher
+from tests.support.examining import SETTINGS
+from tests.support.export_sites import ExportBackupEnv, application
+from tests.support.faults import url_of
+from tests.support.servers import LOOPBACK, start_server, wait_until
+from tests.support.watching import make_idle_queue, run_jobs
+
+pytestmark = [pytest.mark.tier("embedded"), pytest.mark.slow]
+
+with_node = pytest.mark.tier("node")
+
+
+@pytest.fixture
+def server(tmp_path):
+    with start_server(tmp_path / "data", *SETTINGS) as started:
+        yield started
+
+
+def start_app(server, folder, package="bullmq"):
+    return application(ExportBackupEnv(server, folder / "store"), package)
+
+
+def find_problems(watcher, checks=1):
+    told = (notice for _check in range(checks) for notice in watcher.run_check().told)
+    return {notice.finding.id: notice.finding for notice in told if notice.kind == "problem"}
+
+
+def fail_bull_jobs(app, jobs):
+    app(
+        "const q = new library('mails', { redis: { port: connection.port } });"
+        "q.process(async () => { throw Error('a bug') });"
+        f"for (let n = 0; n < {jobs}; n++) {{"
+        "const failed = new Promise(go => q.once('failed', go));"
+        "await q.add({}); await failed } await q.close();"
+    )
+
+
+def test_reports_denied_channels_until_they_are_allowed(server, tmp_path):
+    server.call("SET", "bull:mails:id", 1)
+    server.call("ACL", "SETUSER", "default", "resetchannels")
+    with RedisConnection(Address(LOOPBACK, server.port)) as conn:
+        (gap,) = check_bull_events(conn, [Queue("bull", "mails")])
+    with make_watcher(server, tmp_path) as watcher:
+        (problem,) = find_problems(watcher, 2).values()
+        assert problem.explanation.summary == gap.reason
+        server.call("ACL", "SETUSER", "default", "allchannels")
+        assert gap.reason not in watcher.run_check().unseen
+
+
+@with_node
+def test_keeps_bull_failures_in_their_database(server, tmp_path):
+    server.call_all(
+        [("SET", "bull:mails:id", 1), ("COPY", "bull:mails:id", "bull:mails:id", "DB", 1)]
+    )
+    with start_app(server, tmp_path, "bull") as app, make_watcher(server, tmp_path) as watcher:
+        watcher.run_check()
+        fail_bull_jobs(app, 60)
+        assert find_problems(watcher, 2).keys() == {"jobs.failing", "unseen.queues.events"}
+        assert [item.db for item in watcher.view.findings if item.id == "jobs.failing"] == [None]
+
+
+@with_node
+def test_single_checks_report_a_bull_failure_once(server, tmp_path):
+    with start_app(server, tmp_path, "bull") as app:
+        fail_bull_jobs(app, 1)
+    for is_new in (True, False):
+        with make_watcher(server, tmp_path, expect=["mails:failures=none"]) as watcher:
+            assert ("jobs.failed" in find_problems(watcher)) == is_new
+            assert bool(watcher.view.unconfirmed) != is_new
+
+
+@pytest.mark.parametrize("has_existed", [True, False])
+def test_applies_runs_every_to_a_missing_queue(server, tmp_path, has_existed):
+    rules = ["mails:runsEvery=1s"]
+    if has_existed:
+        make_idle_queue(server, "mails", 1)
+        run_jobs(server, "mails", 1)
+        with make_watcher(server, tmp_path, expect=rules) as watcher:
+            watcher.run_check()
+        server.call("DEL", *server.call("KEYS", "bull:*"))
+    with make_watcher(server, tmp_path, expect=rules) as watcher:
+        wait_until(lambda: "jobs.absent" in find_problems(watcher), "the alert")
+        assert "the queue does not exist" in watcher.view.findings[0].seen
+
+
+def test_ignores_connections_rejected_before_the_first_check(server, tmp_path):
+    server.call("CONFIG", "SET", "maxclients", 30)
+    with ExitStack() as stack:
+        for _connection in range(40):
+            last = stack.enter_context(socket.create_connection((LOOPBACK, server.port)))
+        assert b"max number" in last.recv(100)
+    with make_watcher(server, tmp_path) as watcher:
+        assert find_problems(watcher, 2) == {}
+
+
+@with_node
+def test_follows_changed_schedulers_with_similar_ids(server, tmp_path):
+    upsert = "await queue('mails').upsertJobScheduler('{}', {{ pattern: '0 {} 1 7 *' }});".format
+    with start_app(server, tmp_path) as app, make_watcher(server, tmp_path) as watcher:
+        app(upsert("report", 3) + upsert("report:weekly", 5))
+        watcher.run_check()
+        app(upsert("report", 4))
+        schedulers = watcher.run_check().activity["bull:mails"].schedulers
+    assert schedulers[0].title == "report (0 4 1 7 *)"
+    assert not doctor(TargetRequest(url_of(server)), None).concerns
+
+
+@with_node
+def test_finds_missing_workers_while_lifo_jobs_arrive(server, tmp_path):
+    with start_app(server, tmp_path) as app, make_watcher(server, tmp_path, every=1) as watcher:
+        app("await add('mails', {}); setInterval(() => add('mails', { lifo: true }), 50);")
+        (result,) = probe(["mails"], url_of(server), seconds=1).queues
+        assert result.state is ProbeStatus.STUCK
+        wait_until(lambda: "workers.none" in find_problems(watcher), "the alert")
