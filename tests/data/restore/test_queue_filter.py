@@ -11,6 +11,7 @@ from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore import run
 from sturdis.data.restore.plan import Latest
 from sturdis.data.restore.queue_fetching import QueueFetcher
+from sturdis.data.restore.queue_filter import QueueFilter
 from sturdis.errors import ArchiveError
 from tests import matrix
 from tests.support import round_trip
@@ -168,3 +169,10 @@ def test_detects_damage_in_an_omitted_key(tmp_path, damaged):
     path.write_bytes(zstandard.compress(data.replace(b"\x00\x04page\x04html", damaged)))
     with pytest.raises(ArchiveError, match="is damaged"):
         load_keys(store, QueueFetcher(must_filter=True))
+
+
+def test_keeps_no_cached_strings_because_of_a_counter():
+    keys = QueueFilter()
+    assert keys.keeps_key(b"app:page:id", is_string=True)
+    assert not keys.keeps_key(b"app:page:1", is_string=True)
+    assert keys.keeps_key(b"app:page:2")

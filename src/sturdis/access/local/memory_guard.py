@@ -27,6 +27,9 @@ MIN_RESERVE_BYTES = 32 << 20
 MAX_RESERVE_BYTES = 256 << 20
 """Bounds for the memory that is kept free for whatever is allocated between two polls."""
 
+RESTORE_RESERVE_BYTES = 12 << 20
+"""A restore may get closer to the limit than a test, since refusing it has a cost too."""
+
 _UNLIMITED_BYTES = 1 << 60
 """cgroup v1 reports a limit above this if there is none."""
 
@@ -43,11 +46,12 @@ class MemoryBudget(NamedTuple):
     limit: int
     used: int
     source: str
+    max_reserve: int = MAX_RESERVE_BYTES
 
     @property
     def available(self) -> int:
         """The memory that a temporary server may use."""
-        reserve = min(max(self.limit // 16, MIN_RESERVE_BYTES), MAX_RESERVE_BYTES)
+        reserve = min(max(self.limit // 16, MIN_RESERVE_BYTES), self.max_reserve)
         return max(0, self.limit - self.used - reserve)
 
     def __str__(self) -> str:
@@ -207,6 +211,15 @@ class MemoryGuard:
             stop.wait(POLL_SECONDS)
 
 
+def _make_restore_budget_reader() -> BudgetReader:
+    if unwrap(os.environ.get(LIMIT_ENV_VAR, "")) == "0":
+        return lambda: None
+    read = make_budget_reader(with_host=False)
+    return lambda: (
+        budget._replace(max_reserve=RESTORE_RESERVE_BYTES) if (budget := read()) else None
+    )
+
+
 @contextmanager
 def ensure_guard(build_error: ErrorBuilder) -> Iterator[MemoryGuard]:
     """Yield this thread's guard, or else run one for the container's limit.
@@ -214,7 +227,7 @@ def ensure_guard(build_error: ErrorBuilder) -> Iterator[MemoryGuard]:
     The new guard ignores the machine's memory, because a user's command may rely on swap.
     """
     if (guard := get_active_guard()) is None:
-        with MemoryGuard(build_error, make_budget_reader(with_host=False)).running() as guard:
+        with MemoryGuard(build_error, _make_restore_budget_reader()).running() as guard:
             yield guard
         return
     try:

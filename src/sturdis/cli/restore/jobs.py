@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from msgspec.structs import asdict
@@ -415,6 +415,8 @@ def _iter_result_notes(
     if result.renamed:
         where = f" The new IDs are listed in {mapping_path}" if mapping_path else ""
         yield f"{_format_job_ids(result.renamed)} got a new ID of the form ID-TIMESTAMP.{where}"
+    if origin.repeat:  # with --again, it would repeat the jobs that were just restored
+        origin = replace(origin, repeat=origin.repeat.without("--again"))
     yield from _describe_skipped_jobs(result, origin, "Skipped")
     yield from _describe_blocked_parents(result.failed_children, commands)
 

@@ -270,7 +270,7 @@ class QueueRestoreSession:
         check_result = self._report_stuck_jobs()
         if self._output.json:
             self._output.print_json(values | check_result)
-        elif self._server and not (self._corrections or self._opts.dry_run):
+        elif self._server and not self._opts.dry_run:
             outdated.print_remaining(self._output, self._backup, self._opts.store, self._server)
 
     def _report_stuck_jobs(self) -> dict[str, object]:

@@ -52,7 +52,8 @@ def build_restore_memory_error(why: str) -> ServerError:
         "server.no_memory",
         "there is not enough memory to load the backup",
         why=why,
-        do="raise the container's memory limit, or run this command on a larger machine",
+        do="raise the container's memory limit, or run this command on a larger machine. "
+        f"To try it regardless, set {memory_guard.LIMIT_ENV_VAR}=0",
     )
 
 

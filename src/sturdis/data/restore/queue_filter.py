@@ -65,6 +65,8 @@ class QueueFilter:
 
     def __init__(self, bases: Iterable[bytes] = ()) -> None:
         self._bases = set(bases)
+        self._counter_bases: set[bytes] = set()
+        """Those that only a string such as `app:page:id` suggests. They keep no other strings."""
         self._linked_keys: set[bytes] = set()
         """Other keys that have exchanged data with a kept key."""
         self.start_pass()
@@ -87,10 +89,14 @@ class QueueFilter:
         kind = QUEUE_KEYS.get(suffix)
         slot = zlib.crc32(_get_namespace(key)) % _NAMESPACE_SLOTS
         if kind is None or (is_string and kind.type != "string"):
+            if not is_string and _has_base(key, self._counter_bases):
+                return True
             self._dropped_namespaces[slot] = True
             return False
-        self._bases.add(base)
-        self.is_complete &= not self._dropped_namespaces[slot]
+        bases = self._counter_bases if kind.type == "string" else self._bases
+        if base not in bases:
+            bases.add(base)
+            self.is_complete &= not self._dropped_namespaces[slot]
         return True
 
     def keeps_record(self, key: bytes, kind: int) -> bool:
@@ -106,17 +112,17 @@ class QueueFilter:
     def _is_known(self, key: bytes) -> bool:
         if key.startswith(_ALWAYS_KEPT_PREFIXES) or key in self._linked_keys:
             return True
-        end = len(key)
-        while (end := key.rfind(b":", 0, end)) > 0:
-            if key[:end] in self._bases:
-                return True
-        return False
+        return _has_base(key, self._bases)
 
     def _filter_command(self, args: CommandArgs) -> Sequence[CommandArgs]:
         name = args[0].upper()
         # These commands treat each key separately, and are only replicated if they took effect.
         if name in DELETE_COMMANDS:
-            keys = [*filter(self._is_known, args[1:])]
+            keys = [
+                key
+                for key in args[1:]
+                if self._is_known(key) or _has_base(key, self._counter_bases)
+            ]
             return [(name, *keys)] if keys else ()
         if name in (b"MSET", b"MSETNX"):
             pairs = zip(args[1::2], args[2::2], strict=True)
@@ -147,9 +153,17 @@ class QueueFilter:
 
     def _link_keys(self, keys: CommandArgs) -> None:
         for key in keys:
-            if not self.keeps_key(key):
+            if not self.keeps_key(key, is_string=True):
                 self._linked_keys.add(key)
                 self.is_complete = False
+
+
+def _has_base(key: bytes, bases: set[bytes]) -> bool:
+    end = len(key)
+    while (end := key.rfind(b":", 0, end)) > 0:
+        if key[:end] in bases:
+            return True
+    return False
 
 
 def _get_namespace(key: bytes) -> bytes:

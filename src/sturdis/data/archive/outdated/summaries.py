@@ -145,7 +145,7 @@ def summarize(report: RestartReport, advice: BackupCommandBuilder) -> RestartSum
 
 def _describe(difference: Difference) -> str:
     if difference.is_cancelled:
-        return "seems to have been removed since the restart, but restoring the loss brings it back"
+        return "seems to have been removed since the restart. Restore the loss, then correct this"
     before = "active" if difference.was_active else difference.state_before
     if difference.kind == "pause":
         return "is running, but was paused" if before else "is paused, but had been resumed"

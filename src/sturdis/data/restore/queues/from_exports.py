@@ -165,7 +165,7 @@ class ExportsSource:
                 f"The backup starts at {times.format_utc_and_local(found.start_ms)}, "
                 "after the requested time."
             )
-            yield "Jobs that were deleted before that cannot be restored."
+            yield "Jobs that were deleted before that cannot be restored, except for open losses."
 
     def values(self, found: SearchResult) -> dict[str, object]:
         """See `LostJobSource.values`."""

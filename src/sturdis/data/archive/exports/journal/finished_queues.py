@@ -12,12 +12,20 @@ from threading import Lock
 from sturdis.data.archive.exports.journal.segments import JournalBlock
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.ledger.verdicts import QueueEventGap, may_have_finished
-from sturdis.data.archive.exports.records import ExportQueueState, ExportRecord, ServerCounters
+from sturdis.data.archive.exports.records import (
+    MAX_DELETIONS_PER_EXPORT,
+    ExportQueueState,
+    ExportRecord,
+    ServerCounters,
+)
 from sturdis.model.bullmq.changes import merge_events
 from sturdis.model.bullmq.events import TERMINAL_EVENTS, Event
 from sturdis.model.bullmq.queues import Queue, count_unfinished
 
 MAX_TRACKED_JOBS = 50_000
+
+MAX_POSTPONED = MAX_DELETIONS_PER_EXPORT - 3
+"""Each needs its own record in the next export, which may find other deletions too."""
 
 MAX_REPLAYED_EVENTS = 2000
 """The most events that are read to start tracking a queue that already has jobs."""
@@ -82,6 +90,8 @@ class FinishedQueueTracker:
         with self._lock:
             queue = self._queues.get(block.name)
             if queue is None or block.is_blind or min_jobs > len(queue.states):
+                return False
+            if sum(other.is_deleted for other in self._queues.values()) >= MAX_POSTPONED:
                 return False
             before = self._counters
             if counters.run_ids != before.run_ids or counters.flushes_since(before) != 0:

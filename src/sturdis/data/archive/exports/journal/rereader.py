@@ -54,7 +54,7 @@ class ChangeReader:
     def read(self, masters: Masters, readings: EventBatchesByQueue) -> None:
         """Read all data that the events may have changed, and add it to the blocks."""
         for queue, reading in readings.items():
-            if reading.block.gap:
+            if reading.block.gap or reading.block.is_paused:  # an obliterate starts with a pause
                 self._counters.pop(queue, None)
             active = self._active[queue]
             if reading.block.gap or reading.block.is_bull:
@@ -121,10 +121,11 @@ class ChangeReader:
         if not as_int(last_id) or _may_have_lost_keys(before, now):
             return
         block = self._new_block(queue)
-        for name, due_ms in vanished.items():
-            block.unscheduled.append(to_text(name))
-            block.superseded += map(to_text, layout.next_job_ids(name, due_ms))
-        self._store(block)
+        block.unscheduled += map(to_text, vanished)
+        # As removed jobs, they can still be restored on request.
+        jobs = (job for scheduler in vanished.items() for job in layout.next_job_ids(*scheduler))
+        removals = [Event(f"{block.time_ms - 1}-0", "removed", job, {}) for job in jobs]
+        self._store(QueueEventBatch(block, removals).block)
 
     def _build_poll_commands(self, queue: Queue, *, is_bull: bool) -> dict[str, Command]:
         probes: dict[str, Command] = {"repeat": ("ZCARD", queue.key("repeat"))}

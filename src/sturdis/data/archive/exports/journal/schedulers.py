@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Mapping
 from itertools import compress
 
 from sturdis.access.bullmq import reader
-from sturdis.access.redis.client import RedisConnection, execute_batches
+from sturdis.access.redis.client import RedisConnection, execute_batches, execute_pipeline
 from sturdis.data.archive.exports.journal.capture import EventBatchesByQueue
 from sturdis.data.archive.exports.journal.segments import SchedulerEntry
 from sturdis.model.bullmq import identity, layout
@@ -71,6 +71,8 @@ class SchedulerTracker:
                 if template or not (any(exist) or has_ended):
                     self._vanished[queue, name] = due
                     continue
+                if any(exist) and _has_delayed_job(link, queue, name, due):
+                    continue
                 block.unscheduled.append(to_text(name))
             current_jobs = {
                 *compress(jobs[queue, name], exist),
@@ -98,6 +100,12 @@ def _build_read_commands(queue: Queue, name: bytes, jobs: Iterable[bytes]) -> li
     commands: list[Command] = [("EXISTS", queue.key(job)) for job in jobs]
     template = queue.key(layout.SCHEDULED_JOB_PREFIX + name)
     return [*commands, ("HGETALL", template), ("ZSCORE", queue.key("repeat"), name)]
+
+
+def _has_delayed_job(link: RedisConnection, queue: Queue, name: bytes, due_ms: int) -> bool:
+    """Return whether a scheduler's next job is delayed, which it cannot be after a removal."""
+    reads = [("ZSCORE", queue.key("delayed"), job) for job in layout.next_job_ids(name, due_ms)]
+    return any(isinstance(score, bytes) for score in execute_pipeline(link, reads))
 
 
 def _has_ended(states: Mapping[bytes, str], next_jobs: Iterable[bytes]) -> bool:

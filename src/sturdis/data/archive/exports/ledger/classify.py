@@ -454,10 +454,15 @@ def _classify_silent_loss(
     if cleaned:
         cleaned += silent.parents
 
+    # An obliterate pauses the queue, and trims its lists in batches that an export can interrupt.
+    is_trimmed = entry.is_paused and server.removals is not None and jobs > server.removals
+    is_blind = any(gap.is_blind for gap in entry.gaps)
+    has_batches = entry.is_bull and is_trimmed and not (table.restart or entry.cleaned)
+
     silence = SilentLossEvidence(
         jobs=jobs,
         has_older_survivor=_has_older_survivor(table, entry, causes.newest_silent),
-        hides_removals=entry.is_bull or any(gap.is_blind for gap in entry.gaps),
+        hides_removals=(entry.is_bull or is_blind) and not has_batches,
         cleaned=cleaned,
         finished_gone=causes.finished_gone,
         has_evictions=entry.has_evictions,

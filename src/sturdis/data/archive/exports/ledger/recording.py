@@ -31,6 +31,7 @@ from sturdis.data.archive.exports.ledger.verdicts import (
 )
 from sturdis.data.archive.exports.live import PairedServer
 from sturdis.data.archive.exports.records import (
+    MAX_DELETIONS_PER_EXPORT,
     DeletionDetails,
     ExportQueueState,
     ExportRecord,
@@ -176,22 +177,36 @@ def record_deletions(
     )
 
 
+def _group_by_time(table: JobTable, names: Collection[Queue], limit: int) -> dict[int, list[Queue]]:
+    """Group queues by the time of their obliterate. Above `limit`, the oldest groups are merged."""
+    times = sorted({table.entries[name].obliterated_ms for name in names})[-limit:]
+    groups = defaultdict(list)
+    for name in names:
+        groups[max(times[0], table.entries[name].obliterated_ms)].append(name)
+    return groups
+
+
 def _order_deletions(
     table: JobTable, by_kind: Mapping[DeletionKind, Mapping[Queue, MissingJobGroup]], end_ms: int
 ) -> list[tuple[DeletionKind, int, Mapping[Queue, MissingJobGroup]]]:
     """Return the kind, detection time and queues of each record to store.
 
-    Obliterates that caused no export get their own record, so a later loss does not include them.
+    Each obliterate that caused no export gets its own record, so that it is undone on its own.
     """
     ranked = {}
+    spare_records = max(1, MAX_DELETIONS_PER_EXPORT - len(by_kind))
     for kind, groups in by_kind.items():
         postponed = {
             name: group
             for name, group in groups.items()
             if kind == "obliterate" and table.entries[name].obliterated_ms and not group.lost
         }
-        if times := [table.entries[name].obliterated_ms for name in postponed]:
-            ranked[False, min(times), ""] = (kind, min(end_ms, max(times)), postponed)
+        for time_ms, names in _group_by_time(table, postponed, spare_records).items():
+            ranked[False, time_ms, ""] = (
+                kind,
+                min(end_ms, time_ms),
+                {name: groups[name] for name in names},
+            )
         if rest := {name: groups[name] for name in groups if name not in postponed}:
             noticed_ms = min(end_ms, *(group.noticed_ms or end_ms for group in rest.values()))
             ranked[kind not in DATA_LOSS_KINDS, noticed_ms, kind] = (kind, noticed_ms, rest)

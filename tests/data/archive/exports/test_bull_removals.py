@@ -1,10 +1,11 @@
-"""Export mode tells a repeatable job that Bull has removed from one that was lost."""
+"""Export mode tells what Bull has removed on purpose from what was lost."""
 
 from contextlib import ExitStack
 
 import pytest
 
-from tests.support.backup_sites import JournalEnv
+from sturdis.data.archive.exports.run import ExportStoredNotice
+from tests.support.backup_sites import JournalEnv, build_add_script
 from tests.support.servers import wait_until
 
 pytestmark = [
@@ -16,6 +17,23 @@ pytestmark = [
 
 ADD = "await queue('mails').add('tick', {{}}, {{ repeat: {{ cron: '0 {} 29 2 *' }} }});".format
 REMOVE = "await queue('mails').removeRepeatable('tick', { cron: '0 1 29 2 *' });"
+
+
+def test_reports_an_obliterate_that_an_export_interrupts(tmp_path):
+    with ExitStack() as stack:
+        env = JournalEnv(tmp_path, stack)
+        env.app(build_add_script("mails", 30) + "await queue('mails').pause()", "bull")
+        with env.backed_up():
+            env.app("await add('later')")
+            env.journaled.await_change("1")  # a poll has counted the jobs
+            env.app(
+                "const q = queue('mails'); await q.isReady();"
+                "await q.client.obliterate([q.keys['meta-paused'], q.toKey(''), 20, null])",
+                "bull",
+            )
+            wait_until(env.losses, "the deletion is noticed")
+            env.journaled.next(ExportStoredNotice)
+        assert env.losses() == [({"mails": 20}, False)]
 
 
 def test_restores_only_the_new_schedule(tmp_path):
