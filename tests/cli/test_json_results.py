@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.backup_sites import ExportsEnv, StreamEnv
-from tests.support.running import sturdis
+from tests.support.running import run_local_server, sturdis
 from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded")]
@@ -184,3 +184,12 @@ def test_an_unreadable_backup_is_never_reported_as_having_no_losses(site):
         assert values["error"]["code"] in UNREADABLE_CODES, (typed, values)
     for typed, codes in BACKUP_READS.items():
         assert_same_fields([intact[typed], run(site, typed)], codes)
+
+
+def test_a_planned_restart_has_the_fields_of_a_report(site):
+    with run_local_server("--data", str(site.folder / "data")) as local:
+        report = run(site, f"verify {local.url}")
+        plan = run(site, f"verify {local.url} --restart --dry-run")
+    assert_same_fields([report, plan], (0, 0))
+    assert plan[1]["dry_run"]
+    assert plan[1]["plan"]

@@ -92,6 +92,13 @@ def _from_source():
                 yield f"variable {node.value}"
             if verb in CLUSTER_VERBS and isinstance(node, ast.Return):
                 yield from (f"json-key {verb} {key}" for key in _keys(node))
+            if (
+                verb in CLUSTER_VERBS
+                and isinstance(node, ast.ClassDef)
+                and node.name.endswith("Json")
+            ):
+                fields = (item for item in node.body if isinstance(item, ast.AnnAssign))
+                yield from (f"json-key {verb} {field.target.id}" for field in fields)
             called = getattr(getattr(node, "func", None), "attr", "")
             if verb in CLUSTER_VERBS and called in JSON_PRINTERS:
                 yield from (f"json-key {verb} {key}" for key in _keys(node))
