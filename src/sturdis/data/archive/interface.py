@@ -15,7 +15,7 @@ from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.faults import BackupFault
 from sturdis.data.archive.layout import RestoreTestResult, format_time_ms
-from sturdis.data.archive.losses import RestartDataState, short_id
+from sturdis.data.archive.losses import RestartDataState, exclude_auto_restored, short_id
 from sturdis.data.archive.outdated.summaries import RestartSummary
 from sturdis.data.archive.overview import BackupOverview
 from sturdis.data.archive.prune import ExpiredObjects
@@ -180,14 +180,6 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
                     f"{base} was emptied {times} times. If that is intended, start the backup "
                     f"process with {option}"
                 )
-
-
-def exclude_auto_restored(
-    losses: Sequence[ClosedLoss], records: Sequence[AutoRestore]
-) -> list[ClosedLoss]:
-    """Return the losses that were not closed by an automatic restore alone."""
-    ids = {name for record in records if not record.needs_manual_action for name in record.losses}
-    return [loss for loss in losses if short_id(loss.point) not in ids]
 
 
 class RestorePointInfo(Struct, frozen=True, kw_only=True):

@@ -17,12 +17,14 @@ from sturdis.data.archive import layout
 from sturdis.data.archive.rollbacks import SnapshotCutoff
 from sturdis.errors import UsageError
 from sturdis.model import address, commands
+from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.changes import find_finished_jobs
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.layout import SCHEDULED_JOB_PREFIX
 from sturdis.model.bullmq.queues import Queue, parse_queue_name
 from sturdis.model.bullmq.text import to_text
+from sturdis.model.closed_losses import ClosedLoss
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.running_command import suggest_archive
 from sturdis.text import units
@@ -494,3 +496,11 @@ def _queue_options(queues: Sequence[Queue]) -> list[str]:
 def format_alternatives(restore: str, accept: str) -> str:
     """Format two alternative commands so that pasting both lines runs only the first."""
     return f"{restore}\nor, if the loss is intended: {accept}"
+
+
+def exclude_auto_restored(
+    losses: Sequence[ClosedLoss], records: Sequence[AutoRestore]
+) -> list[ClosedLoss]:
+    """Return the losses that were not closed by an automatic restore alone."""
+    ids = {name for record in records if not record.needs_manual_action for name in record.losses}
+    return [loss for loss in losses if short_id(loss.point) not in ids]

@@ -8,22 +8,15 @@ from msgspec.structs import replace
 from sturdis.data.archive.advice import BackupCommandBuilder, build_list_losses_command
 from sturdis.data.archive.interface import OpenLoss
 from sturdis.data.archive.losses import accept_command, build_target_address, loss_command
-from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnosis
+from sturdis.health.doctor.diagnosis import LOSS_TITLE, BackedUpLoss, Diagnosis, format_loss_subject
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.precautions import RESTART_PRECAUTION
 from sturdis.model.report import Severity
 from sturdis.model.steps import Step, Steps, keep_together, make_step, select_first_step
 from sturdis.text.units import pluralize
 
-LOSS_TITLE = "the server has lost data that the backup holds"
-
 MAX_LOSSES_SHOWN = 3
 """Maximum number of recent losses to describe. `restore` lists all of them."""
-
-
-def format_loss_subject(point: str) -> str:
-    """Return the name under which `watch` tracks the loss at a restore point."""
-    return f"the loss at {point}"
 
 
 def diagnose_losses(

@@ -53,6 +53,14 @@ ESSENTIAL_CHECK_IDS = frozenset(
 """IDs of the checks that are required to rule out stuck jobs."""
 
 
+LOSS_TITLE = "the server has lost data that the backup holds"
+
+
+def format_loss_subject(point: str) -> str:
+    """Return the name under which `watch` tracks the loss at a restore point."""
+    return f"the loss at {point}"
+
+
 class BackedUpLoss(Struct, frozen=True):
     """A loss recorded in the backup, which `watch` matches against the losses it observed."""
 

@@ -10,9 +10,8 @@ from functools import cached_property
 
 from msgspec import Struct
 
-from sturdis.health.doctor.backup_losses import format_loss_subject
 from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
-from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, format_loss_subject
 from sturdis.health.doctor.facts import ClientConnection, KeyCheck, QueueSamples, ServerActivity
 from sturdis.health.doctor.rules.client_errors import WRITE_BLOCKING_IDS
 from sturdis.health.watch.activity import AffectedJobs, QueueActivity

@@ -4,8 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.health.doctor.backup_losses import format_loss_subject
-from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.diagnosis import Diagnosis, format_loss_subject
 from sturdis.health.watch.alerting.events import MAX_DETECTION_LAG_SECONDS, SERVER_CHANGE_IDS
 from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN
 from sturdis.health.watch.notices import Notice

@@ -4,9 +4,8 @@ from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.data.archive.interface import exclude_auto_restored
-from sturdis.health.doctor.backup_losses import LOSS_TITLE, format_loss_subject
-from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnosis
+from sturdis.data.archive.losses import exclude_auto_restored
+from sturdis.health.doctor.diagnosis import LOSS_TITLE, BackedUpLoss, Diagnosis, format_loss_subject
 from sturdis.health.watch import notices
 from sturdis.health.watch.alerting import events
 from sturdis.health.watch.alerting.auto_restores import (
