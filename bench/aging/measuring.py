@@ -29,6 +29,9 @@ from sturdis.data.archive.kinds import open_backup
 STARTUP_SECONDS = 10
 LOAD_SECONDS = 60
 
+WARM_UP_SECONDS = 55
+"""Skips the second check, which lists everything if the first came before the backup started."""
+
 _SCALED_NAME_PATTERN = re.compile(r".*\.rdb\.zst|exports/[^Z]*Z(\.jsonl|\.delta-.*)\.zst")
 _ESTIMATE_PATTERN = re.compile(r"A few jobs a second.*\(\$([\d.]+) a month")
 
@@ -145,7 +148,7 @@ def _measure_restore(deployment: BenchDeployment) -> OperationCost:
 
 def _measure_load(deployment: BenchDeployment, figures: AgeFigures) -> None:
     bucket = deployment.bucket
-    deployment.call("trickle", "mails", 2 * JOBS_PER_SECOND, JOBS, JOBS_PER_SECOND)  # warm up
+    deployment.call("trickle", "mails", WARM_UP_SECONDS * JOBS_PER_SECOND, JOBS, JOBS_PER_SECOND)
     started_at = time.monotonic()
     with bucket.recording("protect") as requests:
         deployment.call("trickle", "mails", JOBS_PER_SECOND * LOAD_SECONDS, JOBS, JOBS_PER_SECOND)
