@@ -40,7 +40,7 @@ from sturdis.data.archive.exports.live import read_counters, read_run_ids
 from sturdis.data.archive.exports.records import ExportRecord
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import SturdisError
-from sturdis.model.bullmq.queues import Queue, QueueSnapshot
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot, count_unfinished
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.facts import Unavailable
 from sturdis.model.replies import ErrorReply, as_int
@@ -118,6 +118,8 @@ class JournalRecorder:
         self._waiter = EventWaiter()
         self._census = ChangePoller()
         self._finished = FinishedQueueTracker()
+        self._restored_last_ids: dict[Queue, int] = {}
+        """The exported ID counter of each BullMQ queue that has jobs, but no event stream."""
         self._rereader = ChangeReader(self._new_block, self._store_block, self.export_wanted.set)
         self._polled_blocks: dict[Queue, JournalBlock] = {}
         """Blocks held until the next read, which shows whether a bulk deletion preceded them."""
@@ -524,8 +526,12 @@ class JournalRecorder:
             self._exported = None
             self._follow_exported_queues(record)
             self._track_young_queues(masters, record)
+        if has_changed or record:
+            self._check_restored_queues(masters)
         for snapshot in census.scan_new_queues(masters, self._follower.queues):
             self._add_queue(masters, snapshot, is_new=True)
+            # A restore can recreate a queue whose loss was acknowledged.
+            self._suspect_queues |= {snapshot.queue}
             has_changed = True
         for queue in self._follower.queues:
             census.tallies.setdefault(queue, JobCountTracker())
@@ -565,6 +571,13 @@ class JournalRecorder:
             self.export_wanted.set()
         self._polled_cursors = dict(self._follower.cursors)
 
+    def _check_restored_queues(self, masters: Masters) -> None:
+        """Notice the deletion of a restored queue, which has no events that could break off."""
+        last_ids = _read_last_ids(masters, self._restored_last_ids)
+        if any(last_id < self._restored_last_ids[queue] for queue, last_id in last_ids.items()):
+            self._restored_last_ids = {}
+            self._suspect_loss()
+
     def _recheck_empty_queues(self, masters: Masters) -> None:
         """Recheck empty queues: until its first job, a BullMQ queue looks like a Bull queue."""
         empty = [queue for queue, last_id in self._last_ids.items() if not last_id]
@@ -581,6 +594,12 @@ class JournalRecorder:
         for queue, state in exported.items():
             if state.before.last_event and queue not in self._follower.cursors:
                 self._follower.follow(queue, state.before.last_event)
+        self._restored_last_ids = {
+            queue: state.progress.last_id
+            for queue, state in exported.items()
+            if count_unfinished(state.counts)
+            and not (state.progress.last_event or queue in self._last_ids)
+        }
         # Forget deleted queues: some applications create and delete queues all day.
         for queue, cursor in [*self._follower.cursors.items()]:
             counts = self._census.tallies.get(queue)
