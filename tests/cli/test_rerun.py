@@ -48,3 +48,7 @@ def test_makes_a_relative_time_absolute():
 )
 def test_omits_the_password_and_keeps_the_database(option, url):
     assert "redis://db:1/0" in parse("restore", option, url)[1].render().split()
+
+
+def test_omits_credentials_in_a_backup_location():
+    assert parse("restore", "s3://key:hunter/2@bucket/path")[1].render() == "sturdis restore URL"

@@ -299,6 +299,8 @@ class Commands:
         """
         if self.implied and self.implied[0] == self.address and _reads_dotenv(verb, words):
             return self.implied[1].sturdis(verb, *words)
+        if verb == "doctor" and words[:1] == ("--archive",) and not self.context:
+            words = (*words, *(arg for pair in key_options if pair[0] not in words for arg in pair))
         defaults = None if self.context or "--context" in words else _backup_defaults
         if defaults and self.address in defaults.urls:
             if verb == "doctor" and words[:2] in [

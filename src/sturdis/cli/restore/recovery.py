@@ -328,7 +328,7 @@ class QueueRestoreSession:
             "--replace": opts.replace,
         }
         for other in (other for other, is_set in conflicts.items() if is_set):
-            line = rerun.get_command_line().without(other)
+            line = rerun.get_command_line().without(*filter(conflicts.get, conflicts))
             if not opts.is_server:
                 line = line.with_option("--into", "redis://HOST:PORT")
             raise UsageError(

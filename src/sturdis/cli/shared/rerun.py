@@ -1,5 +1,6 @@
 """Derives "run this again with X" from the parsed command line, so that no option is dropped."""
 
+import re
 import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
@@ -22,7 +23,7 @@ def recording(ctx: click.Context, args: Sequence[str]) -> AbstractContextManager
     parse = partial(parse_command_line, ctx, args, time.time_ns() // 1_000_000)
     locations = (ctx.params.get(name) for name in ("store", "archive", "backup"))
     store = next((location for location in locations if isinstance(location, str)), None)
-    return running_command.running(parse, store)
+    return running_command.running(parse, store and _hide_userinfo(store))
 
 
 def get_command_line() -> CommandLine:
@@ -65,7 +66,7 @@ def parse_command_line(ctx: click.Context, args: Sequence[str], started_ms: int)
         texts = [item for item in items if isinstance(item, str)]
         name = max(parameter.opts, key=len)
         if not isinstance(parameter, click.Option):
-            arguments += texts
+            arguments += map(_hide_userinfo, texts)
         elif parameter.is_flag:
             is_negated = parameter.secondary_opts and not value
             options.append(Option(parameter.secondary_opts[0] if is_negated else name))
@@ -91,13 +92,18 @@ def _pin_deployment(line: CommandLine) -> CommandLine:
     return replace(line, options=(*map(Option, words[::2], words[1::2]), *others))
 
 
+def _hide_userinfo(value: str) -> str:
+    """Replace a URL that has credentials, such as a mistyped backup location."""
+    return "URL" if re.match(r"\s*[\w+]+://[^/]*:.*@", value) else value
+
+
 def _hide_secrets(name: str, value: str) -> list[Option]:
     """Return an option without secrets, and the options that replace the omitted parts of a URL."""
     if name in _SECRET_URL_OPTIONS:
         return [Option(name, "URL")]
     is_address = name in _ADDRESS_OPTIONS or (name == "--into" and "://" in value)
     if not is_address or {"@", "?", ","}.isdisjoint(value):
-        return [Option(name, value)]
+        return [Option(name, _hide_userinfo(value))]
     address = addresses.parse(value)
     server = running_command.find_server(address)
     url = (server and server.address) or str(address)
@@ -106,7 +112,9 @@ def _hide_secrets(name: str, value: str) -> list[Option]:
         url += "?db=0" if address.path else "/0"
     login = options_to_args(server.connection_options()) if server else []
     if name == "--to":  # the new server of `migrate` can have its own password
-        login = options_to_args({"--to-password-file": server.password_file}) if server else []
+        file = server.password_file if server else None
+        # Standard input can only supply the old server's password.
+        login = options_to_args({"--to-password-file": "FILE" if file == "-" else file})
     return [Option(name, url), *map(Option, login[::2], login[1::2])]
 
 
