@@ -18,7 +18,6 @@ from sturdis.data.archive.kinds import open_backup
 from sturdis.data.archive.layout import format_time_ms
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.health.doctor.archive import (
-    NO_BACKUP_MESSAGE,
     add_backup_pod_findings,
     add_status_findings,
 )
@@ -138,7 +137,7 @@ def test_deployed_backup_is_unseen_without_exec(tmp_path):
             (unseen,) = add_backup_pod_findings(healthy, cluster, spec, pod).unseen
             (note,) = add_backup_pod_findings(healthy, cluster, Spec(), None).notes
     assert unseen.ids == ("archive",)
-    assert note.startswith(NO_BACKUP_MESSAGE)
+    assert note.startswith("this deployment has no built-in backup")
 
 
 @pytest.mark.parametrize(

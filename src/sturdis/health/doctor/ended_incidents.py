@@ -38,9 +38,10 @@ def mark_ended(
     # The uptime is rounded to whole seconds.
     closed = [loss for loss in status.closed_losses if loss.time_ms >= now_ms - 1000 * (uptime + 1)]
     flushes = sum(replies.sum_command_stats(info, "flushall", "flushdb") for info in infos)
-    if 0 < flushes <= status.covered_flushes:
+    losses = [loss for loss in closed if loss.kind == "flush"]
+    # A flush without a recorded loss may have taken failed jobs, or jobs that were never read.
+    if 0 < flushes <= min(status.covered_flushes, len(losses)):
         event = f"clients ran FLUSHALL or FLUSHDB {pluralize(flushes, 'time')}"
-        losses = [loss for loss in closed if loss.kind == "flush"]
         diagnoses = _replace_traces(diagnoses, _FLUSH_TRACES, event, losses)
     if losses := [loss for loss in closed if loss.kind in RESTART_KINDS]:
         refuted = (restarts.NEVER_USED_CONCERN, restarts.STARTED_EMPTY_CONCERN)
@@ -61,12 +62,15 @@ def _replace_traces(
 ) -> Diagnoses:
     if not _has_traces(diagnoses, traces):
         return diagnoses
-    outcome = describe_closed_losses(losses) or "the backup lists no missing jobs"
+    outcome = describe_closed_losses(losses)
     is_restored = all(loss.outcome == "restored" for loss in losses)
     ending = Note.create(
         "incident_over",
         summary=f"{event}. That incident is over: {outcome}",
-        evidence=() if is_restored else ("your application must add any lost schedulers again",),
+        evidence=(
+            "it is unknown whether jobs were lost that the backup had not stored yet",
+            "" if is_restored else "your application must add any lost schedulers again",
+        ),
     )
     return replace(
         diagnoses,

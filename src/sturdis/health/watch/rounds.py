@@ -173,8 +173,9 @@ class CheckRound(Struct, frozen=True, dict=True):
         if finding.id == UNREACHABLE_FINDING_ID:
             return True
         # Whatever else cannot be checked, the backup's status decides about the backup.
-        if finding.id in ("archive", "unseen.archive") and self.diagnoses.backup:
-            return True
+        if finding.id in ("archive", "unseen.archive") and (backup := self.diagnoses.backup):
+            is_readable = {"damaged", "empty"}.isdisjoint(backup.fault_codes)
+            return is_readable or all(loss.subject in self.closed_losses for loss in finding.losses)
         if not finding.node and any(result.check == finding.id for result in self.diagnoses.passed):
             return True
         return self.get_blind_spots(finding) <= known_spots

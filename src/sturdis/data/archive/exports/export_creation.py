@@ -125,7 +125,10 @@ def _count_covered_flushes(
     new = record.counters.flushes_since(previous.counters) or 0
     # A restart or CONFIG RESETSTAT removes the earlier flushes from the server's counter.
     earlier = min(previous.covered_flushes, record.flushes - new)
-    return earlier + new if is_continuous else earlier
+    if is_continuous:
+        return earlier + new
+    # After a RESETSTAT, an unobserved flush can leave the counter as it was.
+    return 0 if any(loss.export_ms >= previous.time_ms for loss in record.losses) else earlier
 
 
 def _read_server(

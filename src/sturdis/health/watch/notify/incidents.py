@@ -52,6 +52,9 @@ def get_active_incidents(findings: Iterable[TrackedFinding]) -> set[str]:
     for tracked in findings:
         if tracked.is_open:
             levels = {tracked.notified_urgency, get_urgency(tracked.finding)} - {0}
+            # A partial resolution pages nobody, so the earlier incident has to stay open.
+            if tracked.easings and tracked.finding.queue and tracked.notified_urgency:
+                levels |= {level for level in PROBLEM_URGENCY_LEVELS if level > min(levels)}
             names |= {_format_incident_name(tracked.finding, level) for level in levels}
             names.add(f"{_LEGACY_PREFIX} {tracked.finding.id}")
     return names

@@ -229,6 +229,8 @@ def update(
         elif _is_open(loss, sizes, expected):
             _log_loss(loss, "open")
             open_losses.append(loss)
+        elif any(closed.point == loss.position for closed in review.closed):
+            continue  # it was found again, since the chain after it is gone
         elif not loss.unknown and (loss.total_jobs or _count_missing_jobs(loss)):
             review.closed = [*review.closed, _close_loss(loss)][-MAX_CLOSED_LOSSES:]
     review.losses = open_losses
