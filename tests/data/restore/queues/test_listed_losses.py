@@ -144,7 +144,11 @@ def test_dry_run_has_the_json_fields_of_the_losses_and_of_the_point(backup_env, 
     assert result.returncode == 0, result.stdout
     dry_run = json.loads(result.stdout)
     real = json.loads(rejected.stdout)
-    assert dry_run.keys() >= real.keys() == {"error", "losses", "notes", "problems", "store"}
+    assert (
+        dry_run.keys()
+        >= real.keys()
+        == {"dry_run", "error", "losses", "notes", "problems", "store"}
+    )
     assert [loss["jobs"] for loss in dry_run["losses"]] == [30]
     assert dry_run["error"]["code"] == real["error"]["code"]
     assert dry_run["error"]["exit"] == rejected.returncode != 0
