@@ -10,7 +10,7 @@ from sturdis.deploy.apply.plan import ApplyStep
 from sturdis.errors import ClusterError
 from sturdis.model.target import ClusterRequest
 from tests.cluster import pods
-from tests.cluster.applying import REDIS, ApplyRunner, get_changes, plan_rows
+from tests.cluster.applying import READY_WAIT_SECONDS, REDIS, ApplyRunner, get_changes, plan_rows
 from tests.support.servers import wait_until
 
 ARGUMENTS = ("--appendonly", "yes", "--appendfsync", "everysec", "--maxmemory-policy", "noeviction")
@@ -174,7 +174,8 @@ def test_ctrl_c_names_the_step_and_how_to_resume(applying):
     assert status == 130, output
     assert 'Interrupted during the step "re-create service/redis"' in output
     spec = applying.folder / "sturdis.yaml"
-    assert f"sturdis apply --context {applying.cluster.context} --spec {spec} --adopt\n" in output
+    command = f"sturdis apply --context {applying.cluster.context} --spec {spec}"
+    assert f"{command} --wait {READY_WAIT_SECONDS} --adopt\n" in output
     applying.kubectl("patch", "service", "redis", '--patch={"metadata": {"finalizers": null}}')
     applying.apply("--adopt")
     assert applying.redis("get", "kept") == "yes"
