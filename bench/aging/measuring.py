@@ -103,6 +103,7 @@ def measure_age(mode: type[BackupHistory], days: int, lock: AbstractContextManag
 
 def _wait_for_startup(deployment: BenchDeployment) -> float:
     """Wait until `protect` has settled, and return the monthly cost that it has printed."""
+    # Background tasks do not announce their end, so startup is measured over a fixed period.
     time.sleep(STARTUP_SECONDS)
     wait_until(lambda: bool(_ESTIMATE_PATTERN.search(deployment.read_log())), "the backup runs")
     time.sleep(STARTUP_SECONDS / 2)
@@ -231,7 +232,7 @@ def _lose_queues(deployment: BenchDeployment, queues: Sequence[str]) -> None:
 def _count_at_rest(pid: int, kind: str) -> int:
     samples = []
     for _sample in range(10):
-        time.sleep(0.5)
+        time.sleep(0.5)  # spread the samples, so that one falls between two checks
         folders = (Path(f"/proc/{process}/{kind}") for process in add_children([pid]))
         samples.append(sum(1 for folder in folders for _entry in folder.glob("*")))
     return min(samples)

@@ -232,8 +232,8 @@ def _confirm_write(output: Output, yes: bool, plan: "RenderPlan") -> None:
         plan_screen.format_message("problem", problem, sys.stderr) for problem in plan.problems
     )
     # With --yes, nobody is asked, and the result lists the problems.
-    shown = () if yes and not output.json else problems
-    if text := screen.join_sections(edited if plan.edited else "", *shown):
+    prompt_problems = () if yes and not output.json else problems
+    if text := screen.join_sections(edited if plan.edited else "", *prompt_problems):
         output.text(text, err=True)
     if plan.problems:
         cli_output.confirm(

@@ -26,7 +26,7 @@ VERSION = formats.FIRST_VERSION
 DELTA_FORMAT = 3
 """The format of a delta's record, and of the marker of a backup with deltas.
 
-Records skip format 2, which is that of an encrypted backup's marker."""
+Records skip format 2, which an encrypted backup's marker uses."""
 
 EXPORTS_PREFIX = "exports/"
 

@@ -81,29 +81,29 @@ class ListingCache:
 
     def refresh(self, store: Store) -> CachedListing:
         """List what is new, or everything if there is any doubt. Can raise `archive.store`."""
-        known = self._listing
+        cached = self._listing
         if (
-            known is None
-            or not 0 <= clock.now_ms() - known.listed_ms < self._get_max_age_ms(known)
+            cached is None
+            or not 0 <= clock.now_ms() - cached.listed_ms < self._get_max_age_ms(cached)
             or not stores.can_list_after(store)
-            or (listing := self._extend(store, known)) is None
+            or (listing := self._extend(store, cached)) is None
         ):
             return self.reload(store)
         self._listing = listing
         return listing
 
-    def _get_max_age_ms(self, known: CachedListing) -> float:
-        factor = len(known.objects) / EXPORT_OBJECTS_PER_MAX_AGE
-        is_large = factor > 1 and any(name == layout.EXPORTS_MARKER for name, _ in known.objects)
+    def _get_max_age_ms(self, cached: CachedListing) -> float:
+        factor = len(cached.objects) / EXPORT_OBJECTS_PER_MAX_AGE
+        is_large = factor > 1 and any(name == layout.EXPORTS_MARKER for name, _ in cached.objects)
         return self._max_age_ms * (factor if is_large else 1)
 
-    def _extend(self, store: Store, known: CachedListing) -> CachedListing | None:
-        tails, expected = plan_refresh([name for name, _size in known.objects])
+    def _extend(self, store: Store, cached: CachedListing) -> CachedListing | None:
+        tails, expected = plan_refresh([name for name, _size in cached.objects])
         if not tails:
             return None
         current_after = tails[-1].after
         older = (prefix for prefix in self.followed_prefixes if prefix <= current_after)
-        objects = known.objects
+        objects = cached.objects
         for after, below in (*(NameRange("", prefix) for prefix in older), *tails):
             kept = (item for item in objects if item[0] <= after or not item[0].startswith(below))
             objects = sorted((*kept, *stores.list_after(store, after, below)))
@@ -114,7 +114,7 @@ class ListingCache:
             is_listed = any(name > after and name.startswith(below) for after, below in tails)
             if not is_listed and stores.exists(store, name) != (name in sizes):
                 return None
-        return known._replace(objects=objects, current_after=current_after)
+        return cached._replace(objects=objects, current_after=current_after)
 
 
 def plan_refresh(names: Sequence[str]) -> tuple[list[NameRange], list[str]]:

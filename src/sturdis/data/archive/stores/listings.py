@@ -51,7 +51,7 @@ def using_scope(scope: ListingScope | None) -> Iterator[None]:
 
 @contextmanager
 def reusing_listings(max_age_seconds: float = COMMAND_MAX_AGE_SECONDS) -> Iterator[None]:
-    """Share listings during the block, or keep sharing those of an enclosing block."""
+    """Share listings during the block, or keep using an enclosing block's listings."""
     scope = ListingScope(lambda _location: ListingCache(max_age_seconds), is_check=False)
     with using_scope(_get_scope() or scope):
         yield

@@ -78,7 +78,7 @@ def list_after(store: Store, after: str, below: str = "") -> list[tuple[str, int
         ArchiveError: `archive.store`.
     """
     if can_list_after(store):
-        return list(store.objects_after(after, below))  # type: ignore[attr-defined]
+        return list(store.objects_after(after, below))  # type: ignore[attr-defined]  # an optional method
     return [entry for entry in store.objects(below) if entry[0] > after]
 
 

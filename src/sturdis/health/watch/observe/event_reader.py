@@ -205,11 +205,11 @@ class EventFeed:
             member: int(float(score)) for member, score in scores if not score.endswith(b"inf")
         }
         # A new schedule changes the time of the next run, at the latest after that run.
-        known = counter.record.schedules
+        schedules = counter.record.schedules
         members = [
             member
             for member, due in due_ms.items()
-            if to_text(member) not in known or known[to_text(member)].next_run != due / 1000
+            if to_text(member) not in schedules or schedules[to_text(member)].next_run != due / 1000
         ]
         keys = (queue.key(layout.SCHEDULED_JOB_PREFIX + member) for member in members)
         hashes = execute_pipeline(link, [("HMGET", key, *_SCHEDULER_FIELDS) for key in keys])

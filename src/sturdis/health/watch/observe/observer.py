@@ -251,13 +251,13 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
     def _find_missing_queues(self, round_: CheckRound) -> list[Queue]:
         """Return the queues of the `runsEvery` rules that match no existing queue."""
         existing = [samples.queue for samples in round_.queues.values()]
-        known = [queue for counter in self._counters.values() if (queue := counter.record.queue)]
+        tracked = [queue for counter in self._counters.values() if (queue := counter.record.queue)]
         missing: list[Queue] = []
         for rule in self._expectations.statements if round_.has_all_queues else ():
             if rule.key == "runsEvery" and not any(map(rule.matches_queue, existing)):
                 prefix, has_prefix, name = rule.queue.rpartition(":")
                 never_seen = Queue(prefix if has_prefix else "bull", name)
-                missing += [*filter(rule.matches_queue, known)] or [never_seen]
+                missing += [*filter(rule.matches_queue, tracked)] or [never_seen]
         return [*dict.fromkeys(missing)]
 
     def _end_round(self, round_: CheckRound) -> None:

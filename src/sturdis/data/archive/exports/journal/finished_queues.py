@@ -36,7 +36,7 @@ class _TrackedQueue:
     activity: QueueEntry
     states: dict[str, str] = field(default_factory=dict)
     """The state of each unfinished job."""
-    seen: int = 0
+    jobs_since_export: int = 0
     """How many jobs were unfinished at any time since the last export started."""
     is_deleted: bool = False
 
@@ -114,7 +114,7 @@ class FinishedQueueTracker:
             queue.is_deleted = block.is_obliterate
             queue.activity.record_activity(block)
             for change in block.changes:
-                queue.seen += change.id not in queue.states
+                queue.jobs_since_export += change.id not in queue.states
                 queue.states[change.id] = change.state
                 if change.state in TERMINAL_EVENTS:
                     del queue.states[change.id]
@@ -127,7 +127,7 @@ class FinishedQueueTracker:
                 name for name, queue in self._queues.items() if queue.is_deleted
             }
             for name, queue in self._queues.items():
-                queue.seen = len(queue.states)
+                queue.jobs_since_export = len(queue.states)
                 queue.activity = QueueEntry(0, name)
 
     def finish_export(self, record: ExportRecord) -> bool:
@@ -138,7 +138,7 @@ class FinishedQueueTracker:
             for state in record.queues:
                 queue = self._queues.get(state.name)
                 # Restored jobs have no events.
-                if queue and count_unfinished(state.counts) > queue.seen:
+                if queue and count_unfinished(state.counts) > queue.jobs_since_export:
                     is_due |= self._queues.pop(state.name).is_deleted
             for name in self._deleted_earlier:
                 self._queues.pop(name, None)
