@@ -1,0 +1,64 @@
+"""Tests the possible causes of a problem against the evidence, and orders the steps to match.
+
+A fact has a name, and is either observed or absent. What could not be checked sets neither a fact
+nor its opposite, so it leaves every cause possible.
+"""
+
+from collections.abc import Collection, Iterable
+
+from msgspec import Struct
+
+from sturdis.model.explanation import Cause, Likelihood
+from sturdis.model.steps import Steps, StepsLike, collect_steps
+
+
+class Candidate(Struct, frozen=True):
+    """A possible cause, with the facts that would each settle it."""
+
+    text: str
+    fix: StepsLike = None
+    confirmed_by: Collection[str] = ()
+    ruled_out_by: Collection[str] = ()
+    """These take precedence over `confirmed_by`."""
+    needs_confirmation: bool = False
+    """Whether the cause is too rare, or its fix too risky, to be shown without evidence."""
+
+
+class Assessment(Struct, frozen=True):
+    """The causes and steps that remain, and the names of the facts that decided it."""
+
+    causes: tuple[Cause, ...]
+    steps: Steps
+    deciding_facts: tuple[str, ...]
+
+
+def assess_causes(
+    candidates: Iterable[Candidate], facts: Collection[str], observation: StepsLike
+) -> Assessment:
+    """Drop the causes that are ruled out. Start with a fix only if exactly one is confirmed.
+
+    `observation` is a step that changes nothing, and tells the remaining causes apart. A cause that
+    is merely the last one left is not confirmed, since the list may be incomplete.
+    """
+    confirmed: list[Candidate] = []
+    possible: list[Candidate] = []
+    supporting_facts: list[str] = []
+    opposing_facts: list[str] = []
+    for candidate in candidates:
+        if objections := [name for name in candidate.ruled_out_by if name in facts]:
+            opposing_facts += [] if candidate.needs_confirmation else objections
+        elif support := [name for name in candidate.confirmed_by if name in facts]:
+            confirmed.append(candidate)
+            supporting_facts += support
+        elif not candidate.needs_confirmation:
+            possible.append(candidate)
+    is_settled = len(confirmed) == 1
+    remaining = confirmed or possible
+    likelihood = Likelihood.LIKELY if is_settled else Likelihood.POSSIBLE
+    fixes = collect_steps(candidate.fix for candidate in remaining)
+    steps = collect_steps(None if is_settled and fixes else observation, fixes)
+    return Assessment(
+        causes=tuple(Cause(candidate.text, likelihood) for candidate in remaining),
+        steps=tuple(dict.fromkeys(steps)),
+        deciding_facts=tuple(dict.fromkeys(supporting_facts or opposing_facts)),
+    )
