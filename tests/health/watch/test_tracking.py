@@ -5,7 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.data.archive.overview import BackupOverview
+from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnoses, Diagnosis, format_loss_subject
 from sturdis.health.doctor.facts import (
     ClientConnection,
     KeyCheck,
@@ -18,9 +19,11 @@ from sturdis.health.doctor.rules.integrity import diagnose_with_causes
 from sturdis.health.watch.alerting import events
 from sturdis.health.watch.alerting.tracking import update_tracked_findings
 from sturdis.health.watch.rounds import CheckRound
+from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.closed_losses import ClosedLoss
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
@@ -80,6 +83,30 @@ def test_key_sample_resolves_only_findings_it_cannot_miss(name, pattern, end):
         2: "problem",
         end: "resolved",
     }
+
+
+@pytest.mark.parametrize(
+    ("state", "age_seconds", "kinds"),
+    [("started", 9, []), ("restored", 9, ["resolved"]), ("started", 900, ["resolved"])],
+)
+def test_loss_alert_waits_for_the_outcome_of_its_automatic_restore(state, age_seconds, kinds):
+    loss = BackedUpLoss(format_loss_subject("point"), 0, (), "restart")
+    finding = replace(RISK, id="archive", severity=Severity.CRITICAL, losses=(loss,))
+    tracked = {}
+    for at in (1, 2):
+        check = CheckRound(at, at, Diagnoses("server", [finding], []), [MASTER])
+        tracked, _notices = update_tracked_findings(tracked, check, [finding], 1e9)
+    closed = ClosedLoss(point="point", time_ms=0, kind="restart", jobs=5, outcome="restored")
+    record = AutoRestore(
+        run_id="run", time_ms=0, state=state, cause="restart", losses=(), points=("point",)
+    )
+    backup = BackupOverview(closed_losses=(closed,))
+    result = Diagnoses("server", [], [], backup=backup, auto_restores=[record])
+
+    check = CheckRound(age_seconds, age_seconds, result, [MASTER])
+    _tracked, notices = update_tracked_findings(tracked, check, [], 1e9)
+
+    assert [notice.kind for notice in notices] == kinds
 
 
 def test_repeats_only_currently_critical_findings():

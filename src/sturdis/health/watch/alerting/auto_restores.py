@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from sturdis.health.doctor.diagnosis import Diagnosis, format_loss_subject
+from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnosis, format_loss_subject
 from sturdis.health.watch.alerting.events import MAX_DETECTION_LAG_SECONDS, SERVER_CHANGE_IDS
 from sturdis.health.watch.alerting.queue_context import MAX_NAMES_SHOWN
 from sturdis.health.watch.notices import Notice
@@ -29,6 +29,20 @@ MAX_HOLD_SECONDS = 50
 RECHECK_SECONDS = 20
 """The maximum check interval while an alert waits. A backup process that has not reconnected by
 then is not waited for."""
+
+MAX_RESTORE_SECONDS = 300
+"""How long a resolution waits for a restore that has started, whose process may have died."""
+
+
+def is_being_restored(losses: Sequence[BackedUpLoss], round_: CheckRound) -> bool:
+    """Return whether an automatic restore is about to report the outcome of one of `losses`."""
+    subjects = {
+        format_loss_subject(point)
+        for record in round_.diagnoses.auto_restores
+        if record.state == "started" and round_.at - record.time_ms / 1000 < MAX_RESTORE_SECONDS
+        for point in record.points
+    }
+    return any(loss.subject in subjects for loss in losses)
 
 
 def select_current_records(round_: CheckRound) -> list[AutoRestore]:

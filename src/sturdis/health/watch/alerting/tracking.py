@@ -17,7 +17,7 @@ from sturdis.health.doctor.facts import QueueSamples
 from sturdis.health.doctor.history import RecentQueueHistory
 from sturdis.health.watch import notices
 from sturdis.health.watch.activity import QueueActivity
-from sturdis.health.watch.alerting import recovery, resolution
+from sturdis.health.watch.alerting import auto_restores, recovery, resolution
 from sturdis.health.watch.alerting.queue_context import WHOLE_QUEUE_SUBJECT
 from sturdis.health.watch.alerting.resolution import IncidentCounts
 from sturdis.health.watch.alerting.waiting import BACKLOG_FINDING_ID
@@ -184,6 +184,8 @@ def update_tracked_findings(
 
 def _is_resolved(tracked: TrackedFinding, round_: CheckRound) -> bool:
     losses = tracked.finding.losses
+    if auto_restores.is_being_restored(losses, round_):
+        return False  # the last job is back before the restore records its outcome
     is_proven = bool(losses) and all(loss.subject in round_.closed_losses for loss in losses)
     return is_proven or tracked.absent >= tracked.checks_to_resolve
 
