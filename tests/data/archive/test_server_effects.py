@@ -225,7 +225,10 @@ def test_failover_command_promotes_the_real_replica(tmp_path, store, program):
                 assert server.call_all([("SET", "key", 2), ("WAIT", 2, 300)])[1] < 2
             wait_until_stored(server)
             assert server.call("FAILOVER") == b"OK"
-            wait_until(lambda: replica.info("replication")["role"] == "master", "it is promoted")
+            # A promotion disconnects the replica's clients, so only the sentinel is polled.
+        query = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "jobs")
+        wait_until(lambda: int(sentinel.call(*query)[1]) == replica.port, "it is promoted")
+        assert replica.info("replication")["role"] == "master"
 
 
 @pytest.mark.slow
