@@ -150,6 +150,9 @@ CODES: Mapping[str, str] = {
 }
 """Maps error codes to descriptions. The prefix before the dot determines the exit code."""
 
+OUTAGE_CODES = ("target.unreachable", "target.lost", "target.silent")
+"""The errors for a server that is down. A proxy in front of it still accepts connections."""
+
 
 class _Address(Protocol):
     """The part of `model.address.Address` that errors expose. That module imports this one."""

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable
 from msgspec import Struct
 
 from sturdis.model.explanation import Cause, Likelihood
-from sturdis.model.steps import Steps, StepsLike, collect_steps
+from sturdis.model.steps import Steps, StepsLike, collect_steps, mark_fallback
 
 
 class Candidate(Struct, frozen=True):
@@ -33,12 +33,16 @@ class Assessment(Struct, frozen=True):
 
 
 def assess_causes(
-    candidates: Iterable[Candidate], facts: Collection[str], observation: StepsLike
+    candidates: Iterable[Candidate],
+    facts: Collection[str],
+    observation: StepsLike,
+    then: StepsLike = None,
 ) -> Assessment:
     """Drop the causes that are ruled out. Start with a fix only if exactly one is confirmed.
 
     `observation` is a step that changes nothing, and tells the remaining causes apart. A cause that
-    is merely the last one left is not confirmed, since the list may be incomplete.
+    is merely the last one left is not confirmed, since the list may be incomplete. `then` holds
+    the steps that apply to every cause.
     """
     confirmed: list[Candidate] = []
     possible: list[Candidate] = []
@@ -55,10 +59,19 @@ def assess_causes(
     is_settled = len(confirmed) == 1
     remaining = confirmed or possible
     likelihood = Likelihood.LIKELY if is_settled else Likelihood.POSSIBLE
-    fixes = collect_steps(candidate.fix for candidate in remaining)
-    steps = collect_steps(None if is_settled and fixes else observation, fixes)
+    fixes = [collect_steps(candidate.fix) for candidate in remaining]
+    starts_with_fix = is_settled and any(fixes)
+    steps = collect_steps(None if starts_with_fix else observation, order_fixes(fixes, then))
     return Assessment(
         causes=tuple(Cause(candidate.text, likelihood) for candidate in remaining),
         steps=tuple(dict.fromkeys(steps)),
         deciding_facts=tuple(dict.fromkeys(supporting_facts or opposing_facts)),
     )
+
+
+def order_fixes(fixes: Iterable[StepsLike], then: StepsLike = None) -> Steps:
+    """Return the first available fix, then the steps in `then`, then the others as fallbacks."""
+    available = [steps for steps in map(collect_steps, fixes) if steps]
+    main_steps = dict.fromkeys(collect_steps(available[:1], then))
+    others = dict.fromkeys(step for step in collect_steps(available) if step not in main_steps)
+    return *main_steps, *mark_fallback(others)

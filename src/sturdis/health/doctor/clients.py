@@ -11,7 +11,8 @@ from msgspec import Struct
 
 from sturdis.health.doctor.facts import ClientConnection, QueueSamples, ServerActivity
 from sturdis.health.doctor.logs.kinds import Remedy
-from sturdis.model.steps import Steps, StepsLike, collect_steps, mark_fallback
+from sturdis.model.causes import order_fixes
+from sturdis.model.steps import Steps, StepsLike, collect_steps
 
 UNKNOWN_CLIENT = "unknown"
 OTHER_CLIENT = "other"
@@ -128,10 +129,7 @@ class ClientLibrary(NamedTuple):
 
     def format_advice(self, causes: Sequence[Remedy], *then: StepsLike) -> Steps:
         """Return the first available fix, then the extra steps, then the remaining fixes."""
-        fix = next(filter(None, map(self.steps, causes)), [])
-        main_steps = dict.fromkeys(collect_steps(fix, then))
-        others = (step for step in collect_steps(self.steps(*causes)) if step not in main_steps)
-        return *main_steps, *mark_fallback(others)
+        return order_fixes(map(self.steps, causes), then)
 
     def _build_option_steps(self, option: ClientOptionAdvice) -> list[str]:
         steps = [self._select_text(option.environment)]

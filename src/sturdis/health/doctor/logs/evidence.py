@@ -6,12 +6,15 @@ checked, neither the fact nor its opposite is set, so the related causes are sti
 
 from collections.abc import Collection, Iterator, Sequence
 
+from sturdis.health.doctor.clients import ClientLibrary
 from sturdis.health.doctor.logs.confirm import CurrentServerState
 from sturdis.health.doctor.logs.kinds import LogErrorCause, LogErrorKind
 from sturdis.health.doctor.logs.lines import ErrorOccurrences
 from sturdis.health.doctor.logs.timeline import RETRY_SECONDS, UPTIME_TOLERANCE_SECONDS, get_min_age
 from sturdis.model import replies
+from sturdis.model.causes import Assessment, Candidate, assess_causes
 from sturdis.model.explanation import Cause, list_possible_causes, rank_causes
+from sturdis.model.steps import StepsLike
 
 FACT_DESCRIPTIONS = {
     "restarted": "the server started at that time",
@@ -51,6 +54,13 @@ FACT_DESCRIPTIONS = {
 """Maps fact names to descriptions. Facts named `logs.ID` are not listed; they mean that the log
 also contains errors of kind ID."""
 
+SERVER_UNREACHABLE = "server_unreachable"
+"""The fact that Sturdis cannot connect to the server that the user named."""
+
+CHECK_SERVER_ADVICE = (
+    "check whether Redis is running, and read its log, because Sturdis cannot connect to it either"
+)
+
 BLOCKING_READ_MS = 10_000
 
 
@@ -77,6 +87,38 @@ def collect_facts(
             _iter_login_facts(tally, server),
         )
     return names
+
+
+def assess_error(
+    kind: LogErrorKind, facts: Collection[str], library: ClientLibrary, then: StepsLike = None
+) -> Assessment:
+    """Test an error's causes against the facts. The steps may contain the table's placeholders."""
+    causes = kind.causes
+    observation = kind.check
+    # This confirms nothing, since Sturdis may have been given the same wrong address as the client.
+    if SERVER_UNREACHABLE in facts and any(cause.is_outage for cause in causes):
+        causes = sorted(causes, key=lambda cause: not cause.is_outage)
+        observation = CHECK_SERVER_ADVICE
+    candidates = (
+        Candidate(
+            text=cause.why,
+            fix=library.steps(cause),
+            confirmed_by=cause.shown_by,
+            ruled_out_by=cause.ruled_out_by,
+            needs_confirmation=cause.only_if_shown,
+        )
+        for cause in causes
+    )
+    return assess_causes(candidates, facts, observation, then)
+
+
+def describe_deciding_facts(kind: LogErrorKind, assessment: Assessment) -> list[str]:
+    """Describe the facts that confirmed or ruled out causes, other than the error itself."""
+    return [
+        FACT_DESCRIPTIONS.get(name, f"the log also has {name}")
+        for name in assessment.deciding_facts
+        if name != f"logs.{kind.id}"
+    ]
 
 
 def find_likely_causes(
@@ -128,10 +170,9 @@ def _iter_history_facts(tally: ErrorOccurrences, server: CurrentServerState) -> 
         yield "restarted"
     # A restart resets the counters, so a zero only counts for errors after it.
     evicted = replies.get_int_field(server.info, "evicted_keys")
-    may_evict = server.info.get("maxmemory_policy") != "noeviction"
-    if evicted and may_evict:
+    if evicted and server.info.get("maxmemory_policy") != "noeviction":
         yield "evicted"
-    elif server.info.get("evicted_keys") == "0" and (was_up or not may_evict):
+    elif server.info.get("evicted_keys") == "0" and was_up:
         yield "no_evictions"
     has_statistics = any(name.startswith("cmdstat_") for name in server.info)
     if (

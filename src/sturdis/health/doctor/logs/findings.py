@@ -17,13 +17,14 @@ from sturdis.health.doctor.diagnosis import (
 )
 from sturdis.health.doctor.logs import error_attribution, evidence, kinds, restarts, timeline
 from sturdis.health.doctor.logs.confirm import SERVER_CHECKS, CurrentServerState, ErrorConfirmation
-from sturdis.health.doctor.logs.kinds import CONNECTION_ERROR_KINDS, LogErrorCause, LogErrorKind
+from sturdis.health.doctor.logs.kinds import CONNECTION_ERROR_KINDS, LogErrorKind
 from sturdis.health.doctor.logs.lines import ErrorOccurrences
 from sturdis.health.doctor.logs.merging import find_server_cause
 from sturdis.health.doctor.logs.scan import LogScan
 from sturdis.health.doctor.rules.advice import join_sentences
 from sturdis.health.verify.checks.server_errors import ADVICE_BY_ERROR, FAILED_SNAPSHOT_ADVICE
 from sturdis.model import precautions, providers
+from sturdis.model.causes import order_fixes
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.explanation import rank_causes
 from sturdis.model.facts import Unavailable
@@ -79,10 +80,12 @@ def diagnose_logs(
     *,
     server_findings: Sequence[Diagnosis] = (),
     commands: Commands | None = None,
+    is_unreachable: bool = False,
 ) -> Diagnoses:
     """Diagnose logged errors, using the server state and current time if provided.
 
     `server_findings` and `commands` are available even if the server refused the connection.
+    `is_unreachable` means that the user named a server, and it did not respond.
     """
     table = kinds.load_kinds()
     assumed = {
@@ -120,6 +123,7 @@ def diagnose_logs(
                 server=server,
                 server_cause=find_server_cause(kind, server_findings) if is_recent else None,
                 commands=server.commands if server else commands,
+                is_unreachable=is_unreachable and kind.id in current,
             )
             diagnoses.append(_add_age_note(diagnosis, occurrences, now))
             moments += _iter_timeline_events(
@@ -237,17 +241,23 @@ def _build_diagnosis(
     server: CurrentServerState | None,
     server_cause: Diagnosis | None,
     commands: Commands | None,
+    is_unreachable: bool,
 ) -> Diagnosis:
     """Build the diagnosis for one error kind. `other_kinds` lists its possible causes."""
     facts = evidence.collect_facts(occurrences, server, is_over=comparison.is_over)
     facts |= {f"logs.{id_}" for id_ in other_kinds}
-    causes, deciding_facts = evidence.find_likely_causes(kind, facts)
+    if is_unreachable:
+        facts.add(evidence.SERVER_UNREACHABLE)
     refusal = _SERVER_ERRORS.get(kind.refusal)
     title = kind.what or (refusal.what if refusal else "")
     library = clients.ClientLibrary(_detect_client(occurrences, scan, server))
+    assessment = evidence.assess_error(kind, facts, library, then=library.steps(kind))
+    deciding_facts = evidence.describe_deciding_facts(kind, assessment)
     steps = precautions.protect_steps(
         comparison.do
-        or _suggest_steps(kind, causes, library, server_cause, commands or DEFAULT_COMMANDS),
+        or _suggest_steps(
+            kind, assessment.steps, library, server_cause, commands or DEFAULT_COMMANDS
+        ),
         commands or PLACEHOLDER_COMMANDS,
     )
     earlier_kinds = _find_causing_kinds(kind, other_kinds)
@@ -280,9 +290,9 @@ def _build_diagnosis(
         summary=summary,
         listing=(*quotes, comparison.seen, join_sentences(*deciding_facts)),
         impact="\n".join(filter(None, impact)),
-        causes=rank_causes(server_cause.title, (cause.why for cause in causes))
+        causes=rank_causes(server_cause.title, (cause.text for cause in assessment.causes))
         if server_cause
-        else evidence.format_causes(causes, facts),
+        else assessment.causes,
         steps=steps,
         since=first_time.epoch if first_time else None,
         now=False if kind.is_risk else None,
@@ -295,7 +305,7 @@ def _build_diagnosis(
 
 def _suggest_steps(
     kind: LogErrorKind,
-    causes: Sequence[LogErrorCause],
+    templates: Steps,
     library: clients.ClientLibrary,
     server_cause: Diagnosis | None,
     commands: Commands,
@@ -305,13 +315,7 @@ def _suggest_steps(
     else:
         if server_cause:
             first = f"fix the cause first (see the {server_cause.id} finding)"
-            templates = library.format_advice(
-                (kinds.Remedy(do=first), *causes), library.steps(kind)
-            )
-        elif kind.id in _CRASH_LABELS:  # the general step identifies the cause, so list it first
-            templates = collect_steps(library.steps(kind, *causes))
-        else:
-            templates = library.format_advice(causes, library.steps(kind))
+            templates = order_fixes((first, templates), then=library.steps(kind))
         default = (
             "update n8n, or report the error there"
             if library.client == "n8n"

@@ -39,11 +39,16 @@ class LogErrorCause(Remedy, frozen=True):
     """A possible cause of an error. Fact names refer to `evidence.FACT_DESCRIPTIONS`."""
 
     shown_by: Sequence[str] = ()
-    """Facts that support this cause. If any of them holds, unsupported causes are omitted."""
+    """Facts that each confirm this cause. If one holds, unconfirmed causes are omitted."""
     ruled_out_by: Sequence[str] = ()
     """Facts that each rule out this cause."""
     only_if_shown: bool = False
     """Whether to list this cause only when a fact in `shown_by` is true."""
+
+    @property
+    def is_outage(self) -> bool:
+        """Whether the cause is that the server was not running."""
+        return "was_up" in self.ruled_out_by
 
 
 class LogErrorKind(Remedy, frozen=True):
@@ -56,7 +61,7 @@ class LogErrorKind(Remedy, frozen=True):
     causes: Sequence[LogErrorCause] = ()
     """Possible causes, most likely first."""
     causes_of: str = ""
-    """The ID of another kind to inherit the causes from."""
+    """The ID of another kind to inherit the causes and `check` from."""
     refusal: str = ""
     """The `server_errors.ADVICE_BY_ERROR` key that provides defaults for `what` and `do`."""
     messages: MessagesBySource = {}
@@ -103,6 +108,8 @@ class LogErrorKind(Remedy, frozen=True):
     """
     is_risk: bool = False
     """Whether the message only warns about a risk and does not currently block any jobs."""
+    check: str = ""
+    """A harmless step that tells the causes apart. It comes first, unless one is confirmed."""
 
 
 CONNECTION_ERROR_KINDS = (
@@ -208,10 +215,10 @@ def load_kinds() -> Mapping[str, LogErrorKind]:
     files = sorted((resources.files(__package__) / "table").iterdir(), key=lambda file: file.name)
     rows = [row for file in files for row in tomllib.loads(file.read_text("utf-8"))["kind"]]
     table = {kind.id: kind for kind in msgspec.convert(rows, list[LogErrorKind])}
-    return {
-        name: msgspec.structs.replace(kind, causes=table[kind.causes_of or name].causes)
-        for name, kind in table.items()
-    }
+    for name, kind in table.items():
+        source = table[kind.causes_of or name]
+        table[name] = msgspec.structs.replace(kind, causes=source.causes, check=source.check)
+    return table
 
 
 @cache

@@ -7,7 +7,7 @@ from io import BufferedReader
 from msgspec.structs import replace
 
 from sturdis.access.connect.server import locate
-from sturdis.errors import AccessError, ClusterError, SturdisError, TargetError
+from sturdis.errors import OUTAGE_CODES, AccessError, ClusterError, SturdisError, TargetError
 from sturdis.health.doctor.diagnosis import Diagnoses, apply_ignore_rules, rank_diagnoses
 from sturdis.health.doctor.logs import files, findings, merging, observe
 from sturdis.health.doctor.logs.scan import scan_logs
@@ -73,7 +73,13 @@ def examine_logs(
             doctor(target, spec, store=store, expect=expect, routine=session), rules
         )
     except (TargetError, AccessError, ClusterError) as error:
-        log_only_report = findings.diagnose_logs(title, scan, now=time.time(), commands=commands)
+        log_only_report = findings.diagnose_logs(
+            title,
+            scan,
+            now=time.time(),
+            commands=commands,
+            is_unreachable=address is not None and error.code in OUTAGE_CODES,
+        )
         return apply_ignore_rules(
             replace(
                 log_only_report, unseen=(*log_only_report.unseen, _report_unchecked_server(error))
