@@ -17,6 +17,9 @@ FaultCode = Literal[
     "unknown",  # something could not be checked
 ]
 
+UNREADABLE_FAULT_CODES: frozenset[FaultCode] = frozenset({"empty", "damaged"})
+"""With these faults, the backup's list of losses may be incomplete."""
+
 
 class BackupFault(Struct, frozen=True):
     """A reason why `archive status` fails."""

@@ -10,6 +10,7 @@ from functools import cached_property
 
 from msgspec import Struct
 
+from sturdis.data.archive.faults import UNREADABLE_FAULT_CODES
 from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, format_loss_subject
 from sturdis.health.doctor.facts import ClientConnection, KeyCheck, QueueSamples, ServerActivity
@@ -174,7 +175,7 @@ class CheckRound(Struct, frozen=True, dict=True):
             return True
         # Whatever else cannot be checked, the backup's status decides about the backup.
         if finding.id in ("archive", "unseen.archive") and (backup := self.diagnoses.backup):
-            is_readable = {"damaged", "empty"}.isdisjoint(backup.fault_codes)
+            is_readable = UNREADABLE_FAULT_CODES.isdisjoint(backup.fault_codes)
             return is_readable or all(loss.subject in self.closed_losses for loss in finding.losses)
         if not finding.node and any(result.check == finding.id for result in self.diagnoses.passed):
             return True

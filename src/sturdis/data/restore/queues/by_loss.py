@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from sturdis.data.archive import evictions
+from sturdis.data.archive.faults import UNREADABLE_FAULT_CODES
 from sturdis.data.archive.interface import BackupStatus, OpenLoss
 from sturdis.data.restore import plan
 from sturdis.data.restore.queues.outcomes import QueueRestoreRequest
@@ -72,7 +73,7 @@ def _unknown_loss_error(
 
 def find_unreadable_backup_error(status: BackupStatus) -> ArchiveError | None:
     """Return the error that takes the place of "no losses" if the backup could not be searched."""
-    faults = [fault for fault in status.faults if fault.code in ("empty", "damaged")]
+    faults = [fault for fault in status.faults if fault.code in UNREADABLE_FAULT_CODES]
     if not faults:
         return None
     return ArchiveError(
