@@ -15,7 +15,8 @@ from msgspec.structs import replace
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock, signals
-from sturdis.data.archive import evictions, routine
+from sturdis.data.archive import evictions, lease, routine
+from sturdis.data.archive import losses as lost_jobs
 from sturdis.data.archive.advice import BackupCommandBuilder
 from sturdis.data.archive.after_restores import add_restore_history
 from sturdis.data.archive.exports import inventory, records, storage
@@ -88,9 +89,7 @@ class ExportsBackup:
             auto_restore=status.auto_restore,
             last_write_ms=status.reported_ms or None,
             faults=status.faults,
-            losses=evictions.merge_evictions(
-                self._convert_loss(loss, advice) for loss in status.held
-            ),
+            losses=evictions.merge_evictions(self._iter_open_losses(status, advice)),
             notes=status.notes,
             suspected=self._build_suspected_loss(status.lacking, advice)
             if status.lacking
@@ -106,6 +105,21 @@ class ExportsBackup:
             values=msgspec.to_builtins(values | {"chain": None, "behind": None}),
         )
         return add_restore_history(result, self.store, server, use)
+
+    def _iter_open_losses(
+        self, status: inventory.ExportBackupStatus, advice: BackupCommandBuilder
+    ) -> Iterator[OpenLoss]:
+        # Only a recorded loss can be acknowledged. A working backup records it within seconds.
+        is_stalled = any(fault.code in ("damaged", "no_archiver") for fault in status.faults)
+        for held in status.held:
+            loss = self._convert_loss(held, advice)
+            if is_stalled and status.newest and held.export_ms >= status.newest.time_ms:
+                into = (lost_jobs.build_target_address(advice.target, loss.queues), *advice.options)
+                command = lost_jobs.loss_command(
+                    str(self.store), loss.point, loss.named_queues, into
+                )
+                loss = replace(loss, advice=command, is_recorded=False)
+            yield loss
 
     def _convert_loss(self, loss: records.RecordedLoss, advice: BackupCommandBuilder) -> OpenLoss:
         return OpenLoss(
@@ -190,9 +204,10 @@ class ExportsBackup:
         """See `Backup.prune`."""
         since_ms = clock.now_ms() - round(days * DAY_MS)
         expired, open_losses = inventory.prune(self.store, since_ms, agree, dry_run=dry_run)
+        target = inventory.build_source_advice(self.store, lease.read(self.store)).target
         warnings = [
             f"{KEPT_FOR_LOSS_MESSAGE} "
-            f"{loss}:\n{inventory.format_loss_advice(loss, self.store, 'TARGET')}"
+            f"{loss}:\n{inventory.format_loss_advice(loss, self.store, target)}"
             for loss in open_losses
         ]
         return PruneResult(expired, warnings)

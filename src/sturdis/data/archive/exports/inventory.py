@@ -222,11 +222,10 @@ def check_status(
             None, restore_test, tuple(fault.message for fault in faults), faults=tuple(faults)
         )
     exporter = lease.read(store) or ArchiverRecord()
-    target = exporter.target or "TARGET"
     hints = (
         BackupCommandBuilder.from_server(str(store), server)
         if server
-        else BackupCommandBuilder(str(store), target)
+        else build_source_advice(store, exporter)
     )
     comparison = ServerComparison(retention.list_recorded_losses(record, listing))
     if server is not None:
@@ -266,6 +265,12 @@ def check_status(
         closed_losses=retention.list_closed_losses((*record.losses, *comparison.losses), listing),
         covered_flushes=record.covered_flushes,
     )
+
+
+def build_source_advice(store: Store, exporter: ArchiverRecord | None) -> BackupCommandBuilder:
+    """Return a builder of commands for the server that the backup process has recorded."""
+    advice = BackupCommandBuilder(str(store))
+    return replace(advice, target=exporter.target) if exporter and exporter.target else advice
 
 
 def _iter_followed_names(newest: ExportRecord, losses: Sequence[RecordedLoss]) -> Iterator[str]:

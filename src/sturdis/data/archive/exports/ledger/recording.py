@@ -5,6 +5,7 @@ A restore then needs neither the change log nor a search, however old the deleti
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import count
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -19,7 +20,14 @@ from sturdis.access.bullmq.export_format import (
     SchedulerLine,
 )
 from sturdis.data.archive.exports import live, storage
-from sturdis.data.archive.exports.ledger import classify, evidence, partial, restarts, verdicts
+from sturdis.data.archive.exports.ledger import (
+    acknowledged,
+    classify,
+    evidence,
+    partial,
+    restarts,
+    verdicts,
+)
 from sturdis.data.archive.exports.ledger.classify import MissingJobGroup, ServerEvidence
 from sturdis.data.archive.exports.ledger.job_table import JobTable
 from sturdis.data.archive.exports.ledger.lag import BackupCoverage
@@ -139,19 +147,15 @@ def record_deletions(
         _mark_drained_jobs(table, server)
 
     # Store one record per kind of deletion, real losses first, in order of detection.
-    by_kind = _group_missing_jobs(table, by_queue)
-    obliterated = {
-        name
-        for name, queue_evidence in by_queue.items()
-        if queue_evidence.reset == "obliterate" and not table.entries[name].obliterated_ms
-    }
-    if "eviction" in by_kind and obliterated:  # an evicted event stream looks the same
-        by_queue |= {name: by_queue[name]._replace(reset="eviction") for name in obliterated}
-        by_kind = _group_missing_jobs(table, by_queue)
+    by_kind = _group_with_evictions(table, by_queue)
+    taken_times = acknowledged.exclude_jobs(store, table, later.queues) if by_kind else set()
+    if taken_times:
+        by_kind = _group_with_evictions(table, by_queue)
+    free_times = (time_ms for time_ms in count(later.previous_ms) if time_ms not in taken_times)
     deletions = []
     losses = []
     ordered = _order_deletions(table, by_kind, later.end_ms)
-    for time_ms, (kind, noticed_ms, groups) in enumerate(ordered, start=later.previous_ms):
+    for time_ms, (kind, noticed_ms, groups) in zip(free_times, ordered, strict=False):
         deletion = DeletionDetails(kind=kind, base_ms=table.base.time_ms, noticed_ms=noticed_ms)
         record = _store_deletion(
             table, groups=groups, later=later, into=into, deletion=deletion, time_ms=time_ms
@@ -175,6 +179,21 @@ def record_deletions(
         adopted=adopted,
         hit=affected_queues,
     )
+
+
+def _group_with_evictions(
+    table: JobTable, by_queue: dict[Queue, ServerEvidence]
+) -> dict[DeletionKind, dict[Queue, MissingJobGroup]]:
+    """Like `_group_missing_jobs`, but an eviction also explains apparent obliterates."""
+    by_kind = _group_missing_jobs(table, by_queue)
+    obliterated = {
+        name: queue_evidence._replace(reset="eviction")
+        for name, queue_evidence in by_queue.items()
+        if queue_evidence.reset == "obliterate" and not table.entries[name].obliterated_ms
+    }
+    if "eviction" in by_kind and obliterated:  # an evicted event stream looks the same
+        return _group_missing_jobs(table, by_queue | obliterated)
+    return by_kind
 
 
 def _group_by_time(table: JobTable, names: Collection[Queue], limit: int) -> dict[int, list[Queue]]:
