@@ -1,4 +1,4 @@
-"""Test doctor, backup and restore with a real n8n in queue mode.
+"""Test doctor, watch, backup and restore with a real n8n in queue mode.
 
 Usage: `python -m bench.durability.n8n PROGRAM`
 
@@ -66,7 +66,8 @@ WORKFLOW = {
     ],
     "connections": {"Webhook": {"main": [[{"node": "Wait", "type": "main", "index": 0}]]}},
 }
-"""Each call of the webhook adds a job that takes as many seconds as its query says."""
+"""Each call of the webhook adds a job that takes as many seconds as its query says.
+A negative number makes the execution fail."""
 
 
 @dataclass(frozen=True)
@@ -136,7 +137,7 @@ class N8n:
 
 
 def main(words: list[str]) -> int:
-    """Run the three scenarios."""
+    """Run all scenarios."""
     parser = argparse.ArgumentParser(prog="python -m bench.durability.n8n")
     parser.add_argument("program", type=Path, help="node_modules/.bin/n8n of an installed n8n")
     parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
@@ -168,6 +169,7 @@ def main(words: list[str]) -> int:
                 seconds=TIMEOUT_SECONDS,
             )
             run_healthy_scenario(n8n)
+            run_failing_workflow_scenario(n8n)
             run_killed_worker_scenario(n8n)
             flush_and_undo(n8n)
     return 0
@@ -180,6 +182,29 @@ def run_healthy_scenario(n8n: N8n) -> None:
         add_jobs(JOBS, seconds=1)
         n8n.report_outcomes(JOBS)
         n8n.doctor()
+
+
+def run_failing_workflow_scenario(n8n: N8n) -> None:
+    """Let every execution fail, and wait for the watcher's alert."""
+    print_line("\n# A failing workflow")
+    log_path = n8n.folder / "watch.log"
+    command = (*STURDIS, "watch", n8n.target, "--every=5s", f"--state={n8n.folder / 'watch'}")
+    with (
+        n8n.process("worker.log", "worker"),
+        log_path.open("wb") as log,
+        subprocess.Popen(command, stdout=log, stderr=log) as watcher,
+    ):
+        try:
+            wait_until(lambda: n8n.server.call("PUBSUB", "NUMPAT") != 0, "a subscription")
+            for seconds in (1, -1):
+                add_jobs(JOBS, seconds=seconds)
+                n8n.report_outcomes(JOBS)
+            wait_until(
+                lambda: "failing]" in log_path.read_text(), "the alert", seconds=TIMEOUT_SECONDS
+            )
+        finally:
+            watcher.terminate()
+            print_line(log_path.read_text())
 
 
 def run_killed_worker_scenario(n8n: N8n) -> None:

@@ -28,6 +28,7 @@ from sturdis.access.redis.masters import Masters
 from sturdis.errors import TargetError
 from sturdis.model import slots
 from sturdis.model.bullmq.events import Event, parse, parse_published, previous_stream_id
+from sturdis.model.bullmq.n8n import ExecutionOutcomes
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import Command, ErrorReply, Reply, as_array, as_int
 
@@ -40,6 +41,8 @@ PUBSUB_RESERVE_BYTES = 768 << 10
 """Memory reserved for unread Bull messages, which include return values and errors."""
 
 EventGapReason = events.StreamGapReason | Literal["unsubscribed"]
+
+ExecutionsByQueue = dict[Queue, ExecutionOutcomes]
 
 
 class EventBatch(Struct, frozen=True):
@@ -64,9 +67,13 @@ class EventFollower(AbstractContextManager["EventFollower"]):
 
     Args:
         by_slot: Whether the masters passed in are individual Redis Cluster nodes.
+        executions: As for `Subscription`.
     """
 
-    def __init__(self, *, by_slot: bool = False) -> None:
+    def __init__(
+        self, *, by_slot: bool = False, executions: ExecutionsByQueue | None = None
+    ) -> None:
+        self._executions = executions
         self._by_slot = by_slot
         self.cursors: dict[Queue, str] = {}
         """The last event ID read from each stream, or an empty string for an empty stream."""
@@ -298,7 +305,9 @@ class EventFollower(AbstractContextManager["EventFollower"]):
             self._interrupted.add(queue)
         try:
             if address not in self._subscriptions:
-                self._subscriptions[address] = Subscription(RedisConnection(link.address))
+                self._subscriptions[address] = Subscription(
+                    RedisConnection(link.address), self._executions
+                )
             self._subscriptions[address].add(queue)
         except TargetError:
             self._unsubscribe(address)
@@ -354,10 +363,17 @@ def find_shared_channels(link: RedisConnection, queues: Sequence[Queue]) -> set[
 
 
 class Subscription:
-    """A Pub/Sub connection subscribed to the channels of one or more Bull queues."""
+    """A Pub/Sub connection subscribed to the channels of one or more Bull queues.
 
-    def __init__(self, link: RedisConnection) -> None:
+    Args:
+        link: A connection that is used for nothing else.
+        executions: Where to track n8n's outcomes, in order to report a failed execution as a failed
+            job. A backup omits this, since it needs the job's state in Redis.
+    """
+
+    def __init__(self, link: RedisConnection, executions: ExecutionsByQueue | None = None) -> None:
         self.link = link
+        self._executions = executions
         self._queues: dict[bytes, list[Queue]] = defaultdict(list)
         """The queues by channel pattern. Same-named queues in several databases share one."""
         self._pending_messages: list[Reply] = []
@@ -389,8 +405,17 @@ class Subscription:
                 case (_, bytes(pattern), bytes(channel), bytes(content)):
                     for queue in self._queues[pattern]:
                         suffix = channel.removeprefix(queue.key(b""))
-                        if event := parse_published(self._next_id(), suffix, content):
+                        if event := self._parse_message(queue, suffix, content):
                             yield queue, event
+
+    def _parse_message(self, queue: Queue, channel: bytes, content: bytes) -> Event | None:
+        event = parse_published(self._next_id(), channel, content)
+        if self._executions is None:
+            return event
+        if channel == b"progress":
+            self._executions.setdefault(queue, ExecutionOutcomes()).record_progress(content)
+        outcomes = self._executions.get(queue)
+        return outcomes.apply(event) if outcomes and event else event
 
     def _next_id(self) -> str:
         time_ms, number = self._last_id

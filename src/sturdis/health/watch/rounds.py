@@ -100,6 +100,7 @@ class CheckRound(Struct, frozen=True, dict=True):
             for fact in unavailable
             if not (fact.ids and ESTIMATED_CHECK_IDS.issuperset(fact.ids))
             if fact.ids != ("queues.events",)  # such queues are sampled instead
+            if fact.ids != ("queues.outcomes",)  # the jobs in Redis are still visible
         )
         spots = set(map(_to_blind_spot, unavailable))
         if any(master.after.get("role") == "slave" for master in self.masters):

@@ -23,6 +23,7 @@ from sturdis.health.watch.stats.failure_baseline import (
     RunStats,
 )
 from sturdis.health.watch.stats.record import QueueStatsRecord
+from sturdis.model.bullmq import n8n
 from sturdis.model.bullmq.failures import group_failures
 from sturdis.model.report import Severity
 from sturdis.text.units import format_list, make_printable, pluralize, truncate
@@ -75,7 +76,9 @@ def build_failure_alert(
         what = "several kinds of jobs are failing"
 
     advice: StepsLike = queue_rules.format_failure_advice(context.queue, context.commands)
-    if context.queue.failed_jobs:
+    if any(map(n8n.is_workflow_name, record.names)):
+        advice = n8n.FAILURE_ADVICE
+    elif context.queue.failed_jobs:
         jobs = AffectedJobs(since, name=names[0] if len(names) == 1 else "")
         advice = reruns.build_find_step(
             purpose=LIST_FAILED_ADVICE,

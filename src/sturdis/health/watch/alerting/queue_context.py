@@ -10,6 +10,7 @@ from sturdis.health.watch.activity import AffectedJobs, QueueActivity
 from sturdis.health.watch.notices import FAILING_SYMPTOM
 from sturdis.health.watch.stats.record import QueueStatsRecord
 from sturdis.health.watch.stats.traffic_baseline import get_late_threshold
+from sturdis.model.bullmq import n8n
 from sturdis.model.commands import Commands
 from sturdis.text.units import make_printable
 
@@ -71,4 +72,4 @@ class QueueContext:
         for schedule in reversed(self.record.schedules.values()):
             if schedule.job_name == name:
                 return f"scheduler {schedule.title}"
-        return f"job {make_printable(name)}"
+        return make_printable(name if n8n.is_workflow_name(name) else f"job {name}")

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from sturdis.health.doctor.rules.advice import queue_command
 from sturdis.health.watch.activity import ANY_ERROR, AffectedJobs
 from sturdis.health.watch.notices import format_time_seconds
+from sturdis.model.bullmq import n8n
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
 from sturdis.model.steps import Step, make_step
@@ -25,8 +26,8 @@ CAUTIOUS_RETRY_ADVICE = (
 
 
 def to_name_filter(name: str) -> str:
-    """Return the `--name` value, or an empty string if the name was grouped or truncated."""
-    return "" if "*" in name or name.endswith("…") else name
+    """Return the `--name` value, or an empty string if no job has exactly this name."""
+    return "" if "*" in name or name.endswith("…") or n8n.is_workflow_name(name) else name
 
 
 def build_find_step(

@@ -7,7 +7,7 @@ from itertools import groupby, islice
 from typing import TYPE_CHECKING
 
 from sturdis.access.bullmq import events
-from sturdis.access.bullmq.follow import EventFollower, find_shared_channels
+from sturdis.access.bullmq.follow import EventFollower, ExecutionsByQueue, find_shared_channels
 from sturdis.access.bullmq.queues import snapshot_queues
 from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError, execute_pipeline
@@ -15,7 +15,7 @@ from sturdis.access.redis.interleaving import map_interleaved
 from sturdis.access.redis.masters import Masters
 from sturdis.errors import AccessError, TargetError
 from sturdis.health.watch.stats.event_counts import QueueEventCounter
-from sturdis.model.bullmq import layout
+from sturdis.model.bullmq import layout, n8n
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot, count_unfinished
 from sturdis.model.bullmq.schedulers import Scheduler
@@ -72,7 +72,8 @@ class EventFeed:
         self._tracked_jobs = 0
         """The sum over `tallies`. Recounted before each read, since gaps and checks drop jobs."""
         self._streams = EventFollower(by_slot=is_node)
-        self._channels = EventFollower()
+        self._executions: ExecutionsByQueue = {}
+        self._channels = EventFollower(executions=self._executions)
         self._link: RedisConnection | None = None
         self._last_read = time.monotonic()
 
@@ -90,6 +91,11 @@ class EventFeed:
     def unobserved(self) -> dict[Queue, str]:
         """The Bull queues whose events cannot be counted, each with the reason."""
         return self._channels.refused | dict.fromkeys(self._shared, SHARED_CHANNELS_REASON)
+
+    @property
+    def unknown_outcomes(self) -> list[Queue]:
+        """The n8n queues whose completed jobs may be failed executions."""
+        return [queue for queue, outcomes in self._executions.items() if outcomes.is_unknown]
 
     def close(self) -> None:
         """Close the feed's own connections."""
@@ -117,6 +123,7 @@ class EventFeed:
         """
         for queue in self.tallies.keys() - {snapshot.queue for snapshot in snapshots}:
             del self.tallies[queue]
+            self._executions.pop(queue, None)
             self._streams.forget(queue)
             self._channels.forget(queue)
         bull_queues = [snapshot.queue for snapshot in snapshots if snapshot.is_bull]
@@ -314,13 +321,21 @@ class EventFeed:
             by_queue,
         )
 
+    def _read_names(
+        self, link: RedisConnection, queue: Queue, jobs: Sequence[bytes]
+    ) -> dict[bytes, bytes]:
+        if queue in self._executions and self._executions[queue].is_n8n:
+            job_data = _read_field(link, queue, jobs, "data")
+            return {job: n8n.build_workflow_name(data) for job, data in job_data.items()}
+        return _read_field(link, queue, jobs, "name")
+
     def _count_events(
         self, link: RedisConnection, queue: Queue, batch: Sequence[Event], clock_offset: float = 0.0
     ) -> None:
         counter = self.tallies[queue]
         names = {}
         if jobs := counter.find_unnamed_jobs(batch)[:MAX_NAMES_READ]:
-            names = _read_field(link, queue, jobs, "name")
+            names = self._read_names(link, queue, jobs)
         tracked_before = counter.tracked_job_count
         counter.count(
             batch, names, room=MAX_TRACKED_JOBS - self._tracked_jobs, clock_offset=clock_offset

@@ -297,6 +297,12 @@ def _report_unread_events(feed: EventFeed) -> Iterator[Unavailable]:
     if feed.refusal:
         yield Unavailable(f"the events of jobs: {feed.refusal}", ("queues.events",))
     yield from report_unobserved(feed.unobserved)
+    for queue in feed.unknown_outcomes:
+        reason = (
+            f"the failed executions in {queue.short_name}: this version of n8n does not publish "
+            "their outcome, so they count as completed jobs"
+        )
+        yield Unavailable(reason, ("queues.outcomes",))
 
 
 def _load_records(path: Path) -> dict[str, QueueStatsRecord]:

@@ -19,7 +19,7 @@ from sturdis.health.watch.stats.backoff import BackoffStats
 from sturdis.health.watch.stats.delay_baseline import DelayTotals
 from sturdis.health.watch.stats.failure_baseline import RunStats
 from sturdis.health.watch.stats.record import MIN_REPEATED_STALLS, QueueStatsRecord, SchedulerRecord
-from sturdis.model.bullmq import layout
+from sturdis.model.bullmq import layout, n8n
 from sturdis.model.bullmq.events import STATE_CHANGE_EVENTS, TERMINAL_EVENTS, Event
 from sturdis.model.bullmq.queues import QueueSnapshot, count_unfinished
 from sturdis.model.bullmq.schedulers import Scheduler
@@ -53,7 +53,8 @@ _ID_PATTERN = re.compile(
 @lru_cache(maxsize=1024)
 def normalize_job_name(name: str) -> str:
     """Replace IDs in a job name with `*`, so `invoice-1042` becomes `invoice-*`."""
-    return _ID_PATTERN.sub("*", truncate(name, 100))
+    name = truncate(name, 100)
+    return name if n8n.is_workflow_name(name) else _ID_PATTERN.sub("*", name)
 
 
 class _Job(Struct, gc=False):
@@ -318,8 +319,9 @@ class QueueEventCounter:
         record = self.record
         record.first_put_back = 0
         record.record_outcome(has_failed=False)
+        stored_name = n8n.JOB_NAME if n8n.is_workflow_name(name) else name
         for expected in record.last_completed:
-            if name in (UNNAMED, expected):
+            if name == UNNAMED or expected in (name, stored_name):
                 record.last_completed[expected] = at
         if name == UNNAMED:
             # With removeOnComplete, only failed jobs can be named afterwards. This success may
