@@ -8,6 +8,7 @@ from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory
 from sturdis.health.doctor.observe import reachability
 from sturdis.health.doctor.rules import nodes
 from sturdis.health.doctor.rules.nodes import RequestedNode
+from sturdis.health.doctor.run import diagnose_deployment
 from sturdis.model.facts import PingFromPod, Unavailable
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
@@ -63,13 +64,16 @@ def test_evicted_pod_shows_the_time():
     assert f"No storage driver reports volume {VOLUME} as attached" in finding.seen
 
 
-def make_moved_pod_facts(last_job=450, checked=None, clients=(), uptime=300):
+def make_moved_pod_facts(last_job=450, checked=None, clients=(), uptime=300, *, is_drained=True):
     """Return the facts of a healthy server, 420 s after another node went silent."""
     history = RecentQueueHistory([HistoryEvent(last_job, "completed", "1")], checked=checked)
     drained = replace(IDLE, counts={"completed": 5}, next_jobs=())
     info = INFO | {"uptime_in_seconds": str(uptime)}
     live = make_running_server(
-        queues=queue(drained, history=history), clients=clients, before=info, after=info
+        queues=queue(drained if is_drained else IDLE, history=history),
+        clients=clients,
+        before=info,
+        after=info,
     )
     return make_facts(activity=live.activity, silent_nodes=[node("node2", "Unknown")])
 
@@ -90,6 +94,15 @@ def test_workers_stuck_on_a_lost_node_are_critical_even_when_idle(clients):
 )
 def test_recovered_or_unrelated_workers_are_not_called_hung(signs):
     assert get_diagnosis_ids(make_moved_pod_facts(**signs)) == []
+
+
+@pytest.mark.parametrize("clients", [(), (client(NAME, command="client|setname"),)])
+def test_blames_waiting_jobs_on_the_hung_clients(clients):
+    facts = make_moved_pod_facts(clients=clients, is_drained=False)
+    hung, waiting = sorted(diagnose_deployment(Spec(), facts).found, key=lambda item: item.id)
+    assert waiting.caused_by == hung.id == "clients.hung"
+    assert waiting.why == hung.why
+    assert waiting.do == hung.do
 
 
 def test_plan_asks_to_restart_clients_unless_proxied():

@@ -90,7 +90,9 @@ def diagnose_deployment(spec: Spec, deployment: DeploymentFacts) -> Diagnoses:
         *objects,
         *_iter_unavailable(spec, deployment, is_lost=_is_node_unresponsive(deployment)),
     )
-    diagnoses = _rank_findings(tuple(_iter_findings(spec, deployment)))
+    diagnoses = _rank_findings(
+        nodes.blame_hung_clients(_iter_findings(spec, deployment), deployment)
+    )
     notes = doctor_server.collect_activity_notes(deployment.activity, deployment.commands)
     result = Diagnoses(
         deployment.target, diagnoses, _deduplicate_reasons(unavailable)

@@ -1,7 +1,7 @@
 """Diagnoses unresponsive Kubernetes nodes and plans how to mark them out of service."""
 
 import difflib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -99,6 +99,31 @@ def diagnose_hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 
     The queues may be empty, because producers hang on their dead connections too.
     """
+    for diagnosis, _queues in _find_hung_clients(deployment):
+        yield diagnosis
+
+
+def blame_hung_clients(
+    findings: Iterable[Diagnosis], deployment: DeploymentFacts
+) -> list[Diagnosis]:
+    """Make hung clients the cause of their queues' waiting jobs, in place of other guesses."""
+    causes = {
+        (symptom, queue.name): diagnosis
+        for diagnosis, queues in _find_hung_clients(deployment)
+        for queue in queues
+        for symptom in ("workers.idle", "workers.none")
+    }
+    return [
+        replace(finding.with_causes_of(cause), caused_by=cause.id)
+        if (cause := causes.get((finding.id, finding.place)))
+        else finding
+        for finding in findings
+    ]
+
+
+def _find_hung_clients(
+    deployment: DeploymentFacts,
+) -> Iterator[tuple[Diagnosis, Sequence[QueueSamples]]]:
     activity = deployment.activity
     if isinstance(activity, Unavailable) or activity.nameless_workers:
         return
@@ -112,9 +137,8 @@ def diagnose_hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
             queue for queue in activity.queues if _has_hung_workers(queue, activity, down_seconds)
         ]
         if hung_queues:
-            yield _build_hung_diagnosis(
-                node["metadata"]["name"], down_seconds, hung_queues, activity
-            )
+            name = node["metadata"]["name"]
+            yield _build_hung_diagnosis(name, down_seconds, hung_queues, activity), hung_queues
             return
 
 
