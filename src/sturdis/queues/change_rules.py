@@ -11,7 +11,7 @@ from sturdis.errors import UsageError
 from sturdis.model.bullmq.queues import PauseRecord, Queue
 from sturdis.model.replies import as_text
 from sturdis.model.running_command import suggest
-from sturdis.queues import find, log, lookup
+from sturdis.queues import blocked_parents, find, log, lookup
 from sturdis.queues.changes import Action, JobChanger
 from sturdis.queues.find import JobSearch, JobSelection, UnevaluatedJobs
 from sturdis.queues.undo_file import UndoFile
@@ -68,6 +68,8 @@ class JobChangePlan(Struct, frozen=True):
     states: Sequence[str] = ()
     """The states that were searched."""
     is_release_unknown: bool = False
+    blocked_parents: frozenset[bytes] = frozenset()
+    """Parents with a failed or unfinished child. They are retried only if requested by ID."""
 
 
 def plan_change(
@@ -101,12 +103,18 @@ def plan_change(
     unevaluated = UnevaluatedJobs()
     unchanged: dict[bytes, str] = {}
     matches = find.find_jobs(link, queue, search, searched=searched, unevaluated=unevaluated)
+    parents: set[bytes] = set()
+    if action == "retry":
+        matches = blocked_parents.record_blocked_parents(link, queue, matches, parents)
+        matches = (match for match in matches if search.ids or match.job.id not in parents)
     selected = find.build_selection(
         find.filter_changeable(
             link, queue, action, found=matches, stayed=unchanged, is_release_unknown=is_unknown
         ),
         search,
     )
+    if not search.ids:
+        unchanged |= dict.fromkeys(sorted(parents), blocked_parents.SKIP_REASON)
     skipped = _find_skipped_jobs(link, queue, search, [unchanged, *selected.places.values()])
     if skipped and not (selected.count or unchanged):
         raise UsageError(
@@ -128,6 +136,7 @@ def plan_change(
         resets_attempts=resets_attempts,
         states=search.states,
         is_release_unknown=is_unknown,
+        blocked_parents=frozenset(parents),
     )
 
 

@@ -111,6 +111,16 @@ def _iter_plan_notes(plan: "JobChangePlan", file: "Path | None") -> Iterator[str
     elif "waiting" in plan.states and "prioritized" not in plan.states:
         # The queue overview counts prioritized jobs as waiting.
         yield "Prioritized jobs were not searched. To include them, add --state prioritized."
+    if early_count := len(plan.blocked_parents - plan.stayed.keys()):
+        yield (
+            f"Warning: {pluralize(early_count, 'job has', 'jobs have')} a failed or unfinished "
+            "child. A retried parent runs at once, and cannot complete before its children."
+        )
+    elif plan.blocked_parents:
+        yield (
+            "Retry the failed children first, and run this command again once they have completed. "
+            "To run a parent without waiting, pass its job ID."
+        )
     if plan.resets_attempts and plan.selected.count:
         yield "The attempt counters will be reset."
     if plan.skipped:
