@@ -76,11 +76,17 @@ def _format_problems(problems: Sequence[Finding]) -> Iterator[str]:
     """Yield each formatted problem, along with the checks that share its cause.
 
     A check whose cause is ignored still sets the exit code, so it is shown as a problem itself.
+    Of the unknown checks with that cause, only the first is shown in full.
     """
     causes = {finding.check for finding in problems if not finding.cause}
-    for finding in problems:
+    for index, finding in enumerate(problems):
         if finding.cause not in causes:
             dependents = [other for other in problems if other.cause == finding.check]
+            if finding.cause and finding.verdict is Verdict.UNKNOWN:
+                causes.add(finding.cause)
+                dependents += (
+                    other for other in problems[index + 1 :] if other.cause == finding.cause
+                )
             yield screen.join_lines(_format_problem(finding), *_format_dependent_checks(dependents))
 
 

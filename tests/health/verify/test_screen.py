@@ -133,6 +133,14 @@ def test_checks_whose_cause_is_ignored_are_shown_themselves():
     ]
 
 
+def test_groups_unknown_checks_whose_cause_is_ignored():
+    report = build_report(FULL, "memory.used")
+    (unknown,) = (finding for finding in report.findings if finding.verdict is Verdict.UNKNOWN)
+    lines = render_lines(replace(report, findings=(unknown, replace(unknown, check="ping"))))
+    assert len(extract_labels(lines)) == 1
+    assert "Could not be checked for this reason" in "".join(lines)
+
+
 def test_an_ignored_failure_is_neither_the_answer_nor_hidden():
     lines = render_lines(build_report(make_evicting_facts("allkeys-lru"), "memory.policy"))
     assert lines[0] == "No problems found (not counting 1 ignored finding)"

@@ -58,7 +58,7 @@ def _query_sentinels(
     cluster: Cluster, spec: Spec, login: str | ClusterError | None
 ) -> SentinelFacts:
     views: list[SentinelView] = []
-    replicas: tuple[ReplicaView, ...] = ()
+    replicas: list[ReplicaView] = []
     name = metadata.master_name(spec)
     for number in metadata.pod_numbers(spec):
         pod = Ref(POD, metadata.pod_name(spec, number), spec.namespace)
@@ -73,8 +73,8 @@ def _query_sentinels(
             view = SentinelView(pod.name, trouble=error.why)
             reported_replicas = ()
         views.append(view)
-        replicas = replicas or reported_replicas
-    return SentinelFacts(name, tuple(views), replicas)
+        replicas += reported_replicas
+    return SentinelFacts(name, tuple(views), sentinels.merge_replica_views(replicas))
 
 
 def _map_service_ips_to_pods(cluster: Cluster, spec: Spec) -> Mapping[str, str]:

@@ -126,13 +126,24 @@ def query_all_sentinels(sentinels: Sentinels | None, master: Address) -> Sentine
     if sentinels is None:
         return None
     views: list[SentinelView] = []
-    replicas: tuple[ReplicaView, ...] = ()
+    replicas: list[ReplicaView] = []
     for sentinel in sentinels.addresses:
         address = replace(master, host=sentinel.host, port=sentinel.port, db=0)
         view, reported_replicas = query_sentinel(str(sentinel), address, sentinels.master_name)
         views.append(view)
-        replicas = replicas or reported_replicas
-    return SentinelFacts(sentinels.master_name, tuple(views), replicas)
+        replicas += reported_replicas
+    return SentinelFacts(sentinels.master_name, tuple(views), merge_replica_views(replicas))
+
+
+def merge_replica_views(views: list[ReplicaView]) -> tuple[ReplicaView, ...]:
+    """Return one view of each replica. It is unhealthy if most sentinels that list it say so."""
+    by_address: dict[str, list[ReplicaView]] = {}
+    for view in views:
+        by_address.setdefault(view.address, []).append(view)
+    return tuple(
+        sorted(reports, key=lambda view: not view.trouble)[len(reports) // 2]
+        for reports in by_address.values()
+    )
 
 
 def query_sentinel(

@@ -1,0 +1,16 @@
+"""The sentinels' views of the replicas are combined."""
+
+from itertools import permutations
+
+import pytest
+
+from sturdis.access.redis.sentinels import ReplicaView, merge_replica_views
+
+pytestmark = pytest.mark.pure
+
+
+@pytest.mark.parametrize(("majority", "minority"), [("", "it is down"), ("it is down", "")])
+def test_follows_the_majority_in_any_order(majority, minority):
+    expected = [ReplicaView("a:1", majority), ReplicaView("b:1", "")]
+    for views in permutations([*expected, expected[0], ReplicaView("a:1", minority)]):
+        assert set(merge_replica_views(list(views))) == set(expected)
