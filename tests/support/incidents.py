@@ -11,7 +11,7 @@ INCIDENTS = {
     "old-worker": ("workers.release", "BullMQ 1 to 3"),
     "never-run": ("workers.idle", "autorun"),
     "rate-limited": ("queue.backlog", "is the bottleneck"),
-    "few-workers": ("queue.backlog", "There are too few workers"),
+    "few-workers": ("queue.backlog", "Likely cause: there are too few workers"),
     "capped-backlog": ("queue.backlog", "global concurrency limit of 1"),
     "capped": ("queue.concurrency", "free slots: 1 of 1"),
     "manual-limit": ("queue.limited", "rateLimit()"),

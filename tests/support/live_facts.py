@@ -12,6 +12,7 @@ from sturdis.health.doctor.facts import (
     QueueSample,
     QueueSamples,
     ServerActivity,
+    ServerLoadSample,
 )
 from sturdis.health.doctor.rules.server import InspectedServer
 from sturdis.model.bullmq.queues import MemoryShare, Queue
@@ -59,6 +60,15 @@ WORKER = client(NAME, command="bzpopmin", flags="b", library="ioredis")
 
 def disk_samples(syncing: int, count: int) -> list[DiskSample]:
     return [DiskSample(number / 10, None, 0, number < syncing) for number in range(count)]
+
+
+def make_load(share: float, command: str = "evalsha") -> ServerLoadSample:
+    """Return a sample in which one command kept the server busy for a share of the time."""
+    before = {"used_cpu_user": "0", "used_cpu_sys": "0"}
+    stats = f"calls=500,usec={share * 2e6:.0f}"
+    return ServerLoadSample(
+        2, before, before | {"used_cpu_user": str(2 * share), f"cmdstat_{command}": stats}
+    )
 
 
 def make_running_server(**live: Any) -> InspectedServer:

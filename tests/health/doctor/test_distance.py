@@ -17,7 +17,6 @@ from tests.support.answers import render_output
 from tests.support.bad_links import LatencyProxy
 from tests.support.examining import diagnose_target
 from tests.support.faults import url_of
-from tests.support.queue_samples import add_cache
 from tests.support.servers import LOOPBACK, start_server
 from tests.support.watching import make_idle_queue
 
@@ -89,7 +88,9 @@ def test_round_trips_of_a_check_do_not_grow_with_each_damaged_queue(conn):
 def test_a_sampled_queue_is_not_ok_until_it_is_selected(server, conn):
     make_idle_queue(conn, "mails", 10)
     make_idle_queue(conn, "reports", 10)
-    add_cache(server, 2 * DEFAULT_CHECK_BUDGET.keys)
+    # These keys share the queues' prefix, so a scan cannot skip them.
+    script = "for n = 1, tonumber(ARGV[1]) do redis.call('SET', 'bull:cache-' .. n, n) end"
+    server.call("EVAL", script, 0, 2 * DEFAULT_CHECK_BUDGET.keys)
 
     result = diagnose_target(server)
     assert "2 of 2 queues were only partly checked" in render_output(result).splitlines()[0]

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from sturdis.health.doctor.duplicate_jobs import BacklogContents
 from sturdis.health.doctor.facts import FailureStats, KeyCheck, StuckQueueTimes
 from sturdis.health.doctor.history import HistoryEvent, QueueLimits, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.notes import Note
@@ -25,6 +26,7 @@ from tests.support.live_facts import (
     get_notes,
     get_only_diagnosis,
     make_info_change,
+    make_load,
     make_running_server,
     queue,
 )
@@ -88,7 +90,11 @@ def test_a_limiter_beside_busy_workers_is_only_a_possible_cause():
     after = replace(before, counts={"waiting": 630, "active": 4}, counter=1040, next_jobs=("8",))
     finding = get_only_diagnosis(
         make_running_server(
-            queues=queue(before, after, history=RecentQueueHistory(), seconds=2), clients=[BUSY]
+            queues=queue(
+                before, after, history=RecentQueueHistory(), seconds=2, backlog=BacklogContents(600)
+            ),
+            clients=[BUSY],
+            load=make_load(0.1),
         )
     )
     assert finding.why.endswith(

@@ -188,10 +188,7 @@ class ReportSummary:
             is_clean = not (result.found or result.unseen)
             return f"No problems found in {result.target}" if is_clean else ""
         if result.job_health == "ok":
-            if (
-                result.last_completion is not None
-                and result.last_completion < RECENT_COMPLETION_SECONDS
-            ):
+            if _has_recent_completion(result):
                 return "Jobs are being processed"
             is_quiet = self.statuses or result.concerns or self._has_ignored_problem
             if is_quiet:
@@ -244,7 +241,10 @@ class ReportSummary:
             parts.append(f"{ignored:,} ignored")
         if not self.problems and parts[1:]:
             # "No problems" would be misleading if something needs attention.
-            parts[:1] = [] if attention or server_concerns else ["no current problems found"]
+            verdict = (
+                "the check is incomplete" if result.is_incomplete else "no current problems found"
+            )
+            parts[:1] = [] if attention or server_concerns else [verdict]
         target = result.target
         coverage = result.coverage
         if coverage is not None and coverage.nodes > 1:
@@ -318,6 +318,15 @@ class ReportSummary:
         if has_server_problem or has_server_concern:
             return "running" if _is_running(state.last_completion) else "unknown"
         return {"full": "ok", "sampled": "partly checked", "incomplete": "unknown"}[state.checked]
+
+
+def _has_recent_completion(result: Diagnoses) -> bool:
+    """Return whether any queue is still completing jobs at about its usual rate."""
+    ages = [None if state.has_gone_quiet else state.last_completion for state in result.states]
+    return any(
+        age is not None and age < RECENT_COMPLETION_SECONDS
+        for age in ages or [result.last_completion]
+    )
 
 
 def _is_running(completion_age: float | None) -> bool:

@@ -129,6 +129,7 @@ _DOCTOR_FINDINGS = {
     "clients.denied": CatalogEntry(recovery="Redis has stopped denying access to clients"),
     "clients.hung": CatalogEntry(FindingTrait.NO_FETCH, recovery="no hung client is detected"),
     "clients.leak": CatalogEntry(),
+    "clients.replica": CatalogEntry(related=("workers.idle", "workers.none", "workers.replica")),
     "clients.slow": CatalogEntry(
         FindingTrait.RISK, recovery="all clients are keeping up with their replies again"
     ),
@@ -259,6 +260,7 @@ _DOCTOR_FINDINGS = {
     "restore.undone": CatalogEntry(FindingTrait.NEEDS_ALL_QUEUES),
     "scripts.failing": CatalogEntry(recovery="Lua scripts have stopped failing"),
     "server.emptied": CatalogEntry(FindingTrait.LOST_JOBS, related=("persistence.appendonly",)),
+    "server.slow": CatalogEntry(),
     "set.missing": CatalogEntry(),
     "set.scaled_down": CatalogEntry(),
     "volume.filling": CatalogEntry(FindingTrait.RISK),

@@ -127,6 +127,8 @@ class Diagnosis(Struct, frozen=True):
     """Whether the order of events supported or refuted a cause, so the timeline is evidence."""
     structure: Explanation | None = None
     """None if the finding was built from text or stored by an older version. See `explanation`."""
+    cause_place: str = ""
+    """The queue of the `caused_by` finding, if that is another queue. See `place`."""
 
     @classmethod
     def create(
@@ -287,6 +289,8 @@ class QueueTableRow(Struct, frozen=True):
     last_completion: float | None = None
     """Seconds since the last job completed, or None if no completion was seen."""
     checked: CheckDepth = "full"
+    has_gone_quiet: bool = False
+    """Whether no job has completed for much longer than is usual for this queue."""
 
 
 class Concern(Struct, frozen=True):
@@ -391,8 +395,12 @@ class Diagnoses(Struct, frozen=True):
         """`trouble` if there is an active problem, `ok` if there is none, otherwise `unknown`."""
         if self.has_active_problem:
             return "trouble"
-        is_incomplete = any(ESSENTIAL_CHECK_IDS.intersection(gap.ids) for gap in self.unseen)
-        return "unknown" if is_incomplete or self.doubtful or not self.queues else "ok"
+        return "unknown" if self.is_incomplete or self.doubtful or not self.queues else "ok"
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether a check that is required to rule out stuck jobs could not run."""
+        return any(ESSENTIAL_CHECK_IDS.intersection(gap.ids) for gap in self.unseen)
 
     @property
     def has_active_problem(self) -> bool:

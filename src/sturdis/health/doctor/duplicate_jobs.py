@@ -45,6 +45,15 @@ class DuplicateJobs(Struct, frozen=True):
     """Groups of identical jobs, newest first."""
 
 
+class BacklogContents(Struct, frozen=True):
+    """How many of a sample of waiting jobs repeat another job in the sample."""
+
+    compared: int
+    copies: int = 0
+    example: tuple[str, ...] = ()
+    """The IDs of two identical jobs."""
+
+
 class _JobOptions(Struct):
     delay: float | None = None
     repeat: object = None
@@ -67,6 +76,17 @@ def fingerprint_job(job: bytes, fields: Mapping[bytes, bytes]) -> JobFingerprint
     return JobFingerprint(
         added_ms / 1000, as_text(job), name, content, has_data=data not in EMPTY_PAYLOADS
     )
+
+
+def count_copies(jobs: Sequence[JobFingerprint | None]) -> BacklogContents:
+    """Count identical jobs, whenever they were added. Jobs without data are never copies."""
+    ids_by_content: dict[tuple[str, bytes], list[str]] = {}
+    for job in jobs:
+        if job and job.has_data:
+            ids_by_content.setdefault((job.name, job.content), []).append(job.job)
+    groups = [ids for ids in ids_by_content.values() if len(ids) > 1]
+    example = max(groups, key=len, default=[])[:2]
+    return BacklogContents(len(jobs), sum(len(ids) - 1 for ids in groups), tuple(example))
 
 
 def find_duplicates(adds: Iterable[JobFingerprint]) -> DuplicateJobs:

@@ -10,8 +10,9 @@ from msgspec import Struct
 
 from sturdis.access.kubernetes.pod_problems import DeploymentState
 from sturdis.health.doctor.attempts import get_longest_attempt
-from sturdis.health.doctor.duplicate_jobs import DuplicateJobs
+from sturdis.health.doctor.duplicate_jobs import BacklogContents, DuplicateJobs
 from sturdis.health.doctor.history import RecentQueueHistory
+from sturdis.health.doctor.replica_sample import ReplicaSample
 from sturdis.model import replies
 from sturdis.model.bullmq.coverage import SearchCoverage
 from sturdis.model.bullmq.expectations import QueueExpectation
@@ -213,6 +214,7 @@ class QueueSamples(Struct, frozen=True):
     """Whether time ran out before the queue's failed and duplicate jobs were read."""
     sizes: JobSizes | None = None
     """Field sizes from a larger sample than `largest`, or None if they were not measured."""
+    backlog: BacklogContents | None = None
 
     @property
     def queue(self) -> Queue:
@@ -435,6 +437,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
     departures: Sequence[ClosedConnection] = ()
     repeats: bool = False
     """Whether this is a periodic `watch` check, which records history instead of inferring it."""
+    replicas: Sequence[ReplicaSample] = ()
 
     @property
     def visible_queues(self) -> Sequence[QueueSamples]:

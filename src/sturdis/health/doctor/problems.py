@@ -87,7 +87,7 @@ class _CauseResolver:
         return chain[-1]
 
     def _iter_causes(self, finding: Diagnosis) -> Iterator[Diagnosis]:
-        for queue_name in dict.fromkeys(("", finding.place)):
+        for queue_name in dict.fromkeys(("", finding.cause_place or finding.place)):
             for other in self._by_queue.get(queue_name, ()):
                 is_same_node = other.node in ("", finding.node)
                 if other is not finding and is_same_node and _is_cause_of(other, finding):

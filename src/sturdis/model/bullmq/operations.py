@@ -6,9 +6,11 @@ A script's SHA changes with almost every version, but its first keys rarely do.
 import re
 from collections.abc import Sequence
 
+FINISH_OPERATION = "finishing a job"
+
 _OPERATIONS_BY_KEYS = {
     r"(wait,paused|marker),meta,id,.*": "add() or addBulk()",
-    r"wait,active,prioritized,events,.*,pc,(completed|failed),.*": "finishing a job",
+    r"wait,active,prioritized,events,.*,pc,(completed|failed),.*": FINISH_OPERATION,
     r"wait,active,prioritized,events,.*,pc(,marker)?": "fetching a job",
     r"wait,paused,meta,prioritized,(active,)?pc.*": "changePriority()",
     r"completed,failed,delayed,active,wait,.*": "getState()",

@@ -71,6 +71,8 @@ class CheckBudget(Struct, frozen=True):
     """Delay before rechecking a suspect, since some clients make a change in two calls."""
     first_pages: bool = False
     """Whether to read only the first page of each state, regardless of the time left."""
+    key_pattern: str = ""
+    """A SCAN pattern that skips other applications' keys. Memory cannot be estimated with it."""
 
     def split(self, parts: int) -> "CheckBudget":
         """Return an equal share of the budget for one of `parts` databases."""
@@ -234,8 +236,9 @@ class DatabaseCheck:
             nonlocal is_complete
             key_count = 0
             count_option = int(min(PAGES_PER_SCAN * SCAN_PAGE_SIZE, max(1, budget.keys)))
-            for keys in scan_batches(self.link, at_once=count_option):
-                if key_count and (key_count >= budget.keys or is_out_of_time()):
+            match = ("MATCH", budget.key_pattern) if budget.key_pattern else ()
+            for keys in scan_batches(self.link, *match, at_once=count_option):
+                if (key_count or match) and (key_count >= budget.keys or is_out_of_time()):
                     return
                 key_count += len(keys)
                 for start in range(0, len(keys), SCAN_PAGE_SIZE):

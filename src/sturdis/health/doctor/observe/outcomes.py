@@ -28,6 +28,7 @@ from sturdis.health.doctor import duplicate_jobs
 from sturdis.health.doctor.facts import PubSubOutcomes, QueueSamples
 from sturdis.health.doctor.history import HOUR, MIN_PATTERN_JOBS, RecentQueueHistory
 from sturdis.health.doctor.observe import history as observe_history
+from sturdis.health.doctor.observe.backlog import add_backlog_contents
 from sturdis.health.doctor.rules.outcomes import PUBLISHED_STALL_ERROR, STALLED_ERROR
 from sturdis.model import providers
 from sturdis.model.bullmq.failures import FailedJob, build_failed_job, group_failures
@@ -143,7 +144,7 @@ def add_outcomes(
             map_interleaved(
                 link, examine, [sample for sample in used_samples if sample.queue.db == db]
             )
-    return tuple(examined.get(sample.queue, sample) for sample in samples)
+    return add_backlog_contents(link, [examined.get(sample.queue, sample) for sample in samples])
 
 
 def _has_several_jobs(sample: QueueSamples) -> bool:

@@ -35,6 +35,7 @@ from sturdis.health.doctor.observe.history import PTTL_KEY_MISSING as PTTL_KEY_M
 from sturdis.health.doctor.observe.history import parse_pttl
 from sturdis.health.doctor.observe.outcomes import BullEventListener, add_outcomes
 from sturdis.health.doctor.observe.routine import DoctorSession
+from sturdis.health.doctor.observe.shared_server import complete_check
 from sturdis.health.doctor.rules.advice import join_sentences
 from sturdis.model import providers
 from sturdis.model.bullmq import identity, keys
@@ -181,6 +182,8 @@ def check_sample(
         report = check(
             link, budget, [*(names or ())], found=found, one_node=True, measure=is_measured
         )
+        if budget is DEFAULT_CHECK_BUDGET:
+            report = complete_check(link, found, budget, report)
     except (RefusedError, OutputError) as error:
         unavailable = Unavailable(error.what if isinstance(error, OutputError) else str(error))
         return unavailable, unavailable

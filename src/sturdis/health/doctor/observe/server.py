@@ -32,11 +32,13 @@ from sturdis.health.doctor.observe import activity as observe_activity
 from sturdis.health.doctor.observe import files as observe_files
 from sturdis.health.doctor.observe import queues as observe_queues
 from sturdis.health.doctor.observe.job_sizes import add_job_sizes
+from sturdis.health.doctor.observe.replicas import ReplicaSampler
 from sturdis.health.doctor.observe.routine import DoctorSession, MasterSnapshot
 from sturdis.health.doctor.rules import crashes, transactions
 from sturdis.health.doctor.rules.client_errors import BULLMQ_COMMANDS
 from sturdis.health.doctor.rules.data import DataFiles
 from sturdis.health.doctor.rules.server import InspectedServer
+from sturdis.health.doctor.rules.slow_server import SamplingTimeout
 from sturdis.health.verify.redis_target import RedisTarget
 from sturdis.model import providers, servers
 from sturdis.model import replies as infos
@@ -90,6 +92,8 @@ def sample_server(
         with RedisConnection(address, life_seconds=life_seconds) as link:
             activity = _sample_activity(link, _SampleInterval(link, seconds, turns), routine)
     except TargetError as error:
+        if error.code == "target.silent" and not routine.repeats:
+            return SamplingTimeout(f"the queues could not be read: {error.why}")
         return Unavailable(f"{error.what}: {error.why}")
     if not isinstance(activity, Unavailable):
         if maxmemory is not None:
@@ -482,7 +486,12 @@ def inspect_server(
         known=routine.known,
         spec=spec,
     ).observe()
+    replicas = ReplicaSampler(SAMPLE_INTERVAL_SECONDS, list_clients)
+    if not routine.repeats:
+        replicas.start(address, facts.info_or_empty)
     activity = _collect_activity(address, facts, folder, routine)
+    if isinstance(activity, ServerActivity) and (replica_samples := replicas.collect()):
+        activity = replace(activity, replicas=replica_samples)
     log = "" if folder is None else data_folder.read_log_tail(folder)
     # Periodic checks skip the files, because the read time grows with the dataset.
     files = (

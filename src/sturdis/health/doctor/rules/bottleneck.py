@@ -5,11 +5,13 @@ from statistics import median
 from sturdis.health.doctor.attempts import AttemptSummary
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
 from sturdis.health.doctor.history import RecentQueueHistory
-from sturdis.health.doctor.rules import worker_time
+from sturdis.health.doctor.rules import backlog_causes, worker_time
 from sturdis.health.doctor.rules.advice import format_jobs_with_verb
+from sturdis.health.doctor.rules.backlog_causes import BacklogFact
 from sturdis.health.doctor.rules.waiting import describe_rate_limit_source
-from sturdis.model.explanation import Explanation, list_possible_causes
-from sturdis.model.steps import collect_steps, keep_together
+from sturdis.model.causes import Candidate, assess_causes
+from sturdis.model.explanation import Explanation
+from sturdis.model.steps import collect_steps
 from sturdis.text.units import format_precise_duration, pluralize
 
 DURATION_SAMPLE_SIZE = 9
@@ -25,8 +27,6 @@ def explain_bottleneck(
     queue: QueueSamples, activity: ServerActivity, backlog_seconds: float, arrival_rate: float = 0
 ) -> Explanation:
     """Return the evidence, causes and fixes for jobs that have waited for `backlog_seconds`."""
-    limits = (queue.history or RecentQueueHistory()).limits
-    samples = (queue.before, queue.after)
     # Ignore attempts from before the backlog, since a slowdown is often its cause.
     summary = worker_time.summarize_recent(queue, max(backlog_seconds, MIN_WINDOW_SECONDS))
     lost_time = worker_time.explain_lost_time(queue)
@@ -35,51 +35,78 @@ def explain_bottleneck(
         if lost_time
         else worker_time.describe_incomplete_attempts(summary)
     )
-    has_limiter = limits.used > 0 or any(sample.is_limited for sample in samples)
+    facts = [*backlog_causes.iter_facts(queue, activity)]
+    figures += (fact.evidence for fact in facts)
 
     # If workers were the bottleneck, they would never be idle.
-    idle_window = min(backlog_seconds, MIN_WINDOW_SECONDS)
-    idle_share = worker_time.summarize_recent(queue, idle_window).idle_share
-    is_idle = idle_share >= worker_time.MIN_IDLE_SHARE
-    idle_time = (
-        f"while jobs were waiting, none was active for {idle_share:.0%} of the time"
+    latest = worker_time.summarize_recent(queue, min(backlog_seconds, MIN_WINDOW_SECONDS))
+    is_idle = latest.idle_share >= worker_time.MIN_IDLE_SHARE
+    figures.insert(
+        0,
+        f"while jobs were waiting, none was active for {latest.idle_share:.0%} of the time"
         if is_idle
-        else ""
+        else worker_time.describe_slowest_name(summary),
     )
+    limit_fact = _assess_rate_limit(queue, latest, is_idle=is_idle)
+    names = {fact.name for fact in facts}
+    if all(names.isdisjoint(cause.confirmed_by) for cause in backlog_causes.CANDIDATES):
+        if limit_fact.name == "limit_reached":
+            return _explain_rate_limit(queue).revise(evidence=figures)
+        if is_idle:
+            return _explain_idle_workers(limit_fact).revise(evidence=figures)
+
+    capacity = _assess_capacity(queue, [*facts, limit_fact]).revise(
+        evidence=figures,
+        impact=_describe_capacity(queue, activity, summary, backlog_seconds, arrival_rate),
+    )
+    if lost_time and names.isdisjoint(("crash_loop", "server_saturated")):
+        return capacity.revise(causes=lost_time.causes, steps=(lost_time.steps, capacity.steps))
+    return capacity
+
+
+def _assess_rate_limit(
+    queue: QueueSamples, latest: AttemptSummary, *, is_idle: bool
+) -> BacklogFact:
+    question = "whether jobs are picked up about as fast as the rate limit allows"
+    limits = (queue.history or RecentQueueHistory()).limits
+    samples = (queue.before, queue.after)
+    if limits.is_reached:
+        return BacklogFact("limit_reached", question=question)
+    if limits.rate and latest.has_events and latest.window:
+        jobs, seconds = limits.rate
+        if 2 * max(limits.used, len(latest.attempts) * seconds / latest.window) < jobs:
+            return BacklogFact("below_limit")
+    has_limiter = limits.used > 0 or any(sample.is_limited for sample in samples)
     was_limited = any(sample.is_limited and not sample.counts.get("active") for sample in samples)
-    if limits.is_reached or was_limited or (has_limiter and is_idle):
-        return _explain_rate_limit(queue).revise(evidence=(idle_time, *figures))
-    if is_idle:
-        return _explain_idle_workers().revise(evidence=(idle_time, *figures))
-
+    if was_limited or (has_limiter and is_idle):
+        return BacklogFact("limit_reached", question=question)
     # A limit that holds jobs back starts its next window at once, so its key is always there.
-    may_be_limited = all(sample.is_limited for sample in samples)
-    if queue.is_at_concurrency:
-        capacity = Explanation(
-            impact=f"The queue has reached its global concurrency limit of {limits.concurrency}.",
-            steps=collect_steps(
-                "increase the limit with queue.setGlobalConcurrency(). Adding workers will not help"
-            ),
-        )
-    else:
-        capacity = Explanation(
-            impact=_describe_capacity(queue, activity, summary, backlog_seconds, arrival_rate),
-            steps=collect_steps(MORE_WORKERS_ADVICE),
-        )
-        if may_be_limited:
-            capacity = _add_possible_rate_limit(capacity, queue)
+    if all(sample.is_limited for sample in samples):
+        return BacklogFact(question=question)
+    return BacklogFact("no_limiter_key")
 
-    slowest_name = worker_time.describe_slowest_name(summary)
-    if lost_time:
-        return capacity.revise(
-            evidence=(slowest_name, *figures),
-            causes=capacity.causes or lost_time.causes,
-            steps=(lost_time.steps, capacity.steps),
-        )
-    if not (may_be_limited or queue.is_at_concurrency):
-        impact = f"There are too few workers, or they are too slow. {capacity.impact}"
-        capacity = capacity.revise(impact=impact)
-    return capacity.revise(evidence=(slowest_name, *figures))
+
+def _assess_capacity(queue: QueueSamples, facts: list[BacklogFact]) -> Explanation:
+    """Advise more capacity first only if every other cause was checked and ruled out."""
+    rate_limit = Candidate(
+        "the queue has reached its rate limit",
+        _suggest_raising_limit(queue),
+        confirmed_by=("limit_reached",),
+        ruled_out_by=("below_limit", "no_limiter_key"),
+    )
+    cause = "there are too few workers"
+    fix = MORE_WORKERS_ADVICE
+    if queue.is_at_concurrency:
+        cause = "the global concurrency limit is too low"
+        fix = "increase the limit with queue.setGlobalConcurrency(). Adding workers will not help"
+    capacity = Candidate(cause, fix, confirmed_by=("only_busy_workers",))
+    questions = [fact.question for fact in facts if fact.question]
+    assessment = assess_causes(
+        (*backlog_causes.CANDIDATES, rate_limit, capacity),
+        [fact.name for fact in facts] if questions else ["only_busy_workers"],
+        f"before you add capacity, check {', and '.join(questions)}",
+    )
+    return Explanation(causes=assessment.causes, steps=assessment.steps)
 
 
 def _suggest_raising_limit(queue: QueueSamples) -> str:
@@ -98,32 +125,22 @@ def _explain_rate_limit(queue: QueueSamples) -> Explanation:
     )
 
 
-def _explain_idle_workers() -> Explanation:
-    causes = (
-        "the workers are paused, restarted or started only periodically",
-        "other code blocks the workers' event loop between jobs",
-        "a rate limit holds jobs back",
+def _explain_idle_workers(limit_fact: BacklogFact) -> Explanation:
+    candidates = (
+        Candidate("the workers are paused, restarted or started only periodically"),
+        Candidate("other code blocks the workers' event loop between jobs"),
+        Candidate("a rate limit holds jobs back", ruled_out_by=("below_limit",)),
+    )
+    assessment = assess_causes(
+        candidates,
+        [limit_fact.name],
+        "check the workers' log for restarts, and their code for pause(), getNextJob() and "
+        "the limiter option",
     )
     return Explanation(
         impact="The workers spend their time between jobs, so faster jobs will not help.",
-        causes=list_possible_causes(causes),
-        steps=collect_steps(
-            "check the workers' log for restarts, and their code for pause(), getNextJob() and "
-            "the limiter option"
-        ),
-    )
-
-
-def _add_possible_rate_limit(capacity: Explanation, queue: QueueSamples) -> Explanation:
-    return capacity.revise(
-        causes=list_possible_causes(
-            ("the queue has reached its rate limit", "there are too few workers")
-        ),
-        steps=keep_together(
-            "compare the queue's rate limit with the rate at which jobs are picked up",
-            f"if they are about equal, {_suggest_raising_limit(queue)}",
-            f"otherwise, {MORE_WORKERS_ADVICE}",
-        ),
+        causes=assessment.causes,
+        steps=assessment.steps,
     )
 
 
@@ -134,6 +151,9 @@ def _describe_capacity(
     backlog_seconds: float,
     arrival_rate: float,
 ) -> str:
+    if queue.history and queue.is_at_concurrency:
+        limit = queue.history.limits.concurrency
+        return f"The queue has reached its global concurrency limit of {limit}."
     active = max(sample.counts.get("active", 0) for sample in (queue.before, queue.after))
     workers = len(activity.get_workers(queue.queue))
     text = f"{format_jobs_with_verb(active)} active"

@@ -6,7 +6,7 @@ from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN_MESSAGE, OUTCOMES_U
 from sturdis.health.doctor.facts import QueueSamples
 from sturdis.health.doctor.history import DAY, HOUR, RecentQueueHistory
 from sturdis.health.doctor.notes import Note
-from sturdis.health.doctor.rules import outcomes
+from sturdis.health.doctor.rules import flows, outcomes
 from sturdis.health.doctor.rules.advice import MAX_IDS_SHOWN, format_ids, queue_command
 from sturdis.model.bullmq.failures import FailureGroup, group_failures
 from sturdis.model.bullmq.queues import Queue
@@ -34,8 +34,10 @@ def iter_failure_notes(
         and (groups := _find_unreported_failures(queue))
     ]
     failing.sort(key=lambda pair: _sort_key(pair[1]))
+    failed_flows = flows.FailedFlows(queues, commands)
     for queue, groups in failing[:MAX_QUEUES_SHOWN]:
-        yield _build_note(queue, groups, commands)
+        note = _build_note(queue, groups, commands)
+        yield Note(note.kind, failed_flows.explain(queue, note.explanation))
     if others := [queue for queue, _groups in failing[MAX_QUEUES_SHOWN:]]:
         show = queue_command(commands, "show", others[0].queue)
         names = format_list([queue.name for queue in others], MAX_IDS_SHOWN)

@@ -15,6 +15,7 @@ from sturdis.health.doctor.rules import (
     connections,
     crashes,
     failed,
+    flows,
     integrity,
     known_bugs,
     load,
@@ -23,6 +24,7 @@ from sturdis.health.doctor.rules import (
     mixed_workers,
     outcomes,
     queue_rules,
+    replicas,
     restarts,
     trends,
     waiting,
@@ -62,9 +64,16 @@ CRASH_SYMPTOMS = get_ids_with_trait(FindingTrait.CRASH_SYMPTOM)
 
 def diagnose_queues(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield per-queue diagnoses for the problems that appear in both samples."""
-    for queue, finding in _iter_findings(activity, commands):
-        if isinstance(finding, Diagnosis):
-            yield finding.with_queue(queue)
+    findings = [
+        finding.with_queue(queue)
+        for queue, finding in _iter_findings(activity, commands)
+        if isinstance(finding, Diagnosis)
+    ]
+    problems = activity.check.problems if isinstance(activity.check, KeyCheck) else ()
+    yield from flows.FailedFlows(activity.visible_queues, commands).link_findings(
+        findings, problems
+    )
+    yield from replicas.diagnose(activity)
     yield from connections.diagnose_timeouts(activity)
     yield from (
         finding for finding in load.diagnose(activity, commands) if isinstance(finding, Diagnosis)
@@ -110,6 +119,7 @@ def collect_queue_notes(activity: ServerActivity, commands: Commands) -> tuple[N
     ]
     notes += failed.iter_failure_notes(active_queues, finding_ids, commands)
     notes += mixed_workers.report_duplicate_workers(queues, activity)
+    notes += replicas.iter_notes(activity)
     notes += restarts.iter_restart_notes(activity, commands)
     is_empty = activity.coverage.is_complete and not any(queue.after.counter for queue in queues)
     if activity.flushes and is_empty:

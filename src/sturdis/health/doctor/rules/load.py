@@ -4,7 +4,7 @@ INFO commandstats includes commands run by scripts, so the most time-consuming c
 the feature. SLOWLOG or list lengths identify the queue.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -19,108 +19,23 @@ from sturdis.health.doctor.rules.advice import (
     mark_resolved,
     queue_command,
 )
+from sturdis.health.doctor.rules.costly_features import (
+    BULK_OPERATION_ADVICE,
+    EXPENSIVE_FEATURES,
+    LONG_ACTIVE_LIST_FEATURE,
+    OTHER_SCRIPT_FEATURE,
+    SLOW_SCRIPT_FEATURE,
+    ExpensiveFeature,
+)
 from sturdis.model import replies
+from sturdis.model.bullmq.operations import FINISH_OPERATION
 from sturdis.model.bullmq.queues import WORKER_BLOCKING_COMMANDS, Queue
+from sturdis.model.causes import Candidate, assess_causes
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import Explanation, list_possible_causes
 from sturdis.model.report import Severity
 from sturdis.model.steps import StepsLike, make_step, mark_fallback
 from sturdis.text.units import format_duration, format_precise_duration, make_printable, pluralize
-
-
-class ExpensiveFeature(NamedTuple):
-    """A BullMQ or Bull feature and the expensive Redis commands it runs."""
-
-    commands: tuple[str, ...]
-    states: tuple[str, ...]
-    """Job states whose job counts determine the cost."""
-    why: str
-    do: str
-    """The code change that avoids the cost."""
-
-
-EXPENSIVE_FEATURES: Sequence[ExpensiveFeature] = (
-    ExpensiveFeature(
-        ("linsert", "lindex"),
-        ("waiting", "paused"),
-        "Bull and BullMQ 1 to 3 scan the waiting list to insert a job with a priority.",
-        "add jobs without a priority, or upgrade to BullMQ 4 or later, which keeps prioritized "
-        "jobs in a sorted set",
-    ),
-    ExpensiveFeature(
-        ("lrem",),
-        ("waiting", "paused", "active"),
-        "job.remove() and job.changePriority() search the waiting list on every call.",
-        "have the processor skip unwanted jobs instead of removing them, and reduce the backlog",
-    ),
-    ExpensiveFeature(
-        ("lpos", "lrange"),
-        ("waiting", "paused", "active"),
-        "job.getState(), getJobs() and clean() read the waiting list. Dashboards often call them.",
-        "pass a start and end index to getJobs(), and listen for events instead of polling "
-        "getState()",
-    ),
-    ExpensiveFeature(
-        ("zrange", "zrevrange", "zrangebyscore", "hgetall"),
-        ("completed", "failed", "delayed"),
-        "Methods such as getJobs() and clean() read every job in their range, including its data.",
-        "pass a start and end index to getJobs(), pass a limit to clean(), and keep fewer finished "
-        "jobs",
-    ),
-    ExpensiveFeature(
-        ("smembers", "sscan", "hscan"),
-        ("waiting-children",),
-        "getDependencies() and getChildrenValues() read all children of a parent job.",
-        "call getDependenciesCount() instead, or give each parent fewer children",
-    ),
-    ExpensiveFeature(
-        ("hset", "hmset", "xadd", "xread", "publish"),
-        (),
-        "Job data, results or progress values are large. Results and progress are also sent as "
-        "events.",
-        "store large values outside Redis, and put only a reference in the job",
-    ),
-    ExpensiveFeature(
-        ("keys",),
-        (),
-        "KEYS scans every key on the server, including all jobs. Dashboards and cache libraries "
-        "often call it.",
-        "change the client that calls KEYS to use SCAN, configure it with the queue names, or stop "
-        "it",
-    ),
-    ExpensiveFeature(
-        ("client|list",),
-        (),
-        "getWorkers() lists every connection to the server.",
-        "call getWorkers() less often",
-    ),
-)
-
-SLOW_SCRIPT_FEATURE = ExpensiveFeature(
-    ("eval", "evalsha"),
-    ("waiting", "paused", "delayed", "completed", "failed"),
-    "A single script is handling a large number of jobs, or one very large job. This happens with "
-    "clean() without a limit, drain(), obliterate() and getJobs(), and right after a retention "
-    "limit is lowered.",
-    "pass a limit of 1000 to clean(), pass a range to getJobs(), and store large values outside "
-    "Redis",
-)
-
-OTHER_SCRIPT_FEATURE = ExpensiveFeature(
-    (),
-    (),
-    "The script was not called with a queue's key, so it probably does not belong to BullMQ.",
-    "make the script do less work per call, or move its application to another server",
-)
-
-BULK_OPERATION_ADVICE = {
-    "clean()": "pass a limit of 1000 to clean(), and pause between the calls",
-    "drain()": "instead of drain(), call clean() with a limit of 1000 until the queue is empty",
-    "obliterate()": "pass a count of 1000 or less to obliterate()",
-    "retryJobs()": "pass a count of 1000 or less to retryJobs()",
-    "promoteJobs()": "pass a count of 1000 or less to promoteJobs()",
-    "getJobs()": "pass a start and end index to getJobs(), and read at most 1000 jobs per call",
-}
 
 BUSY_CPU_SHARE = 0.25
 """Fraction of one core at which the server counts as busy. Redis runs commands on one thread."""
@@ -154,6 +69,10 @@ BUSY_POLL_RATE_PER_WORKER = 10
 
 MIN_IDLE_COMMAND_RATE = 50
 """Minimum commands per second at which idle worker overhead is reported."""
+
+_BLOCKING_IMPACT = (
+    "While these commands run, all other clients are blocked, and job locks may expire."
+)
 
 
 class CommandLoad(NamedTuple):
@@ -397,7 +316,7 @@ def _diagnose_expensive_command(
             f"which has {_count_affected_jobs(feature, longest_queue):,} jobs to "
             "search"
         )
-    return _build_diagnosis(
+    diagnosis = _build_diagnosis(
         what="expensive commands are causing high server load",
         observed=Explanation(
             summary=f"the server used {share:.0%} of a CPU core", evidence=tuple(evidence)
@@ -405,6 +324,27 @@ def _diagnose_expensive_command(
         feature=_refine_feature(feature, slow_calls[0]) if slow_calls else feature,
         queue=queue,
         commands=commands,
+    )
+    is_attributed = any(call.operation for call in slow_calls)
+    if (
+        name == "lrem"
+        and not is_attributed
+        and _find_longest_queue(LONG_ACTIVE_LIST_FEATURE, activity)
+    ):
+        return _add_active_list_cause(diagnosis, feature)
+    return diagnosis
+
+
+def _add_active_list_cause(diagnosis: Diagnosis, removal: ExpensiveFeature) -> Diagnosis:
+    """List both sources of LREM, since only the slow log can tell them apart."""
+    candidates = (
+        Candidate("each finished job searches a long active list", LONG_ACTIVE_LIST_FEATURE.do),
+        Candidate("job.remove() or job.changePriority() searches the waiting list", removal.do),
+    )
+    observation = "check whether your code often calls job.remove() or job.changePriority()"
+    assessment = assess_causes(candidates, (), observation)
+    return diagnosis.revise(
+        impact=_BLOCKING_IMPACT, causes=assessment.causes, steps=assessment.steps
     )
 
 
@@ -441,6 +381,8 @@ def _diagnose_expensive_script(
 
 def _refine_feature(feature: ExpensiveFeature, entry: SlowCommand) -> ExpensiveFeature:
     """Replace a guess from the command's name if the slow log shows the operation."""
+    if entry.operation == FINISH_OPERATION and "lrem" in feature.commands:
+        return LONG_ACTIVE_LIST_FEATURE
     if advice := BULK_OPERATION_ADVICE.get(entry.operation):
         why = f"Each call of {entry.operation} handles many jobs in a single script."
         return ExpensiveFeature((), (), why, advice)
@@ -467,14 +409,11 @@ def _build_diagnosis(
     queue: Queue | None,
     commands: Commands,
 ) -> Diagnosis:
-    why = (
-        f"{feature.why} While these commands run, all other clients are blocked, and job locks "
-        "may expire."
-    )
+    why = f"{feature.why} {_BLOCKING_IMPACT}"
     steps: list[StepsLike] = [feature.do]
     if "waiting" in feature.states and feature is not SLOW_SCRIPT_FEATURE:
         steps.append(
-            "run more workers until the backlog is small, because the cost grows with the backlog"
+            "add fewer jobs until the backlog is small, because the cost grows with the backlog"
         )
     if queue is not None and feature.states:
         show = queue_command(commands, "show", queue)

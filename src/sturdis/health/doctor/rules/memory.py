@@ -255,8 +255,8 @@ def _suggest_growth_limits(
         )
     elif share.kind in ("waiting", "prioritized"):
         yield (
-            f"after you free memory, run more workers for {share.queue}. Otherwise the backlog "
-            "will build up again"
+            f"after you free memory, find out why jobs pile up in {share.queue}. Otherwise "
+            "the backlog will build up again"
         )
 
 

@@ -363,7 +363,8 @@ def _diagnose_stalls(
     facts = _collect_stall_facts(
         queue, stalls, activity, survived=is_late or lead > AGE_TOLERANCE_SECONDS
     )
-    if workers and max(worker.age or HOUR for worker in workers) < newest - AGE_TOLERANCE_SECONDS:
+    worker_ages = [HOUR if worker.age is None else worker.age for worker in workers]
+    if workers and max(worker_ages) < newest - AGE_TOLERANCE_SECONDS:
         facts = facts or ["replaced"]
     causes, key_evidence = find_likely_causes(kinds.load_kinds()["stalled"], facts)
     finding = Diagnosis.create(

@@ -28,6 +28,7 @@ from sturdis.health.doctor.rules import (
     load,
     memory,
     other_clients,
+    slow_server,
     transactions,
 )
 from sturdis.health.doctor.rules.advice import advise_restoring_first, mark_resolved
@@ -401,7 +402,7 @@ def _diagnose_running(
         _refine_diagnosis(finding, spec, facts, activity) for finding in diagnose_facts(spec, facts)
     ]
     if isinstance(activity, Unavailable):
-        yield from server_findings
+        yield from (*server_findings, *slow_server.diagnose(activity, facts.commands))
     else:
         if is_cache(facts) and activity.queues_with_workers:  # Whole queues may have been evicted.
             server_findings += _diagnose_evictions(spec, facts)

@@ -13,6 +13,7 @@ from sturdis.health.doctor.rules import (
     coverage,
     job_sizes,
     outcomes,
+    replicas,
     trends,
     worker_time,
 )
@@ -37,6 +38,15 @@ MAX_SCHEDULE_DRIFT_FACTOR = 2
 # Minimum count and percentage of recent failures for a queue to need attention.
 MIN_NOTABLE_FAILURES = 5
 MIN_NOTABLE_FAILURE_PERCENT = 5
+
+# A queue has gone quiet after this many seconds without a completion, and this many times its usual
+# gap between two completions.
+MIN_SILENCE_SECONDS = 10
+SILENCE_FACTOR = 5
+
+# The silence gets a note only after steady work, since it is normal after a batch.
+MIN_STEADY_COMPLETIONS = 10
+MIN_STEADY_SECONDS = 10
 
 
 def iter_unusual_facts(
@@ -101,6 +111,8 @@ def _iter_facts_by_kind(
             ),
             True,
         )
+    if not has_finding and (silence := _describe_silence(queue)):
+        yield "silence", silence, True
     job = max(history.jobs, key=lambda job: (job.stalls, job.starts - job.attempts), default=None)
     if job and (job.starts or job.stalls):
         starts = f"was started {pluralize(job.starts, 'time')} and " if job.starts else ""
@@ -129,6 +141,32 @@ def _iter_facts_by_kind(
         yield "field_share", job_sizes.describe_field_share(sizes), False
     for scheduler, prefix in queue.schedulers:
         yield "scheduler", *_describe_scheduler(scheduler, prefix, history)
+
+
+def has_gone_quiet(queue: QueueSamples) -> bool:
+    """Return whether no job has completed for much longer than the queue's own rate suggests."""
+    history = queue.history or RecentQueueHistory()
+    ages = sorted(history.completions)
+    if len(ages) < MIN_PATTERN_JOBS:
+        return False
+    gaps = sorted(older - newer for newer, older in pairwise(ages))
+    # The longest gap may be an earlier outage. Parallel jobs complete together, however slow.
+    usual_gap = max((gaps[-2], *history.durations))
+    silence = get_last_completion_age([queue]) or 0
+    return silence > max(MIN_SILENCE_SECONDS, SILENCE_FACTOR * usual_gap)
+
+
+def _describe_silence(queue: QueueSamples) -> str:
+    ages = queue.history.completions if queue.history else []
+    if len(ages) < MIN_STEADY_COMPLETIONS or min(ages) >= HOUR or not has_gone_quiet(queue):
+        return ""
+    gap = _median_gap(ages)
+    if gap * len(ages) < MIN_STEADY_SECONDS:
+        return ""
+    return (
+        f"no job has completed for {format_duration(min(ages))}. Before that, a job completed "
+        f"about every {format_precise_duration(gap)}"
+    )
 
 
 def _describe_scheduler(
@@ -202,6 +240,7 @@ def _find_matching_bugs(queue: QueueSamples) -> Iterator[str]:
 
 def iter_queue_concerns(activity: ServerActivity) -> Iterator[Concern]:
     """Yield concerns for queues that look unhealthy, even if they have no finding."""
+    yield from replicas.iter_concerns(activity)
     for queue in activity.visible_queues:
         history = queue.history or RecentQueueHistory()
         longest_run = max((job.started or 0 for job in history.active), default=0)
@@ -249,6 +288,7 @@ def iter_queue_rows(activity: ServerActivity) -> Iterator[QueueTableRow]:
             is_paused=queue.after.is_paused,
             last_completion=get_last_completion_age([queue]),
             checked=depths[queue.queue],
+            has_gone_quiet=has_gone_quiet(queue),
         )
     if activity.coverage.is_complete and not isinstance(activity.queues, Unavailable):
         existing_queues = {queue.queue for queue in activity.queues}

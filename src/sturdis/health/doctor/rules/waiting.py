@@ -245,9 +245,10 @@ def _diagnose_busy_workers(
     active = queue.after.counts.get("active", 0)
     if times.busy is None:
         return None
+    # A lock outlives its worker, so it does not show that a worker is busy.
+    relation = "while the workers are busy with" if worker_clients else "behind"
     summary = (
-        f"{format_jobs_with_verb(queue.after.waiting)} waiting while the "
-        "workers are busy with "
+        f"{format_jobs_with_verb(queue.after.waiting)} waiting {relation} "
         f"{pluralize(active, 'active job')}, and the most recent active job was picked up "
         f"{format_duration(times.busy)} ago"
     )
