@@ -21,10 +21,12 @@ from sturdis.data.archive.exports.backup import (
     describe_restore_test,
     record_to_dict,
 )
+from sturdis.data.archive.exports.records import DELTA_FORMAT
 from sturdis.data.archive.exports.run import (
     ContinuousExporter,
     EventsMissedNotice,
     ExportStoredNotice,
+    FormatRaisedNotice,
     JobsLostNotice,
     Notice,
 )
@@ -135,6 +137,12 @@ def _make_export_printer(output: Output) -> Callable[[Notice], None]:
                             headline, limits_text, format_cost(cost.estimate(record), per_job)
                         )
                     )
+            case FormatRaisedNotice():
+                output.print_event(
+                    {"event": "archive-format", "format": DELTA_FORMAT},
+                    f"archive: exports are now stored as deltas (format {DELTA_FORMAT}), which "
+                    "Sturdis 0.6.0 and older cannot read. Upgrade everyone who reads this backup",
+                )
             case JobsLostNotice(what=what) if output.json:
                 output.print_json({"event": "archive-lost", "what": what})
             case EventsMissedNotice(what=what) if output.json:

@@ -98,6 +98,15 @@ def test_small_backups_keep_the_first_format(writer, queue):
     assert read_format(writer.store) == 1
 
 
+def test_reports_the_new_format_once(writer, queue):
+    formats = []
+    writer.on_upgrade = lambda: formats.append(read_format(writer.store))
+    write_exports(writer, queue, 3)
+    writer.close()
+    write_exports(writer, queue, 2)
+    assert formats == [3]
+
+
 def test_chains_are_limited_in_length(writer):
     written = write_exports(
         writer, GeneratedQueue(random.Random(1), jobs=60), chains.MAX_DELTAS + 2, changes=0

@@ -38,6 +38,8 @@ class LastExport:
         self._file: BinaryIO | None = None
         self._record: ExportRecord | None = None
         self._sizes: dict[str, int] = {}
+        self.on_upgrade: Callable[[], None] = lambda: None
+        """Called when the backup gets the format for deltas."""
 
     def close(self) -> None:
         """Drop the file, so that the next export is stored whole."""
@@ -82,7 +84,7 @@ class LastExport:
         if parent is None or not chains.has_room(self._sizes.values(), parent.every_ms):
             return None
         parent_file = self._get_intact_file(parent, checkpoint)
-        if parent_file is None or not storage.allow_delta(store, parent.chain[0]):
+        if parent_file is None or not storage.allow_delta(store, parent.chain[0], self.on_upgrade):
             return None
         name = records.build_delta_name(time_ms, parent.time_ms)
         with temporary_database(deltas.INDEX_SCHEMA) as database:

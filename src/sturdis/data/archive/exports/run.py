@@ -109,7 +109,13 @@ class EventsMissedNotice(Struct, frozen=True):
     what: str
 
 
-Notice = ExportStoredNotice | JobsLostNotice | EventsMissedNotice | notices.Notice
+class FormatRaisedNotice(Struct, frozen=True):
+    """Notice that the backup now has the format for deltas."""
+
+
+Notice = (
+    ExportStoredNotice | FormatRaisedNotice | JobsLostNotice | EventsMissedNotice | notices.Notice
+)
 
 
 class _StoppedError(Exception):
@@ -161,6 +167,7 @@ class ContinuousExporter:
             full_every = METERED_FULL_EXPORT_SECONDS if is_billed else FULL_EXPORT_SECONDS
         is_incremental = full_every > (every or EXPORT_INTERVAL_SECONDS)
         self._baseline = ExportBaseline(round(1000 * full_every) if is_incremental else 0)
+        self._baseline.stored.on_upgrade = lambda: notify(FormatRaisedNotice())
         self._journal = JournalRecorder(
             server, store, notify, METERED_INTERVALS if is_billed else DEFAULT_INTERVALS
         )

@@ -96,7 +96,7 @@ def write_marker(store: Store, names: Iterable[str] = ()) -> None:
         store.create(EXPORTS_MARKER, msgspec.json.encode(fields))
 
 
-def allow_delta(store: Store, base_ms: int) -> bool:
+def allow_delta(store: Store, base_ms: int, on_upgrade: Callable[[], None]) -> bool:
     """Raise the marker's format, and return whether a delta may build on this whole export."""
     # Whole exports still work if the marker is damaged or may not be replaced.
     with suppress_codes("archive.damaged", "archive.store"):
@@ -108,6 +108,7 @@ def allow_delta(store: Store, base_ms: int) -> bool:
         if formats.version_of(marker) < DELTA_FORMAT:
             fields = msgspec.json.decode(marker) | _DELTA_MARKER
             store.upload(EXPORTS_MARKER, (msgspec.json.encode(fields),))
+            on_upgrade()
         return True
     return False
 
