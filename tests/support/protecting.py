@@ -77,14 +77,14 @@ class Instance:
             return response.status, response.read().decode()
         return 0, ""
 
-    def wait_for(self, condition, what):
+    def wait_for(self, condition, what, extra_seconds=0):
         def holds():
             assert self.process.poll() is None, self.log
             assert "Traceback" not in self.log
             return condition()
 
         try:
-            wait_until(holds, what, every=0.3, seconds=120)
+            wait_until(holds, what, every=0.3, seconds=120 + extra_seconds)
         except AssertionError as error:
             error.add_note(self.log)
             raise

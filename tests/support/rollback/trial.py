@@ -219,7 +219,11 @@ class Trial:
         return output
 
     def _await_ready(self):
-        self._backup.wait_for(lambda: self._backup.get("/readyz")[0] == 200, "/readyz passes")
+        self._backup.wait_for(
+            lambda: self._backup.get("/readyz")[0] == 200,
+            "/readyz passes",
+            extra_seconds=len(self._seeds),  # a restore reads each program's queues separately
+        )
 
     def _await_comparison(self):
         """Wait for the report, which /readyz only does for an automatic restore."""
