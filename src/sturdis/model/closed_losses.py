@@ -33,6 +33,17 @@ class ClosedLoss(Struct, frozen=True, kw_only=True):
         return now_ms - self.time_ms <= MAX_RECENT_AGE_MS
 
 
+class FlushCoverage(Struct, frozen=True, kw_only=True):
+    """What a backup can prove about the flushes that a server has counted."""
+
+    covered: int = 0
+    """How many of the latest flushes it recorded well enough to know which jobs they deleted."""
+    quiet_ms: int = 0
+    """The time of the last flush that raised no alert, although it deleted restorable jobs."""
+    is_current: bool = False
+    """Whether the backup was just compared with the server, so that no loss is yet to be listed."""
+
+
 def describe_closed_losses(losses: Sequence[ClosedLoss]) -> str:
     """Return a clause such as `21 lost jobs were restored`."""
     clauses = []

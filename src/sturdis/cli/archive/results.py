@@ -57,6 +57,7 @@ def print_status(
         "stored_until_ms": result.stored_until_ms,
         "open_losses": [loss_screen.loss_to_dict(loss, result.advice) for loss in result.losses],
         "closed_losses": msgspec.to_builtins(result.closed_losses),
+        "flushes": msgspec.to_builtins(result.flushes),
         "stuck": [*map(loss_screen.stuck_job_to_dict, result.stuck)],
     }
     check_fields = {"problems": result.problems, "server_checked": target is not None}

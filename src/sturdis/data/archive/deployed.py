@@ -16,6 +16,7 @@ from sturdis.data.archive.losses import format_alternatives, restore_command
 from sturdis.data.archive.outdated.summaries import RestartSummary
 from sturdis.data.archive.stream.backup import as_loss
 from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
+from sturdis.model.closed_losses import ClosedLoss, FlushCoverage
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import Unavailable
 from sturdis.model.manifests import POD, Manifest, Ref
@@ -51,6 +52,9 @@ class _StatusResponse(Struct):
     losses: tuple[DetectedLoss, ...] = ()
     notes: tuple[str, ...] = ()
     outdated: tuple[RestartSummary, ...] = ()
+    closed_losses: tuple[ClosedLoss, ...] = ()
+    flushes: FlushCoverage = FlushCoverage(is_current=True)
+    stuck: tuple[object, ...] = ()
 
 
 def fetch_status(cluster: Cluster, archiver: Manifest) -> BackupStatus | Unavailable:
@@ -95,6 +99,9 @@ def parse_status(content: bytes, advice: BackupCommandBuilder) -> BackupStatus |
         ],
         notes=response.notes,
         outdated=response.outdated,
+        # An incident is not over while its restore has left jobs stuck.
+        closed_losses=() if response.stuck else response.closed_losses,
+        flushes=FlushCoverage() if response.stuck else response.flushes,
         advice=advice,
         values={},
     )

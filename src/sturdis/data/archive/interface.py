@@ -26,7 +26,7 @@ from sturdis.data.archive.stream.loss.deletions import DeletionEvent
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.expectations import DRAIN_OPERATIONS
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.closed_losses import ClosedLoss, describe_closed_losses
+from sturdis.model.closed_losses import ClosedLoss, FlushCoverage, describe_closed_losses
 from sturdis.model.commands import shell_command
 
 BackupKind = Literal["stream", "exports"]
@@ -136,8 +136,7 @@ class BackupStatus(Struct, frozen=True, kw_only=True):
     """When the backup process last wrote to the backup. Only set in export mode."""
     closed_losses: Sequence[ClosedLoss] = ()
     """The latest losses that were restored or acknowledged."""
-    covered_flushes: int = 0
-    """How many flushes of the current server process the backup has checked for lost jobs."""
+    flushes: FlushCoverage = FlushCoverage()
 
     def build_overview(self, now_ms: int) -> BackupOverview:
         """Return the facts that the dashboard shows on its first screen."""

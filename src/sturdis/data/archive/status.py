@@ -85,8 +85,6 @@ class StreamStatus(Struct, frozen=True):
     auto_restore: bool | None = None
     """Whether the backup process has `--auto-restore`, or None if unknown."""
     closed_losses: tuple[ClosedLoss, ...] = ()
-    covered_flushes: int = 0
-    """See `BackupStatus`."""
 
 
 class StreamCoverage(Struct, frozen=True):
@@ -178,7 +176,6 @@ def check_status(
         was_written = stale_snapshot.was_file_written(store, coverage.chains, info)
         if risk := stale_snapshot.read_risk(link.address, was_written=was_written):
             notes.append(f"{risk.what}: {risk.why}. To fix this {risk.fix}")
-    history = info.get("master_replid", "") if isinstance(info, Mapping) else ""
     return StreamStatus(
         chain=coverage.newest,
         behind=lag_bytes,
@@ -191,7 +188,6 @@ def check_status(
         of_failed_jobs=tuple(review.of_failed_jobs),
         auto_restore=archiver.auto_restore if archiver else None,
         closed_losses=tuple(review.closed),
-        covered_flushes=review.flushes.count if history.startswith(review.flushes.history) else 0,
     )
 
 

@@ -87,10 +87,13 @@ def add_backup_pod_findings(
     spec: Spec,
     archiver: Manifest | None,
     stateful_set: Manifest | None = None,
+    *,
+    infos: Sequence[Mapping[str, str]] = (),
 ) -> Diagnoses:
     """Add the findings from running `archive status` in the deployment's backup pod.
 
     `stateful_set` is the live StatefulSet, used to detect which tool deploys configuration changes.
+    `infos` has the master's INFO, without which no incident counts as over.
     """
     from sturdis.access.kubernetes.pod_problems import container_statuses
     from sturdis.data.archive import deployed
@@ -115,6 +118,8 @@ def add_backup_pod_findings(
         return _mark_backup_unavailable(found, error.why)
     if isinstance(result, Unavailable):
         return _mark_backup_unavailable(found, result.reason)
+    if ended_incidents.may_have_ended(found, result):
+        found = ended_incidents.mark_ended(found, result, infos, clock.now_ms())
     return add_status_findings(found, result)
 
 

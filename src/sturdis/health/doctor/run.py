@@ -310,12 +310,14 @@ def _diagnose(
             # Checking the backup requires the server.
             if isinstance(deployment.server, ServerFacts):
                 state = deployment.state
+                activity = deployment.activity
                 diagnoses = add_backup_pod_findings(
                     found=diagnoses,
                     cluster=cluster,
                     spec=resolved_spec,
                     archiver=state.archiver,
                     stateful_set=state.stateful_set,
+                    infos=() if isinstance(activity, Unavailable) else [activity.after],
                 )
             return apply_ignore_rules(
                 _add_pod_findings(diagnoses, cluster, resolved_spec),

@@ -10,6 +10,7 @@ from sturdis.data.archive.kinds import open_backup
 from tests.support.backup_sites import ExportsEnv
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.tier("embedded"),
     pytest.mark.parametrize("suffix", [records.DATA_SUFFIX, records.RECORD_SUFFIX]),
 ]

@@ -40,6 +40,7 @@ from sturdis.data.archive.layout import RestoreTestResult, format_time_ms
 from sturdis.data.archive.prune import DAY_MS, ExpiredObjects
 from sturdis.data.archive.stores.store import Store
 from sturdis.model.bullmq.queues import queue_to_dict
+from sturdis.model.closed_losses import FlushCoverage
 from sturdis.model.target import TargetRequest
 from sturdis.text import units
 
@@ -99,7 +100,7 @@ class ExportsBackup:
                 for loss in quiet_losses
             ],
             closed_losses=status.closed_losses,
-            covered_flushes=status.covered_flushes,
+            flushes=_measure_flush_coverage(status),
             stored_until_ms=coverage.stored_until_ms or None,
             advice=advice,
             values=msgspec.to_builtins(values | {"chain": None, "behind": None}),
@@ -224,6 +225,15 @@ class ExportsBackup:
     def recording_damage(self) -> AbstractContextManager[None]:
         """See `Backup.recording_damage`."""
         return inventory.record_damage_on_error(self.store)
+
+
+def _measure_flush_coverage(status: inventory.ExportBackupStatus) -> FlushCoverage:
+    quiet_times = (loss.noticed_ms for loss in status.quiet if loss.kind == "flush")
+    return FlushCoverage(
+        covered=status.newest.covered_flushes if status.newest else 0,
+        quiet_ms=max(quiet_times, default=0),
+        is_current=bool(status.coverage.compared_ms),
+    )
 
 
 def _iter_summary_fields(status: inventory.ExportBackupStatus) -> Iterator[tuple[str, str]]:

@@ -125,10 +125,25 @@ def _count_covered_flushes(
     new = record.counters.flushes_since(previous.counters) or 0
     # A restart or CONFIG RESETSTAT removes the earlier flushes from the server's counter.
     earlier = min(previous.covered_flushes, record.flushes - new)
+    new_losses = [loss for loss in record.losses if loss.export_ms >= previous.time_ms]
     if is_continuous:
-        return earlier + new
+        # A flush without a recorded loss may have taken jobs that were never read.
+        recorded = len(_filter_flushes(new_losses))
+        # A flush during an export is in that export's losses, but only in the next one's counter.
+        uncounted = _filter_flushes(previous.losses)[previous.flushes or 0 :]
+        recorded += sum(loss.noticed_ms >= previous.time_ms for loss in uncounted)
+        return earlier + min(new, recorded)
     # After a RESETSTAT, an unobserved flush can leave the counter as it was.
-    return 0 if any(loss.export_ms >= previous.time_ms for loss in record.losses) else earlier
+    now = {state.name: state.progress for state in record.queues}
+    has_deleted_queue = any(
+        state.name not in now or retention.was_deleted(state.progress, now[state.name])
+        for state in previous.queues
+    )
+    return 0 if new_losses or has_deleted_queue else earlier
+
+
+def _filter_flushes(recorded: Sequence[RecordedLoss]) -> list[RecordedLoss]:
+    return [loss for loss in recorded if loss.kind == "flush" and loss.is_major]
 
 
 def _read_server(

@@ -92,8 +92,6 @@ class ExportBackupStatus(Struct, frozen=True):
     auto_restore: bool | None = None
     """Whether the backup process has `--auto-restore`, or None if unknown."""
     closed_losses: tuple[ClosedLoss, ...] = ()
-    covered_flushes: int = 0
-    """See `BackupStatus`."""
 
 
 def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterator[StoredExport]:
@@ -263,7 +261,6 @@ def check_status(
         reported_ms=reported_ms,
         auto_restore=exporter.auto_restore,
         closed_losses=retention.list_closed_losses((*record.losses, *comparison.losses), listing),
-        covered_flushes=record.covered_flushes,
     )
 
 

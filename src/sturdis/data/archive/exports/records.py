@@ -284,7 +284,7 @@ class ExportRecord(Struct, frozen=True, kw_only=True):
     ancestors: tuple[int, ...] = ()
     """For a delta, the times of the whole export and the deltas that it builds on, in order."""
     covered_flushes: int = 0
-    """How many of `flushes` happened while a backup process was running."""
+    """How many of `flushes` a running backup process has recorded as a loss."""
 
     @property
     def chain(self) -> tuple[int, ...]:

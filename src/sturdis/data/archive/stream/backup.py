@@ -41,11 +41,12 @@ from sturdis.data.archive.stores import listings
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage, inventory
 from sturdis.data.archive.stream.inventory import ArchivedChain, ChainVerification
-from sturdis.data.archive.stream.loss import deletions, quiet, unrecorded
+from sturdis.data.archive.stream.loss import deletions, flushes, quiet, unrecorded
 from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex
 from sturdis.data.archive.stream.loss.loss_detection import DetectedLoss
 from sturdis.data.archive.stream.loss.review import MAX_QUIET_LOSSES
 from sturdis.model import replies
+from sturdis.model.closed_losses import FlushCoverage
 from sturdis.model.facts import Unavailable
 from sturdis.text import units
 
@@ -97,6 +98,7 @@ class StreamBackup:
         compared_ms = clock.now_ms()
         unrecorded_losses: list[OpenLoss] = []
         notes: list[str] = []
+        flush_coverage = FlushCoverage()
         if server is None:
             status = check_status(self.store, None, advice=advice)
             advice = status.advice or BackupCommandBuilder(str(self.store))
@@ -105,6 +107,7 @@ class StreamBackup:
             advice = advice or BackupCommandBuilder.from_server(str(self.store), server)
             with RedisConnection(server.address) as conn:
                 status = check_status(self.store, conn, advice=advice)
+                flush_coverage = self._measure_flush_coverage(status, conn, use)
                 if status.chain and status.chain.server and status.behind is None:
                     suspected = _detect_unrecorded_restart(status.chain, conn)
                     is_unattended = any(fault.code == "no_archiver" for fault in status.faults)
@@ -134,9 +137,27 @@ class StreamBackup:
                 replace(loss, kind=LOSS_KIND_BY_COMMAND.get(loss.kind, loss.kind))
                 for loss in status.closed_losses
             ],
-            covered_flushes=status.covered_flushes,
+            flushes=flush_coverage,
         )
         return add_restore_history(result, self.store, server, use)
+
+    def _measure_flush_coverage(
+        self, status: run.StreamStatus, conn: RedisConnection, use: StatusPurpose
+    ) -> FlushCoverage:
+        if status.chain is None or status.faults:
+            return FlushCoverage()
+        started_ms = Chain(status.chain.name, (), ()).started_ms
+        covered = sum(
+            loss.kind in _FLUSH_COMMANDS and loss.time_ms > started_ms
+            for loss in status.closed_losses
+        )
+        # No closed loss exists if a flush deleted no unfinished job, or if 0.6.0 recorded it.
+        if use == "check" and not status.losses and _count_flush_calls(conn) > covered:
+            covered = max(covered, flushes.count_flushes(self.store, status.chain))
+        times = (loss.time_ms for loss in status.of_failed_jobs if loss.cause in _FLUSH_COMMANDS)
+        return FlushCoverage(
+            covered=covered, quiet_ms=max(times, default=0), is_current=use != "routine"
+        )
 
     def _compare_jobs(
         self, chain: ArchivedChain, conn: RedisConnection, advice: BackupCommandBuilder
@@ -145,10 +166,7 @@ class StreamBackup:
         deleted = unrecorded.find_lost_queues(
             self.store, segments.load_chains(self.store)[-1], conn
         )
-        calls = client.info(conn, "commandstats") if deleted else {}
-        was_flushed = not isinstance(calls, Unavailable) and replies.sum_command_stats(
-            calls, "flushall", "flushdb"
-        )
+        was_flushed = bool(deleted and _count_flush_calls(conn))
         rules = lease.read_queue_rules(self.store)
         kinds = {}
         jobs = 0
@@ -332,6 +350,13 @@ def _convert_quiet_loss(loss: QuietLoss) -> OpenLoss:
         advice="",
         is_quiet=True,
         command=_FLUSH_COMMANDS.get(loss.cause, ""),
+    )
+
+
+def _count_flush_calls(conn: RedisConnection) -> int:
+    calls = client.info(conn, "commandstats")
+    return (
+        0 if isinstance(calls, Unavailable) else replies.sum_command_stats(calls, *_FLUSH_COMMANDS)
     )
 
 
