@@ -1,11 +1,12 @@
 """List losses and ask which to restore, for a plain `sturdis restore STORE --into SERVER`."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import click
 
 from sturdis.cli.archive import loss_screen, outdated_screen
+from sturdis.cli.restore.result import RestoreCommandResult
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import CancelledError, Output
 from sturdis.data.archive.interface import BackupStatus, OpenLoss
@@ -70,6 +71,12 @@ class LossListView:
 
     def to_dict(self, offer: RestoreOffer) -> dict[str, object]:
         """Convert the losses and the backup's warnings to a JSON-serializable dict."""
+        return self.build_result(offer).to_dict()
+
+    def build_result(
+        self, offer: RestoreOffer, error: SturdisError | None = None
+    ) -> RestoreCommandResult:
+        """Return the result of a command that only lists the losses."""
         status = self.status
         losses = [
             loss_screen.loss_to_dict(loss, status.advice, self.options)
@@ -79,45 +86,38 @@ class LossListView:
             "problems": [str(fault) for fault in status.faults],
             "notes": status.notes,
         }
-        return {
-            "store": status.advice.store,
-            "dry_run": "--dry-run" in self.options,
-            "losses": losses,
-            **warning_fields,
-        }
+        return RestoreCommandResult(
+            store=status.advice.store,
+            dry_run="--dry-run" in self.options,
+            details={"losses": losses, **warning_fields},
+            error=error,
+        )
 
     def report_unreadable_backup(self, output: Output, offer: RestoreOffer) -> int | None:
         """Print an error and return its exit code, if damage may be why no loss is listed."""
         error = None if offer.losses else by_loss.find_unreadable_backup_error(self.status)
-        if error is None:
-            return None
-        output.error(error, self.to_dict(offer))
-        return error.exit_status
+        return self.build_result(offer, error).report(output) if error else None
 
     def print_without_restoring(self, output: Output, offer: RestoreOffer) -> int:
         """Print the restore commands and why nothing was restored. Return the exit code."""
         error = offer.refusal
         assert error is not None  # noqa: S101  otherwise all data is restored
+        result = self.build_result(offer, error)
         if not output.json:
             output.text(self.format_losses(offer))
             output.info("")
         # Do not report a list of losses or an unsupported backup mode as an error.
         if not output.json and (offer.losses or error.code == "archive.foreign"):
             output.info(_format_error_as_prose(error))
-        else:
-            output.error(error, self.to_dict(offer))
-        return error.exit_status
+            return result.exit_code
+        return result.report(output)
 
     def print_dry_run(
         self, output: Output, offer: RestoreOffer, point: Mapping[str, object]
-    ) -> None:
-        """Print the losses found by a dry run. `point` holds additional JSON fields."""
+    ) -> int:
+        """Print a dry run's losses, and return the exit code. `point` holds more JSON fields."""
         error = offer.refusal
         assert error is not None  # noqa: S101  otherwise all data would be restored
-        if output.json:
-            # Scripts read `error` to learn how the command would end without --dry-run.
-            output.error(error, {**point, **self.to_dict(offer)})
-            return
         if offer.losses:
             advice = screen.wrap_paragraph("To restore a loss, run its command without --dry-run.")
         elif error.code in {"target.in_use", "archive.foreign"}:
@@ -128,11 +128,12 @@ class LossListView:
             )
         else:
             advice = _format_error_as_prose(error, "without --dry-run, this command fails: ")
-        output.text(
-            screen.join_sections(
-                self.format_losses(offer), screen.join_lines(screen.DRY_RUN_MESSAGE, advice)
-            )
+        text = screen.join_sections(
+            self.format_losses(offer), screen.join_lines(screen.DRY_RUN_MESSAGE, advice)
         )
+        result = self.build_result(offer)
+        details = {**point, **result.details}
+        return replace(result, details=details, refusal=error).report(output, text)
 
     def select_losses(
         self, output: Output, offer: RestoreOffer, *, is_dry_run: bool = False

@@ -13,6 +13,7 @@ from click.core import ParameterSource
 from sturdis.access.local import clock
 from sturdis.cli.restore import replace as restore_replace
 from sturdis.cli.restore.restore_options import RestoreOptions
+from sturdis.cli.restore.result import RestoreCommandResult
 from sturdis.cli.shared import backup_env, in_cluster, rerun, screen
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.options import (
@@ -282,11 +283,7 @@ def _restore_env_losses(output: Output, opts: RestoreOptions) -> int:
         return _offer_losses(output, opts, listing, loss_offer, {})
     if code := listing.report_unreadable_backup(output, loss_offer):
         return code
-    if output.json:
-        output.print_json(listing.to_dict(loss_offer))
-    else:
-        output.text(listing.format_losses(loss_offer))
-    return OK
+    return listing.build_result(loss_offer).report(output, listing.format_losses(loss_offer))
 
 
 def _offer_losses(
@@ -304,8 +301,7 @@ def _offer_losses(
             return listing.print_without_restoring(output, loss_offer)
         if output.json and latest is None:
             latest = _latest_point_to_dict(output, opts)
-        listing.print_dry_run(output, loss_offer, latest or {})
-        return OK
+        return listing.print_dry_run(output, loss_offer, latest or {})
     selected_losses = listing.select_losses(output, loss_offer, is_dry_run=opts.dry_run)
     return (
         _make_queue_restorer(output, opts).restore_losses(selected_losses)
@@ -449,14 +445,12 @@ def _restore_all(output: Output, opts: RestoreOptions, requested_point: "Request
 
         if opts.replace:
             choices = {"yes": opts.yes, "dry_run": opts.dry_run}
-            restore_replace.run(output, request, opts.target(), describe, **choices)
-        elif opts.dry_run or opts.place is None:
-            _print_result(output, opts, run.preview_restore(request, show_copy_progress), resolved)
+            return restore_replace.run(output, request, opts.target(), describe, **choices)
+        if opts.dry_run or opts.place is None:
+            restored = run.preview_restore(request, show_copy_progress)
         else:
-            _print_result(
-                output, opts, run.restore(request, Path(opts.place), show_copy_progress), resolved
-            )
-    return OK
+            restored = run.restore(request, Path(opts.place), show_copy_progress)
+        return _print_result(output, opts, restored, resolved)
 
 
 @contextmanager
@@ -484,8 +478,7 @@ def _stage_restore(
                 "Restore this data?", yes=opts.yes, refused="nothing was written", do=advice
             )
             write()
-        _print_result(output, opts, restored, resolved)
-        return OK
+        return _print_result(output, opts, restored, resolved)
 
     with recording_damage(open_store(opts.store)):
         resolved = _resolve_restore_point(output, opts, requested_point)
@@ -508,12 +501,13 @@ def _point_to_dict(
 
 def _print_result(
     output: Output, opts: RestoreOptions, restored: "RestoreResult", resolved: "ResolvedPoint"
-) -> None:
+) -> int:
     from sturdis.cli.restore import point
 
+    details = _point_to_dict(opts, restored, resolved)
+    result = RestoreCommandResult(store=opts.store, dry_run=opts.dry_run, details=details)
     if output.json:
-        output.print_json(_point_to_dict(opts, restored, resolved))
-        return
+        return result.report(output)
     if opts.dry_run:
         text = screen.join_sections(
             point.format_plan(restored, opts.store, resolved), screen.DRY_RUN_MESSAGE
@@ -524,4 +518,4 @@ def _print_result(
         text = point.format_result(
             restored, opts.server, point.format_details(restored, opts.store, resolved)
         )
-    output.text(text)
+    return result.report(output, text)

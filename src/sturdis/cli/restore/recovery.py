@@ -15,6 +15,7 @@ from sturdis.cli.restore import outdated, point, queues
 from sturdis.cli.restore.jobs import RestoreOutput
 from sturdis.cli.restore.losses import LossListView
 from sturdis.cli.restore.restore_options import RestoreOptions
+from sturdis.cli.restore.result import LossResults, RestoreCommandResult, RestoredQueueCheck
 from sturdis.cli.shared import rerun, screen
 from sturdis.cli.shared.output import CancelledError, Output
 from sturdis.cli.shared.progress import show_copy_progress, spinner
@@ -28,9 +29,7 @@ from sturdis.data.restore.queues.other_databases import find_skipped_losses
 from sturdis.data.restore.queues.outcomes import QueueRestoreOptions, QueueRestoreRequest
 from sturdis.data.restore.queues.run import create_source
 from sturdis.errors import (
-    CHECK_FAILED,
     OK,
-    UNDETERMINED,
     USAGE,
     SturdisError,
     TargetError,
@@ -69,8 +68,7 @@ class QueueRestoreSession:
             only=typed.only,
             server=typed.server,
         )
-        self._problems: list[str] = []
-        self._corrections: list[dict[str, object]] = []
+        self._results = LossResults()
         self._affected_queues: dict[str, tuple[ConnectedServer, set[Queue]]] = {}
         """The queues to check, keyed by the server address used to restore them."""
 
@@ -93,8 +91,7 @@ class QueueRestoreSession:
                 result = self._recover(
                     replace(request, wanted=selection.point, only=True), self._server
                 )
-        self._finish(result.values)
-        return result.status
+        return self._finish(result.status, details=result.values)
 
     def restore_requested_losses(self) -> int:
         """Restore the losses that `--loss` selects, and return the exit code."""
@@ -114,48 +111,36 @@ class QueueRestoreSession:
             known_losses = [*status.losses, *filter(None, [status.suspected])]
             if not all(any(loss.has_id(name) for loss in known_losses) for name in ids):
                 status = self._backup.status(server, advice, "restore")
-        self._problems = [str(fault) for fault in status.faults]
+        self._results.problems = [str(fault) for fault in status.faults]
         losses = unreadable.select_losses(status, typed)
         # Outdated jobs go first, since they can have the IDs of lost ones.
         for report in restarts:
             assert server is not None  # noqa: S101
-            self._corrections.append(
-                outdated.correct(self._output, opts, self._backup, server, report)
-            )
-        if losses:
-            # A suggested command omits an address that covers all databases even if REDIS_URL
-            # ends in /0.
-            has_default_db = opts.uses_env and server is not None and server.address.db == 0
-            is_by_id = by_loss.ALL_LOSSES not in opts.loss
-            code = self.restore_losses(losses, in_all_databases=has_default_db and is_by_id)
-            if not is_by_id and (error := by_loss.find_unreadable_backup_error(status)):
-                what = "it is unknown whether other jobs were lost too"
-                self._output.warning(what, why=error.why, do=error.do)
-                return code or UNDETERMINED
-            return code
-        return self._report_no_losses(status)
-
-    def _report_no_losses(self, status: BackupStatus) -> int:
-        values = self._results_to_dict([]) | self._report_stuck_jobs()
-        if not self._corrections and (error := by_loss.find_unreadable_backup_error(status)):
-            self._output.error(error, values)
-            return error.exit_status
-        if self._output.json:
-            self._output.print_json(values)
-        elif not self._corrections:
-            self._output.text(self._format_no_losses(status))
-        return self._get_correction_status()
-
-    def _get_correction_status(self) -> int:
-        return CHECK_FAILED if any(result["blocked"] for result in self._corrections) else OK
+            try:
+                correction = outdated.correct(self._output, opts, self._backup, server, report)
+            except SturdisError as error:
+                return self._fail(error)
+            self._results.outdated.append(correction)
+        damage = by_loss.find_unreadable_backup_error(status)
+        is_by_id = by_loss.ALL_LOSSES not in opts.loss
+        self._results.is_incomplete = damage is not None and not is_by_id
+        if not (losses or restarts):
+            return self._finish(error=damage, text=self._format_no_losses(status))
+        # A suggested command omits an address that covers all databases even if REDIS_URL ends
+        # in /0.
+        has_default_db = opts.uses_env and server is not None and server.address.db == 0
+        code = self.restore_losses(losses, in_all_databases=has_default_db and is_by_id)
+        if damage and not is_by_id:
+            what = "it is unknown whether other jobs were lost too"
+            self._output.warning(what, why=damage.why, do=damage.do)
+        return code
 
     def restore_losses(self, losses: Sequence[OpenLoss], *, in_all_databases: bool = True) -> int:
         """Confirm and restore each loss in turn, and return the exit code.
 
         `in_all_databases` overrides a database in the address, for losses chosen from a list.
         """
-        status = self._get_correction_status()
-        results = list[dict[str, object]]()
+        status = OK
         # Restored jobs go to the front of the queue. Restore newest first so that the oldest run
         # first.
         for number, loss in enumerate(sorted(losses, key=lambda loss: -loss.time_ms)):
@@ -164,16 +149,15 @@ class QueueRestoreSession:
             try:
                 for result in self._restore_loss(loss, in_all_databases=in_all_databases):
                     status = max(status, result.status)
-                    results.append({"loss": loss.short_id, **result.values})
+                    self._results.losses.append({"loss": loss.short_id, **result.values})
             except CancelledError as error:
                 if self._output.json:
-                    return self._fail(error, results)
+                    return self._fail(error)
                 self._output.error(error)
                 status = max(status, USAGE)
             except SturdisError as error:
-                return self._fail(error, results)
-        self._finish(self._results_to_dict(results))
-        return status
+                return self._fail(error)
+        return self._finish(status)
 
     def _restore_loss(self, loss: OpenLoss, *, in_all_databases: bool) -> Iterator[RestoreOutput]:
         server = self._server
@@ -240,54 +224,50 @@ class QueueRestoreSession:
                 self._output.info("It is safe to run this again. No job is restored twice.")
             raise
 
-    def _results_to_dict(self, results: Sequence[dict[str, object]]) -> dict[str, object]:
-        """Build the JSON output for `--loss`, adding the `--queue` fields for a single loss."""
-        opts = self._opts
-        server = self._server
-        values = {"target": server and server.name, "dry_run": opts.dry_run, "store": opts.store}
-        totals = {
-            name: sum(number for result in results if isinstance(number := result.get(name), int))
-            for name in ("jobs", "unfinished_jobs", "schedulers")
-        }
-        single_result = results[0] if len(results) == 1 else {}
-        return {
-            **values,
-            **totals,
-            **single_result,
-            "losses": results,
-            "outdated": self._corrections,
-            "problems": self._problems,
-        }
-
-    def _fail(self, error: SturdisError, results: Sequence[dict[str, object]]) -> int:
-        """Report an error along with any losses that were restored before it occurred."""
-        if not results:
+    def _fail(self, error: SturdisError) -> int:
+        """Report an error along with anything that was restored or corrected before it."""
+        if not (self._results.losses or self._results.outdated):
             raise error
-        self._output.error(error, self._results_to_dict(results) | self._report_stuck_jobs())
-        return error.exit_status
+        return self._finish(error=error)
 
-    def _finish(self, values: dict[str, object]) -> None:
-        check_result = self._report_stuck_jobs()
-        if self._output.json:
-            self._output.print_json(values | check_result)
-        elif self._server and not self._opts.dry_run:
-            outdated.print_remaining(self._output, self._backup, self._opts.store, self._server)
+    def _finish(
+        self,
+        status: int = OK,
+        *,
+        details: dict[str, object] | None = None,
+        error: SturdisError | None = None,
+        text: str = "",
+    ) -> int:
+        """Check the queues, print the result and return the exit code. `--queue` has `details`."""
+        server = self._server
+        code = RestoreCommandResult(
+            store=self._opts.store,
+            dry_run=self._opts.dry_run,
+            target=server.name if server else None,
+            details=details or {},
+            by_loss=self._results if details is None else None,
+            check=self._report_stuck_jobs(),
+            status=status,
+            error=error,
+        ).report(self._output, text)
+        if server and self._affected_queues and not (error or self._output.json):
+            outdated.print_remaining(self._output, self._backup, self._opts.store, server)
+        return code
 
-    def _report_stuck_jobs(self) -> dict[str, object]:
-        """Report permanently stuck parent jobs and schedulers, and return the JSON fields."""
+    def _report_stuck_jobs(self) -> RestoredQueueCheck:
+        """Find and report permanently stuck parent jobs and schedulers."""
         output = self._output
-        stuck = list[dict[str, object]]()
-        gaps = list[str]()
+        check = RestoredQueueCheck()
         for server, affected in self._affected_queues.values():
             check_result = self._find_stuck_jobs(server, affected)
-            stuck += map(loss_screen.stuck_job_to_dict, check_result.stuck)
-            gaps += check_result.gaps
+            check.stuck += map(loss_screen.stuck_job_to_dict, check_result.stuck)
+            check.stuck_unknown += check_result.gaps
             if check_result.stuck and not output.json:
                 problems = blocked.describe_problems(check_result.stuck, server.commands)
                 output.text("\n" + loss_screen.format_stuck_jobs(problems))
-        for gap in gaps:
+        for gap in check.stuck_unknown:
             output.warning("it is unknown whether all parents and schedulers can run", why=gap)
-        return {"stuck": stuck, "stuck_unknown": gaps}
+        return check
 
     def _find_stuck_jobs(
         self, server: ConnectedServer, affected: "set[Queue]"

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from sturdis.cli.restore.result import RestoreCommandResult
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import rerun, screen
 from sturdis.cli.shared.output import Output
@@ -34,8 +35,8 @@ def run(
     *,
     yes: bool,
     dry_run: bool,
-) -> None:
-    """Show the plan, ask for confirmation and replace the server's data.
+) -> int:
+    """Show the plan, ask for confirmation, replace the server's data, and return the exit code.
 
     `describe` formats the restore point.
     """
@@ -73,11 +74,8 @@ def run(
     result = replacing.replace_data(
         request, target, agree=confirm, tell=show_copy_progress, on_undo=on_emptied
     )
-    if output.json:
-        values = msgspec.to_builtins(result)
-        location_fields = {"target": result.restored.place, "store": request.store}
-        output.print_json(values.pop("restored") | values | location_fields)
-    elif not dry_run:
+    text = ""
+    if not dry_run:
         keys = units.pluralize(result.restored.keys, "key")
         undo = (
             ""
@@ -87,11 +85,16 @@ def run(
         headline = screen.format_headline(
             f"Restored {keys} as of {result.restored.position}", "green"
         )
-        output.text(
-            screen.join_sections(
-                headline, screen.join_lines(format_resume_hint(result.restored), undo)
-            )
+        text = screen.join_sections(
+            headline, screen.join_lines(format_resume_hint(result.restored), undo)
         )
+    values = msgspec.to_builtins(result)
+    return RestoreCommandResult(
+        store=request.store,
+        dry_run=dry_run,
+        target=result.restored.place,
+        details=values.pop("restored") | values,
+    ).report(output, text)
 
 
 def _format_plan(replacement: "Replacement") -> str:
