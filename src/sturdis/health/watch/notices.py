@@ -54,6 +54,8 @@ JOBS_DELETED_NOTE = "Jobs in this queue were deleted or lost, so the cause may n
 NOT_FETCHED_NOTE = "No worker was seen picking up a job, so the cause may not be fixed."
 NOT_COMPLETED_NOTE = "No job has completed since, so the cause may not be fixed."
 STILL_PAUSED_NOTE = "The queue is still paused."
+QUEUE_GONE_NOTE = "The queue was not found, so the cause may not be fixed."
+NO_VERSION_NOTE = "No upgrade was seen. Deleting a queue also deletes its recorded version."
 LOSS_CLEARED_NOTE = "The backup no longer lists these jobs as missing."
 EXPIRED_NOTE = "No recovery was seen. This has lasted so long that it is now treated as intended."
 STILL_MISSING_NOTE = "Any jobs that were deleted are still missing, unless you have restored them."
@@ -76,6 +78,7 @@ OUTCOMES_BY_NOTE = {
     EXPIRED_NOTE: OUTCOME_EXPIRED,
     STILL_MISSING_NOTE: OUTCOME_POSSIBLE_LOSS,
     **dict.fromkeys((NOT_FETCHED_NOTE, NOT_COMPLETED_NOTE, STILL_PAUSED_NOTE), OUTCOME_UNCONFIRMED),
+    **dict.fromkeys((QUEUE_GONE_NOTE, NO_VERSION_NOTE), OUTCOME_UNCONFIRMED),
 }
 """Maps a closing note to its outcome, for findings that end without a confirmed fix."""
 

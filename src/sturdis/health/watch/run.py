@@ -49,10 +49,11 @@ from sturdis.health.watch.notices import (
     should_alert,
 )
 from sturdis.health.watch.notify.dispatch import Dispatcher
-from sturdis.health.watch.observe import backup
+from sturdis.health.watch.observe import backup, flushes
 from sturdis.health.watch.observe.backup import ArchiveView
 from sturdis.health.watch.observe.gauges import extract_gauges
 from sturdis.health.watch.observe.observer import QueueObserver
+from sturdis.health.watch.remote.identity import read_info
 from sturdis.health.watch.remote.sync import RemoteState
 from sturdis.health.watch.rounds import CheckRound
 from sturdis.health.watch.settings import WatchSettings
@@ -385,7 +386,9 @@ class Watcher(AbstractContextManager["Watcher"]):
         """Update the state from a check result and return (all events, notices to send)."""
         state = self._state
         commands = self._target.commands
-        state.baseline, changes, emptied = events.detect_events(state.baseline, round_, commands)
+        state.baseline, changes, emptied = flushes.detect_events(
+            state.baseline, round_, commands, partial(read_info, self._target.request, self._spec)
+        )
         changes = [change for change in changes if not self._is_intended(change)]
         notified = {subject for old in state.findings.values() for subject in old.notified_subjects}
         all_events, notices = self._report_events(changes, round_, notified)

@@ -184,6 +184,7 @@ def _compare_nodes(
         for node in round_.masters
     }
     missing = {run_id: counters for run_id, counters in before.items() if run_id not in current}
+    promoted = {node.after.get("run_id") for node in round_.masters if _was_promoted(node)}
     findings: list[Diagnosis] = []
     for run_id, counters in current.items():
         if run_id in before:
@@ -192,11 +193,22 @@ def _compare_nodes(
             same_port = (run_id for run_id, node in missing.items() if node.port == counters.port)
             old = missing.pop(next(same_port, next(iter(missing))))
             is_restart = old.port == counters.port and counters.uptime <= round_.at - old.at + 1
-            if is_restart:
+            if is_restart and run_id not in promoted:
                 findings.append(_build_restart_finding(old, counters, commands))
             else:
                 findings.append(_build_failover_finding(old, counters, commands))
     return missing | current, findings
+
+
+def _was_promoted(master: ServerActivity) -> bool:
+    """Return whether a master began as a replica, as a new pod does during a rollout.
+
+    A single server that restores itself from the backup replicates too, but has no replicas.
+    """
+    info = master.after
+    has_replicated = master.get_info_number("total_net_repl_input_bytes") > 0
+    has_replicas = master.get_info_number("connected_slaves") > len(replies.find_archivers(info))
+    return info.get("role") == "master" and has_replicated and has_replicas
 
 
 def _capture_node_counters(master: ServerActivity, at: float) -> NodeCheckpoint:

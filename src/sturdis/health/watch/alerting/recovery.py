@@ -15,6 +15,8 @@ _UNCONFIRMED_FIX_PHRASES = {
     notices.NOT_FETCHED_NOTE: "no jobs are waiting",
     notices.NOT_COMPLETED_NOTE: "no jobs are running",
     notices.STILL_PAUSED_NOTE: "no jobs are waiting",
+    notices.QUEUE_GONE_NOTE: "nothing is left to check",
+    notices.NO_VERSION_NOTE: "no BullMQ version is recorded",
     notices.LOSS_CLEARED_NOTE: "the backup no longer lists any lost jobs",
 }
 
@@ -27,6 +29,16 @@ _VISIBILITY_PHRASES = {
 }
 
 _PHRASES_BY_CHECK = {check.id: check.promise for check in CHECKS}
+
+
+def describe_missing_evidence(finding: Diagnosis, round_: CheckRound) -> str:
+    """Return a resolution note if a finding ended because what it was about has disappeared."""
+    queue = round_.queues.get(finding.place)
+    if queue is None:
+        return notices.QUEUE_GONE_NOTE if finding.queue and round_.has_all_queues else ""
+    # A running producer recreates a deleted queue, but only records its version at startup.
+    is_unversioned = finding.id == "bullmq.release" and not queue.after.release
+    return notices.NO_VERSION_NOTE if is_unversioned else ""
 
 
 def describe_recovery(finding: Diagnosis, doubt: str, round_: CheckRound) -> str:

@@ -285,7 +285,7 @@ def _build_resolution_notice(
 ) -> Notice:
     """Build the resolution notice for a finding, including its outcome and next steps."""
     finding = tracked.notified_as or tracked.finding
-    note = _get_resolution_note(tracked)
+    note = _get_resolution_note(tracked, round_)
     notice = Notice(
         "resolved", round_.at, finding, note, outcome=notices.OUTCOMES_BY_NOTE.get(note, "")
     )
@@ -295,7 +295,7 @@ def _build_resolution_notice(
     return notice
 
 
-def _get_resolution_note(tracked: TrackedFinding) -> str:
+def _get_resolution_note(tracked: TrackedFinding, round_: CheckRound) -> str:
     if tracked.is_deleted:
         return notices.JOBS_DELETED_NOTE
     if tracked.has_lapsed:
@@ -304,7 +304,10 @@ def _get_resolution_note(tracked: TrackedFinding) -> str:
         return notices.LOSS_CLEARED_NOTE
     if has_trait(tracked.finding.id, FindingTrait.DELETES_KEYS):
         return notices.STILL_MISSING_NOTE
-    return "" if tracked.is_cured else UNCONFIRMED_FIX_NOTES.get(tracked.finding.id, "")
+    if tracked.is_cured:
+        return ""
+    note = UNCONFIRMED_FIX_NOTES.get(tracked.finding.id, "")
+    return recovery.describe_missing_evidence(tracked.finding, round_) or note
 
 
 def _record_detection(

@@ -11,14 +11,16 @@ from sturdis.model.spec import Spec
 from sturdis.model.target import ClusterRequest, TargetRequest
 
 
-def read_info(target: TargetRequest | ClusterRequest, spec: Spec | None) -> Mapping[str, str]:
+def read_info(
+    target: TargetRequest | ClusterRequest, spec: Spec | None, *section: str
+) -> Mapping[str, str]:
     """Return the server's INFO, or nothing if it cannot be read."""
     with (
         suppress(SturdisError),
         open_server(target, spec, reads_only=True) as server,
         server.link() as conn,
     ):
-        if isinstance(info := client.info(conn), Mapping):
+        if isinstance(info := client.info(conn, *section), Mapping):
             return info
     return {}
 
