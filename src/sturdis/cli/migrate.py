@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import click
@@ -482,8 +482,12 @@ def _format_next_steps(result: "MigrationResult") -> str:
 
 
 def _build_connect_command(plan: "MigrationPlan") -> str:
-    target_args = () if plan.commands.context else plan.to[1:] or (plan.target,)
-    return plan.commands.sturdis("connect", *target_args)
+    from sturdis.data.migrate.suggestions import get_server_commands
+
+    commands = plan.commands if plan.commands.context else get_server_commands("--to")
+    if plan.to:  # a sentinel's address survives a failover
+        commands = replace(commands, address=plan.to[1])
+    return commands.sturdis("connect")
 
 
 def _result_to_dict(result: "MigrationResult") -> dict[str, object]:

@@ -18,10 +18,20 @@ key_options: list[tuple[str, str]] = []
 
 SAVED_JOBS_FILENAME = "saved-jobs.jsonl"
 
-COMMANDS_WITH_TARGET = ("advise", "cli", "copy", "doctor", "probe", "queues", "verify", "watch")
+COMMANDS_WITH_TARGET = (
+    "advise",
+    "cli",
+    "connect",
+    "copy",
+    "doctor",
+    "probe",
+    "queues",
+    "verify",
+    "watch",
+)
 """Subcommands that accept a Redis URL and connection options."""
 
-COMMANDS_WITH_ADDRESS = ("connect", "down", *COMMANDS_WITH_TARGET)
+COMMANDS_WITH_ADDRESS = ("down", *COMMANDS_WITH_TARGET)
 """Subcommands that accept a Redis URL."""
 
 COMMANDS_WITH_NAMESPACE = (*COMMANDS_WITH_ADDRESS, "apply", "archive", "grow", "migrate", "restore")

@@ -19,6 +19,7 @@ from sturdis.data.migrate.old_pod import OldServer, get_pod_ref
 from sturdis.data.migrate.plan import ON_NEW_SERVER_HINT, ON_OLD_SERVER_HINT
 from sturdis.data.migrate.sentinels import SentinelGroup
 from sturdis.data.migrate.server import MigrationServer, PodRoute
+from sturdis.data.migrate.suggestions import get_server_commands
 from sturdis.errors import AccessError, ClusterError, MigrateError, TargetError
 from sturdis.model.address import Address
 from sturdis.model.commands import DEFAULT_COMMANDS
@@ -139,7 +140,7 @@ def _validate_target(old_pod: OldServer, spec: Spec, source: Address) -> None:
             why="the config file does not specify a TLS certificate",
             do="set access.tlsSecret in the config file to a Secret that contains tls.crt, "
             "tls.key and ca.crt, then apply the change:\n"
-            f"  {DEFAULT_COMMANDS.sturdis('apply')}",
+            f"  {get_server_commands('--to').sturdis('apply')}",
         )
 
 

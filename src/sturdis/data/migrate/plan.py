@@ -25,10 +25,10 @@ from enum import Enum
 from msgspec import Struct
 from msgspec.structs import replace
 
+from sturdis.data.migrate import suggestions
 from sturdis.errors import MigrateError
 from sturdis.model import formats
 from sturdis.model.commands import DEFAULT_COMMANDS
-from sturdis.model.running_command import find_command_line
 
 # Phrases that end a line of advice, and say on which server to run a Redis command. On Kubernetes,
 # `cluster.py` adds a command that reaches that server's pod. The old address is unsafe there: it
@@ -117,7 +117,14 @@ class MigrationMarker(Struct, frozen=True):
     def format_command(self, option: str, *more: str) -> str:
         """Return the command line to `--abort` or `--confirm` this migration."""
         return DEFAULT_COMMANDS.sturdis(
-            "migrate", "--from", self.source, "--to", self.target, option, *more, *_get_login_args()
+            "migrate",
+            "--from",
+            self.source,
+            "--to",
+            self.target,
+            option,
+            *more,
+            *suggestions.get_login_args(),
         )
 
 
@@ -357,8 +364,7 @@ def _plan_confirmation(pair: MigrationState) -> MigrationStep | None:
             "there is no completed migration to confirm",
             why="clients have not been switched to the new server yet, or the migration was "
             "rolled back",
-            do="start or resume the migration first:\n"
-            f"  {DEFAULT_COMMANDS.sturdis('migrate', '--from', 'ADDRESS', '--to', 'ADDRESS')}",
+            do=f"start or resume the migration first:\n  {suggestions.suggest_start()}",
         )
     if source.role is not MigrationRole.CLOSED:
         return MigrationStep(StepKind.CLOSE, Side.SOURCE)
@@ -366,13 +372,14 @@ def _plan_confirmation(pair: MigrationState) -> MigrationStep | None:
 
 
 def _already_confirmed_error(pair: MigrationState) -> MigrateError:
-    destination = "another server" if pair.source.note is None else pair.source.note.target
+    destination = pair.source.note.target if pair.source.note else None
     return MigrateError(
         "migrate.unclear",
         "the old server is read-only, and there is no migration to resume",
-        why=f"its data was migrated to {destination}, and that migration was confirmed",
+        why=f"its data was migrated to {destination or 'another server'}, and that migration "
+        "was confirmed",
         do="to migrate again, start from the server that has the jobs now:\n"
-        f"  {DEFAULT_COMMANDS.sturdis('migrate', '--from', 'NEW', '--to', 'EMPTY')}",
+        f"  {suggestions.suggest_next_migration(destination or 'NEW')}",
     )
 
 
@@ -395,7 +402,8 @@ def _split_brain_error() -> MigrateError:
         why="the old server was emptied or written to after clients were switched to the new one",
         do="do not empty either server until you know which one has the newest jobs. Check the "
         "jobs on each:\n"
-        f"  {DEFAULT_COMMANDS.sturdis('queues', 'ADDRESS')}",
+        f"  {suggestions.get_server_commands('--from').sturdis('queues')}\n"
+        f"  {suggestions.get_server_commands('--to').sturdis('queues')}",
     )
 
 
@@ -447,13 +455,9 @@ def _rollback_not_empty_error(pair: MigrationState) -> MigrateError:
     """Return the error for a rollback that would have to delete the old server's data."""
     marker = pair.target.note
     confirm_command = (
-        marker.format_command("--confirm")
-        if marker
-        else DEFAULT_COMMANDS.sturdis("migrate", "--confirm")
+        marker.format_command("--confirm") if marker else suggestions.suggest_confirmation()
     )
-    migrate_command = DEFAULT_COMMANDS.sturdis(
-        "migrate", "--from", "NEW" if marker is None else marker.target, "--to", "EMPTY"
-    )
+    migrate_command = suggestions.suggest_next_migration(marker.target if marker else "NEW")
     if marker is not None and pair.source.can_replace:
         return MigrateError(
             "migrate.not_empty",
@@ -491,12 +495,3 @@ def _unexpected_state_error(why: str) -> MigrateError:
         do="run INFO REPLICATION on both servers to see their roles, and undo any changes that "
         "were made outside of Sturdis",
     )
-
-
-def _get_login_args() -> list[str]:
-    """Return the password files and TLS options of the running `migrate`."""
-    line = find_command_line()
-    if line is None or line.verb != "migrate":
-        return []
-    names = {*DEFAULT_COMMANDS.connection_options(), "--to-password-file", "--tls-insecure"}
-    return [word for option in line.options if option.name in names for word in option if word]

@@ -8,6 +8,7 @@ from sturdis.access.redis import backlog
 from sturdis.data.migrate import compatibility, server_state
 from sturdis.data.migrate.compatibility import DataTransfer, Inventory
 from sturdis.data.migrate.server_state import ServerState
+from sturdis.data.migrate.suggestions import get_server_commands
 from sturdis.errors import MigrateError
 from sturdis.model import modules, replies, servers
 from sturdis.model.address import LOOPBACK_HOSTS
@@ -16,7 +17,7 @@ from sturdis.model.bullmq.queues import QueueSnapshot
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import Unavailable
 from sturdis.model.providers import RedisProvider
-from sturdis.model.running_command import get_commands_for, suggest
+from sturdis.model.running_command import get_commands_for
 from sturdis.model.servers import DEFAULT_DATABASE_COUNT
 from sturdis.model.steps import render_steps
 from sturdis.text.units import format_list, human_bytes, pluralize
@@ -223,7 +224,10 @@ def _find_blockers(facts: PreflightFacts) -> Iterator[tuple[str, str]]:
     if facts.replicas[1] and not facts.replicas[0]:
         yield (
             "all replicas of the new server are down",
-            f"start the replicas. To find out why they are down:\n  {suggest('doctor')}",
+            (
+                "start the replicas. To find out why they are down:\n"
+                f"  {get_server_commands('--to').sturdis('doctor')}"
+            ),
         )
     if not facts.uses_copy and (shortfall := backlog.check_backlog_memory(source.info)):
         yield (

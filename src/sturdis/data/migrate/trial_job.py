@@ -9,12 +9,12 @@ from contextlib import suppress
 from sturdis.access.local import signals
 from sturdis.access.redis.client import RedisConnection
 from sturdis.data.migrate.preflight import PreflightFacts
+from sturdis.data.migrate.suggestions import get_server_commands
 from sturdis.errors import MigrateError, TargetError
 from sturdis.model import servers, slots
 from sturdis.model.address import Address
 from sturdis.model.bullmq import keys
 from sturdis.model.bullmq.queues import VERIFY_KEY_PREFIX
-from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import JobRun, RefusedAttempt, Unavailable
 from sturdis.model.replies import as_int
 from sturdis.text.units import format_list
@@ -96,7 +96,7 @@ def _suggest_fix(
     if not (servers.is_dragonfly(facts.target.info) and "undeclared key" in outcome.reason):
         return (
             "find out what the new server is missing:\n"
-            f"  {DEFAULT_COMMANDS.sturdis('verify', '--write', 'ADDRESS')}"
+            f"  {get_server_commands('--to').sturdis('verify', '--write')}"
         )
     advice = "start Dragonfly with --default_lua_flags=allow-undeclared-keys --proactor_threads=1"
     if untagged:
