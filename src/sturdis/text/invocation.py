@@ -6,6 +6,8 @@ Build advice with `Commands`, or with `model.running_command` if there is none. 
 file or a container says plain "sturdis".
 """
 
+import re
+
 COMMAND_ENV_VAR = "STURDIS_COMMAND"
 """Environment variable holding the command that runs Sturdis. Set by the npm launcher and in
 containers."""
@@ -38,3 +40,13 @@ def set_invocation(command: str, namespace: str = "") -> None:
     global _command, _pod_namespace  # noqa: PLW0603
     _command = command
     _pod_namespace = namespace
+
+
+def suggest_new_containers() -> None:
+    """Suggest `compose run`, since `compose exec` fails until the service has been started."""
+    launcher = re.sub(
+        r"(compose(?: .*)?) exec((?: -[Tit]+)*) ([^-\s]\S*) (\S*sturdis)$",
+        r"\1 run --rm\2 --entrypoint \4 \3",
+        _command,
+    )
+    set_invocation(launcher, _pod_namespace)

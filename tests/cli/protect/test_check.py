@@ -222,3 +222,26 @@ def test_fails_if_another_servers_instance_has_the_port(server, tmp_path):
 def test_suggests_forever_instead_of_never():
     result = sturdis("protect", "--check", env=os.environ | {"STURDIS_KEEP": "never"})
     assert "use forever" in result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("launcher", "suggested"),
+    [
+        (
+            "docker compose -p shop exec backup sturdis",
+            "docker compose -p shop run --rm --entrypoint sturdis backup",
+        ),
+        pytest.param(
+            "kubectl exec deploy/sturdis -- sturdis",
+            "kubectl exec deploy/sturdis -- sturdis",
+            marks=pytest.mark.thorough,
+        ),
+    ],
+)
+def test_suggests_commands_that_need_no_running_compose_service(
+    server, tmp_path, launcher, suggested
+):
+    server.call("FLUSHALL")
+    rows = check(server, tmp_path, STURDIS_COMMAND=launcher)
+    assert f"  {suggested} verify" in rows["Settings"]["fix"]

@@ -15,6 +15,7 @@ from sturdis.cli.shared.options import (
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import OK
+from sturdis.text import invocation
 from sturdis.text.env_values import parse_boolean, read_variable
 
 JSON_ENV_VAR = "STURDIS_JSON"
@@ -40,6 +41,8 @@ def command(
     With a bucket as the backup location, the service needs no persistent disk. It waits for Redis
     and the bucket at startup, and keeps the other parts running if one part fails.
     """
+    if check:
+        invocation.suggest_new_containers()
     try:
         from sturdis.cli.protect.config import build_config
 
