@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -42,6 +43,18 @@ async def add(
         await queue.add("job", {})
         if paused:
             await queue.pause()
+
+
+async def run_with_lifo_producer(server: Server, probe: Callable[[], int]) -> int:
+    """Run a probe while new jobs keep replacing the next job in line."""
+    async with connect_bullmq(Address(LOOPBACK, server.port, password=PASSWORD)) as client:
+        queue = Queue("left", {"connection": client})
+        result = asyncio.create_task(asyncio.to_thread(probe))
+        while not result.done():
+            job = await queue.add("job", {}, {"lifo": True})
+            assert await client.lindex("bull:left:wait", -1) == job.id
+            await asyncio.wait([result], timeout=0.1)
+        return result.result()
 
 
 def probe_queue(server: Server, name: str, seconds: float = 1) -> tuple[ProbeStatus, str]:
@@ -126,9 +139,9 @@ def test_snippet_without_sturdis_gives_the_same_verdict(language, tmp_path):
     (tmp_path / file).write_text(lines)
     (tmp_path / "node_modules").symlink_to(PACKAGES)
 
-    def status(name: str, port: int, password: str = PASSWORD) -> int:
+    def status(name: str, port: int, password: str = PASSWORD, seconds: int = 1) -> int:
         login = {"REDIS_URL": f"redis://{LOOPBACK}:{port}", "REDIS_PASSWORD": password}
-        command = [program, str(tmp_path / file), name, "1"]
+        command = [program, str(tmp_path / file), name, str(seconds)]
         return subprocess.run(command, env=os.environ | login, check=False).returncode
 
     with start_server(tmp_path / "data", "--requirepass", PASSWORD, ready="-NOAUTH") as closed:
@@ -139,3 +152,9 @@ def test_snippet_without_sturdis_gives_the_same_verdict(language, tmp_path):
         assert status("empty", closed.port) == 0
         assert status("left", closed.port, "wrong") == 0
         assert status("left", ports.free_port()) == 0
+        assert (
+            asyncio.run(
+                run_with_lifo_producer(closed, lambda: status("left", closed.port, seconds=2))
+            )
+            == 1
+        )
