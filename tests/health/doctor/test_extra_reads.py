@@ -89,9 +89,10 @@ def test_reports_clients_that_write_to_a_replica(server, tmp_path):
 
 
 @pytest.mark.slow
-def test_reports_a_timeout_as_a_problem(server):
-    server.call("CLIENT", "PAUSE", 60_000)
-    activity = sample_server(address.parse(url_of(server)))
+def test_reports_a_timeout_as_a_problem(tmp_path):
+    with start_server(tmp_path / "data") as server:
+        server.call("CLIENT", "PAUSE", 60_000)
+        activity = sample_server(address.parse(url_of(server)))
     result = run.diagnose_server(Spec(), replace(make_running_server(), activity=activity))
     assert get_finding(result, "server.slow").is_active_problem
     assert "no current problems" not in render_output(result)

@@ -7,12 +7,19 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.health.doctor.duplicate_jobs import BacklogContents
-from sturdis.health.doctor.facts import FailureStats, QueueSample, QueueSamples, SlowCommand
+from sturdis.health.doctor.facts import (
+    FailureStats,
+    KeyCheck,
+    QueueSample,
+    QueueSamples,
+    SlowCommand,
+)
 from sturdis.health.doctor.history import HistoryEvent, QueueLimits, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.problems import group_by_cause
 from sturdis.health.doctor.replica_sample import ReplicaSample
 from sturdis.health.doctor.run import diagnose_server
 from sturdis.model.bullmq.failures import build_failed_job, group_failures
+from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.spec import Spec
 from tests.support.answers import render_output
@@ -74,6 +81,15 @@ def test_names_the_child_even_if_few_children_fail():
     assert finding.do.index("--signature") < finding.do.index("--reason")
 
 
+def test_groups_stuck_parents_under_their_failed_children():
+    children = make_failing_queue("render", ["Timeout"])
+    stuck = QueueProblem(
+        ProblemKind.CHILD_FAILED, MAILS, 1, ("1",), related=children.queue, children=("2",)
+    )
+    (problem,) = group_by_cause(diagnose(queues=[children], check=KeyCheck([stuck])).found)
+    assert [finding.id for finding in problem.findings] == ["jobs.failing", "flows.stuck"]
+
+
 def diagnose_backlog(load, contents, *, active=4, history=None):
     before = replace(
         HEALTHY_SAMPLE,
@@ -97,6 +113,15 @@ def test_advises_workers_first_only_if_other_causes_are_ruled_out(share, copies)
     finding = get_finding(result, "queue.backlog")
     assert finding.do.startswith("run more workers") == (share == 0.1 and copies == 3)
     assert ("run more workers" not in finding.do.lower()) == (share == 0.95 or copies == 550)
+
+
+def test_does_not_advise_more_workers_in_a_crash_loop():
+    jobs = [SampledJob(str(job), started=5 * job, lock=2, holder=str(job)) for job in range(1, 6)]
+    result = diagnose_backlog(
+        make_load(0.1), BacklogContents(600), history=RecentQueueHistory(active=jobs)
+    )
+    assert "keep crashing" in get_finding(result, "queue.backlog").why
+    assert "run more workers" not in render_output(result, verbose=True).lower()
 
 
 @pytest.mark.parametrize("is_logged", [False, True])
