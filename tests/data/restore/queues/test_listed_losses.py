@@ -147,7 +147,7 @@ def test_dry_run_has_the_json_fields_of_the_losses_and_of_the_point(backup_env, 
     assert (
         dry_run.keys()
         >= real.keys()
-        == {"dry_run", "error", "losses", "notes", "problems", "store"}
+        == {"dry_run", "error", "losses", "notes", "problems", "store", "target"}
     )
     assert [loss["jobs"] for loss in dry_run["losses"]] == [30]
     assert dry_run["error"]["code"] == real["error"]["code"]
