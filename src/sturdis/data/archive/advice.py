@@ -41,7 +41,7 @@ class BackupCommandBuilder(Struct, frozen=True):
         return f"run a restore test now:\n  {self.build_archive_command('prove')}"
 
 
-def build_list_losses_command(advice: BackupCommandBuilder) -> str:
+def build_list_losses_command(advice: BackupCommandBuilder, *options: str) -> str:
     """Return the `restore` command that lists the losses and asks which to restore.
 
     Returns an empty string in Kubernetes, where `restore --context` without queues would replace
@@ -50,5 +50,5 @@ def build_list_losses_command(advice: BackupCommandBuilder) -> str:
     if not advice.target or pod_namespace():
         return ""
     return DEFAULT_COMMANDS.sturdis(
-        "restore", advice.store, "--into", advice.target, *advice.options
+        "restore", advice.store, "--into", advice.target, *advice.options, *options
     )

@@ -80,10 +80,8 @@ def _state_limit(
     ]
     if has_quiet_loss:
         limit = "a flush deleted jobs that had failed or may have run, which raises no backup alert"
-        if command := build_list_losses_command(status.advice):
-            steps.insert(
-                0, make_step("check whether those jobs are still missing", f"{command} --dry-run")
-            )
+        if command := build_list_losses_command(status.advice, "--dry-run"):
+            steps.insert(0, make_step("check whether those jobs are still missing", command))
     evidence = (describe_closed_losses(losses), _NO_LOSS_MESSAGE, limit)
     return finding.extend(evidence=evidence).revise(steps=steps)
 
