@@ -68,14 +68,6 @@ OVERWRITE_BATCH_MS = 30_000
 NO_EVIDENCE_MESSAGE = "nothing shows whether they have run meanwhile, or were cancelled"
 
 
-class FlushCount(Struct, frozen=True):
-    """The number of flushes in one replication history, up to and including `offset`."""
-
-    history: str = ""
-    offset: int = 0
-    count: int = 0
-
-
 class LossReview(Struct):
     """Unresolved losses and scan progress, as stored in `layout.LOST_JOBS_FILENAME`."""
 
@@ -97,7 +89,6 @@ class LossReview(Struct):
     """For each chain, where overwrites began. A search for deletions cannot find them."""
     closed: list[ClosedLoss] = []
     """The latest losses that have ended. Their `kind` is a `LossCause`."""
-    flushes: FlushCount = FlushCount()
 
 
 class DeletionFreeRange(Struct, frozen=True):
@@ -534,7 +525,6 @@ class _ChainReviewer:
             names = {name for _db, name, args in unit.writes if args[1:] != [RESTORE_FLUSH_MARKER]}
             if unit.offset < self._review.offset:
                 continue
-            self._count_flushes(unit)
             if self._read_overwrites(unit):
                 tracker = RestoredJobTracker(self._list_lost_queues())
             if b"SWAPDB" in names:  # a full restore, which flushes the data it replaced
@@ -546,14 +536,6 @@ class _ChainReviewer:
                 if self._read_deletions(unit):
                     tracker = RestoredJobTracker(self._list_lost_queues())
                 tracker.process_unit(unit)
-
-    def _count_flushes(self, unit: WriteUnit) -> None:
-        if count := sum(name in _FLUSH_CAUSES for _db, name, _args in unit.writes):
-            last = self._review.flushes
-            if last.history != unit.history:
-                self._review.flushes = FlushCount(unit.history, unit.offset, count)
-            elif unit.offset > last.offset:  # after an error, a segment is read again
-                self._review.flushes = FlushCount(unit.history, unit.offset, last.count + count)
 
     def _read_overwrites(self, unit: WriteUnit) -> bool:
         """Record unfinished jobs that a write unit overwrites. Return True if there were any."""
