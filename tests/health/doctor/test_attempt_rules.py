@@ -166,6 +166,21 @@ def test_the_processor_is_not_blamed_for_jobs_that_never_started():
     assert "event loop" not in finding.why
 
 
+@pytest.mark.parametrize("started_count", [0, 1, 5])
+def test_job_hashes_show_whether_bull_started_the_stalled_jobs(started_count):
+    jobs = [
+        SampledJob(
+            str(number),
+            started=90 if number < started_count else None,
+            finished=10 + number,
+            error="job stalled more than allowable limit",
+        )
+        for number in range(5)
+    ]
+    findings = {item.id: item for item in diagnose(RecentQueueHistory(failed=jobs)).found}
+    assert ("event loop" in findings["jobs.stalling"].why) == (started_count > 0)
+
+
 def test_a_skipped_queue_makes_the_result_unknown():
     result = diagnose(RecentQueueHistory(), check=KeyCheck(skipped=[MAILS]))
     assert result.exit_status == 3

@@ -51,6 +51,16 @@ def test_a_queue_is_sampled_again_if_its_workers_may_be_restarting(waited, worke
     assert samples.needs_another_sample == may_settle
 
 
+@pytest.mark.parametrize(
+    ("command", "queued", "is_reported"),
+    [("brpop", 90, True), ("xread", 90, True), ("brpop", 0, False), ("evalsha", 90, False)],
+)
+def test_notes_commands_that_wait_behind_a_blocking_read(command, queued, is_reported):
+    shared = replace(client(flags="b", command=command), queued=queued)
+    server = make_running_server(queues=queue(HEALTHY_SAMPLE), clients=[WORKER, shared])
+    assert (f"{command.upper()} from {shared.address}" in str(get_notes(server))) == is_reported
+
+
 def test_a_burst_that_has_ended_is_no_growing_backlog():
     events = [HistoryEvent(n / 100, "waiting", str(n)) for n in range(200, 900)]
     events += [HistoryEvent(n, "active", f"old-{n}") for n in range(9)]

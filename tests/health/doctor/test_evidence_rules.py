@@ -61,7 +61,9 @@ def test_advice_names_only_options_of_the_workers_client(worker, options):
 @pytest.mark.parametrize("name", ["jobs", "mails"])
 def test_stalls_in_bull_get_the_options_of_bull(name):
     sample = replace(BULL, queue=Queue("bull", name), counts={"failed": 1})
-    history = RecentQueueHistory(failed=[SampledJob("1", finished=5, error=STALLED_ERROR)])
+    history = RecentQueueHistory(
+        failed=[SampledJob("1", started=65, finished=5, error=STALLED_ERROR)]
+    )
     finding = get_only_diagnosis(make_running_server(queues=queue(sample, history=history)))
     assert "settings.lockDuration" in finding.do
     assert "worker.close" not in finding.do

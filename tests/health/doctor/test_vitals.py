@@ -57,10 +57,11 @@ def test_a_stall_is_found_whichever_error_it_left(error):
 
 
 @pytest.mark.pure
-def test_workers_that_outlive_a_stall_get_a_longer_lock_first_and_no_more_cpu():
+def test_advises_the_log_and_then_a_longer_lock_if_workers_outlive_a_stall():
     finding = diagnose_stalled_job(LOST_LOCK)
     assert "Possible causes:\n- a job blocks the event loop" in finding.summarize().why
-    assert "lockDuration" in finding.do.splitlines()[0]
+    assert finding.steps[0].text.startswith("read the worker's log")
+    assert "lockDuration" in finding.steps[1].text
     assert "more CPU" not in finding.do
     assert "killed" not in finding.why
 

@@ -13,9 +13,8 @@ from sturdis.health.watch.observe.event_reader import check_bull_events
 from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.target import TargetRequest
-from tests.health.watch.watchers import make_watcher
+from tests.health.watch.watchers import find_problems, make_watcher, start_app
 from tests.support.examining import SETTINGS
-from tests.support.export_sites import ExportBackupEnv, application
 from tests.support.faults import url_of
 from tests.support.servers import LOOPBACK, start_server, wait_until
 from tests.support.watching import make_idle_queue, run_jobs
@@ -29,15 +28,6 @@ with_node = pytest.mark.tier("node")
 def server(tmp_path):
     with start_server(tmp_path / "data", *SETTINGS) as started:
         yield started
-
-
-def start_app(server, folder, package="bullmq"):
-    return application(ExportBackupEnv(server, folder / "store"), package)
-
-
-def find_problems(watcher, checks=1):
-    told = (notice for _check in range(checks) for notice in watcher.run_check().told)
-    return {notice.finding.id: notice.finding for notice in told if notice.kind == "problem"}
 
 
 def fail_bull_jobs(app, jobs):

@@ -7,8 +7,7 @@ import pytest
 
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.n8n import ExecutionOutcomes
-from tests.health.watch.test_hidden_problems import find_problems, start_app
-from tests.health.watch.watchers import make_watcher
+from tests.health.watch.watchers import find_problems, make_watcher, start_app
 from tests.support.examining import SETTINGS
 from tests.support.servers import start_server
 

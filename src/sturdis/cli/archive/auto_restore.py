@@ -14,7 +14,7 @@ from sturdis.data.restore.auto import server as live
 from sturdis.data.restore.auto.observer import find_last_write_ms
 from sturdis.data.restore.auto.restoring import AutoRestoreProgress
 from sturdis.data.restore.auto.run import AutoRestoreNotice, AutoRestorer, AutoRestoreWarning
-from sturdis.errors import TargetError
+from sturdis.errors import OUTAGE_CODES, TargetError
 from sturdis.model.target import TargetRequest
 from sturdis.text import units
 
@@ -69,8 +69,7 @@ def _is_starting(target: TargetRequest) -> bool:
     try:
         return live.is_loading(at_address(target))
     except TargetError as error:
-        # A proxy accepts the connection even if the server behind it is down.
-        return error.code in ("target.unreachable", "target.lost", "target.silent")
+        return error.code in OUTAGE_CODES
 
 
 def _print_notice(output: Output, notice: AutoRestoreNotice) -> None:

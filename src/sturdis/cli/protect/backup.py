@@ -21,7 +21,7 @@ from sturdis.data.archive.lease import OTHER_SERVER_CODES
 from sturdis.data.archive.ownership.admission import OtherDeploymentError
 from sturdis.data.archive.ownership.observing import NAME_VARIABLE
 from sturdis.data.archive.stores.store import Store, exists
-from sturdis.errors import OK, ArchiveError, SturdisError
+from sturdis.errors import OK, OUTAGE_CODES, ArchiveError, SturdisError
 from sturdis.health.watch.alerting.protection import ProcessFailure
 from sturdis.model import commands
 from sturdis.text.invocation import sturdis
@@ -29,9 +29,6 @@ from sturdis.text.redaction import redact_passwords
 
 MIN_RETRY_SECONDS = 0.5
 MAX_RETRY_SECONDS = 30.0
-
-OUTAGE_CODES = ("target.unreachable", "target.lost", "target.silent")
-"""Errors that are retried without backoff, because jobs are unprotected once Redis is back."""
 
 MAX_STORAGE_RETRY_SECONDS = 4.0
 
@@ -97,7 +94,7 @@ class BackupSupervisor:
                     do=failure.fix,
                 )
             self.failure = failure
-            if failure.code in OUTAGE_CODES:
+            if failure.code in OUTAGE_CODES:  # jobs are unprotected once Redis is back
                 self._retry_seconds = MIN_RETRY_SECONDS
             self._stop.wait(self._retry_seconds)
             limit = (

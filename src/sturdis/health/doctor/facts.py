@@ -438,6 +438,8 @@ class ServerActivity(Struct, frozen=True, dict=True):
     repeats: bool = False
     """Whether this is a periodic `watch` check, which records history instead of inferring it."""
     replicas: Sequence[ReplicaSample] = ()
+    congested_clients: Sequence[ClientConnection] = ()
+    """Connections that had commands waiting behind a blocking read at some time in the sample."""
 
     @property
     def visible_queues(self) -> Sequence[QueueSamples]:

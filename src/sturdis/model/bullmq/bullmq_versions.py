@@ -27,6 +27,7 @@ class Symptom(Enum):
     PARENT_NOT_RELEASED = "a parent waits for a stalled child with removeDependencyOnFailure"
     UNLISTED = "finished jobs are in no state"
     DEDUPLICATED = "a deduplication key has outlived its lost job"
+    STAYS_ACTIVE = "a job stays active, and its lock is renewed"
 
 
 class BullmqBug(Struct, frozen=True):
@@ -117,6 +118,13 @@ KNOWN_BUGS = _build_bug_table(
         (5, 7, 1),
         "bullmq#2466",
         "on Redis before 7.0.8, a worker that is waiting for a delayed job may block forever",
+    ),
+    (
+        Symptom.STAYS_ACTIVE,
+        (5, 17, 1),
+        (5, 34, 4),
+        "bullmq#2979",
+        "a job stays active forever if its sandboxed processor is killed",
     ),
     (
         Symptom.BEHIND_LONG_JOB,

@@ -161,3 +161,12 @@ def test_n8n_gets_variables_and_no_code():
 
 def test_listeners_of_awaited_bull_jobs_are_harmless():
     assert not get_findings(make_log_line(9, "11 global:failed listeners added to [Queue]"))
+
+
+@pytest.mark.parametrize(("uptime", "is_possible"), [(60, True), (2 * DAY, False)])
+def test_eviction_is_ruled_out_only_for_errors_since_the_last_restart(uptime, is_possible):
+    server = make_server(uptime, {"evicted_keys": "0", "maxmemory_policy": "noeviction"})
+
+    (finding,) = get_findings(make_log_line(DAY, "Missing key for job 1. moveToFinished"), server)
+
+    assert any("evicted" in cause.text for cause in finding.explanation.causes) == is_possible

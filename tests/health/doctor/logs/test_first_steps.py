@@ -11,7 +11,6 @@ from sturdis.health.doctor.logs import evidence, kinds
 from sturdis.health.doctor.logs.run import examine_logs
 from sturdis.model.explanation import Likelihood
 from sturdis.model.steps import collect_steps
-from tests.health.doctor.logs.test_evidence import DAY, get_findings, make_log_line, make_server
 
 KINDS_WITH_CAUSES = [kind for kind in kinds.load_kinds().values() if kind.causes]
 
@@ -57,13 +56,3 @@ def test_first_step_is_about_the_server_if_sturdis_cannot_connect_either(error):
 
     assert finding.steps[0].text.startswith("check whether Redis is running")
     assert finding.explanation.causes[0].text.startswith("the server")
-
-
-@pytest.mark.pure
-@pytest.mark.parametrize(("uptime", "is_possible"), [(60, True), (2 * DAY, False)])
-def test_eviction_is_ruled_out_only_for_errors_since_the_last_restart(uptime, is_possible):
-    server = make_server(uptime, {"evicted_keys": "0", "maxmemory_policy": "noeviction"})
-
-    (finding,) = get_findings(make_log_line(DAY, "Missing key for job 1. moveToFinished"), server)
-
-    assert any("evicted" in cause.text for cause in finding.explanation.causes) == is_possible

@@ -4,16 +4,15 @@ The error table refers to these facts in `shown_by` and `ruled_out_by`. If somet
 checked, neither the fact nor its opposite is set, so the related causes are still listed.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 
 from sturdis.health.doctor.clients import ClientLibrary
 from sturdis.health.doctor.logs.confirm import CurrentServerState
-from sturdis.health.doctor.logs.kinds import LogErrorCause, LogErrorKind
+from sturdis.health.doctor.logs.kinds import LogErrorKind
 from sturdis.health.doctor.logs.lines import ErrorOccurrences
 from sturdis.health.doctor.logs.timeline import RETRY_SECONDS, UPTIME_TOLERANCE_SECONDS, get_min_age
 from sturdis.model import replies
 from sturdis.model.causes import Assessment, Candidate, assess_causes
-from sturdis.model.explanation import Cause, list_possible_causes, rank_causes
 from sturdis.model.steps import StepsLike
 
 FACT_DESCRIPTIONS = {
@@ -119,43 +118,6 @@ def describe_deciding_facts(kind: LogErrorKind, assessment: Assessment) -> list[
         for name in assessment.deciding_facts
         if name != f"logs.{kind.id}"
     ]
-
-
-def find_likely_causes(
-    kind: LogErrorKind, known: Collection[str]
-) -> tuple[Sequence[LogErrorCause], list[str]]:
-    """Return an error's likely causes and descriptions of the deciding facts.
-
-    If no known fact supports a cause, the causes that are not ruled out are returned.
-    """
-    remaining = []
-    supported_causes = []
-    opposing_facts = []
-    supporting_facts = []
-    for cause in kind.causes:
-        if objections := [name for name in cause.ruled_out_by if name in known]:
-            opposing_facts += [] if cause.only_if_shown else objections
-        elif support := [name for name in cause.shown_by if name in known]:
-            supported_causes.append(cause)
-            supporting_facts += support
-        elif not cause.only_if_shown:
-            remaining.append(cause)
-    deciding_facts = dict.fromkeys(
-        name for name in supporting_facts or opposing_facts if name != f"logs.{kind.id}"
-    )
-    return supported_causes or remaining, [
-        FACT_DESCRIPTIONS.get(name, f"the log also has {name}") for name in deciding_facts
-    ]
-
-
-def format_causes(causes: Sequence[LogErrorCause], known: Collection[str]) -> tuple[Cause, ...]:
-    """Rank the result of `find_likely_causes`.
-
-    A cause is only described as likely if it is the only one that the facts support.
-    """
-    if len(causes) == 1 and set(causes[0].shown_by).intersection(known):
-        return rank_causes(causes[0].why)
-    return list_possible_causes(cause.why for cause in causes)
 
 
 def _iter_history_facts(tally: ErrorOccurrences, server: CurrentServerState) -> Iterator[str]:

@@ -16,6 +16,7 @@ from sturdis.health.doctor.rules.connections import (
     find_reopened_readers,
     is_in_first_read,
 )
+from sturdis.health.doctor.rules.shared_connections import is_congested
 from sturdis.model.bullmq.operations import identify_operation
 from sturdis.model.facts import Unavailable
 from sturdis.model.replies import CLIENT_NAME, Reply, as_int, as_text, decode_strings, get_int_field
@@ -89,6 +90,8 @@ class DisconnectTracker:
             if client.name
         }
         self._closed: list[tuple[ClientConnection, float, float]] = []
+        self.congested = {client.address: client for client in filter(is_congested, first)}
+        """Also recorded here, since a single CLIENT LIST often misses them."""
 
     @property
     def elapsed_seconds(self) -> float:
@@ -101,6 +104,7 @@ class DisconnectTracker:
         now = time.monotonic()
         if isinstance(clients, Unavailable):
             return
+        self.congested |= {client.address: client for client in filter(is_congested, clients)}
         named_clients = {client.address: client for client in clients if client.name}
         for address in self._open.keys() - named_clients.keys():
             self._closed.append((*self._open.pop(address), now))

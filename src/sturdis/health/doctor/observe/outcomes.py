@@ -74,7 +74,8 @@ class BullEventListener(AbstractContextManager["BullEventListener"]):
         if bull_queues and can_subscribe(link):
             with suppress(AccessError, RefusedError, TargetError):
                 self._subscription = Subscription(
-                    RedisConnection(link.address, life_seconds=MAX_CONNECTION_SECONDS)
+                    RedisConnection(link.address, life_seconds=MAX_CONNECTION_SECONDS),
+                    executions={},
                 )
                 for snapshot in bull_queues[:MAX_SUBSCRIPTIONS]:
                     self._subscription.add(snapshot.queue)

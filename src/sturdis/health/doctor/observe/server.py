@@ -238,7 +238,7 @@ class _SampleInterval:
             clock.sleep(DISK_POLL_SECONDS)
             log.poll()
             activity = replace(activity, departures=log.get_disconnects())
-        return activity
+        return replace(activity, congested_clients=[*log.congested.values()])
 
     def _poll(self, *, samples_disk: bool) -> None:
         """Poll the connections and the disk in one round trip per tick, until the interval ends."""

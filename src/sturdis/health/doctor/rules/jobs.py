@@ -26,6 +26,7 @@ from sturdis.health.doctor.rules import (
     queue_rules,
     replicas,
     restarts,
+    shared_connections,
     trends,
     waiting,
     worker_time,
@@ -120,6 +121,7 @@ def collect_queue_notes(activity: ServerActivity, commands: Commands) -> tuple[N
     notes += failed.iter_failure_notes(active_queues, finding_ids, commands)
     notes += mixed_workers.report_duplicate_workers(queues, activity)
     notes += replicas.iter_notes(activity)
+    notes += shared_connections.iter_notes(activity)
     notes += restarts.iter_restart_notes(activity, commands)
     is_empty = activity.coverage.is_complete and not any(queue.after.counter for queue in queues)
     if activity.flushes and is_empty:

@@ -59,9 +59,11 @@ def _iter_symptoms(
         yield SYMPTOMS_BY_KIND[diagnosis.kind]
     elif diagnosis.id == "workers.idle":
         yield from _iter_idle_worker_symptoms(queue, activity)
-    elif diagnosis.id in ("workers.busy", "jobs.overlong") and queue.is_stuck:
-        if queue.before.is_limited or (queue.history and queue.history.limits.rate):
+    elif diagnosis.id in ("workers.busy", "jobs.overlong"):
+        has_limit = queue.before.is_limited or (queue.history and queue.history.limits.rate)
+        if queue.is_stuck and has_limit:
             yield Symptom.BEHIND_LONG_JOB
+        yield Symptom.STAYS_ACTIVE
     elif diagnosis.kind == ProblemKind.DEDUPLICATION_STALE.value:
         problems = activity.check.problems if isinstance(activity.check, KeyCheck) else ()
         if any(problem.queue == queue.queue and problem.is_job_gone for problem in problems):

@@ -16,7 +16,7 @@ from sturdis.health.doctor.history import (
     RecentQueueHistory,
 )
 from sturdis.health.doctor.logs import kinds
-from sturdis.health.doctor.logs.evidence import find_likely_causes, format_causes
+from sturdis.health.doctor.logs.evidence import assess_error, describe_deciding_facts
 from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules import crashes, dropped_jobs, timeline, worker_time
 from sturdis.health.doctor.rules.advice import (
@@ -26,6 +26,7 @@ from sturdis.health.doctor.rules.advice import (
     queue_command,
 )
 from sturdis.health.doctor.rules.blocked_jobs import AGE_TOLERANCE_SECONDS
+from sturdis.model.bullmq import n8n
 from sturdis.model.bullmq.failures import (
     FailedJob,
     FailureGroup,
@@ -226,9 +227,11 @@ def _filter_recent_failures(failures: Sequence[Failure], prefix: str) -> list[Fa
 def format_retry_advice(queue: QueueSamples, commands: Commands, *filters: str) -> Steps:
     """Return instructions for retrying a queue's failed jobs."""
     if not queue.failed_jobs:
+        may_be_n8n = detect_library(queue, None).may_be_n8n
         return collect_steps(
+            f"if you use n8n, {n8n.FAILURE_ADVICE}" if may_be_n8n else "",
             "the failed jobs were removed, for example by removeOnFail, so their producer must add "
-            "them again. If `queues clean` removed them, restore its file instead"
+            "them again. If `queues clean` removed them, restore its file instead",
         )
     if queue.is_watched:
         return collect_steps(RESERVED_JOB_ID_NOTE if _has_custom_ids(queue) else "")
@@ -366,24 +369,24 @@ def _diagnose_stalls(
     worker_ages = [HOUR if worker.age is None else worker.age for worker in workers]
     if workers and max(worker_ages) < newest - AGE_TOLERANCE_SECONDS:
         facts = facts or ["replaced"]
-    causes, key_evidence = find_likely_causes(kinds.load_kinds()["stalled"], facts)
+    kind = kinds.load_kinds()["stalled"]
+    retry = _format_stall_retry_advice(queue, failed, commands)
+    assessment = assess_error(kind, facts, library, then=retry)
     finding = Diagnosis.create(
         id="jobs.stalling",
         severity=Severity.SERIOUS if failed or is_repeated else Severity.MINOR,
         title="jobs fail because they stall" if failed else "jobs stall and run again",
         subject=queue.name,
         summary=summary,
-        evidence=[latest, *key_evidence],
+        evidence=[latest, *describe_deciding_facts(kind, assessment)],
         depends_on_order=not {"restarted", "survived", "replaced", "crash_loop"}.isdisjoint(facts),
         impact=STALL_EXPLANATION,
-        causes=format_causes(causes, facts),
-        steps=library.format_advice(
-            causes, *([_format_stall_retry_advice(queue, failed, commands)] if failed else ())
-        ),
+        causes=assessment.causes,
+        steps=assessment.steps,
         since=age_to_timestamp(activity, max(stalls.values())),
         now=True,
     )
-    yield worker_time.explain_unstarted_stalls(finding, queue)
+    yield worker_time.explain_unstarted_stalls(finding, queue, stalls)
 
 
 def _collect_stall_facts(

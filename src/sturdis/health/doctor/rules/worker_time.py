@@ -1,7 +1,7 @@
 """Uses the outcomes of a queue's attempts to support or rule out the causes of other findings."""
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 from sturdis.health.doctor.attempts import (
     AttemptOutcome,
@@ -247,32 +247,41 @@ def describe_slowest_name(summary: AttemptSummary) -> str:
     return ""
 
 
-def explain_unstarted_stalls(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
+def explain_unstarted_stalls(
+    finding: Diagnosis, queue: QueueSamples, stalled_ids: Container[str] = ()
+) -> Diagnosis:
     """Rule out the processor as the cause of stalls if none of the stalled jobs was started."""
     summary = summarize_recent(queue, HOUR)
-    unstarted = summary.select(AttemptOutcome.NEVER_STARTED)
-    if not (summary.has_events and unstarted):
+    if summary.has_events:
+        unstarted_count = len(summary.select(AttemptOutcome.NEVER_STARTED))
+        has_started_job = bool(summary.select(AttemptOutcome.STALLED))
+    else:  # Bull has no events, but sets processedOn when a worker starts a job
+        jobs = [job for job in queue.history.jobs if job.id in stalled_ids] if queue.history else []
+        unstarted_count = sum(job.started is None for job in jobs)
+        has_started_job = unstarted_count < len(jobs)
+    if not unstarted_count:
         return finding
     finding = finding.extend(
         evidence=[
             (
-                f"{pluralize(len(unstarted), 'time')}, a job was moved to the active list, "
+                f"{pluralize(unstarted_count, 'time')}, a job was moved to the active list, "
                 "but no worker started it"
             )
         ]
     )
-    if summary.select(AttemptOutcome.STALLED):
+    if has_started_job:
         return finding
     causes = (
         "the reply with the job never reached the worker, because its connection was dropped",
+        "the worker's Redis client timed out during its blocking read, and discarded the reply",
         "the worker was suspended, blocked or closing when it received the job",
     )
     return finding.revise(
         causes=list_possible_causes(causes),
         steps=(
             (
-                "look for worker processes that are frozen or were not closed, and for a proxy or "
-                "firewall that drops idle connections"
+                "look for worker processes that are frozen or were not closed, for timeouts in "
+                "their Redis client, and for a proxy or firewall that drops idle connections"
             ),
             "upgrade the workers to BullMQ 5 or later, which fetches and locks a job in one step",
             [step for step in finding.steps if step.commands],

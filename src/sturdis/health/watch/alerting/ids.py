@@ -26,6 +26,7 @@ UNAVAILABLE_IDS = (
     "queues.all",
     "queues.keys",
     "queues.memory",
+    "queues.outcomes",
     "server",
 )
 

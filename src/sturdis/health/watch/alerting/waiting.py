@@ -347,7 +347,10 @@ def _build_backlog_finding(context: QueueContext, backlog: Backlog) -> Diagnosis
     if waits.usual is not None:
         summary += f" (usually {format_precise_duration(waits.usual)})"
     title = "jobs are waiting too long"
-    fix: StepsLike = "run more workers, or move bulk jobs to their own queue"
+    fix: StepsLike = (
+        "check whether the same jobs are added repeatedly, and whether Redis is overloaded. "
+        "If not, run more workers, or move bulk jobs to their own queue"
+    )
     impact = ""
     causes: Sequence[Cause] = ()
     if slowdowns := _describe_slow_jobs(context, backlog.counted_since):
