@@ -225,10 +225,7 @@ def test_failover_command_promotes_the_real_replica(tmp_path, store, program):
                 assert server.call_all([("SET", "key", 2), ("WAIT", 2, 300)])[1] < 2
             wait_until_stored(server)
             assert server.call("FAILOVER") == b"OK"
-            # A promotion disconnects the replica's clients, so only the sentinel is polled.
-        query = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "jobs")
-        wait_until(lambda: int(sentinel.call(*query)[1]) == replica.port, "it is promoted")
-        assert replica.info("replication")["role"] == "master"
+            wait_until(lambda: replica.info("replication")["role"] == "master", "it is promoted")
 
 
 @pytest.mark.slow
@@ -266,7 +263,10 @@ def test_sentinel_promotes_the_real_replica_while_the_backup_fails(tmp_path, ser
         sentinel = Server(port, process)
         wait_until(lambda: is_responding(port, process, "+PONG"), "the sentinel runs")
         wait_until(lambda: sentinel.call("SENTINEL", "FAILOVER", "jobs") == b"OK", "it fails over")
-        wait_until(lambda: replica.info("replication")["role"] == "master", "it is promoted")
+        # A promotion disconnects the replica's clients, so only the sentinel is polled.
+        query = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "jobs")
+        wait_until(lambda: int(sentinel.call(*query)[1]) == replica.port, "it is promoted")
+        assert replica.info("replication")["role"] == "master"
 
 
 @pytest.mark.slow
