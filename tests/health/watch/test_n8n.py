@@ -18,7 +18,8 @@ def run_executions(app, watcher, workflows, outcome):
     """Run a job for each workflow ID. `outcome` is the JavaScript for the `success` field."""
     app(
         f"{OPEN_QUEUE} for (const workflowId of {json.dumps(workflows)})"
-        "await q.add('job', { workflowId }, { removeOnComplete: true }); await q.close();"
+        "await q.add('job', { workflowId, executionId: 1 }, { removeOnComplete: true });"
+        "await q.close();"
     )
     watcher.run_check()
     app(

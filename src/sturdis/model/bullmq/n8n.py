@@ -33,7 +33,6 @@ class ExecutionOutcomes:
     """Turns the completed jobs of failed executions into failed jobs, for one queue."""
 
     def __init__(self) -> None:
-        self.is_n8n = False
         self.is_unknown = False
         """Whether the last message had no outcome, as with older versions of n8n."""
         self._errors: dict[bytes, bytes] = {}
@@ -45,7 +44,6 @@ class ExecutionOutcomes:
         progress = _parse_object(message).get("progress")
         if not isinstance(progress, dict) or "executionId" not in progress:
             return
-        self.is_n8n = True
         self.is_unknown = not isinstance(progress.get("success"), bool)
         self._errors.pop(match[1], None)
         if progress.get("success") is False:
@@ -63,7 +61,8 @@ class ExecutionOutcomes:
 
 def build_workflow_name(job_data: bytes) -> bytes:
     """Return the name that a job is counted under, which includes its workflow's ID if known."""
-    workflow = _parse_object(job_data).get("workflowId")
+    fields = _parse_object(job_data)
+    workflow = fields.get("workflowId") if "executionId" in fields else None
     if isinstance(workflow, str) and re.fullmatch(r"[\w-]{1,64}", workflow):
         return f"{WORKFLOW_NAME_PREFIX}{workflow}".encode()
     return JOB_NAME.encode()

@@ -324,10 +324,14 @@ class EventFeed:
     def _read_names(
         self, link: RedisConnection, queue: Queue, jobs: Sequence[bytes]
     ) -> dict[bytes, bytes]:
-        if queue in self._executions and self._executions[queue].is_n8n:
-            job_data = _read_field(link, queue, jobs, "data")
-            return {job: n8n.build_workflow_name(data) for job, data in job_data.items()}
-        return _read_field(link, queue, jobs, "name")
+        names = _read_field(link, queue, jobs, "name")
+        if queue.name != n8n.QUEUE_NAME or not self._channels.is_subscribed(queue):
+            return names
+        executions = {job for job, name in names.items() if to_text(name) == n8n.JOB_NAME}
+        job_data = _read_field(link, queue, [*executions], "data")
+        workflows = {job: n8n.build_workflow_name(data) for job, data in job_data.items()}
+        # A job that has just been removed stays unnamed, as nothing would end an alert for `job`.
+        return {job: name for job, name in names.items() if job not in executions} | workflows
 
     def _count_events(
         self, link: RedisConnection, queue: Queue, batch: Sequence[Event], clock_offset: float = 0.0
