@@ -9,6 +9,8 @@ from sturdis.health.doctor.attempts import AttemptOutcome, summarize_attempts
 from sturdis.health.doctor.facts import KeyCheck
 from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.run import diagnose_server
+from sturdis.model.bullmq.failures import INTERRUPTED_MESSAGE
+from sturdis.model.bullmq.signature import signature_id
 from sturdis.model.spec import Spec
 from tests.support.answers import render_output, require_properties
 from tests.support.live_facts import (
@@ -179,6 +181,23 @@ def test_job_hashes_show_whether_bull_started_the_stalled_jobs(started_count):
     ]
     findings = {item.id: item for item in diagnose(RecentQueueHistory(failed=jobs)).found}
     assert ("event loop" in findings["jobs.stalling"].why) == (started_count > 0)
+
+
+@pytest.mark.parametrize("count", [1, 50])
+def test_does_not_advise_retrying_restored_jobs_whose_outcome_is_unknown(count):
+    signature = signature_id(INTERRUPTED_MESSAGE)
+    jobs = [
+        SampledJob(str(number), finished=5, error=INTERRUPTED_MESSAGE, signature=signature)
+        for number in range(count)
+    ]
+    sample = replace(HEALTHY_SAMPLE, counts={"failed": count})
+    samples = queue(sample, history=RecentQueueHistory(failed=jobs))
+
+    result = diagnose_server(Spec(), make_running_server(queues=samples))
+
+    advice = "\n".join((*result.notes, *(finding.do for finding in result.found)))
+    assert f"--state failed --signature {signature}" in advice
+    assert "queues retry" not in advice
 
 
 def test_a_skipped_queue_makes_the_result_unknown():

@@ -57,10 +57,10 @@ def test_a_stall_is_found_whichever_error_it_left(error):
 
 
 @pytest.mark.pure
-def test_advises_the_log_and_then_a_longer_lock_if_workers_outlive_a_stall():
+def test_advises_a_check_and_then_a_longer_lock_if_workers_outlive_a_stall():
     finding = diagnose_stalled_job(LOST_LOCK)
     assert "Possible causes:\n- a job blocks the event loop" in finding.summarize().why
-    assert finding.steps[0].text.startswith("read the worker's log")
+    assert finding.steps[0].text.startswith("check what the worker was doing")
     assert "lockDuration" in finding.steps[1].text
     assert "more CPU" not in finding.do
     assert "killed" not in finding.why

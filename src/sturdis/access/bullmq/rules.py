@@ -20,12 +20,10 @@ from sturdis.access.bullmq.export_format import (
     get_priority,
 )
 from sturdis.model.bullmq import dialects, identity
+from sturdis.model.bullmq.failures import INTERRUPTED_MESSAGE
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER, FINISHED_STATES
 from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.replies import as_int
-
-INTERRUPTED_MESSAGE = "deleted while a worker was running it; its outcome is unknown"
-"""The `failedReason` of a job that is restored as failed, so that it does not run twice."""
 
 RestoreDecision = Literal[
     "lost",  # restored as it was

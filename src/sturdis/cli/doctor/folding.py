@@ -60,7 +60,8 @@ def format_brief(warning: DiagnosedProblem, answer: ReportSummary) -> str:
 
 def format_other_problems(answer: ReportSummary) -> str:
     """List the current findings that the conclusion does not name, separate problems first."""
-    folds = [problem.main for problem in answer.problems[1:]]
+    folds = [fold for problem in answer.problems[:1] for fold in _split_by_cause(problem.main)[1:]]
+    folds += (problem.main for problem in answer.problems[1:])
     folds += (
         fold for problem in answer.problems for fold in problem.related if fold[0].is_active_problem
     )
@@ -72,7 +73,7 @@ def format_other_problems(answer: ReportSummary) -> str:
 
 def format_conclusion(problem: DiagnosedProblem, answer: ReportSummary) -> str:
     """Repeat the worst problem and its first step, because a terminal shows the last lines."""
-    fold = problem.main
+    fold = _split_by_cause(problem.main)[0]
     explanation = fold[0].explanation
     summary = format_sentence(explanation.summary)
     if len(_get_queue_names(fold, answer)) > 1:
@@ -103,6 +104,14 @@ def format_title(fold: FindingGroup, answer: ReportSummary) -> str:
     return (
         (f"{where}: " if where else "") + first.what + (f", on {first.node}" if first.node else "")
     )
+
+
+def _split_by_cause(fold: FindingGroup) -> list[FindingGroup]:
+    """Group findings by their likely cause, since one queue's fix can harm another queue."""
+    groups: dict[object, list[Diagnosis]] = {}
+    for finding in fold:
+        groups.setdefault(finding.explanation.get_causes(Likelihood.LIKELY), []).append(finding)
+    return [*groups.values()]
 
 
 def _split_fold(fold: FindingGroup) -> tuple[FindingGroup, FindingGroup]:

@@ -14,7 +14,6 @@ from sturdis.access.bullmq.restore.plan import DATA_LOSS_REASONS, FailedChild, J
 from sturdis.access.bullmq.restore.run import JobRestoreResult
 from sturdis.access.bullmq.restore.targets import JobRestoreOptions
 from sturdis.access.bullmq.restore_file import ExportSummary, read_summary
-from sturdis.access.bullmq.rules import INTERRUPTED_MESSAGE
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis.client import RedisConnection
 from sturdis.cli.queues.changes import log_change
@@ -25,6 +24,7 @@ from sturdis.cli.shared.output import Output
 from sturdis.data.restore.queues.outcomes import QueueRestoreOutcome
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.health.doctor.rules.advice import queue_command
+from sturdis.model.bullmq.failures import INTERRUPTED_MESSAGE
 from sturdis.model.bullmq.queues import Queue, queue_to_dict
 from sturdis.model.bullmq.text import escape_unprintable
 from sturdis.model.command_line import CommandLine

@@ -16,7 +16,7 @@ from sturdis.health.doctor.rules import restarts
 from sturdis.model import replies
 from sturdis.model.closed_losses import RESTART_KINDS, ClosedLoss, describe_closed_losses
 from sturdis.model.precautions import RESTORE_FIRST_PRECAUTION
-from sturdis.model.steps import make_step
+from sturdis.model.steps import Precaution, make_step
 from sturdis.text.units import pluralize
 
 # The finding IDs and note kinds that suspect a loss.
@@ -24,6 +24,11 @@ _FLUSH_TRACES = frozenset({"keys.flushed", "flushed"})
 _RESTART_TRACES = frozenset({"server.emptied", "started_empty", "never_used"})
 
 _NO_LOSS_MESSAGE = "the backup lists no unfinished jobs to restore"
+
+_RECOVER_FIRST_PRECAUTION = Precaution(
+    "if jobs are still missing, look for them in another backup or a snapshot before you restart "
+    "your application, which may discard their work"
+)
 
 
 def may_have_ended(diagnoses: Diagnoses, status: BackupStatus) -> bool:
@@ -75,7 +80,9 @@ def _state_limit(
     )
     restart = make_step("if scheduled jobs no longer run, restart the application that adds them")
     steps = [
-        restart if RESTORE_FIRST_PRECAUTION in step.precautions else step
+        restart.with_precautions(_RECOVER_FIRST_PRECAUTION)
+        if RESTORE_FIRST_PRECAUTION in step.precautions
+        else step
         for step in finding.explanation.steps
     ]
     if has_quiet_loss:

@@ -14,6 +14,9 @@ from sturdis.text.units import format_duration, format_list, make_printable, plu
 
 MAX_NAMES_SHOWN = 3
 
+INTERRUPTED_MESSAGE = "deleted while a worker was running it; its outcome is unknown"
+"""The `failedReason` of a job that is restored as failed, so that it does not run twice."""
+
 ERROR_REDACTOR: ContextVar[Callable[[str], str]] = ContextVar("redaction", default=str)
 """Redacts job errors in findings that will be shared, as errors can contain personal data."""
 

@@ -9,10 +9,13 @@ from sturdis.health.doctor.catalog import FindingTrait, has_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ServerActivity
 from sturdis.model import address, replies
+from sturdis.model.bullmq.failures import INTERRUPTED_MESSAGE
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.signature import signature_id
 from sturdis.model.commands import Commands
 from sturdis.model.precautions import RESTORE_FIRST_PRECAUTION
 from sturdis.model.report import Severity
+from sturdis.model.steps import Step, make_step
 from sturdis.text.units import capitalize, format_list, make_printable, pluralize
 
 MAX_IDS_SHOWN = 5
@@ -83,3 +86,14 @@ def advise_restoring_first(diagnosis: Diagnosis) -> Diagnosis:
     return diagnosis.revise(
         steps=(step.with_precautions(RESTORE_FIRST_PRECAUTION) for step in diagnosis.steps)
     )
+
+
+def suggest_retry(purpose: str, queue: Queue, commands: Commands, *filters: str) -> Step:
+    """Return a step that retries failed jobs, or only lists them if they may have succeeded."""
+    if signature_id(INTERRUPTED_MESSAGE) in filters:
+        return make_step(
+            "check whether the jobs with an unknown outcome did their work, and retry only the "
+            "others. To list them",
+            queue_command(commands, "find", queue, "--state", "failed", *filters),
+        )
+    return make_step(purpose, queue_command(commands, "retry", queue, *filters))

@@ -13,7 +13,7 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples
 from sturdis.health.doctor.history import HOUR
 from sturdis.health.doctor.rules import outcomes
-from sturdis.health.doctor.rules.advice import format_ids, queue_command
+from sturdis.health.doctor.rules.advice import format_ids, queue_command, suggest_retry
 from sturdis.model.bullmq.failures import FailureGroup, group_failures
 from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.causes import Candidate, assess_causes
@@ -118,7 +118,7 @@ class FailedFlows:
         visited = {top.name}
 
         def descend(parent: QueueSamples) -> Iterator[_Dependency]:
-            sources = (self._find_child(parent, group) for group in _get_latest_errors(parent))
+            sources = (self._find_child(parent, error) for error in _iter_error_texts(parent))
             children = {child.name: child for child in sources if child}
             for name, child in children.items():
                 if name not in visited:
@@ -129,10 +129,10 @@ class FailedFlows:
 
         return [] if top.is_watched else list(descend(top))
 
-    def _find_child(self, parent: QueueSamples, group: FailureGroup) -> QueueSamples | None:
-        if not group.reason.startswith(_CHILD_ERROR_PREFIX):
+    def _find_child(self, parent: QueueSamples, error: str) -> QueueSamples | None:
+        if not error.startswith(_CHILD_ERROR_PREFIX):
             return None
-        key = group.reason.removeprefix(_CHILD_ERROR_PREFIX)
+        key = error.removeprefix(_CHILD_ERROR_PREFIX)
         while key := key.rpartition(":")[0]:  # prefixes and job IDs can contain colons
             if child := self._queues.get((parent.queue.db, key)):
                 return child
@@ -140,13 +140,15 @@ class FailedFlows:
 
     def _get_own_errors(self, queue: QueueSamples) -> list[FailureGroup]:
         groups = [
-            group for group in _get_latest_errors(queue) if not self._find_child(queue, group)
+            group
+            for group in _get_latest_errors(queue)
+            if not self._find_child(queue, group.reason)
         ]
         return groups[: outcomes.MAX_GROUPS_SHOWN]
 
     def _fails_mostly_by_children(self, queue: QueueSamples) -> bool:
         groups = _get_latest_errors(queue)
-        parents = sum(group.jobs for group in groups if self._find_child(queue, group))
+        parents = sum(group.jobs for group in groups if self._find_child(queue, group.reason))
         return 2 * parents >= sum(group.jobs for group in groups)
 
     def _suggest_listing_errors(self, queue: QueueSamples) -> Step:
@@ -156,13 +158,11 @@ class FailedFlows:
     def _suggest_retrying_error(self, queue: QueueSamples, group: FailureGroup) -> StepsLike:
         if not queue.failed_jobs:
             return _suggest_adding_again(queue)
-        retry = queue_command(self._commands, "retry", queue.queue, "--signature", group.signature)
         # Error text comes from the application, so it is never part of a step.
         rank = self._get_own_errors(queue).index(group)
         error = ("most", "second most", "third most")[rank]
-        return make_step(
-            f"after you fix the {error} frequent error in {queue.name}, retry its jobs", retry
-        )
+        purpose = f"after you fix the {error} frequent error in {queue.name}, retry its jobs"
+        return suggest_retry(purpose, queue.queue, self._commands, "--signature", group.signature)
 
     def _suggest_retrying_parents(self, link: _Dependency) -> StepsLike:
         if not link.parent.failed_jobs:
@@ -177,8 +177,19 @@ class FailedFlows:
 
 def _suggest_adding_again(queue: QueueSamples) -> Steps:
     return collect_steps(
-        f"the failed jobs in {queue.name} were removed, so their producer must add the flows again"
+        f"if the failed jobs in {queue.name} were removed instead of retried, add their flows "
+        "again, and do not retry their parents"
     )
+
+
+def _iter_error_texts(queue: QueueSamples) -> Iterator[str]:
+    """Yield the latest errors. One group can cover child queues whose names differ by a number."""
+    groups = _get_latest_errors(queue)
+    yield from (group.reason for group in groups)
+    signatures = {group.signature for group in groups}
+    for failure in outcomes.get_recent_failures(queue):
+        if failure.signature in signatures:
+            yield failure.error
 
 
 def _get_latest_errors(queue: QueueSamples) -> list[FailureGroup]:

@@ -367,7 +367,7 @@ def _diagnose_flush(activity: ServerActivity, commands: Commands) -> Iterator[Di
         steps=(
             make_step(
                 f"restart the application that adds your {schedules}. No scheduled job runs "
-                "until it adds them again"
+                "until it adds them again, or until they are restored"
             ).with_precautions(RESTORE_FIRST_PRECAUTION),
             "move caches to another server, or deny FLUSHALL and FLUSHDB to their user",
             "" if is_bull else "if you use a global concurrency or rate limit, set it again too",

@@ -24,6 +24,7 @@ from sturdis.health.doctor.rules.advice import (
     join_sentences,
     mark_resolved,
     queue_command,
+    suggest_retry,
 )
 from sturdis.health.doctor.rules.blocked_jobs import AGE_TOLERANCE_SECONDS
 from sturdis.model.bullmq import n8n
@@ -235,9 +236,7 @@ def format_retry_advice(queue: QueueSamples, commands: Commands, *filters: str) 
         )
     if queue.is_watched:
         return collect_steps(RESERVED_JOB_ID_NOTE if _has_custom_ids(queue) else "")
-    retry = make_step(
-        "then retry the failed jobs", queue_command(commands, "retry", queue.queue, *filters)
-    )
+    retry = suggest_retry("then retry the failed jobs", queue.queue, commands, *filters)
     return collect_steps(retry, RESERVED_JOB_ID_NOTE if _has_custom_ids(queue) else "")
 
 
@@ -270,8 +269,10 @@ def describe_failure_groups(
     for group, ordinal in zip(described, ("first", "second", "third"), strict=False):
         error = f"the {ordinal} error" if described[1:] else "this error"
         if group.signature in stored_counts:
-            retry = queue_command(commands, "retry", queue.queue, "--signature", group.signature)
-            steps.append(make_step(f"after you fix {error}, retry these jobs", retry))
+            purpose = f"after you fix {error}, retry these jobs"
+            steps.append(
+                suggest_retry(purpose, queue.queue, commands, "--signature", group.signature)
+            )
         elif stored_counts:
             steps.append(
                 make_step(
@@ -336,8 +337,12 @@ def _diagnose_stalls(
         f"the latest stall was {format_duration(newest)} ago, "
         f"and {describe_later_completions(history, newest)}"
     )
+    # The clients are listed after the jobs are read, which can be many seconds later.
+    listed_at = activity.get_info_number("server_time_usec") / 1e6
+    read_gap = max(0.0, listed_at - history.read_ms / 1000) if history.read_ms else 0.0
     lead = (
         min((worker.age or 0 for worker in workers), default=-HOUR)
+        - read_gap
         - newest
         - _get_last_stall_runtime(history)
     )
