@@ -27,12 +27,13 @@ def command_line(pid: int) -> str:
 
 
 def has_exited(pid: int) -> bool:
-    """Return whether a process is gone or a zombie."""
+    """Return whether a process is gone, or a zombie whose threads have all ended."""
     if tiers.missing("proc"):
         state = _output("ps", "-o", "stat=", "-p", str(pid)).strip()
         return not state or state.startswith("Z")
     try:
-        return Path(f"/proc/{pid}/stat").read_text().split()[2] == "Z"
+        is_zombie = Path(f"/proc/{pid}/stat").read_text().split()[2] == "Z"
+        return is_zombie and len([*Path(f"/proc/{pid}/task").iterdir()]) <= 1
     except (FileNotFoundError, ProcessLookupError):
         return True
 

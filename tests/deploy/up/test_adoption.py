@@ -4,11 +4,12 @@ import json
 import os
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from sturdis.access.local import binaries
+from sturdis.access.local import binaries, process
 from sturdis.access.local.process import AdoptedProcess
 from tests.support.processes import EXEC_OUTLIVING_PARENT, has_exited
 from tests.support.running import error_code, run_local_server, sturdis, write_executable
@@ -25,6 +26,22 @@ def test_detects_exit_of_an_unreaped_adopted_process():
         assert adopted.wait(WAIT_TIMEOUT_SECONDS) == 0
         assert Path(f"/proc/{child.pid}/stat").read_text().split()[2] == "Z"
     assert adopted.wait(0) == 0
+
+
+@pytest.mark.tier("proc")
+def test_process_has_not_exited_until_its_last_thread_has():
+    program = (
+        "import ctypes, signal, threading;"
+        "threading.Thread(target=signal.pause).start();"
+        "ctypes.CDLL(None).pthread_exit(None)"
+    )
+    with subprocess.Popen([sys.executable, "-c", program]) as child:
+        try:
+            wait_until(lambda: process.process_state(child.pid) == "Z", "the main thread ends")
+            assert not process.has_exited(child.pid)
+        finally:
+            child.kill()
+        wait_until(lambda: process.has_exited(child.pid), "the other thread ends")
 
 
 @pytest.mark.tier("setpriv")

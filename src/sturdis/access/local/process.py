@@ -136,9 +136,7 @@ class AdoptedProcess:
 
     def _poll_for_exit(self, pid: int, timeout: float | None) -> bool:
         seconds = math.inf if timeout is None else timeout
-        return clock.wait_for(
-            lambda: not is_alive(pid) or process_state(pid) == "Z", seconds, every=POLL_SECONDS
-        )
+        return clock.wait_for(lambda: has_exited(pid), seconds, every=POLL_SECONDS)
 
     def _send(self, number: signal.Signals) -> None:
         with contextlib.suppress(ProcessLookupError):
@@ -156,6 +154,17 @@ def cpu_ticks(pid: int) -> int | None:
     except OSError:
         return None
     return sum(map(int, fields[CPU_FIELDS]))
+
+
+def has_exited(pid: int) -> bool:
+    """Return whether a process has ended and released its ports, even if it was not reaped."""
+    if process_state(pid) != "Z":
+        return not is_alive(pid)
+    # On Linux, the main thread becomes a zombie while the others still hold the open files.
+    try:
+        return len([*Path(f"/proc/{pid}/task").iterdir()]) <= 1
+    except OSError:
+        return True
 
 
 def process_state(pid: int) -> str:
