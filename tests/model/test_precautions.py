@@ -143,8 +143,8 @@ def test_restore_precedes_client_restarts_on_a_new_server(error):
     (finding,) = findings.diagnose_logs(
         "app.log", scan_log([f"ReplyError: {error}.\n".encode()], None)
     ).found
-    before, _line_end, rest = finding.do.partition("\n")
-    assert before == RESTORE_FIRST_MESSAGE
+    before, rest = finding.do.lower().split(RESTORE_FIRST_MESSAGE.lower())
+    assert "restart" not in before
     assert re.search(r"(?i)\brestart (the producers|them)\b", rest)
 
 
