@@ -19,7 +19,7 @@ from sturdis.data.archive.stores.opening import open_store
 from sturdis.model.bullmq.queues import Queue
 from tests import matrix
 from tests.support.journals import JournalBackup, node_application
-from tests.support.servers import LOOPBACK, TcpProxy, start_server
+from tests.support.servers import LOOPBACK, TcpProxy, start_server, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
@@ -117,6 +117,74 @@ def test_a_read_that_meets_a_flush_never_replaces_a_good_copy(server, app, tmp_p
         assert f"repeat:tick:{scheduler.next}" in jobs, requests
         assert mails[-1].settings["concurrency"] == "4", requests
     assert 10 < requests < 99
+
+
+class Overtaking(TcpProxy):
+    """Runs an action just before a scheduler is read, and flushes before the next events are."""
+
+    def __init__(self, server):
+        super().__init__(server.port)
+        self.server = server
+        self.action = None
+        self.has_acted = False
+        self.flushed = threading.Event()
+
+    def asks(self, sent):
+        if self.action and b"HGETALL\r\n$22\r\nbull:mails:repeat:tick\r\n" in sent:
+            self.action()
+            self.action = None
+            self.has_acted = True
+        elif self.has_acted and b"XREAD" in sent and not self.flushed.is_set():
+            self.server.call("FLUSHALL")
+            self.flushed.set()
+
+
+RUN_NEXT_JOB = """
+const worker = new library.Worker('mails', null, { connection });
+await (await worker.getNextJob('token')).moveToCompleted('', 'token', false);
+await worker.close();
+"""
+
+
+@pytest.mark.parametrize("removes_job", ["true", "false"])
+def test_scheduler_that_advances_just_before_a_flush_keeps_a_next_job(
+    server, app, tmp_path, removes_job
+):
+    store = open_store(str(tmp_path / "store"))
+    direct = at_address(f"redis://{LOOPBACK}:{server.port}")
+    has_promoted = threading.Event()
+
+    def run_next_job():
+        has_promoted.wait()
+        app(RUN_NEXT_JOB.replace("\n", " "))
+
+    app(
+        "await add('mails', { delay: 1e12 });"
+        "await queue('mails').upsertJobScheduler('tick', { pattern: '0 0 29 2 *' },"
+        f"{{ opts: {{ removeOnComplete: {removes_job} }} }});"
+    )
+    (job,) = server.call("ZRANGE", "bull:mails:delayed", 0, 0)
+    with Overtaking(server) as proxy:
+        behind_proxy = at_address(f"redis://{LOOPBACK}:{proxy.port}")
+        with closing(
+            JournalRecorder(behind_proxy, store, lambda _notice: None, DEFAULT_INTERVALS)
+        ) as journal:
+            export_creation.create_export(direct, store, HOUR_MS, journal=journal)
+            journal.sync()
+            proxy.action = run_next_job
+            app(f"await (await queue('mails').getJob('{job.decode()}')).promote();")
+            has_promoted.set()
+            wait_until(lambda: proxy.has_acted, "the scheduler is read")
+            journal.sync()
+            wait_until(proxy.flushed.is_set, "the flush")
+            (loss,) = export_creation.create_export(direct, store, HOUR_MS, journal=journal).losses
+
+    record = storage.read_loss_record(store, loss)
+    lines = [line for line, _content in storage.read_lines(store, record)]
+    (scheduler,) = (line for line in lines if line.kind == "scheduler")
+    runs = [line for line in lines if line.kind == "job" and line.id.startswith("repeat:")]
+    assert [run.id for run in runs] == [f"repeat:tick:{scheduler.next}"]
+    assert runs[0].state in ("delayed", "waiting")
 
 
 class CountingLink(RedisConnection):

@@ -173,7 +173,7 @@ class JobTable:
                 entry.is_paused = line.is_paused
             # A deduplication key without an expiry is restored along with its job.
             elif not isinstance(line, KeyLine) or line.expires or not line.key.startswith("de:"):
-                self._store_metadata_line(entry, line, content)
+                self.store_metadata_line(entry, line, content)
 
     def _index_relations(self, job: JobLine) -> None:
         self.next_jobs.add(job.id, job.fields)
@@ -194,9 +194,10 @@ class JobTable:
             is_completed and may_be_generated(change.id) and change.id not in self._numeric_children
         )
 
-    def _store_metadata_line(
+    def store_metadata_line(
         self, entry: QueueEntry, line: QueueRecord, content: bytes = b""
     ) -> None:
+        """Add or replace a scheduler or key."""
         name = to_bytes(getattr(line, "id", "") or getattr(line, "key", ""))
         row = (entry.number, line.kind, name, content or export_format.encode(line))
         self._execute("INSERT OR REPLACE INTO others VALUES (?, ?, ?, ?)", row)
@@ -304,12 +305,12 @@ class JobTable:
                 key = KeyLine(
                     kind="key", key=f"de:{name}", values=[owner], expires=expires, **line_fields
                 )
-                self._store_metadata_line(entry, key)
+                self.store_metadata_line(entry, key)
         for scheduler in block.schedulers:
             entry.unscheduled.discard(scheduler.id)
             if "name" in scheduler.fields or not self._has_template(entry, scheduler.id):
                 line = SchedulerLine(kind="scheduler", **line_fields, **asdict(scheduler))
-                self._store_metadata_line(entry, line)
+                self.store_metadata_line(entry, line)
         entry.unscheduled.update(block.unscheduled)
         for job in block.superseded:
             self._supersede(entry, "id = ? AND NOT is_removed", to_bytes(job))
@@ -324,7 +325,7 @@ class JobTable:
     def _supersede(self, entry: QueueEntry, condition: str, *values: object) -> None:
         condition += f" AND state NOT IN {TERMINAL_STATES} AND step > ?"
         self.update(
-            entry, "state = ?", condition, SUPERSEDED, *values, self._get_last_deletion_step(entry)
+            entry, "state = ?", condition, SUPERSEDED, *values, self.get_last_deletion_step(entry)
         )
 
     def _build_line_fields(self, entry: QueueEntry) -> dict[str, Any]:
@@ -375,7 +376,7 @@ class JobTable:
         if not (entry.is_bull and self.restart and owner.step < self.restart.find_step(entry)):
             return False
         # A job added during the gap is only seen when it finishes, just like a surviving job.
-        has_counter_fallen = self._get_last_deletion_step(entry) > owner.step
+        has_counter_fallen = self.get_last_deletion_step(entry) > owner.step
         job = self.get_job(entry, owner.serial)
         is_generated = has_generated_id(job) if job else may_be_generated(change.id)
         if has_counter_fallen and is_generated and not change.fields:
@@ -459,7 +460,8 @@ class JobTable:
         self._update_job_state(entry, self._execute(query, row).lastrowid or 0, change, None)
 
     @staticmethod
-    def _get_last_deletion_step(entry: QueueEntry) -> int:
+    def get_last_deletion_step(entry: QueueEntry) -> int:
+        """Return the step at which a queue was last deleted, or -1."""
         return max((gap.step for gap in entry.gaps if gap.is_data_loss), default=-1)
 
     def _update_job_state(
@@ -613,7 +615,7 @@ class JobTable:
         for line in self.iter_metadata_lines(entry, is_removal=False):
             if isinstance(line, SchedulerLine):
                 due = line.due_ms
-                deletion_step = self._get_last_deletion_step(entry)
+                deletion_step = self.get_last_deletion_step(entry)
                 for job in self.next_jobs.get_ids(to_bytes(line.id), due):
                     self.update(entry, changes, condition, b"%d" % due, job, deletion_step)
 

@@ -26,6 +26,7 @@ from sturdis.data.archive.exports.ledger import (
     evidence,
     partial,
     restarts,
+    schedulers,
     verdicts,
 )
 from sturdis.data.archive.exports.ledger.classify import MissingJobGroup, ServerEvidence
@@ -141,6 +142,7 @@ def record_deletions(
     by_queue = _collect_server_evidence(table, later, followed)
     for entry in table.changed_entries.values():
         table.requeue_scheduler_jobs(entry)
+        schedulers.rewind_schedulers(table, entry)
     if evictions:
         _mark_evicted_jobs(table, server, evictions)
     else:
