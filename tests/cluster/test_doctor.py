@@ -22,6 +22,7 @@ from tests.cluster.diagnosed import (
 )
 from tests.cluster.machine.places import LIMITED
 from tests.support.running import error_code
+from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.xdist_group("doctor")
 
@@ -92,6 +93,11 @@ def test_manual_setting_is_reported_with_an_undo_command(changed, tmp_path):
             for command in extract_commands(finding["do"]):
                 result = run_in_shell(command, tmp_path)
                 assert result.returncode == 0, finding["do"] + result.stderr
+                # On a busy disk, the end of a rewrite can block the server for seconds.
+                wait_until(
+                    lambda: "aof_rewrite_in_progress:0" in redis(changed, "info", "persistence"),
+                    "the rewrite ends",
+                )
     changed.kubectl("exec", POD, "-c", "redis", "--", "rm", "-r", "/data/appendonlydir.copy")
     assert doctor(changed).ids == set()
 
