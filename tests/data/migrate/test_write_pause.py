@@ -1,46 +1,43 @@
-"""Writes to the former master wait while its clients are being disconnected."""
+"""The write pause lasts until the clients have moved, however slow the steps in between are."""
 
 import socket
 
 import pytest
 
-from sturdis.data.migrate.drain import drain_clients
+from sturdis.data.migrate import run
+from sturdis.data.migrate.clients import ManualClientSwitch
+from sturdis.data.migrate.handover import Handover
+from sturdis.data.migrate.plan import MigrationGoal, StepKind
 from sturdis.data.migrate.server import MigrationServer
 from sturdis.model.address import Address
-from tests.support.servers import LOOPBACK, WAIT_TIMEOUT_SECONDS, start_server, wait_until
+from tests.support.moves import two_servers
+from tests.support.servers import LOOPBACK, wait_until
 
-pytestmark = pytest.mark.tier("embedded")
-
-
-@pytest.fixture
-def server(tmp_path):
-    with start_server(tmp_path / "data") as server:
-        yield server
+pytestmark = [pytest.mark.tier("embedded"), pytest.mark.slow]
 
 
-@pytest.fixture
-def former_master(server):
-    with MigrationServer(Address(LOOPBACK, server.port)) as moving:
-        moving.reject_concurrent_run()  # This names the connection, so that it is not a client.
-        yield moving
+def test_each_step_renews_the_pause_on_the_read_only_server(tmp_path):
+    unchecked = {StepKind.CLOSE, StepKind.PROMOTE, StepKind.SETTLE}
 
+    class SlowHandover(Handover):
+        def do(self, step):
+            if step.act not in unchecked:
+                super().do(step)
+                return
+            unchecked.remove(step.act)
+            old.call("CLIENT", "UNPAUSE")  # as if the pause had expired
+            super().do(step)
+            with socket.create_connection((LOOPBACK, old.port)) as client:
+                client.sendall(b"""EVAL "return redis.call('INCR', 'id')" 0\r\n""")
+                wait_until(lambda: old.info("clients")["blocked_clients"] == "1", "the write waits")
+            source.disconnect_clients()
 
-def test_an_expired_pause_is_renewed_while_clients_are_disconnected(server, former_master):
-    former_master.pause_and_disconnect(WAIT_TIMEOUT_SECONDS, grace=0)
-    former_master.close()
-    server.call("CLIENT", "UNPAUSE")  # As if the pause had expired.
-    assert drain_clients(former_master) == ()
-    with socket.create_connection((LOOPBACK, server.port)) as client:
-        client.sendall(b"""EVAL "return redis.call('INCR', 'id')" 0\r\n""")
-        wait_until(lambda: server.info("clients")["blocked_clients"] == "1", "the write waits")
-        former_master.resume()
-        assert b"READONLY" in client.recv(1000)
+    with (
+        two_servers(tmp_path) as (old, new),
+        MigrationServer(Address(LOOPBACK, old.port)) as source,
+        MigrationServer(Address(LOOPBACK, new.port)) as target,
+    ):
+        handover = SlowHandover(source, target, ManualClientSwitch(60, print), grace=0)
+        run.run_handover(MigrationGoal.MOVE, handover)
 
-
-def test_renewing_does_not_start_a_pause(server, former_master):
-    former_master.renew_pause()
-    assert server.call("INCR", "id") == 1
-    former_master.pause_and_disconnect(WAIT_TIMEOUT_SECONDS, grace=0)
-    former_master.resume()
-    former_master.renew_pause()
-    assert server.call("INCR", "id") == 2
+    assert not unchecked

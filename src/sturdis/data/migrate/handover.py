@@ -75,6 +75,9 @@ RECHECK_SECONDS = 1.0
 
 POLL_SECONDS = 0.1
 
+_READ_ONLY_STEPS = (StepKind.CLOSE, StepKind.PROMOTE, StepKind.SETTLE)
+"""The steps after which the former master is read-only, but its clients have not moved yet."""
+
 
 class ClientSwitch(Protocol):
     """Controls how clients are switched from one server to the other."""
@@ -184,6 +187,9 @@ class Handover:
         }
         with self._reply_timeouts():
             handlers[step.act](step.on)
+            # If the pause expired now, a client that has reconnected would get READONLY.
+            if step.act in _READ_ONLY_STEPS and self._paused_side is not None:
+                self._servers[self._paused_side].renew_pause()
 
     def clean_up(self) -> None:
         """Resume paused clients on their original server, and re-enable Sentinel failover.
@@ -448,6 +454,7 @@ class Handover:
             server.configure(MIGRATION_SETTINGS | {"repl-backlog-size": str(size)})
         queues = self._queues or contents.list_queue_names(server.link)
         old_job_count = contents.count_added_jobs(other.link, queues)
+        other.renew_pause()  # this step takes the most round trips
         contents.advance_job_ids(server.link, queues)
         other_state = other.inspect()
         closed_at = "" if other_state.is_master else other_state.replication_position
