@@ -76,10 +76,10 @@ await queue('mails').upsertJobScheduler('tick', { pattern: '0 1 29 2 *' }, { nam
 """
 
 
-def flush_during_reread(server, app, store, requests):
+def flush_during_reread(server, app, store, requests, *, before=BEFORE, meanwhile=MEANWHILE):
     """Flush before a request of the journal. Return the lost lines; None if it sends fewer."""
     server.call("FLUSHALL")
-    app(BEFORE.replace("\n", " "))
+    app(before.replace("\n", " "))
     direct = at_address(f"redis://{LOOPBACK}:{server.port}")
     with Flushing(server) as proxy:
         behind_proxy = at_address(f"redis://{LOOPBACK}:{proxy.port}")
@@ -89,7 +89,7 @@ def flush_during_reread(server, app, store, requests):
             export_creation.create_export(direct, store, HOUR_MS, journal=journal)
             journal.sync()
             proxy.is_open.clear()
-            app(MEANWHILE.replace("\n", " "))
+            app(meanwhile.replace("\n", " "))
             proxy.requests_left = requests
             proxy.is_open.set()
             journal.sync()
@@ -117,6 +117,38 @@ def test_a_read_that_meets_a_flush_never_replaces_a_good_copy(server, app, tmp_p
         assert f"repeat:tick:{scheduler.next}" in jobs, requests
         assert mails[-1].settings["concurrency"] == "4", requests
     assert 10 < requests < 99
+
+
+HOLD_A_JOB = """
+const opts = { deduplication: { id: 'sync', keepLastIfActive: true }, removeOnComplete: true };
+await add('mails', { delay: 3600000 });
+await queue('mails').add('first', {}, opts);
+const worker = new library.Worker('mails', null, { connection });
+await worker.getNextJob('token');
+await worker.close();
+await queue('mails').add('follow-up', {}, opts);
+"""
+
+RELEASE_THE_JOB = """
+const [job] = await queue('mails').getActive();
+const worker = new library.Worker('mails', null, { connection });
+await (await library.Job.fromId(worker, job.id)).moveToCompleted('', 'token', false);
+await worker.close();
+"""
+
+
+def test_held_job_is_saved_once_wherever_a_flush_interrupts_its_release(server, app, tmp_path):
+    for requests in range(1, 100):
+        store = open_store(str(tmp_path / str(requests)))
+        lines = flush_during_reread(
+            server, app, store, requests, before=HOLD_A_JOB, meanwhile=RELEASE_THE_JOB
+        )
+        if lines is None:
+            break
+        jobs = [line for line in lines if line.kind == "job"]
+        names = [name for job in jobs for name in (job.fields["name"], *job.deduplication)]
+        assert names.count("follow-up") == 1, requests
+    assert 3 < requests < 99
 
 
 class Overtaking(TcpProxy):

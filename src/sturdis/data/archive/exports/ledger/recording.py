@@ -24,6 +24,7 @@ from sturdis.data.archive.exports.ledger import (
     acknowledged,
     classify,
     evidence,
+    held_jobs,
     partial,
     restarts,
     schedulers,
@@ -130,6 +131,7 @@ def record_deletions(
             # An export does not find a queue whose `id` and `meta` were evicted.
             if evictions and name not in later.queues:
                 evidence.mark_live_jobs(table, entry, link, queue)
+            held_jobs.fill_released_jobs(table, entry)
             evidence.load_restore_markers(table, entry, link, queue)
         now = later.queues.get(name)
         evidence.mark_overwritten_jobs(table, entry, now.progress if now else None)

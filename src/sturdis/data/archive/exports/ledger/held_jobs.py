@@ -1,0 +1,55 @@
+"""Recovers jobs that `keepLastIfActive` released just before a loss.
+
+The change log may have such a job's events without its data, but it saved the data while the job
+was still held.
+"""
+
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import export_format, rules
+from sturdis.data.archive.exports.ledger import parents
+from sturdis.data.archive.exports.ledger.job_table import TERMINAL_STATES, JobTable
+from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
+from sturdis.model.bullmq.events import event_sort_key
+from sturdis.model.bullmq.queues import FINISHED_STATES
+from sturdis.model.bullmq.text import to_bytes
+
+
+def fill_released_jobs(table: JobTable, entry: QueueEntry) -> None:
+    """Give each lost job that was never read the data that was saved while it was held."""
+    deletion_step = table.get_last_deletion_step(entry)
+    is_unread = (
+        f"line IS NULL AND presence = '' AND NOT is_removed AND state NOT IN {TERMINAL_STATES}"
+        f" AND step < {deletion_step}"
+    )
+    if deletion_step < 0 or not table.select(entry, "1", is_unread).fetchone():
+        return
+    has_finished = f"step AND state IN {tuple(FINISHED_STATES)} AND instr(line, ?)"
+    for content, event, step in table.select(
+        entry, "line, event, step", has_finished, b'"deid"'
+    ).fetchall():
+        owner = parents.decode_job(content)
+        if owner is None or "deid" not in owner.fields:
+            continue
+        name = owner.fields["deid"]
+        owner_id, held = entry.held.get(name, ("", []))
+        if owner_id == owner.id:
+            owner = replace(owner, deduplication=[name, "-1", *held])
+        if job := rules.extract_deferred_job(owner, event_sort_key(event)[0]):
+            # A deletion resets the IDs, so both jobs must be from between the same two deletions.
+            first_step, last_step = _find_period(entry, step)
+            table.update(
+                entry,
+                "line = ?, timestamp = ?, is_parent = 0",
+                f"id = ? AND {is_unread} AND step BETWEEN {first_step} AND {last_step}",
+                export_format.encode(job),
+                to_bytes(job.fields["timestamp"]),
+                to_bytes(job.id),
+            )
+
+
+def _find_period(entry: QueueEntry, step: int) -> tuple[int, int]:
+    """Return the steps of the deletions before and after a step."""
+    deletions = [gap.step for gap in entry.gaps if gap.is_data_loss]
+    before = max((other for other in deletions if other < step), default=0)
+    return before, min((other for other in deletions if other > step), default=before)
