@@ -76,7 +76,9 @@ await queue('mails').upsertJobScheduler('tick', { pattern: '0 1 29 2 *' }, { nam
 """
 
 
-def flush_during_reread(server, app, store, requests, *, before=BEFORE, meanwhile=MEANWHILE):
+def flush_during_reread(
+    server, app, store, requests, *, before=BEFORE, after_export="", meanwhile=MEANWHILE
+):
     """Flush before a request of the journal. Return the lost lines; None if it sends fewer."""
     server.call("FLUSHALL")
     app(before.replace("\n", " "))
@@ -87,6 +89,7 @@ def flush_during_reread(server, app, store, requests, *, before=BEFORE, meanwhil
             JournalRecorder(behind_proxy, store, lambda _notice: None, DEFAULT_INTERVALS)
         ) as journal:
             export_creation.create_export(direct, store, HOUR_MS, journal=journal)
+            app(after_export.replace("\n", " ") or ";")
             journal.sync()
             proxy.is_open.clear()
             app(meanwhile.replace("\n", " "))
@@ -137,11 +140,15 @@ await worker.close();
 """
 
 
-def test_held_job_is_saved_once_wherever_a_flush_interrupts_its_release(server, app, tmp_path):
+@pytest.mark.parametrize("held_when", ["before", "after_export"])
+def test_held_job_is_saved_once_wherever_a_flush_interrupts_its_release(
+    server, app, tmp_path, held_when
+):
+    scripts = {"before": "await add('mails', { delay: 3600000 });", held_when: HOLD_A_JOB}
     for requests in range(1, 100):
         store = open_store(str(tmp_path / str(requests)))
         lines = flush_during_reread(
-            server, app, store, requests, before=HOLD_A_JOB, meanwhile=RELEASE_THE_JOB
+            server, app, store, requests, meanwhile=RELEASE_THE_JOB, **scripts
         )
         if lines is None:
             break
@@ -149,6 +156,40 @@ def test_held_job_is_saved_once_wherever_a_flush_interrupts_its_release(server, 
         names = [name for job in jobs for name in (job.fields["name"], *job.deduplication)]
         assert names.count("follow-up") == 1, requests
     assert 3 < requests < 99
+
+
+class InterruptedRecorder(JournalRecorder):
+    """A stand-in for a recorder whose next sync fails, as it does while the server restarts."""
+
+    fails_once = False
+
+    def sync(self):
+        if self.fails_once:
+            self.fails_once = False
+            return None
+        return super().sync()
+
+
+def test_loss_includes_jobs_that_were_read_before_the_export_but_uploaded_after_it(
+    server, app, tmp_path
+):
+    store = open_store(str(tmp_path / "store"))
+    target = at_address(f"redis://{LOOPBACK}:{server.port}")
+    app("await add('mails', { jobId: 'old' });")
+    with closing(
+        InterruptedRecorder(target, store, lambda _notice: None, DEFAULT_INTERVALS)
+    ) as journal:
+        export_creation.create_export(target, store, HOUR_MS, journal=journal)
+        journal.sync()
+        server.call("CONFIG", "RESETSTAT")
+        app("await add('mails', { jobId: 'new', delay: 3600000 });")
+        wait_until(lambda: "cmdstat_zmscore" in server.info("commandstats"), "the job is read")
+        journal.fails_once = True
+        server.call("FLUSHALL")
+        (loss,) = export_creation.create_export(target, store, HOUR_MS, journal=journal).losses
+
+    lines = storage.read_lines(store, storage.read_loss_record(store, loss))
+    assert {line.id for line, _content in lines if line.kind == "job"} == {"old", "new"}
 
 
 class Overtaking(TcpProxy):

@@ -110,7 +110,9 @@ def record_between_exports(
                 table.load(read_lines(store, base, checkpoint))
             for segment in compact_segments(segments.read(store, names)):
                 checkpoint()
-                table.replay(segment, is_early=segment.time_ms < later.time_ms)
+                table.replay(
+                    segment, is_early=segment.time_ms < later.time_ms, export_ms=later.time_ms
+                )
             changed = table.changed_entries
             for name in changed.keys() - {*followed}:
                 _catch_up(table, changed[name], server, later.queues.get(name))

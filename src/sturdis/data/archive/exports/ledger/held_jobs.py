@@ -25,8 +25,8 @@ def fill_released_jobs(table: JobTable, entry: QueueEntry) -> None:
     if deletion_step < 0 or not table.select(entry, "1", is_unread).fetchone():
         return
     has_finished = f"step AND state IN {tuple(FINISHED_STATES)} AND instr(line, ?)"
-    for content, event, step in table.select(
-        entry, "line, event, step", has_finished, b'"deid"'
+    for serial, content, event, step in table.select(
+        entry, "serial, line, event, step", has_finished, b'"deid"'
     ).fetchall():
         owner = parents.decode_job(content)
         if owner is None or "deid" not in owner.fields:
@@ -38,13 +38,17 @@ def fill_released_jobs(table: JobTable, entry: QueueEntry) -> None:
         if job := rules.extract_deferred_job(owner, event_sort_key(event)[0]):
             # A deletion resets the IDs, so both jobs must be from between the same two deletions.
             first_step, last_step = _find_period(entry, step)
+            # A custom ID can be used again, so only its next job is the released one.
+            (released,) = table.select(
+                entry, "min(serial)", "id = ? AND serial > ?", to_bytes(job.id), serial
+            ).fetchone()
             table.update(
                 entry,
                 "line = ?, timestamp = ?, is_parent = 0",
-                f"id = ? AND {is_unread} AND step BETWEEN {first_step} AND {last_step}",
+                f"serial = ? AND {is_unread} AND step BETWEEN {first_step} AND {last_step}",
                 export_format.encode(job),
                 to_bytes(job.fields["timestamp"]),
-                to_bytes(job.id),
+                released,
             )
 
 

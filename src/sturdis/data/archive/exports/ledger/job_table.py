@@ -202,8 +202,8 @@ class JobTable:
         row = (entry.number, line.kind, name, content or export_format.encode(line))
         self._execute("INSERT OR REPLACE INTO others VALUES (?, ?, ?, ?)", row)
 
-    def replay(self, segment: JournalSegment, *, is_early: bool = True) -> None:
-        """Apply a segment of the journal."""
+    def replay(self, segment: JournalSegment, *, is_early: bool = True, export_ms: int = 0) -> None:
+        """Apply a segment of the journal. `export_ms` is the start of the next export, if any."""
         header = segment.header
         is_linked = header is not None and (
             not self.segments or not header.previous or header.previous in self.segments
@@ -222,7 +222,9 @@ class JobTable:
             # The export supersedes this block. Applying it could count a restart twice.
             if block.time_ms < self.base.time_ms and not block.is_bull:
                 continue
-            self.apply(block, is_early=is_early)
+            # The next comparison skips a block from before its export, even in a later segment.
+            is_last_chance = block.time_ms < export_ms and not block.is_bull
+            self.apply(block, is_early=is_early or is_last_chance)
             if block.changes and block.is_bull:
                 self.lag_ms = max(
                     self.lag_ms, segment.time_ms - event_sort_key(block.changes[0].event)[0]

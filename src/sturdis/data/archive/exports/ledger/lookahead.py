@@ -55,7 +55,8 @@ def _compact_block(block: JournalBlock, open_jobs: _PendingChanges) -> None:
                 continue
             # A parent needs its child's result, and a lost job may have the same custom ID.
             needs_row = "parentKey" in (change.fields or ()) or not change.may_have_generated_id
-            if not needs_row:
+            may_hold_job = "keepLastIfActive" in (change.fields or {}).get("opts", "")
+            if not (needs_row or may_hold_job):
                 open_jobs[change.id] = [change]
         elif change.id in open_jobs:
             open_jobs[change.id].append(change)
