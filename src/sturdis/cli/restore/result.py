@@ -20,7 +20,7 @@ class LossResults:
     """Whether damage to the backup may hide other losses."""
 
     def to_dict(self) -> dict[str, object]:
-        """Return the JSON fields, which include those of `--queue` for a single loss."""
+        """Return the JSON fields. A single loss also has the same fields as `--queue`."""
         totals = {
             name: sum(number for loss in self.losses if isinstance(number := loss.get(name), int))
             for name in ("jobs", "unfinished_jobs", "schedulers")

@@ -119,7 +119,8 @@ def add_backup_pod_findings(
     if isinstance(result, Unavailable):
         return _mark_backup_unavailable(found, result.reason)
     if ended_incidents.may_have_ended(found, result):
-        found = ended_incidents.mark_ended(found, result, infos, clock.now_ms())
+        diagnoses = ended_incidents.mark_ended(found, result, infos, clock.now_ms())
+        return add_status_findings(diagnoses, result)
     return add_status_findings(found, result)
 
 

@@ -16,7 +16,9 @@ from sturdis.model.bullmq.text import to_bytes
 def rewind_schedulers(table: JobTable, entry: QueueEntry) -> None:
     """Point a scheduler at its last recorded job, if the next was deleted before it was read."""
     deletion_step = table.get_last_deletion_step(entry)
-    for line in table.iter_metadata_lines(entry, is_removal=False) if deletion_step >= 0 else ():
+    if deletion_step < 0:
+        return
+    for line in table.iter_metadata_lines(entry, is_removal=False):
         if not isinstance(line, SchedulerLine):
             continue
         next_ids = table.next_jobs.get_ids(to_bytes(line.id), line.due_ms)
@@ -42,7 +44,6 @@ def _find_last_unfinished_job(
         " AND presence = '' AND mark = '' AND NOT is_removed AND NOT is_displaced"
     )
     newest = "scheduler = ? ORDER BY serial DESC LIMIT 1"
-    for job, is_usable in table.select(entry, f"id, {is_restorable}", newest, prefix).fetchall():
-        if is_usable:
-            return bytes(job)
-    return b""
+    row = table.select(entry, f"id, {is_restorable}", newest, prefix).fetchone()
+    job, is_usable = row or (b"", False)
+    return bytes(job) if is_usable else b""
