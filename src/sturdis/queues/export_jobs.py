@@ -8,6 +8,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import compress, product
 from typing import Any
 
 from msgspec import Struct, field
@@ -37,7 +38,8 @@ from sturdis.access.redis.client import (
     execute_pipeline,
     scan_batches,
 )
-from sturdis.model.bullmq import layout
+from sturdis.model.bullmq import identity, layout
+from sturdis.model.bullmq.events import STARTED_STATES
 from sturdis.model.bullmq.keys import BULLMQ_ONLY_SUFFIXES, RESERVED_SUFFIXES, common_prefix
 from sturdis.model.bullmq.layout import KeyRole
 from sturdis.model.bullmq.queues import Queue
@@ -49,6 +51,9 @@ LIST_KEY_SUFFIXES = {"waiting": "wait", "paused": "paused", "active": "active"}
 
 ORPHAN_CHECKS = 3
 """How many list scans must miss an unchanged job before it is considered orphaned."""
+
+MAX_SEARCHED_ENTRIES = 100_000
+"""How many of a list's newest entries are searched for one job, since LPOS blocks Redis."""
 
 MAX_PARENT_VISITS = 2 * BATCH_SIZE
 """Maximum number of reads per parent. Guards against cycles and endless new children."""
@@ -245,13 +250,36 @@ class JobExporter:
         self, queue: Queue, jobs: Sequence[tuple[DecodedJob, str | None]]
     ) -> None:
         ready = []
-        for job, list_state in jobs:
+        for job, list_state in self._correct_inherited_states(queue, jobs):
             position = self._assign_list_position(queue, job, ListPosition(list_state))
             if job.parts.get("dependencies") and list_state != ORPHANED:
                 self.index.postpone(queue, job.id, *position)
             else:
                 ready.append((job, position))
         self._write(queue, ready)
+
+    def _correct_inherited_states(
+        self, queue: Queue, jobs: Sequence[tuple[DecodedJob, str | None]]
+    ) -> Iterator[tuple[DecodedJob, str | None]]:
+        """Treat a waiting job as such, even if the job that it overwrote is active or finished."""
+        suspects = [
+            job.id
+            for job, list_state in jobs
+            if list_state in LIST_KEY_SUFFIXES
+            and (job.state or list_state) in STARTED_STATES
+            and identity.has_inherited(job.fields, "processedOn")
+        ]
+        places = [*product(suspects, ("waiting", "paused"))]
+        searches = [
+            ("LPOS", queue.key(LIST_KEY_SUFFIXES[state]), job, "MAXLEN", MAX_SEARCHED_ENTRIES)
+            for job, state in places
+        ]
+        indexes = execute_pipeline(self.link, searches) if searches else ()
+        pending = dict(compress(places, (isinstance(index, int) for index in indexes)))
+        for job, list_state in jobs:
+            if job.id in pending:
+                job.state = job.score = ""
+            yield job, pending.get(job.id, list_state)
 
     def _assign_list_position(
         self, queue: Queue, job: DecodedJob, position: ListPosition

@@ -347,7 +347,9 @@ def _read_with_states(
             for name, first, second in zip(ids, before, after, strict=True):
                 if (first or second) and (job := jobs.get(name)):
                     job.has_moved |= first != second
-                    if isinstance(second, bytes):
+                    # A delayed job is also listed as failed if it has overwritten a failed job.
+                    is_inherited = job.state == "delayed" and state == "failed" and first == second
+                    if isinstance(second, bytes) and not is_inherited:
                         job.state, job.score = state, second.decode()
     return jobs, [
         job.id

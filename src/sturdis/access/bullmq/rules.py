@@ -48,6 +48,11 @@ MAX_CLOCK_SKEW_MS = 5_000
 
 VersionOrder = Literal["older", "newer", "unknown"]
 
+_RUN_FIELDS = frozenset(
+    ("processedOn", "finishedOn", "returnvalue", "failedReason", "stacktrace", "progress")
+) | {"atm", "ats", "attemptsMade", "stc", "stalledCounter", "pb"}
+"""The fields that running a job writes."""
+
 _DEFERRED_JOB_FIELDS = {
     "name": "name",
     "data": "data",
@@ -216,6 +221,15 @@ def _enqueue(job: JobLine, time_ms: int) -> JobLine:
     if priority and dialects.has_behavior(job.major or job.release or 0, "prioritized_set"):
         return replace(job, state="prioritized", place=str(priority * PRIORITY_UNIT))
     return replace(job, state="waiting", place="")
+
+
+def as_unstarted(job: JobLine) -> JobLine:
+    """Return a job as it was added, without the results of an older job that had its ID."""
+    fields = {name: value for name, value in job.fields.items() if name not in _RUN_FIELDS}
+    job = replace(job, fields=fields, lock="")
+    if job.dependencies:
+        return replace(job, state="waiting-children", place=fields["timestamp"])
+    return _enqueue(job, 0)
 
 
 def as_failed(job: JobLine, reason: str, time_ms: int) -> JobLine:

@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.events import STATE_CHANGE_EVENTS, TERMINAL_EVENTS, Event, event_sort_key
+from sturdis.model.bullmq.queues import FINISHED_STATES
 from sturdis.model.bullmq.text import to_bytes, to_text
 
 
@@ -27,6 +28,8 @@ class JobChange(Struct, omit_defaults=True, gc=False):
     """The job's auxiliary keys, such as logs, keyed by export field name."""
     place: str | None = None
     """The job's score: empty for a list, or None if the job was not found in its state."""
+    ended_without_start: bool = False
+    """Whether the job completed or failed before any `active` event in this sequence."""
 
     @property
     def may_have_generated_id(self) -> bool:
@@ -44,6 +47,7 @@ def merge_events(
     """
     changes: list[JobChange] = []
     by_id: dict[bytes, JobChange] = {}
+    started: set[bytes] = set()
     for event in events:
         if event.job is None or not (
             event.kind in STATE_CHANGE_EVENTS or event.kind in ("added", "stalled")
@@ -61,6 +65,11 @@ def merge_events(
             )
             by_id[event.job] = change
             changes.append(change)
+            started.discard(event.job)
+        if event.kind == "active":
+            started.add(event.job)
+        elif event.kind in FINISHED_STATES and event.job not in started:
+            change.ended_without_start = True
         change.event = event.id
         if event.kind == "removed" and change.state == "completed":
             continue  # record that it ran, not that it was removed

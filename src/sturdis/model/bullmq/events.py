@@ -8,6 +8,8 @@ from msgspec import Struct
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import Reply
 
+STARTED_STATES = ("active", "completed", "failed")
+
 TERMINAL_EVENTS = frozenset({"completed", "failed", "removed"})
 """Events after which a job is not expected to run. Only a job's last attempt writes `failed`."""
 

@@ -115,3 +115,12 @@ def compute_fingerprint(fields: Mapping[bytes, bytes], names: Iterable[bytes]) -
     """Return a digest of some of a job's fields, for a script to check that they are unchanged."""
     content = b"|".join([fields.get(name, b"") for name in names])
     return hashlib.sha1(content, usedforsecurity=False).hexdigest()[:FINGERPRINT_LENGTH].encode()
+
+
+def has_inherited(fields: Mapping[str, str], name: str) -> bool:
+    """Return whether a time field is older than its job, as after overwriting another job.
+
+    Clients with different clocks can cause this too, so it is only a reason to look closer.
+    """
+    time, created = fields.get(name, ""), fields.get("timestamp", "")
+    return time.isdecimal() and created.isdecimal() and int(time) < int(created)

@@ -149,3 +149,55 @@ def test_restores_a_job_that_a_held_job_overwrites_after_the_counter_was_raised(
         assert backup_env.losses() == [({"mails": 1}, False)]
         restore(backup_env)
     assert list_old_jobs(backup_env) == [*range(1, 13)]
+
+
+START_JOB = (
+    "const worker = isBull ? queue('mails') : new library.Worker('mails', null, { connection });"
+    "await worker.getNextJob('token');"
+)
+COMPLETE_JOB = (
+    "await (await queue('mails').getJob('%s')).moveToCompleted(1, isBull || 'token', isBull);"
+)
+
+
+@pytest.mark.parametrize(
+    ("backup_env", "package", "remover", "is_interrupted", "runs_without_data"),
+    [
+        (StreamEnv, "bullmq", "worker", False, True),
+        (JournalEnv, "bullmq", "worker", True, True),
+        (JournalEnv, "bullmq", "retention", False, True),
+        pytest.param(StreamEnv, "bull", "retention", True, False, marks=BULL),
+    ],
+    indirect=["backup_env"],
+)
+def test_restores_a_new_job_that_is_removed_in_place_of_an_older_job(
+    backup_env, package, remover, is_interrupted, runs_without_data
+):
+    options = "{ removeOnComplete: %s }" % ("true" if remover == "worker" else "1")
+    add_job = f"await queue('mails').add('%s', {{}}, {options});"
+    active_id = 1 if remover == "worker" else 2
+    earlier_job = add_job % "old" + build_finish_script("mails", 1) if active_id == 2 else ""
+    backup_env.app(earlier_job + add_job % "old" + START_JOB, package)
+    backup_env.server.call("PERSIST", f"bull:mails:{active_id}:lock")
+    with ExitStack() as stack:
+        stack.enter_context(backup_env.backed_up())
+        evict_counter(backup_env.server)
+        backup_env.app(add_job % "new", package)
+        backup_env.catch_up()
+        if is_interrupted:
+            stack.close()
+            stack.enter_context(backup_env.backed_up())
+        backup_env.app(COMPLETE_JOB % active_id, package)
+        assert not backup_env.server.call("EXISTS", "bull:mails:1")
+        if runs_without_data:
+            backup_env.app(build_finish_script("mails", 1), package)
+        backup_env.catch_up()
+        lost_jobs = sum(jobs["mails"] for jobs, is_minor in backup_env.losses() if not is_minor)
+        assert lost_jobs == (2 if remover == "worker" else 1)
+        restore(backup_env)
+        backup_env.catch_up()
+        assert backup_env.losses() == []
+    backup_env.restart(backup_env.save())
+    call = backup_env.server.call
+    waiting = call("LRANGE", "bull:mails:wait", 0, -1)
+    assert [call("HGET", b"bull:mails:" + job, "name") for job in waiting] == [b"new"]

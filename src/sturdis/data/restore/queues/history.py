@@ -40,6 +40,7 @@ from sturdis.data.restore.queues.job_records import (
     update_hash,
 )
 from sturdis.model.bullmq import identity, layout
+from sturdis.model.bullmq.events import STARTED_STATES
 from sturdis.model.bullmq.keys import BULLMQ_ONLY_SUFFIXES, RESERVED_SUFFIXES
 from sturdis.model.bullmq.layout import KeyRole
 from sturdis.model.bullmq.queues import FINISHED_STATES
@@ -103,6 +104,8 @@ class QueueReplayState:
         ID."""
         self._above_counter: set[bytes] = set()
         """The generated IDs that the counter will reach again. Their jobs' content is kept."""
+        self.stranded: dict[bytes, bytes] = {}
+        """The timestamp of each `StrandedJob`, by ID."""
         self._lowest_rank = 0
         self._highest_rank = 0
         self._rank_before_export = 0
@@ -467,9 +470,21 @@ class QueueReplayState:
         self._was_paused = False
         self._deduplication = {}
 
+    def _record_stranded_job(self, job: TrackedJob) -> None:
+        if any(loss.is_stranded for loss in self._losses_by_id.get(job.id, ())):
+            return  # it was restored, and has now run
+        self.counter_lost_ms = self.counter_lost_ms or int(job.timestamp)
+        if job.state in STARTED_STATES:
+            self._set_state(job, "waiting")
+        loss = DeletedJob(job, "lost", self.counter_lost_ms, was_locked=False, has_hash=False)
+        loss.is_stranded = True
+        self._record_loss(job, loss)
+
     def _delete_key(self, suffix: bytes) -> None:
         self._unwritable.discard(suffix)
-        if self.jobs.pop(suffix, None):
+        if job := self.jobs.pop(suffix, None):
+            if self.stranded.get(suffix) == job.timestamp:
+                self._record_stranded_job(job)
             return
         if suffix == b"meta-paused":
             self._settings.pop("paused", None)
@@ -568,7 +583,7 @@ class QueueReplayState:
             job.deduplication_id = args[3 + 2 * names.index(b"deid")]
             self._replace_duplicates(job)
         if job:
-            if self.keeps_content or job.id in self._above_counter:
+            if self.keeps_content or job.id in self._above_counter or job.id in self.stranded:
                 job.writes += ((name, part, *args[2:]),)
         elif suffix.startswith(layout.SCHEDULED_JOB_PREFIX):
             scheduler = self._schedulers.get(suffix.removeprefix(layout.SCHEDULED_JOB_PREFIX))

@@ -197,7 +197,11 @@ class LostJobs:
     def _set_state_and_position(
         self, line: JobLine, loss: DeletedJob, predecessors: Mapping[int, str]
     ) -> JobLine:
-        state = loss.job.state
+        if loss.is_stranded:
+            line = rules.as_unstarted(line)
+            if line.state != "waiting":
+                return line
+        state = "waiting" if loss.is_stranded else loss.job.state
         place = predecessors.get(id(loss), to_text(loss.job.score))
         is_paused = "paused" in self.history.lost_settings
         if state == "waiting" and is_paused and self.history.has_paused_list:

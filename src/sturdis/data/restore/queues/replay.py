@@ -31,6 +31,7 @@ from sturdis.data.archive.exports.records import QueueCounters, event_order
 from sturdis.data.archive.layout import StreamSegment
 from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX
 from sturdis.data.archive.stream.loss.deletions import Deletion, DeletionDetector, DeletionEvent
+from sturdis.data.archive.stream.loss.overwrites import StrandedJob
 from sturdis.data.archive.stream.parsing import WriteCommand, WriteUnit, parse_units
 from sturdis.data.restore.live import find_staging_databases
 from sturdis.data.restore.plan import AtOffset
@@ -99,10 +100,19 @@ class StreamReplay:
         self.histories: dict[Queue, QueueReplayState] = {}
 
     def replay_segments(
-        self, found: Iterable[StreamSegment], start: int, undone: Sequence[DeletionEvent]
+        self,
+        found: Iterable[StreamSegment],
+        start: int,
+        undone: Sequence[DeletionEvent],
+        stranded: Iterable[StrandedJob] = (),
     ) -> None:
         """Replay a chain's segments from an offset. Only deletions in `undone` count as losses."""
         self._add_bases(event.base for event in undone if event.base)
+        for history in self.histories.values():
+            history.stranded = {}
+        for job in (job for job in stranded if job.offset >= start):
+            if job_history := self._get_history(job.queue.db or 0, job.queue.base_bytes):
+                job_history.stranded[job.id] = b"%d" % job.timestamp
         last = max((event.end for event in undone), default=0)
         bulk_deletions = [event for event in undone if event.kind != "remove"]
         flushes = {event.offset for event in bulk_deletions if not event.base}

@@ -165,7 +165,8 @@ class LostJobSearch:
             else:
                 continue
             segment_iter = replay_span.read(self._store, self._on_progress, "following the jobs")
-            self.replay.replay_segments(segment_iter, replay_span.offset, events)
+            stranded = (job for job in self._review.stranded if job.chain == span.chain.name)
+            self.replay.replay_segments(segment_iter, replay_span.offset, events, stranded)
         if live and self._detect_gap_loss(self._spans[-1].chain, live):
             self.gaps.append(plan.ChainGap(self._selected_events[-1].time_ms, clock.now_ms(), None))
         return [LostJobs(*pair, self._request.policy) for pair in self.replay.histories.items()]

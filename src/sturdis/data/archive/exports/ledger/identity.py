@@ -1,11 +1,13 @@
 """Determine whether an event belongs to an existing job or a new job reusing its ID."""
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from sturdis.access.bullmq.export_format import JobLine
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.model.bullmq.changes import JobChange
-from sturdis.model.bullmq.events import event_sort_key
+from sturdis.model.bullmq.events import STARTED_STATES, event_sort_key
+from sturdis.model.bullmq.identity import has_inherited
 from sturdis.model.bullmq.queues import DELAY_SCORE_MULTIPLIER
 from sturdis.model.bullmq.text import to_bytes
 
@@ -53,6 +55,11 @@ def is_new_job(entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
     if owner.is_exported and entry.exported:  # it may have been added while the export ran
         last = max(last, entry.exported.progress.last_event, key=event_sort_key)
     return event_sort_key(change.added) > event_sort_key(last)
+
+
+def has_finished_predecessor(state: str, fields: Mapping[str, str]) -> bool:
+    """Return whether a job that has not started has overwritten a finished job."""
+    return state not in STARTED_STATES and has_inherited(fields, "finishedOn")
 
 
 def is_different_job(change: JobChange, job: JobLine, restart: ServerRestart) -> bool:

@@ -36,8 +36,8 @@ from sturdis.data.archive.losses import get_original_id, get_scheduler_prefix
 from sturdis.data.archive.rollbacks import MAX_KEY_COUNT_AGE_MS
 from sturdis.model import formats
 from sturdis.model.bullmq.changes import JobChange
-from sturdis.model.bullmq.events import TERMINAL_EVENTS, event_sort_key
-from sturdis.model.bullmq.identity import NextJobIndex, may_be_generated
+from sturdis.model.bullmq.events import STARTED_STATES, TERMINAL_EVENTS, event_sort_key
+from sturdis.model.bullmq.identity import NextJobIndex, has_inherited, may_be_generated
 from sturdis.model.bullmq.queues import FINISHED_STATES, PAUSE_FIELD, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 
@@ -149,7 +149,7 @@ class JobTable:
             if isinstance(line, JobLine):
                 job = to_bytes(line.id)
                 self._index_relations(line)
-                self._execute(
+                row = self._execute(
                     "INSERT INTO jobs (queue, id, timestamp, line, scheduler, is_parent, state,"
                     " event, is_exported, rank) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
                     (
@@ -165,6 +165,8 @@ class JobTable:
                         line.rank,
                     ),
                 )
+                if identity.has_finished_predecessor(line.state, line.fields):
+                    entry.inheritors.add(row.lastrowid or 0)
                 continue
             if isinstance(line, QueueLine):
                 entry.major = line.major
@@ -349,6 +351,10 @@ class JobTable:
                 return
             is_restored = owner.state == "completed" and self._may_be_restored(entry, change)
             if not is_restored and not self._is_new_job(entry, change, owner):
+                if self._is_end_of_older_job(entry, change, owner):
+                    entry.inheritors.add(owner.serial)
+                    if change.state == "completed":
+                        return
                 self._update_job_state(entry, owner.serial, change, owner.timestamp)
                 return
             # The ID was reused. Keep the previous owner's row, since that job may be lost.
@@ -365,6 +371,15 @@ class JobTable:
             entry.passed += 1
         elif change.added or change.state not in TERMINAL_EVENTS:
             self._insert(entry, change, is_early=is_early)
+
+    def _is_end_of_older_job(self, entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
+        """Return whether a change has the result of an active job that `owner` has overwritten."""
+        if not change.ended_without_start or owner.state in STARTED_STATES:
+            return False
+        if any(gap.step > owner.step for gap in entry.gaps):  # the start may have been missed
+            return False
+        job = self.get_job(entry, owner.serial)
+        return bool(job and has_generated_id(job) and has_inherited(job.fields, "processedOn"))
 
     def _is_new_job(self, entry: QueueEntry, change: JobChange, owner: IdOwner) -> bool:
         if identity.is_new_job(entry, change, owner):
@@ -485,6 +500,8 @@ class JobTable:
         )
         if not is_read:
             return
+        if change.added and identity.has_finished_predecessor(change.state, fields):
+            entry.inheritors.add(serial)
         content: dict[str, Any] = {"id": change.id, "fields": fields, **parts}
         line = JobLine(
             state="waiting",

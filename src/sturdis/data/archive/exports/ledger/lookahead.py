@@ -8,6 +8,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 
 from sturdis.data.archive.exports.journal.segments import JournalBlock, JournalSegment
+from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.changes import JobChange
 from sturdis.model.bullmq.queues import Queue
 
@@ -56,7 +57,8 @@ def _compact_block(block: JournalBlock, open_jobs: _PendingChanges) -> None:
             # A parent needs its child's result, and a lost job may have the same custom ID.
             needs_row = "parentKey" in (change.fields or ()) or not change.may_have_generated_id
             may_hold_job = "keepLastIfActive" in (change.fields or {}).get("opts", "")
-            if not (needs_row or may_hold_job):
+            may_be_stranded = identity.has_inherited(change.fields or {}, "processedOn")
+            if not (needs_row or may_hold_job or may_be_stranded):
                 open_jobs[change.id] = [change]
         elif change.id in open_jobs:
             open_jobs[change.id].append(change)

@@ -12,7 +12,7 @@ from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.data.archive.exports.ledger.job_table import TERMINAL_STATES, JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.losses import get_scheduler_prefix
-from sturdis.model.bullmq.events import event_sort_key
+from sturdis.model.bullmq.events import STARTED_STATES, event_sort_key
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import Command, Reply
 
@@ -32,7 +32,7 @@ def mark_stub_jobs(
     Starting a deleted job recreates its hash without a timestamp. Return the serial numbers of the
     jobs that finished after an eviction and left no hash.
     """
-    has_run = "state IN ('active', 'completed', 'failed') AND step AND place IS NULL"
+    has_run = f"state IN {STARTED_STATES} AND step AND place IS NULL"
     condition = f"{has_run} AND presence = '' AND {_SAVED_JOB_SQL}"
     rows = table.select(entry, "serial, id, event", condition).fetchall()
     hashes = execute_pipeline(

@@ -77,6 +77,8 @@ class QueueEntry:
     """The earlier `STATE_COLUMNS` of each job that is assumed to be restored under its own ID."""
     overwritten: set[int] = field(default_factory=set)
     """The jobs that new jobs overwrote. Like the two fields above, it holds serial numbers."""
+    inheritors: set[int] = field(default_factory=set)
+    """The serial numbers of new jobs whose ID also belongs to a finished job. See `stranded`."""
     obliterated_ms: int = 0
     """When the queue was deleted, if its last change has `JournalBlock.is_obliterate`."""
 

@@ -28,6 +28,7 @@ from sturdis.data.archive.exports.ledger import (
     partial,
     restarts,
     schedulers,
+    stranded,
     verdicts,
 )
 from sturdis.data.archive.exports.ledger.classify import MissingJobGroup, ServerEvidence
@@ -135,6 +136,9 @@ def record_deletions(
             evidence.load_restore_markers(table, entry, link, queue)
         now = later.queues.get(name)
         evidence.mark_overwritten_jobs(table, entry, now.progress if now else None)
+        if entry.inheritors:
+            with server.select(name) as (link, queue):
+                stranded.mark_stranded_jobs(table, entry, link, queue)
         evidence.detect_counter_reset(
             table, entry, now.progress if now else None, is_followed=name in followed
         )

@@ -32,9 +32,9 @@ from sturdis.data.archive.stream.loss import deletions, job_inventory, overwrite
 from sturdis.data.archive.stream.loss.deletion_index import DeletionIndex
 from sturdis.data.archive.stream.loss.deletions import Deletion, DeletionDetector, DeletionEvent
 from sturdis.data.archive.stream.loss.expiries import ExpiringKeys
-from sturdis.data.archive.stream.loss.job_inventory import JobInventory
+from sturdis.data.archive.stream.loss.job_inventory import InventoryJob, JobInventory
 from sturdis.data.archive.stream.loss.job_writes import RestoredJobTracker, find_deleted_jobs
-from sturdis.data.archive.stream.loss.overwrites import JobsAboveCounter
+from sturdis.data.archive.stream.loss.overwrites import JobsAboveCounter, StrandedJob
 from sturdis.data.archive.stream.loss.replay import ChainReplay, find_snapshot_before
 from sturdis.data.archive.stream.loss.restarts import RestartGap
 from sturdis.data.archive.stream.parsing import (
@@ -89,6 +89,8 @@ class LossReview(Struct):
     """For each chain, where overwrites began. A search for deletions cannot find them."""
     closed: list[ClosedLoss] = []
     """The latest losses that have ended. Their `kind` is a `LossCause`."""
+    stranded: list[StrandedJob] = []
+    """A restore needs this list, since their deletion looks like normal processing."""
 
 
 class DeletionFreeRange(Struct, frozen=True):
@@ -213,6 +215,9 @@ def update(
         for name, events in review.overwrites.items()
         if name in starts
     }
+    review.stranded = [
+        job for job in review.stranded if job.chain in starts and job.offset >= starts[job.chain]
+    ]
     open_losses = []
     for loss in review.losses:
         if loss.chain not in starts or starts[loss.chain] > loss.offset:
@@ -539,11 +544,11 @@ class _ChainReviewer:
 
     def _read_overwrites(self, unit: WriteUnit) -> bool:
         """Record unfinished jobs that a write unit overwrites. Return True if there were any."""
-        has_lost = False
+        chain = self._chain.name
+        loss = StreamLoss("del", chain, unit.position, unit.time_ms, next_chain=chain)
+        has_lost = self._read_stranded_jobs(unit, loss)
         for jobs in self._review.above_counter:
             for job_id, timestamp in jobs.apply(unit.writes) if jobs.is_at_risk else ():
-                chain = self._chain.name
-                loss = StreamLoss("del", chain, unit.position, unit.time_ms, next_chain=chain)
                 try:
                     job = self._get_inventory_at(unit.offset).get_job(jobs.queue, job_id)
                 except _UnreadableError as error:
@@ -551,7 +556,8 @@ class _ChainReviewer:
                     jobs.clear()
                     break
                 if job and not job.is_finished and job.timestamp != timestamp:
-                    self._open_overwrite_loss(loss, jobs.queue).add_by_id(job.id, job.timestamp)
+                    lost = self._open_overwrite_loss(loss, jobs.queue, job)
+                    lost.add_by_id(job.id, job.timestamp)
                     has_lost = True
         for queue, counter in overwrites.iter_set_counters(unit.writes, self._detector):
             # A restore sets the counter too, so a damaged backup is no sign of a loss here.
@@ -561,13 +567,32 @@ class _ChainReviewer:
                     self._review.above_counter.append(JobsAboveCounter.find(before, queue, counter))
         return has_lost
 
-    def _open_overwrite_loss(self, loss: StreamLoss, queue: Queue) -> LostQueue:
+    def _read_stranded_jobs(self, unit: WriteUnit, loss: StreamLoss) -> bool:
+        """Record the jobs that a write unit strands. Return True if there were any."""
+        # A queue is tracked twice if its counter was lost twice.
+        stranded = dict.fromkeys(
+            StrandedJob(loss.chain, unit.offset, jobs.queue, job_id, timestamp)
+            for jobs in self._review.above_counter
+            for job_id, timestamp in jobs.find_stranded(unit.writes).items()
+        )
+        try:
+            for job in stranded:
+                self._open_overwrite_loss(loss, job.queue, job).add_by_id(job.id, job.timestamp)
+        except _UnreadableError as error:
+            self._add_loss(replace(loss, unknown=str(error)))
+        self._review.stranded += stranded
+        return bool(stranded)
+
+    def _open_overwrite_loss(
+        self, loss: StreamLoss, queue: Queue, job: InventoryJob | StrandedJob
+    ) -> LostQueue:
         """Return a queue's part of a recent loss of the same kind, or else add it to `loss`."""
         for earlier in self._review.losses:
             is_recent = loss.time_ms - earlier.time_ms <= OVERWRITE_BATCH_MS
             if is_recent and (earlier.chain, earlier.cause) == (loss.chain, loss.cause):
                 for lost in earlier.queues:
-                    if lost.queue == queue and lost.jobs:
+                    has_same_id = lost.by_id.get(job.id, job.timestamp) != job.timestamp
+                    if lost.queue == queue and lost.jobs and not has_same_id:
                         earlier.total_jobs += 1
                         return lost
         has_marks = self._get_inventory_at(loss.offset).has_marks(queue)
