@@ -32,6 +32,11 @@ class Assessment(Struct, frozen=True):
     deciding_facts: tuple[str, ...]
 
 
+def select_facts(**observations: object) -> set[str]:
+    """Return the names of the observations that are true."""
+    return {name for name, value in observations.items() if value}
+
+
 def assess_causes(
     candidates: Iterable[Candidate],
     facts: Collection[str],

@@ -4,6 +4,7 @@ Invariant: a precaution belongs to its step, so any selection of steps is safe t
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from enum import Enum
 from itertools import takewhile
 from typing import Literal, TypeAlias
 
@@ -26,6 +27,18 @@ class Precaution(Struct, frozen=True):
     when: Literal["before", "after"] = "before"
 
 
+class Effect(Enum):
+    """What a step does that another problem can make harmful. See `doctor/conflicts.py`."""
+
+    ADDS_WORKERS = "adds_workers"
+    STARTS_WORKERS = "starts_workers"
+    """Starts or restarts the usual workers."""
+    QUEUES_JOBS = "queues_jobs"
+    """Adds, retries or promotes jobs."""
+    RESTARTS_SERVER = "restarts_server"
+    """Implied by `Step.may_lose_data`."""
+
+
 class Step(Struct, frozen=True):
     """One action toward a fix."""
 
@@ -40,6 +53,7 @@ class Step(Struct, frozen=True):
     """Whether the step only applies if the earlier steps did not help."""
     continues_previous: bool = False
     """Whether the previous step is incomplete without this one, so that both are always shown."""
+    effect: Effect | None = None
 
     def with_precautions(self, *precautions: Precaution) -> "Step":
         """Return a copy with additional precautions."""
@@ -67,10 +81,20 @@ StepsLike: TypeAlias = "str | Step | Iterable[StepsLike] | None"
 
 
 def make_step(
-    text: str, *commands: str, may_lose_data: bool = False, continues_previous: bool = False
+    text: str,
+    *commands: str,
+    may_lose_data: bool = False,
+    continues_previous: bool = False,
+    effect: Effect | None = None,
 ) -> Step:
     """Return a step with the given commands."""
-    return Step(text, commands, may_lose_data=may_lose_data, continues_previous=continues_previous)
+    return Step(
+        text,
+        commands,
+        may_lose_data=may_lose_data,
+        continues_previous=continues_previous,
+        effect=effect,
+    )
 
 
 def collect_steps(*parts: StepsLike) -> Steps:

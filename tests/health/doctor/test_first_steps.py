@@ -13,6 +13,7 @@ from sturdis.health.doctor.facts import (
     QueueSample,
     QueueSamples,
     SlowCommand,
+    StuckQueueTimes,
 )
 from sturdis.health.doctor.history import HistoryEvent, QueueLimits, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.problems import group_by_cause
@@ -26,6 +27,7 @@ from tests.support.answers import render_output
 from tests.support.examining import get_finding
 from tests.support.live_facts import (
     HEALTHY_SAMPLE,
+    IDLE,
     MAILS,
     NAME,
     WORKER,
@@ -146,6 +148,47 @@ def test_rules_out_a_rate_limit_that_is_far_from_reached(limit, is_listed):
     )
     result = diagnose_backlog(make_load(0.1), BacklogContents(600), history=history)
     assert ("rate limit" in get_finding(result, "queue.backlog").why) == is_listed
+
+
+@pytest.mark.parametrize(
+    ("wait", "used", "expected"),
+    [
+        (0, 1, "Likely cause: there are too few workers"),
+        (0, 500, "- the queue has reached its rate limit"),
+        (0.1, 1, "- the queue has reached its rate limit"),
+        (0.8, 1, "rate limit is the bottleneck"),
+        (0.8, 500, "- a rate limit holds jobs back"),
+    ],
+)
+def test_judges_a_worker_limiter_by_the_waits_between_jobs(wait, used, expected):
+    steps = ((1 - wait, "active"), (0.1, "waiting"), (0.05, "waiting"), (0, "completed"))
+    events = [
+        HistoryEvent(age + offset, kind, f"{age}-{kind == 'waiting'}")
+        for age in reversed(range(100))
+        for offset, kind in steps
+    ]
+    history = RecentQueueHistory(
+        [*events, HistoryEvent(0, "active", "last")],
+        waiting=[SampledJob("new", added=100)],
+        limits=QueueLimits(used=used),
+    )
+    result = diagnose_backlog(make_load(0.1), BacklogContents(600), active=1, history=history)
+    assert expected in get_finding(result, "queue.backlog").why
+
+
+@pytest.mark.parametrize(
+    ("rate", "first_step"),
+    [
+        (None, "compare the number"),
+        ((3, 5000), "if this is not intended, clear"),
+        ((900, 5000), "check whether the workers"),
+    ],
+)
+def test_blames_a_limit_for_a_stuck_queue_only_if_it_is_reached(rate, first_step):
+    history = RecentQueueHistory(limits=QueueLimits(rate=rate, used=3))
+    samples = queue(IDLE, history=history, standstill=StuckQueueTimes(60, limited=4000))
+    (finding,) = diagnose(queues=samples, clients=[WORKER]).found
+    assert finding.do.startswith(first_step)
 
 
 @pytest.mark.parametrize("gap", [0.5, 2, 9])

@@ -397,6 +397,7 @@ def test_shows_memory_usage_without_maxmemory():
 def test_no_advice_to_start_workers_while_memory_is_full(workers):
     info = healthy.INFO | {"used_memory": "640000000"}
     facts = make_running_server(queues=queue(IDLE), clients=workers, before=info, after=info)
+    facts = replace(facts, server=replace(facts.server, info=info))
     (stuck,) = (finding for finding in get_diagnoses(facts) if finding.id.startswith("workers."))
     assert stuck.do.startswith("free memory first")
 

@@ -18,6 +18,7 @@ from sturdis.access.redis.histograms import NearlyFullError
 from sturdis.errors import TargetError, UsageError
 from sturdis.health.doctor import explain, masters, members, unreadable
 from sturdis.health.doctor.catalog import CATALOG
+from sturdis.health.doctor.conflicts import defer_conflicting_steps
 from sturdis.health.doctor.diagnosis import (
     Diagnoses,
     Diagnosis,
@@ -97,7 +98,9 @@ def diagnose_deployment(spec: Spec, deployment: DeploymentFacts) -> Diagnoses:
     result = Diagnoses(
         deployment.target, diagnoses, _deduplicate_reasons(unavailable)
     ).with_findings(notes=notes)
-    return _add_queue_activity(result, deployment.server, activity, deployment.commands)
+    return defer_conflicting_steps(
+        _add_queue_activity(result, deployment.server, activity, deployment.commands)
+    )
 
 
 def diagnose_server(spec: Spec, deployment: InspectedServer) -> Diagnoses:
@@ -121,7 +124,7 @@ def diagnose_server(spec: Spec, deployment: InspectedServer) -> Diagnoses:
     result = Diagnoses(
         deployment.target, _rank_findings(diagnoses), _deduplicate_reasons(unavailable)
     ).with_findings(notes=notes)
-    return _add_queue_activity(result, facts, activity, facts.commands)
+    return defer_conflicting_steps(_add_queue_activity(result, facts, activity, facts.commands))
 
 
 def _add_queue_activity(

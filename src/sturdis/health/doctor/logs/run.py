@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from sturdis.access.connect.server import locate
 from sturdis.errors import OUTAGE_CODES, AccessError, ClusterError, SturdisError, TargetError
+from sturdis.health.doctor.conflicts import defer_conflicting_steps
 from sturdis.health.doctor.diagnosis import Diagnoses, apply_ignore_rules, rank_diagnoses
 from sturdis.health.doctor.logs import files, findings, merging, observe
 from sturdis.health.doctor.logs.scan import scan_logs
@@ -98,7 +99,8 @@ def examine_logs(
     )
     # Apply the rules before merging, so ignoring a server finding does not hide the log finding.
     log_report = apply_ignore_rules(log_report, rules)
-    return _combine_reports(log_report, server_report, is_explicit=is_explicit)
+    report = _combine_reports(log_report, server_report, is_explicit=is_explicit)
+    return defer_conflicting_steps(report) if is_explicit else report
 
 
 def _get_explicit_address(resolved_target: ResolvedTarget) -> tuple[str, int] | None:

@@ -15,7 +15,7 @@ from sturdis.model.bullmq.signature import signature_id
 from sturdis.model.commands import Commands
 from sturdis.model.precautions import RESTORE_FIRST_PRECAUTION
 from sturdis.model.report import Severity
-from sturdis.model.steps import Step, make_step
+from sturdis.model.steps import Effect, Step, make_step
 from sturdis.text.units import capitalize, format_list, make_printable, pluralize
 
 MAX_IDS_SHOWN = 5
@@ -88,6 +88,11 @@ def advise_restoring_first(diagnosis: Diagnosis) -> Diagnosis:
     )
 
 
+def suggest_start(text: str, *commands: str) -> Step:
+    """Return a step that starts or restarts workers."""
+    return make_step(text, *commands, effect=Effect.STARTS_WORKERS)
+
+
 def suggest_retry(purpose: str, queue: Queue, commands: Commands, *filters: str) -> Step:
     """Return a step that retries failed jobs, or only lists them if they may have succeeded."""
     if signature_id(INTERRUPTED_MESSAGE) in filters:
@@ -96,4 +101,6 @@ def suggest_retry(purpose: str, queue: Queue, commands: Commands, *filters: str)
             "others. To list them",
             queue_command(commands, "find", queue, "--state", "failed", *filters),
         )
-    return make_step(purpose, queue_command(commands, "retry", queue, *filters))
+    return make_step(
+        purpose, queue_command(commands, "retry", queue, *filters), effect=Effect.QUEUES_JOBS
+    )

@@ -8,25 +8,25 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ClientConnection, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import RecentQueueHistory, SampledJob
 from sturdis.health.doctor.notes import Note
-from sturdis.health.doctor.rules import memory, timeline
+from sturdis.health.doctor.rules import timeline
 from sturdis.health.doctor.rules.advice import (
     age_to_timestamp,
     format_ids,
     format_jobs_with_verb,
     format_key_command,
     queue_command,
+    suggest_start,
 )
 from sturdis.health.doctor.rules.workers import (
-    FREE_MEMORY_FIRST_ADVICE,
     MAX_RECONNECT_SECONDS,
     MIN_CLOCK_SKEW_SECONDS,
     STALLED_INTERVAL_SECONDS,
 )
+from sturdis.model.causes import Candidate, assess_causes, select_facts
 from sturdis.model.commands import Commands
-from sturdis.model.explanation import list_possible_causes
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
-from sturdis.model.steps import StepsLike, keep_together, make_step
+from sturdis.model.steps import Effect, StepsLike, keep_together, make_step
 from sturdis.text.units import format_duration, make_printable, pluralize
 
 LONG_LOCK_SECONDS = 120
@@ -37,6 +37,22 @@ AGE_TOLERANCE_SECONDS = 2
 
 MAX_PLAUSIBLE_DELAY_SECONDS = 10 * 365 * 86_400
 """Maximum plausible job delay. Larger values are assumed to be timestamps passed by mistake."""
+
+_LOST_LOCK_CAUSES = (
+    Candidate("the worker stopped", ruled_out_by=("steady",)),
+    Candidate("the worker lost its connection", ruled_out_by=("steady",)),
+    Candidate("the worker's event loop is blocked", ruled_out_by=("steady", "no_workers")),
+    Candidate(
+        "the worker got an error when it stored the job's result or failure",
+        confirmed_by=("steady",),
+        needs_confirmation=True,
+    ),
+    Candidate(
+        "the processor moves its own job, or the lock is not being renewed",
+        confirmed_by=("steady",),
+        needs_confirmation=True,
+    ),
+)
 
 
 def diagnose(
@@ -63,15 +79,11 @@ def _diagnose_stalled_jobs(
         f"{pluralize(len(queue.after.active or ()), 'active job')} (IDs: {format_ids(ids)})"
     )
     severity, why, advice = _evaluate_stall_recovery(queue, activity, commands)
-    causes = ["the worker stopped", "the worker lost its connection"]
     is_steady = timeline.has_steady_completions(queue, activity)
-    if is_steady:
-        causes = [
-            "the worker got an error when it stored the job's result or failure",
-            "the processor moves its own job, or the lock is not being renewed",
-        ]
-    elif activity.get_workers(queue.queue) or activity.has_unnamed_clients:
-        causes.append("the worker's event loop is blocked")
+    facts = select_facts(
+        steady=is_steady,
+        no_workers=not (activity.get_workers(queue.queue) or activity.has_unnamed_clients),
+    )
     yield Diagnosis.create(
         id="jobs.stalled",
         severity=severity,
@@ -80,8 +92,8 @@ def _diagnose_stalled_jobs(
         summary=summary,
         evidence=["the only worker kept completing other jobs" if is_steady else ""],
         impact=why,
-        causes=list_possible_causes(causes),
-        steps=FREE_MEMORY_FIRST_ADVICE if memory.is_full(activity) else advice,
+        causes=assess_causes(_LOST_LOCK_CAUSES, facts, None).causes,
+        steps=advice,  # the jobs are recovered in the same way for every cause
         now=True,
     )
 
@@ -99,9 +111,11 @@ def _report_jobs_without_worker(queue: QueueSamples, activity: ServerActivity) -
             subject=queue.name,
             summary=f"{format_jobs_with_verb(len(locked))} active, but no worker was found for "
             "this queue",
-            steps="if the worker was killed, start a new one. Active jobs stall when their "
-            "locks expire. They then run again or fail, depending on maxStalledCount (in "
-            "n8n, they fail)",
+            steps=suggest_start(
+                "if the worker was killed, start a new one. Active jobs stall when their "
+                "locks expire. They then run again or fail, depending on maxStalledCount (in "
+                "n8n, they fail)"
+            ),
         )
 
 
@@ -126,7 +140,7 @@ def _evaluate_stall_recovery(
         advice: StepsLike = (
             keep_together(
                 make_step("delete the key to allow the next check", delete_command),
-                "then restart the workers",
+                suggest_start("then restart the workers"),
             ),
             option_advice,
         )
@@ -151,7 +165,8 @@ def _evaluate_stall_recovery(
             "jobs. Their second Redis connection may be hanging, which can happen after a node "
             "fails."
         )
-        return Severity.SERIOUS, why, "restart the workers, unless they have only just started"
+        restart = "restart the workers, unless they have only just started"
+        return Severity.SERIOUS, why, suggest_start(restart)
     if workers or (check_ttl is not None and activity.has_unnamed_clients):
         why = (
             "A worker detects stalled jobs within two checks "
@@ -166,7 +181,9 @@ def _evaluate_stall_recovery(
     return (
         Severity.CRITICAL,
         why,
-        "start a worker for this queue. If the worker keeps crashing, fix the crash first",
+        suggest_start(
+            "start a worker for this queue. If the worker keeps crashing, fix the crash first"
+        ),
     )
 
 
@@ -174,7 +191,7 @@ def _explain_disabled_checks(queue: QueueSamples, library: ClientLibrary) -> tup
     """Return the cause and the advice for idle workers that never check for stalled jobs."""
     why = "Workers are connected, but they are not checking for stalled jobs"
     if library.client == "python":
-        return f"{why}.", "restart the workers"
+        return f"{why}.", suggest_start("restart the workers")
     if library.client == "bull":
         why += ". Their settings.stalledInterval option may be 0."
         return why, library.format_option_advice("stalled_interval")
@@ -183,7 +200,7 @@ def _explain_disabled_checks(queue: QueueSamples, library: ClientLibrary) -> tup
     if queue.after.major <= 1:
         why += ", or they use BullMQ 1, where only a QueueScheduler runs this check"
         advice += ". If you use BullMQ 1, run a QueueScheduler"
-    return f"{why}.", advice
+    return f"{why}.", suggest_start(advice)
 
 
 def _compute_fetch_lead(
@@ -298,7 +315,12 @@ def _diagnose_excessive_delays(
         impact="The delay option is a number of milliseconds from now. Passing a timestamp "
         "instead delays the job by the time elapsed since 1970. This is not a problem if you "
         "use a very long delay on purpose, to hold jobs until you promote them.",
-        steps=(fix, make_step("to run the first of these jobs now, promote it", promote)),
+        steps=(
+            fix,
+            make_step(
+                "to run the first of these jobs now, promote it", promote, effect=Effect.QUEUES_JOBS
+            ),
+        ),
         since=age_to_timestamp(activity, max(job.added or 0 for job in jobs) or None),
     )
 

@@ -1,5 +1,6 @@
 """Explains what limits the throughput of a queue with a backlog."""
 
+from itertools import pairwise
 from statistics import median
 
 from sturdis.health.doctor.attempts import AttemptSummary
@@ -11,7 +12,7 @@ from sturdis.health.doctor.rules.backlog_causes import BacklogFact
 from sturdis.health.doctor.rules.waiting import describe_rate_limit_source
 from sturdis.model.causes import Candidate, assess_causes
 from sturdis.model.explanation import Explanation
-from sturdis.model.steps import collect_steps
+from sturdis.model.steps import Effect, collect_steps, make_step
 from sturdis.text.units import format_precise_duration, pluralize
 
 DURATION_SAMPLE_SIZE = 9
@@ -19,6 +20,9 @@ DURATION_SAMPLE_SIZE = 9
 
 MIN_WINDOW_SECONDS = 60
 """Attempts of at least this period are counted, even if the backlog is younger."""
+
+SAME_SCRIPT_SECONDS = 0.005
+"""Events this close together were probably written by one script."""
 
 MORE_WORKERS_ADVICE = "run more workers, or increase their concurrency"
 
@@ -76,6 +80,11 @@ def _assess_rate_limit(
         jobs, seconds = limits.rate
         if 2 * max(limits.used, len(latest.attempts) * seconds / latest.window) < jobs:
             return BacklogFact("below_limit")
+    if _has_window_without_waits(queue, latest):
+        return BacklogFact("below_limit")
+    # All recent attempts fit into the current window, so the limit did not cause their gaps.
+    if latest.has_events and limits.used > len(latest.attempts) and not queue.is_stuck:
+        return BacklogFact(question=question)
     has_limiter = limits.used > 0 or any(sample.is_limited for sample in samples)
     was_limited = any(sample.is_limited and not sample.counts.get("active") for sample in samples)
     if was_limited or (has_limiter and is_idle):
@@ -84,6 +93,27 @@ def _assess_rate_limit(
     if all(sample.is_limited for sample in samples):
         return BacklogFact(question=question)
     return BacklogFact("no_limiter_key")
+
+
+def _has_window_without_waits(queue: QueueSamples, latest: AttemptSummary) -> bool:
+    """Return whether a limiter's window has ended without holding back a job.
+
+    Redis does not store a worker's limit. But the script that completes a job also fetches the
+    next one, unless the limit is reached.
+    """
+    history = queue.history or RecentQueueHistory()
+    events = [
+        event
+        for event in history.filter_events("completed", "active")
+        if event.age <= latest.window
+    ]
+    completions = sum(event.kind == "completed" for event in events)
+    handovers = sum(
+        (first.kind, second.kind) == ("completed", "active")
+        and first.age - second.age <= SAME_SCRIPT_SECONDS
+        for first, second in pairwise(events)
+    )
+    return handovers == completions and completions > 2 * max(1, history.limits.used)
 
 
 def _assess_capacity(queue: QueueSamples, facts: list[BacklogFact]) -> Explanation:
@@ -99,7 +129,9 @@ def _assess_capacity(queue: QueueSamples, facts: list[BacklogFact]) -> Explanati
     if queue.is_at_concurrency:
         cause = "the global concurrency limit is too low"
         fix = "increase the limit with queue.setGlobalConcurrency(). Adding workers will not help"
-    capacity = Candidate(cause, fix, confirmed_by=("only_busy_workers",))
+    capacity = Candidate(
+        cause, make_step(fix, effect=Effect.ADDS_WORKERS), confirmed_by=("only_busy_workers",)
+    )
     questions = [fact.question for fact in facts if fact.question]
     assessment = assess_causes(
         (*backlog_causes.CANDIDATES, rate_limit, capacity),

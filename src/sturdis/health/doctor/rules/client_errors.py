@@ -8,7 +8,7 @@ from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import AclDenial, ServerActivity
 from sturdis.health.doctor.notes import Note
-from sturdis.health.doctor.rules.advice import mark_resolved
+from sturdis.health.doctor.rules.advice import mark_resolved, suggest_start
 from sturdis.health.verify.checks.server_errors import (
     ADVICE_BY_ERROR,
     CAUSE_CHECKS_BY_ERROR,
@@ -84,7 +84,7 @@ def attribute_to_denied_access(of_queue: Diagnosis, denied: Sequence[Diagnosis])
                 "fix the credentials or permissions of the refused clients (see the clients.denied "
                 "finding)"
             ),
-            "if those clients are not this queue's workers, start the workers",
+            suggest_start("if those clients are not this queue's workers, start the workers"),
         ),
     )
 

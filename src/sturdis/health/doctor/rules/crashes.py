@@ -12,8 +12,8 @@ from sturdis.health.doctor.rules.advice import (
     format_jobs_with_verb,
     queue_command,
 )
+from sturdis.model.causes import Candidate, assess_causes
 from sturdis.model.commands import Commands
-from sturdis.model.explanation import list_possible_causes
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
 from sturdis.model.steps import make_step
@@ -51,14 +51,22 @@ def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
         evidence.append(f"{format_jobs_with_verb(waiting)} waiting")
     if unlocked := _find_unlocked_jobs(queue):
         evidence.append(f"{pluralize(len(unlocked), 'active job has', 'active jobs have')} no lock")
-    causes = ["the process runs out of memory", "the process is killed after a failed health check"]
+    candidates = (
+        Candidate(
+            "a job crashes the process, for example with an unhandled rejection",
+            ruled_out_by=("no_active_jobs",),
+        ),
+        Candidate(
+            "the application fails right after it starts the worker", ruled_out_by=("active_jobs",)
+        ),
+        Candidate("the process runs out of memory"),
+        Candidate("the process is killed after a failed health check"),
+    )
+    facts = ["active_jobs" if history.active else "no_active_jobs"]
     inspect_step = None
     if history.active:
-        causes.insert(0, "a job crashes the process, for example with an unhandled rejection")
         show = queue_command(commands, "show", queue.queue, history.active[0].id)
         inspect_step = make_step("inspect a job that a worker left unfinished", show)
-    else:
-        causes.insert(0, "the application fails right after it starts the worker")
     ages = [job.started for job in history.active if job.started]
     return Diagnosis.create(
         id="workers.crashing",
@@ -69,7 +77,7 @@ def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
         evidence=evidence[1:],
         impact="Starting more workers will not help until the crash is fixed. Interrupted "
         "jobs stall, and fail once they exceed maxStalledCount.",
-        causes=list_possible_causes(causes),
+        causes=assess_causes(candidates, facts, None).causes,
         steps=(CRASH_LOG_ADVICE, inspect_step),
         since=age_to_timestamp(activity, max(ages, default=None)),
         depends_on_order=True,

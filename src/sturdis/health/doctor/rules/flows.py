@@ -19,7 +19,7 @@ from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.causes import Candidate, assess_causes
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import Explanation
-from sturdis.model.steps import Step, Steps, StepsLike, collect_steps, make_step
+from sturdis.model.steps import Effect, Step, Steps, StepsLike, collect_steps, make_step
 
 _CHILD_ERROR_PREFIX = "child "
 
@@ -172,6 +172,7 @@ class FailedFlows:
             f"once the children in {link.child.name} have completed, retry their parents"
             + (". Repeat this for each level of the flow" if link.child is link.parent else ""),
             queue_command(self._commands, "retry", link.parent.queue, "--reason", reason),
+            effect=Effect.QUEUES_JOBS,
         )
 
 

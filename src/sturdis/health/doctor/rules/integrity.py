@@ -14,13 +14,15 @@ from sturdis.health.doctor.rules.advice import (
     format_db_command,
     format_ids,
     queue_command,
+    suggest_start,
 )
 from sturdis.model.bullmq import bullmq_versions
 from sturdis.model.bullmq.problems import FINDING_IDS, ProblemKind, QueueProblem
+from sturdis.model.causes import Candidate, assess_causes, select_facts
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import Explanation, list_possible_causes
 from sturdis.model.report import Severity
-from sturdis.model.steps import Precaution, keep_together, make_step, mark_fallback
+from sturdis.model.steps import Effect, Precaution, keep_together, make_step, mark_fallback
 from sturdis.text.units import format_list, human_bytes, pluralize
 
 CRITICAL, SERIOUS, MINOR = Severity
@@ -56,7 +58,8 @@ def report(problem: QueueProblem, commands: Commands, *, is_bull: bool = False) 
     for args, text in problem.list_fixes(is_bull=is_bull):
         if args:
             command = format_db_command(commands, problem.queue.db, " ".join(args[:2]), *args[2:])
-            steps.append(make_step(text, command))
+            effect = Effect.QUEUES_JOBS if args[1] == "retry" else None
+            steps.append(make_step(text, command, effect=effect))
         else:
             steps.append(make_step(text))
     explanation = Explanation().revise(
@@ -107,29 +110,30 @@ def diagnose_with_causes(
     if problem.kind is not ProblemKind.JOB_LOST:
         return finding
     may_bounce_back = queue.after.is_bull and (queue.before.is_limited or queue.after.is_limited)
-    causes = (
-        (
-            may_bounce_back,
-            (
-                "limiter.bounceBack is set, which makes Bull drop every job that exceeds the rate "
-                "limit"
-            ),
+    candidates = (
+        Candidate(
+            "limiter.bounceBack is set, which makes Bull drop every job that exceeds the rate "
+            "limit",
+            ruled_out_by=("no_bull_limiter",),
         ),
-        (
-            queue.after.is_bull,
+        Candidate(
             "queue.empty() was called, which also removes the next run of a repeatable job",
+            ruled_out_by=("bullmq",),
         ),
-        (activity.get_info_number("evicted_keys") > 0, "Redis evicted one of the queue's lists"),
-        (True, "a client deleted one of the queue's lists, or entries in it"),
+        Candidate("Redis evicted one of the queue's lists", ruled_out_by=("no_evictions",)),
+        Candidate("a client deleted one of the queue's lists, or entries in it"),
+    )
+    facts = select_facts(
+        no_bull_limiter=not may_bounce_back,
+        bullmq=not queue.after.is_bull,
+        no_evictions=not activity.get_info_number("evicted_keys"),
     )
     if may_bounce_back:  # Bull would drop the repaired jobs again
         precaution = Precaution("if the limiter has the bounceBack option, remove it first")
         finding = finding.revise(
             steps=(step.with_precautions(precaution) for step in finding.steps)
         )
-    return finding.revise(
-        causes=list_possible_causes(cause for applies, cause in causes if applies)
-    )
+    return finding.revise(causes=assess_causes(candidates, facts, None).causes)
 
 
 def diagnose_blocked_schedulers(
@@ -167,8 +171,10 @@ def diagnose_blocked_schedulers(
         free_id = make_step("delete the orphaned job to free its ID", drop)
     advice = keep_together(
         free_id,
-        "then upsert the scheduler again, for example by restarting one instance of your "
-        "application",
+        suggest_start(
+            "then upsert the scheduler again, for example by restarting one instance of your "
+            "application"
+        ),
     )
     why = (
         "A scheduler cannot add its next job while a job with the same ID exists. Running the "
@@ -221,7 +227,7 @@ def _explain_dead_scheduler(
     # Restarting with a repair needs the scheduler's last job, which has usually been removed.
     restart_step = "restart the application, so that it adds its repeatable jobs again"
     if queue.after.is_bull:
-        return finding.revise(steps=(restart_step, mark_fallback(finding.steps)))
+        return finding.revise(steps=(suggest_start(restart_step), mark_fallback(finding.steps)))
     remove = queue_command(commands, "repair", queue.queue, "--dead-schedulers", "remove")
     return finding.revise(
         impact=f"{finding.explanation.impact} Some versions of BullMQ 5 run a repeatable job in "
@@ -229,7 +235,9 @@ def _explain_dead_scheduler(
         steps=(
             keep_together(
                 make_step("remove the stopped repeatable jobs and schedulers", remove),
-                f"then {restart_step}. If it does not add them at startup, add them yourself",
+                suggest_start(
+                    f"then {restart_step}. If it does not add them at startup, add them yourself"
+                ),
             ),
             dedup_step,
         ),
@@ -258,13 +266,18 @@ def diagnose_idle_groups(
     if has_workers and not maxed:
         return
     evidence = [_format_details(problem), "no job is active"]
-    causes = []
     if not has_workers:
         evidence.append("no worker is connected")
-        causes.append("the queue's workers have stopped")
     if maxed:
         evidence.append(f"{pluralize(maxed, 'group is', 'groups are')} marked as maxed")
-        causes.append("a group's active job count was not decremented when a job finished")
+    candidates = (
+        Candidate("the queue's workers have stopped", ruled_out_by=("has_workers",)),
+        Candidate(
+            "a group's active job count was not decremented when a job finished",
+            ruled_out_by=("none_maxed",),
+        ),
+    )
+    facts = select_facts(has_workers=has_workers, none_maxed=not maxed)
     yield Diagnosis.create(
         id="groups.idle",
         severity=SERIOUS,
@@ -272,7 +285,7 @@ def diagnose_idle_groups(
         summary=_format_summary(problem),
         evidence=evidence,
         impact=problem.effect,
-        causes=list_possible_causes(causes),
+        causes=assess_causes(candidates, facts, None).causes,
         steps=(
             (
                 "make sure that a worker is running, and call queue.getGroups() to see the "

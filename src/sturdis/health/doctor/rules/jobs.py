@@ -36,11 +36,13 @@ from sturdis.health.doctor.rules.advice import (
     format_ids,
     format_key_command,
     queue_command,
+    suggest_start,
 )
 from sturdis.health.doctor.rules.outcomes import CRITICAL_FAILURE_PERCENT, MAX_FAILURE_AGE_SECONDS
 from sturdis.model import replies
 from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN, Queue
+from sturdis.model.causes import Candidate, assess_causes, select_facts
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import list_possible_causes
 from sturdis.model.facts import Unavailable
@@ -289,14 +291,19 @@ def _diagnose_failing_scripts(activity: ServerActivity, commands: Commands) -> I
     is_stopped = any(queue.is_stuck and not queue.after.is_processing for queue in queues)
     if not queues or not (after > before or (after and wrong_type and is_stopped)):
         return
-    causes = ["different versions of BullMQ or Bull use the same queue"]
-    # Redis 6 counts every error within a script as ERR.
-    if wrong_type or activity.after.get("redis_version", "").startswith("6."):
-        causes.append("another program, or a job with a custom jobId, overwrote a queue's key")
+    candidates = (
+        Candidate("different versions of BullMQ or Bull use the same queue"),
+        Candidate(
+            "another program, or a job with a custom jobId, overwrote a queue's key",
+            ruled_out_by=("no_type_errors",),
+        ),
+        Candidate("the scripts belong to another application", ruled_out_by=("wrong_key",)),
+    )
     problems = activity.check.problems if isinstance(activity.check, KeyCheck) else ()
     has_wrong_key = any(problem.kind is ProblemKind.KEY_TYPE for problem in problems)
-    if not has_wrong_key:
-        causes.append("the scripts belong to another application")
+    # Redis 6 counts every error within a script as ERR.
+    is_redis_6 = activity.after.get("redis_version", "").startswith("6.")
+    facts = select_facts(wrong_key=has_wrong_key, no_type_errors=not (wrong_type or is_redis_6))
     yield Diagnosis.create(
         id="scripts.failing",
         severity=Severity.SERIOUS if after > before else Severity.MINOR,
@@ -307,7 +314,7 @@ def _diagnose_failing_scripts(activity: ServerActivity, commands: Commands) -> I
         f"{max(0, after - before):,} of them during a {activity.seconds:.1f}s sample",
         impact="When a script fails, its job is not added, picked up or finished, and the "
         "worker may exit.",
-        causes=list_possible_causes(causes),
+        causes=assess_causes(candidates, facts, None).causes,
         steps=(
             make_step("look for keys with the wrong type", commands.sturdis("queues check")),
             "look for the error message in the logs of your workers and producers",
@@ -365,7 +372,7 @@ def _diagnose_flush(activity: ServerActivity, commands: Commands) -> Iterator[Di
         "in which database. The reset() or clear() method of a cache library often does this. So "
         "does a restore with --replace, in which case nothing is wrong.",
         steps=(
-            make_step(
+            suggest_start(
                 f"restart the application that adds your {schedules}. No scheduled job runs "
                 "until it adds them again, or until they are restored"
             ).with_precautions(RESTORE_FIRST_PRECAUTION),
@@ -414,9 +421,14 @@ def _diagnose_list_entries(
     check = queue_command(commands, "check", queue.queue)
     fix = make_step("find all affected jobs, and the command that repairs them", check)
     if ids := queue.before.missing & queue.after.missing:
-        causes = ["the job's hash was deleted or evicted, or it expired"]
-        if detect_library(queue, activity).may_be_ioredis:
-            causes.append("the ioredis keyPrefix option stored the hash under another key")
+        candidates = (
+            Candidate("the job's hash was deleted or evicted, or it expired"),
+            Candidate(
+                "the ioredis keyPrefix option stored the hash under another key",
+                ruled_out_by=("other_client",),
+            ),
+        )
+        facts = select_facts(other_client=not detect_library(queue, activity).may_be_ioredis)
         yield Diagnosis.create(
             id="jobs.missing",
             severity=Severity.SERIOUS,
@@ -424,7 +436,7 @@ def _diagnose_list_entries(
             subject=queue.name,
             summary=f"{pluralize(len(ids), 'ID has', 'IDs have')} no job hash: {format_ids(ids)}",
             impact="A worker that picks up such a job cannot finish it.",
-            causes=list_possible_causes(causes),
+            causes=assess_causes(candidates, facts, None).causes,
             steps=fix,
             kind=ProblemKind.JOB_MISSING.value,
         )

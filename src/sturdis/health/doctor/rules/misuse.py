@@ -14,9 +14,8 @@ from sturdis.health.doctor.rules.advice import (
     age_to_timestamp,
     format_ids,
 )
-from sturdis.model.explanation import list_possible_causes
+from sturdis.model.causes import Candidate, assess_causes, select_facts
 from sturdis.model.report import Severity
-from sturdis.model.steps import mark_fallback
 from sturdis.text.units import capitalize, make_printable, pluralize
 
 CHECKED_JOB_OPTIONS = (
@@ -152,17 +151,25 @@ def _diagnose_lock_errors(
     """Yield a diagnosis for jobs that lost their lock without stalling."""
     if not jobs:
         return
-    causes = [MANUAL_MOVE_CAUSE]
-    if not queue.after.is_bull:
-        causes.append(
-            "the processor calls moveToDelayed() or moveToWaitingChildren() without the token, "
-            "or returns normally afterward"
-        )
-    causes.append("another client moved the job")
-    causes.append(
-        "the lock expired because the event loop was blocked for longer than lockDuration"
-    )
     library = detect_library(queue, None)
+    candidates = (
+        Candidate(MANUAL_MOVE_CAUSE, library.format_option_advice("own_moves")),
+        Candidate(
+            "the processor calls moveToDelayed() or moveToWaitingChildren() without the token, "
+            "or returns normally afterward",
+            ruled_out_by=("bull",),
+        ),
+        Candidate("another client moved the job"),
+        Candidate(
+            "the lock expired because the event loop was blocked for longer than lockDuration",
+            library.format_option_advice("lock_duration"),
+        ),
+    )
+    assessment = assess_causes(
+        candidates,
+        select_facts(bull=queue.after.is_bull),
+        "search your code for calls that move a job, such as moveToCompleted()",
+    )
     yield Diagnosis.create(
         id="jobs.moved",
         severity=Severity.MINOR,
@@ -173,11 +180,8 @@ def _diagnose_lock_errors(
         evidence=[f"example: {make_printable(jobs[0].error)}"],
         impact="A worker needs a job's lock to mark the job as completed or failed when the "
         "processor returns.",
-        causes=list_possible_causes(causes),
-        steps=(
-            library.format_option_advice("own_moves"),
-            mark_fallback(library.format_option_advice("lock_duration")),
-        ),
+        causes=assessment.causes,
+        steps=assessment.steps,
         since=started_at,
         now=True,
     )

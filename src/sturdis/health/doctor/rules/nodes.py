@@ -14,7 +14,7 @@ from sturdis.health.doctor.clients import detect_library
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import DeploymentFacts, QueueSamples, ServerActivity
 from sturdis.health.doctor.outline import PlanSummary
-from sturdis.health.doctor.rules.advice import format_ids, join_sentences
+from sturdis.health.doctor.rules.advice import format_ids, join_sentences, suggest_start
 from sturdis.health.doctor.rules.workers import MAX_RECONNECT_SECONDS
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import list_possible_causes
@@ -181,7 +181,7 @@ def _build_hung_diagnosis(
             "producers hang for up to 15 minutes without logging an error."
         ),
         steps=(
-            advice,
+            suggest_start(advice),
             "to prevent this in the future, set proxy.everyNode: true in sturdis.yaml",
             detect_library(queues[0], activity).format_option_advice("dead_connections"),
         ),

@@ -39,7 +39,7 @@ from sturdis.model.bullmq.signature import extract_headline
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import Explanation, list_possible_causes
 from sturdis.model.report import Severity
-from sturdis.model.steps import Step, Steps, collect_steps, make_step
+from sturdis.model.steps import Effect, Step, Steps, collect_steps, make_step
 from sturdis.text.units import capitalize, format_duration, make_printable, pluralize
 
 CRITICAL_FAILURE_PERCENT = 50
@@ -245,7 +245,11 @@ def format_promote_advice(queue: QueueSamples, commands: Commands, signature: st
     if queue.is_watched:
         return None
     promote = queue_command(commands, "promote", queue.queue, "--signature", signature)
-    return make_step("then skip the backoff of the jobs that failed with this error", promote)
+    return make_step(
+        "then skip the backoff of the jobs that failed with this error",
+        promote,
+        effect=Effect.QUEUES_JOBS,
+    )
 
 
 RESERVED_JOB_ID_NOTE = (
@@ -478,6 +482,7 @@ def _diagnose_library_errors(
                 impact=f"{known_error.why} {detail.impact}".rstrip(),
                 causes=detail.causes,
                 steps=(
+                    detail.steps,
                     known_error.do,
                     format_retry_advice(queue, commands, "--reason", known_error.sign),
                 ),
@@ -503,7 +508,8 @@ def _explain_missing_handler(queue: QueueSamples, failure: Failure) -> Explanati
                 "Bull takes it for a name"
             ),
         )
-        return Explanation(causes=list_possible_causes(causes))
+        check = make_step("check the arguments that your code passes to add() and process()")
+        return Explanation(causes=list_possible_causes(causes), steps=(check,))
     return Explanation(impact="A handler without a name only processes jobs without a name.")
 
 

@@ -7,10 +7,11 @@ from sturdis.health.doctor.diagnosis import Concern, Diagnosis
 from sturdis.health.doctor.facts import ServerActivity
 from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.replica_sample import ReplicaSample
-from sturdis.health.doctor.rules.advice import format_ids
+from sturdis.health.doctor.rules.advice import format_ids, suggest_start
 from sturdis.model.causes import Candidate, assess_causes
 from sturdis.model.explanation import Explanation
 from sturdis.model.report import Severity
+from sturdis.model.steps import Effect, make_step
 from sturdis.text.units import make_printable, pluralize
 
 
@@ -61,8 +62,14 @@ def _explain(replica: ReplicaSample, activity: ServerActivity) -> Explanation:
         Candidate(
             "the clients use the replica's address, or stayed connected to it after a failover",
             fix=(
-                "make sure that the clients' Redis address leads to the master, and restart them",
-                "add the refused jobs again. Their producers received READONLY errors",
+                suggest_start(
+                    "make sure that the clients' Redis address leads to the master, and "
+                    "restart them"
+                ),
+                make_step(
+                    "add the refused jobs again. Their producers received READONLY errors",
+                    effect=Effect.QUEUES_JOBS,
+                ),
                 library.format_option_advice("follow_failover"),
             ),
             confirmed_by=("refusing_jobs",),

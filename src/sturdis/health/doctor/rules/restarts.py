@@ -12,6 +12,7 @@ from sturdis.health.doctor.rules.advice import (
 )
 from sturdis.health.doctor.rules.workers import MAX_RECONNECT_SECONDS
 from sturdis.model import replies
+from sturdis.model.causes import Candidate, assess_causes, select_facts
 from sturdis.model.commands import Commands
 from sturdis.model.explanation import list_possible_causes
 from sturdis.model.precautions import RESTORE_FIRST_MESSAGE, RESTORE_FIRST_PRECAUTION
@@ -133,18 +134,20 @@ def is_unused(activity: ServerActivity) -> bool:
 
 
 def _build_unused_note(activity: ServerActivity) -> Note:
-    causes = [
-        "producers have not added a job yet, or they use another server",
-        "the server lost its data, including the schedulers that your application must add again",
-    ]
-    # Rejected writes would also explain the lack of jobs.
-    if any(replies.get_error_count(activity.after, code) for code in WRITE_ERROR_CODES):
-        causes.insert(0, "the server has refused writes")
+    candidates = (
+        Candidate("the server has refused writes", ruled_out_by=("no_refusals",)),
+        Candidate("producers have not added a job yet, or they use another server"),
+        Candidate(
+            "the server lost its data, including the schedulers that your application must "
+            "add again"
+        ),
+    )
+    has_refused = any(replies.get_error_count(activity.after, code) for code in WRITE_ERROR_CODES)
     return Note.create(
         "never_used",
         summary=f"workers are waiting on {format_ids(map(str, activity.never_used_queues))}, "
         "but no job was ever added to this server",
-        causes=list_possible_causes(causes),
+        causes=assess_causes(candidates, select_facts(no_refusals=not has_refused), None).causes,
     )
 
 

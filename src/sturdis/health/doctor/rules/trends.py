@@ -18,8 +18,9 @@ from sturdis.health.doctor.rules.bottleneck import explain_bottleneck
 from sturdis.health.doctor.rules.waiting import STUCK_JOBS_ADVICE
 from sturdis.health.doctor.rules.workers import MIN_CLOCK_SKEW_SECONDS
 from sturdis.model.bullmq.queues import count_unfinished
+from sturdis.model.causes import Candidate, assess_causes, select_facts
 from sturdis.model.commands import Commands
-from sturdis.model.explanation import Explanation, list_possible_causes
+from sturdis.model.explanation import Explanation
 from sturdis.model.replies import get_effective_memory_usage
 from sturdis.model.report import Severity
 from sturdis.model.steps import make_step
@@ -304,12 +305,11 @@ def diagnose_long_running_jobs(
     threshold = max(MIN_LONG_JOB_SECONDS, LONG_JOB_FACTOR * max(durations))
     if not (long_jobs := {job: age for job, age in ages.items() if age >= threshold}):
         return
-    causes = [
-        "the processor is waiting for a response that never arrives",
-        "this type of job normally takes longer",
-    ]
-    if queue.after.is_bull:
-        causes.insert(1, "the processor never calls done()")
+    candidates = (
+        Candidate("the processor is waiting for a response that never arrives"),
+        Candidate("the processor never calls done()", ruled_out_by=("bullmq",)),
+        Candidate("this type of job normally takes longer"),
+    )
     show = queue_command(commands, "show", queue.queue, max(long_jobs, key=long_jobs.__getitem__))
     yield Diagnosis.create(
         id="jobs.overlong",
@@ -328,7 +328,7 @@ def diagnose_long_running_jobs(
         ],
         impact="Jobs have no timeout by default. A job keeps its lock and its worker slot "
         "until the processor returns.",
-        causes=list_possible_causes(causes),
+        causes=assess_causes(candidates, select_facts(bullmq=not queue.after.is_bull), None).causes,
         steps=(make_step("inspect the oldest job", show), STUCK_JOBS_ADVICE),
         since=age_to_timestamp(activity, max(long_jobs.values())) if activity else None,
     )

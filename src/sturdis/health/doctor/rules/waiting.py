@@ -12,6 +12,7 @@ from sturdis.health.doctor.rules.advice import (
     format_jobs_with_verb,
     format_key_command,
     queue_command,
+    suggest_start,
 )
 from sturdis.health.doctor.rules.workers import (
     FREE_MEMORY_FIRST_ADVICE,
@@ -19,9 +20,10 @@ from sturdis.health.doctor.rules.workers import (
     MAX_WORKERS_SHOWN,
     STALLED_INTERVAL_SECONDS,
 )
+from sturdis.model.causes import Candidate, assess_causes, select_facts
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
-from sturdis.model.steps import collect_steps, make_step
+from sturdis.model.steps import Effect, collect_steps, make_step
 from sturdis.text.units import format_duration, pluralize
 
 __all__ = [
@@ -72,7 +74,10 @@ def diagnose_waiting_jobs(
 
 
 def _get_rate_limit_ttl(queue: QueueSamples) -> float | None:
-    """Return the seconds left in the rate limit window. BullMQ ignores a key with no TTL."""
+    """Return the seconds left of a limit that may be reached. BullMQ ignores a key with no TTL."""
+    limits = queue.history.limits if queue.history else QueueLimits()
+    if limits.rate and 0 < 2 * limits.used < limits.rate[0]:
+        return None
     seconds = queue.standstill.limited
     if seconds is None and queue.before.is_limited and not queue.after.is_limited:
         return 0.0
@@ -171,8 +176,10 @@ FREE_SLOTS_HINT = (
 )
 
 STUCK_JOBS_ADVICE = collect_steps(
-    "if the jobs are stuck, restart the workers. The jobs will stall and then run again, unless "
-    "they exceed maxStalledCount (1 by default, 0 in n8n)",
+    suggest_start(
+        "if the jobs are stuck, restart the workers. The jobs will stall and then run again, "
+        "unless they exceed maxStalledCount (1 by default, 0 in n8n)"
+    ),
     "add a timeout to the processor, so that a job cannot hang forever",
 )
 """Advice about active jobs that never finish."""
@@ -211,9 +218,10 @@ def _diagnose_concurrency_limit(
         steps=(
             make_step("list the active jobs", _format_find_active_command(queue, commands)),
             STUCK_JOBS_ADVICE,
-            (
+            make_step(
                 "if the jobs are expected to take this long, increase the limit or call "
-                "queue.removeGlobalConcurrency()"
+                "queue.removeGlobalConcurrency()",
+                effect=Effect.ADDS_WORKERS,
             ),
         ),
         since=age_to_timestamp(
@@ -302,9 +310,10 @@ def _diagnose_busy_workers(
             make_step("list the active jobs", _format_find_active_command(queue, commands)),
             done_advice,
             STUCK_JOBS_ADVICE,
-            (
+            make_step(
                 "if the jobs are expected to take this long, run more workers or increase "
-                "their concurrency"
+                "their concurrency",
+                effect=Effect.ADDS_WORKERS,
             ),
         ),
         since=age_to_timestamp(activity, min(times.busy, times.waited or times.busy)),
@@ -331,7 +340,7 @@ def _diagnose_rate_limit(
         "which expires "
         f"in {format_duration(seconds)}"
     )
-    why = "The queue has processed as many jobs as its limiter allows in the current time window."
+    why = ""
     if limits.is_manual:
         summary += " (set by rateLimit())"
         why = (
@@ -340,24 +349,34 @@ def _diagnose_rate_limit(
         )
     elif limits.used:
         summary += f" ({pluralize(limits.used, 'job')} in the current window)"
+    evidence = ["" if limits.is_reached else "Redis does not show whether the limit is reached"]
     if seconds < LONG_WAIT_SECONDS:
-        return Note.create("rate_limit", subject=queue.name, summary=summary)
+        return Note.create("rate_limit", subject=queue.name, summary=summary, evidence=evidence)
     clear_command = format_key_command(commands, queue.queue, "del", "limiter")
+    source = describe_rate_limit_source(queue)
+    fix = (
+        make_step("if this is not intended, clear the current limit", clear_command),
+        suggest_start("then restart the workers that remain idle"),
+        f"your application sets the limit with {source}, so change it there too",
+    )
+    assessment = assess_causes(
+        (
+            Candidate("the queue has reached its rate limit", fix, confirmed_by=("reached",)),
+            Candidate("the limit is not reached, and the workers are paused or stuck"),
+        ),
+        select_facts(reached=limits.is_reached),
+        f"compare the number of jobs in the current window with the max of {source}",
+    )
     return Diagnosis.create(
         id="queue.limited",
         severity=Severity.MINOR,
-        title="jobs are blocked by a rate limit",
+        title=f"jobs {'are' if limits.is_reached else 'may be'} blocked by a rate limit",
         subject=queue.name,
         summary=summary,
+        evidence=evidence,
         impact=why,
-        steps=(
-            make_step("if this is not intended, clear the current limit", clear_command),
-            "then restart the workers that remain idle",
-            (
-                f"your application sets the limit with {describe_rate_limit_source(queue)}, "
-                "so change it there too"
-            ),
-        ),
+        causes=assessment.causes,
+        steps=assessment.steps,
         since=age_to_timestamp(activity, workers.get_stuck_seconds(queue)),
         now=True,
     )

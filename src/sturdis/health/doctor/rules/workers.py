@@ -10,20 +10,21 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ClientConnection, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import RecentQueueHistory
 from sturdis.health.doctor.notes import Note
-from sturdis.health.doctor.rules import connections, crashes, memory
+from sturdis.health.doctor.rules import connections, crashes
 from sturdis.health.doctor.rules.advice import (
     MAX_IDS_SHOWN,
     age_to_timestamp,
     format_ids,
     format_jobs_with_verb,
+    suggest_start,
 )
 from sturdis.health.doctor.rules.connections import MAX_BLOCKING_READ_SECONDS
 from sturdis.model.bullmq import bullmq_versions, suggest
+from sturdis.model.causes import Candidate, assess_causes, select_facts
 from sturdis.model.commands import Commands
-from sturdis.model.explanation import list_possible_causes, rank_causes
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
-from sturdis.model.steps import StepsLike, collect_steps, make_step, mark_fallback
+from sturdis.model.steps import StepsLike, make_step, mark_fallback
 from sturdis.text.units import format_duration, pluralize
 
 STALLED_INTERVAL_SECONDS = 30
@@ -314,9 +315,10 @@ def _find_known_bugs(
     )
 
 
-def _iter_bug_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+def _iter_bug_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[Candidate]:
     for bug in _find_known_bugs(queue, activity):
-        yield f"a known bug in BullMQ {queue.after.release}: {bug.what} ({bug.reference})"
+        text = f"a known bug in BullMQ {queue.after.release}: {bug.what} ({bug.reference})"
+        yield Candidate(text, ruled_out_by=("never_served",))
 
 
 def _format_upgrade_advice(queue: QueueSamples, activity: ServerActivity) -> str:
@@ -350,7 +352,7 @@ def _diagnose_missed_failover(
         "worker's other connection stays open to the former master, which answers READONLY. If the "
         "workers' log has no such error, they are paused or suspended instead.",
         steps=(
-            RESTART_WORKERS_ADVICE,
+            suggest_start(RESTART_WORKERS_ADVICE),
             _suggest_following_failover(detect_library(queue, activity)),
         ),
     )
@@ -361,14 +363,16 @@ def _diagnose_silent_workers(queue: QueueSamples, activity: ServerActivity) -> D
     seconds = connections.get_worker_idle_seconds(queue, activity)
     if seconds is None:
         return None
-    causes = [
-        "a NAT, firewall or load balancer dropped the connections without notifying either side",
-        "the process is suspended, as on a serverless platform between requests",
-        "the worker's event loop is blocked",
-    ]
-    if not queue.after.is_bull:  # Bull still checks for stalled jobs while paused.
-        causes.append("worker.pause(true) was called")
-    causes += _iter_bug_causes(queue, activity)
+    candidates = (
+        Candidate(
+            "a NAT, firewall or load balancer dropped the connections without notifying either side"
+        ),
+        Candidate("the process is suspended, as on a serverless platform between requests"),
+        Candidate("the worker's event loop is blocked"),
+        # Bull still checks for stalled jobs while paused.
+        Candidate("worker.pause(true) was called", ruled_out_by=("bull",)),
+        *_iter_bug_causes(queue, activity),
+    )
     return Diagnosis.create(
         id="workers.idle",
         severity=Severity.CRITICAL,
@@ -384,13 +388,13 @@ def _diagnose_silent_workers(queue: QueueSamples, activity: ServerActivity) -> D
         ),
         impact="The server has answered the workers' last read, and an idle worker would "
         f"read again immediately. {SILENT_FAILURE_MESSAGE}",
-        causes=list_possible_causes(causes),
+        causes=assess_causes(candidates, select_facts(bull=queue.after.is_bull), None).causes,
         steps=(
             (
                 "check whether the worker process still logs anything, or answers requests. If it "
                 "does, the connection was dropped or the worker is paused"
             ),
-            RESTART_WORKERS_ADVICE,
+            suggest_start(RESTART_WORKERS_ADVICE),
             detect_library(queue, activity).format_option_advice("dead_connections"),
             _format_upgrade_advice(queue, activity),
             mark_fallback(
@@ -404,64 +408,61 @@ def _diagnose_silent_workers(queue: QueueSamples, activity: ServerActivity) -> D
 SILENT_FAILURE_MESSAGE = "A worker in this state logs nothing, and passes its health checks."
 
 
-def _iter_idle_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
-    workers = activity.get_workers(queue.queue)
-    if not workers:  # a worker that is paused or suspended keeps its connection
-        yield from _iter_bug_causes(queue, activity)
-        yield "the worker did not reconnect after it lost its connection"
-        yield CRASH_LOOP_CAUSE
-        if isinstance(activity.clients, Unavailable) or activity.nameless_workers:
-            yield "the worker is paused, or its event loop is blocked"
-        return
-    if queue.after.is_bull:
-        yield "queue.pause(true) was called"
-        yield "the connection has the lazyConnect option, which Bull does not support"
-        yield "createClient returns a shared connection for bclient"
-        if not any(worker.has_fetched for worker in workers):
-            yield ONLY_PRODUCERS_CAUSE
-    else:
-        if _has_never_run(queue, workers):
-            yield NEVER_STARTED_CAUSE
-        yield "worker.pause() was called"
-    if not _is_ignoring_jobs(queue):  # a check for stalled jobs needs a running event loop
-        yield "the process is suspended, or its event loop is blocked"
-    yield "a reply was lost when the worker's connection was interrupted"
-    yield from _iter_bug_causes(queue, activity)
+_DISCONNECTED_CAUSES = (
+    Candidate("the worker did not reconnect after it lost its connection"),
+    Candidate(CRASH_LOOP_CAUSE),
+    # Such a worker keeps its connection.
+    Candidate("the worker is paused, or its event loop is blocked", ruled_out_by=("all_named",)),
+)
 
-
-def _has_never_run(queue: QueueSamples, workers: Sequence[ClientConnection]) -> bool:
-    return not (queue.after.is_bull or all(worker.has_fetched for worker in workers))
+_IDLE_CAUSES = (
+    Candidate("queue.pause(true) was called", ruled_out_by=("bullmq",)),
+    Candidate(
+        "the connection has the lazyConnect option, which Bull does not support",
+        "remove lazyConnect, and give bclient its own connection",
+        ruled_out_by=("bullmq",),
+    ),
+    Candidate("createClient returns a shared connection for bclient", ruled_out_by=("bullmq",)),
+    Candidate(ONLY_PRODUCERS_CAUSE, ruled_out_by=("bullmq", "some_fetched")),
+    Candidate(
+        NEVER_STARTED_CAUSE,
+        suggest_start("call worker.run(), or remove `autorun: false`"),
+        confirmed_by=("no_stalled_check",),
+        ruled_out_by=("bull", "all_fetched"),
+    ),
+    Candidate("worker.pause() was called", ruled_out_by=("bull",)),
+    Candidate("the process is suspended, or its event loop is blocked", ruled_out_by=("alive",)),
+    Candidate("a reply was lost when the worker's connection was interrupted"),
+)
 
 
 def _diagnose_idle_workers(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis:
     workers = activity.get_workers(queue.queue)
-    is_bull = queue.after.is_bull
-    causes = list(_iter_idle_causes(queue, activity))
-    restart = "restart the workers"
-    if not workers:
-        restart = "check whether the workers keep restarting. If they do not, restart them"
-    elif is_bull and not any(worker.has_fetched for worker in workers):
-        restart += ", or start them if they are not running"
-    elif not is_bull:
-        restart += ", unless your application paused them and will call worker.resume()"
+    facts = select_facts(
+        bull=queue.after.is_bull,
+        bullmq=not queue.after.is_bull,
+        all_named=not (isinstance(activity.clients, Unavailable) or activity.nameless_workers),
+        some_fetched=any(worker.has_fetched for worker in workers),
+        all_fetched=all(worker.has_fetched for worker in workers),
+        no_stalled_check=queue.is_stalled_check_missing,
+        alive=_is_ignoring_jobs(queue),
+    )
+    restart = suggest_start("if the workers stay idle and are not paused on purpose, restart them")
     reconnect = None
     if blocked := [worker for worker in workers[:MAX_WORKERS_SHOWN] if worker.is_blocked]:
         kills = (commands.redis("client", "kill", "addr", worker.address) for worker in blocked)
-        reconnect = make_step("or only make them reconnect", *kills)
-    # If it has not run a stalled check either, the worker was probably never started.
-    is_unstarted = _has_never_run(queue, workers) and queue.is_stalled_check_missing
-    run_advice = (
-        "call worker.run(), or remove `autorun: false`" if _has_never_run(queue, workers) else ""
+        reconnect = suggest_start("or only make them reconnect", *kills)
+    assessment = assess_causes(
+        (*(_IDLE_CAUSES if workers else _DISCONNECTED_CAUSES), *_iter_bug_causes(queue, activity)),
+        facts,
+        "check whether the workers are running, keep restarting, or were paused by your code",
+        then=(restart, reconnect, _format_upgrade_advice(queue, activity)),
     )
     disconnected_note = (
         "a worker checked for stalled jobs while these jobs waited, but it is not connected"
     )
-    if is_unstarted:
-        ranked_causes = rank_causes(causes[0], causes[1:])
-    else:
-        ranked_causes = list_possible_causes(causes)
     return Diagnosis.create(
         id="workers.idle",
         severity=Severity.CRITICAL,
@@ -470,14 +471,8 @@ def _diagnose_idle_workers(
             queue, activity, _describe_connections(workers) if workers else disconnected_note
         ),
         impact=SILENT_FAILURE_MESSAGE,
-        causes=ranked_causes,
-        steps=(
-            run_advice,
-            f"otherwise, {restart}" if run_advice else restart,
-            reconnect,
-            _format_upgrade_advice(queue, activity),
-            "remove lazyConnect, and give bclient its own connection" if is_bull else "",
-        ),
+        causes=assessment.causes,
+        steps=assessment.steps,
     )
 
 
@@ -531,101 +526,93 @@ def _diagnose_queue_mismatch(queue: QueueSamples, activity: ServerActivity) -> D
         impact="A worker only sees jobs with exactly the same database, "
         "prefix and queue name, including "
         "case and braces.",
-        steps=_adjust_for_full_memory(
-            collect_steps(advice, "otherwise, start the workers of this queue"), activity
-        ),
+        steps=map(suggest_start, (advice, "otherwise, start the workers of this queue")),
     )
-
-
-def _adjust_for_full_memory(advice: StepsLike, activity: ServerActivity) -> StepsLike:
-    return FREE_MEMORY_FIRST_ADVICE if memory.is_full(activity) else advice
 
 
 def _diagnose_no_workers(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis:
-    library = detect_library(queue, activity)
     history = queue.history or RecentQueueHistory()
     had_workers = history.last_activity_age is not None or queue.standstill.checked is not None
+    failover = connections.describe_missed_failover(queue, activity, has_workers=False)
+    facts = select_facts(
+        never_served=not had_workers,
+        # Bull leaves no trace of a removed job.
+        never_connected=not (had_workers or queue.after.is_bull),
+        no_replicas=not connections.get_replica_addresses(activity),
+        only_producers=queue.queue in activity.producer_only_queues,
+        missed_failover=failover,
+        repeated_stalls=crashes.count_stall_episodes(history) > 1 and queue.after.active,
+    )
+    start = suggest_start(
+        "if it is stopped, start the workers. Otherwise, check its log for crashes and "
+        "connection errors"
+    )
+    assessment = assess_causes(
+        _iter_no_worker_causes(queue, activity, failover, had_workers=had_workers),
+        facts,
+        ("check whether the worker process is running, stopped, or in a crash loop", start),
+        then=make_step("list the connected clients", commands.redis("client", "list")),
+    )
+    return Diagnosis.create(
+        id="workers.none",
+        severity=Severity.CRITICAL,
+        title=NO_WORKER_MESSAGE,
+        **describe_stuck_queue(queue, activity, *_iter_no_worker_evidence(queue, activity)),
+        causes=assessment.causes,
+        steps=assessment.steps,
+        variant="disconnected",
+    )
+
+
+def _iter_no_worker_causes(
+    queue: QueueSamples, activity: ServerActivity, failover: str, *, had_workers: bool
+) -> Iterator[Candidate]:
+    library = detect_library(queue, activity)
     # Workers with another database, prefix or queue name would be among the connections.
     may_be_connected = (
         isinstance(activity.clients, Unavailable)
         or activity.queues_with_workers
         or activity.nameless_workers
     )
-    causes = [
-        "the workers have stopped" + ("" if had_workers else ", or were never started"),
-        "the workers cannot connect" if had_workers else "the workers crash or cannot connect",
-        "the workers use another server"
-        + (", database, prefix or queue name" if may_be_connected else ""),
-        *([CRASH_LOOP_CAUSE, *_iter_bug_causes(queue, activity)] if had_workers else ()),
-    ]
-    fix: list[StepsLike] = [
-        "check whether the worker process is running, stopped, or in a crash loop",
+    mismatches = ", database, prefix or queue name" if may_be_connected else ""
+    replicas = ", ".join(connections.get_replica_addresses(activity))
+    follow_failover = _suggest_following_failover(library)
+    yield Candidate("the workers have stopped" + ("" if had_workers else ", or were never started"))
+    yield Candidate(f"the workers {'' if had_workers else 'crash or '}cannot connect")
+    yield Candidate(f"the workers use another server{mismatches}")
+    yield Candidate(
+        CRASH_LOOP_CAUSE, confirmed_by=("repeated_stalls",), ruled_out_by=("never_served",)
+    )
+    yield from _iter_bug_causes(queue, activity)
+    yield Candidate(
+        "the network dropped the workers' connections, and they have not noticed",
         (
-            "if it is stopped, start the workers. Otherwise, check its log for crashes and "
-            "connection errors"
-        ),
-    ]
-    if had_workers or queue.after.is_bull:  # Bull leaves no trace of a removed job
-        causes.append("the network dropped the workers' connections, and they have not noticed")
-        fix.append("if the workers are running and log nothing, restart them")
-        fix += (
+            suggest_start("if the workers are running and log nothing, restart them"),
             _format_upgrade_advice(queue, activity),
             library.format_option_advice("dead_connections"),
             KEEPALIVE_ADVICE,
-        )
-    if replicas := ", ".join(connections.get_replica_addresses(activity)):
-        causes.append(f"the workers are connected to a replica ({replicas}), which gives no jobs")
-        fix.append("make sure that the workers' address leads only to the master")
-        if connections.describe_missed_failover(queue, activity):
-            fix.append(_suggest_following_failover(library))
-    fix.append(make_step("list the connected clients", commands.redis("client", "list")))
-    ranked_causes = list_possible_causes(causes)
-    if best_guess := _find_likely_cause(queue, activity):
-        ranked_causes = rank_causes(
-            best_guess[0], (cause for cause in causes if cause != best_guess[0])
-        )
-        fix = [best_guess[1], mark_fallback(fix)]
-    return Diagnosis.create(
-        id="workers.none",
-        severity=Severity.CRITICAL,
-        title=NO_WORKER_MESSAGE,
-        **describe_stuck_queue(queue, activity, *_iter_no_worker_evidence(queue, activity)),
-        causes=ranked_causes,
-        steps=_adjust_for_full_memory(fix, activity),
-        variant="disconnected",
+        ),
+        ruled_out_by=("never_connected",),
     )
-
-
-def _find_likely_cause(
-    queue: QueueSamples, activity: ServerActivity
-) -> tuple[str, StepsLike] | None:
-    """Return the likely cause and fix for missing workers, or None if inconclusive."""
-    if queue.queue in activity.producer_only_queues:
-        return (
-            "queue.process() was not called, or its connection has the lazyConnect option",
-            "start the workers. They must call queue.process(), without lazyConnect",
-        )
-    if replica := connections.describe_missed_failover(queue, activity, has_workers=False):
-        return (
-            (
-                f"the workers are still connected to the former master, which answers READONLY: "
-                f"{replica}"
-            ),
-            collect_steps(
-                "restart the workers, or start them",
-                _suggest_following_failover(detect_library(queue, activity)),
-            ),
-        )
-    if (
-        crashes.count_stall_episodes(queue.history or RecentQueueHistory()) > 1
-        and queue.after.active
-    ):
-        return CRASH_LOOP_CAUSE, collect_steps(
-            crashes.CRASH_LOG_ADVICE, "if you stopped the workers, start them"
-        )
-    return None
+    yield Candidate(
+        f"the workers are connected to a replica ({replicas}), which gives no jobs",
+        ("make sure that the workers' address leads only to the master", follow_failover),
+        ruled_out_by=("no_replicas",),
+    )
+    yield Candidate(
+        "queue.process() was not called, or its connection has the lazyConnect option",
+        suggest_start("start the workers. They must call queue.process(), without lazyConnect"),
+        confirmed_by=("only_producers",),
+        needs_confirmation=True,
+    )
+    yield Candidate(
+        f"the workers are still connected to the former master, which answers READONLY: {failover}",
+        (suggest_start("restart the workers, or start them"), follow_failover),
+        confirmed_by=("missed_failover",),
+        needs_confirmation=True,
+    )
 
 
 def _iter_no_worker_evidence(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:

@@ -331,7 +331,8 @@ def _build_scheduler_finding(
         impact="The scheduled jobs no longer run.",
         causes=list_possible_causes(causes),
         steps=keep_together(
-            "add the scheduler again, with upsertJobScheduler() or the repeat option of add()",
+            "if you still need the scheduler, add it again with upsertJobScheduler() or the "
+            "repeat option of add()",
             "if it was removed on purpose, "
             f"pass {queue_rules.format_ignore_option(context.queue.queue, SCHEDULER_GONE_ID)}",
         ),
