@@ -13,13 +13,14 @@ from tests.support.servers import start_server
 pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
 
 APPLICATION = """
-const [library, port, phase] = process.argv.slice(1);
+const [library, port, phase, removes] = process.argv.slice(1);
 const { FlowProducer, Queue, Worker } = require(library);
 const options = { connection: { host: '127.0.0.1', port: Number(port) } };
 const queue = new Queue('videos', options);
 const job = { name: 'video', queueName: 'videos' };
 if (phase === 'failed') {
-  const children = [{ ...job, opts: { jobId: 'child', failParentOnFailure: true } }];
+  const opts = { jobId: 'child', failParentOnFailure: true, removeOnFail: Boolean(removes) };
+  const children = [{ ...job, opts }];
   new FlowProducer(options).add({ ...job, opts: { jobId: 'parent' }, children });
 }
 new Worker('videos', async () => { if (phase === 'failed') throw new Error('Timeout'); }, options);
@@ -52,3 +53,16 @@ def test_skips_a_parent_until_its_child_has_completed(library, tmp_path):
             assert [job["id"] for job in result["stayed"]] == ["parent"]
         work_until("completed")
         assert json.loads(retry("--yes", "--json"))["changed_jobs"] == 1
+
+
+@pytest.mark.slow
+def test_skips_a_parent_whose_failed_child_was_removed(tmp_path):
+    with start_server(tmp_path / "data") as server:
+        arguments = ["bullmq-5.40", str(server.port), "failed", "remove"]
+        command = [tiers.program("node"), "-e", APPLICATION, *arguments]
+        subprocess.run(command, cwd=tiers.ROOT / "tests/bullmq", check=True, timeout=60)
+        retry = ("queues", "retry", url_of(server), "videos", "--yes")
+        assert "add its flow again" in sturdis(*retry, cwd=tmp_path).stdout
+        assert server.call("ZCARD", "bull:videos:failed") == 1
+        assert "Warning: 1 job has a failed" in sturdis(*retry, "parent", cwd=tmp_path).stderr
+        assert server.call("ZCARD", "bull:videos:failed") == 0

@@ -1,8 +1,10 @@
 """Finds failed parent jobs that a retry would run before their children have completed.
 
-BullMQ runs the processor of such a parent, and then refuses to complete the job.
+BullMQ runs the processor of such a parent, and then refuses to complete the job. If the failed
+child was removed, older versions complete the parent without that child's result.
 """
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
@@ -15,6 +17,7 @@ from sturdis.queues.find import JobMatch
 SKIP_REASON = "has a failed or unfinished child"
 
 _CHILD_SETS = (b":unsuccessful", b":dependencies")
+_CHILD_ERROR_PATTERN = re.compile(rb"child (.+:.+:.+) failed")
 
 
 def record_blocked_parents(
@@ -25,9 +28,18 @@ def record_blocked_parents(
     while batch := [*islice(remaining, BATCH_SIZE)]:
         failed = [match for match in batch if match.state == "failed"]
         keys = [queue.key(match.job.id + suffix) for match in failed for suffix in _CHILD_SETS]
-        if keys and execute_pipeline(link, [("EXISTS", *keys)])[0]:  # most jobs have no children
+        # Most jobs have no children.
+        if any(map(_get_failed_child, failed)) or (
+            keys and execute_pipeline(link, [("EXISTS", *keys)])[0]
+        ):
             blocked.update(_find_blocked_ids(link, queue, failed))
         yield from batch
+
+
+def _get_failed_child(match: JobMatch) -> bytes:
+    """Return the key of the child that failed a job, or empty if the job failed by itself."""
+    error = _CHILD_ERROR_PATTERN.fullmatch(match.job.fields.get(b"failedReason", b""))
+    return error[1] if error else b""
 
 
 def _find_blocked_ids(
@@ -37,17 +49,17 @@ def _find_blocked_ids(
         [
             *(("EXISTS", queue.key(match.job.id + suffix)) for suffix in _CHILD_SETS),
             ("HMGET", queue.key(match.job.id), "ats", "atm", "stc"),
+            ("SISMEMBER", queue.key(match.job.id + b":dependencies"), _get_failed_child(match)),
+            ("HEXISTS", queue.key(match.job.id + b":processed"), _get_failed_child(match)),
         ]
         for match in matches
     )
     for match, replies in zip(matches, execute_batches(link, reads), strict=True):
-        has_failed_child, has_pending_child, counters = replies
+        has_failed_child, has_pending_child, counters, is_awaited, has_result = replies
         starts, *endings = map(as_int, as_array(counters) or (0,))
         # A processor that calls moveToWaitingChildren() waits again, so its retry is safe.
         has_waited_itself = starts > sum(endings)
-        error = match.job.fields.get(b"failedReason", b"")
-        was_failed_by_child = error.startswith(b"child ") and error.endswith(b" failed")
-        if has_failed_child or (
-            has_pending_child and was_failed_by_child and not has_waited_itself
-        ):
+        would_run_early = has_pending_child and not has_waited_itself
+        is_child_removed = not (is_awaited or has_result)
+        if has_failed_child or (_get_failed_child(match) and (would_run_early or is_child_removed)):
             yield match.job.id

@@ -47,9 +47,11 @@ def is_needed(keys, action, job):
     if job not in keys or not keys.find_state(job):
         return False
     if action == "retry" and keys.find_state(job)[0] == "failed":
-        was_failed_by_child = keys[job].get("failedReason", "").startswith("child ")
+        error = keys[job].get("failedReason", "")
+        child = error.removeprefix("child ").removesuffix(" failed")
+        has_result = f"{job}:processed" in keys and child in keys[f"{job}:processed"]
         return f"{job}:unsuccessful" in keys or (
-            was_failed_by_child and f"{job}:dependencies" in keys
+            error.startswith("child ") and (f"{job}:dependencies" in keys or not has_result)
         )
     return (action == "remove" and keys.is_awaited(job)) or (
         action != "retry" and is_next_job(keys, job)

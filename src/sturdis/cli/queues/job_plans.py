@@ -114,12 +114,14 @@ def _iter_plan_notes(plan: "JobChangePlan", file: "Path | None") -> Iterator[str
     if early_count := len(plan.blocked_parents - plan.stayed.keys()):
         yield (
             f"Warning: {pluralize(early_count, 'job has', 'jobs have')} a failed or unfinished "
-            "child. A retried parent runs at once, and cannot complete before its children."
+            "child. A retried parent runs at once, "
+            "without that child's result, and may fail again."
         )
     elif plan.blocked_parents:
         yield (
             "Retry the failed children first, and run this command again once they have completed. "
             "If they were removed, add the flows again. "
+            "If a child was removed, add its flow again. "
             "To run a parent without waiting, pass its job ID."
         )
     if plan.resets_attempts and plan.selected.count:
