@@ -85,7 +85,7 @@ def test_a_user_without_the_permission_is_told_which_it_needs(home):
     with start_lfu_server(home / "data", "valkey-9.1") as server:
         server.call_all(build_waiting_queue("mails", 5))
         server.call("ACL", "SETUSER", "reader", "on", ">secret", "~*", "+@all", "-client")
-        leave_free(server, 200_000)
+        leave_free(server, 280_000)
         assert "+client|no-touch" in run(server, *READS[0], user="reader:secret@").stderr
 
 

@@ -150,3 +150,12 @@ def test_a_server_that_cannot_evict_is_diagnosed_after_a_warning(server):
     assert "mails" in result.stdout
     leave_free(server, 300_000)  # the server has the histograms now
     assert WARNING not in run(server, "doctor").stderr
+
+
+@pytest.mark.parametrize("free", [100_000, 140_000, 280_000])
+def test_doctor_evicts_nothing_without_latency_tracking(free, home):
+    with start_server(home / "data", "--latency-tracking", "no") as server:
+        fill(server, "allkeys-lru", free)
+        result = run(server, "doctor --json")
+        assert count_evictions(server) == 0
+    assert ("only INFO was read" in result.stdout) == (free < 200_000)

@@ -111,7 +111,7 @@ def _assess_histogram_risk(conn: RedisConnection, info: Mapping[str, str]) -> Ev
         return EvictionRisk()
     latencystats = client.info(conn, "latencystats")
     if isinstance(latencystats, Unavailable):
-        return EvictionRisk()
+        latencystats = {}
     return histograms.assess_risk(info, latencystats)
 
 

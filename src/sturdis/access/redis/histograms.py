@@ -1,4 +1,4 @@
-"""Checks whether a server has enough memory for our commands' latency histograms.
+"""Checks whether a server has enough memory for our connections and latency histograms.
 
 Since Redis 7, the first use of each command allocates a histogram, which stays and counts against
 maxmemory. So even a series of tiny reads can make a nearly full server evict jobs.
@@ -13,6 +13,9 @@ from sturdis.model.target import ALLOW_EVICTION_ENV_VAR, EvictionRisk
 from sturdis.text.units import human_bytes
 
 HISTOGRAM_BYTES = 25 << 10
+
+READING_BYTES = 192 << 10
+"""Memory for our connections and smallest replies. `doctor` was measured at about 150 KB."""
 
 USUAL_COMMANDS = (
     "client|id", "client|list", "config|get", "dbsize", "eval", "exists", "get", "hget", "hgetall",
@@ -44,18 +47,20 @@ def is_memory_low(info: Mapping[str, str]) -> bool:
 
 
 def assess_risk(info: Mapping[str, str], latencystats: Mapping[str, str]) -> EvictionRisk:
-    """Assess whether allocating the missing histograms could exceed maxmemory."""
-    if not latencystats:  # the server has no latency tracking, or it is off
-        return EvictionRisk()
+    """Assess whether the missing histograms, or reading at all, could exceed maxmemory."""
     missing = sum(f"latency_percentiles_usec_{name}" not in latencystats for name in USUAL_COMMANDS)
-    needed = missing * HISTOGRAM_BYTES
+    if not latencystats:  # the server has no latency tracking, or it is off
+        missing = 0
+    needed, purpose = max(
+        (missing * HISTOGRAM_BYTES, "latency statistics"), (READING_BYTES, "connection buffers")
+    )
     free = max(0, get_int_field(info, "maxmemory") - get_effective_memory_usage(info))
     if needed <= free:
         return EvictionRisk()
 
     why = (
         f"Redis has only {human_bytes(free)} of free memory, and allocates up to "
-        f"{human_bytes(needed)} of latency statistics for the commands that Sturdis sends"
+        f"{human_bytes(needed)} of {purpose} for the commands that Sturdis sends"
     )
     enough_mb = ((get_effective_memory_usage(info) + needed) >> 20) + 2
     fix = f"raise maxmemory to at least {enough_mb}mb"
