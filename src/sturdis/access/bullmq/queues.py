@@ -23,7 +23,12 @@ from sturdis.access.redis.fallbacks import key_sizes
 from sturdis.access.redis.keyspace import list_databases, using_database
 from sturdis.model.bullmq import queues
 from sturdis.model.bullmq.keys import JOB_FIELDS, QUEUE_KEY_SUFFIXES, STATES, common_prefix
-from sturdis.model.bullmq.queues import WORKER_BLOCKING_COMMANDS, Queue, QueueSnapshot
+from sturdis.model.bullmq.queues import (
+    WORKER_BLOCKING_COMMANDS,
+    Queue,
+    QueueSnapshot,
+    may_wait_for_jobs,
+)
 from sturdis.model.replies import (
     CLIENT_NAME,
     Command,
@@ -283,17 +288,17 @@ def list_worker_connections(link: Connection) -> list[WorkerConnection]:
     """Return worker connections and any other named connections."""
     (clients,) = execute_pipeline(link, [("CLIENT", "LIST")])
     connections = [parse_subfields(line, between=" ") for line in as_text(clients).splitlines()]
-    # A Python worker also sets its name on the connections it uses for scripts.
+    # Python workers and some versions of Bull also set the name on their other connections.
     with_reader = {
         (fields.get("name"), fields.get("db"))
         for fields in connections
-        if fields.get("cmd", "").lower() in ("bzpopmin", "client|setname", "client")
+        if fields.get("cmd", "").lower() in (*WORKER_BLOCKING_COMMANDS, "client|setname", "client")
     }
     connections = [
         fields
         for fields in connections
         if (fields.get("name"), fields.get("db")) not in with_reader
-        or not fields.get("cmd", "").lower().startswith(("eval", "exec", "script"))
+        or may_wait_for_jobs(fields.get("cmd", "").lower())
     ]
     return [
         WorkerConnection(

@@ -25,6 +25,7 @@ from sturdis.model.bullmq.queues import (
     MemoryShare,
     Queue,
     QueueSnapshot,
+    may_wait_for_jobs,
     queues_from_client_name,
 )
 from sturdis.model.bullmq.schedulers import Scheduler
@@ -466,6 +467,9 @@ class ServerActivity(Struct, frozen=True, dict=True):
         named_clients = (
             [] if queue in self.producer_only_queues else self._get_named_clients_in_db(queue)
         )
+        # Some versions of Bull name all three connections of a worker, and those of producers.
+        if any(client.command == "brpoplpush" for client in named_clients):
+            named_clients = [each for each in named_clients if may_wait_for_jobs(each.command)]
         # A Python worker gives its name to all its connections. Only the blocking one counts,
         # whose last command is CLIENT SETNAME until the worker first waits for a job.
         pooled_clients = {

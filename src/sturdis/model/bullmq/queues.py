@@ -309,6 +309,12 @@ def queue_from_key(key: bytes, db: int | None = None, *, any_bytes: bool = False
     return queue_from_base(base, db, any_bytes=any_bytes) if part in (b"meta", b"id") else None
 
 
+def may_wait_for_jobs(last_command: str) -> bool:
+    """Return whether a connection can be a worker's blocking one, which runs nothing else."""
+    handshake = ("auth", "client", "hello", "info", "ping", "select")
+    return last_command in WORKER_BLOCKING_COMMANDS or last_command.startswith(handshake)
+
+
 def queues_from_client_name(name: str, db: int | None = None) -> set[Queue]:
     """Return the queues that a client name could refer to. Inverse of `worker_names`.
 

@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from sturdis.model.causes import Candidate
+
 
 class ExpensiveFeature(NamedTuple):
     """A BullMQ or Bull feature and the expensive Redis commands it runs."""
@@ -103,4 +105,19 @@ LONG_ACTIVE_LIST_FEATURE = ExpensiveFeature(
     ("active",),
     "Finishing a job searches the active list, so the cost grows with the number of active jobs.",
     "lower the workers' total concurrency. More workers would make the server slower",
+)
+
+POLLING_CAUSES = (
+    Candidate(
+        "drainDelay is very small (the unit is seconds)",
+        "remove the drainDelay option, or set it to 5 or more",
+        ruled_out_by=("no_blocking_reads",),
+    ),
+    Candidate(
+        "the application calls getNextJob() in a loop", "pause when getNextJob() returns no job"
+    ),
+    Candidate(
+        "a worker's clock is ahead, or incompatible library versions share the queue",
+        "synchronize the workers' clocks, and run the same library version everywhere",
+    ),
 )

@@ -24,6 +24,7 @@ from sturdis.health.doctor.rules.costly_features import (
     EXPENSIVE_FEATURES,
     LONG_ACTIVE_LIST_FEATURE,
     OTHER_SCRIPT_FEATURE,
+    POLLING_CAUSES,
     SLOW_SCRIPT_FEATURE,
     ExpensiveFeature,
 )
@@ -32,9 +33,9 @@ from sturdis.model.bullmq.operations import FINISH_OPERATION
 from sturdis.model.bullmq.queues import WORKER_BLOCKING_COMMANDS, Queue
 from sturdis.model.causes import Candidate, assess_causes
 from sturdis.model.commands import Commands
-from sturdis.model.explanation import Explanation, list_possible_causes
+from sturdis.model.explanation import Explanation
 from sturdis.model.report import Severity
-from sturdis.model.steps import StepsLike, make_step, mark_fallback
+from sturdis.model.steps import StepsLike, make_step
 from sturdis.text.units import format_duration, format_precise_duration, make_printable, pluralize
 
 BUSY_CPU_SHARE = 0.25
@@ -234,10 +235,11 @@ def _diagnose_busy_polling(
     hosts = {
         client.host for client in activity.visible_clients if client.has_fetched and not client.idle
     }
-    causes = (
-        "drainDelay is very small (the unit is seconds)",
-        "the application calls getNextJob() in a loop",
-        "a worker's clock is ahead, or incompatible library versions share the queue",
+    is_blocking = 20 * _count_calls(costs, *WORKER_BLOCKING_COMMANDS) >= fetches
+    assessment = assess_causes(
+        POLLING_CAUSES,
+        () if is_blocking else ("no_blocking_reads",),
+        "check the workers' options, and whether their code calls getNextJob()",
     )
     diagnosis = Diagnosis.create(
         id="load.polling",
@@ -254,13 +256,8 @@ def _diagnose_busy_polling(
             f"worker hosts: {format_ids(hosts)}" if hosts else "",
         ],
         impact="An idle worker normally polls every 5s, because a new job wakes it immediately.",
-        causes=list_possible_causes(causes),
-        steps=(
-            "remove the drainDelay option, or set it to 5 or more",
-            mark_fallback(
-                "synchronize the workers' clocks, and run the same library version everywhere"
-            ),
-        ),
+        causes=assessment.causes,
+        steps=assessment.steps,
     )
     return diagnosis.with_queue(polling_queues[0]) if len(polling_queues) == 1 else diagnosis
 
@@ -351,17 +348,22 @@ def _add_active_list_cause(diagnosis: Diagnosis, removal: ExpensiveFeature) -> D
 def _diagnose_expensive_script(
     load: ServerLoadSample, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | None:
-    """Return a diagnosis if repeated calls of one script blocked a busy server half of the time."""
+    """Return a diagnosis if repeated calls of one script keep a busy server blocked."""
     scripts = (
         entry
         for entry in slow_commands.get_sampled_entries(load)
         if entry.command in SLOW_SCRIPT_FEATURE.commands
-        and entry.seconds >= MIN_COSTLY_SCRIPT_SECONDS
+        and (entry.seconds >= MIN_COSTLY_SCRIPT_SECONDS or entry.operation == "getJobs()")
     )
     calls = slow_commands.find_costliest_calls(scripts, activity)
     share = compute_cpu_share(load)
     blocked_seconds = sum(call.seconds for call in calls)
-    if share < BUSY_CPU_SHARE or len(calls) <= 1 or blocked_seconds < load.seconds / 2:
+    # A getJobs() loop leaves the server idle while the client parses each reply.
+    if calls and calls[0].operation == "getJobs()":
+        is_cause = min(share, blocked_seconds / load.seconds) >= LIST_SCAN_CPU_SHARE
+    else:
+        is_cause = share >= BUSY_CPU_SHARE and blocked_seconds >= load.seconds / 2
+    if not is_cause or len(calls) <= 1:
         return None
     queue = slow_commands.find_queue(calls[0], activity)
     is_bullmq = queue or calls[0].operation
@@ -517,7 +519,10 @@ def _describe_normal_load(
     rate = (sum(command.calls for command in costs.values()) - info_calls) / load.seconds
     # An idle worker runs a script of about ten commands after each read.
     is_polling = 20 * _count_calls(costs, *WORKER_BLOCKING_COMMANDS) >= rate * load.seconds
-    if share >= BUSY_CPU_SHARE:
+    # In Bull and older BullMQ versions, getJobs() sends a fast HGETALL for each job.
+    job_reads = _count_calls(costs, "hgetall") / load.seconds
+    is_reading_jobs = job_reads >= max(MIN_LONG_LIST_JOBS, rate / 2)
+    if share >= BUSY_CPU_SHARE or is_reading_jobs:
         source = [*_describe_load_source(load, costs, activity)]
         summary = f"the server used {share:.0%} of a CPU core for {rate:,.0f} commands per second"
         added_by_queue = {
@@ -532,6 +537,7 @@ def _describe_normal_load(
                 evidence=source,
                 impact="Either a client is polling with calls such as getJobCounts(), getJobs() or "
                 "getState(), or another application is using the server.",
+                is_urgent=is_reading_jobs,
             )
         elif added:
             name = max(added_by_queue, key=added_by_queue.__getitem__)

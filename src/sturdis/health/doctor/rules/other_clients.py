@@ -5,11 +5,11 @@ from collections.abc import Iterator, Sequence
 
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ClientConnection, ServerActivity
-from sturdis.health.doctor.rules import buffers
+from sturdis.health.doctor.rules import buffers, client_roles
 from sturdis.health.doctor.rules.buffers import MONITOR_FLAG
 from sturdis.model import replies
+from sturdis.model.causes import Candidate, assess_causes
 from sturdis.model.commands import Commands
-from sturdis.model.explanation import list_possible_causes
 from sturdis.model.render.haproxy_conf import CONNECTIONS_PER_ROLE
 from sturdis.model.report import Severity
 from sturdis.model.steps import make_step
@@ -35,7 +35,7 @@ def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[D
     """Diagnose excessive connections, unread replies and missing client names."""
     clients = activity.visible_clients
     yield from _diagnose_connection_churn(activity, commands)
-    yield from _diagnose_connection_leak(clients)
+    yield from _diagnose_connection_leak(activity)
     yield from _diagnose_unread_replies(clients, commands)
     # Early versions of Bull 3 name one of a worker's connections, but not the fetching one.
     queues = activity.visible_queues
@@ -57,10 +57,22 @@ def _diagnose_connection_churn(activity: ServerActivity, commands: Commands) -> 
     reconnects -= _estimate_health_checks(activity)
     if not activity.seconds or reconnects / activity.seconds < MIN_RECONNECT_RATE:
         return
-    causes = (
-        "an application creates a Queue for each request",
-        "a health check runs without a pause",
-        "workers keep losing their connection",
+    candidates = (
+        Candidate(
+            "an application creates a Queue for each request",
+            REUSE_QUEUE_ADVICE,
+            ruled_out_by=("no_new_queues",),
+        ),
+        Candidate("a health check runs without a pause"),
+        Candidate("workers keep losing their connection"),
+    )
+    # A new Queue reads the server's version, writes its metadata or runs a script.
+    queue_calls = _count_new_calls(activity, "info", "hset", "hmset", "eval", "evalsha")
+    has_no_new_queues = "cmdstat_info" in activity.after and 2 * queue_calls < reconnects
+    assessment = assess_causes(
+        candidates,
+        ("no_new_queues",) if has_no_new_queues else (),
+        make_step("find the new connections, which have age=0", commands.redis("client", "list")),
     )
     yield Diagnosis.create(
         id="clients.churn",
@@ -68,13 +80,8 @@ def _diagnose_connection_churn(activity: ServerActivity, commands: Commands) -> 
         title="clients reconnect constantly",
         summary=f"{reconnects:,} connections were closed and reopened in {activity.seconds:.1f}s",
         impact="Each connection costs a handshake, which is expensive with TLS.",
-        causes=list_possible_causes(causes),
-        steps=(
-            make_step(
-                "find the new connections, which have age=0", commands.redis("client", "list")
-            ),
-            REUSE_QUEUE_ADVICE,
-        ),
+        causes=assessment.causes,
+        steps=assessment.steps,
     )
 
 
@@ -83,13 +90,16 @@ def _estimate_health_checks(activity: ServerActivity) -> int:
 
     These are identified by the ROLE command, which BullMQ never sends.
     """
-    calls = replies.sum_command_stats(activity.after, "role") - replies.sum_command_stats(
-        activity.before, "role"
-    )
-    return round(CONNECTIONS_PER_ROLE * max(0, calls))
+    return round(CONNECTIONS_PER_ROLE * _count_new_calls(activity, "role"))
 
 
-def _diagnose_connection_leak(clients: Sequence[ClientConnection]) -> Iterator[Diagnosis]:
+def _count_new_calls(activity: ServerActivity, *names: str) -> int:
+    before = replies.sum_command_stats(activity.before, *names)
+    return max(0, replies.sum_command_stats(activity.after, *names) - before)
+
+
+def _diagnose_connection_leak(activity: ServerActivity) -> Iterator[Diagnosis]:
+    clients = activity.visible_clients
     idle = [
         client
         for client in clients
@@ -104,6 +114,7 @@ def _diagnose_connection_leak(clients: Sequence[ClientConnection]) -> Iterator[D
             title="one host holds many idle connections",
             summary=f"{count:,} of {len(clients):,} connections are from {host}, have no name, and "
             f"have been idle for at least {MIN_IDLE_SECONDS}s",
+            listing=client_roles.describe_roles(activity),
             impact="BullMQ uses one connection for a Queue and two for a Worker. If the number "
             "keeps growing, an application creates a Queue for each request and never closes it.",
             steps=(

@@ -23,6 +23,7 @@ from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules import (
     abandoned,
     client_errors,
+    client_roles,
     data,
     jobs,
     load,
@@ -526,6 +527,7 @@ def _refine_diagnosis(
         ) and not activity.get_counter_delta("rejected_connections")
         if has_headroom and has_stopped:
             return mark_resolved(diagnosis, "connections were rejected earlier")
+        return diagnosis.extend(listing=client_roles.describe_roles(activity))
     if diagnosis.id == "persistence.write":
         steps = keep_together(
             "fix the disk first: free up space, or resolve the I/O errors in the server's log",

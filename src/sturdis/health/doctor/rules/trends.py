@@ -111,6 +111,9 @@ def diagnose_backlog(
         not (is_long and throughput and throughput.fetched)
         or waiting / throughput.fetched < MIN_BACKLOG_SECONDS
     ):
+        # The set of limited jobs can outlive the jobs.
+        if queue.history and queue.history.limits.deferred and queue.history.delayed:
+            return _diagnose_limiter_backlog(queue, queue.history)
         return None
     bottleneck = explain_bottleneck(
         queue, activity, throughput.seconds, throughput.arriving
@@ -173,12 +176,13 @@ def _diagnose_limiter_backlog(queue: QueueSamples, history: RecentQueueHistory) 
         "also keeps the server's CPU busy until every job has been moved.",
         steps=advice,
     )
-    if is_growing and last >= MAX_BURST_SECONDS:
+    is_small = history.limits.deferred < MIN_BACKLOG_JOBS
+    if is_growing and not is_small and last >= MAX_BURST_SECONDS:
         impact = f"Jobs arrive faster than the limiter allows. {explanation.impact}"
         return Diagnosis.create(
             id="queue.backlog", severity=Severity.SERIOUS, title="the backlog is growing"
         ).with_explanation(explanation.revise(impact=impact))
-    if last < SLOW_DRAIN_SECONDS:
+    if is_small or last < SLOW_DRAIN_SECONDS:
         return Note(
             "limiter_backlog", explanation.revise(steps=f"if the rate is too low, {advice}")
         )
