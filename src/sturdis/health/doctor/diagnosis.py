@@ -13,6 +13,7 @@ from sturdis.health.doctor.catalog import CATALOG, FindingTrait, get_ids_with_tr
 from sturdis.health.doctor.notes import Note
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.coverage import SearchCoverage
+from sturdis.model.bullmq.problems import QueueProblem
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.explanation import Explanation, ExplanationParts, Likelihood
@@ -291,6 +292,10 @@ class QueueTableRow(Struct, frozen=True):
     checked: CheckDepth = "full"
     has_gone_quiet: bool = False
     """Whether no job has completed for much longer than is usual for this queue."""
+    stalled_jobs: frozenset[str] = frozenset()
+    """IDs of the sampled jobs that have stalled or lost their lock, to compare with a log."""
+    stuck_parents: tuple[QueueProblem, ...] = ()
+    """The problems behind `flows.stuck`, whose examples are the IDs of parents."""
 
 
 class Concern(Struct, frozen=True):

@@ -134,3 +134,18 @@ def test_python_traceback_ends_with_the_thrower():
 )
 def test_adjacent_lines_assign_an_error_to_another_service(log, is_ours):
     assert diagnose_log(log).exit_status == (1 if is_ours else 3)
+
+
+@pytest.mark.parametrize(
+    "template",
+    ["2026-03-01T12:00:00Z WARN %s", "w-1  | warn: %s", '{"level":40,"msg":"%s"}', "[Warning] %s"],
+)
+def test_shows_a_warning_only_if_it_repeats(template):
+    lines = [template % f"pool is busy for user {n} password=hunter" for n in range(5)]
+    assert "pool" not in repr(diagnose_log("\n".join(lines[:4])))
+    result = diagnose_log(5 * HEALTHY + "\n".join(lines))
+    screen = diagnoses.format_report(result, verbose=False)
+    assert '"pool is busy for user *' in screen
+    assert "punycode" not in screen
+    assert "hunter" not in repr(result)
+    assert result.exit_status == 0

@@ -20,7 +20,8 @@ from sturdis.health.doctor.logs.confirm import SERVER_CHECKS, CurrentServerState
 from sturdis.health.doctor.logs.kinds import CONNECTION_ERROR_KINDS, LogErrorKind
 from sturdis.health.doctor.logs.lines import ErrorOccurrences
 from sturdis.health.doctor.logs.merging import find_server_cause
-from sturdis.health.doctor.logs.scan import LogScan
+from sturdis.health.doctor.logs.scan import MAX_GROUPED_ERRORS, LogScan
+from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules.advice import join_sentences
 from sturdis.health.verify.checks.server_errors import ADVICE_BY_ERROR, FAILED_SNAPSHOT_ADVICE
 from sturdis.model import precautions, providers
@@ -148,7 +149,20 @@ def diagnose_logs(
         examined_at=now,
         has_logs=True,
         commands=commands or DEFAULT_COMMANDS,
-    )
+    ).with_findings(notes=[*_report_warnings(scan)])
+
+
+def _report_warnings(scan: LogScan) -> Iterator[Note]:
+    """Yield a note instead of a finding, because healthy applications log warnings too."""
+    if scan.warnings:
+        is_partial = scan.warning_lines >= MAX_GROUPED_ERRORS
+        yield Note.create(
+            "logged_warnings",
+            summary="the log has repeated warnings",
+            evidence=["there are too many to count them all" if is_partial else ""],
+            listing=_format_signatures(scan.warnings, scan),
+            is_urgent=True,
+        )
 
 
 def _get_error_label(kind: LogErrorKind, occurrences: ErrorOccurrences) -> str:

@@ -19,6 +19,8 @@ TIMESTAMP_SAMPLE_INTERVAL = 1009
 
 MAX_PROCESSES = 50
 
+_JOB_ID_PATTERN = re.compile(rb"\b(?:job|parent(?: job)?)(?:[ _]?id)?\W{1,5}([\w:{}-]{0,200}\w)")
+
 _ROTATION_SUFFIX_PATTERN = re.compile(
     r"(?<![a-z])(?:std)?(?:error|err|out)(?![a-z])|\.log.*|\W\d{4}-?\d\d-?\d\d"
 )
@@ -70,6 +72,14 @@ class LogLine:
         return self.log.base_name, error_attribution.extract_prefix(self.before)
 
     @property
+    def job_id(self) -> str:
+        """The last word that follows `job` or `parent`, preferring one with a digit, or empty."""
+        words: list[bytes] = _JOB_ID_PATTERN.findall(self.before + self.after)
+        return max(
+            reversed(words), key=lambda word: bool(re.search(rb"\d", word)), default=b""
+        ).decode()
+
+    @property
     def latest_time(self) -> LogTimestamp | None:
         """The line's timestamp, or the same process's next timestamp as an upper bound.
 
@@ -116,6 +126,8 @@ class ErrorOccurrences:
         """The matched messages, each with its address or number redacted for display."""
         self._latest_line = line
         self._seen_prefixes: set[bytes] = set()
+        self.job_ids = {line.job_id} - {""}
+        """The jobs that the first lines name. Only for comparing, as they can be any text."""
 
     def add(self, line: LogLine) -> None:
         """Record an occurrence, ignoring repeated matches on the same line."""
@@ -133,6 +145,8 @@ class ErrorOccurrences:
     def update_bounds(self) -> None:
         """Update the first and last occurrence using the most recently added line."""
         line = self._latest_line
+        if len(self.job_ids) < MAX_UNSAMPLED_LINES and (job_id := line.job_id):
+            self.job_ids.add(job_id)
         if self.first.is_after(line):
             self.first = line
         if not self.last.is_after(line):

@@ -3,7 +3,7 @@
 Log findings only add evidence and fix steps. They never remove or replace server findings.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -17,9 +17,14 @@ _WORKER_BLOCKING_IDS = {
 
 
 def merge_findings(
-    of_log: Sequence[Diagnosis], of_server: Sequence[Diagnosis]
+    of_log: Sequence[Diagnosis],
+    of_server: Sequence[Diagnosis],
+    places: Mapping[str, str] | None = None,
 ) -> tuple[Diagnosis, ...]:
-    """Merge both lists. Duplicates keep the server finding's ID and combine their evidence."""
+    """Merge both lists. Duplicates keep the server finding's ID and combine their evidence.
+
+    A log finding whose ID is in `places` is only merged into a finding for that queue.
+    """
     combined = [*of_server]
     log_only_findings = []
     id_map = {}
@@ -27,8 +32,10 @@ def merge_findings(
     for log_finding in of_log:
         kind = load_kinds()[log_finding.id.removeprefix("logs.")]
         is_refuted = kind.superseded_by in server_ids
+        place = (places or {}).get(log_finding.id)
+        candidates = (other for other in combined if place in (None, other.place))
         duplicate = next(
-            (other for other in combined if _is_same_problem(kind, log_finding, other)), None
+            (other for other in candidates if _is_same_problem(kind, log_finding, other)), None
         )
         if is_refuted and duplicate is None:
             duplicate = next(other for other in combined if other.id == kind.superseded_by)

@@ -10,8 +10,8 @@ from sturdis.access.connect.server import locate
 from sturdis.errors import OUTAGE_CODES, AccessError, ClusterError, SturdisError, TargetError
 from sturdis.health.doctor.conflicts import defer_conflicting_steps
 from sturdis.health.doctor.diagnosis import Diagnoses, apply_ignore_rules, rank_diagnoses
-from sturdis.health.doctor.logs import files, findings, merging, observe
-from sturdis.health.doctor.logs.scan import scan_logs
+from sturdis.health.doctor.logs import files, findings, job_links, merging, observe
+from sturdis.health.doctor.logs.scan import LogScan, scan_logs
 from sturdis.model import ignore as ignoring
 from sturdis.model.address import TARGET_ENV_VAR
 from sturdis.model.commands import DEFAULT_COMMANDS
@@ -99,7 +99,7 @@ def examine_logs(
     )
     # Apply the rules before merging, so ignoring a server finding does not hide the log finding.
     log_report = apply_ignore_rules(log_report, rules)
-    report = _combine_reports(log_report, server_report, is_explicit=is_explicit)
+    report = _combine_reports(log_report, server_report, scan, is_explicit=is_explicit)
     return defer_conflicting_steps(report) if is_explicit else report
 
 
@@ -125,10 +125,14 @@ def _suggest_server_check(log_report: Diagnoses) -> Diagnoses:
 
 
 def _combine_reports(
-    log_report: Diagnoses, server_report: Diagnoses, *, is_explicit: bool
+    log_report: Diagnoses, server_report: Diagnoses, scan: LogScan, *, is_explicit: bool
 ) -> Diagnoses:
     if is_explicit:
-        all_findings = merging.merge_findings(log_report.found, server_report.found)
+        all_findings = merging.merge_findings(
+            log_report.found,
+            [*job_links.link_stuck_parents(scan, server_report)],
+            job_links.locate_lock_errors(scan, server_report),
+        )
         notes = []
     else:
         all_findings = rank_diagnoses((*server_report.found, *log_report.found))

@@ -43,6 +43,9 @@ MAX_GROUPED_ERRORS = 5_000
 MIN_SERVER_ERROR_COUNT = 3
 """An unknown server error is only reported if it is logged at least this many times."""
 
+MIN_WARNING_COUNT = 5
+"""An application's warning is only reported if it is logged at least this many times."""
+
 TAIL_BLOCKS = 3
 """Number of blocks at the end of each log to search for signs of recovery."""
 
@@ -117,6 +120,10 @@ class LogScan:
     endings: dict[ProcessKey, TailActivity] = field(default_factory=dict)
     clients: dict[ProcessKey, set[str]] = field(default_factory=dict)
     """The Redis client libraries mentioned at the start or end of each process's log."""
+    warnings: dict[str, ErrorOccurrences] = field(default_factory=dict)
+    """The application's repeated warnings, keyed by signature."""
+    warning_lines: int = 0
+    """Number of lines tested for a warning. Testing stops at `MAX_GROUPED_ERRORS`."""
 
     @property
     def lines(self) -> int:
@@ -201,6 +208,7 @@ class _Scanner:
             result.of_bullmq,
             result.of_application,
             result.of_server,
+            result.warnings,
             self._codes.certain,
             self._codes.unowned,
         ):
@@ -235,7 +243,22 @@ class _Scanner:
             log.has_binary = True
         elif candidates := _search_unmatched_lines(block, hints, matched_line_ends):
             self._scan_unrecognized(log, block, candidates, matched_line_ends)
+        if not block.is_binary and self._result.warning_lines < MAX_GROUPED_ERRORS:
+            self._scan_warnings(log, block, matched_line_ends)
         log.lines = block.line + block.breaks - block.text.endswith(b"\n", 0, block.end)
+
+    def _scan_warnings(self, log: LogFile, block: LogBlock, matched_line_ends: set[int]) -> None:
+        warnings = self._result.warnings
+        hints = _search_unmatched_lines(block, unrecognized_errors.WARNING_HINTS, matched_line_ends)
+        self._result.warning_lines += len(hints)
+        raw_lines = block.raw.split(b"\n") if hints else []
+        for line, _match, _none in _locate_matches(log, block, hints):
+            raw_line = raw_lines[line.number - block.line]
+            warning = unrecognized_errors.extract_warning(raw_line)
+            if warning and not unrecognized_errors.extract_error(raw_line):
+                signature = unrecognized_errors.build_masked_signature(warning)
+                if signature in warnings or len(warnings) < MAX_SIGNATURES:
+                    record_occurrence(warnings, signature, line)
 
     def _scan_unrecognized(
         self, log: LogFile, block: LogBlock, candidates: list["_Match"], matched_line_ends: set[int]
@@ -450,6 +473,11 @@ class _Scanner:
             signature: occurrences
             for signature, occurrences in result.of_server.items()
             if occurrences.count >= max(MIN_SERVER_ERROR_COUNT, starts + 1)
+        }
+        result.warnings = {
+            signature: occurrences
+            for signature, occurrences in result.warnings.items()
+            if occurrences.count >= MIN_WARNING_COUNT
         }
         result.certain |= _drop_superseded(codes.certain, result.certain)
         result.unowned |= _drop_superseded(codes.unowned, result.unowned)

@@ -39,6 +39,8 @@ ERROR_HINT_PATTERNS = {
 CLASS_HINTS = {b"rror": re.compile(rb"rror"), b"xption": re.compile(rb"xception")}
 """Fast patterns for error class names, keyed by the suffix of their `text.extract_stems`."""
 
+WARNING_HINTS = (re.compile(rb"warn"), re.compile(rb'vel\\?": ?40'))
+
 MAX_TRACE_LINES = 30
 
 _ANSI_COLOR_PATTERN = re.compile(r"\x1b?\[[0-9;]{1,24}m|\x00")
@@ -54,6 +56,9 @@ _ERROR_LEVEL = re.compile(
     r"(?:ERROR|FATAL|CRITICAL|PANIC|ERR)\b[\]:! \t]"
     r"|(?i:[\[<|] ?(?:error|fatal) *[\]>|]|(?<![\w-])level=\"?(?:error|fatal)\b\"?(?= ))"
     r"|^\W*(?:\[[^]]*\] *)*(?:error|fatal|panic)[: \t]"
+)
+_WARNING_LEVEL = re.compile(
+    r"(?<![\w=/-])WARN(?:ING)?[\]: \t]|(?i:(?:^\W*|[\[<|] ?|\blevel=)warn(?:ing)?[\]>|: \t])"
 )
 _NON_ERROR_LEVEL_PATTERN = re.compile(r"(?i:\b(?:info|debug|trace|verbose|notice)\b)|\bLOG\b")
 _EXCEPTION_PATTERN = re.compile(
@@ -136,6 +141,17 @@ def extract_error(line: bytes) -> str | None:
         start = match.end() if pattern is _ERROR_LEVEL else 0
         return content.lstrip("\n")[start:].lstrip(" :|-\t") or first_line
     return None
+
+
+def extract_warning(line: bytes) -> str:
+    """Return the message of an application's line at WARN level, or an empty string."""
+    content, level = _parse_line(line)
+    if level.lower() in ("warn", "warning", "40"):
+        return content
+    match = _WARNING_LEVEL.search(content[:MAX_HEADLINE_LENGTH])
+    if not match or _SERVER_LINE.match(content):
+        return ""
+    return content[match.end() :].lstrip(" :|-\t")
 
 
 def extract_server_warning(line: bytes) -> str:

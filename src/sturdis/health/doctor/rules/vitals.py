@@ -5,7 +5,7 @@ from itertools import pairwise
 from statistics import median
 
 from sturdis.health.doctor.diagnosis import Concern, QueueTableRow
-from sturdis.health.doctor.facts import MIN_BACKLOG_JOBS, QueueSamples, ServerActivity
+from sturdis.health.doctor.facts import MIN_BACKLOG_JOBS, KeyCheck, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import DAY, HOUR, MIN_PATTERN_JOBS, RecentQueueHistory
 from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules import (
@@ -20,6 +20,7 @@ from sturdis.health.doctor.rules import (
 from sturdis.health.doctor.rules.advice import format_jobs_with_verb, join_sentences
 from sturdis.model.bullmq import bullmq_versions, identity
 from sturdis.model.bullmq.bullmq_versions import Symptom
+from sturdis.model.bullmq.problems import FINDING_IDS, QueueProblem
 from sturdis.model.bullmq.schedulers import Scheduler
 from sturdis.model.facts import Unavailable
 from sturdis.text.units import (
@@ -268,6 +269,30 @@ def _has_many_failures(queue: QueueSamples) -> bool:
     )
 
 
+def _find_stalled_jobs(queue: QueueSamples) -> frozenset[str]:
+    if (history := queue.history) is None:
+        return queue.after.unlocked
+    jobs = (
+        *history.active,
+        *history.waiting,
+        *history.delayed,
+        *history.completed,
+        *history.failed,
+    )
+    return queue.after.unlocked.union(
+        (event.job for event in history.filter_events("stalled")),
+        (job.id for job in jobs if job.stalls or job.has_lock_error),
+    )
+
+
+def _find_stuck_parents(queue: QueueSamples, activity: ServerActivity) -> tuple[QueueProblem, ...]:
+    return tuple(
+        problem
+        for problem in (activity.check.problems if isinstance(activity.check, KeyCheck) else ())
+        if problem.queue == queue.queue and FINDING_IDS.get(problem.kind) == "flows.stuck"
+    )
+
+
 def iter_queue_rows(activity: ServerActivity) -> Iterator[QueueTableRow]:
     """Yield a table row for each queue, including queues that have workers but no keys."""
     are_workers_hidden = (
@@ -289,6 +314,8 @@ def iter_queue_rows(activity: ServerActivity) -> Iterator[QueueTableRow]:
             last_completion=get_last_completion_age([queue]),
             checked=depths[queue.queue],
             has_gone_quiet=has_gone_quiet(queue),
+            stalled_jobs=_find_stalled_jobs(queue),
+            stuck_parents=_find_stuck_parents(queue, activity),
         )
     if activity.coverage.is_complete and not isinstance(activity.queues, Unavailable):
         existing_queues = {queue.queue for queue in activity.queues}
