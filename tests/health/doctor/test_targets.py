@@ -88,3 +88,11 @@ def test_second_log_is_not_taken_for_a_host(tmp_path):
     result = sturdis("doctor", "--logs", "a.log", f"{tmp_path.name}/b.log", cwd=tmp_path.parent)
     assert result.returncode == 2
     assert "--logs FILE --logs FILE" in result.stderr
+
+
+@pytest.mark.tier("embedded")
+def test_suggests_a_restore_if_the_server_is_down(tmp_path):
+    with start_server(tmp_path / "data") as server:
+        url = url_of(server)
+    assert f"{tmp_path} --into {url}" in sturdis("doctor", url, "--archive", str(tmp_path)).stderr
+    assert "restore" not in sturdis("doctor", url).stderr

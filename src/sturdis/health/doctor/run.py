@@ -353,6 +353,8 @@ def _diagnose(
     except TargetError as error:
         if refusal := unreadable.diagnose_refusal(resolved_target, error):
             return refusal
+        if store and not routine.repeats:
+            unreadable.add_restore_advice(resolved_target, error, store)
         raise
 
 

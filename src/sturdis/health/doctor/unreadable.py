@@ -1,7 +1,7 @@
-"""Diagnoses a server that responds but cannot be inspected because it has hit a limit."""
+"""Diagnoses a server that cannot be inspected because it is down or has hit a limit."""
 
 from sturdis.access.redis.histograms import NearlyFullError
-from sturdis.errors import TargetError
+from sturdis.errors import OUTAGE_CODES, TargetError
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, rank_diagnoses
 from sturdis.health.doctor.rules import client_errors
 from sturdis.health.doctor.rules.server import diagnose_check, diagnose_quota
@@ -29,6 +29,18 @@ def diagnose_refusal(target: ResolvedTarget, error: TargetError) -> Diagnoses | 
         coverage=failed_search_coverage(gap),
         commands=target.commands,
     )
+
+
+def add_restore_advice(target: ResolvedTarget, error: TargetError, store: str) -> None:
+    """Add the restore command to an outage's error, since the backup process may be down too."""
+    from sturdis.data.archive.advice import BackupCommandBuilder, build_list_losses_command
+
+    advice = BackupCommandBuilder.from_commands(store, target.commands, str(target.address))
+    if error.code in OUTAGE_CODES and (command := build_list_losses_command(advice)):
+        error.do = (
+            f"{error.do}\nIf Redis comes back without its data, restore it from the backup. "
+            f"This command shows a plan, and asks first:\n  {command}"
+        )
 
 
 def diagnose_info(target: ResolvedTarget, error: NearlyFullError) -> Diagnoses:
