@@ -43,6 +43,7 @@ def test_a_critical_finding_without_an_alert_is_a_problem():
         ({"findings": [replace(problem(), id="writes.paused")]}, "blocked"),
         ({"queues": {"bull:a": IDLE._replace(waiting=3, workers=0)}}, "no workers"),
         ({"at": NOW - HOUR}, "unknown"),
+        ({"counts": {"bull:a": {"waiting": 2_000}}}, "ok partly checked"),
     ],
 )
 def test_status_of_a_queue(changes, status):

@@ -3,6 +3,7 @@
 import functools
 import os
 import re
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from uuid import uuid4
@@ -125,11 +126,13 @@ def probe_features(
     tests = (*_build_script_tests(mark), *_build_collection_tests(mark))
     replies = iter(connection.call_all([command for test in tests for command in test.commands]))
     results = [(test, [next(replies) for _command in test.commands]) for test in tests]
-    wake_up = _probe_blocking_pop(connection, other, f"{mark}:marker")
+    wake_up, is_late = _probe_blocking_pop(connection, other, f"{mark}:marker")
     _delete_keys(connection, [f"{mark}:{part}" for part in _KEY_SUFFIXES])
     for reply in (*(reply for _test, test_replies in results for reply in test_replies), wake_up):
         if isinstance(reply, ErrorReply) and _is_inconclusive(reply):
             return Unavailable(f"not tested: {reply.text}")
+    if wake_up is None and is_late:
+        return Unavailable("not tested: the server was too slow to test a blocking read")
     missing = {
         test.feature: as_text(test_replies[-1])
         for test, test_replies in results
@@ -235,15 +238,19 @@ def _build_collection_tests(key_prefix: str) -> tuple[_FeatureTest, ...]:
     )
 
 
-def _probe_blocking_pop(connection: RedisConnection, other: RedisConnection, key: str) -> Reply:
-    """Block on a sorted set until a script writes to it, and return the reply."""
+def _probe_blocking_pop(
+    connection: RedisConnection, other: RedisConnection, key: str
+) -> tuple[Reply, bool]:
+    """Block until a script writes a key. Return the reply, and whether the write came too late."""
+    deadline = time.monotonic() + float(BZPOPMIN_TIMEOUT_SECONDS)
     # Once PING is answered, the server has read the whole packet and the client is blocked.
     other.send(("PING",), ("BZPOPMIN", key, BZPOPMIN_TIMEOUT_SECONDS))
     other.receive()
     write = "redis.call('ZADD', KEYS[1], 0, '0') return redis.call('EXPIRE', KEYS[1], ARGV[1])"
     written = connection.call("EVAL", write, 1, key, TEST_KEY_TTL_SECONDS)
+    is_late = time.monotonic() >= deadline
     read = other.receive()
-    return written if isinstance(written, ErrorReply) else read
+    return (written if isinstance(written, ErrorReply) else read), is_late
 
 
 CLEANUP_BATCH_SIZE = 100

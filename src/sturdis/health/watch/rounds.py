@@ -38,6 +38,12 @@ ESTIMATED_CHECK_IDS = frozenset({"keys.expiry"})
 """Checks that extrapolate from random keys. On a healthy server they can be inconclusive."""
 
 
+def has_sampled_lists(counts: Mapping[str, int]) -> bool:
+    """Return whether a queue with these job counts is too long for a routine check to read."""
+    states = ("waiting", "paused", "active")
+    return any(counts.get(state, 0) >= LIST_SAMPLING_THRESHOLD for state in states)
+
+
 class CheckRound(Struct, frozen=True, dict=True):
     """The result of a single `doctor` run."""
 
@@ -152,12 +158,9 @@ class CheckRound(Struct, frozen=True, dict=True):
                 spots.add("the queue is paused")
             if queue.history is None and any(queue.after.counts.values()):
                 spots.add("its jobs were not read")
-            max_length = max(
-                queue.after.counts.get(name, 0) for name in ("waiting", "paused", "active")
-            )
             if (
                 finding.id in FULL_LIST_FINDING_IDS
-                and max_length >= LIST_SAMPLING_THRESHOLD
+                and has_sampled_lists(queue.after.counts)
                 and not self.has_all_keys
             ):
                 spots.add(JOBS_SAMPLED_REASON)

@@ -10,6 +10,7 @@ from sturdis.health.doctor.catalog import FindingTrait, get_entry, get_ids_with_
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.notices import get_finding_key, get_urgency, is_problem
 from sturdis.health.watch.page.charts import format_datetime
+from sturdis.health.watch.rounds import has_sampled_lists
 from sturdis.health.watch.run import WatchView
 from sturdis.text.units import format_duration, pluralize
 
@@ -146,7 +147,8 @@ class HealthSummary:
             return DashboardStatus("minor", "no workers")
         if findings:
             return DashboardStatus("minor", "warning")
-        return DashboardStatus("well", "ok")
+        is_sampled = has_sampled_lists(self._view.counts.get(name, {}))
+        return DashboardStatus("well", "ok", "partly checked" if is_sampled else "")
 
     def _get_problem_status(self, problem: Diagnosis, others: int) -> DashboardStatus:
         label = get_entry(problem.id).status or "problem"
