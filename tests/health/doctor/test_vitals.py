@@ -13,10 +13,12 @@ from sturdis.health.doctor.facts import ServerLoadSample, StuckQueueTimes
 from sturdis.health.doctor.history import HistoryEvent, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.logs import findings, merging
 from sturdis.health.doctor.logs.scan import scan_log
-from sturdis.health.doctor.rules import vitals
+from sturdis.health.doctor.rules import trends, vitals
 from sturdis.health.doctor.rules.outcomes import STALLED_ERROR
 from sturdis.model.bullmq.schedulers import Scheduler
+from sturdis.model.commands import Commands
 from sturdis.model.spec import Spec
+from sturdis.model.steps import Effect
 from tests.support.examining import SETTINGS, diagnose_target
 from tests.support.faults import url_of
 from tests.support.live_facts import (
@@ -173,3 +175,23 @@ def test_doctor_and_queues_show_name_the_field_that_makes_jobs_large(tmp_path):
         assert diagnose_target(server).facts == (("bull:mails", fact),)
         result = sturdis("queues", "show", "--target", url_of(server), "mails", "--json")
     assert json.loads(result.stdout)["facts"] == [fact]
+
+
+@pytest.mark.pure
+def test_counts_each_completion_of_a_reused_job_id():
+    events = [HistoryEvent(age, "completed", "sync") for age in (3, 2, 1)]
+    history = RecentQueueHistory(events, completed=[SampledJob("sync", finished=1)])
+    assert history.completions == [3, 2, 1]
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(("name", "is_restart_a_fallback"), [("mail", False), ("report", True)])
+def test_postpones_a_restart_if_a_long_job_has_no_comparable_job(name, is_restart_a_fallback):
+    history = RecentQueueHistory(
+        active=[SampledJob("9", name, started=360, lock=20)],
+        completed=[SampledJob(str(n), "mail", started=401, finished=400) for n in range(3)],
+    )
+    (samples,) = queue(replace(HEALTHY_SAMPLE, counts={"active": 1}), history=history)
+    (finding,) = trends.diagnose_long_running_jobs(samples, Commands())
+    (restart,) = (step for step in finding.steps if step.effect is Effect.STARTS_WORKERS)
+    assert restart.is_fallback == is_restart_a_fallback

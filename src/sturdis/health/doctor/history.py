@@ -254,14 +254,18 @@ class RecentQueueHistory(Struct, frozen=True):
     def completions(self) -> list[float]:
         """Seconds since each recent job completed."""
         ages = {job.id: job.finished for job in self.completed if job.finished is not None}
-        return [
-            *(ages | {event.job: event.age for event in self.filter_events("completed")}).values()
-        ]
+        events = self.filter_events("completed")
+        for event in events:
+            ages.pop(event.job, None)
+        return [*ages.values(), *(event.age for event in events)]  # a custom ID can complete often
 
     @property
     def stalls(self) -> dict[str, float]:
         """Seconds since each sampled job last stalled, or since it started if there is no event."""
         ages = {job.id: job.started for job in self.jobs if job.stalls and job.started is not None}
+        for job in self.failed:  # the stall that fails a job is its last
+            if job.stalls and job.has_lock_error and job.finished is not None:
+                ages[job.id] = job.finished
         return ages | {event.job: event.age for event in self.filter_events("stalled")}
 
     @property

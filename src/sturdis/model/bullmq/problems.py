@@ -410,7 +410,8 @@ DESCRIPTIONS: Mapping[ProblemKind, ProblemDescription] = {
     ProblemKind.UNKNOWN_KEYS: ProblemDescription(
         ProblemSeverity.NOTE,
         "{count} key|keys under {queue} is|are not recognized",
-        "BullMQ Pro, a fork or another program wrote these keys. Sturdis never changes them.",
+        "These keys may come from an old library version, BullMQ Pro or another program. Sturdis "
+        "never changes them.",
         (),
     ),
     ProblemKind.QUEUE_ABANDONED: ProblemDescription(

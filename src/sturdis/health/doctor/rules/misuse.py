@@ -27,7 +27,12 @@ CHECKED_JOB_OPTIONS = (
 MIN_TYPO_SIMILARITY = 0.85
 """Similarity cutoff for typos. It matches `removeOnFailed` but not `repeatJobKey`."""
 
-FOREIGN_OPTION_NAMES = {"retries": "attempts", "maxRetries": "attempts", "cron": "repeat"}
+FOREIGN_OPTION_NAMES = {
+    "retries": "attempts",
+    "maxRetries": "attempts",
+    "cron": "repeat",
+    "id": "jobId",
+}
 
 WORKER_OPTIONS = ("concurrency", "limiter", "lockDuration", "maxStalledCount", "stalledInterval")
 

@@ -23,7 +23,7 @@ from sturdis.model.commands import Commands
 from sturdis.model.explanation import Explanation
 from sturdis.model.replies import get_effective_memory_usage
 from sturdis.model.report import Severity
-from sturdis.model.steps import make_step
+from sturdis.model.steps import Effect, make_step, mark_fallback
 from sturdis.text.units import format_duration, format_precise_duration, make_printable, pluralize
 
 MIN_BACKLOG_SECONDS = 15
@@ -315,7 +315,7 @@ def diagnose_long_running_jobs(
         Candidate("this type of job normally takes longer"),
     )
     show = queue_command(commands, "show", queue.queue, max(long_jobs, key=long_jobs.__getitem__))
-    yield Diagnosis.create(
+    finding = Diagnosis.create(
         id="jobs.overlong",
         severity=Severity.SERIOUS if queue.is_stuck else Severity.MINOR,
         title="active jobs are running much longer than usual",
@@ -336,3 +336,31 @@ def diagnose_long_running_jobs(
         steps=(make_step("inspect the oldest job", show), STUCK_JOBS_ADVICE),
         since=age_to_timestamp(activity, max(long_jobs.values())) if activity else None,
     )
+    long_names = {job.name for job in history.active if job.id in long_jobs}
+    usual_names = _list_completed_names(history)
+    if usual_names and long_names.isdisjoint(usual_names):
+        finding = _qualify_for_other_job_type(finding, queue, show)
+    yield finding
+
+
+def _list_completed_names(history: RecentQueueHistory) -> set[str]:
+    completed = {event.job for event in history.filter_events("completed")}
+    names = {event.name for event in history.filter_events("added") if event.job in completed}
+    return names.union(job.name for job in history.completed) - {""}
+
+
+def _qualify_for_other_job_type(finding: Diagnosis, queue: QueueSamples, show: str) -> Diagnosis:
+    """Advise against a restart at first, since nothing shows how long such a job should take."""
+    check = make_step(
+        "check whether the oldest job is still making progress. If it is, do not restart its "
+        "worker, because the job would run again or fail",
+        show,
+    )
+    add_worker = make_step(
+        "to process the waiting jobs in the meantime, start another worker",
+        effect=Effect.ADDS_WORKERS,
+    )
+    is_blocking = queue.is_stuck and not queue.is_at_concurrency
+    return finding.extend(
+        evidence=["those jobs had other names, so this duration may be normal"]
+    ).revise(steps=(check, add_worker if is_blocking else None, mark_fallback(STUCK_JOBS_ADVICE)))
