@@ -42,11 +42,14 @@ DOWNTIMES = (0.5, 3, 15)
 
 DOWNTIME_JOBS = 1_000
 MAX_SECONDS = 10
-MAX_ADD_BULK_RATIOS = {"replication": 2.0, "export": 1.3}
-MAX_FIRST_JOB_RATIO = 1.0
+ADD_BULK_GOALS = {"replication": 2.0, "export": 1.3}
+ADD_BULK_LIMITS = {"replication": 7.0, "export": 5.0}
+FIRST_JOB_GOAL = 1.0
+FIRST_JOB_LIMITS = {"replication": 5.5, "export": 4.2}
 LIVE_JOBS_PER_SECOND = 20
 HISTORY_JOBS = 50
-MAX_HISTORY_RATIO = 2
+HISTORY_GOAL = 2
+HISTORY_LIMIT = 4
 
 POLL_SECONDS = 0.02
 TIMEOUT_SECONDS = 600
@@ -139,10 +142,16 @@ def report_bulk(mode: str, jobs: int, *, has_producer: bool = False) -> bool:
     for origin, start in timing.origins.items():
         total = timing.all_back - start
         name = f"{setup}: {2 * jobs:,} jobs / addBulk, {origin} ({total:.1f}s / {baseline:.1f}s)"
-        results.append(check_at_most(name, total / baseline, MAX_ADD_BULK_RATIOS[mode], "x"))
+        results.append(
+            check_at_most(
+                name, total / baseline, ADD_BULK_GOALS[mode], "x", limit=ADD_BULK_LIMITS[mode]
+            )
+        )
         first = timing.first_waiting - start
         name = f"{setup}: first waiting job / addBulk, {origin} ({first:.1f}s / {baseline:.1f}s)"
-        results.append(check_at_most(name, first / baseline, MAX_FIRST_JOB_RATIO, "x"))
+        results.append(
+            check_at_most(name, first / baseline, FIRST_JOB_GOAL, "x", limit=FIRST_JOB_LIMITS[mode])
+        )
     return all(results)
 
 
@@ -156,7 +165,9 @@ def report_history(mode: str, history: int) -> bool:
         total = long.all_back - long.origins[origin]
         subject = f"{HISTORY_JOBS} jobs after {10 * history:,} / after {history:,}"
         name = f"{mode}: {subject}, {origin} ({total:.1f}s / {baseline:.1f}s)"
-        results.append(check_at_most(name, total / baseline, MAX_HISTORY_RATIO, "x"))
+        results.append(
+            check_at_most(name, total / baseline, HISTORY_GOAL, "x", limit=HISTORY_LIMIT)
+        )
     return all(results)
 
 

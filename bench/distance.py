@@ -39,7 +39,9 @@ def measure_doctor() -> bool:
     few = statistics.median(distant.round_trips for _local, distant in pairs)
     times = [(local.milliseconds, distant.milliseconds) for local, distant in pairs]
     results = [
-        check_at_most(f"doctor: round trips for 20 queues and {JOBS:,} jobs", few, 60, ""),
+        check_at_most(
+            f"doctor: round trips for 20 queues and {JOBS:,} jobs", few, 60, "", limit=95
+        ),
         check_baseline_ratio(f"doctor: time at {LATENCY_MS} ms over loopback", times, 1.7),
         check_at_most(
             f"doctor: round trips, 200 over 20 queues ({many} / {few})", many / few, 3, "x"

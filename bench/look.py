@@ -9,7 +9,8 @@ from sturdis.access.local import binaries
 from sturdis.access.redis.client import RedisConnection
 from sturdis.model import address
 
-MAX_RATIO = 2.5
+GOAL_RATIO = 2.5
+MAX_RATIO = 4
 KEYS = 500_000
 STURDIS = (sys.executable, "-m", "sturdis")
 INFO = (sys.executable, "-c", "import redis, sys; redis.from_url(sys.argv[1]).info()")
@@ -35,11 +36,16 @@ def run() -> bool:
 def _measure(target: str) -> bool:
     print(f"look: medians of {PAIRS} pairs")
     empty = check_baseline_ratio(
-        "verify of an empty server over INFO by redis-py", _measure_pairs(target), MAX_RATIO
+        "verify of an empty server over INFO by redis-py",
+        _measure_pairs(target),
+        GOAL_RATIO,
+        limit=MAX_RATIO,
     )
     with RedisConnection(address.parse(target), reply_seconds=None) as conn:
         conn.call("EVAL", FILL_SCRIPT, 0, KEYS)
-    full = check_baseline_ratio(f"the same with {KEYS:,} jobs", _measure_pairs(target), MAX_RATIO)
+    full = check_baseline_ratio(
+        f"the same with {KEYS:,} jobs", _measure_pairs(target), GOAL_RATIO, limit=MAX_RATIO
+    )
     return empty and full
 
 

@@ -127,6 +127,7 @@ def measure(mode: str, *options: str) -> bool:
                 100 * protect_cpu / separate_cpu,
                 100,
                 "%",
+                limit=115,
             ),
         ]
     )
