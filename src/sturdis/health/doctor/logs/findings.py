@@ -30,7 +30,7 @@ from sturdis.model.commands import DEFAULT_COMMANDS, Commands
 from sturdis.model.explanation import rank_causes
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
-from sturdis.model.steps import Step, Steps, collect_steps
+from sturdis.model.steps import Effect, Step, Steps, collect_steps
 from sturdis.text.invocation import sturdis
 from sturdis.text.units import format_duration, format_list, pluralize
 
@@ -344,15 +344,15 @@ def _suggest_steps(
 def _expand_step(template: Step, commands: Commands) -> Iterator[Step]:
     """Fill in a step from the table. `{may_empty}` and `{restore_first}` set its fields."""
     text = re.sub(r" \{(?:may_empty|restore_first)\}", "", template.text)
+    restarts_workers = "{restore_first}" in template.text
     for line in _fill_placeholders(text, commands).split("\n"):  # `{raise_quota}` has two steps
         yield replace(
             template,
             text=line,
             commands=tuple(_fill_placeholders(command, commands) for command in template.commands),
             may_lose_data="{may_empty}" in template.text,
-            precautions=(precautions.RESTORE_FIRST_PRECAUTION,)
-            if "{restore_first}" in template.text
-            else (),
+            precautions=(precautions.RESTORE_FIRST_PRECAUTION,) if restarts_workers else (),
+            effect=Effect.STARTS_WORKERS if restarts_workers else None,
         )
 
 
