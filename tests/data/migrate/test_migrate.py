@@ -375,6 +375,7 @@ def test_reports_jobs_accepted_by_a_server_that_forgot_the_migration(tmp_path):
             rerun = migrate(old, new)
             assert rerun.returncode == 1
             assert "1 job was added to redis://" in rerun.stdout
+            assert migrate(old, new).returncode == 1
             assert add_job(old).startswith("READONLY")
 
 

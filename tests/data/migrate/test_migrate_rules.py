@@ -232,3 +232,18 @@ def test_partial_copy_is_not_resumed_after_new_writes():
     with pytest.raises(MigrateError, match="some of the keys"):
         next_step(MigrationGoal.MOVE, begun)
     assert next_step(MigrationGoal.ABORT, begun) == MigrationStep(StepKind.PROMOTE, Side.SOURCE)
+
+
+def test_refuses_rollback_after_confirmation_and_restart():
+    world = make_world(MigrationGoal.CONFIRM)
+    assert world.run(MigrationGoal.CONFIRM)
+    world.restart(Side.SOURCE)
+    with pytest.raises(MigrateError, match="cannot roll back"):
+        world.run(MigrationGoal.ABORT)
+
+
+def test_refuses_confirmation_if_the_target_lost_its_data():
+    world = make_world(MigrationGoal.CONFIRM)
+    world.target = Server()
+    with pytest.raises(MigrateError, match="the new server is empty"):
+        world.run(MigrationGoal.CONFIRM)

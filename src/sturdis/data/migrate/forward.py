@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from sturdis.access.local import ports
+from sturdis.access.redis.connection_errors import CONNECT_TIMEOUT_SECONDS
 from sturdis.data.migrate import compatibility
 from sturdis.data.migrate.server import MigrationServer
 from sturdis.errors import MigrateError, SturdisError
@@ -201,6 +202,16 @@ def require_compatible_access(source: MigrationServer, target: MigrationServer) 
         raise _forwarding_error(
             "only one of the two addresses uses TLS, or the old address is a Unix socket"
         )
+    port = source.get_settings(source.port_setting).get(source.port_setting, str(old.port))
+    if port != str(old.port):
+        raise _forwarding_error(
+            f"the old server listens on port {port}, so {source} is a proxy or a mapped port"
+        )
+    try:  # The relay could bind a wildcard address on any machine, so test the real address.
+        with socket.create_connection((old.host, old.port), CONNECT_TIMEOUT_SECONDS) as conn:
+            socket.create_server((conn.getpeername()[0], 0), family=conn.family).close()
+    except OSError as error:
+        raise _listen_error(source.usual, error) from error
     try:
         login = replace(new, username=old.username, password=old.password)
         MigrationServer(login).link.close()

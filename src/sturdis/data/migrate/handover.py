@@ -449,7 +449,7 @@ class Handover:
         server, other = self._get_servers(side)
         self._added_job_count = None
         marker = _read_marker(server)
-        if side is Side.TARGET:
+        if side is Side.TARGET and not self._force_copy:  # --copy must work without CONFIG SET
             size = backlog.clamp_backlog_size(MAX_BACKLOG_BYTES, server.inspect().info)
             server.configure(MIGRATION_SETTINGS | {"repl-backlog-size": str(size)})
         queues = self._queues or contents.list_queue_names(server.link)
@@ -483,6 +483,8 @@ class Handover:
             self.paused = time.monotonic() - self._paused_at
         self._sent_to = side
         server.restore_replication_auth(other)
+        if side is Side.SOURCE:  # The migration may have been aborted before the switch.
+            other.restore_replication_auth(server)
         self.astray = tuple(self._clients.see_off(other))
         if paused_side is not None:
             self._servers[paused_side].resume()

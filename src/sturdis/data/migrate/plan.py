@@ -299,6 +299,8 @@ def _plan_for_two_masters(pair: MigrationState, to: Side) -> MigrationStep | Non
     is_copying = marker is not None and marker.copying
     if pair.is_same_migration and (to is pair.writer or (pair.has_switched and not is_copying)):
         return MigrationStep(StepKind.CLOSE, pair.writer.other)
+    if to is Side.SOURCE and marker and pair.target.note is None and not pair.target.is_empty:
+        raise _possibly_confirmed_error()
     return _plan_completion(pair, to) if to is pair.writer else _plan_data_transfer(pair, to)
 
 
@@ -353,6 +355,8 @@ def _plan_confirmation(pair: MigrationState) -> MigrationStep | None:
         MigrationRole.PRIMARY,
         None,
     ):
+        if target.is_empty and not source.is_empty:
+            raise _target_emptied_error()
         return None
     if not (
         pair.is_same_migration
@@ -380,6 +384,18 @@ def _already_confirmed_error(pair: MigrationState) -> MigrateError:
         "was confirmed",
         do="to migrate again, start from the server that has the jobs now:\n"
         f"  {suggestions.suggest_next_migration(destination or 'NEW')}",
+    )
+
+
+def _possibly_confirmed_error() -> MigrateError:
+    return MigrateError(
+        "migrate.unclear",
+        "cannot roll back, because the new server has data but no migration marker",
+        why="the migration may have been confirmed, and the old server restarted since. Its jobs "
+        "would then run a second time",
+        do="if the migration was confirmed, keep using the new server.\n"
+        "Or, if clients were never switched, cancel the migration by running DEL sturdis:migrate "
+        f"{ON_OLD_SERVER_HINT}",
     )
 
 

@@ -31,7 +31,7 @@ class RestartWarning(Struct, frozen=True):
 
 
 def check_former_master(
-    name: str, outcome: RewriteOutcome, spare_port: int
+    name: str, outcome: RewriteOutcome, spare_port: int, port_setting: str = "port"
 ) -> Iterator[RestartWarning]:
     """Yield warnings for the read-only server. `spare_port` is 0 unless its port is forwarded."""
     if outcome is RewriteOutcome.SAVED:
@@ -46,7 +46,7 @@ def check_former_master(
         yield RestartWarning(
             f"{name} cannot restart while this command listens on its port",
             outcome.value,
-            f"set `port {spare_port}` in its configuration",
+            f"set `{port_setting} {spare_port}` in its configuration",
         )
 
 

@@ -225,7 +225,8 @@ def _execute_plan(
 ) -> MigrationResult:
     if migration_plan.is_done:
         remaining = handover.find_remaining_clients(migration_plan.goal)
-        return MigrationResult(migration_plan, done=False, astray=remaining)
+        strays = migration_plan.seen.stray_job_count
+        return MigrationResult(migration_plan, done=False, strays=strays, astray=remaining)
     environment.refuse_unallowed(migration_plan.goal)
     if not confirm(migration_plan):
         return MigrationResult(migration_plan, done=False)
@@ -262,7 +263,7 @@ def _check_restarts(
             yield from restarts.check_master(name, outcome, settings)
         else:
             spare_port = 0 if server.port == server.usual.port else server.port
-            yield from restarts.check_former_master(name, outcome, spare_port)
+            yield from restarts.check_former_master(name, outcome, spare_port, server.port_setting)
 
 
 def run_handover(goal: MigrationGoal, live: Handover) -> int:
@@ -402,8 +403,12 @@ def _build_plan(
     ):
         _reject_other_migration(marker, str(old), str(new))
     facts = _collect_preflight_facts(old, new, asked_to_copy=copies)
+    # A target that was emptied or replaced since the last attempt must be checked again.
+    starts_over = pair.target.note is None and pair.source.role is MigrationRole.PRIMARY
     is_new = (
-        goal is MigrationGoal.MOVE and marker is None and pair.target.role is MigrationRole.PRIMARY
+        goal is MigrationGoal.MOVE
+        and (marker is None or starts_over)
+        and pair.target.role is MigrationRole.PRIMARY
     )
     warnings = (
         rollback_preflight.check_rollback(old, new, pair) if goal is MigrationGoal.ABORT else ()

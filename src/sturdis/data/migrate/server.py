@@ -22,7 +22,7 @@ from sturdis.data.migrate.server_state import UNREACHABLE_MASTER, ServerState
 from sturdis.data.shared import functions
 from sturdis.errors import MigrateError, TargetError
 from sturdis.model import formats, modules, servers
-from sturdis.model.address import Address
+from sturdis.model.address import LOOPBACK_HOSTS, Address
 from sturdis.model.facts import Unavailable
 from sturdis.model.replies import ErrorReply, Reply, as_text, decode_strings, get_int_field
 
@@ -265,6 +265,8 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
         auth_settings = other.get_replication_auth()
         local_auth = self.get_replication_auth()
         del auth_settings["tls-replication"]
+        if auth_settings.items() <= local_auth.items():
+            return  # These are also its own credentials, which it may need after a failover.
         if self.get_settings(*auth_settings) == auth_settings:
             # After a failover it replicates within its own group, using the same credentials.
             self.configure(
@@ -425,16 +427,28 @@ class MigrationServer(AbstractContextManager["MigrationServer"]):
                 self.execute("CONFIG", "SET", name, value)
 
     def get_bind_addresses(self) -> list[str]:
-        """Return the local addresses that the server listens on."""
-        bind_addresses = self.get_settings("bind").get("bind", "").split() or ["*", "-::*"]
+        """Return the local addresses on which the server accepts clients."""
+        settings = self.get_settings("bind", "protected-mode")
+        bind_addresses = settings.get("bind", "").split() or ["*", "-::*"]
         wildcards = {"*": "0.0.0.0", "::*": "::"}  # noqa: S104  as it does
         hosts = [wildcards.get(host.lstrip("-"), host.lstrip("-")) for host in bind_addresses]
+        is_protected = settings.get("protected-mode") == "yes" and not self.usual.current_password
+        # Before Redis 7.0, any `bind` setting turns protected mode off.
+        if is_protected and not (settings.get("bind") and self.inspect().release.is_too_old):
+            loopbacks = {wildcards["*"]: "127.0.0.1", wildcards["::*"]: "::1"}
+            hosts = [loopbacks.get(host, host) for host in hosts]
+            hosts = [host for host in hosts if host in LOOPBACK_HOSTS] or [self.usual.host]
         return [host for host in hosts if ":" not in host or socket.has_dualstack_ipv6()]
+
+    @property
+    def port_setting(self) -> str:
+        """The name of the setting for the port that clients use."""
+        return "port" if self.usual.tls is None else "tls-port"
 
     def change_port(self, port: int) -> None:
         """Move the server to another port. Existing connections stay open."""
         if self.port != port:
-            self.execute("CONFIG", "SET", "port", port)
+            self.execute("CONFIG", "SET", self.port_setting, port)
             self.port = port
 
     def restore_port(self) -> None:
