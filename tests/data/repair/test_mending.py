@@ -146,3 +146,19 @@ def test_output_has_only_complete_original_units(data):
     for number in range(1, 12):
         assert after.count(b"XADD") <= len(steps) + 1
         assert (add(number) in after) <= (add(number) in damaged)
+
+
+@pytest.mark.parametrize("db", [3, 100])
+def test_database_is_kept_after_a_gap(db):
+    text = command(b"SELECT", b"%d" % db) + add(2) + flip_bit(LOST, 5) + REST
+    assert JobIdentity(db, BASE, b"2") in mend(text).told
+
+
+@pytest.mark.parametrize("cache_db", [0, 3])
+def test_infers_database_from_the_base_if_the_only_select_is_lost(cache_db):
+    mended = increment_repair.repair_increments(
+        [IncrementalFile("2.incr.aof", bytes(len(SELECT)) + REST)],
+        units.KNOWN_COMMANDS,
+        base_keys=[(cache_db, b"cache:1"), (3, BASE + b":2")],
+    )
+    assert mended.told[JobIdentity(3, BASE, b"2")].state == b"completed"

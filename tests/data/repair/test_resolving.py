@@ -239,3 +239,12 @@ def test_tracks_jobs_with_any_id(job_id):
     assert {
         deleted_job: last.state for deleted_job, last in deleted.items() if deleted_job.base == BASE
     } == {job: b""}
+
+
+def test_orphan_joins_the_paused_list():
+    assert "LPUSH paused 1" in format_commands(resolve_queue(make_queue(hashes="1", paused="2")))
+
+
+def test_warns_if_both_waiting_lists_have_jobs():
+    (message,) = resolve_queue(make_queue(wait="1", paused="2")).undecided
+    assert "resuming this queue can lose jobs" in message

@@ -111,6 +111,15 @@ class _QueueResolver:
         earlier_orphans = self._baseline.orphans if self._baseline else frozenset()
         for job_id in sorted(self._queue.orphans - earlier_orphans):
             yield from self._resolve_orphan(job_id)
+        if self._has_jobs(b"wait") and self._has_jobs(b"paused"):
+            self.undecided.append(
+                f"{format_key_name(self._queue.db, self._queue.base)}: pausing or resuming this "
+                "queue can lose jobs, because both its wait and paused lists have some. Before you "
+                "start its clients, move them all to wait with LMOVE, then resume the queue"
+            )
+
+    def _has_jobs(self, state: bytes) -> bool:
+        return not all(map(self._queue.is_marker, self._queue.states.get(state, ())))
 
     def _resolve_job(
         self, job_id: bytes, state_counts: Mapping[bytes, int]
@@ -186,6 +195,10 @@ class _QueueResolver:
         yield self._add(job_id, last_seen, why)
 
     def _add(self, job_id: bytes, state: InferredJobState, why: str) -> CorrectiveCommand:
+        # Pausing and resuming rename one list over the other, so only one of them may have jobs.
+        other = {b"wait": b"paused", b"paused": b"wait"}.get(state.state)
+        if other and self._has_jobs(other) and not self._has_jobs(state.state):
+            state = InferredJobState(other)
         key = self._queue.base + b":" + state.state
         args = (
             (b"LPUSH", key, job_id)

@@ -172,7 +172,7 @@ def _is_excluded(entry: Path, path: Path, backup_dir: Path) -> bool:
     top_name = entry.relative_to(path).parts[0]
     if top_name in (data_folder.LOCK_FILENAME, data_folder.UP_LOCK_FILENAME):
         return True
-    is_this_backup = backup_dir.parent == path and top_name.startswith(backup_dir.name)
+    is_this_backup = path / top_name.removesuffix(".partial") == backup_dir
     return is_this_backup or top_name.startswith(("before-repair", "before-undo"))
 
 

@@ -10,7 +10,7 @@ An increment is an incremental file of the AOF, and a gap is a damaged range of 
 
 import re
 from array import array
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from sturdis.data.repair import regions
@@ -202,6 +202,7 @@ def repair_increments(
     arities: Mapping[bytes, int],
     *,
     deep: bool = False,
+    base_keys: Iterable[tuple[int, bytes]] = (),
 ) -> RepairedFiles:
     """Determine which parts of each incremental file to keep.
 
@@ -209,6 +210,7 @@ def repair_increments(
         increments: The incremental files, in load order.
         arities: Known command arities. See `model/aof/scan.scan_valid_commands`.
         deep: Also check commands before the first gap for damage that still parses.
+        base_keys: The base file's (database, key) pairs. Read only if no SELECT is readable.
     """
     all_regions = [
         regions.split_regions(file.text, arities, file.start, correcting=file.correcting)
@@ -220,7 +222,7 @@ def repair_increments(
         or any(file.gaps for file in all_regions)
         or any(file.lost_before for file in increments)
     ):
-        repairer.index_files(increments, all_regions)
+        repairer.index_files(increments, all_regions, base_keys)
     for increment, file_regions in zip(increments, all_regions, strict=True):
         repairer.repair_file(increment, file_regions)
     return repairer.mending
@@ -238,7 +240,10 @@ class _IncrementRepairer:
         self._mention_cache: dict[tuple[int, bytes], bool] = {}
 
     def index_files(
-        self, increments: Sequence[IncrementalFile], all_regions: Sequence[FileRegions]
+        self,
+        increments: Sequence[IncrementalFile],
+        all_regions: Sequence[FileRegions],
+        base_keys: Iterable[tuple[int, bytes]],
     ) -> None:
         """Collect the queues, the databases, and the database of each key prefix."""
         for file in increments:
@@ -247,6 +252,8 @@ class _IncrementRepairer:
             *(find_selected_databases(file.text) for file in increments)
         )
         self.mending.databases = DatabaseIndex(selected_dbs)
+        if not selected_dbs and any(len(file.kept) > 1 for file in all_regions):
+            self.mending.databases = DatabaseIndex.from_keys(base_keys)
         if self.mending.databases.single_db is not None:
             return
         for increment, file_regions in zip(increments, all_regions, strict=True):

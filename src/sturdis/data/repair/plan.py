@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from sturdis.data.repair import filesets, increment_repair, regions, snapshots
 from sturdis.data.repair.filesets import FileSet
 from sturdis.data.repair.increment_repair import CommandNote, IncrementalFile, RepairedFiles
-from sturdis.data.repair.readable import ExpectedState
+from sturdis.data.repair.readable import ExpectedState, iter_snapshot_keys
 from sturdis.data.repair.regions import DamagedRange, GapKind
 from sturdis.data.repair.snapshots import BaseState, RepairedSnapshot
 from sturdis.data.shared import job_states
@@ -236,7 +236,9 @@ def make_draft(
     """
     files = _ensure_increment(parts.files)
     texts = list(_iter_increments(files, parts))
-    repaired_files = increment_repair.repair_increments(texts, arities, deep=deep)
+    repaired_files = increment_repair.repair_increments(
+        texts, arities, deep=deep, base_keys=_iter_base_keys(parts)
+    )
     snapshot = parts.snapshot
     changed = {to_bytes(file.name) for file in repaired_files.files if file.changed}
     rdbs: set[bytes] = set()
@@ -268,6 +270,12 @@ def make_draft(
         contents=contents,
         former=old_names,
     )
+
+
+def _iter_base_keys(parts: FileSetContents) -> Iterator[tuple[int, bytes]]:
+    if parts.files.base is not None and parts.snapshot is not None:
+        for db, record in iter_snapshot_keys(parts.texts[parts.files.base.name], parts.snapshot):
+            yield db, record.key or b""
 
 
 def _resolve_databases(

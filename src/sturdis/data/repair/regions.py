@@ -384,7 +384,7 @@ class _ResyncSearch:
         return len(re.findall(rb"(?:\A|\r\n)(?=\*[1-9])", text)) >= MIN_VALID_COMMANDS
 
 
-_SELECT_PATTERN = re.compile(rb"\$6\r\n(?i:SELECT)\r\n\$[0-9]{1,2}\r\n([0-9]{1,2})\r\n")
+_SELECT_PATTERN = re.compile(rb"\$6\r\n(?i:SELECT)\r\n\$[0-9]{1,2}\r\n([0-9]{1,10})\r\n")
 MAX_TRACKED_PREFIXES = 200_000
 """Maximum number of entries in the prefix-to-database map."""
 
@@ -404,6 +404,17 @@ class DatabaseIndex:
     def __init__(self, seen: Iterable[int]) -> None:
         self.seen = frozenset(seen) or frozenset({0})
         self._db_by_prefix: dict[bytes, int] = {}
+
+    @classmethod
+    def from_keys(cls, keys: Iterable[tuple[int, bytes]]) -> "DatabaseIndex":
+        """Build the index from (database, key) pairs."""
+        index = cls(())
+        databases = set()
+        for db, key in keys:
+            databases.add(db)
+            index.record_key(key, db)
+        index.seen = frozenset(databases) or index.seen
+        return index
 
     @property
     def single_db(self) -> int | None:
