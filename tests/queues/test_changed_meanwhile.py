@@ -5,7 +5,7 @@ import pytest
 from sturdis.access.local.clock import now_ms
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue
-from sturdis.queues import change_rules
+from sturdis.queues import change_rules, changes
 from sturdis.queues.find import JobSearch
 from sturdis.queues.repair.plan import RepairChoices
 from tests.support import empty_server
@@ -43,6 +43,24 @@ def test_a_job_that_differs_from_the_plan_is_skipped(link, tmp_path, action, cha
 
     assert skipped == {b"order": "changed or replaced since the plan"}
     assert link.call("ZRANGE", "bull:q:delayed", 0, -1) == (b"order",)
+
+
+@pytest.mark.parametrize("action", ["clean", "remove", "retry"])
+@pytest.mark.parametrize("inherited", [{"finishedOn": 5}, {}], ids=["overwritten", "evicted"])
+def test_an_unfinished_job_with_the_id_of_a_finished_job_is_skipped(link, action, inherited):
+    states = ("wait", "paused", "active", "delayed", "prioritized", "waiting-children")
+    # The last job has finished, on a worker whose clock is behind.
+    for job, state in enumerate((*states, None), 1):
+        add(link, job, state, **inherited)
+        link.call("ZADD", "bull:q:failed", 5, job)
+
+    if action == "clean":
+        changes.clean_oldest(link, QUEUE, "failed", now_ms(), 0)
+    else:
+        plan = change_rules.plan_change(link, QUEUE, action, JobSearch(["failed"]))
+        change_rules.execute(link, plan, None, server="")
+
+    assert link.call("ZRANGE", "bull:q:failed", 0, -1) == (b"1", b"2", b"3", b"4", b"5", b"6")
 
 
 @pytest.mark.parametrize(("release", "retried"), [(None, 0), (5, 0), (6, 1)])

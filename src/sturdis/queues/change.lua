@@ -90,8 +90,8 @@ local function locate()
   return positions
 end
 
-local TIMESTAMP, PARENT, DEDUPLICATION, FIRST_COMPARED = 1, 2, 3, 4
-local field_names = {"timestamp", "parentKey", "deid"}
+local TIMESTAMP, PARENT, DEDUPLICATION, FINISHED, FIRST_COMPARED = 1, 2, 3, 4, 5
+local field_names = {"timestamp", "parentKey", "deid", "finishedOn"}
 for name in ARGV[9]:gmatch("%S+") do table.insert(field_names, name) end
 local next_planned = ARGV[10]:gmatch("([^/]*)/([^;]*);")
 
@@ -123,6 +123,23 @@ end
 local function is_pending(id)
   return call("ZSCORE", base .. "delayed", id) or call("ZSCORE", base .. "prioritized", id)
     or call("EXISTS", base .. id .. ":lock") == 1 or call("LPOS", (waiting_list()), id)
+end
+
+-- Returns whether a finished job's hash now belongs to an unfinished job, as after an eviction or a
+-- reset of the ID counter. As in `identity.has_inherited`, the times are only a reason to look closer.
+local SEARCHED_ENTRIES, listed = 10000, nil
+local function is_reused(id, fields)
+  if part ~= "completed" and part ~= "failed" then return false end
+  local finished = tonumber(fields[FINISHED] or call("ZSCORE", state, id))
+  if not finished or finished >= (tonumber(fields[TIMESTAMP]) or 0) then return false end
+  if not listed then
+    listed = {}
+    for _, list in ipairs(LIST_STATES) do
+      for _, entry in ipairs(call("LRANGE", base .. list, 0, SEARCHED_ENTRIES - 1)) do listed[entry] = true end
+    end
+  end
+  return listed[id] or call("ZSCORE", base .. "delayed", id) or call("ZSCORE", base .. "prioritized", id)
+    or call("ZSCORE", base .. "waiting-children", id)
 end
 
 -- A scheduler ends if its next job is removed, and skips a time if that runs early.
@@ -163,6 +180,7 @@ local function get_skip_reason(id, job, fields)
   if not (is_removal or fields[TIMESTAMP]) then return "data" end
   if is_removal and is_awaited(job, fields[PARENT]) then return "parent" end
   if action ~= "retry" and is_next_job(id, job) then return "scheduler" end
+  if is_reused(id, fields) then return "reused" end
   local may_relink = action == "retry" and is_release_unknown and #find_outcomes(job, fields[PARENT]) > 0
   if may_relink and is_about_to_run(fields[PARENT]) then return "version" end
 end
