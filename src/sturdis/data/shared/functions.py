@@ -56,7 +56,9 @@ def require_loadable_libraries(source: RedisConnection, target: RedisConnection)
     """
     code_by_name = read_libraries(source)
     for name, code in () if isinstance(code_by_name, Unavailable) else code_by_name.items():
-        renamed = code.replace(b"name=" + name, b"name=" + TEST_LIBRARY_NAME, 1)
+        # The name may be quoted, and it is the only option in the first line.
+        engine, body = code.split(maxsplit=1)[0], code.partition(b"\n")[2]
+        renamed = b"%b name=%b\n%b" % (engine, TEST_LIBRARY_NAME, body)
         load = ("FUNCTION", "LOAD", renamed)
         delete = ("FUNCTION", "DELETE", TEST_LIBRARY_NAME)
         *queued, executed = target.call_all([("MULTI",), load, delete, ("EXEC",)])

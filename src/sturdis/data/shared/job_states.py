@@ -240,7 +240,8 @@ def infer_state_from_hash(
 
 
 def _parse_int(value: bytes | None) -> int:
-    return int(value) if value and value.isdigit() else 0
+    digits = (value or b"").partition(b".")[0]  # a delay with random jitter has a fraction
+    return int(digits) if digits.isdigit() else 0
 
 
 @dataclass(frozen=True)
