@@ -89,6 +89,7 @@ def test_a_full_server_takes_jobs_again_once_it_is_cleaned(program, tmp_path):
 
 def clean_full(server: Server, tmp_path: Path) -> None:
     finish(server, "mails", 300, size=20_000)
+    server.call("SET", "bull:mails:id", 300)
     finish(server, "kept", 5, size=1000, state="failed")
     asyncio.run(add(server, "mails", jobs=3))
     server.call("CONFIG", "SET", "maxmemory", server.info("memory")["used_memory"])
