@@ -133,7 +133,7 @@ class ListScanner:
         size = self._page + PAGE_OVERLAP
         start = 0
         searches = 0
-        previous: set[bytes] = set()
+        previous: Sequence[bytes] = ()
         while True:
             # Try where the previous page should end, then one page earlier, in case jobs were
             # removed.
@@ -149,27 +149,32 @@ class ListScanner:
             if self.is_complete:
                 return
             if known < len(entries):  # else the end of the previous page is still to come
-                previous = set(entries)
+                previous = entries
             start += self._page
 
-    def _find(self, previous: set[bytes], start: int) -> _Page | None:
+    def _find(self, previous: Sequence[bytes], start: int) -> _Page | None:
         """Read the page at `start`, or return None if it does not overlap `previous`."""
         page = self._read(previous, start)
         return page if page.known or not previous else None
 
-    def _search(self, previous: set[bytes]) -> _Page | None:
+    def _search(self, previous: Sequence[bytes]) -> _Page | None:
         """Search from the head for the first page where the scan can resume."""
         page = self._read(previous, 0)
         while not page.known and len(page.entries) == self._page + PAGE_OVERLAP:
             page = self._read(previous, page.start + self._page)
         return page if page.known else None
 
-    def _read(self, previous: set[bytes], start: int) -> _Page:
+    def _read(self, previous: Sequence[bytes], start: int) -> _Page:
         (reply,) = execute_pipeline(
             self._link, [("LRANGE", self._key, start, start + self._page + PAGE_OVERLAP - 1)]
         )
         entries = as_byte_strings(reply)
-        ends = (end for end in range(len(entries), 0, -1) if entries[end - 1] in previous)
+        # A damaged list can have an ID twice, so prefer the whole overlap to a single ID.
+        for end in (PAGE_OVERLAP, *range(1, len(entries) + 1)) if start else ():
+            if entries[max(0, end - PAGE_OVERLAP) : end] == previous[-min(end, PAGE_OVERLAP) :]:
+                return _Page(start, entries, end)
+        previous_ids = set(previous)
+        ends = (end for end in range(len(entries), 0, -1) if entries[end - 1] in previous_ids)
         return _Page(start, entries, next(ends, 0) if previous else 0)
 
 

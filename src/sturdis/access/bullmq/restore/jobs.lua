@@ -38,7 +38,10 @@ end
 
 -- Read once for the whole batch, which is safe because nothing is written before `commit`.
 local are_ids_free, are_marks_absent = false, false
-local has_parents = redis.pcall("ZCARD", base .. "waiting-children") ~= 0
+local pending_states = {}
+for _, part in ipairs({"waiting-children", "delayed", "prioritized"}) do
+  if redis.pcall("ZCARD", base .. part) ~= 0 then table.insert(pending_states, part) end
+end
 local known_files = {}
 local function is_known_file(file)
   known_files[file] = known_files[file] or call("HEXISTS", history, file)
@@ -103,7 +106,10 @@ local function classify(job)
   if taken[id] then return "present" end
   local is_there, is_used = is_same(id, job)
   if is_there then
-    if seen == "staged" then return "staged" end
+    if seen == "staged" then  -- `queues repair` may have requeued it after an interrupted restore
+      local has_moved_on = call("HEXISTS", base .. id, "repairedOn") == 1 and not stamp_of(id)
+      return has_moved_on and "present" or "staged"
+    end
     if (is_plan or job.stamp == "childless") and is_childless(id) then return "childless" end
     if job.stamp == "spent" and call("HEXISTS", base .. id, "finishedOn") == 1 then return "stub" end
     local stamp = (is_plan or job.stamp ~= "") and stamp_of(id)
@@ -259,6 +265,15 @@ local function lacks_children(job, keys)
   return false
 end
 
+-- Returns whether a job's id is still in a sorted set from which it would run a second time.
+local function has_stale_state(job)
+  for _, part in ipairs(pending_states) do
+    local may_repeat = part == "waiting-children" or job.mark ~= "" and part ~= job.part
+    if may_repeat and call("ZSCORE", base .. part, job.id) then return true end
+  end
+  return false
+end
+
 local unlisted = {}
 
 -- Takes an id out of the state in which a deletion has left it, so that it is not in two.
@@ -407,7 +422,7 @@ local function restore(job)
   if verdict == "stub" then  -- without its lock, a worker that has the stub cannot finish the job
     write("DEL", base .. job.id, base .. job.id .. ":lock")
   end
-  if verdict == "stub" or needs_keys and has_parents and call("ZSCORE", base .. "waiting-children", job.id) then
+  if verdict == "stub" or needs_keys and has_stale_state(job) then
     clear_states(job.id)
   end
   local is_released = verdict == "unplaced" and adopt(job, keys[1])

@@ -33,7 +33,16 @@ if action == "settings" then
   end
   if pauses and is_bull then write("SET", base .. "meta-paused", 1) end
   if pauses and not has("pause_in_place") and call("LLEN", base .. "wait") > 0 then
-    write("RENAMENX", base .. "wait", base .. "paused")
+    local wait, paused = base .. "wait", base .. "paused"
+    if call("EXISTS", paused) == 0 then
+      write("RENAMENX", wait, paused)
+    else  -- a resume would overwrite `wait`. RPOPLPUSH is not among a restore's permissions.
+      local ids = is_plan and {} or call("LRANGE", wait, 0, -1)
+      for at = #ids, 1, -1 do
+        write("LPUSH", paused, ids[at])
+        write("LREM", wait, -1, ids[at])
+      end
+    end
   end
   if is_plan then return pauses and "pause" or #writes > 0 and "settings" or "" end
   return finish(was_paused and not pauses and 1 or 0)

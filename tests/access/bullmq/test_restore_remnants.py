@@ -1,0 +1,59 @@
+"""A restore into a damaged queue leaves each job in exactly one state."""
+
+from random import Random
+
+import pytest
+
+from sturdis.access.bullmq.lists import ListScanner
+from sturdis.queues.export_run import export
+from tests.support import empty_server
+from tests.support.queue_exports import WAIT, add, get_waiting_ids, restore_file, save
+
+started = empty_server.started
+link = empty_server.link
+
+pytestmark = pytest.mark.tier("embedded")
+
+
+@pytest.mark.parametrize(("distinct", "pushes"), [(1, 0), (20, 0), (500, 0), (500, 7)])
+def test_scans_every_entry_of_a_list_with_duplicates(link, distinct, pushes):
+    ids = Random(0).choices(range(distinct), k=1000)  # noqa: S311  no secret
+    link.call("RPUSH", WAIT, *ids)
+    scanned = []
+    for page in ListScanner(link, WAIT, page=200):
+        scanned += map(int, page)
+        for number in range(pushes):
+            link.call("LPUSH", WAIT, f"new-{len(scanned)}-{number}")
+    assert scanned == ids
+
+
+@pytest.mark.parametrize("state", ["delayed", "prioritized"])
+def test_removes_the_id_that_a_deleted_job_left_in_another_state(link, tmp_path, state):
+    add(link, 1)
+    export(link, tmp_path / "jobs")
+    link.call("ZADD", f"bull:mails:{state}", 1 << 32, 1)
+    link.call("DEL", WAIT, "bull:mails:1")
+    restore_file(link, tmp_path / "jobs")
+    assert get_waiting_ids(link) == [1]
+    assert not link.call("EXISTS", f"bull:mails:{state}")
+
+
+def test_restoring_a_pause_moves_new_jobs_behind_the_paused_ones(link, tmp_path):
+    add(link, 1, 2)
+    link.call("RENAME", WAIT, "bull:mails:paused")
+    link.call("HSET", "bull:mails:meta", "paused", 1, "version", "bullmq:5.58.2")
+    export(link, tmp_path / "jobs")
+    add(link, 3, 4)
+    link.call("DEL", "bull:mails:meta")
+    restore_file(link, tmp_path / "jobs")
+    assert link.call("LRANGE", "bull:mails:paused", 0, -1) == (b"4", b"3", b"2", b"1")
+    assert not link.call("EXISTS", WAIT)
+
+
+@pytest.mark.parametrize("state", ["completed", "delayed"])
+def test_skips_a_staged_job_that_has_run_after_a_repair(link, tmp_path, state):
+    add(link, 1, listed=False, repairedOn=2, processedOn=3)
+    link.call("ZADD", f"bull:mails:{state}", 4, 1)
+    link.call("HSET", "bull:mails:sturdis:removed", "1@1", "staged")
+    assert restore_file(link, save(tmp_path / "jobs", [1])).back == 0
+    assert not link.call("EXISTS", WAIT)
