@@ -1,3 +1,5 @@
+from dataclasses import replace
+
 import pytest
 
 from sturdis.data.repair import plan
@@ -242,9 +244,12 @@ def test_tracks_jobs_with_any_id(job_id):
 
 
 def test_orphan_joins_the_paused_list():
-    assert "LPUSH paused 1" in format_commands(resolve_queue(make_queue(hashes="1", paused="2")))
+    queue = replace(make_queue(hashes="1"), waiting_list=b"paused")
+    assert "LPUSH paused 1" in format_commands(resolve_queue(queue))
 
 
-def test_warns_if_both_waiting_lists_have_jobs():
-    (message,) = resolve_queue(make_queue(wait="1", paused="2")).undecided
-    assert "resuming this queue can lose jobs" in message
+@pytest.mark.parametrize(("source", "target"), [("wait", "paused"), ("paused", "wait")])
+def test_moves_all_waiting_jobs_to_the_list_that_matches_the_pause_flag(source, target):
+    queue = make_queue(completed="3", **{source: "123", target: "4"})
+    commands = format_commands(resolve_queue(replace(queue, waiting_list=target.encode())))
+    assert commands.count(f"RPOPLPUSH {source} {target}") == 2

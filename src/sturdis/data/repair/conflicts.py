@@ -1,5 +1,6 @@
 """Resolve job state conflicts caused by lost commands."""
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -101,6 +102,7 @@ class _QueueResolver:
         self._queue = queue
         self._baseline = earlier
         self._last_seen = last_seen
+        self._removed_entries: Counter[bytes] = Counter()
         self.undecided: list[str] = []
 
     def iter_commands(self) -> Iterator[CorrectiveCommand]:
@@ -111,15 +113,22 @@ class _QueueResolver:
         earlier_orphans = self._baseline.orphans if self._baseline else frozenset()
         for job_id in sorted(self._queue.orphans - earlier_orphans):
             yield from self._resolve_orphan(job_id)
-        if self._has_jobs(b"wait") and self._has_jobs(b"paused"):
-            self.undecided.append(
-                f"{format_key_name(self._queue.db, self._queue.base)}: pausing or resuming this "
-                "queue can lose jobs, because both its wait and paused lists have some. Before you "
-                "start its clients, move them all to wait with LMOVE, then resume the queue"
-            )
+        if self._queue.waiting_list:
+            yield from self._merge_waiting_lists(self._queue.waiting_list)
 
-    def _has_jobs(self, state: bytes) -> bool:
-        return not all(map(self._queue.is_marker, self._queue.states.get(state, ())))
+    def _merge_waiting_lists(self, target: bytes) -> Iterator[CorrectiveCommand]:
+        """Empty the other list, because pausing and resuming rename one list over the other."""
+        queue = self._queue
+        source = b"wait" if target == b"paused" else b"paused"
+        if all(map(queue.is_marker, queue.states.get(source, ()))):
+            return
+        why = (
+            f"{format_key_name(queue.db, queue.base)} is {'' if target == b'paused' else 'not '}"
+            f"paused, so its waiting jobs belong in {target.decode()}"
+        )
+        keys = (queue.base + b":" + source, queue.base + b":" + target)
+        for _entry in range(len(queue.states[source]) - self._removed_entries[source]):
+            yield CorrectiveCommand(queue.db, (b"RPOPLPUSH", *keys), why)
 
     def _resolve_job(
         self, job_id: bytes, state_counts: Mapping[bytes, int]
@@ -195,10 +204,8 @@ class _QueueResolver:
         yield self._add(job_id, last_seen, why)
 
     def _add(self, job_id: bytes, state: InferredJobState, why: str) -> CorrectiveCommand:
-        # Pausing and resuming rename one list over the other, so only one of them may have jobs.
-        other = {b"wait": b"paused", b"paused": b"wait"}.get(state.state)
-        if other and self._has_jobs(other) and not self._has_jobs(state.state):
-            state = InferredJobState(other)
+        if state.state in (b"wait", b"paused") and self._queue.waiting_list:
+            state = InferredJobState(self._queue.waiting_list)
         key = self._queue.base + b":" + state.state
         args = (
             (b"LPUSH", key, job_id)
@@ -219,6 +226,7 @@ class _QueueResolver:
                 count -= 1
             if count < 1:
                 continue
+            self._removed_entries[part] += count
             if part in LIST_STATES:  # newer entries are at the head of a list
                 args: CommandArgs = (b"LREM", key, b"%d" % count, job_id)
             else:

@@ -261,6 +261,8 @@ class QueueJobs:
     """The inferred state of each orphaned job, excluding hashes that are not jobs."""
     counter: int
     """The value of the queue's ID counter."""
+    waiting_list: bytes = b""
+    """The list that must hold all waiting jobs (`wait` or `paused`), or empty if either can."""
 
     @property
     def ids(self) -> frozenset[bytes]:

@@ -22,7 +22,8 @@ from sturdis.model.aof import guard
 from sturdis.model.aof import manifest as manifests
 from sturdis.model.aof.manifest import Manifest
 from sturdis.model.aof.scan import MAX_NAME_BYTES
-from sturdis.model.bullmq.queues import Queue, queue_from_base
+from sturdis.model.bullmq import dialects
+from sturdis.model.bullmq.queues import Queue, QueueSnapshot, queue_from_base
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.facts import Unavailable
 from sturdis.model.replies import ErrorReply, Reply, as_array, as_text
@@ -116,7 +117,16 @@ def _read_queues(link: RedisConnection, db: int) -> Iterator[QueueJobs]:
             without_data=frozenset(without_data[snapshot.queue]),
             by_hash=by_hash[snapshot.queue],
             counter=snapshot.counter,
+            waiting_list=_select_waiting_list(snapshot),
         )
+
+
+def _select_waiting_list(snapshot: QueueSnapshot) -> bytes:
+    if not snapshot.is_paused:
+        return b"wait"
+    # BullMQ 6 merges both lists when it resumes a queue, so `paused` suits an unknown version.
+    pauses_in_place = snapshot.major and dialects.has_behavior(snapshot.major, "pause_in_place")
+    return b"" if pauses_in_place else b"paused"
 
 
 def _infer_orphan_states(
