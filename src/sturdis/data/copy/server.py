@@ -15,7 +15,7 @@ from sturdis.access.redis import client
 from sturdis.access.redis import rewrite as redis_rewrite
 from sturdis.access.redis.client import MAX_CONNECTION_SECONDS, RedisConnection
 from sturdis.access.redis.connection_errors import unresponsive_error
-from sturdis.errors import DataError, ServerError, TargetError, suppress_codes
+from sturdis.errors import DataError, ServerError, TargetError
 from sturdis.model import formats, replies, servers
 from sturdis.model.address import Address
 from sturdis.model.aof.copying import AofLocation, CopyProgress
@@ -172,8 +172,9 @@ class CopySource:
     def preserve_aof_files(self) -> Iterator[None]:
         """Temporarily set `aof-disable-auto-gc` so that rewrites do not delete files.
 
-        The setting is always restored on exit, except after SIGKILL. In that case, the next copy
-        reads the original value from a state file. Restarting the server also resets it.
+        The setting is restored on exit, unless this process is killed or the server is
+        unreachable. The next copy then reads the original value from a state file. Restarting the
+        server also resets it.
 
         Raises:
             TargetError: `target.not_allowed`, or the server is unreachable.
@@ -238,9 +239,16 @@ class CopySource:
         return release
 
     def _restore_setting(self, state_file: CopyStateFile) -> None:
-        # An unreachable server has stopped, which resets the setting.
-        with suppress_codes("target.unreachable"):
+        try:
             self._set_disable_aof_gc(state_file.before)
+        except TargetError as error:
+            # The server may still be running, so the next copy needs the state file.
+            reset = self._commands.redis("config", "set", DISABLE_AOF_GC_SETTING, state_file.before)
+            error.do = (
+                f"{error.do}\nUnless the server has restarted, it keeps its old append-only files, "
+                f"which can fill its disk. To stop that, run:\n  {reset}"
+            )
+            raise
         state_file.remove()
 
     def _set_disable_aof_gc(self, value: str) -> None:
