@@ -63,6 +63,14 @@ def test_an_unfinished_job_with_the_id_of_a_finished_job_is_skipped(link, action
     assert link.call("ZRANGE", "bull:q:failed", 0, -1) == (b"1", b"2", b"3", b"4", b"5", b"6")
 
 
+def test_a_job_with_a_reused_id_is_skipped_if_the_wait_list_is_too_long_to_search(link):
+    add(link, 1, "wait", finishedOn=5)
+    link.call("ZADD", "bull:q:failed", 5, 1)
+    link.call("LPUSH", "bull:q:wait", *range(2, 10_003))
+    changes.clean_oldest(link, QUEUE, "failed", now_ms(), 0)
+    assert link.call("EXISTS", "bull:q:1")
+
+
 @pytest.mark.parametrize(("release", "retried"), [(None, 0), (5, 0), (6, 1)])
 def test_a_finished_child_is_not_retried_if_the_release_is_unknown(link, release, retried):
     add(link, "parent")

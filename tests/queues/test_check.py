@@ -11,7 +11,7 @@ from sturdis.health.doctor.run import doctor
 from sturdis.model.address import Address
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue
-from sturdis.queues import restore
+from sturdis.queues import export_run, restore
 from sturdis.queues.check import run as check
 from sturdis.queues.repair.plan import RepairChoices
 from tests.support import empty_server
@@ -137,6 +137,28 @@ def test_stuck_parents_are_released_or_failed(link, package, tmp_path):
     fix(link, tmp_path / "last")
     processed_jobs = dict(line.split() for line in node(link, package, "parents").splitlines())
     assert processed_jobs == {"failed": "0", "gone": "0", "completed": "1", "empty": "0"}
+
+
+@pytest.mark.parametrize("file", ["", "@abc"])
+def test_requeuing_a_job_of_an_interrupted_restore_marks_it_as_restored(link, tmp_path, file):
+    add(link, 1, None, base="bull:mails")
+    mark = f"1@{int(link.call('HGET', 'bull:mails:1', 'timestamp'))}{file}"
+    link.call("HSET", "bull:mails:sturdis:removed", mark, "staged")
+    fix(link, tmp_path / "file")
+    assert link.call("HGET", "bull:mails:sturdis:removed", mark) == b"restored"
+
+
+def test_an_orphan_that_overwrote_a_finished_job_is_requeued(link, tmp_path):
+    add(link, 1, None, base="bull:mails", processedOn=4, finishedOn=5, returnvalue=1)
+    assert count_problems(link) == {(ProblemKind.JOB_LOST, "mails"): 1}
+    fix(link, tmp_path / "file")
+    assert link.call("LRANGE", "bull:mails:wait", 0, -1) == (b"1",)
+
+
+@pytest.mark.slow
+def test_an_export_is_incomplete_without_the_jobs_under_a_key_prefix(link, tmp_path):
+    node(link, "bullmq-5", "prefixed")
+    assert not export_run.export(link, tmp_path / "jobs.jsonl").coverage.is_complete
 
 
 @pytest.mark.slow

@@ -127,7 +127,8 @@ end
 
 -- Returns whether a finished job's hash now belongs to an unfinished job, as after an eviction or a
 -- reset of the ID counter. As in `identity.has_inherited`, the times are only a reason to look closer.
-local SEARCHED_ENTRIES, listed = 10000, nil
+local SEARCHED_ENTRIES, MAX_CLOCK_SKEW_MS = 10000, 1000
+local listed, has_unread_entries = nil, false
 local function is_reused(id, fields)
   if part ~= "completed" and part ~= "failed" then return false end
   local finished = tonumber(fields[FINISHED] or call("ZSCORE", state, id))
@@ -136,8 +137,10 @@ local function is_reused(id, fields)
     listed = {}
     for _, list in ipairs(LIST_STATES) do
       for _, entry in ipairs(call("LRANGE", base .. list, 0, SEARCHED_ENTRIES - 1)) do listed[entry] = true end
+      has_unread_entries = has_unread_entries or call("LLEN", base .. list) > SEARCHED_ENTRIES
     end
   end
+  if has_unread_entries and fields[TIMESTAMP] - finished > MAX_CLOCK_SKEW_MS then return true end
   return listed[id] or call("ZSCORE", base .. "delayed", id) or call("ZSCORE", base .. "prioritized", id)
     or call("ZSCORE", base .. "waiting-children", id)
 end

@@ -44,7 +44,7 @@ SKIP_REASONS = {
     b"parent": "awaited by a parent",
     b"scheduler": "next job of a scheduler",
     b"data": "without data",
-    b"reused": "ID reused by an unfinished job",
+    b"reused": "ID may be reused by an unfinished job",
     b"changed": "changed or replaced since the plan",
     b"version": "depends on the BullMQ version: call job.retry(), or pass --release 6 if you use 6",
 }

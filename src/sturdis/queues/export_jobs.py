@@ -8,7 +8,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import compress, product
+from itertools import chain, compress, product
 from typing import Any
 
 from msgspec import Struct, field
@@ -38,12 +38,12 @@ from sturdis.access.redis.client import (
     execute_pipeline,
     scan_batches,
 )
-from sturdis.model.bullmq import identity, layout
+from sturdis.model.bullmq import identity, invariants, layout
 from sturdis.model.bullmq.events import STARTED_STATES
 from sturdis.model.bullmq.keys import BULLMQ_ONLY_SUFFIXES, RESERVED_SUFFIXES, common_prefix
 from sturdis.model.bullmq.layout import KeyRole
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.replies import as_byte_strings
+from sturdis.model.replies import as_byte_strings, as_int
 from sturdis.queues.export_index import ExportJobIndex, ListPosition, RankedIds
 
 LIST_KEY_SUFFIXES = {"waiting": "wait", "paused": "paused", "active": "active"}
@@ -76,6 +76,8 @@ class QueueExportStats(Struct):
     unread: set[bytes] | None = None
     """Keys of jobs that were too large for the server to send. If None, such a job aborts the
     export."""
+    displaced: set[Queue] = field(default_factory=set)
+    """Queues with jobs that were skipped, because their hashes are under another prefix."""
 
 
 class JobExporter:
@@ -245,6 +247,21 @@ class JobExporter:
             missing.difference_update([job.id for job in jobs])
             yield jobs
         self.index.forget(queue, missing)
+        if missing and self._has_displaced_job(queue, missing):
+            self.tally.displaced.add(queue)
+
+    def _has_displaced_job(self, queue: Queue, missing: Collection[bytes]) -> bool:
+        """Return whether ioredis's `keyPrefix` has stored these jobs under another prefix."""
+        # Jobs also go missing by finishing, so skip the default prefix and other real queues.
+        names = () if queue.prefix == "bull" else invariants.iter_unprefixed_queues(queue)
+        reads = (
+            [("EXISTS", other.key("id")), ("EXISTS", *map(other.key, missing))] for other in names
+        )
+        replies = self.link.call_all([*chain.from_iterable(reads)]) if names else ()
+        return any(
+            has_counter == 0 and as_int(hashes)
+            for has_counter, hashes in zip(replies[::2], replies[1::2], strict=True)
+        )
 
     def _write_or_postpone(
         self, queue: Queue, jobs: Sequence[tuple[DecodedJob, str | None]]

@@ -103,6 +103,12 @@ def export(
                 f"could not read {jobs}: too large for the server's free memory or reply size limit"
             )
             coverage = replace(coverage, failures=(*coverage.failures, gap))
+        for queue in stats.displaced:
+            gap = (
+                f"{queue} has jobs under another prefix, because a client uses the ioredis "
+                "keyPrefix option"
+            )
+            coverage = replace(coverage, failures=(*coverage.failures, gap))
         size = file.finish(coverage.gaps)
     return QueueExportResult([snapshot.queue for snapshot in snapshots], stats, coverage, size)
 

@@ -49,6 +49,20 @@ def read_restore_markers(link: RedisConnection, queue: Queue, file: str) -> dict
     return {name: value for name, value in fields if name.endswith(suffix) or b"@" not in name}
 
 
+def read_staged_marks(link: RedisConnection, queue: Queue) -> dict[bytes, list[bytes]]:
+    """Return the marks of jobs that a restore may not have listed yet, by `ID@TIMESTAMP`."""
+    (content,) = reader.read_keys(link, "hash", [queue.key(to_bytes(HISTORY_KEY))])
+    marks: dict[bytes, list[bytes]] = {}
+    for mark, progress in zip(map(to_bytes, content[::2]), content[1::2], strict=True):
+        if progress.startswith(("staged", "merging ")):
+            # The file ID at the end is optional, and the job may be renamed to `ID-TIMESTAMP`.
+            for identity in (mark, mark.rpartition(b"@")[0]):
+                job, _at, timestamp = identity.rpartition(b"@")
+                for job_id in (job, job + b"-" + timestamp):
+                    marks.setdefault(job_id + b"@" + timestamp, []).append(mark)
+    return marks
+
+
 def record_restored_file(link: RedisConnection, queue: Queue, file: str) -> None:
     """Record that a backup file was restored, since finished jobs are not marked individually.
 

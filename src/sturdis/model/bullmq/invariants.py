@@ -21,6 +21,7 @@ from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue, queue_from_base
 from sturdis.model.bullmq.text import to_bytes
+from sturdis.model.replies import as_int
 
 REMNANT_FIELDS = frozenset({
     b"atm", b"ats", b"attemptsMade", b"data", b"defa", b"delay", b"failedReason", b"finishedOn",
@@ -30,6 +31,9 @@ REMNANT_FIELDS = frozenset({
 """Fields that some versions write without checking that the job still exists."""
 
 _FLOW_JOB_ID_PATTERN = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+MIN_INHERITED_LEAD_MS = 60_000
+"""A job that was added this long after its `finishedOn` has overwritten a finished job."""
 
 LEAK_KINDS = (ProblemKind.FINISHED_ORPHAN, ProblemKind.REMNANT, ProblemKind.JOB_PARTS)
 """Kinds of orphaned keys that a repair deletes by default, if they provably belong to a job."""
@@ -152,7 +156,9 @@ def _diagnose_listed_job(job: JobFacts) -> ProblemKind | None:
 
 
 def _diagnose_unlisted_job(job: JobFacts) -> ProblemKind | None:
-    if job.fields.finishedOn:
+    lead_ms = as_int(job.fields.timestamp) - as_int(job.fields.finishedOn)
+    is_inherited = job.fields.processedOn and lead_ms > MIN_INHERITED_LEAD_MS
+    if job.fields.finishedOn and not is_inherited:
         return ProblemKind.FAILED_ORPHAN if job.has_failed else ProblemKind.FINISHED_ORPHAN
     if job.fields.gid or job.has_groups:
         return ProblemKind.JOB_GROUPED

@@ -148,14 +148,20 @@ def read_due_times(link: RedisConnection, queue: Queue) -> dict[bytes, str]:
 
 
 def build_requeue_cases(
-    link: RedisConnection, queue: Queue, found: Sequence[QueueFinding], due_times: dict[bytes, str]
+    link: RedisConnection,
+    queue: Queue,
+    found: Sequence[QueueFinding],
+    due_times: dict[bytes, str],
+    staged_marks: dict[bytes, list[bytes]],
 ) -> Iterator[RepairCase]:
     """Yield a case for each orphaned job, given the result of `read_due_times`."""
     delays = execute_pipeline(link, [("HGET", queue.key(job.name), "delay") for job in found])
     for job, delay in zip(found, delays, strict=True):
         undo_details = [delay] if isinstance(delay, bytes) else []
+        timestamp = job.stamp.partition(b"|")[0]
+        marks = staged_marks.get(job.name + b"@" + timestamp, ())
         yield RepairCase(
-            job.name, job.stamp, [due_times.get(job.name, "")], undo_details=undo_details
+            job.name, job.stamp, [due_times.get(job.name, ""), *marks], undo_details=undo_details
         )
 
 

@@ -126,8 +126,10 @@ local function may_be_released(job)
 end
 
 -- Details: the job's last state, if its events show it. For a delayed job, the time at which it is due.
+-- Then the marks of an interrupted restore, which would otherwise add the job again after it has run.
 function fixes.requeue(id, stamp, details)
   if not is_unchanged(id, stamp) or has_state(id) then return end
+  for index = 2, #details do write("HSET", history, details[index], "restored") end
   local due = tonumber(details[1])
   local is_released = (due or details[1] == "waiting") and may_be_released(base .. id)
   if not is_released and call("SCARD", base .. id .. ":dependencies") > 0 then

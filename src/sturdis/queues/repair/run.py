@@ -10,7 +10,7 @@ from pathlib import Path
 
 from msgspec import Struct, field
 
-from sturdis.access.bullmq import queues, reader, scripts, version_detection
+from sturdis.access.bullmq import history, queues, reader, scripts, version_detection
 from sturdis.access.bullmq.export_format import FIX_KIND, ORPHANED, SORTED_SET_STATES, to_text
 from sturdis.access.bullmq.lists import ListCursor, ListWatcher
 from sturdis.access.local import clock
@@ -120,6 +120,9 @@ def repair(
                 due_times=repair_cases.read_due_times(link, queue)
                 if step.action == "requeue"
                 else {},
+                staged_marks=history.read_staged_marks(link, queue)
+                if step.action == "requeue"
+                else {},
             )
             for fixed in fixer.run(outcome.parents):
                 outcome.fixed += fixed
@@ -172,6 +175,7 @@ class _Fixer(Struct, frozen=True):
     now_ms: int
     ledger: _SkippedFixTracker
     due_times: dict[bytes, str]
+    staged_marks: dict[bytes, list[bytes]]
 
     @property
     def queue(self) -> Queue:
@@ -236,7 +240,9 @@ class _Fixer(Struct, frozen=True):
             case "move":
                 cases = repair_cases.build_displaced_job_cases(link, queue, findings)
             case "requeue":
-                cases = repair_cases.build_requeue_cases(link, queue, findings, self.due_times)
+                cases = repair_cases.build_requeue_cases(
+                    link, queue, findings, self.due_times, self.staged_marks
+                )
             case _:
                 cases = (RepairCase(finding.name, finding.stamp) for finding in findings)
         return [*cases]
