@@ -6,7 +6,16 @@ from contextlib import ExitStack
 
 import pytest
 
-from sturdis.access.bullmq.rules import MAX_CLOCK_SKEW_MS, VersionFacts, compare_versions
+from sturdis.access.bullmq.export_format import JobLine
+from sturdis.access.bullmq.rules import (
+    MAX_CLOCK_SKEW_MS,
+    VersionFacts,
+    compare_versions,
+    prepare_for_restore,
+)
+from sturdis.data.restore.outdated.verdicts import LaterEvents, QueueJudge
+from sturdis.model.bullmq.events import Event
+from sturdis.model.bullmq.queues import Queue
 from tests.data.restore.auto_site import AutoRestoreEnv
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
@@ -205,3 +214,41 @@ def test_never_takes_a_change_after_the_restart_for_an_older_one():
         server_ms = restart_ms + rng.randrange(10_000) + skew_ms
         facts = VersionFacts(server_ms, backup_ms, end_ms, restart_ms, rng.choice([None, True]))
         assert compare_versions(facts) != "older", facts
+
+
+ACTIVE_JOB = JobLine(
+    prefix="bull",
+    queue="mails",
+    id="ann",
+    state="active",
+    place="",
+    fields={"timestamp": "20000", "processedOn": "21000"},
+)
+
+
+def make_judge(*later_events):
+    events = [Event("1000-0", "added", b"bob", {}), *later_events]
+    return QueueJudge(
+        queue=Queue("bull", "mails"),
+        events=LaterEvents.from_events(events, "21000-0"),
+        backup_end_ms=22_000,
+        restart_ms=30_000,
+        now_ms=50_000,
+        has_all_writes=False,
+        is_bull=False,
+        file="f",
+    )
+
+
+@pytest.mark.pure
+def test_an_active_job_that_was_restored_as_failed_is_not_outdated():
+    restored = prepare_for_restore(ACTIVE_JOB, "interrupted", 22_000)
+    assert make_judge().compare_same_job(restored, ACTIVE_JOB) is None
+
+
+@pytest.mark.pure
+def test_an_active_job_that_was_restored_and_retried_is_not_missing():
+    retry = Event("40000-0", "waiting", b"ann", {b"prev": b"failed"})
+    completion = Event("41000-0", "completed", b"ann", {})
+    assert make_judge(completion).check_missing_job(ACTIVE_JOB)
+    assert make_judge(retry, completion).check_missing_job(ACTIVE_JOB) is None

@@ -1,4 +1,4 @@
-"""An unfinished job that is overwritten after its queue's ID counter was evicted is restored."""
+"""Losses that resemble normal processing, such as jobs overwritten after an evicted ID counter."""
 
 import json
 import random
@@ -201,3 +201,26 @@ def test_restores_a_new_job_that_is_removed_in_place_of_an_older_job(
     call = backup_env.server.call
     waiting = call("LRANGE", "bull:mails:wait", 0, -1)
     assert [call("HGET", b"bull:mails:" + job, "name") for job in waiting] == [b"new"]
+
+
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+def test_a_completed_job_is_not_lost_if_its_events_and_its_state_are_evicted(backup_env):
+    backup_env.app(OLD_JOBS + build_add_script("mails", 1, "{}"))
+    with backup_env.backed_up():
+        backup_env.app(build_finish_script("mails", 1))
+        for suffix in ("events", "completed"):
+            backup_env.server.call("EXPIRE", f"bull:mails:{suffix}", 9999)
+        evict_counter(backup_env.server)
+    assert backup_env.losses() == []
+
+
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+def test_an_active_job_is_lost_if_its_queue_is_deleted_together_with_a_backlog(backup_env):
+    backlog = build_add_script("reports", 2, "{ delay: 36e5 }")
+    backup_env.app(backlog + build_add_script("mails", 1))
+    with backup_env.backed_up():
+        backup_env.app(START_JOB)
+        backup_env.catch_up()
+        backup_env.server.call("DEL", *backup_env.server.call("KEYS", "bull:*"))
+        wait_until(lambda: backup_env.journaled.newest().losses, "the loss is recorded")
+        assert backup_env.losses() == [({"mails": 1, "reports": 2}, False)]

@@ -21,6 +21,7 @@ from sturdis.data.archive.outdated.differences import (
 from sturdis.data.archive.outdated.reports import RestartReport
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.events import STATE_CHANGE_EVENTS, Event, event_sort_key
+from sturdis.model.bullmq.failures import INTERRUPTED_MESSAGE
 from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import as_int
@@ -50,6 +51,8 @@ class LaterEvents(Struct):
             if event_sort_key(event.id) > event_sort_key(last_backed_up):
                 job_id = to_text(event.job or b"")
                 summary.kinds.setdefault(job_id, set()).add(event.kind)
+                if event.kind == "waiting" and event.fields.get(b"prev") == b"failed":
+                    summary.kinds[job_id].add("retried")
                 if event.kind == "removed":
                     summary.removed_prefixes.add(job_id.rpartition(":")[0])
                 continue
@@ -84,6 +87,11 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
 
     def compare_same_job(self, current: JobLine, before: JobLine) -> Difference | None:
         """Compare two versions of one job."""
+        # A manual restore has brought it back before this comparison.
+        is_interrupted = current.fields.get("failedReason") == INTERRUPTED_MESSAGE
+        is_same_attempt = _get_time(current, "processedOn") == _get_time(before, "processedOn")
+        if before.state == "active" and is_interrupted and is_same_attempt:
+            return None
         ours, theirs = (JobVersion.from_job(j).advance_to(self.now_ms) for j in (current, before))
         has_same_state = (ours.state, ours.due_ms) == (theirs.state, theirs.due_ms)
         has_same_content = (ours.data, ours.priority) == (theirs.data, theirs.priority)
@@ -150,6 +158,9 @@ class QueueJudge(Struct, frozen=True, kw_only=True):
         has_run = self.events.has(before.id, *FINISHED_STATES)
         lead_ms = _get_time(before, "timestamp") - self.events.snapshot_ms
         if not has_run or self.events.has(before.id, "added", "removed") or lead_ms <= 0:
+            return None
+        # A manual restore brings an active job back as failed, and gives it no mark.
+        if before.state == "active" and self.events.has(before.id, "retried"):
             return None
         return Difference(
             kind="missing",

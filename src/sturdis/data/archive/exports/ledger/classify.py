@@ -11,7 +11,7 @@ indicate a drain.
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -36,6 +36,9 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
+SAME_ACTION_MS = 250
+"""Queues that are obliterated within this time were probably deleted by one script."""
+
 MAX_TEMP_QUEUE_AGE_MS = 600_000
 """The maximum age at which a queue may be considered temporary."""
 
@@ -50,6 +53,8 @@ class ServerEvidence(NamedTuple):
     """The queue's current counters, or None if it no longer exists."""
     removals: int | None = 0
     """Single-job list removals not explained by finished jobs, or None if INFO lacks the data."""
+    loss_times: Collection[int] = ()
+    """When obliterates of other queues deleted unfinished jobs."""
 
 
 @dataclass
@@ -191,7 +196,10 @@ def _find_harmless_deletions(
         was_deleted_before = previous_step > 0
         if was_deleted_before or gap.time_ms - entry.created_ms < MAX_TEMP_QUEUE_AGE_MS:
             unseen_ends = server.removals or 0
-        if verdicts.may_have_finished(dict(counts), gap, unseen_ends):
+        is_part_of_loss = any(
+            abs(gap.time_ms - time_ms) <= SAME_ACTION_MS for time_ms in server.loss_times
+        )
+        if not is_part_of_loss and verdicts.may_have_finished(dict(counts), gap, unseen_ends):
             deletions.add(gap)
         previous_step = gap.step
     return deletions

@@ -14,7 +14,7 @@ from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.losses import get_scheduler_prefix
 from sturdis.model.bullmq.events import STARTED_STATES, event_sort_key
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.replies import Command, Reply
+from sturdis.model.replies import Command, Reply, as_int
 
 _SAVED_JOB_SQL = "line IS NOT NULL AND mark = '' AND NOT is_removed AND NOT is_displaced"
 
@@ -48,6 +48,20 @@ def mark_stub_jobs(
         ):
             traceless.append(serial)
     return traceless
+
+
+def exclude_completed_orphans(
+    table: JobTable, entry: QueueEntry, link: RedisConnection, queue: Queue
+) -> None:
+    """Exclude the jobs whose completion only their hash shows, since its event was evicted."""
+    condition = f"presence = 'unplaced' AND state NOT IN {TERMINAL_STATES} AND scheduler IS NULL"
+    rows = table.select(entry, "serial, id", condition).fetchall()
+    fields = ("timestamp", "finishedOn", "returnvalue")
+    hashes = execute_pipeline(link, [("HMGET", queue.key(job), *fields) for _serial, job in rows])
+    for (serial, _job), values in zip(rows, hashes, strict=True):
+        match values:
+            case (bytes(added), bytes(finished), bytes()) if as_int(added) <= as_int(finished):
+                table.update(entry, "presence = 'present'", "serial = ?", serial)
 
 
 def may_have_drained_ids(table: JobTable, entry: QueueEntry) -> bool:

@@ -155,10 +155,10 @@ def record_deletions(
         _mark_drained_jobs(table, server)
 
     # Store one record per kind of deletion, real losses first, in order of detection.
-    by_kind = _group_with_evictions(table, by_queue)
+    by_kind = _group_across_queues(table, by_queue)
     taken_times = acknowledged.exclude_jobs(store, table, later.queues) if by_kind else set()
     if taken_times:
-        by_kind = _group_with_evictions(table, by_queue)
+        by_kind = _group_across_queues(table, by_queue)
     free_times = (time_ms for time_ms in count(later.previous_ms) if time_ms not in taken_times)
     deletions = []
     losses = []
@@ -189,11 +189,16 @@ def record_deletions(
     )
 
 
-def _group_with_evictions(
+def _group_across_queues(
     table: JobTable, by_queue: dict[Queue, ServerEvidence]
 ) -> dict[DeletionKind, dict[Queue, MissingJobGroup]]:
-    """Like `_group_missing_jobs`, but an eviction also explains apparent obliterates."""
+    """Like `_group_missing_jobs`, but use what happened to the other queues as evidence."""
     by_kind = _group_missing_jobs(table, by_queue)
+    groups = by_kind.get("obliterate", {}).values()
+    loss_times = {group.noticed_ms for group in groups if group.lost}
+    if loss_times and any(group.offered for group in groups):
+        by_queue = {name: facts._replace(loss_times=loss_times) for name, facts in by_queue.items()}
+        by_kind = _group_missing_jobs(table, by_queue)
     obliterated = {
         name: queue_evidence._replace(reset="eviction")
         for name, queue_evidence in by_queue.items()
@@ -293,6 +298,7 @@ def _mark_evicted_jobs(table: JobTable, server: PairedServer, evictions: int) ->
     unexplained = evictions
     for name, entry in table.changed_entries.items():
         with server.select(name) as (link, queue):
+            partial.exclude_completed_orphans(table, entry, link, queue)
             traceless[name] = partial.mark_stub_jobs(table, entry, link, queue)
             unexplained -= partial.count_missing(table, entry)
             unexplained -= partial.mark_childless_parents(table, entry, link, queue)
