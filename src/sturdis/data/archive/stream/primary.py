@@ -54,6 +54,10 @@ _STREAM_DB_PATTERN = re.compile(
 )
 
 
+class ForkFailedError(ArchiveError):
+    """A refusal that a running backup retries. A new backup still falls back to export mode."""
+
+
 class PartialResync(Struct, frozen=True):
     """The server accepted a partial resync."""
 
@@ -195,12 +199,19 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
                 return FullResync(new_history.decode(), int(start))
             case [b"+CONTINUE", *new_history]:
                 return PartialResync(new_history[0].decode() if new_history else history)
-        if reply.startswith((b"-NOMASTERLINK", b"-LOADING", b"-MASTERDOWN")):
+        if reply.startswith((b"-NOMASTERLINK", b"-LOADING", b"-MASTERDOWN", b"-BUSY")):
             raise TargetError(
                 "target.refused",
                 f"{self._address} is not ready for replication yet",
                 why=diagnose_master_link(self.info) or reply[1:].decode(errors="replace"),
-                do="wait until the server has loaded its data",
+                do="wait until the server has loaded its data and finished any long script",
+            )
+        if reply.startswith(b"-ERR BGSAVE failed"):
+            raise ForkFailedError(
+                "archive.refused",
+                f"{self._address} could not start a snapshot",
+                why=reply[1:].decode(errors="replace"),
+                do="check the server's log, its free memory and vm.overcommit_memory",
             )
         raise self._refused_error(reply)
 
@@ -273,7 +284,14 @@ class ReplicationConnection(AbstractContextManager["ReplicationConnection"]):
             raise self._connection_lost_error(error.strerror or str(error)) from error
         if not received:
             raise self._connection_lost_error("the server closed the connection")
-        return received
+        # With TLS, a read returns only one record, which can be a single command.
+        batch = bytearray(received)
+        with suppress(OSError):  # nothing is left, or the next read fails too
+            self._socket.settimeout(0)
+            while len(batch) < CHUNK_SIZE and (more := self._socket.recv(CHUNK_SIZE - len(batch))):
+                batch += more
+        self._socket.settimeout(seconds)
+        return bytes(batch)
 
     def require_alive(self, received: int, silence: float) -> None:
         """Use a second connection to distinguish a dead link from an idle server.

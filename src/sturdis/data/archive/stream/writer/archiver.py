@@ -20,6 +20,7 @@ from sturdis.data.archive.resyncs import ResyncHistory
 from sturdis.data.archive.stores import encryption, listing_cache, listings
 from sturdis.data.archive.stores.store import ExistsError, supports_atomic_create
 from sturdis.data.archive.stream import damage
+from sturdis.data.archive.stream.primary import ForkFailedError
 from sturdis.data.archive.stream.writer import succession
 from sturdis.data.archive.stream.writer.archiver_state import (
     FAILURES_BEFORE_ALERT,
@@ -120,7 +121,7 @@ class Archiver(ArchiverState):
     def _is_permanent(self, error: SturdisError) -> bool:
         if error.code == "access.denied" and isinstance(self.address.password, RotatingPassword):
             return False  # the server's password may have changed before the file did
-        return error.code in PERMANENT_ERROR_CODES
+        return error.code in PERMANENT_ERROR_CODES and not isinstance(error, ForkFailedError)
 
     def _open_archive(self) -> ResumePosition | None:
         """Create or open the archive, and return the position to resume from."""
