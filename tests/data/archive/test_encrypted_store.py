@@ -8,6 +8,7 @@ import tracemalloc
 import pytest
 
 from sturdis.data.archive import keys, layout, segments
+from sturdis.data.archive.ownership import records
 from sturdis.data.archive.stores import age, encryption
 from sturdis.data.archive.stores import store as stores
 from sturdis.data.archive.stores.key_periods import MAGIC
@@ -242,3 +243,17 @@ def test_rejects_unusable_key_without_printing_it(key, tmp_path):
         error = exc_info.value
         assert (error.code, why in error.why) == ("usage.key", True), error.why
         assert key.secret[16:40] not in error.what + error.why + error.do
+
+
+@pytest.mark.parametrize("previous", ["no key", "key", "key and recipient"])
+def test_ownership_records_follow_a_key_change(folder, key, tmp_path, previous):
+    new = Key(tmp_path / "new")
+    old_keys = [] if previous == "no key" else [key]
+    recipients = [Key(tmp_path / "dropped").public] if "recipient" in previous else []
+    segments.open_for_writing(open_with_keys(folder, *old_keys, recipients=recipients))
+    owner = records.DeploymentRecords(open_with_keys(folder, *old_keys, new))
+    owner.write_token()
+    open_with_keys(folder, *old_keys, new).adopt_keys(layout.MARKER_FILENAME, CHANGE_MS)
+    token = owner.write_token()
+    assert (folder / records.TOKEN_OBJECT).read_bytes().startswith(MAGIC)
+    assert records.DeploymentRecords(open_with_keys(folder, new)).read_token() == token

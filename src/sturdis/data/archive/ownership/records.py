@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from sturdis.data.archive import layout, segments
 from sturdis.data.archive.ownership.decision import DeploymentIdentity
+from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import Store, require_writable
 from sturdis.errors import ArchiveError, suppress_codes
 from sturdis.model import formats
@@ -129,6 +130,7 @@ class DeploymentRecords:
 
     def _write(self, name: str, record: Struct) -> None:
         content = tuple(segments.SnapshotUpload((formats.encode(record),)))
+        encryption.allow_rotation(self.store)  # ownership is settled before the keys change
         try:
             self.store.upload(name, content)
         except ArchiveError:

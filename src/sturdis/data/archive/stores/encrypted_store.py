@@ -204,10 +204,13 @@ class EncryptedStore:
                 or `archive.store`.
         """
         periods = self.periods()
-        if self.public_keys - {recipient for period in periods for recipient in period.recipients}:
+        if self._has_new_key():
             self._dropped = self.get_unknown_recipients()
         self._get_recipients()
         return self._compute_recipients(periods)
+
+    def _has_new_key(self) -> bool:
+        return bool(self.public_keys.difference(*(period.recipients for period in self.periods())))
 
     def has_changed_recipients(self) -> bool:
         """Return whether the recipients have changed since the last key period.
@@ -253,6 +256,8 @@ class EncryptedStore:
         Raises:
             ArchiveError: `archive.key` if a current key or recipient was not provided.
         """
+        if self._periods is not None and not self._is_archiver and self._has_new_key():
+            self._read_marker()  # the backup process may have switched to that key since
         if not (periods := self.periods()):
             # A marker can be forged: never write in the clear after reading encrypted objects.
             return (

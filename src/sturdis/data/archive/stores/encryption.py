@@ -116,6 +116,16 @@ def adopt_keys(store: Store, marker: str, since_ms: int) -> None:
         encrypted.adopt_keys(marker, since_ms)
 
 
+def allow_rotation(store: Store) -> None:
+    """Allow writes without the recipients that a pending key rotation drops.
+
+    Raises:
+        ArchiveError: `archive.key` or `archive.store`.
+    """
+    if (encrypted := _as_encrypted_store(store)) is not None:
+        encrypted.select_recipients()
+
+
 def has_keys(store: Store) -> bool:
     """Return whether a store was opened with keys."""
     return _as_encrypted_store(store) is not None
