@@ -3,6 +3,8 @@
 import contextlib
 import json
 import os
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -23,6 +25,7 @@ from sturdis.errors import ArchiveError, UsageError
 from tests import tiers
 from tests.support import buckets
 from tests.support.archives import SETTINGS, archiving, digest, restored, wait_until_stored
+from tests.support.http_servers import fixed_response_server
 from tests.support.keys import Key
 from tests.support.servers import start_server
 
@@ -361,3 +364,41 @@ def test_restores_everything_without_the_first_object(left, tmp_path):
         store.create(layout.MARKER_FILENAME, left)
     with restored(store, "latest", tmp_path / "latest") as restored_server:
         assert digest(restored_server) == expected
+
+
+def run_python(code, *prefix, **environ):
+    imports = "from sturdis.data.archive.stores.opening import open_store"
+    command = [*prefix, sys.executable, "-c", f"{imports}; {code}"]
+    return subprocess.run(
+        command, env=os.environ | environ, capture_output=True, text=True, check=False
+    )
+
+
+@pytest.mark.slow
+def test_upload_rejected_with_404_is_an_outage_and_not_damage():
+    with fixed_response_server("text/plain", b"404 page not found", 404) as url:
+        result = run_python(
+            "open_store('s3://bucket').create('name', b'')",
+            AWS_ENDPOINT_URL=url,
+            AWS_ACCESS_KEY_ID=buckets.KEY,
+            AWS_SECRET_ACCESS_KEY=buckets.SECRET,
+        )
+    assert "cannot access the backup" in result.stderr
+    assert "404" in result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.tier("setpriv")
+def test_listing_fails_only_if_an_unreadable_directory_hides_the_newest_chain(tmp_path):
+    old, new = (layout.chain_name("a" * 40, time_ms) for time_ms in (1000, 2000))
+    for folder in (old, new, "lost+found"):
+        FolderStore(str(tmp_path)).create(f"{folder}/name", b"")
+    as_user = () if os.geteuid() else ("setpriv", "--bounding-set=-dac_override,-dac_read_search")
+    for folders, is_refused in (((old, "lost+found"), False), ((new,), True)):
+        for folder in folders:
+            (tmp_path / folder).chmod(0)
+        result = run_python(f"open_store({str(tmp_path)!r}).objects()", *as_user)
+        for folder in folders:
+            (tmp_path / folder).chmod(0o700)
+        assert result.returncode == is_refused, result.stderr
+        assert ("cannot access the backup" in result.stderr) == is_refused

@@ -315,7 +315,10 @@ class BucketStore(ABC):
 
     def _not_found_error(self, name: str, error: Exception) -> ArchiveError:
         """Build the error for a 404, which can refer to an object, a bucket or a user."""
-        if failures.parse_error_code(str(error)) in ("", "NoSuchKey", "BlobNotFound"):
+        # A reverse proxy can answer an upload with 404 while the service behind it is down.
+        is_upload = any(f"Error performing {method} " in str(error) for method in ("PUT", "POST"))
+        code = failures.parse_error_code(str(error))
+        if code in ("", "NoSuchKey", "BlobNotFound") and not is_upload:
             return store.missing_object_error(self._address, name)
         return self._failure(error)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from sturdis.access.local.files import sync_folder
 from sturdis.access.timing import TimedRequest
-from sturdis.data.archive.stores import failures, store
+from sturdis.data.archive.stores import failures, key_periods, store
 from sturdis.data.archive.stores.store import ExistsError
 from sturdis.text.logs import Logger
 
@@ -22,6 +22,13 @@ TEMP_FILE_PREFIX = ".part-"
 def _may_hold(folder: str, after: str, below: str) -> bool:
     is_below = folder.startswith(below) or below.startswith(folder)
     return is_below and (folder > after or after.startswith(folder))
+
+
+def _hides_newest_data(folder: str, listing: Iterable[tuple[str, int]]) -> bool:
+    """Return whether skipping a directory would make older data look like the latest."""
+    if key_periods.has_time(folder):
+        return not any(name[0].isdigit() and name > folder for name, _size in listing)
+    return folder in ("exports", "journal")
 
 
 class FolderStore:
@@ -71,10 +78,11 @@ class FolderStore:
     def objects_after(self, after: str, below: str = "") -> list[tuple[str, int]]:
         """See `list_after`."""
         listing: list[tuple[str, int]] = []
+        errors: list[OSError] = []
         with self._request("list", below):
             if self._root.exists():
                 next(self._root.iterdir(), None)  # walk() hides an unreadable folder
-            for folder, folders, files in os.walk(self._root):
+            for folder, folders, files in os.walk(self._root, onerror=errors.append):
                 prefix = "".join(f"{part}/" for part in Path(folder).relative_to(self._root).parts)
                 folders[:] = [sub for sub in folders if _may_hold(f"{prefix}{sub}/", after, below)]
                 for file in files:
@@ -83,6 +91,10 @@ class FolderStore:
                     if is_wanted and not file.startswith(TEMP_FILE_PREFIX):
                         with contextlib.suppress(FileNotFoundError):  # removed meanwhile
                             listing.append((name, Path(folder, file).stat().st_size))
+            for error in errors:
+                is_removed = isinstance(error, FileNotFoundError)
+                if not is_removed and _hides_newest_data(Path(error.filename).name, listing):
+                    raise error
         return sorted(listing)
 
     def remove(self, name: str) -> None:
