@@ -203,3 +203,11 @@ def test_reports_that_an_unobserved_flush_cannot_be_ruled_out(unobserved_ms):
     record = decide(contact=replace(CONTACT, unobserved_ms=unobserved_ms))
     details = " ".join(replace(record, state="restored").details)
     assert ("flushed" in details) == bool(unobserved_ms)
+
+
+def test_unreachable_time_is_unobserved_if_the_same_server_answers_afterwards():
+    old = ServerProcessInfo(run_id="old", started_ms=1)
+    state = timeline.record_poll(timeline.resume(None, 0, NOW), NOW, old, is_current=True)
+    for second, server in enumerate([*[None] * 59, old, EMPTY], start=1):
+        state = timeline.record_poll(state, NOW + 1_000 * second, server, is_current=False)
+    assert state.outages[-1].last_contact.unobserved_ms == 60_000

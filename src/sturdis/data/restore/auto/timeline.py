@@ -55,6 +55,8 @@ def record_poll(
         outages = (*outages[-MAX_RESTARTS - 1 :], outage)
     else:
         unobserved_ms += now_ms - timeline.polled_ms
+        if last.run_id:  # it was also running during the polls that it did not answer
+            unobserved_ms = max(unobserved_ms, now_ms - last.answered_ms)
     contact = ServerContact(
         run_id=server.run_id,
         answered_ms=now_ms,
