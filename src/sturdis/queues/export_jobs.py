@@ -8,7 +8,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain, compress, product
+from itertools import compress, product
 from typing import Any
 
 from msgspec import Struct, field
@@ -43,7 +43,7 @@ from sturdis.model.bullmq.events import STARTED_STATES
 from sturdis.model.bullmq.keys import BULLMQ_ONLY_SUFFIXES, RESERVED_SUFFIXES, common_prefix
 from sturdis.model.bullmq.layout import KeyRole
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.replies import as_byte_strings, as_int
+from sturdis.model.replies import Command, as_byte_strings, as_int
 from sturdis.queues.export_index import ExportJobIndex, ListPosition, RankedIds
 
 LIST_KEY_SUFFIXES = {"waiting": "wait", "paused": "paused", "active": "active"}
@@ -254,10 +254,11 @@ class JobExporter:
         """Return whether ioredis's `keyPrefix` has stored these jobs under another prefix."""
         # Jobs also go missing by finishing, so skip the default prefix and other real queues.
         names = () if queue.prefix == "bull" else invariants.iter_unprefixed_queues(queue)
-        reads = (
-            [("EXISTS", other.key("id")), ("EXISTS", *map(other.key, missing))] for other in names
-        )
-        replies = self.link.call_all([*chain.from_iterable(reads)]) if names else ()
+        reads: list[Command] = []
+        for other in names:
+            reads.append(("EXISTS", other.key("id")))
+            reads.append(("EXISTS", *(other.key(job) for job in missing)))
+        replies = self.link.call_all(reads) if reads else ()
         return any(
             has_counter == 0 and as_int(hashes)
             for has_counter, hashes in zip(replies[::2], replies[1::2], strict=True)

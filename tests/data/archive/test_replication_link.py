@@ -1,5 +1,6 @@
 """The replication link keeps up over TLS, and outlasts temporary refusals."""
 
+import math
 from threading import Event
 
 import pytest
@@ -8,6 +9,7 @@ from sturdis.access.redis.client import RedisConnection
 from sturdis.data.archive.notices import InSync
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stream.primary import ReplicationConnection
+from sturdis.data.archive.stream.writer.link_guard import LinkGuard
 from sturdis.model.address import Address, Tls
 from tests.support.archives import SETTINGS, archiving
 from tests.support.servers import LOOPBACK, TcpProxy, start_server, wait_until
@@ -58,3 +60,15 @@ def test_one_read_returns_many_tls_records(tmp_path):
             for number in range(100):
                 conn.call("SET", "key", number)
             assert link.receive(10).count(b"key") >= 10
+
+
+@pytest.mark.tier("embedded")
+def test_the_guard_dates_writes_that_are_still_in_the_servers_buffer(tmp_path):
+    with (
+        start_server(tmp_path / "live", *SETTINGS) as server,
+        ReplicationConnection(Address(LOOPBACK, server.port), Event()) as link,
+    ):
+        guard = LinkGuard(link, lambda: {"master_repl_offset": "100"}, tracks_lag=True)
+        with guard.running():
+            wait_until(lambda: guard.get_unread_since(99) < math.inf, "the offset is sampled")
+            assert guard.get_unread_since(100) == math.inf

@@ -6,11 +6,13 @@ it after the same ten seconds. See docs/decisions/archive.md#effects-on-the-serv
 
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from threading import Event, Thread
 
 from sturdis.data.archive.stream.primary import ReplicationConnection
+from sturdis.model.replies import get_int_field
 
 ROUTINE_POLL_SECONDS = 2.0
 
@@ -31,13 +33,21 @@ class LinkGuard:
     Args:
         link: The replication link.
         read_info: Returns the server's INFO, or nothing if it cannot be read.
+        tracks_lag: Whether to sample the server's offset often, for `get_unread_since`.
     """
 
     def __init__(
-        self, link: ReplicationConnection, read_info: Callable[[], Mapping[str, str]]
+        self,
+        link: ReplicationConnection,
+        read_info: Callable[[], Mapping[str, str]],
+        *,
+        tracks_lag: bool = False,
     ) -> None:
         self._link = link
         self._read_info = read_info
+        self._tracks_lag = tracks_lag
+        self._offsets: deque[tuple[int, float]] = deque()
+        """The server's offsets that have not been read yet, and when each was sampled."""
         self._read_at = -math.inf
         self._is_ack_requested = False
         self.info: Mapping[str, str] = link.info
@@ -60,18 +70,30 @@ class LinkGuard:
         self._read_at = time.monotonic()
         self._is_ack_requested |= is_ack_requested
 
+    def get_unread_since(self, read_offset: int) -> float:
+        """Return when the server first had data beyond an offset, or infinity if it has not."""
+        while self._offsets:
+            offset, sampled_at = self._offsets[0]
+            if offset > read_offset:
+                return sampled_at
+            self._offsets.popleft()
+        return math.inf
+
     def _poll_until(self, stop: Event) -> None:
         polled_at = -math.inf
         while not stop.wait(URGENT_POLL_SECONDS):
             now = time.monotonic()
             is_unread = now - self._read_at > 2 * URGENT_POLL_SECONDS
-            is_urgent = (is_unread or self._is_ack_requested) and not self.is_blind
+            is_needed = is_unread or self._is_ack_requested or self._tracks_lag
+            is_urgent = is_needed and not self.is_blind
             if not is_urgent and now - polled_at < ROUTINE_POLL_SECONDS:
                 continue
             polled_at = now
             self._is_ack_requested = False
             info = self._read_info()
             self.is_blind = not info
+            if self._tracks_lag and info:
+                self._offsets.append((get_int_field(info, "master_repl_offset"), now))
             self.info = info or self.info
             if is_shutting_down(info):
                 self._link.disconnect(SHUTDOWN_REASON)

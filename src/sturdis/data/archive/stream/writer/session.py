@@ -155,7 +155,7 @@ class ReplicationSession(ReplicationHandshake):
             self._keys = KeyCountSampler(
                 archiver.address, server.info.get("run_id"), sample_interval
             )
-            self._guard = LinkGuard(server, self._keys.read_info)
+            self._guard = LinkGuard(server, self._keys.read_info, tracks_lag=is_bounded)
             with closing(self._keys), self._guard.running():
                 self._replicate(server)
 
@@ -203,6 +203,8 @@ class ReplicationSession(ReplicationHandshake):
             archiver.lease.raise_if_lost()
             if archiver.source and archiver.source.is_outdated(self._guard.info):
                 return
+            # If writes outpace the uploads, they wait in the server's buffer before they arrive.
+            unread_since = self._guard.get_unread_since(pending.start + len(pending))
             is_stalled = time.monotonic() - self._last_segment_at > STALLED_SECONDS
             buffer_limit = MAX_PENDING_BYTES if is_stalled else SEGMENT_BYTES
             if len(pending) < buffer_limit or not pending.has_data or self._upload is None:
@@ -215,7 +217,7 @@ class ReplicationSession(ReplicationHandshake):
                     self._stop.wait(READ_TIMEOUT_SECONDS)
                 futures.wait([self._upload.attempt], READ_TIMEOUT_SECONDS)
             if self._pending_since is None and pending.has_data:
-                self._pending_since = time.monotonic()
+                self._pending_since = min(time.monotonic(), unread_since)
             self._poll_upload()
             if self._is_due(pending):
                 self._start_upload(pending)
