@@ -39,3 +39,18 @@ def test_warns_once_if_the_record_cannot_be_replaced(tmp_path):
     (warning,) = warnings
     assert "access is denied" in warning.why
     assert "storage.objects.delete" in warning.do
+
+
+def test_retries_an_update_that_was_not_stored(tmp_path):
+    folder = tmp_path / "backup"
+    store = FolderStore(folder)
+    lease = Lease(store)
+    lease.claim()
+    folder.rename(tmp_path / "away")
+    folder.touch()
+    lease.publish_schedule("", 60, 3600, None)
+    folder.unlink()
+    (tmp_path / "away").rename(folder)
+    assert read(store).proofs is None
+    lease.publish_schedule("", 60, 3600, None)
+    assert read(store).proofs is not None

@@ -107,3 +107,16 @@ def test_reused_id_does_not_resolve_a_lost_job():
     ]
     assert losses.summarize_events_since((5, 0), entries, is_untrimmed=True).ran == {b"1"}
     assert losses.summarize_events_since((5, 0), entries, is_untrimmed=False).ran == set()
+
+
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_counts_each_job_whose_id_ends_in_its_timestamp(is_renamed):
+    jobs = [(b"sync", NOW), *((b"sync-%d" % time_ms, time_ms) for time_ms in (NOW + 1, NOW + 2))]
+    lost = LostQueue(MAILS)
+    for job in jobs:
+        lost.add_by_id(*job)
+    while jobs:
+        assert lost.jobs == len(jobs)
+        job, timestamp = jobs.pop()
+        lost.mark_present(b"%b-%d" % (job, timestamp) if is_renamed else job, timestamp)
+    assert lost.jobs == 0

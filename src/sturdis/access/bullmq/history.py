@@ -34,10 +34,13 @@ def require_readable(link: RedisConnection, queue: Queue) -> None:
             formats.require_known(f"the record of removed jobs {queue}:{HISTORY_KEY}", int(version))
 
 
-def read_restore_markers(link: RedisConnection, queue: Queue, file: str) -> dict[bytes, bytes]:
+def read_restore_markers(
+    link: RedisConnection, queue: Queue, file: str, *, with_staged: bool = False
+) -> dict[bytes, bytes]:
     """Return the markers written by restoring `file`. Select the queue's database first.
 
     The record survives an obliterate, so markers from other files may predate a data loss.
+    `with_staged` adds the jobs of other files that a restore has not put in a list yet.
 
     Raises:
         RefusedError: The user lacks permission to read the history key.
@@ -45,8 +48,17 @@ def read_restore_markers(link: RedisConnection, queue: Queue, file: str) -> dict
     (content,) = reader.read_keys(link, "hash", [queue.key(to_bytes(HISTORY_KEY))])
     items = [*map(to_bytes, content)]
     suffix = b"@" + to_bytes(file)
-    fields = zip(items[::2], items[1::2], strict=True)
-    return {name: value for name, value in fields if name.endswith(suffix) or b"@" not in name}
+    fields = dict(zip(items[::2], items[1::2], strict=True))
+
+    def is_staged(value: bytes) -> bool:
+        state, _space, token = value.partition(b" ")
+        return state in (b"staged", b"merging") and token not in fields
+
+    return {
+        name: value
+        for name, value in fields.items()
+        if name.endswith(suffix) or b"@" not in name or (with_staged and is_staged(value))
+    }
 
 
 def read_staged_marks(link: RedisConnection, queue: Queue) -> dict[bytes, list[bytes]]:

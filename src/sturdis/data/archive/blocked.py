@@ -9,6 +9,7 @@ from itertools import islice
 
 from msgspec import Struct
 
+from sturdis.access.bullmq import flows
 from sturdis.access.bullmq.next_jobs import NextJobFinder
 from sturdis.access.connect.connected_server import ConnectedServer
 from sturdis.access.redis import keyspace
@@ -57,7 +58,8 @@ def check(link: RedisConnection, queues: Collection[Queue]) -> StuckCheckResult:
         return StuckCheckResult()
     queue_keys = {(queue.base, _resolve_db(link, queue)) for queue in names}
     stuck: dict[StuckItem, None] = {}
-    with open_check_session(link, CheckBudget(seconds=CHECK_TIMEOUT_SECONDS), names) as result:
+    budget = CheckBudget(seconds=CHECK_TIMEOUT_SECONDS, samples_references=False)
+    with open_check_session(link, budget, names) as result:
         for problem in result.report.problems:
             queue = problem.queue
             db = _resolve_db(link, queue)
@@ -149,18 +151,8 @@ def _iter_still_stuck(
 
 def _is_parent_stuck(link: RedisConnection, queue: Queue, parent: bytes) -> bool:
     """Return whether a waiting parent has no children, or a missing or completed child."""
-    score, children = execute_pipeline(
-        link,
-        [
-            ("ZSCORE", queue.key("waiting-children"), parent),
-            ("SRANDMEMBER", queue.key(parent + b":dependencies"), MAX_RECORDED),
-        ],
-    )
-    if score is None or not isinstance(children, tuple) or not children:
-        return score is not None
-    keys = [child for child in children if isinstance(child, bytes)]
-    hashes = link.call_all([("HMGET", child, "timestamp", "returnvalue") for child in keys])
-    return any(isinstance(job, tuple) and (job[0] is None or job[1] is not None) for job in hashes)
+    causes = flows.find_stuck_parents(link, queue, [parent])
+    return any(cause.kind in STUCK_PARENT_KINDS for cause in causes)
 
 
 def _has_no_next_job(link: RedisConnection, queue: Queue, scheduler: bytes) -> bool:

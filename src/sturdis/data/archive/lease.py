@@ -161,6 +161,7 @@ class Lease:
         self._lock = RLock()
         self._record: ArchiverRecord | None = None
         self._is_written = False
+        self._has_write_failed = False
         self.is_lost = False
         """Whether another backup process has taken over the store."""
 
@@ -329,7 +330,8 @@ class Lease:
                 self._write(replace(record, answers=stored.id), is_forced=True)
 
     def _write(self, record: ArchiverRecord, *, is_forced: bool = False) -> None:
-        if self.is_lost or (record == self._record and self._is_written and not is_forced):
+        is_stored = record == self._record and self._is_written and not self._has_write_failed
+        if self.is_lost or (is_stored and not is_forced):
             return
         self._record = record
         try:
@@ -337,7 +339,9 @@ class Lease:
                 layout.LEASE_FILENAME, segments.SnapshotUpload((formats.encode(record),))
             )
             self._is_written = True
+            self._has_write_failed = False
         except ArchiveError as error:
+            self._has_write_failed = True
             self._warn_of_stale_record(error)
 
     def _warn_of_stale_record(self, error: ArchiveError) -> None:

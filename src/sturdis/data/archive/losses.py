@@ -118,7 +118,7 @@ class LostQueue(Struct, omit_defaults=True):
         if not is_ordinary and (scheduler := get_scheduler_prefix(job)):
             self.schedulers.add(scheduler)
         else:
-            self.by_id[get_original_id(job, timestamp)] = timestamp
+            self.by_id[job] = timestamp
 
     def mark_present(self, job: bytes, timestamp: int) -> None:
         """Record that the server has a job, so that it is no longer missing."""
@@ -127,8 +127,9 @@ class LostQueue(Struct, omit_defaults=True):
         saved = (get_original_id(job, timestamp), timestamp)
         if saved in self.marks.staged:
             return
-        if self.by_id.get(saved[0]) == timestamp:
-            del self.by_id[saved[0]]
+        for lost_id in (saved[0], b"%b-%d" % saved):
+            if self.by_id.get(lost_id) == timestamp:
+                del self.by_id[lost_id]
         if scheduler or timestamp not in self.by_timestamp or saved in self.counted:
             return
         self.counted.add(saved)

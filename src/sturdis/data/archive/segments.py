@@ -75,6 +75,15 @@ def save_restore_test(store: Store, proof: RestoreTestResult) -> None:
     store.create(proof.name, _compress(msgspec.json.encode(proof)))
 
 
+def append_restore_test(store: Store, result: RestoreTestResult) -> RestoreTestResult:
+    """Store a result so that it sorts last, even if the previous one has a future time."""
+    with contextlib.suppress(ArchiveError):
+        if (last := last_restore_test(store)) and last.time_ms >= result.time_ms:
+            result = msgspec.structs.replace(result, time_ms=last.time_ms + 1)
+    save_restore_test(store, result)
+    return result
+
+
 def last_restore_test(store: Store) -> RestoreTestResult | None:
     """Return the latest restore test result, or None if no test has run.
 
@@ -89,6 +98,16 @@ def last_restore_test(store: Store) -> RestoreTestResult | None:
         return msgspec.json.decode(content, type=RestoreTestResult)
     except msgspec.MsgspecError as error:
         raise layout.corruption_error(names[-1], str(error)) from error
+
+
+def inspect_last_restore_test(store: Store) -> tuple[RestoreTestResult | None, list[str]]:
+    """Like `last_restore_test`, but return a damaged result as a problem."""
+    try:
+        return last_restore_test(store), []
+    except ArchiveError as error:
+        if error.code != "archive.damaged":
+            raise
+        return None, [f"cannot read the result of the last restore test: {error.what}"]
 
 
 def _compress(content: bytes) -> bytes:

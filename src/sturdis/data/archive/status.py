@@ -230,14 +230,7 @@ def check_restore_tests(
     Raises:
         ArchiveError: `archive.store`.
     """
-    test_result = None
-    problems = []
-    try:
-        test_result = segments.last_restore_test(store)
-    except ArchiveError as error:
-        if error.code != "archive.damaged":
-            raise
-        problems.append(f"cannot read the result of the last restore test: {error.what}")
+    test_result, problems = segments.inspect_last_restore_test(store)
     # damage is reported by its own record
     if test_result is not None and test_result.differences and not test_result.damaged_chain:
         headline = "the last restore test did not match the server"

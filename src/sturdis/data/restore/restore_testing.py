@@ -134,7 +134,7 @@ def run_restore_test_at(
                 _build_result(measurement, (f"{error.what}: {error.why}",)), lacks_server=True
             )
             with suppress(ArchiveError):
-                _save_result(open_store(address), failed_result)
+                segments.append_restore_test(open_store(address), failed_result)
         raise
 
 
@@ -193,7 +193,7 @@ def record_failure(live: LiveMeasurement, store: Store, error: ArchiveError) -> 
         _build_result(live, (str(recheck.damage),)), damaged_chain=recheck.damage.chain
     )
     with suppress(ArchiveError):
-        _save_result(store, failed_result)
+        segments.append_restore_test(store, failed_result)
     return recheck.advice
 
 
@@ -291,17 +291,8 @@ def compare(
     differences = _compare_counts(live.queues, live.counted, counts)
     result = replace(_build_result(live, differences), left_out=left_out)
     if result.differences or not live.problems:  # `status` detects these problems directly
-        result = _save_result(store, result)
+        result = segments.append_restore_test(store, result)
     return replace(result, differences=(*result.differences, *live.problems, *live.losses))
-
-
-def _save_result(store: Store, result: RestoreTestResult) -> RestoreTestResult:
-    """Store a result so that it sorts last, even if the previous one has a future time."""
-    with suppress(ArchiveError):
-        if (last := segments.last_restore_test(store)) and last.time_ms >= result.time_ms:
-            result = replace(result, time_ms=last.time_ms + 1)
-    segments.save_restore_test(store, result)
-    return result
 
 
 def _build_result(live: LiveMeasurement, differences: Sequence[str]) -> RestoreTestResult:

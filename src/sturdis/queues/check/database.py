@@ -73,6 +73,8 @@ class CheckBudget(Struct, frozen=True):
     """Whether to read only the first page of each state, regardless of the time left."""
     key_pattern: str = ""
     """A SCAN pattern that skips other applications' keys. Memory cannot be estimated with it."""
+    samples_references: bool = True
+    """Whether a time limit also means sampling the schedulers and each parent's children."""
 
     def split(self, parts: int) -> "CheckBudget":
         """Return an equal share of the budget for one of `parts` databases."""
@@ -153,6 +155,8 @@ class DatabaseCheck:
         """
         deadline = get_work_time(self.link) + budget.seconds / 4
         paging_deadline = 0 if budget.first_pages else deadline
+        for checked_queue in self.chosen.values():
+            checked_queue.samples_children = budget.samples_references
         self._walk(deadline, paging_deadline, tell)
         self._flag_shared_ids(paging_deadline)
         self._scan(budget, tell)
@@ -260,7 +264,7 @@ class DatabaseCheck:
         """
         previous_round = round_ - 1 if round_ else None
         deadline = 0 if budget.first_pages else get_work_time(self.link) + budget.seconds / 8
-        is_sample = budget.seconds < math.inf
+        is_sample = budget.samples_references and budget.seconds < math.inf
         finding_count = 0
         inspected = 0
         end = get_work_time(self.link) + budget.seconds / 2

@@ -74,6 +74,8 @@ class CheckedQueue:
     page_size: int = reader.PAGE_SIZE
     """Number of IDs to read per page of a sorted set."""
     is_reading_events: bool = False
+    samples_children: bool = True
+    """Whether a walk with a deadline reads only the first page of each parent's children."""
 
     @property
     def queue(self) -> Queue:
@@ -107,7 +109,8 @@ class CheckedQueue:
             self._check_entries(state, ids)
             step(len(ids))
             if state == "waiting-children":
-                self._flag_stuck_parents(ids, is_sample=deadline < float("inf"))
+                is_sample = self.samples_children and deadline < float("inf")
+                self._flag_stuck_parents(ids, is_sample=is_sample)
 
         walks = [
             self._iter_set_pages(state, deadline) for state in filter(counts.get, SORTED_SET_STATES)

@@ -4,7 +4,7 @@ A record is an export's metadata, and the change log holds job changes between t
 deleted since the previous export are also stored, grouped by cause.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, nullcontext
 from pathlib import Path
 
@@ -31,6 +31,7 @@ from sturdis.data.archive.exports.records import (
     MAX_DELETIONS_PER_EXPORT,
     VERSION,
     ExportListing,
+    ExportQueueState,
     ExportRecord,
     MissedEvents,
     RecordedLoss,
@@ -171,7 +172,7 @@ def _read_server(
                 store, previous, server, masters=masters, run_ids=counters.run_ids, adopt=adopt
             )
             started_ms = _start_export(store, listing, previous, base=base, journal=journal)
-            known_losses = _refresh_losses(
+            known_losses, restored = _refresh_losses(
                 store, listing, previous, paired=paired, checkpoint=checkpoint
             )
         base.has_evictions = bool(previous and counters.evictions_since(previous.counters))
@@ -197,6 +198,8 @@ def _read_server(
             last=base.stored,
             check=checkpoint,
         )
+    deleted_again = _iter_deleted_queues(restored, states, paired.pairing)
+    findings = replace(findings, hit=[*findings.hit, *deleted_again])
     record = ExportRecord(
         time_ms=started_ms,
         took_ms=0,
@@ -343,18 +346,32 @@ def _refresh_losses(
     previous: ExportRecord | None,
     paired: PairedServer,
     checkpoint: Checkpoint,
-) -> tuple[RecordedLoss, ...]:
-    """Return the previous record's losses, with `back` listing the queues restored so far.
+) -> tuple[tuple[RecordedLoss, ...], list[ExportQueueState]]:
+    """Return the previous record's losses with `back` updated, and the newly restored queues.
 
     This runs before the export, so that a loss is closed only once an export has its jobs again.
     """
-    return (
-        losses.mark_restored_queues(
-            store, listing, newest=previous, server=paired, checkpoint=checkpoint
-        )
-        if previous
-        else ()
+    if previous is None:
+        return (), []
+    restored: list[ExportQueueState] = []
+    checked = losses.mark_restored_queues(
+        store, listing, previous, paired, checkpoint=checkpoint, on_restored=restored.append
     )
+    return checked, restored
+
+
+def _iter_deleted_queues(
+    restored: Sequence[ExportQueueState],
+    exported: Mapping[Queue, ExportQueueState],
+    pairing: DatabasePairing,
+) -> Iterator[Queue]:
+    """Yield the restored queues that were deleted again before the export had read them."""
+    for state in restored:
+        db = pairing.get_comparison_db(state.db)
+        now = exported.get(replace(state, db=db).name)
+        is_deleted = now is None or retention.was_deleted(state.progress, now.progress)
+        if is_deleted and pairing.into_db in (None, db):
+            yield state.name
 
 
 def _pair_server(

@@ -208,7 +208,7 @@ def check_status(
         TargetError: Not all queues of the server can be read.
     """
     listing = storage.list_objects(store)
-    restore_test = segments.last_restore_test(store)
+    restore_test, test_problems = segments.inspect_last_restore_test(store)
     newest = _inspect_export(store, listing, listing.times[-1]) if listing.times else None
     faults = (
         [BackupFault("damaged", problem) for problem in newest.problems]
@@ -240,6 +240,7 @@ def check_status(
         *filter(None, [delay]),
         *comparison.faults,
         *_iter_failure_faults(record, restore_test, exporter, hints),
+        *(BackupFault("unproven", text, hints.suggest_restore_test()) for text in test_problems),
     )
     open_losses = retention.filter_unresolved(comparison.losses, listing)
     listings.follow(store, names=_iter_followed_names(record, open_losses))

@@ -23,6 +23,7 @@ from sturdis.data.archive.exports.records import (
     event_order,
 )
 from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX, RestoreMarkers
+from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import suppress_codes
 from sturdis.model.bullmq.changes import find_finished_jobs
@@ -55,8 +56,12 @@ def mark_restored_queues(
     newest: ExportRecord,
     server: PairedServer,
     checkpoint: Callable[[], None] = lambda: None,
+    *,
+    on_restored: Callable[[ExportQueueState], None] = lambda _state: None,
 ) -> tuple[RecordedLoss, ...]:
     """Return an export's unacknowledged losses, with `back` set to the restored queues.
+
+    `on_restored` is called with each restored queue's state from before the check.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -71,6 +76,9 @@ def mark_restored_queues(
             else []
         )
         restored = [check.name for check in checks if check.is_restored]
+        for state in states:
+            if state.name in restored:
+                on_restored(state)
         remaining = {check.name: check.missing for check in checks if check.is_partly_restored}
         counts = tuple(
             min(jobs, remaining.get(name) or jobs)
@@ -137,7 +145,7 @@ def _compare_with_file(
     states: Sequence[ExportQueueState],
     checkpoint: Callable[[], None],
 ) -> "list[_QueueRestoreCheck]":
-    with suppress_codes("archive.damaged"):  # `verify` reports damage
+    with suppress_codes(*UNREADABLE_ERROR_CODES):  # the loss stays open
         record = storage.read_loss_record(store, loss)
         exported = {state.name: state for state in record.queues}
         checks = {
@@ -322,7 +330,7 @@ class _QueueRestoreCheck:
     def _read_history(self, file: str) -> set[tuple[bytes, int]]:
         """Read and cache which jobs were restored from the export or have run since."""
         if self._restored is None:
-            fields = history.read_restore_markers(self._link, self._queue, file)
+            fields = history.read_restore_markers(self._link, self._queue, file, with_staged=True)
             self._restored = set(self._marks.read(fields.items()))
             if since := self._since:
                 now = self._live.progress

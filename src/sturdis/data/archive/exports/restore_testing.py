@@ -76,8 +76,7 @@ def run_restore_test(
         queues=len(record.queues),
         differences=tuple(differences),
     )
-    segments.save_restore_test(store, result)
-    return result
+    return segments.append_restore_test(store, result)
 
 
 @contextmanager
