@@ -7,7 +7,14 @@ import pytest
 from sturdis.access.bullmq.lists import ListScanner
 from sturdis.queues.export_run import export
 from tests.support import empty_server
-from tests.support.queue_exports import WAIT, add, get_waiting_ids, restore_file, save
+from tests.support.queue_exports import (
+    WAIT,
+    add,
+    get_waiting_ids,
+    restore_file,
+    restore_watched,
+    save,
+)
 
 started = empty_server.started
 link = empty_server.link
@@ -27,7 +34,7 @@ def test_scans_every_entry_of_a_list_with_duplicates(link, distinct, pushes):
     assert scanned == ids
 
 
-@pytest.mark.parametrize("state", ["delayed", "prioritized"])
+@pytest.mark.parametrize("state", ["delayed", "prioritized", "completed", "failed"])
 def test_removes_the_id_that_a_deleted_job_left_in_another_state(link, tmp_path, state):
     add(link, 1)
     export(link, tmp_path / "jobs")
@@ -57,3 +64,11 @@ def test_skips_a_staged_job_that_has_run_after_a_repair(link, tmp_path, state):
     link.call("HSET", "bull:mails:sturdis:removed", "1@1", "staged")
     assert restore_file(link, save(tmp_path / "jobs", [1])).back == 0
     assert not link.call("EXISTS", WAIT)
+
+
+def test_does_not_count_a_job_that_is_deleted_before_the_merge(link, tmp_path):
+    add(link, 101)
+    file = save(tmp_path / "jobs", range(1, 101))
+    result = restore_watched(link, file, lambda _command: link.call("DEL", "bull:mails:1"))
+    assert get_waiting_ids(link) == [*range(2, 102)]
+    assert (result.back, result.before) == (99, 1)

@@ -38,9 +38,9 @@ end
 
 -- Read once for the whole batch, which is safe because nothing is written before `commit`.
 local are_ids_free, are_marks_absent = false, false
-local pending_states = {}
-for _, part in ipairs({"waiting-children", "delayed", "prioritized"}) do
-  if redis.pcall("ZCARD", base .. part) ~= 0 then table.insert(pending_states, part) end
+local used_states = {}
+for _, part in ipairs(SORTED_STATES) do
+  if redis.pcall("ZCARD", base .. part) ~= 0 then table.insert(used_states, part) end
 end
 local known_files = {}
 local function is_known_file(file)
@@ -265,11 +265,11 @@ local function lacks_children(job, keys)
   return false
 end
 
--- Returns whether a job's id is still in a sorted set from which it would run a second time.
+-- Returns whether a job's id is still in a sorted set from which it would run twice, or be deleted by retention.
 local function has_stale_state(job)
-  for _, part in ipairs(pending_states) do
-    local may_repeat = part == "waiting-children" or job.mark ~= "" and part ~= job.part
-    if may_repeat and call("ZSCORE", base .. part, job.id) then return true end
+  for _, part in ipairs(used_states) do
+    local is_harmful = part == "waiting-children" or job.mark ~= "" and part ~= job.part
+    if is_harmful and call("ZSCORE", base .. part, job.id) then return true end
   end
   return false
 end

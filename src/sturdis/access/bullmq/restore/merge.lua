@@ -3,6 +3,7 @@
 -- Workers and producers keep using both ends. A change in the middle invalidates the copy.
 -- ARGV: `append` or `replace`; the token; the length of the copy; then the action's arguments.
 -- Returns {"void"}, {"done"}, or {"more", how many entries became tombstones, the new entries at its head}.
+-- `append` returns the ids that became tombstones instead of the new entries.
 local STEP, MAX_SEARCHED, TOMBSTONE = 1000, 50000, "\0"
 local token, copied = take(), tonumber(take())
 local list, is_open = waiting_list()
@@ -21,7 +22,7 @@ end
 
 -- ARGV: the number of staged jobs, and id and mark of each; the entries, which include those jobs.
 local function append()
-  local dropped, marks, entries, tombstones = {}, {}, {}, 0
+  local dropped, marks, entries, tombstones = {}, {}, {}, {}
   for _ = 1, tonumber(take()) do
     local id, mark = take(), take()
     local progress, other = progress_of(mark)
@@ -35,11 +36,11 @@ local function append()
   end
   for at = cursor + 1, #ARGV do
     entries[at - cursor] = dropped[ARGV[at]] and TOMBSTONE or ARGV[at]
-    if dropped[ARGV[at]] then tombstones = tombstones + 1 end
+    if dropped[ARGV[at]] then table.insert(tombstones, ARGV[at]) end
   end
   write_all("HSET", history, marks)
   write_all("RPUSH", copy, entries)
-  return more(tombstones, {})
+  return more(#tombstones, tombstones)
 end
 
 -- Compares the end of the copied part, which begins at the index `start`, with the list. Returns how

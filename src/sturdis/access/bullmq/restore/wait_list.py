@@ -178,9 +178,14 @@ class WaitListRestorer:
             self._on_batch((), ())
         self._database.executemany("DELETE FROM runs WHERE id = ?", rejected_ids)
         for _attempt in range(MAX_MERGE_ATTEMPTS):
-            if _WaitListMerge(self._database, self._destination).run():
+            merge = _WaitListMerge(self._database, self._destination)
+            if merge.run():
                 for batch in batch_entries(self._read_entries("1"), self._batch_size):
-                    self._on_batch(batch, ["back"] * len(batch))
+                    verdicts = [
+                        "before" if to_bytes(entry.line.id) in merge.dropped_ids else "back"
+                        for entry in batch
+                    ]
+                    self._on_batch(batch, verdicts)
                 return True
         return False
 
@@ -196,6 +201,8 @@ class _WaitListMerge:
         """The indexes of the copy's ends. The head goes negative as entries are prepended."""
         self._live = self._tombstones = 0
         """How many entries of the copy come from the live list, and how many are tombstones."""
+        self.dropped_ids: set[bytes] = set()
+        """Staged jobs that were deleted in the meantime, or that another restore has placed."""
 
     def run(self) -> bool:
         """Run the merge and return whether the list was replaced."""
@@ -250,7 +257,8 @@ class _WaitListMerge:
         self, staged: Sequence[bytes], entries: Sequence[bytes], live: Sequence[tuple[int, bytes]]
     ) -> bool:
         match self._run_step("append", len(staged) // 2, *staged, *entries):
-            case (b"more", int(dropped), _pushed):
+            case (b"more", int(dropped), ids):
+                self.dropped_ids.update(as_byte_strings(ids))
                 self._end += len(entries)
                 self._tombstones += dropped
                 self._record_copied(live)
