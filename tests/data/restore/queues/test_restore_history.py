@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from sturdis.access.bullmq.export_format import JobLine
+from sturdis.access.bullmq.export_format import JobLine, SchedulerLine
 from sturdis.access.bullmq.rules import RestorePolicy
 from sturdis.access.redis.client import encode_command
 from sturdis.data.archive.layout import StreamSegment, StreamSegmentHeader
@@ -178,6 +178,41 @@ def test_drained_jobs_return_in_their_order():
     app.drain()
     _history, lines = follow(app.units, RestorePolicy())
     assert [(line.place, line.id) for line in lines] == [*zip(["", *order], order, strict=False)]
+
+
+@pytest.mark.parametrize("include_removed", [False, True])
+def test_job_that_is_cancelled_after_losing_its_list_counts_as_removed(include_removed):
+    app = Application(1)
+    app.add()
+    app.emit(("DEL", make_key("wait")))
+    app.emit(*app.delete(app.waiting), app.event("removed"))
+    _history, lines = follow(app.units, RestorePolicy(removed=include_removed))
+    assert len(lines) == include_removed
+
+
+@pytest.mark.parametrize(("timestamp", "restored"), [(4, ["lost"]), (6, [])])
+def test_only_a_newer_job_deduplicates_a_lost_one(timestamp, restored):
+    app = Application(1)
+    app.put(("lost", 5))
+    app.emit(("HSET", make_key("lost"), "deid", "d"))
+    app.drain()
+    app.emit(("HSET", make_key("other"), "timestamp", timestamp, "deid", "d"))
+    assert [line.id for line in follow(app.units, RestorePolicy())[1]] == restored
+
+
+@pytest.mark.parametrize("has_advanced", [False, True])
+def test_next_job_is_lost_in_a_gap_unless_its_scheduler_has_advanced(has_advanced):
+    due = 1_900_000_000_000
+    common = {"format": 2, "prefix": "bull", "queue": "mails", "fields": {"timestamp": "1"}}
+    job = JobLine(**common, id=f"repeat:daily:{due}", state="delayed", place="1")
+    before, after = (
+        SchedulerLine(**common, kind="scheduler", id="daily", next=str(time_ms))
+        for time_ms in (due, due + has_advanced)
+    )
+    history = QueueReplayState()
+    history.load_export(enumerate([job, before]))
+    history.resume(lambda: [(2, after)], 5, (), went_back=True)
+    assert history.has_losses is not has_advanced
 
 
 def test_unit_offsets_are_valid_restore_points():

@@ -407,7 +407,9 @@ class _Comparison:
         if is_in_newer and not job_facts.explained:
             # The job is in the next export, so it was removed by a later deletion.
             job_facts = rules.MissingJobFacts("later")
-        elif self._was_restored(name) and verdict == "back":
+        elif self._was_restored(name) and (
+            verdict == "back" or (verdict == "conflict" and has_generated_id(saved))
+        ):
             # A later deletion removed the markers from the earlier restore.
             job_facts = rules.MissingJobFacts("restored_before")
 

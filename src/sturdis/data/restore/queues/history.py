@@ -260,7 +260,10 @@ class QueueReplayState:
         """Exclude upcoming jobs whose scheduler still exists and has replaced them."""
         rescheduled: set[bytes] = set()
         for name in previous.keys() & self._schedulers.keys():
-            rescheduled.update(self.get_next_job_ids(name, previous[name]))
+            ids = self.get_next_job_ids(name, previous[name])
+            has_advanced = ids != self.get_next_job_ids(name, self._schedulers[name])
+            if has_advanced or any(job in self.jobs for job in ids):
+                rescheduled.update(ids)
         return [job for job in missing_jobs if job.id not in rescheduled]
 
     def _load_job(self, reference: int, line: JobLine, previous_job: TrackedJob | None) -> None:
@@ -445,6 +448,8 @@ class QueueReplayState:
         elif job.undoes:
             # It had already lost its state, and now its hash is gone too.
             job.undoes.has_hash = False
+            if loss.fate == "removed":
+                job.undoes.fate = "removed"
 
     def _record_lost_scheduler(self, name: bytes, fate: LossStatus) -> None:
         if (scheduler := self._schedulers.pop(name, None)) is None or not scheduler.next:
@@ -639,7 +644,8 @@ class QueueReplayState:
         if job.undoes:
             return
         for loss in self._deduplicated.get(job.deduplication_id, ()):
-            if loss.fate == "lost" and loss.time_ms <= before_ms:
+            is_older = rules.is_added_later(loss.job.timestamp, job.timestamp)
+            if loss.fate == "lost" and loss.time_ms <= before_ms and not is_older:
                 loss.fate = "added again"
 
     def _set_state(self, job: TrackedJob, state: str, score: bytes = b"") -> None:

@@ -166,7 +166,7 @@ class StreamReplay:
         )
         for queue_key, queue_writes in writes.items():
             if history := self._get_history(*queue_key):
-                history.keeps_content = keeps_content
+                history.keeps_content = keeps_content or self._undo_removals
                 if deletion := deletions.get(queue_key):
                     is_undone = queue_key in undone
                     history.apply_deletion(

@@ -179,12 +179,7 @@ class LostJobSearch:
         target: RedisConnection | None = None,
     ) -> None:
         """Write the restorable jobs to a new export file. `advice` is shown if writing fails."""
-        earlier_renames = (
-            Conflict(queue, to_text(loss.job.id), to_text(loss.new_id), loss.job.state)
-            for queue, history in self.replay.histories.items()
-            for loss in history.losses
-            if loss.new_id and loss.fate == "back"
-        )
+        earlier_renames = (conflict for jobs in lost for conflict in _iter_renames(jobs))
         renames = JobIdMapper({conflict.key: conflict for conflict in earlier_renames})
         name = _make_file_id(self._selected_events)
         for jobs in lost:
@@ -455,6 +450,16 @@ def _make_file_id(events: Sequence[DeletionEvent]) -> str:
         if last
         else losses.compute_file_id("", 0)
     )
+
+
+def _iter_renames(jobs: LostJobs) -> Iterator[Conflict]:
+    """Yield the renames of earlier restores, except of later jobs that reused a lost job's ID."""
+    lost_ids = set()
+    for loss in jobs.history.losses:
+        if loss.fate == "lost":
+            lost_ids.add(loss.job.id)
+        elif loss.new_id and loss.fate == "back" and loss.job.id not in lost_ids:
+            yield Conflict(jobs.queue, to_text(loss.job.id), to_text(loss.new_id), loss.job.state)
 
 
 def _update_references(line: QueueRecord, renames: JobIdMapper) -> QueueRecord:

@@ -1,0 +1,70 @@
+"""A restore accounts for what happened to a queue between the loss and the restore."""
+
+import json
+from contextlib import ExitStack
+
+import pytest
+
+from sturdis.access.local import clock
+from tests.support.backup_sites import HOUR_MS, ExportsEnv, StreamEnv
+from tests.support.running import sturdis
+
+pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded")]
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
+def restore_since(env, time_ms, *flags):
+    options = ("--all-queues", "--to", str(time_ms), "--yes", "--no-pause", *flags)
+    result = sturdis("restore", env.address, "--into", env.url, *options)
+    assert result.returncode == 0, result.stderr
+
+
+def test_jobs_that_ran_after_a_restore_stay_gone_when_their_ids_are_reused(tmp_path, stack):
+    env = ExportsEnv(tmp_path, stack)
+    env.plant("q", 20)
+    with env.backed_up():
+        since_ms = clock.now_ms()
+        env.server.call("FLUSHALL")
+    restore_since(env, since_ms)
+    with env.backed_up():
+        for job in env.server.call("RPOP", "bull:q:wait", 20):
+            env.server.call("DEL", b"bull:q:" + job)
+            env.server.call("XADD", "bull:q:events", "*", "event", "completed", "jobId", job)
+    env.server.call("FLUSHALL")
+    env.plant("q", 5)
+    restore_since(env, since_ms)
+    assert env.unfinished("q") == 5
+
+
+def test_missing_exports_the_data_of_a_job_added_and_removed_after_the_loss(tmp_path, stack):
+    env = StreamEnv(tmp_path, stack)
+    with env.backed_up():
+        env.plant("q", 20)
+        env.server.call("FLUSHALL")
+        env.plant("q", 1)
+        event = ("XADD", "bull:q:events", "*", "event", "removed", "jobId", 1)
+        removal = [("LREM", "bull:q:wait", 1, 1), ("DEL", "bull:q:1"), event]
+        env.server.call_all([("MULTI",), *removal, ("EXEC",)])
+    path = tmp_path / "jobs"
+    sturdis("archive", "missing", env.address, "--include-removed", "--export", str(path))
+    lines = map(json.loads, path.read_text().splitlines())
+    assert [line["fields"].get("data") for line in lines if "state" in line] == ["{}"] * 21
+
+
+def test_child_is_not_given_to_a_renamed_job_from_a_later_loss(tmp_path, stack):
+    env = StreamEnv(tmp_path, stack)
+    with env.backed_up():
+        for _loss in range(2):
+            env.plant("q", 2)
+            env.server.call("HSET", "bull:q:2", "parentKey", "bull:q:1")
+            timestamp = env.server.call("HGET", "bull:q:1", "timestamp").decode()
+            env.server.call("FLUSHALL")
+        env.server.call("HSET", f"bull:q:1-{timestamp}", "timestamp", timestamp)
+        env.server.call("LPUSH", "bull:q:wait", f"1-{timestamp}")
+        restore_since(env, clock.now_ms() - HOUR_MS, "--only")
+    assert env.server.call("HGET", "bull:q:2", "parentKey") == b"bull:q:1"
