@@ -103,14 +103,17 @@ def export(
                 f"could not read {jobs}: too large for the server's free memory or reply size limit"
             )
             coverage = replace(coverage, failures=(*coverage.failures, gap))
-        for queue in stats.displaced:
-            gap = (
-                f"{queue} has jobs under another prefix, because a client uses the ioredis "
-                "keyPrefix option"
-            )
-            coverage = replace(coverage, failures=(*coverage.failures, gap))
+        displaced = map(describe_displaced_jobs, stats.displaced)
+        coverage = replace(coverage, failures=(*coverage.failures, *displaced))
         size = file.finish(coverage.gaps)
     return QueueExportResult([snapshot.queue for snapshot in snapshots], stats, coverage, size)
+
+
+def describe_displaced_jobs(queue: Queue) -> str:
+    """Explain why an export has left out jobs of a queue in `QueueExportStats.displaced`."""
+    return (
+        f"{queue} has jobs under another prefix, because a client uses the ioredis keyPrefix option"
+    )
 
 
 def get_major_version(found: QueueSnapshot) -> int:

@@ -120,3 +120,13 @@ def test_counts_each_job_whose_id_ends_in_its_timestamp(is_renamed):
         job, timestamp = jobs.pop()
         lost.mark_present(b"%b-%d" % (job, timestamp) if is_renamed else job, timestamp)
     assert lost.jobs == 0
+
+
+@pytest.mark.pure
+def test_a_new_job_with_the_same_timestamp_does_not_replace_a_lost_custom_id():
+    lost = LostQueue(Queue("bull", "mails"))
+    lost.add(b"ann", 5)
+    lost.mark_present(b"bob", 5)
+    assert lost.jobs == 1
+    lost.mark_present(b"ann-5", 5)
+    assert lost.jobs == 0

@@ -53,6 +53,10 @@ An empty string means that neither is certain, for example because a queue may h
 the meantime."""
 
 
+MAX_CUSTOM_IDS = 10_000
+"""How many of a queue's lost jobs with custom IDs are listed. Any others are only counted."""
+
+
 class RestoreMarkers(Struct, omit_defaults=True):
     """Tracks restore markers, which go from `staged` to `merging TOKEN` or `restored`.
 
@@ -108,7 +112,9 @@ class LostQueue(Struct, omit_defaults=True):
 
     def add(self, job: bytes, timestamp: int, *, is_ordinary: bool = False) -> None:
         """Count a job as lost. `is_ordinary` means that no scheduler has created it."""
-        if get_scheduler_prefix(job):
+        # An application that sets `timestamp` itself can give a new job the same one.
+        has_room = len(self.by_id) < MAX_CUSTOM_IDS
+        if get_scheduler_prefix(job) or (has_room and not job.isdigit()):
             self.add_by_id(job, timestamp, is_ordinary=is_ordinary)
         else:
             self.by_timestamp[timestamp] = self.by_timestamp.get(timestamp, 0) + 1
@@ -130,6 +136,8 @@ class LostQueue(Struct, omit_defaults=True):
         for lost_id in (saved[0], b"%b-%d" % saved):
             if self.by_id.get(lost_id) == timestamp:
                 del self.by_id[lost_id]
+                if timestamp in self.by_timestamp:
+                    self.counted.add(saved)
         if scheduler or timestamp not in self.by_timestamp or saved in self.counted:
             return
         self.counted.add(saved)

@@ -3,10 +3,12 @@
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.data.archive import blocked, restores, segments
+from sturdis.data.archive.exports import inventory, storage
 from sturdis.data.archive.exports.changes import ExportBaseline
 from sturdis.data.archive.exports.export_creation import create_export
 from sturdis.data.archive.exports.restore_testing import run_restore_test
@@ -15,7 +17,7 @@ from sturdis.data.archive.layout import RestoreTestResult
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.model.bullmq.queues import Queue
 from tests.support.journals import JournalBackup
-from tests.support.servers import start_server
+from tests.support.servers import start_server, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded")]
 
@@ -133,3 +135,18 @@ def test_parent_stays_stuck_while_one_of_many_children_is_missing(server, backup
         assert blocked.find_still_stuck(backup.store, at_address(backup.url)) == stuck
     server.call("HSET", children[0], *fields)
     assert blocked.find_still_stuck(backup.store, at_address(backup.url)) == []
+
+
+def test_reports_jobs_that_a_key_prefix_keeps_out_of_the_backup(server, backup):
+    for suffix in ("meta", "id", "wait", "events"):
+        server.call("RENAME", f"bull:mails:{suffix}", f"shop:bull:mails:{suffix}")
+    with backup.running():
+        wait_until(lambda: "keyPrefix" in str(backup.status().faults), "the status names the cause")
+
+
+def test_a_backup_from_the_future_is_not_reported_as_recent(backup):
+    record = export(backup)
+    future = replace(record, time_ms=record.time_ms + 3_600_000)
+    storage.write_record(backup.store, future)
+    backup.store.upload(future.data_names[0], [*backup.store.read(record.data_names[0])])
+    assert [fault.code for fault in inventory.check_status(backup.store).faults] == ["unknown"]

@@ -82,6 +82,8 @@ class ExportBaseline:
         self.has_evictions = False
         """Whether keys were evicted since the last export, which events and counts do not reveal.
         """
+        self.displaced: set[Queue] = set()
+        """See `QueueExportStats.displaced`."""
         self._server_run_ids: Sequence[str] = ()
         self._last_full_ms = 0
         self._last_full_monotonic = 0.0

@@ -434,6 +434,7 @@ def _export(
                 if master_link is not conn
             )
         if not deleted:
+            baseline.displaced = baseline.displaced.intersection(copied) | export_counts.displaced
             return after, commands
     raise TargetError(
         "target.refused",

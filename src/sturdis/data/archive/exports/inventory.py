@@ -47,6 +47,8 @@ GAP_REPORT_WINDOW_MS = 86_400_000
 GAP_MERGE_WINDOW_MS = 60_000
 """Maximum time between gaps for them to be reported as a single gap."""
 
+MAX_CLOCK_LEAD_MS = 300_000
+
 RESTART_GRACE_MS = 30_000
 
 _EMPTY_BACKUP_FAULT = BackupFault("empty", "no export is stored yet")
@@ -236,6 +238,12 @@ def check_status(
     reported_ms = max(record.time_ms + record.took_ms, last_ms)
     has_stopped = journal.has_stopped(store, last_segments)
     delay = _diagnose_backup_lag(record, reported_ms, comparison.coverage, has_stopped=has_stopped)
+    if delay is None and server is None and reported_ms > clock.now_ms() + MAX_CLOCK_LEAD_MS:
+        delay = BackupFault(
+            "unknown",
+            "the backup's last write is dated in the future, so it is unknown whether it is recent",
+            "add the server's address to the command, and check the backup process's clock",
+        )
     faults += (
         *filter(None, [delay]),
         *comparison.faults,

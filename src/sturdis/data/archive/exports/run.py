@@ -42,6 +42,7 @@ from sturdis.data.archive.stream.writer.maintenance import (
 )
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.model import providers
+from sturdis.queues.export_run import describe_displaced_jobs
 from sturdis.text import units
 from sturdis.text.logs import Logger
 
@@ -417,6 +418,8 @@ class ContinuousExporter:
         """Run a test restore if one is due, and prune only after it has passed."""
         policy, interval = self._policy, self._maintenance_interval
         self._lease.record_unread("")
+        if displaced := self._baseline.displaced:
+            self._lease.record_failure(describe_displaced_jobs(min(displaced, key=str)))
         if policy is None or time.monotonic() < self._maintenance_due:
             return
         started_at = time.monotonic()

@@ -157,6 +157,15 @@ class QueueReplayState:
                     self._set_counter(line.last_id)
         self._find_jobs_above_counter()
 
+    def reopen_losses(self, previous_jobs: Mapping[bytes, TrackedJob]) -> None:
+        """After a full restore, reopen the losses that only an earlier full restore had closed."""
+        for loss in (loss for loss in self.losses if loss.is_swapped_in and loss.fate == "back"):
+            job = previous_jobs.get(loss.job.id)
+            if job is None or job.state in FINISHED_STATES or not _is_same_job(loss.job, job):
+                loss.is_swapped_in = False
+            elif not _is_same_job(job, self.jobs.get(job.id)):
+                loss.fate, loss.has_hash, loss.is_swapped_in = "lost", False, False
+
     def _find_jobs_above_counter(self) -> None:
         ids = (job.id for job in self.jobs.values() if job.has_generated_id)
         self._above_counter = {job for job in ids if int(job) > self._counter}

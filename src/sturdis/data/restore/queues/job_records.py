@@ -58,6 +58,8 @@ class DeletedJob(Struct, gc=False):
     """The timestamp of an older job that had the same ID after that gap."""
     may_have_run: bool = False
     """Whether the job may have survived a restart and run since."""
+    is_swapped_in: bool = False
+    """Whether the job came back through a full restore, which can be undone."""
     is_stranded: bool = False
     """Whether the job's state and results belong to an older job. See `StrandedJob`."""
 

@@ -36,6 +36,7 @@ from sturdis.data.archive.stream.parsing import WriteCommand, WriteUnit, parse_u
 from sturdis.data.restore.live import find_staging_databases
 from sturdis.data.restore.plan import AtOffset
 from sturdis.data.restore.queues.history import QueueReplayState
+from sturdis.data.restore.queues.job_records import DeletedJob
 from sturdis.data.restore.queues.outcomes import RestoreScope
 from sturdis.data.restore.queues.untraced import UntracedJobs, classify_missing_jobs
 from sturdis.errors import UsageError
@@ -97,6 +98,8 @@ class StreamReplay:
         """IDs of jobs that could not be exported, keyed by export file number."""
         self._open_file: BinaryIO | None = None
         self._open_file_number = 0
+        self._swapped_at: AtOffset | None = None
+        """A position after a full restore, if the histories have not been reloaded since."""
         self.histories: dict[Queue, QueueReplayState] = {}
 
     def replay_segments(
@@ -117,10 +120,14 @@ class StreamReplay:
         bulk_deletions = [event for event in undone if event.kind != "remove"]
         flushes = {event.offset for event in bulk_deletions if not event.base}
         needs_export = True
+        is_current = False  # jobs may have run since the previous chain
         stream = (
-            unit for segment in found for unit in parse_units(segment) if unit.offset >= start
+            (segment.head, unit)
+            for segment in found
+            for unit in parse_units(segment)
+            if unit.offset >= start
         )
-        for unit in stream:
+        for head, unit in stream:
             writes = self._detector.group_by_queue(unit)
             deletions = {
                 (deletion.db, deletion.base): deletion
@@ -129,7 +136,9 @@ class StreamReplay:
             if any(name in _OPAQUE_COMMANDS for _db, name, _args in unit.writes):
                 known_dbs = {queue.db or 0 for queue in self.histories}  # not a staging database
                 needs_export |= any(db in known_dbs for db, _base in writes)
-                needs_export |= any(name == b"SWAPDB" for _db, name, _args in unit.writes)
+                if any(name == b"SWAPDB" for _db, name, _args in unit.writes):
+                    needs_export = True
+                    self._swapped_at = AtOffset(head.end, unit.history) if is_current else None
                 continue
             # A flush may affect queues that have not been seen yet.
             discover_queues = not self._scope.queues and unit.offset in flushes
@@ -138,12 +147,16 @@ class StreamReplay:
                     AtOffset(unit.offset, unit.history), discover_queues=discover_queues
                 )
                 needs_export = False
+                is_current = True
             self._apply(unit, writes, deletions, bulk_deletions, keeps_content=unit.offset <= last)
             for flush in (deletion for deletion in deletions.values() if not deletion.base):
                 for queue, history in self.histories.items():
                     if flush.db in (None, queue.db or 0):
                         is_undone = unit.offset in flushes
                         history.apply_deletion(flush.kind, (), unit.time_ms, is_undone=is_undone)
+        if self._swapped_at and any(loss.is_swapped_in for loss in self._iter_losses()):
+            self._reset_histories(self._swapped_at, discover_queues=False)
+        self._swapped_at = None
 
     def _apply(
         self,
@@ -335,6 +348,8 @@ class StreamReplay:
 
     def _reset_histories(self, position: AtOffset, *, discover_queues: bool) -> None:
         """Reset every queue's history to its state at the given position."""
+        previous_jobs = {queue: history.jobs for queue, history in self.histories.items()}
+        open_losses = [loss for loss in self._iter_losses() if loss.fate == "lost"]
         with self._start_temp_server(position) as link:
             existing = self._find_queues(link, discover_queues=discover_queues)
             for queue in self.histories.keys() - existing:
@@ -342,6 +357,15 @@ class StreamReplay:
                 self.histories[queue].track_unexportable((), is_loss=False)
             for queue in existing:
                 self._load(link, queue)
+        if self._swapped_at:
+            for queue, jobs in previous_jobs.items():
+                self.histories[queue].reopen_losses(jobs)
+            for loss in open_losses:
+                loss.is_swapped_in = loss.fate == "back"
+        self._swapped_at = None
+
+    def _iter_losses(self) -> Iterator[DeletedJob]:
+        return (loss for history in self.histories.values() for loss in history.losses)
 
     def _load(self, link: RedisConnection, queue: Queue) -> int:
         """Load a queue's initial state from a server and return the export file number."""

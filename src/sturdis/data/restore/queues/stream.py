@@ -25,7 +25,7 @@ from sturdis.access.bullmq.export_format import (
     to_bytes,
     to_text,
 )
-from sturdis.access.bullmq.restore.conflicts import Conflict, JobIdMapper
+from sturdis.access.bullmq.restore.conflicts import Conflict, JobIdMapper, JobKey
 from sturdis.access.bullmq.rules import RestorePolicy
 from sturdis.access.local import clock
 from sturdis.access.local.temporary import temporary_folder
@@ -182,7 +182,11 @@ class LostJobSearch:
         earlier_renames = (conflict for jobs in lost for conflict in _iter_renames(jobs))
         renames = JobIdMapper({conflict.key: conflict for conflict in earlier_renames})
         name = _make_file_id(self._selected_events)
+        shared_ids: dict[JobKey, list[tuple[int, Conflict]]] = {}
+        for time_ms, conflict in (entry for jobs in lost for entry in jobs.iter_shared_ids()):
+            shared_ids.setdefault(conflict.key, []).append((time_ms, conflict))
         for jobs in lost:
+            jobs.shared_ids = shared_ids
             jobs.outcome.added_again = [
                 (to_text(loss.job.id), to_text(loss.job.timestamp), name) for loss in jobs.reused
             ]

@@ -5,22 +5,33 @@ the first loss would appear unresolved, and restoring it again would repeat jobs
 run.
 """
 
+import math
 from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
-from sturdis.access.bullmq import export_format
+from sturdis.access.bullmq import events, export_format, history
 from sturdis.access.bullmq.export_format import JobLine, QueueRecord
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.bullmq.restore_file import get_line_queue
-from sturdis.data.archive.exports import retention, storage
-from sturdis.data.archive.exports.ledger.job_table import TERMINAL_STATES, JobTable
+from sturdis.access.bullmq.version_detection import LEGACY_BULL_VERSION
+from sturdis.access.redis.client import RedisConnection, execute_batches
+from sturdis.data.archive.exports import live, retention, storage
+from sturdis.data.archive.exports.ledger.job_table import (
+    TERMINAL_STATES,
+    JobTable,
+    QueueChangedError,
+)
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
+from sturdis.data.archive.exports.live import PairedServer
 from sturdis.data.archive.exports.records import ExportQueueState, RecordedLoss
+from sturdis.data.archive.losses import RestoreMarkers, get_scheduler_prefix
+from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
-from sturdis.errors import ArchiveError
+from sturdis.errors import ArchiveError, suppress_codes
+from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.queues import Queue
-from sturdis.model.bullmq.text import to_bytes
+from sturdis.model.bullmq.text import to_bytes, to_text
 
 
 def add_restored_jobs(store: Store, table: JobTable, now: Mapping[Queue, ExportQueueState]) -> None:
@@ -51,6 +62,74 @@ def add_restored_jobs(store: Store, table: JobTable, now: Mapping[Queue, ExportQ
                     raise
                 # The loss was acknowledged and its file pruned, or the file is damaged, which
                 # `verify` reports.
+
+
+def add_drained_jobs(
+    store: Store, table: JobTable, now: Mapping[Queue, ExportQueueState], server: PairedServer
+) -> None:
+    """Add the restored jobs that a drain has deleted again, which leaves their markers behind.
+
+    Call this after `add_restored_jobs`.
+
+    Raises:
+        ArchiveError: `archive.store`.
+        QueueChangedError: Such a queue was assumed to be unchanged.
+    """
+    for loss in (loss for loss in table.base.losses if loss.noticed_ms and loss.file):
+        for name in {*loss.queues}.difference(loss.back):
+            entry, state = table.entries.get(name), now.get(name)
+            if state is None or (entry and (entry.is_bull or _had_bulk_deletion(entry, state))):
+                continue
+            with server.select(name) as (conn, queue), suppress_codes(*UNREADABLE_ERROR_CODES):
+                lines = _iter_restorable_lines(store, loss, name)
+                if drained := _find_drained_jobs(conn, queue, loss, lines):
+                    entry = table.get_entry(name)
+                    if entry.is_unchanged:
+                        raise QueueChangedError
+                    lines = _iter_restorable_lines(store, loss, name)
+                    jobs = (line for line in lines if isinstance(line, JobLine))
+                    _add_to_table(table, entry, (job for job in jobs if job.id in drained))
+
+
+def _find_drained_jobs(
+    conn: RedisConnection, queue: Queue, loss: RecordedLoss, lines: Iterator[QueueRecord]
+) -> set[str]:
+    """Return the jobs of a fully restored loss that have neither a hash nor a later event."""
+    if not (fields := history.read_restore_markers(conn, queue, loss.file)):
+        return set()
+    restored = {job for job, _timestamp in RestoreMarkers().read(fields.items())}
+    new_ids: dict[str, str] = {}
+    for job in (line for line in lines if isinstance(line, JobLine)):
+        if job.state == "active" or get_scheduler_prefix(to_bytes(job.id), job.fields):
+            continue
+        # Bull has no events. A partly restored loss stays open, and keeps its own jobs.
+        if job.major == LEGACY_BULL_VERSION or to_bytes(job.id) not in restored:
+            return set()
+        if fields.get(to_bytes(f"{job.id}@{job.fields['timestamp']}@{loss.file}")) != b"replaced":
+            new_ids[job.id] = Conflict.from_job(job).new_id
+    if not (missing := _filter_missing(conn, queue, new_ids)):
+        return set()
+    for event in events.read(conn, queue):
+        if event.kind == "cleaned" and event.fields.get(b"count") != b"0":
+            return set()
+        # A restore emits no event, so these are from before the loss, or belong to a new job.
+        if event.kind not in ("added", "waiting", "delayed"):
+            job_id = to_text(event.job or b"")
+            missing -= {job_id, job_id.rpartition("-")[0]}
+    progress = live.read_progress(conn, queue)
+    first_ms = event_sort_key(progress.first_event)[0] if progress.first_event else math.inf
+    has_all_events = not progress.last_event or progress.is_untrimmed or first_ms < loss.export_ms
+    return missing if has_all_events else set()
+
+
+def _filter_missing(conn: RedisConnection, queue: Queue, new_ids: Mapping[str, str]) -> set[str]:
+    """Return the jobs that have no hash under their old or new ID."""
+    reads = (
+        [("EXISTS", queue.key(to_bytes(old)), queue.key(to_bytes(new)))]
+        for old, new in new_ids.items()
+    )
+    replies = zip(new_ids, execute_batches(conn, reads), strict=True)
+    return {job for job, (hashes,) in replies if not hashes}
 
 
 def _had_bulk_deletion(entry: QueueEntry, now: ExportQueueState | None) -> bool:
