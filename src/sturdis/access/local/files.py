@@ -126,7 +126,9 @@ def _replace(destination: Path, text: str) -> None:
     temporary = destination.with_name(f".{destination.name}.{os.getpid()}.new")
     try:
         temporary.unlink(missing_ok=True)
-        with temporary.open("x", encoding="utf-8", newline="") as file:  # never follow a symlink
+        mode = destination.stat().st_mode & 0o666 if destination.exists() else 0o666
+        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)  # follows no symlink
+        with os.fdopen(fd, "w", encoding="utf-8", newline="") as file:
             file.write(text)
         temporary.replace(destination)
     except OSError:

@@ -18,10 +18,13 @@ def read(path: Path) -> Mapping[str, str]:
     """Return the settings in a config file. If a setting is repeated, the last value wins.
 
     Raises:
-        OSError: The file cannot be read.
+        OSError: The file, or a file that it includes, cannot be read.
     """
     settings = {}
     for _file, name, value in _iter_directives(path, MAX_INCLUDE_DEPTH):
+        if name == "include":  # a file that was not read, and could override any setting
+            Path(value).stat()  # raises the reason
+            continue
         size = SIZE_PATTERN.fullmatch(value) if name == "maxmemory" else None
         settings[name] = str(int(size[1]) * UNITS[size[2].lower()]) if size else value
     return settings
@@ -43,6 +46,8 @@ def _iter_directives(path: Path, depth: int) -> Iterator[tuple[Path, str, str]]:
         value = "".join(rest).strip().strip("\"'")
         if name.lower() == "include":
             matches = glob.glob(value) if depth else ()  # noqa: PTH207  a path with a pattern
+            if not glob.has_magic(value) and not matches:
+                yield path, "include", value
             for included in sorted(matches):
                 yield from _iter_directives(Path(included), depth - 1)
         elif name and not name.startswith("#"):

@@ -22,6 +22,8 @@ from sturdis.model import formats
 from sturdis.model import target as aims
 from sturdis.model.target import ResolvedTarget, RunningLocalServer, TargetRequest
 
+MAX_FILENAME_BYTES = 255
+
 
 class LocalServerProcess(Struct, frozen=True):
     """A running `sturdis up` process."""
@@ -54,6 +56,10 @@ def record_path(kind: str, folder: Path) -> Path:
         OSError: No state directory is available.
     """
     name = quote(os.fsencode(os.path.realpath(folder)), safe="")
+    if len(name) > MAX_FILENAME_BYTES:
+        import hashlib
+
+        name = hashlib.sha256(name.encode()).hexdigest()
     return state_folder() / kind / name
 
 

@@ -1,0 +1,33 @@
+"""Local files: permissions, record names and config includes."""
+
+import stat
+
+import pytest
+
+from sturdis.access.local import archives, files, server_conf
+
+
+@pytest.mark.parametrize("mode", [0o600, 0o640])
+def test_replacing_a_file_keeps_it_private(tmp_path, mode):
+    report = tmp_path / "report.html"
+    report.touch(mode)
+    before = stat.S_IMODE(report.stat().st_mode)
+    files.write_atomically(str(report), "new")
+    assert report.read_text() == "new"
+    assert stat.S_IMODE(report.stat().st_mode) == before
+
+
+def test_records_the_backup_of_directories_with_long_paths(tmp_path):
+    records = {tmp_path / ("é" * 60) / name: archives.KnownArchive(name, "1") for name in "ab"}
+    for folder, record in records.items():
+        archives.save_archive_record(folder, record)
+    assert {folder: archives.load_archive_record(folder) for folder in records} == records
+
+
+def test_settings_are_unknown_if_an_include_cannot_be_found(tmp_path):
+    conf = tmp_path / "redis.conf"
+    conf.write_text(f"appendonly yes\ninclude {tmp_path}/optional/*.conf\n")
+    assert server_conf.read(conf) == {"appendonly": "yes"}
+    conf.write_text("appendonly yes\ninclude overrides.conf\n")
+    with pytest.raises(FileNotFoundError):
+        server_conf.read(conf)
