@@ -196,7 +196,7 @@ class Sentinels:
 
     master_name: str
     addresses: tuple[Address, ...]
-    """Sentinel addresses. These omit the password, which is shared with the servers."""
+    """Sentinel addresses. These have a password only if the servers do not share it."""
 
     def __str__(self) -> str:
         return ",".join(f"{sentinel.host}:{sentinel.port}" for sentinel in self.addresses)
@@ -547,7 +547,8 @@ def parse_metrics_url(text: str) -> str:
     """
     try:
         parts = urlsplit(text)
-        is_valid = parts.scheme in ("http", "https") and bool(parts.hostname) and not parts.username
+        is_valid = parts.scheme in ("http", "https") and bool(parts.hostname)
+        is_valid = is_valid and not (parts.username or parts.password)
         (parts.hostname or "").encode("idna")
     except ValueError:
         is_valid = False

@@ -1,11 +1,14 @@
 """From a name to the right server: logins, sentinels and the nodes of a Cluster."""
 
 import os
+from dataclasses import replace
 
 import pytest
 
+from sturdis.access.connect import failover
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import binaries
+from sturdis.access.redis import sentinels
 from sturdis.errors import AccessError, TargetError
 from sturdis.model import slots
 from sturdis.model.replies import ErrorReply, as_text
@@ -90,6 +93,11 @@ def test_a_sentinel_is_followed_with_login_and_database(server, tmp_path, protec
         lines.append(f"sentinel auth-pass jobs {SECRET}")
     with sentinel(tmp_path / "sentinel", *lines, jobs=server.port) as watching:
         connected = at_address(url(watching, f":{SECRET}@", "/3"))
+        outdated = replace(connected, address=replace(connected.address, port=0))
+        assert failover.current_address(outdated) == connected.address
+        facts = sentinels.query_all_sentinels(connected.sentinels, connected.address)
+    assert [view.trouble for view in facts.sentinels] == [""]
+    assert SECRET not in repr((connected, facts))
     assert (
         connected.description
         == f"{url(server, db='/3')}, the master of jobs (from the command line)"
@@ -179,3 +187,13 @@ def test_advice_names_the_sentinel_and_the_archiver_follows_a_master_that_stays_
             wait_until(lambda: watching.call("SENTINEL", "FAILOVER", "jobs") == b"OK", "a failover")
             next(followed)
             assert "port=0," in str(other.info("replication"))
+
+
+def test_does_not_print_a_password_that_the_server_echoes(tmp_path):
+    with (
+        start_server(tmp_path / "server", "--rename-command", "AUTH", "") as server,
+        pytest.raises(AccessError) as exc_info,
+    ):
+        at_address(TargetRequest(url(server), SECRET * 30))  # Redis truncates long arguments
+    assert "unknown command" in exc_info.value.why
+    assert SECRET not in str(vars(exc_info.value))

@@ -145,7 +145,8 @@ def test_metrics_of_another_endpoint_count(plain, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "url", ["file:///etc/passwd", "http://", "http://[::1", "http://u:s3cr3t@h/"]
+    "url",
+    ["file:///etc/passwd", "http://", "http://[::1", "http://u:s3cr3t@h/", "http://:s3cr3t@h/"],
 )
 def test_rejects_invalid_metrics_address(url):
     result = sturdis("verify", "redis://127.0.0.1:1", "--metrics", url)

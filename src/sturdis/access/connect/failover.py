@@ -17,10 +17,8 @@ def can_fail_over(server: ConnectedServer) -> bool:
 def sentinel_addresses(server: ConnectedServer) -> list[Address]:
     """Return the reachable sentinels, each with the credentials that it accepts."""
     candidates = server.sentinels.addresses if server.sentinels else ()
-    credentials = replace(server.address, db=0, path="", password_offered=True)
     addresses = (
-        _log_in(replace(credentials, host=address.host, port=address.port))
-        for address in candidates
+        _log_in(sentinels.add_credentials(address, server.address)) for address in candidates
     )
     return [address for address in addresses if address]
 

@@ -102,6 +102,9 @@ def connect_to_master(found: ResolvedTarget, sentinel: Address) -> tuple[LoginRe
         expected and identity.run_id not in ("", expected) and not _is_monitored(identity, ids)
     ):
         raise _wrong_server_error(name, identity)
+    if sentinel.password and not identity.address.password:
+        addresses = (replace(member, password=sentinel.password) for member in group.addresses)
+        group = replace(group, addresses=tuple(addresses))
     return identity, group
 
 

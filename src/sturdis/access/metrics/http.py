@@ -14,10 +14,13 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple
 from urllib.error import HTTPError
 
+from msgspec import structs
+
 from sturdis.access import certificates, system
 from sturdis.access.local.listeners import LimitedHandler, LimitedServer
 from sturdis.access.metrics.samples import CONTENT_TYPE, MetricSample, format_exposition
 from sturdis.model.facts import ScrapeFailure, ScrapeResult
+from sturdis.text.redaction import MASK
 
 REQUEST_TIMEOUT_SECONDS = 2.0
 """Timeout for reading each part of a request."""
@@ -154,7 +157,17 @@ def fetch(
     """
     result = _fetch_with_timeout(url, seconds)
     timed_out = isinstance(result, ScrapeFailure) and result.timed_out
-    return _fetch_with_timeout(url, again) if timed_out else result
+    return _mask_query(_fetch_with_timeout(url, again) if timed_out else result)
+
+
+def _mask_query(result: ScrapeResult | ScrapeFailure) -> ScrapeResult | ScrapeFailure:
+    """Hide the URL's query string, which may contain a token."""
+    base, _, query = result.url.partition("?")
+    if not query:
+        return result
+    if isinstance(result, ScrapeFailure):
+        result = structs.replace(result, reason=result.reason.replace(f"?{query}", f"?{MASK}"))
+    return structs.replace(result, url=f"{base}?{MASK}")
 
 
 def fetch_via_socket(socket_path: str, url: str) -> ScrapeResult | ScrapeFailure:

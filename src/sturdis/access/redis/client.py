@@ -212,6 +212,8 @@ class RedisConnection(AbstractContextManager["RedisConnection"]):
         if isinstance(reply, ErrorReply) and "wrong number of arguments" in reply.text:
             reply = self.call("AUTH", secret)  # before Redis 6 there are no users
         if isinstance(reply, ErrorReply):
+            if "unknown command" in reply.text.lower():  # the reply quotes the password
+                reply = ErrorReply("ERR unknown command 'AUTH'")
             raise auth_failed_error(self._address, reply)
 
     @property

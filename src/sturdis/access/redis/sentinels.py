@@ -121,6 +121,19 @@ def is_sentinel(info: Mapping[str, str] | Unavailable) -> bool:
     return "sentinel" in (info.get("redis_mode"), info.get("server_mode"))  # Redis and Valkey
 
 
+def add_credentials(sentinel: Address, master: Address) -> Address:
+    """Return a sentinel's address with its own password, or else the master's credentials."""
+    return replace(
+        master,
+        host=sentinel.host,
+        port=sentinel.port,
+        path="",
+        db=0,
+        password=sentinel.password or master.password,
+        password_offered=True,
+    )
+
+
 def query_all_sentinels(sentinels: Sentinels | None, master: Address) -> SentinelFacts | None:
     """Query all sentinels about their master, using the credentials in `master`."""
     if sentinels is None:
@@ -128,7 +141,7 @@ def query_all_sentinels(sentinels: Sentinels | None, master: Address) -> Sentine
     views: list[SentinelView] = []
     replicas: list[ReplicaView] = []
     for sentinel in sentinels.addresses:
-        address = replace(master, host=sentinel.host, port=sentinel.port, db=0)
+        address = add_credentials(sentinel, master)
         view, reported_replicas = query_sentinel(str(sentinel), address, sentinels.master_name)
         views.append(view)
         replicas += reported_replicas
