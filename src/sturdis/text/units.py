@@ -73,6 +73,15 @@ def parse_bytes(written: str | int) -> int:
     return number
 
 
+def parse_live_bytes(quantity: str | int) -> int:
+    """Parse a size from a live object. Kubernetes stores 1.2Gi as 1288490188800m.
+
+    Raises:
+        ValueError: The value is not a valid byte quantity.
+    """
+    return parse_bytes(re.sub(r"m$", "e-3", str(quantity)))
+
+
 def _build_size_hint(quantity: str | int) -> str:
     """Suggest a correction for a mistyped unit, or fall back to example values."""
     for suffix, correction in _SUFFIX_CORRECTIONS.items():

@@ -37,11 +37,13 @@ class ApiStandIn(BaseHTTPRequestHandler):
         self.server.seen.append((self.headers, certificate and certificate["subject"][0][0][1]))
         status = 401 if self.headers["Authorization"] == "Bearer stale" else 404
         self.send_response(101 if self.headers["Upgrade"] else status)
+        body = b"" if self.headers["Upgrade"] else b'{"kind": "Status"}'
         if self.headers["Upgrade"]:
             self.send_header("Upgrade", "websocket")
         else:
-            self.send_header("Content-Length", "0")
+            self.send_header("Content-Length", str(len(body)))
         self.end_headers()
+        self.wfile.write(body)
 
     def log_message(self, *_words):
         pass

@@ -224,6 +224,7 @@ class Cluster(AbstractContextManager["Cluster"]):
                 for manifest in self._watch_once(ref, params, min(remaining, WATCH_SECONDS)):
                     broken = False
                     yield manifest
+                broken = False
             except ClusterError as error:
                 if broken or error.code not in {"cluster.lost", "cluster.unreachable"}:
                     raise
@@ -234,7 +235,10 @@ class Cluster(AbstractContextManager["Cluster"]):
     ) -> Iterator[Manifest]:
         params = {**params, "watch": "true", "timeoutSeconds": str(max(1, round(seconds)))}
         for line in self._session.stream_lines(ref, params, "watch", seconds):
-            event = json.loads(line)
+            try:
+                event = json.loads(line)
+            except ValueError as error:  # a proxy ended the response in the middle of an event
+                raise errors.connection_lost_error(self.server, error) from error
             manifest = event["object"]
             if event["type"] == "ERROR":
                 if manifest.get("code") == HTTP_GONE:

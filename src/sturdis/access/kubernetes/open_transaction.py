@@ -43,6 +43,8 @@ def find(
             return errors.to_unavailable(error)
         if result.err:
             return Unavailable(result.err.decode(errors="replace").strip())
+        if result.status:
+            return Unavailable(f"the check exited with code {result.status}")
         previous_location = location
         location = result.out.decode(errors="replace").partition("\n")[0]
         if location == previous_location:

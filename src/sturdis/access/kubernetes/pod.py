@@ -24,7 +24,7 @@ from sturdis.model.render.objects import ClusterDeployment
 from sturdis.model.render.redis_conf import SECRET_KEY_OWNERS, STURDIS_USER
 from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec
-from sturdis.text.units import parse_bytes
+from sturdis.text.units import parse_live_bytes
 
 INSPECT_TIMEOUT_SECONDS = 30.0
 """Timeout for running `INSPECT_SCRIPT` in the pod."""
@@ -160,7 +160,7 @@ def _find_memory_limit(
     for candidate in pod["spec"]["containers"]:
         limit = candidate.get("resources", {}).get("limits", {}).get("memory")
         if candidate["name"] == container and limit:
-            limits.append((parse_bytes(limit), "the container's limit"))
+            limits.append((parse_live_bytes(limit), "the container's limit"))
     return min(limits) if limits else (Unavailable("no MemTotal in /proc/meminfo"), "")
 
 

@@ -31,6 +31,8 @@ RESPONSE_TIMEOUT_SECONDS = 30.0
 MAX_RETRY_SECONDS = 30.0
 """Time limit for retrying a request that the API server answers with Retry-After."""
 
+_BUILT_IN_ROOTS = ("/api/v1", "/apis/apps/v1")
+
 
 class KubeSession:
     """An HTTP client for a kubeconfig context's API server.
@@ -249,7 +251,12 @@ class KubeSession:
             raise self._rejected_error(response, verb, ref)
         if not response.headers.get("Content-Type", "").startswith(JSON_CONTENT_TYPE):
             raise self._not_api_server_error(response)
-        yield from response.iter_lines()
+        rest = ""
+        for text in response.iter_text():  # iter_lines also splits at U+0085, which JSON allows
+            *lines, rest = (rest + text).split("\n")
+            yield from lines
+        if rest:
+            yield rest
 
     def _transport_error(self, error: httpx2.HTTPError) -> ClusterError:
         if isinstance(error, httpx2.ConnectError | httpx2.ConnectTimeout):
@@ -264,6 +271,10 @@ class KubeSession:
         except ValueError:
             payload = {}
         status = payload if isinstance(payload, dict) else {}
+        # The API server sends a plain 404 only for a group that it does not serve.
+        is_built_in = isinstance(what, Ref) and api_root_path(what.kind) in _BUILT_IN_ROOTS
+        if response.status_code == errors.NOT_FOUND and is_built_in and not status:
+            return self._not_api_server_error(response)
         return errors.request_rejected_error(
             status=response.status_code, answer=status, verb=verb, what=what, commands=self.commands
         )

@@ -72,7 +72,7 @@ class Stream:
             elif isinstance(event, CloseConnection):
                 ended = True
             elif isinstance(event, Message):
-                self._part += event.data if isinstance(event.data, bytes) else event.data.encode()
+                self._part += event.data.encode() if isinstance(event.data, str) else event.data
                 if event.message_finished and self._part:
                     messages.append((self._part[0], self._part[1:]))
                 if event.message_finished:

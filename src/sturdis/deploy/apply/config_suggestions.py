@@ -151,7 +151,7 @@ def _suggest_storage_settings(
         claim = takeover.find_claim_template(live)  # the claim itself was not read
     if claim is None:
         return
-    size = units.parse_bytes(claim["spec"]["resources"]["requests"]["storage"])
+    size = units.parse_live_bytes(claim["spec"]["resources"]["requests"]["storage"])
     config = pod_compatibility.fit_to_volume(spec, facts, size)
     needed = MIN_STORAGE_FACTOR * pod_compatibility.recommend_maxmemory(spec, facts)
     if not config and needed > specs.storage_size(spec):  # the PVC has to be expanded

@@ -86,7 +86,7 @@ def _is_memory_limit_reduced(spec: Spec, facts: ApplyFacts) -> bool:
     live = facts.stateful_set(spec)
     container = takeover.find_server_container(live["spec"]["template"]["spec"]) if live else None
     limit = (((container or {}).get("resources") or {}).get("limits") or {}).get("memory")
-    return limit is not None and specs.memory_limit(spec) < units.parse_bytes(limit)
+    return limit is not None and specs.memory_limit(spec) < units.parse_live_bytes(limit)
 
 
 def _format_secret_name(spec: Spec) -> str:

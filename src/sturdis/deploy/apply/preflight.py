@@ -275,7 +275,7 @@ def _check_pvc(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
             )
         return
     yield from check_storage_class(spec, claim)
-    requested = units.parse_bytes(claim["spec"]["resources"]["requests"]["storage"])
+    requested = units.parse_live_bytes(claim["spec"]["resources"]["requests"]["storage"])
     if requested > specs.storage_size(spec):
         yield claim_too_large_error(spec, requested)
     elif requested < specs.storage_size(spec):

@@ -56,13 +56,13 @@ RESIZING_CONDITION = "Resizing"
 
 def get_requested_bytes(claim: Manifest) -> int:
     """Return the size that a PVC requests, in bytes."""
-    return units.parse_bytes(claim["spec"]["resources"]["requests"]["storage"])
+    return units.parse_live_bytes(claim["spec"]["resources"]["requests"]["storage"])
 
 
 def get_capacity_bytes(claim: Manifest) -> int:
     """Return a PVC's actual capacity in bytes, or 0 if unknown."""
     capacity = (claim.get("status") or {}).get("capacity") or {}
-    return units.parse_bytes(capacity.get("storage", "0"))
+    return units.parse_live_bytes(capacity.get("storage", "0"))
 
 
 def get_active_conditions(claim: Manifest) -> Mapping[str, Manifest]:

@@ -371,7 +371,7 @@ def _check_claim_size(spec: Spec, claim: Manifest, cluster: ClusterFacts) -> Che
 def _parse_quantity(quantity: str) -> int:
     """Convert a Kubernetes quantity to bytes, or return 0 if it cannot be parsed."""
     try:
-        return units.parse_bytes(quantity)
+        return units.parse_live_bytes(quantity)
     except ValueError:
         return 0
 
