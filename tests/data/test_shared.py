@@ -2,8 +2,12 @@
 
 import pytest
 
+from sturdis.access.redis.client import RedisConnection
 from sturdis.data.shared.job_states import infer_state_from_hash
+from sturdis.data.shared.key_copy import copy_all
+from sturdis.model.address import Address
 from tests.support.moves import migrate, two_servers
+from tests.support.servers import LOOPBACK
 
 
 def test_an_orphan_with_a_fractional_delay_is_delayed():
@@ -20,3 +24,20 @@ def test_a_dry_run_does_not_leave_a_library_with_a_quoted_name(tmp_path):
         assert old.call("FUNCTION", "LOAD", code) == b"mails"
         result = migrate(old, new, "--copy", "--dry-run")
         assert (result.returncode, new.call("FUNCTION", "LIST")) == (0, ())
+
+
+@pytest.mark.tier("embedded")
+def test_a_copy_can_be_cancelled_before_it_overwrites_a_key(tmp_path):
+    def cancel(count):
+        raise FileExistsError(count)
+
+    with (
+        two_servers(tmp_path) as (old, new),
+        RedisConnection(Address(LOOPBACK, old.port)) as source,
+        RedisConnection(Address(LOOPBACK, new.port)) as target,
+    ):
+        old.call("SET", "job", "old")
+        new.call("SET", "job", "new")
+        with pytest.raises(FileExistsError, match="1"):
+            copy_all(source, target, print, without=b"", passing=set(), on_existing=cancel)
+        assert new.call("GET", "job") == b"new"

@@ -425,10 +425,15 @@ class Handover:
         functions.copy_libraries(source.link, server.link)
         total = sum(contents.count_keys(source.link).values())
         with ExternalWriteTracker(server.link, server.address) as external_changes:
+            has_only_marker = sum(contents.count_keys(server.link).values()) <= 1
+            checks_keys = has_only_marker and external_changes.keys() is None
+
+            def require_no_writes(changed_keys: int) -> None:
+                if changed_keys:
+                    raise _early_writes_error(server, source, changed_keys)
 
             def on_progress(copied: int) -> None:
-                if changed_keys := external_changes.count_changed_keys():
-                    raise _early_writes_error(server, source, changed_keys)
+                require_no_writes(external_changes.count_changed_keys())
                 self._on_progress(f"copying keys: {copied:,} of {total:,}")
 
             key_copy.copy_all(
@@ -438,6 +443,7 @@ class Handover:
                 without=MARKER_KEY.encode(),
                 passing=external_changes.passing,
                 fields_expire=inventory.has_expiring_fields(source.link, source.inspect()),
+                on_existing=require_no_writes if checks_keys else None,
             )
         queries = contents.build_digest_queries(contents.list_queue_names(source.link))
         if difference := contents.find_difference(source.link, server.link, queries):

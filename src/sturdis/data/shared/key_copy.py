@@ -74,6 +74,7 @@ def copy_all(
     without: bytes,
     passing: set[bytes],
     fields_expire: bool = False,
+    on_existing: Callable[[int], None] | None = None,
 ) -> None:
     """Copy all keys in all databases, overwriting any left by an interrupted run.
 
@@ -84,6 +85,8 @@ def copy_all(
         without: A key in database 0 to skip.
         passing: Collects the keys that expire or may have expiring fields.
         fields_expire: Whether individual hash fields can expire.
+        on_existing: Called with the number of a batch's keys that the target already has, before
+            they are overwritten. It raises to cancel.
 
     Raises:
         RefusedError: A server rejected a command.
@@ -94,9 +97,11 @@ def copy_all(
     dialect = CopyCapabilities(fields_expire, before_7, is_dragonfly(target))
     for db in keyspace.list_databases(source):
         with keyspace.using_database(source, db), keyspace.using_database(target, db):
+            previous_keys: set[bytes] = set()  # SCAN can repeat keys while the table shrinks
             for keys in scan_batches(source, at_once=BATCH_SIZE):
-                batch = [key for key in keys if db or key != without]
-                passing.update(_copy_batch(source, target, batch, dialect))
+                batch = [key for key in keys if (db or key != without) and key not in previous_keys]
+                previous_keys = set(keys)
+                passing.update(_copy_batch(source, target, batch, dialect, on_existing))
                 copied += len(keys)
                 tell(copied)
 
@@ -106,11 +111,16 @@ def _copy_batch(
     target: RedisConnection,
     keys: Sequence[bytes],
     dialect: CopyCapabilities,
+    on_existing: Callable[[int], None] | None,
 ) -> Sequence[bytes]:
     """Copy keys, and return those that expire or may have expiring fields."""
     values = read_values(source, keys, dialect)
+    if on_existing and keys:
+        on_existing(as_int(execute_pipeline(target, [("EXISTS", *keys)])[0]))
     deletes = (("DEL", key) for key in keys)
-    execute_pipeline(target, chain(deletes, *(value.writes for value in values)))
+    replies = execute_pipeline(target, chain(deletes, *(value.writes for value in values)))
+    if on_existing:  # a key may have been created since the check
+        on_existing(sum(map(as_int, replies[: len(keys)])))
     return [value.key for value in values if value.expires]
 
 
