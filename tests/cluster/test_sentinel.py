@@ -44,6 +44,13 @@ def test_losing_pods_or_a_volume_loses_no_job(deployed, tmp_path, report_metrics
         wait_until(lambda: not redis.spinning(), "no sentinel to spin", seconds=120)
 
 
+UNDO_ROTATION = """
+export REDISCLI_AUTH=$STURDIS_PASSWORD
+printf %s "$STURDIS_PASSWORD" | redis-cli --user sturdis -x config set masterauth
+"""
+"""Leaves a server with its old `masterauth`, as an interrupted `apply` does."""
+
+
 @pytest.mark.sentinels
 @pytest.mark.thorough
 def test_all_members_get_new_passwords_before_a_restart(deployed):
@@ -51,6 +58,8 @@ def test_all_members_get_new_passwords_before_a_restart(deployed):
     keys = ("password", "exporter-password", "sturdis-password")
     patch = {"stringData": {key: secrets.token_hex(12) for key in keys}}
     deployed.kubectl("patch", "secret", "redis-passwords", f"--patch={json.dumps(patch)}")
+    assert "redis-passwords" in deployed.sturdis("apply", "--yes").stderr
+    deployed.kubectl("exec", PODS[2], "-c", "redis", "--", "sh", "-ec", UNDO_ROTATION)
     assert "redis-passwords" in deployed.sturdis("apply", "--yes").stderr
     assert "Nothing to change" in deployed.sturdis("apply", "--yes").stderr
     for pods in (PODS[1:], PODS[:1]):

@@ -40,6 +40,12 @@ done
 """
 """A script that prints a `USER HASH` line for each password of the given ACL users."""
 
+PEER_HASH_SCRIPT = f"""\
+"$cli" -p "$port" --user {STURDIS_USER.name} config get masterauth | sed -n 2p | tr -d '\\n' |
+  sha256sum | sed 's/ .*//; s/^/masterauth /'
+"""
+"""An addition to `LIST_HASHES_SCRIPT` that prints the hash of the server's `masterauth`."""
+
 ADD_PASSWORDS_SCRIPT = (
     SCRIPT_PREAMBLE + 'while [ $# -gt 1 ]; do acl setuser "$1" "#$2"; shift 2; done\n'
 )
@@ -74,9 +80,17 @@ USERS_BY_SECRET_KEY = {
 
 
 def find_pending_passwords(
-    cluster: Cluster, spec: Spec, pod: Ref, container: str, port: int = REDIS_PORT
+    cluster: Cluster,
+    spec: Spec,
+    pod: Ref,
+    container: str,
+    port: int = REDIS_PORT,
+    *,
+    has_peers: bool = False,
 ) -> tuple[AclCredential, ...] | Unavailable:
     """Return the passwords in the spec's Secret that a running server does not accept yet.
+
+    With `has_peers`, a password is also pending until `rotate_peer_password` has finished.
 
     Raises:
         ClusterError: The API server does not respond.
@@ -86,7 +100,7 @@ def find_pending_passwords(
     command = (
         "sh",
         "-c",
-        LIST_HASHES_SCRIPT,
+        LIST_HASHES_SCRIPT + (PEER_HASH_SCRIPT if has_peers else ""),
         "sh",
         str(port),
         *dict.fromkeys(USERS_BY_SECRET_KEY.values()),
@@ -99,9 +113,15 @@ def find_pending_passwords(
     except ClusterError as error:
         return errors.to_unavailable(error)
     accepted_hashes = set(result.out.decode(errors="replace").splitlines())
+    if peer_line := next((line for line in accepted_hashes if line.startswith("masterauth ")), ""):
+        accepted_hashes.remove(peer_line)
     if not accepted_hashes:
         return Unavailable("cannot list the server's ACL users from inside its container")
     users = {line.partition(" ")[0] for line in accepted_hashes}  # a sentinel has fewer users
+    # During a migration, `masterauth` is another server's password, which must stay.
+    if (used_login := peer_line.replace("masterauth", STURDIS_USER.name)) in accepted_hashes:
+        others = {line for line in accepted_hashes if not line.startswith(f"{STURDIS_USER.name} ")}
+        accepted_hashes = {used_login, *others}
     secret_logins = _parse_logins((secret or {}).get("data") or {})
     return tuple(
         login

@@ -337,7 +337,12 @@ class LiveDeployment:
         for pod in self._iter_pod_refs():
             for container, port in containers.items():
                 missing = logins.find_pending_passwords(
-                    self.cluster, self.spec, pod, container=container, port=port
+                    self.cluster,
+                    self.spec,
+                    pod,
+                    container=container,
+                    port=port,
+                    has_peers=metadata.is_replicated(self.spec) and port == REDIS_PORT,
                 )
                 if not isinstance(missing, Unavailable):
                     yield (pod, container, port), missing
