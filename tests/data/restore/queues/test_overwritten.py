@@ -6,6 +6,8 @@ from contextlib import ExitStack
 
 import pytest
 
+from sturdis.data.archive.stores.store import list_backup_objects
+from sturdis.data.archive.stream.loss import review
 from tests.support.backup_sites import (
     ExportsEnv,
     JournalEnv,
@@ -224,3 +226,72 @@ def test_an_active_job_is_lost_if_its_queue_is_deleted_together_with_a_backlog(b
         backup_env.server.call("DEL", *backup_env.server.call("KEYS", "bull:*"))
         wait_until(lambda: backup_env.journaled.newest().losses, "the loss is recorded")
         assert backup_env.losses() == [({"mails": 1, "reports": 2}, False)]
+
+
+@pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True)
+@pytest.mark.parametrize("has_data", [True, False])
+def test_a_job_whose_id_is_listed_twice_is_lost_only_if_no_run_had_its_data(backup_env, has_data):
+    backup_env.plant("mails", 1)
+    backup_env.server.call("DEL", "bull:mails:id")
+    backup_env.app(build_add_script("mails", 1))
+    with backup_env.backed_up():
+        if not has_data:
+            backup_env.server.call("EXPIRE", "bull:mails:1", 9999)
+        evict_counter(backup_env.server)
+        backup_env.app(build_finish_script("mails", 2))
+    assert backup_env.losses() == ([] if has_data else [({"mails": 1}, False)])
+
+
+@pytest.mark.parametrize(
+    ("backup_env", "state"),
+    [(ExportsEnv, "wait"), (StreamEnv, "completed")],
+    indirect=["backup_env"],
+)
+def test_clean_loses_a_new_job_only_if_it_was_meant_for_the_older_job(backup_env, state):
+    backup_env.app(build_add_script("mails", 1, "{}") + build_finish_script("mails", 1))
+    backup_env.server.call("DEL", "bull:mails:id")
+    if state == "wait":
+        backup_env.plant("mails", 1)
+    with backup_env.backed_up():
+        if state == "completed":
+            wait_until((backup_env.folder / "store/lost-jobs.json.zst").exists, "it is tracked")
+            backup_env.plant("mails", 1)
+        backup_env.app(f"await queue('mails').clean(0, 0, '{state}');")
+    assert backup_env.losses() == ([] if state == "wait" else [({"mails": 1}, False)])
+
+
+@pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)
+def test_a_resumed_review_does_not_apply_an_earlier_removal_to_a_new_job(backup_env):
+    server, store, progress = backup_env.server, backup_env.store, review.LossReview()
+    backup_env.plant("mails", 3)
+    server.call("HSET", "bull:mails:3", "returnvalue", 1)
+    server.call("RPOPLPUSH", "bull:mails:wait", "bull:mails:active")
+    with backup_env.backed_up():
+        server.call("DEL", "bull:mails:id")
+        backup_env.catch_up()
+        review.update(store, progress, dict(list_backup_objects(store)))
+        finish = [("LREM", "bull:mails:active", -1, 1), ("DEL", "bull:mails:1")]
+        adds = [("HSET", f"bull:mails:{job}", "opts", "{}", "timestamp", 1) for job in (1, 2)]
+        server.call_all([("MULTI",), *finish, ("EXEC",), *adds])
+
+    def interrupt():
+        if progress.above_counter[0].unstarted:
+            raise InterruptedError
+
+    sizes = dict(list_backup_objects(store))
+    with pytest.raises(InterruptedError):
+        review.update(store, progress, sizes, checkpoint=interrupt)
+    review.update(store, progress, sizes)
+    assert [job for loss in progress.losses for job in loss.queues[0].by_id] == [b"2"]
+    assert progress.stranded == []
+
+
+@BULL
+@pytest.mark.parametrize("backup_env", [JournalEnv], indirect=True)
+def test_a_reused_id_does_not_hide_the_deletion_of_a_bull_queue(backup_env):
+    reset = "await queue('mails').client.del('bull:mails:id');"
+    old_jobs = build_add_script("mails", 4, "{}") + build_finish_script("mails", 1)
+    backup_env.app(old_jobs + reset + build_add_script("mails", 1), "bull")
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+        assert backup_env.losses() == [({"mails": 4}, False)]

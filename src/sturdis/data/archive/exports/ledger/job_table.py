@@ -355,6 +355,8 @@ class JobTable:
                     entry.inheritors.add(owner.serial)
                     if change.state == "completed":
                         return
+                if owner.state == "completed" and owner.step and not (change.fields or entry.gaps):
+                    entry.listed_twice.add(owner.serial)
                 self._update_job_state(entry, owner.serial, change, owner.timestamp)
                 return
             # The ID was reused. Keep the previous owner's row, since that job may be lost.

@@ -39,8 +39,10 @@ def mark_stub_jobs(
         link, [("HMGET", queue.key(row[1]), "timestamp", "processedOn") for row in rows]
     )
     traceless = []
-    for (serial, _job, event), values in zip(rows, hashes, strict=True):
-        if is_stub(values):
+    for (serial, job, event), values in zip(rows, hashes, strict=True):
+        if is_stub(values) and serial in entry.listed_twice and _count_runs(link, queue, job) <= 1:
+            traceless.append(serial)  # only the second run left this stub
+        elif is_stub(values):
             table.update(entry, "state = 'waiting'", "serial = ?", serial)
         # Retention has removed the hash, so it is unknown whether the job had its data.
         elif values == (None, None) and event_sort_key(event) > event_sort_key(
@@ -48,6 +50,11 @@ def mark_stub_jobs(
         ):
             traceless.append(serial)
     return traceless
+
+
+def _count_runs(link: RedisConnection, queue: Queue, job: bytes) -> int:
+    reads = [("HGET", queue.key(job), name) for name in ("ats", "attemptsMade")]
+    return max(map(as_int, execute_pipeline(link, reads)))
 
 
 def exclude_completed_orphans(

@@ -79,6 +79,8 @@ class QueueEntry:
     """The jobs that new jobs overwrote. Like the two fields above, it holds serial numbers."""
     inheritors: set[int] = field(default_factory=set)
     """The serial numbers of new jobs whose ID also belongs to a finished job. See `stranded`."""
+    listed_twice: set[int] = field(default_factory=set)
+    """The serial numbers of completed jobs whose ID ran again, as it does after an overwrite."""
     obliterated_ms: int = 0
     """When the queue was deleted, if its last change has `JournalBlock.is_obliterate`."""
 

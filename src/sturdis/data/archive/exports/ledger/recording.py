@@ -136,7 +136,7 @@ def record_deletions(
             evidence.load_restore_markers(table, entry, link, queue)
         now = later.queues.get(name)
         evidence.mark_overwritten_jobs(table, entry, now.progress if now else None)
-        if entry.inheritors:
+        if entry.inheritors and now:
             with server.select(name) as (link, queue):
                 stranded.mark_stranded_jobs(table, entry, link, queue)
         evidence.detect_counter_reset(

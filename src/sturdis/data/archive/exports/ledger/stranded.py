@@ -13,7 +13,7 @@ from sturdis.data.archive.exports.ledger.partial import is_stub
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.model.bullmq import identity
 from sturdis.model.bullmq.events import STARTED_STATES
-from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.queues import FINISHED_STATES, Queue
 
 
 def mark_stranded_jobs(
@@ -31,6 +31,8 @@ def mark_stranded_jobs(
                 suspects.append((serial, state, job))
     reads = [("HMGET", queue.key(job.id), "timestamp", "processedOn") for *_, job in suspects]
     for (serial, state, job), values in zip(suspects, execute_pipeline(conn, reads), strict=True):
+        if entry.cleaned and state not in STARTED_STATES and _is_finished_id(conn, queue, job.id):
+            continue  # the older job is still listed, so `clean` was meant for the new one
         presence = ""
         if is_stub(values) or (state not in STARTED_STATES and not entry.gaps):
             entry.overwritten.add(serial)
@@ -42,3 +44,8 @@ def mark_stranded_jobs(
         changes = "line = ?, state = ?, place = ?, presence = ?"
         columns = (export_format.encode(reset), reset.state, reset.place, presence)
         table.update(entry, changes, "serial = ?", *columns, serial)
+
+
+def _is_finished_id(conn: RedisConnection, queue: Queue, job: str) -> bool:
+    reads = [("ZSCORE", queue.key(state), job) for state in FINISHED_STATES]
+    return any(isinstance(score, bytes) for score in execute_pipeline(conn, reads))

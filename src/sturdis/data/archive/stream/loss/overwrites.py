@@ -85,9 +85,9 @@ class JobsAboveCounter(Struct):
         return at_risk
 
     def find_stranded(self, writes: Iterable[WriteCommand]) -> dict[bytes, int]:
-        """Return the unstarted jobs that a worker deletes as it finishes another job."""
+        """Return the unstarted jobs that a worker or `clean` deletes in place of a finished job."""
         base = self.queue.key(b"")
-        is_finishing = False
+        is_finishing = is_cleaning = has_finished_jobs = False
         deleted: set[bytes] = set()
         failed_parents: set[bytes] = set()
         for db, name, args in writes if self.unstarted else ():
@@ -99,7 +99,12 @@ class JobsAboveCounter(Struct):
                 is_finishing = args[2] == b"-1"
             elif name == b"ZREM" and args[1] == base + b"waiting-children":
                 failed_parents.update(args[2:])
-        stranded = deleted - failed_parents if is_finishing else ()
+            elif name == b"ZREM" and args[1] in (base + b"completed", base + b"failed"):
+                has_finished_jobs = True
+            elif name == b"XADD" and args[1] == base + b"events":
+                is_cleaning |= b"cleaned" in args
+        is_retention = is_finishing or (is_cleaning and has_finished_jobs)
+        stranded = deleted - failed_parents if is_retention else ()
         return {job: self.unstarted[job] for job in stranded if job in self.unstarted}
 
     def apply(self, writes: Iterable[WriteCommand]) -> Iterator[tuple[bytes, int]]:

@@ -530,6 +530,8 @@ class _ChainReviewer:
             names = {name for _db, name, args in unit.writes if args[1:] != [RESTORE_FLUSH_MARKER]}
             if unit.offset < self._review.offset:
                 continue
+            # After an error, earlier units must not be applied to the jobs that came after them.
+            self._review.offset = unit.offset
             if self._read_overwrites(unit):
                 tracker = RestoredJobTracker(self._list_lost_queues())
             if b"SWAPDB" in names:  # a full restore, which flushes the data it replaced
@@ -575,20 +577,24 @@ class _ChainReviewer:
             for jobs in self._review.above_counter
             for job_id, timestamp in jobs.find_stranded(unit.writes).items()
         )
+        # A restore only undoes a `clean` if a loss starts there.
+        min_offset = unit.offset if stranded and self._detector.find_deletions(unit) else 0
         try:
             for job in stranded:
-                self._open_overwrite_loss(loss, job.queue, job).add_by_id(job.id, job.timestamp)
+                lost = self._open_overwrite_loss(loss, job.queue, job, min_offset)
+                lost.add_by_id(job.id, job.timestamp)
         except _UnreadableError as error:
             self._add_loss(replace(loss, unknown=str(error)))
         self._review.stranded += stranded
         return bool(stranded)
 
     def _open_overwrite_loss(
-        self, loss: StreamLoss, queue: Queue, job: InventoryJob | StrandedJob
+        self, loss: StreamLoss, queue: Queue, job: InventoryJob | StrandedJob, min_offset: int = 0
     ) -> LostQueue:
         """Return a queue's part of a recent loss of the same kind, or else add it to `loss`."""
         for earlier in self._review.losses:
             is_recent = loss.time_ms - earlier.time_ms <= OVERWRITE_BATCH_MS
+            is_recent &= earlier.offset >= min_offset
             if is_recent and (earlier.chain, earlier.cause) == (loss.chain, loss.cause):
                 for lost in earlier.queues:
                     has_same_id = lost.by_id.get(job.id, job.timestamp) != job.timestamp
