@@ -17,7 +17,7 @@ from sturdis.queues.find import JobMatch
 SKIP_REASON = "has a failed or unfinished child"
 
 _CHILD_SETS = (b":unsuccessful", b":dependencies")
-_CHILD_ERROR_PATTERN = re.compile(rb"child (.+:.+:.+) failed")
+_CHILD_ERROR_PATTERN = re.compile(rb"child ([^\s:]+:.+:.+) failed")
 
 
 def record_blocked_parents(

@@ -131,3 +131,4 @@ def test_looking_ahead_leaves_each_job_in_its_last_state():
         last = {change.id: change.state for change in changes}
         assert last == {change.id: change.state for change in merge_events(events)}
         assert sorted(change.id for change in changes if change.added) == sorted(last)
+        assert not any(change.added and change.ended_without_start for change in changes)

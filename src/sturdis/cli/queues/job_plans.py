@@ -120,7 +120,6 @@ def _iter_plan_notes(plan: "JobChangePlan", file: "Path | None") -> Iterator[str
     elif plan.blocked_parents:
         yield (
             "Retry the failed children first, and run this command again once they have completed. "
-            "If they were removed, add the flows again. "
             "If a child was removed, add its flow again. "
             "To run a parent without waiting, pass its job ID."
         )

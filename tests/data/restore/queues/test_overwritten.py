@@ -243,21 +243,32 @@ def test_a_job_whose_id_is_listed_twice_is_lost_only_if_no_run_had_its_data(back
 
 
 @pytest.mark.parametrize(
-    ("backup_env", "state"),
-    [(ExportsEnv, "wait"), (StreamEnv, "completed")],
+    ("backup_env", "state", "package"),
+    [
+        (ExportsEnv, "wait", "bullmq"),
+        (StreamEnv, "completed", "bullmq"),
+        pytest.param(StreamEnv, "completed", "bull", marks=BULL),
+    ],
     indirect=["backup_env"],
 )
-def test_clean_loses_a_new_job_only_if_it_was_meant_for_the_older_job(backup_env, state):
-    backup_env.app(build_add_script("mails", 1, "{}") + build_finish_script("mails", 1))
-    backup_env.server.call("DEL", "bull:mails:id")
+def test_clean_loses_a_new_job_only_if_it_was_meant_for_the_older_job(backup_env, state, package):
+    backup_env.app(build_add_script("mails", 1, "{}") + build_finish_script("mails", 1), package)
+    backup_env.server.call("SET", "bull:mails:id", 0)
+    backup_env.server.call("DEL", "bull:mails:1:lock")  # Bull's manual completion leaves it
     if state == "wait":
         backup_env.plant("mails", 1)
     with backup_env.backed_up():
         if state == "completed":
             wait_until((backup_env.folder / "store/lost-jobs.json.zst").exists, "it is tracked")
-            backup_env.plant("mails", 1)
-        backup_env.app(f"await queue('mails').clean(0, 0, '{state}');")
+            backup_env.app(build_add_script("mails", 1), package)
+        limit = "" if package == "bull" else "0, "
+        backup_env.app(f"await queue('mails').clean(0, {limit}'{state}');", package)
     assert backup_env.losses() == ([] if state == "wait" else [({"mails": 1}, False)])
+    if state == "completed":
+        restore(backup_env)
+        assert backup_env.server.call("LRANGE", "bull:mails:wait", 0, -1) == (b"1",)
+        assert not backup_env.server.call("HEXISTS", "bull:mails:1", "finishedOn")
+        assert backup_env.server.call("HEXISTS", "bull:mails:1", "data")
 
 
 @pytest.mark.parametrize("backup_env", [StreamEnv], indirect=True)

@@ -104,8 +104,8 @@ class QueueReplayState:
         ID."""
         self._above_counter: set[bytes] = set()
         """The generated IDs that the counter will reach again. Their jobs' content is kept."""
-        self.stranded: dict[bytes, bytes] = {}
-        """The timestamp of each `StrandedJob`, by ID."""
+        self.stranded: set[tuple[bytes, bytes]] = set()
+        """The ID and timestamp of each `StrandedJob` that has yet to be deleted."""
         self._lowest_rank = 0
         self._highest_rank = 0
         self._rank_before_export = 0
@@ -383,6 +383,9 @@ class QueueReplayState:
         # A DEL or flush does not show whether a job was locked, so assume it was.
         hides_locks = kind in ("del", "flushall", "flushdb")
         for job in missing_jobs:
+            if (job.id, job.timestamp) in self.stranded:
+                self._record_stranded_job(job)
+                continue
             was_locked = hides_locks or job.id + b":lock" in keys
             self._record_loss(job, DeletedJob(job, fate, time_ms, was_locked, has_hash=False))
 
@@ -485,8 +488,7 @@ class QueueReplayState:
         self._deduplication = {}
 
     def _record_stranded_job(self, job: TrackedJob) -> None:
-        if any(loss.is_stranded for loss in self._losses_by_id.get(job.id, ())):
-            return  # it was restored, and has now run
+        self.stranded.remove((job.id, job.timestamp))
         self.counter_lost_ms = self.counter_lost_ms or int(job.timestamp)
         if job.state in STARTED_STATES:
             self._set_state(job, "waiting")
@@ -497,7 +499,7 @@ class QueueReplayState:
     def _delete_key(self, suffix: bytes) -> None:
         self._unwritable.discard(suffix)
         if job := self.jobs.pop(suffix, None):
-            if self.stranded.get(suffix) == job.timestamp:
+            if (suffix, job.timestamp) in self.stranded:
                 self._record_stranded_job(job)
             return
         if suffix == b"meta-paused":
@@ -597,7 +599,8 @@ class QueueReplayState:
             job.deduplication_id = args[3 + 2 * names.index(b"deid")]
             self._replace_duplicates(job)
         if job:
-            if self.keeps_content or job.id in self._above_counter or job.id in self.stranded:
+            is_at_risk = job.id in self._above_counter or (job.id, job.timestamp) in self.stranded
+            if self.keeps_content or is_at_risk:
                 job.writes += ((name, part, *args[2:]),)
         elif suffix.startswith(layout.SCHEDULED_JOB_PREFIX):
             scheduler = self._schedulers.get(suffix.removeprefix(layout.SCHEDULED_JOB_PREFIX))

@@ -1,7 +1,7 @@
 """Converts the lost jobs in a `QueueReplayState` to export lines."""
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from itertools import chain
 from typing import Any
 
@@ -18,7 +18,6 @@ from sturdis.access.bullmq.export_format import (
     SchedulerLine,
     to_text,
 )
-from sturdis.access.bullmq.restore.conflicts import Conflict, JobIdMapper, JobKey
 from sturdis.access.bullmq.rules import RestorePolicy
 from sturdis.data.restore.queues.history import QueueReplayState
 from sturdis.data.restore.queues.job_records import (
@@ -75,8 +74,8 @@ class LostJobs:
         """Jobs that are skipped because the application has added them again."""
         self.locks: Mapping[tuple[Queue, str], str] = {}
         """The tokens that were found for the jobs of `iter_unlocked_jobs`."""
-        self.shared_ids: Mapping[JobKey, Sequence[tuple[int, Conflict]]] = {}
-        """The results of `iter_shared_ids` for all queues."""
+        self.relink: Callable[[JobLine, int], JobLine] = lambda line, _time_ms: line
+        """Updates the references of a job that was lost at this time. See `iter_shared_ids`."""
         for loss in losses:
             fate = self.decide_outcome(loss)
             self.outcome.record_job(to_text(loss.job.id), fate)
@@ -150,7 +149,7 @@ class LostJobs:
             )
             if loss.job.state == "active":
                 line.lock = self.locks.get((queue, line.id), line.lock)
-            line = self._link_to_own_flow(line, loss) if self.shared_ids else line
+            line = self.relink(line, loss.time_ms)
             yield self._set_state_and_position(line, loss, predecessors)
             if self.is_interrupted(loss) and (
                 held_job := rules.extract_deferred_job(line, loss.time_ms)
@@ -180,21 +179,11 @@ class LostJobs:
             **common_fields,
         )
 
-    def iter_shared_ids(self) -> Iterator[tuple[int, Conflict]]:
-        """Yield the time of the loss and the new ID for all restored jobs that share an ID."""
+    def iter_shared_ids(self) -> Iterator[tuple[DeletedJob, str]]:
+        """Yield the restored jobs that share an ID, each with its new ID."""
         counts = Counter(loss.job.id for loss in self.restored)
         for loss in (loss for loss in self.restored if counts[loss.job.id] > 1):
-            new_id = self._get_restored_id(loss)
-            yield loss.time_ms, Conflict(self.queue, to_text(loss.job.id), new_id, loss.job.state)
-
-    def _link_to_own_flow(self, line: JobLine, loss: DeletedJob) -> JobLine:
-        """Resolve each shared ID of a parent or child to the job that was lost at the same time."""
-        renames = {}
-        for key in (line.fields.get("parentKey", ""), *line.dependencies):
-            if jobs := self.shared_ids.get((self.queue.db, key)):
-                _time_ms, nearest = min(jobs, key=lambda job: abs(job[0] - loss.time_ms))
-                renames[nearest.key] = nearest
-        return JobIdMapper(renames).apply(line)
+            yield loss, self._get_restored_id(loss)
 
     def _get_restored_id(self, loss: DeletedJob) -> str:
         job = loss.job

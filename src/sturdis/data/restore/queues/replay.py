@@ -112,10 +112,10 @@ class StreamReplay:
         """Replay a chain's segments from an offset. Only deletions in `undone` count as losses."""
         self._add_bases(event.base for event in undone if event.base)
         for history in self.histories.values():
-            history.stranded = {}
+            history.stranded = set()
         for job in (job for job in stranded if job.offset >= start):
             if job_history := self._get_history(job.queue.db or 0, job.queue.base_bytes):
-                job_history.stranded[job.id] = b"%d" % job.timestamp
+                job_history.stranded.add((job.id, b"%d" % job.timestamp))
         last = max((event.end for event in undone), default=0)
         bulk_deletions = [event for event in undone if event.kind != "remove"]
         flushes = {event.offset for event in bulk_deletions if not event.base}

@@ -7,7 +7,7 @@ the time between two chains.
 """
 
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cache, cached_property, partial
@@ -182,11 +182,9 @@ class LostJobSearch:
         earlier_renames = (conflict for jobs in lost for conflict in _iter_renames(jobs))
         renames = JobIdMapper({conflict.key: conflict for conflict in earlier_renames})
         name = _make_file_id(self._selected_events)
-        shared_ids: dict[JobKey, list[tuple[int, Conflict]]] = {}
-        for time_ms, conflict in (entry for jobs in lost for entry in jobs.iter_shared_ids()):
-            shared_ids.setdefault(conflict.key, []).append((time_ms, conflict))
+        relink = _build_flow_linker(lost)
         for jobs in lost:
-            jobs.shared_ids = shared_ids
+            jobs.relink = relink
             jobs.outcome.added_again = [
                 (to_text(loss.job.id), to_text(loss.job.timestamp), name) for loss in jobs.reused
             ]
@@ -454,6 +452,25 @@ def _make_file_id(events: Sequence[DeletionEvent]) -> str:
         if last
         else losses.compute_file_id("", 0)
     )
+
+
+def _build_flow_linker(lost: Sequence[LostJobs]) -> Callable[[JobLine, int], JobLine]:
+    """Return a function that resolves a shared ID to the parent or child of the nearest loss."""
+    shared_ids: dict[JobKey, dict[int, Conflict]] = {}
+    for jobs in lost:
+        for loss, new_id in jobs.iter_shared_ids():
+            conflict = Conflict(jobs.queue, to_text(loss.job.id), new_id, loss.job.state)
+            shared_ids.setdefault(conflict.key, {})[loss.time_ms] = conflict
+
+    def relink(line: JobLine, time_ms: int) -> JobLine:
+        renames = {}
+        for key in (line.fields.get("parentKey", ""), *line.dependencies):
+            if by_time := shared_ids.get((line.db or None, key)):
+                nearest = by_time[min(by_time, key=lambda other_ms: abs(other_ms - time_ms))]
+                renames[nearest.key] = nearest
+        return JobIdMapper(renames).apply(line)
+
+    return relink
 
 
 def _iter_renames(jobs: LostJobs) -> Iterator[Conflict]:

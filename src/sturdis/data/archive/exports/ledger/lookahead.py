@@ -65,6 +65,7 @@ def _compact_block(block: JournalBlock, open_jobs: _PendingChanges) -> None:
             if change.state == "completed":
                 first, *between, _last = open_jobs.pop(change.id)
                 change.added = first.added
+                change.ended_without_start = False  # its start is among the dropped changes
                 for earlier in (first, *between):
                     earlier.state = _DROPPED_STATE
 

@@ -136,12 +136,12 @@ def record_deletions(
             evidence.load_restore_markers(table, entry, link, queue)
         now = later.queues.get(name)
         evidence.mark_overwritten_jobs(table, entry, now.progress if now else None)
-        if entry.inheritors and now:
-            with server.select(name) as (link, queue):
-                stranded.mark_stranded_jobs(table, entry, link, queue)
         evidence.detect_counter_reset(
             table, entry, now.progress if now else None, is_followed=name in followed
         )
+        if entry.inheritors and now:
+            with server.select(name) as (link, queue):
+                stranded.mark_stranded_jobs(table, entry, link, queue)
     if table.restart:
         restarts.evaluate_bull_queues(table, table.restart, later.queues.values(), server)
         restarts.exclude_held_jobs(table, server)

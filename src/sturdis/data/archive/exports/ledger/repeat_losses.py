@@ -5,7 +5,6 @@ the first loss would appear unresolved, and restoring it again would repeat jobs
 run.
 """
 
-import math
 from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
@@ -29,7 +28,6 @@ from sturdis.data.archive.losses import RestoreMarkers, get_scheduler_prefix
 from sturdis.data.archive.stores.key_periods import UNREADABLE_ERROR_CODES
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError, suppress_codes
-from sturdis.model.bullmq.events import event_sort_key
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_bytes, to_text
 
@@ -80,9 +78,14 @@ def add_drained_jobs(
             entry, state = table.entries.get(name), now.get(name)
             if state is None or (entry and (entry.is_bull or _had_bulk_deletion(entry, state))):
                 continue
+            if any(
+                gap.queue == name and gap.since_ms > loss.export_ms for gap in table.base.missed
+            ):
+                continue
             with server.select(name) as (conn, queue), suppress_codes(*UNREADABLE_ERROR_CODES):
                 lines = _iter_restorable_lines(store, loss, name)
-                if drained := _find_drained_jobs(conn, queue, loss, lines):
+                drained = _find_drained_jobs(conn, queue, loss, lines)
+                if drained and _has_events_since(conn, queue, _read_last_event(store, loss, name)):
                     entry = table.get_entry(name)
                     if entry.is_unchanged:
                         raise QueueChangedError
@@ -116,10 +119,20 @@ def _find_drained_jobs(
         if event.kind not in ("added", "waiting", "delayed"):
             job_id = to_text(event.job or b"")
             missing -= {job_id, job_id.rpartition("-")[0]}
+    return missing
+
+
+def _read_last_event(store: Store, loss: RecordedLoss, name: Queue) -> str:
+    states = storage.read_loss_record(store, loss).queues
+    return next((state.progress.last_event for state in states if state.name == name), "")
+
+
+def _has_events_since(conn: RedisConnection, queue: Queue, last_event: str) -> bool:
+    """Return whether the stream would still show every run of a job after an event."""
+    if last_event:
+        return events.has_events(conn, queue, last_event)
     progress = live.read_progress(conn, queue)
-    first_ms = event_sort_key(progress.first_event)[0] if progress.first_event else math.inf
-    has_all_events = not progress.last_event or progress.is_untrimmed or first_ms < loss.export_ms
-    return missing if has_all_events else set()
+    return not progress.last_event or progress.is_untrimmed
 
 
 def _filter_missing(conn: RedisConnection, queue: Queue, new_ids: Mapping[str, str]) -> set[str]:

@@ -23,6 +23,7 @@ from sturdis.data.archive.losses import (
 from sturdis.data.archive.stream.loss.snapshot_keys import HASH_TYPES, SnapshotKey
 from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand
 from sturdis.model.bullmq import identity
+from sturdis.model.bullmq.invariants import MIN_INHERITED_LEAD_MS
 from sturdis.model.bullmq.layout import KeyOwnerIndex
 from sturdis.model.bullmq.queues import Queue, queue_from_base
 from sturdis.model.bullmq.text import to_text
@@ -224,6 +225,8 @@ class JobInventory:
         elif _parse_int(fields.get(b"finishedOn")):
             is_finished = FAILED
         if (timestamp := get_job_timestamp(fields)) is not None:
+            if 0 < _parse_int(fields.get(b"finishedOn")) < timestamp - MIN_INHERITED_LEAD_MS:
+                is_finished = 0
             due_ms = timestamp + _parse_int(fields.get(b"delay"))
             # The queue's name is not known yet, so `InventoryJob.number` checks the whole ID.
             is_named = not identity.is_generated(key.rpartition(b":")[2], fields[b"opts"])

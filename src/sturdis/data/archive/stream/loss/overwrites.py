@@ -16,6 +16,8 @@ from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand
 from sturdis.model.bullmq.queues import Queue, queue_from_base
 from sturdis.model.replies import as_int
 
+_PENDING_SUFFIXES = (b":wait", b":paused", b":delayed")
+
 _COUNTER_WRITE_PATTERN = re.compile(rb"\r\n(?i:SET|DECR|DECRBY)\r\n\$\d+\r\n([^\r]+:id)\r\n")
 
 
@@ -87,7 +89,7 @@ class JobsAboveCounter(Struct):
     def find_stranded(self, writes: Iterable[WriteCommand]) -> dict[bytes, int]:
         """Return the unstarted jobs that a worker or `clean` deletes in place of a finished job."""
         base = self.queue.key(b"")
-        is_finishing = is_cleaning = has_finished_jobs = False
+        is_finishing = is_cancelled = has_finished_jobs = False
         deleted: set[bytes] = set()
         failed_parents: set[bytes] = set()
         for db, name, args in writes if self.unstarted else ():
@@ -102,8 +104,10 @@ class JobsAboveCounter(Struct):
             elif name == b"ZREM" and args[1] in (base + b"completed", base + b"failed"):
                 has_finished_jobs = True
             elif name == b"XADD" and args[1] == base + b"events":
-                is_cleaning |= b"cleaned" in args
-        is_retention = is_finishing or (is_cleaning and has_finished_jobs)
+                is_cancelled |= b"removed" in args
+            elif name in (b"LREM", b"ZREM") and args[1].endswith(_PENDING_SUFFIXES):
+                is_cancelled = True  # Bull's `job.remove()` takes the ID out of every state
+        is_retention = is_finishing or (has_finished_jobs and not is_cancelled)
         stranded = deleted - failed_parents if is_retention else ()
         return {job: self.unstarted[job] for job in stranded if job in self.unstarted}
 

@@ -577,11 +577,9 @@ class _ChainReviewer:
             for jobs in self._review.above_counter
             for job_id, timestamp in jobs.find_stranded(unit.writes).items()
         )
-        # A restore only undoes a `clean` if a loss starts there.
-        min_offset = unit.offset if stranded and self._detector.find_deletions(unit) else 0
         try:
             for job in stranded:
-                lost = self._open_overwrite_loss(loss, job.queue, job, min_offset)
+                lost = self._open_overwrite_loss(loss, job.queue, job)
                 lost.add_by_id(job.id, job.timestamp)
         except _UnreadableError as error:
             self._add_loss(replace(loss, unknown=str(error)))
@@ -589,12 +587,11 @@ class _ChainReviewer:
         return bool(stranded)
 
     def _open_overwrite_loss(
-        self, loss: StreamLoss, queue: Queue, job: InventoryJob | StrandedJob, min_offset: int = 0
+        self, loss: StreamLoss, queue: Queue, job: InventoryJob | StrandedJob
     ) -> LostQueue:
         """Return a queue's part of a recent loss of the same kind, or else add it to `loss`."""
         for earlier in self._review.losses:
             is_recent = loss.time_ms - earlier.time_ms <= OVERWRITE_BATCH_MS
-            is_recent &= earlier.offset >= min_offset
             if is_recent and (earlier.chain, earlier.cause) == (loss.chain, loss.cause):
                 for lost in earlier.queues:
                     has_same_id = lost.by_id.get(job.id, job.timestamp) != job.timestamp
