@@ -161,11 +161,11 @@ def measure_searches(server: str) -> bool:
     if not has_bullmq():
         print("did not run: BullMQ under Node is not there")
         return True
-    costs: dict[str, list[float]] = {"archive log --accidents": [], "restore --to before:del": []}
+    costs: dict[str, list[float]] = {"archive log --losses": [], "restore --to before:del": []}
     for jobs in (HISTORY_JOBS, 10 * HISTORY_JOBS):
         with backup_with_history(server, jobs) as store:
             commands = (
-                ["archive", "log", "--accidents", store],
+                ["archive", "log", "--losses", store],
                 ["restore", store, "--to", "before:del", "--dry-run", "--server", server],
             )
             for cpu_times, command in zip(costs.values(), commands, strict=True):

@@ -356,7 +356,7 @@ SUBCOMMAND_CHECKS = {
     "connect": lambda target_env: target_env.ask("connect"),
     "archive run": archive_run,
     "archive status": with_archive("archive status", assert_no_problems),
-    "archive prove": with_archive("archive prove", assert_restore_test_passed),
+    "archive test": with_archive("archive test", assert_restore_test_passed),
     "archive missing": with_archive("archive missing", assert_empty),
     "restore": restore,
     "migrate": migrate,

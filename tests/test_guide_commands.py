@@ -248,7 +248,7 @@ def test_the_s3_policy_allows_a_backup_and_a_restore_only_under_its_prefix(reade
 
     (start,) = (command for command in read_commands("backup.md") if "s3://" in command)
     reader.start_backup(start)
-    reader.run(f"sturdis archive prove {URL} s3://BUCKET/PREFIX")
+    reader.run(f"sturdis archive test {URL} s3://BUCKET/PREFIX")
     reader.run(OBLITERATE)
     reader.run(f"sturdis restore s3://BUCKET/PREFIX --into {URL}")
     assert reader.waiting() == 2

@@ -80,7 +80,7 @@ def test_a_backup_with_the_documented_rights_undoes_a_flush(server, purpose, wor
     with target_env.started("archive run", "store", *words) as notices:
         outcome = next(notice for notice in notices if notice["event"] in STORED)
         assert (outcome["event"] == "archive-exported") == bool(words)
-        assert sturdis("archive", "prove", *target_env.words, "store").returncode == 0
+        assert sturdis("archive", "test", *target_env.words, "store").returncode == 0
         assert list_acl_denials(server) == []
         server.call("FLUSHALL")
         into = f"redis://{LOOPBACK}:{server.port}"

@@ -78,7 +78,7 @@ def test_variables_never_select_a_full_restore_or_apply_to_other_arguments(tmp_p
     with site.backed_up():
         site.plant("mails", 3)
         for args in (
-            ("archive", "prove"),
+            ("archive", "test"),
             ("archive", "list"),
             ("archive", "missing"),
             ("restore",),

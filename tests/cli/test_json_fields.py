@@ -25,7 +25,7 @@ BACKUP_COMMANDS = {
     # The exit codes for an empty location, an intact backup, and a damaged one.
     "archive missing URL store": (19, 0, 19),
     "archive accept store": (19, 0, 19),
-    "archive prove URL store": (19, 0, 19),
+    "archive test URL store": (19, 0, 19),
 }
 
 REPLICATION_COMMANDS = {"archive log store": (19, 0, 19), "archive snapshot store": (19, 0, 19)}

@@ -53,7 +53,7 @@ SCREENS = {
     "queues-remove": "queues remove URL payments --state failed --export removed.jsonl --yes",
     "queues-restore": "queues restore URL removed.jsonl --yes",
     "queues-clean": "queues clean URL --keep 0s --dry-run",
-    "queues-pause": "queues pause URL reports --why 'database upgrade'",
+    "queues-pause": "queues pause URL reports --reason 'database upgrade'",
     "queues-check": "queues check URL",
     "queues-repair": "queues repair URL --lost-jobs requeue --dry-run",
     "render": "render --helm -o deploy",

@@ -98,7 +98,7 @@ def test_every_task_works_on_a_deployment(deployed, tmp_path):
     assert sturdis(*shlex.split(undoing), "--yes").stdout == "Restored 9 jobs\n"
     assert queues("promote", "mails", "--yes")["jobs"] == 10
     assert queues("clean", "mails", "--yes")["jobs"] == 10
-    assert queues("pause", "mails", "--why", "test")["changed"]
+    assert queues("pause", "mails", "--reason", "test")["changed"]
     (row,) = queues()["queues"]
     assert (row["waiting"], row["state"]) == (11, "paused")
     assert queues("resume", "mails")["changed"]

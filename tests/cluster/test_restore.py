@@ -113,7 +113,7 @@ def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bu
         run_piped([*shlex.split(undo), "--yes"])
         assert count_waiting(deployed) == [0, 1]
         assert "db15" not in as_text(call(deployed, ("INFO", "keyspace")))
-        assert "Restore test passed" in run_piped(["archive", "prove", *status[2:]])
+        assert "Restore test passed" in run_piped(["archive", "test", *status[2:]])
         assert not json.loads(run_piped(["archive", "missing", "--json", *status[2:]]))
         tasks = ("get", "pods", "-l", "app.kubernetes.io/name=redis-archive-task", "-o", "name")
         wait_until(lambda: not deployed.kubectl(*tasks), "no pod is left", every=1)

@@ -27,7 +27,7 @@ def pod(cluster, tmp_path_factory):
             yield deployment, Address("", path=forward.path, **login)
 
 
-ELSEWHERE = {"migrate", "restore", "archive status", "archive prove", "archive missing"}
+ELSEWHERE = {"migrate", "restore", "archive status", "archive test", "archive missing"}
 """They need a second server or a bucket: test_migrate.py and test_restore.py run them on pods."""
 
 

@@ -19,7 +19,7 @@ def entries(command=group, path="sturdis", *, check=True):
                 yield f"choice {path} {name} {choice}"
     if isinstance(command, click.Group):
         context = click.Context(command)
-        for name in command.list_commands(context):
+        for name in (*command.list_commands(context), *getattr(command, "former_names", ())):
             yield from entries(command.get_command(context, name), f"{path} {name}", check=check)
     else:
         for args in _usages(command):

@@ -85,7 +85,7 @@ def test_a_backup_with_jobs_named_like_markers_is_proven(link, tmp_path):
     add(link, LIKE_MARKERS)
     store = open_store(str(tmp_path / "store"))
     export_creation.create_export(at_address(str(link.address)), store, 3_600_000)
-    result = sturdis("archive", "prove", str(link.address), str(tmp_path / "store"), "--json")
+    result = sturdis("archive", "test", str(link.address), str(tmp_path / "store"), "--json")
     assert (result.returncode, json.loads(result.stdout)["jobs"]) == (0, 4)
 
 

@@ -260,9 +260,9 @@ def test_jobs_stay_visible_to_older_bullmq(server, link, depends):
         link.call("HSET", queue.key("2"), depends, 3)
     retry = ("queues", "retry", "mails", "--yes", "--target", f"redis://{LOOPBACK}:{server.port}")
     result = sturdis(*retry)
-    assert "version with --release" in result.stderr
+    assert "version with --bullmq-version" in result.stderr
     assert link.call("ZCARD", queue.key("failed")) == 2
-    assert sturdis(*retry, "--release", "5").returncode == 0
+    assert sturdis(*retry, "--bullmq-version", "5").returncode == 0
     assert link.call("ZCARD", queue.key("failed")) == 0
 
 
@@ -276,9 +276,11 @@ def test_restoring_a_prioritized_job_on_older_bullmq_needs_the_release(server, l
     options = ("--yes", "--target", f"redis://{LOOPBACK}:{server.port}")
     sturdis("queues", "remove", "mails", "--state", "waiting", "--export", str(file), *options)
     result = sturdis("queues", "restore", str(file), *options)
-    assert "version with --release" in result.stderr
+    assert "version with --bullmq-version" in result.stderr
     assert link.call("LLEN", queue.key("wait")) == 0
-    assert sturdis("queues", "restore", str(file), "--release", "3", *options).returncode == 0
+    assert (
+        sturdis("queues", "restore", str(file), "--bullmq-version", "3", *options).returncode == 0
+    )
     assert link.call("ZSCORE", queue.key("priority"), "1") == b"7"
 
 

@@ -85,7 +85,7 @@ def test_nothing_is_removed_beside_a_newer_record_of_removed_jobs(server, tmp_pa
 
 
 def test_the_pause_note_has_a_version_and_is_read_without_one(server):
-    assert run_queues(server, "pause", "mails", "--why", "deploy").returncode == 0
+    assert run_queues(server, "pause", "mails", "--reason", "deploy").returncode == 0
     stored = server.call("HGET", META, PAUSE_FIELD)
     note = json.loads(stored)
     assert note.pop("format") == 1

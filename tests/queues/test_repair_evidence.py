@@ -75,7 +75,7 @@ def test_application_keys_are_noted_and_kept(link, tmp_path):
     assert fix(link, tmp_path / "none") == {}
     shares = json.loads(queues(link, "memory", "--json").stdout)["shares"]
     assert not [share for share in shares if share["kind"].startswith("leak.")]
-    assert error_code(queues(link, "repair", "--unproven-keys", "drop", "--yes")) == "usage"
+    assert error_code(queues(link, "repair", "--unverified-keys", "drop", "--yes")) == "usage"
     assert dump_exported_keys(link) == before
 
     fixed = fix(link, tmp_path / "file", RepairChoices(unproven_keys="drop"), names=[QUEUE])

@@ -258,7 +258,7 @@ def test_concurrent_retries_run_each_job_once(server, tmp_path):
 
 def test_a_paused_queue_says_who_paused_it_and_why(server, tmp_path):
     finish(server, "mails", 1)
-    why = ("--why", "the printer is broken")
+    why = ("--reason", "the printer is broken")
     assert run(tmp_path, "pause", "mails", *why, "--target", url(server))["changed"]
     assert not run(tmp_path, "pause", "mails", "--target", url(server))["changed"]
     (row,) = run(tmp_path, url(server))["queues"]

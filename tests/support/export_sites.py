@@ -32,7 +32,7 @@ class ExportBackupEnv:
         return export_creation.create_export(at_address(self.url), self.store, every_ms)
 
     def archive(self, verb, *options, status=0):
-        target = [self.url] if verb in ("status", "prove") else []
+        target = [self.url] if verb in ("status", "test") else []
         result = sturdis("archive", verb, *target, self.address, "--json", *options)
         assert result.returncode == status, result.stdout + result.stderr
         return json.loads(result.stdout)

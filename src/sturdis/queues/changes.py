@@ -46,7 +46,9 @@ SKIP_REASONS = {
     b"data": "without data",
     b"reused": "ID may be reused by an unfinished job",
     b"changed": "changed or replaced since the plan",
-    b"version": "depends on the BullMQ version: call job.retry(), or pass --release 6 if you use 6",
+    b"version": (
+        "depends on the BullMQ version: call job.retry(), or pass --bullmq-version 6 if you use 6"
+    ),
 }
 """Maps the script's reason codes for leaving a job unchanged to readable text."""
 

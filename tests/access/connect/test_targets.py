@@ -103,7 +103,7 @@ def test_a_cluster_refuses_the_stream_of_another_server(tmp_path):
         with targets.second_server(target_env) as other, targets.archived(other) as store:
             for verb, *args in (
                 ("archive status",),
-                ("archive prove",),
+                ("archive test",),
                 ("archive missing",),
                 ("restore", "--yes"),
                 ("restore", "--queue", "{a}", "--yes"),

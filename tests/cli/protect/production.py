@@ -81,7 +81,7 @@ class Site:
         self._deploy()
         self._wait_for_backup()
         # The scheduled restore test would take another minute.
-        assert self.instance.run_inside("sturdis archive prove").returncode == 0
+        assert self.instance.run_inside("sturdis archive test").returncode == 0
         self._wait_for_notice("ready", "protect.ready")
         self._settle("the first start", [("ready", "protect.ready")], allows_warnings=True)
         for incident, deployment in steps:

@@ -121,7 +121,7 @@ def test_index_finds_accidents_without_reading_the_stream(backup_env):
 
     def list_deletions():
         lines = sturdis(
-            "archive", "log", backup_env.address, "--accidents", "--json"
+            "archive", "log", backup_env.address, "--losses", "--json"
         ).stdout.splitlines()
         return [(event["accident"], event["jobs"]) for event in map(json.loads, lines)]
 

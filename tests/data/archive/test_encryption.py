@@ -122,7 +122,7 @@ def test_commands_work_with_the_key_and_objects_hide_queues(backup_env, tmp_path
             add_job(backup_env)
             wait_until_stored(backup_env.server)
         assert "Restore test passed" in run_ok(
-            "archive", "prove", backup_env.url, backup_env.store, *key
+            "archive", "test", backup_env.url, backup_env.store, *key
         )
         run_ok("archive", "snapshot", backup_env.store, *key)
         with using_keys(backup_env.key), restored(store, "latest", tmp_path / "back") as back:
@@ -157,7 +157,7 @@ def test_missing_key_causes_no_damage_report_or_write(backup_env, is_wrong):
     for args in (
         ("archive", "run", backup_env.url), ("archive", "run", "--adopt", backup_env.url),
         ("archive", "status"), ("archive", "list"), ("archive", "verify"), ("archive", "log"),
-        ("archive", "prove", backup_env.url), ("archive", "snapshot"), ("archive", "accept"),
+        ("archive", "test", backup_env.url), ("archive", "snapshot"), ("archive", "accept"),
         ("archive", "missing"), ("archive", "prune", "--keep", "1s", "--yes"),
         ("restore", "--into", "back"), ("restore", "--all-queues", "--into", backup_env.url),
         ("up", "--port", "0", "--metrics-port", "0", "--data", "empty", "--archive"),
@@ -297,7 +297,7 @@ def test_newer_chains_work_without_the_old_key(backup_env):
     assert (full_restore.returncode, unseen in full_restore.stderr) == (0, True), (
         full_restore.stderr
     )
-    logged = sturdis("archive", "log", backup_env.store, "--accidents", *new)
+    logged = sturdis("archive", "log", backup_env.store, "--losses", *new)
     assert (logged.stdout.count("FLUSHALL"), error_code(logged)) == (2, "archive.key")
     verified = sturdis("archive", "verify", backup_env.store, *new)
     verdicts = re.findall(r"(?m)^(ok|damaged|unknown)\b", verified.stdout)
@@ -366,7 +366,7 @@ def test_advice_keeps_the_offline_key_as_a_recipient(backup_env):
         wait_until_stored(backup_env.server)
         status = ("archive", "status", backup_env.url, backup_env.store, *key)
         added = re.search(r"If it is yours, add (.*) to this", run_ok(*status))[1].split()
-        advice = re.search(r"(sturdis archive prove .*)", run_ok(*status, *added))[1]
+        advice = re.search(r"(sturdis archive test .*)", run_ok(*status, *added))[1]
         assert advice in sturdis(*status, env={**os.environ, "STURDIS_RECIPIENTS": safe}).stdout
         run_printed_command(advice)
     store = open_with_keys(backup_env, backup_env.safe)

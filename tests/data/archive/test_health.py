@@ -1,4 +1,4 @@
-"""`archive status` and `prove` pass only while the archive is restorable and current."""
+"""`archive status` and `archive test` pass only while the archive is restorable and current."""
 
 import json
 import shutil

@@ -36,9 +36,7 @@ def test_reads_only_the_period(tmp_path):
     assert [*log.log(env.address, bool, scope)]
     assert progress[-1] == 0
     assert len(progress) < 12
-    result = sturdis(
-        "archive", "log", env.address, "--accidents", "--json", "--since", str(last_ms)
-    )
+    result = sturdis("archive", "log", env.address, "--losses", "--json", "--since", str(last_ms))
     assert json.loads(result.stdout)["time_ms"] == last_ms
 
 

@@ -125,7 +125,7 @@ def test_backup_continues_and_reports_the_shortage(tmp_path, mode):
         )
         (problem,) = env.status()["problems"]
         assert f"is available ({LIMIT_ENV_VAR} is 16 MiB). Add memory" in problem
-        manual_test = sturdis("archive", "prove", env.url, env.address, env=environ)
+        manual_test = sturdis("archive", "test", env.url, env.address, env=environ)
         assert error_code(manual_test) == "server.no_memory"
         assert segments.last_restore_test(env.store) is None
         assert "archive-removed" not in log.read_text()

@@ -221,7 +221,7 @@ def test_only_the_queues_are_tested_while_a_key_needs_a_newer_server(tmp_path):
         assert outcome.renewed is None
         assert outcome.needs_full_resync
         assert problems() == ""
-        for verb in ("prove", "status"):
+        for verb in ("test", "status"):
             result = sturdis("archive", verb, url(live), store)
             assert result.returncode == 0
             assert "only the queues" in (result.stdout + result.stderr).lower()

@@ -182,7 +182,7 @@ def run_restore_commands(pod, server, conn):
         execute_pipeline(conn(), [("FUNCTION", "FLUSH"), ("SELECT", 5), ("SET", "newer", 1)])
         output = run("restore", *into, "--to", point, "--replace")
         await_stored_position(conn())
-        accidents = run("archive", "log", pod.store, "--accidents")
+        accidents = run("archive", "log", pod.store, "--losses")
         assert re.findall(r"FLUSHDB of database (\d+)", accidents) == ["0"], "a restore is none"
     yield "restore --replace"
     with run_archiver(pod):
@@ -246,7 +246,7 @@ def test_loads_aof_and_archive_with_a_restore_by_release_0_1(server, shell_name,
             add_jobs(conn, 2)
             expected = read_all_data(conn)
             await_stored_position(conn)
-            run("archive", "prove", get_url(pod.port), pod.store, "--server", server)
+            run("archive", "test", get_url(pod.port), pod.store, "--server", server)
         (increment,) = tmp_path.glob("data/appendonlydir/*.incr.aof")
         size = increment.stat().st_size
         shutil.move(tmp_path / "data", tmp_path / "lost")

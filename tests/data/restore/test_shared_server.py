@@ -74,7 +74,7 @@ def test_restores_jobs_beside_a_cache_that_does_not_fit(live, store, tmp_path, i
     with archiving(live, store) as archiver:
         archiver.next(InSync)
         live.call_all([] if is_in_snapshot else CACHE)
-        assert run_in_container("archive", "prove", url(live), store).returncode == 0
+        assert run_in_container("archive", "test", url(live), store).returncode == 0
         test = segments.last_restore_test(store)
         assert test.jobs == 50
         assert "not enough memory" in test.left_out

@@ -81,7 +81,7 @@ def test_is_as_fresh_as_the_last_check(tmp_path, mode):
             assert lag not in ("unknown", "backup stopped")
             assert others == ["none yet", "on"]
             cached_at = watcher.run_check().archive.at
-            assert sturdis("archive", "prove", env.url, env.address).returncode == 0
+            assert sturdis("archive", "test", env.url, env.address).returncode == 0
             archive = watcher.run_check().archive
             assert (archive.at, archive.proof.jobs) == (cached_at, 3)
         with env.backup():

@@ -94,7 +94,7 @@ def unknown_version_error(queue: Queue, why: str) -> UsageError:
         "usage",
         f"cannot detect which BullMQ version {queue} uses",
         why=f"the queue's keys do not identify the version, and {why}",
-        do="pass your major BullMQ version with --release.\n"
+        do="pass your major BullMQ version with --bullmq-version.\n"
         "For clients in other languages, pass the version of the Lua scripts they use (6 for "
         "BullMQ 3 for Python, and for .NET)",
     )

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.archive.options import store_options
+from sturdis.cli.shared.former_names import RenamedOption
 from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
@@ -22,7 +23,12 @@ if TYPE_CHECKING:
 
 @click.command("log", cls=SturdisCommand)
 @click.option(
-    "--accidents", is_flag=True, help="Show only bulk deletions, such as an obliterate or a flush."
+    "--losses",
+    "--accidents",
+    "accidents",
+    cls=RenamedOption,
+    is_flag=True,
+    help="Show only bulk deletions, such as an obliterate or a flush.",
 )
 @click.option("--queue", metavar="QUEUE", help="Show only this queue.")
 @click.option("--job", metavar="ID", help="Show only the commands that refer to this job.")
@@ -62,10 +68,9 @@ def log_command(
     if accidents and wants_commands:
         raise UsageError(
             "usage",
-            "--accidents cannot be combined with --job, --command or --raw",
-            why="those options select individual commands, but --accidents lists only bulk "
-            "deletions",
-            do="remove either --accidents or the other options",
+            "--losses cannot be combined with --job, --command or --raw",
+            why="those options select individual commands, but --losses lists only bulk deletions",
+            do="remove either --losses or the other options",
         )
     queue_name = os.fsencode(queue or "")
 

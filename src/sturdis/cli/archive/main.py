@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from sturdis.data.archive.prune import ExpiredObjects
 
 
-@click.group(cls=SturdisGroup)
+@click.group("archive", cls=SturdisGroup)
 def command() -> None:
     """Back up continuously to a directory or a bucket.
 
@@ -96,7 +96,7 @@ def accept_command(
 ) -> None:
     """Acknowledge lost jobs without restoring them.
 
-    This command clears the alert, so `status` and `prove` pass again. Without options, it
+    This command clears the alert, so `status` and `test` pass again. Without options, it
     acknowledges every loss, and the jobs that a restore left stuck. Nothing is deleted now, but
     the restore points that contain the jobs are pruned when their retention period ends.
     """
@@ -147,7 +147,7 @@ def verify_command(output: Output, store: str) -> int:
     return backup.verify(output, open_backup(store))
 
 
-@command.command("prove", cls=TargetCommand, needs_target=True)
+@command.command("test", cls=TargetCommand, needs_target=True)
 @click.option(
     "--server",
     metavar="PATH",
@@ -169,7 +169,7 @@ def prove_command(output: Output, source: BackupSourceArgs, server: str | None) 
     from sturdis.cli.archive import results as backup
     from sturdis.data.archive.kinds import open_backup
 
-    target = source.server(output, "prove")
+    target = source.server(output, "test")
     return backup.run_restore_test(output, open_backup(source.store), target, server)
 
 

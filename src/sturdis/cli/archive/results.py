@@ -27,7 +27,7 @@ MAX_POINTS_SHOWN = 10
 """Maximum number of restore points that `archive list` prints in text mode."""
 
 MAX_LOSS_WARNINGS = 3
-"""Maximum number of data loss warnings printed by `archive prove`."""
+"""Maximum number of data loss warnings printed by `archive test`."""
 
 _NUMERIC_COLUMNS = ("keys at start", "segments", "size")
 

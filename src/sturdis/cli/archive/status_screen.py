@@ -207,4 +207,4 @@ def _iter_notes(status: BackupStatus, *, has_server: bool) -> Iterator[str]:
         yield f"the backup was not compared with the server. To do that, run:\n  {command}"
     is_advised = any(fault.code == "unproven" for fault in status.faults)
     if not is_advised and (proof is None or (proof.damaged_chain and proof.differences)):
-        yield f"to test a restore, run:\n  {advice.build_archive_command('prove')}"
+        yield f"to test a restore, run:\n  {advice.build_archive_command('test')}"

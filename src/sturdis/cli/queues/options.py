@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from sturdis.cli.shared.former_names import RenamedOption
 from sturdis.cli.shared.options import (
     ClusterOptions,
     Command,
@@ -32,7 +33,10 @@ if TYPE_CHECKING:
 
 
 bullmq_version_option = click.option(
+    "--bullmq-version",
     "--release",
+    "release",
+    cls=RenamedOption,
     type=click.IntRange(3, 6),
     metavar="N",
     help="Major BullMQ version, if it cannot be detected. If you use several, pass the oldest.",

@@ -22,6 +22,7 @@ from sturdis.cli.queues.options import (
 )
 from sturdis.cli.shared import progress as live_progress
 from sturdis.cli.shared import screen
+from sturdis.cli.shared.former_names import RenamedOption
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
@@ -73,7 +74,10 @@ MAX_STEPS_SHOWN = 12
     help="Remove job IDs from the given queue if another queue also uses their hashes.",
 )
 @click.option(
+    "--unverified-keys",
     "--unproven-keys",
+    "unproven_keys",
+    cls=RenamedOption,
     type=click.Choice(["drop"]),
     help="Delete keys in the given queues that look like leaks but may belong to another program.",
 )
@@ -163,7 +167,7 @@ def _require_queue_names(repair_choices: "RepairChoices", queues: "Sequence[str]
     if repair_choices.unproven_keys and not queues:
         raise errors.UsageError(
             "usage",
-            "--unproven-keys requires a queue name",
+            "--unverified-keys requires a queue name",
             why="these keys may belong to another program",
             do="pass only queues whose prefix no other program writes to. Run "
             f"`{suggest('queues check')}`"

@@ -185,5 +185,5 @@ def warn_about_other_flushes(output: Output, resolved: ResolvedPoint) -> None:
         output.warning(
             f"not chosen: {units.pluralize(hidden_count, 'more flush', 'more flushes')}. "
             "To list all, run "
-            f"`{suggest_archive('log', '--accidents')}`."
+            f"`{suggest_archive('log', '--losses')}`."
         )

@@ -50,5 +50,7 @@ class RestoreOptions:
             "--dry-run": self.dry_run,
             "--yes": self.yes,
         }
-        values = options_to_args({"--release": str(self.release or ""), "--server": self.server})
+        values = options_to_args(
+            {"--bullmq-version": str(self.release or ""), "--server": self.server}
+        )
         return [*values, *(flag for flag, is_set in flags.items() if is_set)]

@@ -9,6 +9,7 @@ from functools import partial
 
 import click
 
+from sturdis.cli.shared.former_names import get_current_name
 from sturdis.model import address as addresses
 from sturdis.model import running_command
 from sturdis.model.command_line import CommandLine, Option
@@ -64,7 +65,7 @@ def parse_command_line(ctx: click.Context, args: Sequence[str], started_ms: int)
         value = values.get(str(parameter.name))
         items = value if isinstance(value, list | tuple) else [value]
         texts = [item for item in items if isinstance(item, str)]
-        name = max(parameter.opts, key=len)
+        name = get_current_name(parameter)
         if not isinstance(parameter, click.Option):
             arguments += map(_hide_userinfo, texts)
         elif parameter.is_flag:

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import click
 
+from sturdis.cli.shared.former_names import list_current_names
 from sturdis.cli.shared.usage import get_command_usage
 from sturdis.errors import UsageError, closest
 from sturdis.text.invocation import sturdis
@@ -169,7 +170,7 @@ def _list_safe_options(ctx: click.Context) -> list[str]:
 def _iter_option_names(ctx: click.Context) -> Iterable[str]:
     for option in ctx.command.get_params(ctx):
         if isinstance(option, click.Option) and not option.hidden:
-            yield from option.opts
+            yield from list_current_names(option)
 
 
 def _connection_option_error(

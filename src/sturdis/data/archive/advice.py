@@ -38,7 +38,7 @@ class BackupCommandBuilder(Struct, frozen=True):
 
     def suggest_restore_test(self) -> str:
         """Return the fix for a restore test that has failed or is overdue."""
-        return f"run a restore test now:\n  {self.build_archive_command('prove')}"
+        return f"run a restore test now:\n  {self.build_archive_command('test')}"
 
 
 def build_list_losses_command(advice: BackupCommandBuilder, *options: str) -> str:

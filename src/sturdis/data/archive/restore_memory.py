@@ -42,7 +42,7 @@ def build_memory_error(why: str) -> ServerError:
         "server.no_memory",
         "there is not enough memory for a restore test",
         why=why,
-        do="add memory, or run `archive prove` and `archive prune` on a larger machine",
+        do="add memory, or run `archive test` and `archive prune` on a larger machine",
     )
 
 

@@ -1,4 +1,4 @@
-"""Implements `archive prove` for both backup modes."""
+"""Implements `archive test` for both backup modes."""
 
 import msgspec
 

@@ -372,7 +372,7 @@ def deletion_not_found_error(sought: str, gaps: Sequence[ChainGap]) -> ArchiveEr
         why += f", and has a gap between {since} and {until}"
     return point_not_found_error(
         why,
-        (f"list the bulk deletions in the backup:\n  {suggest_archive('log', '--accidents')}"),
+        (f"list the bulk deletions in the backup:\n  {suggest_archive('log', '--losses')}"),
     )
 
 

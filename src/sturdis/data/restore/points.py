@@ -81,7 +81,7 @@ class AmbiguousError(UsageError):
             for deletion in deletions[-MAX_DELETIONS_SHOWN:]
         ]
         footer = (
-            [f"`{suggest_archive('log', '--accidents')}` lists all"]
+            [f"`{suggest_archive('log', '--losses')}` lists all"]
             if len(deletions) > MAX_DELETIONS_SHOWN
             else []
         )

@@ -1,4 +1,4 @@
-"""`archive prove`: restore a backup and compare it with the live server at the same offset."""
+"""`archive test`: restore a backup and compare it with the live server at the same offset."""
 
 import textwrap
 from collections.abc import Mapping, Sequence
@@ -111,7 +111,7 @@ def run_restore_test(
         SturdisError: The server is unreachable, or the backup cannot be restored.
     """
     live_server = at_address(target, reads_only=True)
-    live_server.require_one_server("archive prove", status.suggest_cluster_backup())
+    live_server.require_one_server("archive test", status.suggest_cluster_backup())
     encryption.require_key_early(open_store(address))
     return run_restore_test_at(live_server.address, address, server, tell)
 

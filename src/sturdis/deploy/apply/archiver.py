@@ -210,7 +210,7 @@ def start_first_restore_test(cluster: Cluster, spec: Spec) -> str:
             return ""
         cluster.apply(job)
     except ClusterError as error:
-        command = cluster.commands.sturdis("archive prove")
+        command = cluster.commands.sturdis("archive test")
         return (
             f"could not start the first restore test: {error.what}. Run it manually:\n  {command}"
         )

@@ -132,7 +132,7 @@ _DROP_UNPROVEN_KEYS_FIX = (
     "",
     (
         "if you are sure that no other program wrote these keys, repair this queue with "
-        "--unproven-keys drop"
+        "--unverified-keys drop"
     ),
 )
 BULLMQ_ONLY_HINT = " or, in BullMQ, removeJobScheduler(id)"

@@ -303,7 +303,7 @@ def test_after_an_obliterate_the_queue_returns_paused(backup_env, package):
         order = get_waiting_ids(backup_env.server)
         app("await queue('mails').obliterate({ force: true });")
         backup_env.export()  # the newest export lacks the queue
-        assert backup_env.archive("prove", status=1)["jobs"] == 1
+        assert backup_env.archive("test", status=1)["jobs"] == 1
 
         keys = backup_env.server.call("DBSIZE")
         planned = backup_env.try_restore("--queue", "mails", "--dry-run")
@@ -323,7 +323,7 @@ def test_after_an_obliterate_the_queue_returns_paused(backup_env, package):
         assert backup_env.restore()["jobs"] == 0
         assert not app("return queue('mails').isPaused()")
     backup_env.export()
-    assert backup_env.archive("prove")["jobs"] == before.jobs
+    assert backup_env.archive("test")["jobs"] == before.jobs
 
 
 @pytest.mark.slow
@@ -450,7 +450,7 @@ def test_damage_fails_the_checks_and_stops_pruning(backup_env):
         False,
         True,
     ]
-    assert "damaged" in backup_env.archive("prove", status=1)["differences"][0]
+    assert "damaged" in backup_env.archive("test", status=1)["differences"][0]
     backup_env.archive("status", status=1)
     backup_env.server.call("FLUSHALL")
     assert backup_env.restore()["jobs"] == 3  # from the export before
@@ -505,7 +505,7 @@ def test_a_cluster_is_exported_whole_or_not_at_all(tmp_path):
             seed_jobs(homes[name], name, 10)
         record = backup_env.export()
         assert (record.masters, record.jobs) == (2, 40)
-        assert ExportBackupEnv(servers[1], backup_env.address).archive("prove")["jobs"] == 40
+        assert ExportBackupEnv(servers[1], backup_env.address).archive("test")["jobs"] == 40
 
         far = next(name for name in names if homes[name] is servers[1])
         slot = slots.get_key_slot(far)

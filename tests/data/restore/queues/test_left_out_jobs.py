@@ -132,7 +132,7 @@ def test_archiver_advises_with_its_login_and_a_proof_names_the_loss(tmp_path, st
     backup_env.server.call("FLUSHALL")
     warning = next(event for event in events if event["event"] == "archive-shrunk")
     assert f"--into {url} --password-file {password} --loss " in warning["do"]
-    proof = sturdis("archive", "prove", backup_env.url, backup_env.address)
+    proof = sturdis("archive", "test", backup_env.url, backup_env.address)
     assert "has lost 20 jobs in mails" in proof.stderr
 
 

@@ -116,7 +116,7 @@ def test_each_accident_is_found_by_its_effects_and_undone(tmp_path, package):
         assert (backup_env.content(), backup_env.content("other")) == (before, other)
         wait_until_stored(backup_env.server)
         listed = sturdis(
-            "archive", "log", backup_env.store, "--accidents", "--json"
+            "archive", "log", backup_env.store, "--losses", "--json"
         ).stdout.splitlines()
         assert [json.loads(line)["accident"] for line in listed] == [*accidents, "flushdb"]
 

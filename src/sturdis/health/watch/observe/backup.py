@@ -267,7 +267,7 @@ def _iter_restore_steps(
     for deletion in candidates[:MAX_UNDO_COMMANDS]:
         yield make_step(f"undo the {deletion.kind}", _build_undo_command(deletion, advice))
     if omitted_count := len(candidates[MAX_UNDO_COMMANDS:]):
-        listing = DEFAULT_COMMANDS.sturdis("archive", "log", advice.store, "--accidents")
+        listing = DEFAULT_COMMANDS.sturdis("archive", "log", advice.store, "--losses")
         yield make_step(f"list {pluralize(omitted_count, 'more deletion')}", listing)
 
 

@@ -224,7 +224,7 @@ def render_backup(view: ArchiveView, now: float) -> Iterator[str]:
             f"{DEFAULT_COMMANDS.sturdis('archive', 'list', view.address)}    lists restore points"
         )
     if view.accidents[MAX_BACKUP_ROWS:] or not view.is_searched:
-        log = DEFAULT_COMMANDS.sturdis("archive", "log", view.address, "--accidents")
+        log = DEFAULT_COMMANDS.sturdis("archive", "log", view.address, "--losses")
         hints.append(f"{log}    lists all data losses, including any not shown here")
     yield from (f"<p>{render_advice(hint)}</p>" for hint in hints)
 

@@ -340,7 +340,7 @@ class MaintenanceScheduler:
             why = f"its process could not be started: {error.strerror}"
         except msgspec.DecodeError:
             why = f"its process ended with status {child.returncode}"
-        advice = f"for details, run:\n  {suggest_archive('prove', with_server=True)}"
+        advice = f"for details, run:\n  {suggest_archive('test', with_server=True)}"
         failed = MaintenanceFailed("the backup maintenance failed", why, advice)
         return MaintenanceResult(failed=failed, obstacle=why)
 

@@ -1,4 +1,4 @@
-"""`sturdis archive prove`: a restore is compared with what the live server had."""
+"""`sturdis archive test`: a restore is compared with what the live server had."""
 
 import json
 
@@ -24,7 +24,7 @@ def store(tmp_path):
 def test_proof_compares_at_one_offset_under_load(store, tmp_path):
     log = tmp_path / "log"
     with start_server(tmp_path / "live", *SETTINGS) as server:
-        command = ("archive", "prove", f"redis://{LOOPBACK}:{server.port}", str(store), "--json")
+        command = ("archive", "test", f"redis://{LOOPBACK}:{server.port}", str(store), "--json")
         assert error_code(sturdis(*command[:-1])) == "archive.behind"
         with loads.load(server, log, "python"), archiving(server, store) as archiver:
             archiver.next(InSync)
@@ -48,7 +48,7 @@ def test_incomplete_archive_is_unhealthy(store, tmp_path):
         )
         store.remove(last)
         target = f"redis://{LOOPBACK}:{server.port}"
-        result = sturdis("archive", "prove", target, str(store))
+        result = sturdis("archive", "test", target, str(store))
         assert result.returncode == 1
         assert "db0: 1 keys on the server, 0 restored" in result.stdout
     result = sturdis("archive", "status", str(store))
