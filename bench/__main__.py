@@ -2,8 +2,8 @@
 
 Prints each measurement with its limit, and exits with 1 if any limit is exceeded. Runs are
 interleaved, so that machine load affects both sides equally. Use `make bench ARGS=startup` to run a
-single benchmark. Only `libraries`, `live`, `rollback` and `takeover` take options:
-`make bench ARGS="live --help"`.
+single benchmark, or `ARGS=quick` for a selection that takes under ten minutes. Only `libraries`,
+`live`, `rollback` and `takeover` take options: `make bench ARGS="live --help"`.
 """
 
 import os
@@ -27,6 +27,7 @@ from bench import (
     pod_restart,
     protect,
     queues,
+    quick,
     render,
     rollback,
     scan,
@@ -63,8 +64,8 @@ BENCHES: Mapping[str, Callable[..., bool]] = {
     "logs": logs.run,
 }
 
-PARTS: Mapping[str, Callable[[], bool]] = {"remove": queues.run_remove}
-"""Subsets of the benchmarks above that can be selected by name."""
+PARTS: Mapping[str, Callable[[], bool]] = {"quick": quick.run, "remove": queues.run_remove}
+"""Shorter selections, which only run if they are named."""
 
 
 def main(names: list[str]) -> int:

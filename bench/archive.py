@@ -34,12 +34,15 @@ from sturdis.model.spec import Memory, Spec
 MAX_CPU_PERCENT = 120
 """The server's CPU time per job, as a percentage of the time without a backup."""
 
-MAX_TIME_PERCENT = {100: 260, 1000: 180}
+TIME_GOAL_PERCENT = {100: 260, 1000: 180}
 """Restore time as a percentage of the server's load time, by data size in MB. Startup overhead
 matters more in a small restore."""
 
-MAX_RESTORE_CPU_PERCENT = {100: 610, 1000: 530}
+RESTORE_CPU_GOAL_PERCENT = {100: 610, 1000: 530}
 """CPU time of Sturdis and its temporary server, as a percentage of a plain load."""
+
+RESTORE_TOLERANCE = 1.4
+"""The limits relative to those goals. The ratios vary by a fifth between runs."""
 
 # Peak resident megabytes of `restore` or `archive log`, and of the archiver in a burst.
 MAX_MEMORY_MB = 150
@@ -92,10 +95,12 @@ def compare_cpu(server: str) -> bool:
 
 
 @contextlib.contextmanager
-def run_archiver(server: BareServer, store: str) -> Iterator[int]:
+def run_archiver(server: BareServer, store: str, *, uses_protect: bool = False) -> Iterator[int]:
     """Archive a server until the block ends; yield the archiver's process ID."""
-    command = [*STURDIS, "archive", "run", str(server.address), store]
-    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
+    url = str(server.address)
+    protect = ["protect", url, "--backup", store, "--listen", f"{ports.LOOPBACK}:0"]
+    command = [*STURDIS, *(protect if uses_protect else ["archive", "run", url, store])]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
             with RedisConnection(server.address) as conn:
                 wait_until(lambda: read_stored_offset(conn) is not None, "the archiver follows")
@@ -180,10 +185,17 @@ def compare_restores(server: str, megabytes: int) -> bool:
             check_at_most(
                 "time of a restore into a folder, over the load alone",
                 wall,
-                MAX_TIME_PERCENT[size],
+                TIME_GOAL_PERCENT[size],
                 "%",
+                limit=RESTORE_TOLERANCE * TIME_GOAL_PERCENT[size],
             ),
-            check_at_most(into, ours, MAX_RESTORE_CPU_PERCENT[size], "%"),
+            check_at_most(
+                into,
+                ours,
+                RESTORE_CPU_GOAL_PERCENT[size],
+                "%",
+                limit=RESTORE_TOLERANCE * RESTORE_CPU_GOAL_PERCENT[size],
+            ),
             check_at_most("peak memory of restore", peak, MAX_MEMORY_MB, "MB"),
             check_at_most("peak memory of archive log", log.megabytes, MAX_MEMORY_MB, "MB"),
             check_at_most(

@@ -134,8 +134,7 @@ def report_downtimes(mode: str) -> bool:
 
 def report_bulk(mode: str, jobs: int, *, has_producer: bool = False) -> bool:
     """Compare a large restore with BullMQ's `addBulk` of as many jobs, without a backup."""
-    with tempfile.TemporaryDirectory() as directory, serve(Path(directory)) as server:
-        baseline = float(run_bullmq(server, "add", 2 * jobs))
+    baseline = time_add_bulk(2 * jobs)
     timing = measure(mode, jobs, completed=jobs, has_producer=has_producer)
     setup = f"{mode}, live producer" if has_producer else mode
     results = []
@@ -153,6 +152,12 @@ def report_bulk(mode: str, jobs: int, *, has_producer: bool = False) -> bool:
             check_at_most(name, first / baseline, FIRST_JOB_GOAL, "x", limit=FIRST_JOB_LIMITS[mode])
         )
     return all(results)
+
+
+def time_add_bulk(jobs: int) -> float:
+    """Return the seconds that BullMQ needs to add jobs to a server without a backup."""
+    with tempfile.TemporaryDirectory() as directory, serve(Path(directory)) as server:
+        return float(run_bullmq(server, "add", jobs))
 
 
 def report_history(mode: str, history: int) -> bool:

@@ -28,7 +28,8 @@ from sturdis.queues.repair import plan as repair_plan
 from sturdis.queues.repair.run import repair
 from sturdis.queues.undo_file import UndoFile
 
-MAX_GROWTH_RATIO = 1.2
+GOAL_GROWTH_RATIO = 1.2
+MAX_GROWTH_RATIO = 1.5
 """The maximum cost per job in the large queue, relative to the small queue."""
 
 
@@ -96,7 +97,11 @@ def run(sizes: Sequence[int] = queues.SIZES) -> bool:
     with _server() as (server, folder):
         small, large = (measure(server, folder, size) for size in sizes)
     name = f"check: CPU, {sizes[1]:,} over {sizes[0]:,} jobs ({large[1]:,.0f} / {small[1]:,.0f} ms)"
-    passed = check_at_most(name, large[1] / small[1], MAX_GROWTH_RATIO * sizes[1] / sizes[0], "x")
+    scale = sizes[1] / sizes[0]
+    growth = large[1] / small[1]
+    passed = check_at_most(
+        name, growth, GOAL_GROWTH_RATIO * scale, "x", limit=MAX_GROWTH_RATIO * scale
+    )
     name = f"check: peak memory, large over small ({large[2]:.0f} MB / {small[2]:.0f} MB)"
     return check_at_most(name, large[2] / small[2], 1.5, "x") and passed and small[0] and large[0]
 

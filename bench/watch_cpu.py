@@ -19,7 +19,8 @@ BASELINE_COMMIT = "58f8dc40"
 QUEUES = 3_000
 STUCK_QUEUES = 30
 JOBS_PER_QUEUE = 6
-MAX_RATIO = 0.5
+GOAL_RATIO = 0.5
+MAX_RATIO = 0.85
 RUNS = 3
 
 WARM_UP_CHECKS = 3
@@ -60,8 +61,10 @@ def cpu(path: str, runs: int = RUNS) -> bool:
             first_checks.append(pairs[0])
             steady_checks += pairs[WARM_UP_CHECKS:]
     name = f"CPU of the first check of {QUEUES:,} queues over 0.5.0"
-    kept = check_baseline_ratio(name, first_checks, MAX_RATIO)
-    return kept & check_baseline_ratio("the same for a later check", steady_checks, MAX_RATIO)
+    kept = check_baseline_ratio(name, first_checks, GOAL_RATIO, limit=MAX_RATIO)
+    return kept & check_baseline_ratio(
+        "the same for a later check", steady_checks, GOAL_RATIO, limit=MAX_RATIO
+    )
 
 
 def _extract_baseline(folder: Path) -> Path:

@@ -89,9 +89,7 @@ def measure_age(mode: type[BackupHistory], days: int, lock: AbstractContextManag
             figures.estimated_dollars = _wait_for_startup(deployment)
         costs["startup"] = OperationCost(requests, read_cpu_seconds(add_children([pid])))
         costs |= _measure_checks(deployment)
-        costs["archive status"] = _measure_command(
-            deployment, lambda: deployment.run("archive", "status", exit_code=1)
-        )
+        costs["archive status"] = _measure_status(deployment)
         _measure_load(deployment, figures)
         costs["restoring 50 jobs"] = _measure_restore(deployment)
         if days > 1:
@@ -99,6 +97,25 @@ def measure_age(mode: type[BackupHistory], days: int, lock: AbstractContextManag
             _verify_points(history)
             _measure_maintenance(history, figures)
         return figures
+
+
+def measure_reads(mode: type[BackupHistory], days: int) -> dict[str, OperationCost]:
+    """Measure only a check and `archive status`, which take seconds."""
+    with ExitStack() as stack:
+        deployment = BenchDeployment(stack)
+        deployment.call("add", "invoices", LOST_JOBS)
+        mode(deployment, days).build()
+        stack.enter_context(deployment.protecting(*mode.options))
+        _wait_for_startup(deployment)
+        return {
+            "a check": _measure_checks(deployment)["a check"],
+            "archive status": _measure_status(deployment),
+        }
+
+
+def _measure_status(deployment: BenchDeployment) -> OperationCost:
+    # The status fails, because the loss of day 1 is never acknowledged.
+    return _measure_command(deployment, lambda: deployment.run("archive", "status", exit_code=1))
 
 
 def _wait_for_startup(deployment: BenchDeployment) -> float:
