@@ -38,6 +38,10 @@ def test_uses_default_environments_when_none_are_given():
         ("storage: {size: 50Gi}", {"base": "50Gi", "stage": "50Gi", "prod": "50Gi"}),
         ("memory: {limit: 4Gi}", {"base": "10Gi", "stage": "10Gi", "prod": "20Gi"}),
         (
+            "topology: sentinel\nmemory: {limit: 2Gi}",
+            {"base": "10Gi", "stage": "10Gi", "prod": "20Gi"},
+        ),
+        (
             "environments: {prod: {storage: {size: 7Gi}}, dev: {}}",
             {"base": "10Gi", "prod": "7Gi", "dev": "10Gi"},
         ),

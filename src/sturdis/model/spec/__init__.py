@@ -500,6 +500,13 @@ def storage_size(spec: Spec) -> int:
     return units.parse_bytes(spec.storage.size)
 
 
+def min_storage_size(spec: Spec) -> int:
+    """Return the smallest usable volume size in bytes."""
+    size = MIN_STORAGE_FACTOR * maxmemory(spec)
+    # With Sentinel, a volume also keeps the data of a former master.
+    return 2 * size if spec.topology == "sentinel" else size
+
+
 def storage_class(spec: Spec) -> str | None:
     """Return the StorageClass to request for a new claim.
 

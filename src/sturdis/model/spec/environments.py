@@ -124,7 +124,7 @@ def _get_environment_defaults(text: ParsedYaml, name: str) -> ConfigTree:
     default = DEFAULT_ENVIRONMENTS.get(name, {})
     spec = msgspec.convert(_resolve_values(text, name, default), Spec)
     try:
-        is_enough = specs.storage_size(spec) >= specs.MIN_STORAGE_FACTOR * specs.maxmemory(spec)
+        is_enough = specs.storage_size(spec) >= specs.min_storage_size(spec)
     except ValueError:  # an invalid quantity, which `rules` reports with its line
         return default
     return default if is_enough else {}

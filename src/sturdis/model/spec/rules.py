@@ -13,13 +13,13 @@ from sturdis.model import ignore
 from sturdis.model.bullmq import expectations
 from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, TLS_PORT
 from sturdis.model.spec import (
-    MIN_STORAGE_FACTOR,
     Board,
     Spec,
     Thresholds,
     Toleration,
     maxmemory,
     memory_limit,
+    min_storage_size,
     server_settings,
     storage_size,
     to_millicores,
@@ -159,10 +159,9 @@ def _check_memory(spec: Spec) -> Iterator[RuleViolation]:
 def _check_storage(spec: Spec) -> Iterator[RuleViolation]:
     size = storage_size(spec)
     max_bytes = maxmemory(spec)
-    minimum = max_bytes * MIN_STORAGE_FACTOR
+    minimum = min_storage_size(spec)
     extra_need = ""
     if spec.topology == "sentinel":
-        minimum = 2 * minimum
         extra_need = ", in addition to the data of a former master"
     if size < minimum:
         yield RuleViolation(
