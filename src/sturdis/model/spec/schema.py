@@ -5,7 +5,7 @@ same types is used to find the remaining problems. See docs/decisions/spec.md#st
 """
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
@@ -92,9 +92,8 @@ def _iter_schema_violations(text: ParsedYaml) -> Iterator[YamlProblem]:
     import jsonschema_rs
 
     kinds = jsonschema_rs.ValidationErrorKind
-    for error in jsonschema_rs.validator_for(build_schema(), mask=_VALUE_PLACEHOLDER).iter_errors(
-        text.plain
-    ):
+    validator = jsonschema_rs.validator_for(build_schema(), mask=_VALUE_PLACEHOLDER)
+    for error in _iter_innermost_errors(text.plain, validator.iter_errors(text.plain)):
         path = tuple(error.instance_path)
         if isinstance(error.kind, kinds.AdditionalProperties):
             for key in error.kind.unexpected:
@@ -115,6 +114,24 @@ def _iter_schema_violations(text: ParsedYaml) -> Iterator[YamlProblem]:
                 text.get_line_number(path),
                 _path_prefix(path) + _describe_invalid_value(text.plain, path, error),
             )
+
+
+def _iter_innermost_errors(data: object, found: Iterable[Any]) -> Iterator[Any]:
+    """Replace each error about a nullable mapping or list with the errors about its entries.
+
+    The message for the whole value would print every entry, and one may be a password.
+    """
+    for error in found:
+        value = _get_value_at(data, tuple(error.instance_path))
+        causes = []
+        if error.kind.name == "anyOf" and isinstance(value, dict | list):
+            causes = [
+                cause
+                for branch in error.kind.context
+                for cause in branch
+                if cause.kind.name != "type" or cause.instance_path != error.instance_path
+            ]
+        yield from _iter_innermost_errors(data, causes) if causes else (error,)
 
 
 def _find_float_problems(text: ParsedYaml) -> list[YamlProblem]:
@@ -147,6 +164,8 @@ def _get_subschema(path: KeyPath) -> Mapping[str, Any]:
     root = build_schema()
     node: Any = root
     for part in (None, *path):
+        if "anyOf" in node:  # a nullable mapping or list
+            node = next(branch for branch in node["anyOf"] if branch.get("type") != "null")
         if isinstance(part, int):
             node = node["items"]
         elif part is not None:
@@ -228,7 +247,7 @@ def _format_value(value: object) -> str:
     import json
 
     text = json.dumps(value, ensure_ascii=False)
-    return units.truncate(re.sub(r"://[^/]*@", "://…@", text))  # it may contain a password
+    return units.truncate(re.sub(r"://.*@", "://…@", text))  # it may contain a password
 
 
 def _get_value_at(data: Any, path: KeyPath) -> Any:
