@@ -23,7 +23,7 @@ from tests.support.shells import Shell
 from tests.support.started import PASSWORDS, start_pod_server, write_script
 
 NoticeT = TypeVar("NoticeT", bound=Notice)
-PASSWORD = 'of "Sturdis" \\ $(id)'
+PASSWORD = 'of "Sturdis" \\ $(id)\n'
 
 
 @dataclass

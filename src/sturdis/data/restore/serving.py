@@ -200,8 +200,9 @@ class RestoreSource:
 
     def is_valid_login(self, login: list[bytes]) -> bool:
         """Return whether the AUTH arguments contain the server's password."""
-        password = self.login.password or ""
-        return hmac.compare_digest(login[-1], password.encode(errors="surrogateescape"))
+        password = (self.login.password or "").encode(errors="surrogateescape")
+        # The pod's script drops a final newline, which `echo | base64` leaves in a Secret.
+        return hmac.compare_digest(login[-1].rstrip(b"\n"), password.rstrip(b"\n"))
 
 
 def _rewrite_aof(conn: RedisConnection) -> None:
