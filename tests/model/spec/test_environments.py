@@ -96,6 +96,19 @@ environments:
     assert file.base.spec.access.password_secret == "redis-password"
 
 
+def test_null_resets_a_base_mapping():
+    file = read("""
+pod: {nodeSelector: {pool: spot}}
+gitops: {syncPolicy: {automated: {prune: true}}}
+environments:
+  prod: {pod: {nodeSelector: null}, gitops: {syncPolicy: {automated: null}}}
+""")
+    prod = file.get_deployment("prod").spec
+    assert prod.pod.node_selector == {}
+    assert prod.gitops.sync_policy == {}
+    assert file.base.spec.pod.node_selector == {"pool": "spot"}
+
+
 @pytest.mark.parametrize(
     ("text", "told"),
     [

@@ -201,12 +201,11 @@ def _prune(tree: ConfigTree, paths: set[KeyPath] | None, path: KeyPath = ()) -> 
     remaining = {}
     for key, value in tree.items():
         key_path = (*path, key)
+        if paths is not None and key_path in paths:
+            continue
         if isinstance(value, Mapping):
             remaining[key] = _prune(value, paths, key_path)
-        elif paths is None:
-            if value is not None or key_path in EXPLICIT_NULL_KEYS:
-                remaining[key] = value
-        elif key_path not in paths:
+        elif paths is not None or value is not None or key_path in EXPLICIT_NULL_KEYS:
             remaining[key] = value
     return remaining
 

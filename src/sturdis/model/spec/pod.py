@@ -73,7 +73,8 @@ class Pod(Section, frozen=True):
         dict[str, Any],
         Meta(
             description="Affinity rules for the pod, as in Kubernetes: nodeAffinity, podAffinity, "
-            "podAntiAffinity. Default none."
+            "podAntiAffinity. With Sentinel, they replace the rule that spreads the servers over "
+            "nodes. Default none."
         ),
     ] = msgspec.field(default_factory=dict)
     priority_class: Annotated[

@@ -141,7 +141,7 @@ def _find_float_problems(text: ParsedYaml) -> list[YamlProblem]:
             text.get_line_number(path), f"{_path_prefix(path)}{value} must be written as an integer"
         )
         for path, value in environments.iter_leaves(text.plain)
-        if isinstance(value, float)
+        if isinstance(value, float) and value.is_integer()
     ]
 
 
