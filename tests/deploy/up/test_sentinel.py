@@ -184,6 +184,23 @@ def test_busy_master_stays_and_frozen_master_is_replaced_sooner(tmp_path):
 
 @pytest.mark.slow
 @embedded
+def test_loads_data_that_uses_more_than_sixteen_databases(tmp_path):
+    single_data = tmp_path / "single"
+    with run_local_server("--data", str(single_data), "--server", "embedded") as single:
+        single.cli("set", "k", "v")
+    (increment,) = single_data.glob("appendonlydir/*.incr.aof")
+    with increment.open("ab") as aof:
+        aof.write(b"*2\r\n$6\r\nSELECT\r\n$2\r\n20\r\n*1\r\n$7\r\nFLUSHDB\r\n")
+    data = tmp_path / "data"
+    shutil.copytree(single_data, data / "server-1")
+    with deployment(data) as deployed:
+        assert deployed.call("GET", "k") == "v"
+    for number in (1, 2, 3):
+        assert "\ndatabases 21\n" in (data / f"server-{number}/redis.conf").read_text()
+
+
+@pytest.mark.slow
+@embedded
 def test_advised_commands_adopt_single_server_data(tmp_path):
     data = tmp_path / "a folder"
     with run_local_server("--data", str(data), "--server", "embedded") as single:

@@ -20,24 +20,37 @@ _SELECT_PATTERN = re.compile(rb"\$6\r\n(?i:SELECT)\r\n\$[0-9]\r\n([0-9]{1,6})\r\
 def databases_directive(folder: DataFolder) -> str:
     """Return the `databases` line for redis.conf, or an empty string to use the default.
 
+    Raises:
+        DataError: `data.not_writable` if the data directory cannot be read.
+    """
+    return render_directive(count_required_databases(folder.path))
+
+
+def render_directive(count: int) -> str:
+    """Return the `databases` line for `count` databases, or an empty string for the default."""
+    return f"databases {count}\n" if count > servers.DEFAULT_DATABASE_COUNT else ""
+
+
+def count_required_databases(path: Path) -> int:
+    """Return how many databases a server needs to load a data directory.
+
     A rewrite leaves no SELECT in the AOF, so the previous start's setting counts too. RDB files
     need no check: a server refuses to load one with too many databases.
 
     Raises:
         DataError: `data.not_writable` if the data directory cannot be read.
     """
-    if folder.is_fresh:
-        return ""
-    with translate_os_errors(folder.path):
-        conf = folder.path / CONF_FILENAME
+    with translate_os_errors(path):
+        aof_folder = path / guard.AOF_DIRNAME
+        if not aof_folder.exists():
+            return servers.DEFAULT_DATABASE_COUNT
+        conf = path / CONF_FILENAME
         previous = _DATABASES_PATTERN.search(files.read_small(conf)) if conf.exists() else None
-        aof_files = (folder.path / guard.AOF_DIRNAME).glob("*.aof")
-        needed = max(
+        return max(
             int(previous[1]) if previous else 0,
-            *map(_count_databases, aof_files),
+            *map(_count_databases, aof_folder.glob("*.aof")),
             servers.DEFAULT_DATABASE_COUNT,
         )
-    return f"databases {needed}\n" if needed > servers.DEFAULT_DATABASE_COUNT else ""
 
 
 def _count_databases(path: Path) -> int:

@@ -17,7 +17,7 @@ from sturdis.access.local.data_folder import DataFolder
 from sturdis.access.local.ports import LOOPBACK, ProbeAddress
 from sturdis.access.local.process import AdoptedProcess
 from sturdis.access.redis.sentinels import SentinelConnections
-from sturdis.deploy.up import deployment
+from sturdis.deploy.up import databases, deployment
 from sturdis.deploy.up.host import ServerRunner
 from sturdis.deploy.up.request import UpRequest
 from sturdis.deploy.up.sentinel import cold_start, layout
@@ -35,7 +35,7 @@ from sturdis.model.liveness import ServerTimeouts
 from sturdis.model.render import sentinel_conf
 from sturdis.model.render.redis_conf import ServerSetup
 from sturdis.model.render.sentinel_conf import SentinelPeer, SentinelSetup
-from sturdis.model.servers import REDIS_PORT, ServerCandidate
+from sturdis.model.servers import DEFAULT_DATABASE_COUNT, REDIS_PORT, ServerCandidate
 
 SIGTERM_RETRY_SECONDS = 1.0
 """Seconds between repeated SIGTERMs to an orphaned process."""
@@ -126,6 +126,7 @@ def prepare(
         watch=watch,
         offer=offer,
         troubles=errors,
+        database_count=_count_required_databases(site.path, outcome.source),
     )
     servers = factory.create_servers(folders, outcome)
     sentinels = [
@@ -203,6 +204,18 @@ def _choose_server(
     return offer
 
 
+def _count_required_databases(path: Path, source: int) -> int:
+    """Return the `databases` setting for all servers, since each may load any other's data."""
+    counts = [DEFAULT_DATABASE_COUNT]
+    for number, name in enumerate(members.SERVERS):
+        try:
+            counts.append(databases.count_required_databases(path / name))
+        except DataError:  # a replica reports the same error when it starts
+            if number == source:
+                raise
+    return max(counts)
+
+
 def _open_member_folder(path: Path, stack: ExitStack) -> DataFolder:
     """Open a member's directory, first stopping any orphaned process that uses it.
 
@@ -240,6 +253,7 @@ class _MemberFactory:
     watch: MasterWatchdog
     offer: ServerCandidate
     troubles: Mapping[str, SturdisError]
+    database_count: int
     stopping: threading.Event = field(default_factory=threading.Event)
 
     def create_servers(
@@ -284,6 +298,7 @@ class _MemberFactory:
             stopping=self.stopping,
             watch=self.watch,
             on_kept=lambda copy: self.site.notify(MemberNotice(folder.path.name, copy)),
+            database_count=self.database_count,
         )
 
     def _create_server_member(self, server: ReplicatedServer) -> SupervisedMember:

@@ -20,6 +20,7 @@ from sturdis.access.local import (
 from sturdis.access.local.data_folder import DataFolder
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.sentinels import SentinelConnections
+from sturdis.deploy.up import databases
 from sturdis.deploy.up.host import LOG_TAIL_LINES
 from sturdis.deploy.up.sentinel.member import StartCancelledError
 from sturdis.deploy.up.sentinel.watch import MasterWatchdog, find_stamp
@@ -32,7 +33,7 @@ from sturdis.model.aof.election import MemberDataState
 from sturdis.model.aof.guard import GuardResult
 from sturdis.model.render import sentinel_conf
 from sturdis.model.render.redis_conf import ReplicationRole, ServerSetup
-from sturdis.model.servers import LOAD_FAILURE_PATTERN, ServerBinary
+from sturdis.model.servers import DEFAULT_DATABASE_COUNT, LOAD_FAILURE_PATTERN, ServerBinary
 from sturdis.model.spec import Spec
 
 POLL_SECONDS = 0.1
@@ -62,6 +63,7 @@ class ReplicatedServer:
     on_kept: Callable[[DataBackedUp], None] = lambda _kept: None
     elected: threading.Event = field(default_factory=threading.Event)
     """Set when an election has already configured the next start."""
+    database_count: int = DEFAULT_DATABASE_COUNT
 
     def configure_replication(self, master: tuple[str, int] | None) -> None:
         """Write redis.conf to replicate from `master`, or to run as master if it is None.
@@ -70,7 +72,8 @@ class ReplicatedServer:
             DataError: `data.not_writable`.
         """
         setup = replace(self.setup, replication=ReplicationRole(master))
-        self.folder.write_conf(sentinel_conf.render_server_conf(self.spec, setup))
+        conf = sentinel_conf.render_server_conf(self.spec, setup)
+        self.folder.write_conf(conf + databases.render_directive(self.database_count))
 
     def back_up_data(self, holding: MemberDataState) -> None:
         """Back up the data files described by `holding` and notify the user.
