@@ -210,7 +210,8 @@ def test_advised_commands_adopt_single_server_data(tmp_path):
     result = sturdis("up", "--json", "--spec", str(spec), "--data", str(data))
     error = json.loads(result.stdout)["error"]
     assert error["code"] == "spec.topology"
-    copy, _up = extract_commands(error["do"])
+    copy, up = extract_commands(error["do"])
+    assert f"--spec {spec}" in up
     assert shell(copy).returncode == 0
     with deployment(tmp_path / "a folder-sentinel") as deployed:
         assert deployed.call("GET", "k") == "v"

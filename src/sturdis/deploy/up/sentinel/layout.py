@@ -15,7 +15,7 @@ from sturdis.access.local import data_folder, files, passwords, ports, replicati
 from sturdis.access.local.data_folder import AOF_FOLDER
 from sturdis.errors import AccessError, DataError, SpecError
 from sturdis.model import formats
-from sturdis.model.commands import DEFAULT_COMMANDS, shell_command
+from sturdis.model.commands import shell_command
 from sturdis.model.render.sentinel_conf import SentinelPeer
 from sturdis.model.running_command import suggest_again
 
@@ -101,7 +101,7 @@ def _require_unused_directory(path: Path) -> None:
             "each server",
             do="copy the data to a new directory, and start from the copy:\n"
             f"  mkdir {shell_command(str(new_path))} && {copy_command}\n"
-            f"  {DEFAULT_COMMANDS.sturdis('up', '--data', str(new_path))}",
+            f"  {suggest_again('up', '--data', str(new_path))}",
         )
     if sentinel_folder(path, 0).name in names:
         new_path = path.with_name(f"{path.name}-new")
