@@ -192,3 +192,30 @@ def test_stuck_resize_fails_with_reason_and_keeps_the_statefulset():
     assert "the pool is full" in exc_info.value.why
     assert world.stateful_set is not None
     assert plan.get_template_size(world.stateful_set) == 10 * GI
+
+
+def test_keeps_changes_made_to_the_statefulset_after_planning():
+    world = SimulatedCluster(SMALL, "10Gi")
+
+    def get_server_container() -> Any:
+        assert world.stateful_set is not None
+        return world.stateful_set["spec"]["template"]["spec"]["containers"][0]
+
+    def change_image(_step: object) -> None:
+        if plan.get_capacity_bytes(world.claim) < 20 * GI:
+            get_server_container()["image"] = "redis:99.0"
+
+    run.grow_deployment(DESIRED_SPEC, world, agree=lambda _growth: True, done=change_image)
+    assert get_server_container()["image"] == "redis:99.0"
+
+
+@pytest.mark.parametrize("deployed", [SMALL, DESIRED_SPEC], ids=["recreated", "only the claim"])
+def test_reports_a_pod_that_was_replaced_during_the_resize(deployed):
+    world = SimulatedCluster(deployed, "10Gi")
+
+    def replace_pod(_growth: object) -> bool:
+        assert world.facts.pod is not None
+        world.facts.pod["metadata"]["uid"] = "another-pod"
+        return True
+
+    assert run.grow_deployment(DESIRED_SPEC, world, agree=replace_pod).ran_on is False

@@ -61,6 +61,14 @@ def test_reports_the_original_resize_error(status, events, words):
     assert trouble.do
 
 
+@pytest.mark.parametrize("name", ["redis-0", "data-redis-0"])
+def test_suggests_restarting_the_pod_of_this_deployment(name):
+    pod = {"metadata": {"name": name, "uid": "uid-of-pod"}}
+    scene = DeploymentState(pod=pod, claim=make_claim(**make_condition("FileSystemResizePending")))
+    (trouble,) = plan.find_resize_problems(scene, COMMANDS)
+    assert trouble.do.endswith(f"delete pod {name}")
+
+
 def test_resize_in_progress_is_not_a_problem():
     scene = DeploymentState(claim=make_claim(**make_condition("Resizing")))
     assert plan.find_resize_problems(scene, COMMANDS) == ()

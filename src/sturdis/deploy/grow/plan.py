@@ -282,6 +282,19 @@ def add_member_claims(spec: Spec, growth: GrowPlan, members: Sequence[ApplyFacts
     return replace(growth, claim=next(iter(steps), None), other_claims=steps[1:], waits=waits)
 
 
+def refresh_stateful_set_step(spec: Spec, growth: GrowPlan, facts: ApplyFacts) -> GrowPlan:
+    """Return the plan with a new copy of the StatefulSet, which may have been edited meanwhile.
+
+    The older copy would revert a new image or replica count, and restart the pod.
+    """
+    step = growth.stateful_set
+    live = get_stateful_set(spec, facts)
+    if step is None or live is None or live["metadata"]["uid"] != step.uid:
+        return growth
+    manifest = build_resized_stateful_set(live, specs.storage_size(spec))
+    return replace(growth, stateful_set=replace(step, manifest=manifest))
+
+
 def find_gitops_tool(facts: ApplyFacts) -> str:
     """Return the GitOps tool managing the deployment, or an empty string if none is found."""
     tools = (
@@ -480,8 +493,8 @@ def _iter_resize_problems(
         )
     elif FS_RESIZE_PENDING_CONDITION in get_active_conditions(claim):
         pending = get_active_conditions(claim)[FS_RESIZE_PENDING_CONDITION].get("message", "")
-        pod = name if state.pod is None else state.pod["metadata"]["name"]
-        restart = commands.kubectl("delete", "pod", pod.removeprefix("data-"))
+        pod = name.removeprefix("data-") if state.pod is None else state.pod["metadata"]["name"]
+        restart = commands.kubectl("delete", "pod", pod)
         yield DeploymentProblem(
             "file system",
             f"the file system of PVC {name} has not been resized yet",

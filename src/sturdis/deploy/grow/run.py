@@ -145,12 +145,15 @@ def grow_deployment(
     for server, state in zip(servers, member_facts or [facts], strict=True):
         if grow_plan.waits and state.claim is not None:
             _wait_for_resize(spec, live=server, growth=grow_plan, waiting=waiting, seconds=seconds)
+    # The confirmation and the resize can take minutes.
+    current_facts = facts if grow_plan.is_done else live.look()
+    grow_plan = plan.refresh_stateful_set_step(spec, grow_plan, current_facts)
     execute(grow_plan.build_recreate_plan(), live, done)
     old_pods = [state.pod for state in member_facts or [facts]]
     pods = (
         [_wait_for_adoption(server, grow_plan) for server in servers]
         if grow_plan.stateful_set
-        else old_pods
+        else [member.gather_facts(current_facts).pod for member in members] or [current_facts.pod]
     )
     same_pods = [
         _get_uid(old) == _get_uid(new) for old, new in zip(old_pods, pods, strict=True) if old
