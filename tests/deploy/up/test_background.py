@@ -2,11 +2,12 @@
 
 import json
 import os
+import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.running import error_code, sturdis
+from tests.support.running import error_code, run_local_server, sturdis
 
 FREE = ("--port", "0", "--metrics-port", "0")
 
@@ -36,6 +37,35 @@ def test_background_up_is_found_and_stopped(tmp_path):
         ended = sturdis("down", env=environ)
     assert ended.stdout.splitlines()[0] == f"Stopped Redis at {entry['url']}"
     assert sturdis("down", env=environ).stdout == "No local server is running\n"
+
+
+def start_and_stop(*words):
+    result = sturdis("up", "-d", *FREE, "--server", "embedded", *words)
+    assert sturdis("down").returncode == 0
+    assert result.returncode == 0, result
+    return result
+
+
+def test_background_start_reports_repairs_and_notes(tmp_path):
+    data = tmp_path / "data"
+    with run_local_server("--data", str(data), "--server", "embedded") as server:
+        server.cli("set", "k", "v")
+    (increment,) = data.glob("appendonlydir/*.incr.aof")
+    with increment.open("ab") as aof:
+        aof.write(b"*3\r\n$3\r\nSET")
+    data.chmod(0o755)
+    result = start_and_stop("--data", str(data))
+    assert "the removed data is saved in" in result.stderr
+    assert "Redis is running" not in result.stderr
+    assert "other users on this machine" in result.stdout
+
+
+def test_background_start_reports_that_monitoring_cannot_start():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        result = start_and_stop("--ephemeral", "--watch-port", str(port))
+    assert "monitoring was not started" in result.stderr
+    assert "Dashboard" not in result.stdout
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from sturdis.cli.shared.help import SturdisCommand
 from sturdis.cli.shared.options import AGE, json_option, key_option, spec_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copy_progress, spinner
-from sturdis.errors import OK, UsageError
+from sturdis.errors import OK, PortError, UsageError
 from sturdis.model.commands import DEFAULT_COMMANDS
 
 if TYPE_CHECKING:
@@ -244,11 +244,16 @@ def _run_detached(output: Output, dashboard_port: int | None) -> int:
     from sturdis.cli.up import notices as up_notices
     from sturdis.deploy.up import background
 
+    port_error = _find_dashboard_port_error(dashboard_port)
+    words = [*_iter_explicit_options(), *(["--json"] if output.json else [])]
     with spinner("Starting Redis"):
-        result = background.start([*_iter_explicit_options(), *(["--json"] if output.json else [])])
+        result = background.start(words, lambda text: output.text(text, err=True))
     if isinstance(result, background.StartupFailure):
         output.text(result.printed, err=not output.json)
         return result.status
+    if port_error:
+        up_notices.warn_about_watch_failure(output, port_error)
+        dashboard_port = None
     if output.json:
         output.print_json(up_notices.build_ready_event(result))
     else:
@@ -256,6 +261,18 @@ def _run_detached(output: Output, dashboard_port: int | None) -> int:
         dashboard = f"http://127.0.0.1:{dashboard_port}" if dashboard_port else ""
         output.text(up_notices.format_banner(result, stop, dashboard=dashboard))
     return OK
+
+
+def _find_dashboard_port_error(port: int | None) -> PortError | None:
+    """Return why the dashboard's port is unusable. A background process would only log that."""
+    from sturdis.access.local import ports
+
+    try:
+        if port:
+            ports.ensure_available(port, option="--watch-port")
+    except PortError as error:
+        return error
+    return None
 
 
 def _reject_input_when_detached(command_line: tuple[str, ...], *files: Path | None) -> None:

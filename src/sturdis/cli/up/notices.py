@@ -12,6 +12,7 @@ from sturdis.cli.shared.terminal import colorize
 from sturdis.data.archive.notices import Notice as ArchiveNotice
 from sturdis.deploy.up import supervisor
 from sturdis.deploy.up.supervisor import Notice
+from sturdis.errors import SturdisError
 from sturdis.model.aof.guard import GuardResult
 from sturdis.model.commands import DEFAULT_COMMANDS
 from sturdis.model.target import LocalServerInfo
@@ -46,6 +47,12 @@ def make_notice_printer(output: Output, *, beside_command: bool) -> CombinedNoti
             print_server_notice(notice)
 
     return notify
+
+
+def warn_about_watch_failure(output: Output, error: SturdisError) -> None:
+    """Warn that the server runs without the `watch` that was requested."""
+    advice = error.do.replace("--listen", "--watch-port")  # `up` has another name for the option
+    output.warning(f"monitoring was not started: {error.what}", why=error.why, do=advice)
 
 
 def make_json_printer(output: Output, *, beside_command: bool) -> ServerNoticeHandler:

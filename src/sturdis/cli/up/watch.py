@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from sturdis.cli.shared.output import Output
-from sturdis.cli.up.notices import CombinedNoticeHandler
+from sturdis.cli.up.notices import CombinedNoticeHandler, warn_about_watch_failure
 from sturdis.cli.watch import build_deployment_info, resolve_destinations
 from sturdis.data.archive.notices import Notice as ArchiveNotice
 from sturdis.deploy.up.request import UpRequest
@@ -55,8 +55,7 @@ def attach_watcher(
                 try:
                     stack.enter_context(watcher_context)
                 except SturdisError as error:  # no reason to stop the server
-                    text = f"monitoring was not started: {error.what}"
-                    output.warning(text, why=error.why, do=error.do)
+                    warn_about_watch_failure(output, error)
 
         yield notify_and_watch
 

@@ -3,7 +3,8 @@
 import os
 import signal
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import BinaryIO
 
@@ -70,11 +71,15 @@ def _open_exclusive_log() -> BinaryIO:
             return log
 
 
-def start(words: Sequence[str]) -> LocalServerInfo | StartupFailure:
+def start(
+    words: Sequence[str], tell: Callable[[str], None] = lambda _text: None
+) -> LocalServerInfo | StartupFailure:
     """Run `sturdis up` as a detached process and wait until the server is ready.
 
     Args:
         words: Command-line arguments for `sturdis up`.
+        tell: Called after a successful start with any messages that preceded the banner,
+            such as those about restored or repaired data.
 
     Raises:
         OutputError: `output.file` if the log file cannot be opened.
@@ -110,6 +115,11 @@ def start(words: Sequence[str]) -> LocalServerInfo | StartupFailure:
             if result is None:  # interrupted
                 process.terminate()
                 process.wait()
+    if isinstance(result, LocalServerInfo):
+        lines = _read_log(Path(log.name), log_offset).splitlines()
+        # The banner starts with the address, and the caller prints its own.
+        if messages := list(takewhile(lambda line: result.url not in line, lines)):
+            tell("\n".join(messages))
     return result
 
 
@@ -121,9 +131,13 @@ def _wait_until_ready(
             if candidate.pid == process.pid:
                 return candidate.up.at
         clock.sleep(POLL_SECONDS)
+    return StartupFailure(process.returncode, _read_log(log, log_offset))
+
+
+def _read_log(log: Path, offset: int) -> str:
     with log.open("rb") as file:
-        file.seek(log_offset)
-        return StartupFailure(process.returncode, file.read().decode(errors="replace").rstrip())
+        file.seek(offset)
+        return file.read().decode(errors="replace").rstrip()
 
 
 def stop(address: str | None = None) -> LocalServerInfo | None:

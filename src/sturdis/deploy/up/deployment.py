@@ -198,13 +198,6 @@ class LocalDeployment:
         """
         record_server_binary(self.folder, self.offer)
         archive = "" if self.archived is None else self._start_archiver(*self.archived, notify)
-        entry = RunningLocalServer(
-            self.planned,
-            self.request.spec,
-            archive=archive,
-            key_files=get_key_files(),
-            recipients=get_recipients(),
-        )
         notes = [note for note in (self._get_memory_warning(), self.host.note) if note]
         if self.folder.is_accessible_to_others:
             chmod_command = shell_command("chmod", "700", str(self.folder.path))
@@ -212,6 +205,13 @@ class LocalDeployment:
                 "other users on this machine can access the data directory. Restrict it:\n"
                 f"  {chmod_command}"
             )
+        entry = RunningLocalServer(
+            replace(self.planned, note="\n".join(notes)),  # `up -d` prints the banner from this
+            self.request.spec,
+            archive=archive,
+            key_files=get_key_files(),
+            recipients=get_recipients(),
+        )
         try:
             self.stack.enter_context(server_registry.register_server(entry))
         except OSError as error:
