@@ -46,6 +46,23 @@ def test_with_sentinels_the_name_does_not_depend_on_the_master(tmp_path):
         assert "/server-" not in page
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("variable", ["REDISCLI_AUTH", "REDIS_MASTER_NAME"])
+def test_with_sentinels_ignores_the_variables_of_another_server(variable, tmp_path):
+    spec = tmp_path / "sturdis.yaml"
+    spec.write_text("topology: sentinel")
+    options = ("--ephemeral", "--watch", "--spec", str(spec))
+    with run_local_server(*options, **{variable: "other"}) as up:
+        metrics_url = f"{up.next_event('watch')['url']}metrics"
+
+        def read_metrics() -> str:
+            with urllib.request.urlopen(metrics_url) as response:
+                return str(response.read().decode())
+
+        wait_until(lambda: "\nredis_up " in read_metrics(), "the first round")
+        assert "\nredis_up 1" in read_metrics()
+
+
 def test_an_invalid_url_is_refused_before_a_server_starts(tmp_path):
     os.environ["STURDIS_NOTIFY"] = "no-url-s3cret"
     result = sturdis(

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from sturdis.access.local import passwords
 from sturdis.cli.shared.output import Output
 from sturdis.cli.up.notices import CombinedNoticeHandler, warn_about_watch_failure
 from sturdis.cli.watch import build_deployment_info, resolve_destinations
@@ -18,6 +19,7 @@ from sturdis.errors import SturdisError
 from sturdis.health.watch.page.server import DashboardServer
 from sturdis.health.watch.run import Watcher, WatchSettings, WatchView
 from sturdis.health.watch.state import get_local_server_name
+from sturdis.model.commands import Commands
 from sturdis.model.target import LocalServerInfo, TargetRequest
 from sturdis.text import units
 
@@ -60,6 +62,18 @@ def attach_watcher(
         yield notify_and_watch
 
 
+def _build_target(server: LocalServerInfo, password: str | None) -> TargetRequest:
+    if server.sentinels is None:
+        return TargetRequest(server.url, password)
+    # Otherwise REDISCLI_AUTH and REDIS_MASTER_NAME apply, which may be set for another server.
+    return TargetRequest(
+        str(server.sentinels.addresses[0]),
+        passwords.read_password(server.password_file).password,
+        commands=Commands(password_file=server.password_file),
+        master_name=server.sentinels.master_name,
+    )
+
+
 @contextmanager
 def _run_watcher(
     output: Output, request: UpRequest, settings: WatchSettings, server: LocalServerInfo, port: int
@@ -76,8 +90,7 @@ def _run_watcher(
             state = stack.enter_context(tempfile.TemporaryDirectory(prefix="sturdis-watch-"))
             settings = replace(settings, state=Path(state))
         watcher_settings = replace(settings, name=get_local_server_name(server))
-        address = str(server.sentinels.addresses[0]) if server.sentinels else server.url
-        target = TargetRequest(address, request.password)
+        target = _build_target(server, request.password)
         watcher = stack.enter_context(
             Watcher(target, request.spec, watcher_settings, output.warning)
         )
