@@ -2,6 +2,8 @@
 
 import json
 import os
+import re
+import signal
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
@@ -44,6 +46,15 @@ def start_and_stop(*words):
     assert sturdis("down").returncode == 0
     assert result.returncode == 0, result
     return result
+
+
+def test_down_fails_if_the_server_is_killed_before_it_has_saved(tmp_path):
+    with run_local_server("--data", str(tmp_path / "data"), "--server", "embedded") as server:
+        (pid,) = re.findall(r"process_id:(\d+)", server.cli("info", "server"))
+        os.kill(int(pid), signal.SIGSTOP)
+        result = sturdis("down", server.url)
+    assert error_code(result) == "server.exited"
+    assert "Stopped Redis" not in result.stdout
 
 
 def test_background_start_reports_repairs_and_notes(tmp_path):

@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from sturdis.access import system
 from sturdis.access.local import files
+from sturdis.errors import ServerError
 from sturdis.model import formats
 from sturdis.model import target as aims
 from sturdis.model.target import ResolvedTarget, RunningLocalServer, TargetRequest
@@ -30,6 +31,13 @@ class LocalServerProcess(Struct, frozen=True):
 
     pid: int
     up: RunningLocalServer
+
+
+class _StopFailure(Struct, frozen=True):
+    code: str
+    what: str
+    why: str
+    do: str
 
 
 def state_folder() -> Path:
@@ -89,8 +97,43 @@ def register_server(running: RunningLocalServer) -> Iterator[None]:
         temporary.replace(path)
         try:
             yield
+        except ServerError as error:
+            _report_stop_failure(error)
+            raise
         finally:
             path.unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def checking_stop(pid: int) -> Iterator[None]:
+    """Fail if a local server that stops during the block reports an error.
+
+    Only its parent can read the process's exit code, so the error is passed in a file.
+
+    Raises:
+        ServerError: The error with which the server stopped.
+    """
+    path = _get_stop_report_path(pid)
+    with contextlib.suppress(OSError):  # a full disk must not prevent the stop
+        path.write_bytes(b"")
+    try:
+        yield
+        with contextlib.suppress(OSError, msgspec.DecodeError):  # empty after a clean stop
+            report = msgspec.json.decode(path.read_bytes(), type=_StopFailure)
+            raise ServerError(report.code, report.what, why=report.why, do=report.do)
+    finally:
+        path.unlink(missing_ok=True)
+
+
+def _report_stop_failure(error: ServerError) -> None:
+    report = _StopFailure(error.code, error.what, error.why, error.do)
+    # The file only exists while another command is waiting for it.
+    with contextlib.suppress(OSError), _get_stop_report_path(os.getpid()).open("r+b") as file:
+        file.write(msgspec.json.encode(report))
+
+
+def _get_stop_report_path(pid: int) -> Path:
+    return registry_dir() / f"{pid}.stop"
 
 
 def find() -> tuple[RunningLocalServer, ...]:

@@ -149,15 +149,17 @@ def stop(address: str | None = None) -> LocalServerInfo | None:
     Raises:
         UsageError: `usage.address`, or `usage` if no local server has that address.
         TargetError: `target.ambiguous` if several servers are running.
+        ServerError: `server.exited` if the server did not shut down cleanly.
     """
     processes = server_registry.list_processes()
     if not processes and address is None:
         return None
     process = _find_process(address, processes)
-    os.kill(process.pid, signal.SIGTERM)
-    while any(remaining.pid == process.pid for remaining in server_registry.list_processes()):
-        clock.sleep(POLL_SECONDS)
-    clock.wait_for(lambda: _has_exited(process), EXIT_TIMEOUT_SECONDS, every=POLL_SECONDS)
+    with server_registry.checking_stop(process.pid):
+        os.kill(process.pid, signal.SIGTERM)
+        while any(remaining.pid == process.pid for remaining in server_registry.list_processes()):
+            clock.sleep(POLL_SECONDS)
+        clock.wait_for(lambda: _has_exited(process), EXIT_TIMEOUT_SECONDS, every=POLL_SECONDS)
     return process.up.at
 
 
