@@ -58,3 +58,21 @@ def test_skips_a_huge_key_without_buffering_it():
     tracemalloc.stop()
     assert b"".join(parts) == expected
     assert peak < 16 << 20
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize("following", [b"", record(layouts.STRING, b"next", b"\x01v")])
+@pytest.mark.parametrize("size", [1, 1 << 20])
+def test_reads_an_empty_key_with_an_empty_value(following, size):
+    data = rdb(b"REDIS0011", record(layouts.STRING, b"", b"\0"), following, checksum=False)
+    parts = []
+    chunks = (data[start : start + size] for start in range(0, len(data), size))
+    streaming.filter_keys(chunks, lambda _key, _kind: True, parts.append)
+    assert b"".join(parts) == data
+
+
+@pytest.mark.pure
+def test_rejects_a_zeroed_sector_between_keys():
+    data = rdb(b"REDIS0011", SELECT_0, jobs(range(3)), bytes(510), jobs(range(3, 6)))
+    with pytest.raises(RecordError, match="zero bytes"):
+        filter_in_chunks(data, 1 << 20)

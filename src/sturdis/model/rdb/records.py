@@ -63,8 +63,11 @@ _STRING_ARG_COUNTS = {FUNCTION: 1, AUX: 2}
 _NUMBER_ARG_COUNTS = {SELECTDB: 1, RESIZEDB: 2, SLOT_INFO: 3}
 """The number of arguments for each opcode."""
 
-_ZEROED_RECORD = bytes(3)
-"""A zeroed page parses as this record, with an empty key and an empty value."""
+EMPTY_RECORD = bytes(3)
+"""An empty key with an empty value, as `SET "" ""` stores it. A zeroed page starts the same way."""
+
+_ZEROED_PAGE_START = bytes(5)
+"""No server writes this, because the next key would be empty too."""
 
 
 class RecordError(ValueError):
@@ -183,7 +186,7 @@ class Reader:
             raise RecordError(start, str(error), key) from None
         if record.end > len(data):
             raise RecordError(start, "the file ends in the middle of a record", key)
-        if kind == STRING and data[start : record.end] == _ZEROED_RECORD:
+        if key == b"" and data[start : start + len(_ZEROED_PAGE_START)] == _ZEROED_PAGE_START:
             raise RecordError(start, "zero bytes")
         return record
 

@@ -103,6 +103,9 @@ def _read_valid(reader: Reader, offset: int) -> RdbRecord:
     if _is_truncated_eof(reader.data, offset):
         return RdbRecord(records.EOF, offset, len(reader.data))
     record = reader.read(offset)
+    # In a damaged file, this is more likely the end of a zeroed sector than a key.
+    if record.key == b"" and reader.data[offset : record.end] == records.EMPTY_RECORD:
+        raise RecordError(offset, "zero bytes")
     if record.key is not None:
         elements = values.validate(reader.data, record)
         if damage.has_zeroed_sector(reader.data, record):
