@@ -91,3 +91,21 @@ def test_a_ziplist_of_older_servers_is_read(entries):
     for unpack in (packed.parse_ziplist, packed.parse_listpack, packed.parse_intset):
         with pytest.raises(ValueError, match="damaged"):
             unpack(ziplist + b"\xff")
+
+
+@pytest.mark.parametrize(
+    ("size", "backlen"),
+    [
+        (0x3FFE, "7ffe"),
+        (0x3FFF, "7fff"),  # Valkey 9.1
+        (0x3FFF, "00ffff"),
+        (0x4000, "018080"),
+        (0x1FFFFF, "7fffff"),  # Redis 8.8
+        (0x1FFFFF, "00ffffff"),
+    ],
+)
+def test_reads_both_widths_of_a_listpack_entry_size(size, backlen):
+    text = b"a" * (size - 5)
+    body = b"\xf0" + len(text).to_bytes(4, "little") + text + bytes.fromhex(backlen) + b"\x07\x01"
+    listpack = (len(body) + 7).to_bytes(4, "little") + b"\x02\0" + body + b"\xff"
+    assert packed.parse_listpack(listpack) == [text, b"7"]

@@ -93,7 +93,10 @@ def _read_long_listpack_entry(data: bytes, offset: int) -> tuple[bytes, int]:
 
 def _read_backlen(data: bytes, offset: int, size: int) -> tuple[int, int]:
     """Read the size stored after an entry, which is big-endian with seven bits per byte."""
-    width = 2 + (size >= 0x3FFF) + (size >= 0x1FFFFF) + (size >= 0xFFFFFFF)  # noqa: PLR2004  the most of each width
+    width = (size.bit_length() + 6) // 7
+    # Some servers write the largest size of a width with a leading zero byte.
+    if size == (1 << 7 * width) - 1 and data[offset : offset + 1] == b"\0":
+        width += 1
     stored_size = 0
     for byte in data[offset : offset + width]:
         stored_size = stored_size << 7 | (byte & 0x7F)
