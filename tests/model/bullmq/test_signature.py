@@ -105,5 +105,15 @@ def test_any_text_has_a_short_signature(message):
     assert signature_id(message).isalnum()
 
 
-def test_headline_masks_passwords_in_urls():
-    assert extract_headline("no postgres://app:p@ss@db/app") == "no postgres://app:***@db/app"
+@pytest.mark.parametrize("password", ["p@ss", "wJalr/K7MD+bPx=", "/a/b", "7a/p@ss"])
+def test_headline_masks_passwords_in_urls(password):
+    headline = extract_headline(f"no postgres://app:{password}@db/app")
+    assert headline == "no postgres://app:***@db/app"
+
+
+@pytest.mark.parametrize(
+    "url",
+    ["http://api:8080/users/ann@example.com", "http://[::1]:80/@scope", '"http://a:80","b/c@d"'],
+)
+def test_headline_keeps_an_at_sign_after_a_port(url):
+    assert extract_headline(url) == url

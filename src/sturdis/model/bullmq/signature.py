@@ -18,7 +18,11 @@ ID_LENGTH = 8
 _STACK_FRAME_PATTERN = re.compile(r"at .*(?::\d+\)?|\))")
 _PREAMBLE_SUFFIXES = (":", " invocation in")
 
-_URL_PASSWORD_PATTERN = re.compile(r"(://[^\s/:@]*:)[^\s/]+@")
+_URL_PASSWORD_PATTERN = re.compile(
+    r"(://[^\s/:@]*:)(?:[^\s/]+@"
+    r"|(?![0-9a-f:]*\]|[0-9]+\b)[^\s@]+@(?:[^\s/]*@)?)"  # base64 passwords contain slashes
+)
+"""Matches a login, but not a port or an IPv6 address that is followed by a path with an @."""
 _URL_PATTERN = re.compile(r"(?<=\w://)(?:[^\s/@]*@)?([^\s/?#:'\"`)]*)[^\s'\"`)]*")
 _MONTH_PATTERN = "(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)[a-z]{0,6}"
 _VARIABLE_VALUE_PATTERN = re.compile(
