@@ -8,6 +8,7 @@ import pytest
 from sturdis.model import address
 from sturdis.model.address import Sentinels
 from sturdis.model.bullmq import connection
+from sturdis.model.bullmq.bullmq_versions import WORKER_HANG_BUGS
 from sturdis.model.bullmq.connection import AppConnectionInfo
 
 pytestmark = pytest.mark.pure
@@ -80,3 +81,11 @@ def test_variables_name_the_secret_of_a_deployment_and_no_password():
     assert output.startswith(
         "REDIS_URL=redis://redis.redis.svc.cluster.local:6379\nREDIS_PASSWORD="
     )
+
+
+@pytest.mark.parametrize("sentinels", [None, SENTINELS])
+def test_recommends_only_releases_whose_workers_do_not_hang(sentinels):
+    login = AppConnectionInfo(address.parse("redis://h"), sentinels=sentinels)
+    first_line = connection.render_typescript(login).partition("\n")[0]
+    recommended = set(re.findall(r"([0-9.]+)\+", first_line))
+    assert recommended == {bug.better for bug in WORKER_HANG_BUGS}

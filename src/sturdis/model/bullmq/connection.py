@@ -134,15 +134,18 @@ worker.on('error', console.error);
 DNS_LOOKUP_SNIPPET = """
   dnsLookup: (host, done) => done(null, host), // certificates match hostnames, not IP addresses"""
 
+RECOMMENDED_RELEASES = "use 5.81.5+ or 6.3.3+: older workers can hang"
+"""The releases without any of `bullmq_versions.WORKER_HANG_BUGS`."""
+
 STANDALONE_TEMPLATE_VALUES = {
-    "releases": "avoid 6.0.7 to 6.3.2: workers hang after an outage",
+    "releases": RECOMMENDED_RELEASES,
     "left": "reconnect and resend the command if the server has become read-only",
     "is_left": "error.message.includes('READONLY')",
 }
 """`TYPESCRIPT_TEMPLATE` substitutions for a standalone server."""
 
 SENTINEL_TEMPLATE_VALUES = {
-    "releases": "use 5.81.3+, but not 6.0.7 to 6.3.2 (workers hang)",
+    "releases": RECOMMENDED_RELEASES,
     "left": "reconnect and resend if the server is no longer the master or has no replica yet",
     "is_left": "/READONLY|NOREPLICAS/.test(error.message)",
 }
