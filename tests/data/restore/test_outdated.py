@@ -76,6 +76,10 @@ def test_undoes_a_correction_and_keeps_later_changes(env):
         restore = ("restore", env.address, "--into", env.url, "--loss", "all")
         assert sturdis(*restore, "--dry-run").returncode == 0
         assert read_data(env, "ann", "bob", "eve") == ["old", None, "old"]
+        other_database = ("restore", env.address, "--into", f"{env.url}/1", "--loss", "all")
+        if not env.mode:  # in export mode, another database is a destination
+            sturdis(*other_database, "--yes")
+        assert read_data(env, "ann", "bob", "eve") == ["old", None, "old"]
         assert sturdis(*restore, "--yes").returncode == 0
         assert read_data(env, "ann", "bob", "eve") == ["new", None, None]
         assert not env.status()["outdated"][-1]["differences"]

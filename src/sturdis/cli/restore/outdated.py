@@ -52,8 +52,11 @@ def correct(
 ) -> dict[str, object]:
     """Show the plan, ask, and correct. Return the JSON fields.
 
-    `--loss all` leaves out the differences whose newer version is unknown.
+    `--loss all` leaves out the differences whose newer version is unknown, and those outside the
+    database that the address selects.
     """
+    is_named = report.id in opts.loss
+    only_db = server.address.explicit_db if backup.kind == "stream" and not is_named else None
     advice = BackupCommandBuilder.from_server(opts.store, server)
     verdicts = Counter[str]()
     with (
@@ -65,7 +68,8 @@ def correct(
             difference
             for difference in report.differences
             if difference.is_correctable
-            and (difference.is_certain or report.id in opts.loss)
+            and (difference.is_certain or is_named)
+            and only_db in (None, difference.queue.db or 0)
             and (opts.rerun_active or not difference.was_active)
         )
         plan = summaries.summarize(replace(report, differences=tuple(selected)), advice)
