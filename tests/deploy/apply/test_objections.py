@@ -332,6 +332,10 @@ def _rename_volume(found: Manifest, name: str) -> None:
             "--appenddirname aof",
         ),
         (lambda manifest: _update_mount(manifest, subPath="redis"), "in the subdirectory redis"),
+        (
+            lambda manifest: _update_mount(manifest, subPathExpr="$(POD_NAME)"),
+            "in the subdirectory $(POD_NAME)",
+        ),
     ],
 )
 def test_does_not_adopt_statefulset_with_data_elsewhere(change, said):

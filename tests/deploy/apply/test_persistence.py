@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from sturdis.deploy.apply import preflight, takeover
-from sturdis.deploy.apply.facts import AofPersistenceState, ApplyFacts
+from sturdis.deploy.apply.facts import AofPersistenceState, ApplyFacts, DataFile, PodServerInfo
 from sturdis.deploy.apply.takeover import parse_persistence
 from sturdis.errors import ClusterError
 from sturdis.model.facts import Unavailable
@@ -133,6 +133,46 @@ def test_hidden_settings_do_not_block_adoption():
     assert isinstance(settings, AofPersistenceState)
     assert settings.settings == {}
     preflight.run_preflight_checks(SPEC, make_facts(settings), adopt=True)
+
+
+def make_server_with_files(*paths: str) -> PodServerInfo:
+    return PodServerInfo(1, files=[DataFile(path, 999, 999, 0o777) for path in paths])
+
+
+UNKNOWN_LOCATIONS = [parse_persistence(WHOLE.replace(FILES, "")), Unavailable("NOAUTH")]
+
+
+@pytest.mark.parametrize("persistence", UNKNOWN_LOCATIONS)
+@pytest.mark.parametrize(
+    "paths", [(), ("/data/appendonlydir", "/data/appendonlydir/queue.aof.manifest")]
+)
+def test_rejects_hidden_settings_if_the_volume_lacks_the_default_files(persistence, paths):
+    server = make_server_with_files("/data", *paths)
+    error = catch_error(make_facts(persistence, "--appendonly", "yes", running=server))
+    assert error.code == "cluster.claim"
+    assert "/data/appendonlydir/appendonly.aof.manifest" in error.why
+
+
+@pytest.mark.parametrize("persistence", UNKNOWN_LOCATIONS)
+@pytest.mark.parametrize("paths", [(), ("/data/appendonlydir/appendonly.aof.manifest",)])
+def test_accepts_hidden_settings_with_default_or_unlisted_files(persistence, paths):
+    server = make_server_with_files("/data", "/data/appendonlydir", *paths)
+    facts = make_facts(persistence, "--appendonly", "yes", running=server)
+    preflight.run_preflight_checks(SPEC, facts, adopt=True)
+
+
+@pytest.mark.parametrize("field", ["subPath", "subPathExpr"])
+def test_rejects_bare_pod_with_data_in_a_subdirectory(field):
+    bare = make_unmanaged_pod()
+    bare["metadata"].pop("ownerReferences", None)
+    bare["spec"]["volumes"] = [
+        {"name": "data", "persistentVolumeClaim": {"claimName": "data-redis-0"}}
+    ]
+    bare["spec"]["containers"][0]["volumeMounts"] = [{"name": "data", "mountPath": "/data"}]
+    facts = make_empty_facts(SPEC, pod=bare, persistence=parse_persistence(WHOLE))
+    preflight.run_preflight_checks(SPEC, facts, adopt=True)
+    bare["spec"]["containers"][0]["volumeMounts"][0][field] = "redis"
+    assert "in the subdirectory redis" in catch_error(facts).why
 
 
 def test_statefulset_without_pod_or_claim_has_no_data_to_lose():

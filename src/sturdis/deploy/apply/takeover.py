@@ -61,8 +61,10 @@ def is_server_pod(spec: Spec, pod: Manifest) -> bool:
 
 
 def check_data_location(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
-    """Yield errors if the new server would not find the existing StatefulSet's data."""
+    """Yield errors if the new server would not find the existing StatefulSet's or pod's data."""
     live = facts.stateful_set(spec)
+    if live is None and facts.pod is not None:
+        yield from _check_data_mounts(spec, facts.pod["spec"])
     if live is None or owners.is_managed_by_sturdis(live):
         return
     if (live["spec"].get("replicas") or 0) > 1:
@@ -71,11 +73,14 @@ def check_data_location(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]
             f"it has {live['spec']['replicas']} replicas",
             f"scale it to 1 first, and keep the data on {metadata.pod_name(spec)}",
         )
-    pod_spec = live["spec"]["template"]["spec"]
     claim = find_data_claim(spec, live)
     if claim != metadata.claim_name(spec):
         yield _claim_mismatch_error(spec, facts, claim)
         return
+    yield from _check_data_mounts(spec, live["spec"]["template"]["spec"])
+
+
+def _check_data_mounts(spec: Spec, pod_spec: Mapping[str, Any]) -> Iterator[ClusterError]:
     mounts = [
         (container, mount)
         for container in pod_spec["containers"]
@@ -213,9 +218,9 @@ def get_command_line(container: Mapping[str, Any]) -> list[str]:
 
 def _describe_path_mismatch(container: Mapping[str, Any], mount: Mapping[str, Any]) -> str:
     args = get_command_line(container)
-    if mount.get("subPath"):
+    if subdirectory := mount.get("subPath") or mount.get("subPathExpr"):
         return (
-            f"its data is in the subdirectory {mount['subPath']}, but Sturdis expects it in the "
+            f"its data is in the subdirectory {subdirectory}, but Sturdis expects it in the "
             "root of the volume"
         )
     for option, value in itertools.pairwise((*args, "")):
@@ -436,6 +441,8 @@ def check_persistence(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
         return
     if _has_legacy_aof(facts, container):
         yield _legacy_aof_error(spec, facts, container)
+    elif _is_aof_location_unknown(facts, container):
+        yield from _check_aof_files(spec, facts)
     if isinstance(facts.persistence, AofPersistenceState):
         folder = get_data_mount_path(container, find_data_volume(pod_spec))
         yield from _check_aof_state(
@@ -456,6 +463,32 @@ def check_persistence(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
                 f"  {facts.adopt_command}"
             ),
         )
+
+
+def _is_aof_location_unknown(facts: ApplyFacts, container: Mapping[str, Any]) -> bool:
+    """Return whether the server should have a complete AOF, but did not report where it is."""
+    state = facts.persistence
+    if isinstance(state, AofPersistenceState):
+        return state.is_on and not state.is_rewriting and "dir" not in state.settings
+    return _has_appendonly_argument(container)
+
+
+def _check_aof_files(spec: Spec, facts: ApplyFacts) -> Iterator[ClusterError]:
+    """Yield an error if the volume lacks the AOF manifest that the new server loads."""
+    if not isinstance(facts.running, PodServerInfo) or not facts.running.files:
+        return
+    root, *entries = (file.path for file in facts.running.files)
+    aof_folder = f"{root}/{DEFAULT_AOF_SETTINGS['appenddirname']}"
+    manifest = f"{aof_folder}/{DEFAULT_AOF_SETTINGS['appendfilename']}.manifest"
+    # A directory without entries may only be unreadable.
+    if manifest in entries or entries == [aof_folder]:
+        return
+    yield cannot_adopt_error(
+        spec,
+        f"{manifest} does not exist, so the new server would not find the data",
+        "check the server's dir, appenddirname and appendfilename settings. Move the data files "
+        "to the root of the volume, and give them Redis' default names",
+    )
 
 
 def persistence_warnings(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
