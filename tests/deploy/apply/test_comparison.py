@@ -150,6 +150,7 @@ def test_what_cannot_be_read_is_unchecked(field):
 def test_an_unreachable_server_is_refused_and_judged_by_its_manifests(source):
     settings = {
         "appendfsync": "always",
+        "databases": "32",
         "port": "6380",
         "requirepass": PASSWORD,
         "next-years-setting": '"yes"',

@@ -11,6 +11,7 @@ from sturdis.deploy.apply.facts import ApplyFacts, PodServerInfo
 from sturdis.model import spec as specs
 from sturdis.model.facts import Unavailable
 from sturdis.model.render import metadata, redis_conf, workload
+from sturdis.model.servers import DEFAULT_DATABASE_COUNT
 from sturdis.model.spec import Spec, server_settings
 from sturdis.model.spec.server_settings import matches_any
 from sturdis.model.spec.value_types import SETTING_VALUE_PATTERN
@@ -88,8 +89,10 @@ def compare_settings(
                 advice="run this command as a user who can read that ConfigMap",
             )
         texts = [item for item in conf_files if isinstance(item, str)]
-        current = _read_declared_settings(spec, facts, texts)
-        yield from _check_unknown_password(spec, facts, current)
+        declared = _read_declared_settings(spec, facts, texts)
+        yield from _check_unknown_password(spec, facts, declared)
+        yield from _check_declared_databases(declared.pop("databases", ""))
+        current = declared
     reference = server.reference
     if isinstance(reference, Unavailable):
         yield Unchecked("which settings differ from their defaults", reference.reason)
@@ -112,6 +115,18 @@ def _read_declared_settings(
     return {
         name: value for name, value in declared.items() if name not in {*kept, "rename-command"}
     }
+
+
+def _check_declared_databases(count: str) -> Iterator[Difference]:
+    """Yield the risk that `takeover.check_persistence` only sees through CONFIG GET."""
+    if count.isdecimal() and int(count) > DEFAULT_DATABASE_COUNT:
+        yield Difference(
+            "setting/databases",
+            f"changes from {count} to {DEFAULT_DATABASE_COUNT}. Commands in the append-only file "
+            "for the extra databases would be applied to the wrong databases",
+            advice=f"move all data out of databases {DEFAULT_DATABASE_COUNT} and higher, and run "
+            "BGREWRITEAOF. Then accept this difference",
+        )
 
 
 def _check_unknown_password(
