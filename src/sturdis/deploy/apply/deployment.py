@@ -419,7 +419,8 @@ class LiveDeployment:
         Raises:
             ClusterError: The rewrite failed.
         """
-        rewrite.rewrite_aof(self.cluster, pod)
+        password = running_server.read_secret_password(self.cluster, self.spec)
+        rewrite.rewrite_aof(self.cluster, pod, password)
 
     def hand_over(self) -> None:
         """Promote the first server to master and suspend failover.

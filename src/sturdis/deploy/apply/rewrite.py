@@ -16,7 +16,7 @@ from sturdis.model.spec import Spec
 REWRITE_TIMEOUT_SECONDS = 600.0
 """Maximum time to wait for an AOF rewrite."""
 
-REWRITE_SCRIPT = f"""{takeover.LOGIN_SCRIPT}
+REWRITE_SCRIPT = f"""{takeover.STDIN_LOGIN_SCRIPT}
 "$cli" BGREWRITEAOF 2>&1
 while "$cli" INFO persistence | grep -qE '^aof_rewrite_(in_progress|scheduled):1'; do sleep 1; done
 """
@@ -58,8 +58,10 @@ def iter_warnings(spec: Spec, facts: ApplyFacts) -> Iterator[str]:
         )
 
 
-def rewrite_aof(cluster: Cluster, ref: Ref) -> None:
+def rewrite_aof(cluster: Cluster, ref: Ref, password: bytes = b"") -> None:
     """Run BGREWRITEAOF in a pod and wait for it to finish.
+
+    `password` is used if the container's environment does not have the server's password.
 
     Raises:
         ClusterError: `cluster.refused` if the rewrite failed. The AOF may still contain
@@ -70,7 +72,7 @@ def rewrite_aof(cluster: Cluster, ref: Ref) -> None:
     if pod is not None and (container := takeover.find_server_container(pod["spec"])):
         command = ("sh", "-c", REWRITE_SCRIPT)
         result = streams.exec_in_pod(
-            cluster, ref, container["name"], command, seconds=REWRITE_TIMEOUT_SECONDS
+            cluster, ref, container["name"], command, seconds=REWRITE_TIMEOUT_SECONDS, line=password
         )
         reply = result.out.decode(errors="replace").strip()
     if find_open_transaction(cluster, pod) != "":
