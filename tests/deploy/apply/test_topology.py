@@ -10,6 +10,7 @@ from sturdis.deploy.apply.facts import ApplyFacts
 from sturdis.deploy.apply.members import HandoverAction, SentinelPodState, SentinelState
 from sturdis.deploy.apply.plan import Action, ApplyStep
 from sturdis.errors import SturdisError
+from sturdis.model.facts import AclCredential
 from sturdis.model.manifests import CLAIM, NAMESPACE, STATEFUL_SET, Ref, get_ref
 from sturdis.model.render import hand_over, pod_scripts
 from sturdis.model.spec import Access, Memory, Spec, Storage
@@ -120,6 +121,16 @@ def test_a_rollout_replaces_the_successor_of_the_master_first(master):
         step.manifest["spec"]["updateStrategy"]["type"] for step in rollout if step.manifest
     ]
     assert strategies == (["OnDelete"] if master == 2 else []) + ["RollingUpdate"]
+
+
+def test_peers_accept_new_passwords_before_the_first_pod_is_replaced():
+    desired = Spec(access=ACCESS, memory=LARGER, topology="sentinel")
+    login = AclCredential("sturdis-password", "sturdis", "0" * 64)
+    facts = make_facts(THREE, desired, members=make_group(2), logins=[login])
+    steps = topology.avoid_double_failover(desired, facts, build_steps(desired, facts))
+    order = format_changes(steps)
+    assert order.count("admit pod/redis-0") == 1
+    assert order.index("admit pod/redis-0") < order.index("replace pod/redis-0")
 
 
 def test_the_plan_warns_of_a_quorum_on_one_node():

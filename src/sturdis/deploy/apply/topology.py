@@ -327,8 +327,10 @@ def avoid_double_failover(
         return tuple(steps)
     if not (manifests.is_ready(pod) and hand_over.has_pre_stop_hook(pod)):
         return tuple(steps)
-    ordered: list[ApplyStep] = []
-    for step in steps:
+    # The replaced pod starts with the new passwords, so its peers must already accept them.
+    ordered = [step for step in steps if step.action is Action.ADMIT]
+    other_steps = [step for step in steps if step.action is not Action.ADMIT]
+    for step in other_steps:
         triggers_rollout = step.ref.kind == STATEFUL_SET and _has_changes_under(
             step, "spec.template"
         )
@@ -347,7 +349,8 @@ def avoid_double_failover(
             ]
         else:
             ordered.append(step)
-    return tuple(ordered)
+    is_paused = len(ordered) > len(steps)
+    return tuple(ordered if is_paused else steps)
 
 
 def _move_step(steps: list[ApplyStep], ref: Ref, anchor: Ref, *, after: bool = False) -> None:
