@@ -41,6 +41,7 @@ SPECS = {
         "monitoring": {
             "queues": ["{{mail}}", "<<video>>", "a -- b"],
             "rules": False,
+            "labels": {"team": "monitoring", "release": ""},
             "watch": {"secret": "urls"},
             "board": {"image": "board:1", "passwordSecret": "board"},
         },

@@ -123,7 +123,12 @@ Each of these templates takes one dictionary, and may add to it:
       {{- end -}}
     {{- end -}}
     {{- range $places -}}
-      {{- $_ := mergeOverwrite .labels $labels -}}
+      {{- if has $object.kind (list "ServiceMonitor" "PrometheusRule") -}}
+        {{- /* monitoring.labels take precedence, since Prometheus selects by them. */ -}}
+        {{- $_ := set . "labels" (mergeOverwrite (deepCopy $labels) .labels) -}}
+      {{- else -}}
+        {{- $_ := mergeOverwrite .labels $labels -}}
+      {{- end -}}
       {{- if $annotations -}}
         {{- $_ := set . "annotations" (mergeOverwrite (.annotations | default dict) $annotations) -}}
       {{- end -}}
