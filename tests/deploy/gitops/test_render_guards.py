@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from pathlib import Path
 
 import pytest
@@ -50,6 +51,16 @@ def test_second_spec_is_not_a_rename_and_moved_spec_is_not_a_change(render):
     assert render({}).returncode == 0
     assert render({"name": "two"}, file="two.yaml").returncode == 0
     assert render({}, "--check", file="moved.yaml").returncode == 0
+
+
+@pytest.mark.slow
+def test_rendering_over_a_copied_tree_keeps_the_original(render):
+    assert render({}).returncode == 0
+    original = read_output_files()
+    (checksum_file,) = Path("out").rglob("rendered.sha256")
+    shutil.copytree(checksum_file.parent, checksum_file.parent.with_name("two"))
+    assert render({"name": "two"}, "--yes", file="two.yaml").returncode == 0
+    assert original.keys() - read_output_files().keys() == set()
 
 
 @pytest.mark.slow

@@ -81,6 +81,16 @@ def test_an_environment_that_is_new_has_no_data():
     assert make_plan(before, after).problems == ()
 
 
+@pytest.mark.parametrize("overrides", [{}, {"topology": "sentinel"}], ids=["single", "sentinel"])
+def test_reports_a_downgrade_when_an_environment_drops_its_image(overrides):
+    old_engine = make_engine("redis:7.0.15")
+    newer = overrides | {"engine": make_engine("redis:8.0.2")}
+    before = render_tree(engine=old_engine, environments={"test": newer, "prod": {}})
+    after = render_tree(engine=old_engine, environments={"test": overrides, "prod": {}})
+    (problem,) = make_plan(before, after).problems
+    assert problem.startswith("overlays/test: ")
+
+
 @pytest.mark.parametrize("text", ["", "a: [", "- 1", "spec: {template: {spec: {containers: 7}}}"])
 def test_ignores_malformed_edited_files(text):
     new = render_tree(engine=make_engine("redis:7.0.15"))

@@ -214,9 +214,11 @@ def find_image_changes(
         rendered: The newly rendered files.
     """
     stateful_set_paths = [
-        path for path in rendered if path.endswith((BASE_STATEFUL_SET_PATH, PATCH_FILENAME))
+        path
+        for path in (*rendered, *found)  # removing a patch can change the image too
+        if path.endswith((BASE_STATEFUL_SET_PATH, PATCH_FILENAME))
     ]
-    if all(found.get(path) == rendered[path] for path in stateful_set_paths):
+    if all(found.get(path) == rendered.get(path) for path in stateful_set_paths):
         return  # avoid parsing YAML in the common case
     before = find_server_images(root, found)
     if not before:
@@ -256,12 +258,18 @@ def _find_server_container(text: str) -> tuple[int, str | None]:
 
 
 def _find_patched_image(text: str, index: int) -> str | None:
-    path = f"/spec/template/spec/containers/{index}/image"
+    containers_path = "/spec/template/spec/containers"
+    image = None
     try:
-        values = [item["value"] for item in _load_yaml(text) or () if item.get("path") == path]
-    except (KeyError, TypeError, AttributeError):
+        for operation in _load_yaml(text) or ():
+            if operation.get("path") == f"{containers_path}/{index}/image":
+                image = str(operation["value"])
+            elif operation.get("path") == containers_path:
+                # An environment with another topology replaces the whole list.
+                image = str(operation["value"][index]["image"])
+    except (LookupError, TypeError, AttributeError):
         return None
-    return str(values[-1]) if values else None
+    return image
 
 
 def _load_yaml(text: str) -> Any:
@@ -399,7 +407,14 @@ def _check_image_changes(
 
 def list_managed_paths(rendered: FileTree, sums_path: str, sums: str) -> set[str]:
     """Return the paths of all rendered files, plus the previous ones listed in `sums`."""
-    return {*rendered, sums_path, *parse_checksums(sums)}
+    root = sums_path.rpartition("/")[0]
+    # A checksum file that was copied from another deployment lists that deployment's files.
+    own_paths = (
+        path
+        for path in parse_checksums(sums)
+        if path.startswith(f"{root}/") or path == f"{root}.yaml"
+    )
+    return {*rendered, sums_path, *own_paths}
 
 
 def _build_file_change(
