@@ -53,10 +53,21 @@ function checkNpm(env, words) {
   };
 }
 
+// Without --yes, the command still shows its plan and asks.
+function checkNpmDryRun(env, words) {
+  const isConfirmed = words.includes("--yes") || words.includes("-y");
+  if (env.npm_config_dry_run !== "true" || !isConfirmed || words.includes("--dry-run")) return null;
+  return {
+    what: "npm has dropped --dry-run",
+    why: "it forwards only the options that follow the first `--`, so this command would change your data",
+    next: env.npm_command === "exec" ? `npm exec -- sturdis ${words.map(quoted).join(" ")} --dry-run` : `npm run ${env.npm_lifecycle_event} -- --dry-run`,
+  };
+}
+
 // Returns the error if the package manager has not passed on all that the user typed; else null.
 function droppedOptions(env, words) {
   if (env.npm_config_user_agent?.startsWith("yarn/1.")) return checkYarn(env);
-  return checkNpm(env, words);
+  return checkNpm(env, words) ?? checkNpmDryRun(env, words);
 }
 
 module.exports = { droppedOptions };

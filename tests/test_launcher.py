@@ -222,3 +222,12 @@ def test_refuses_when_npm_drops_ephemeral(project, start):
     result = project.run(f"{start} --ephemeral -- jest")
     assert "started as" not in result.stdout
     assert " with up --ephemeral -- COMMAND\n" in project.run(extract_advice(result)).stdout
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+def test_refuses_a_confirmed_change_when_npm_drops_dry_run(project):
+    project.install()
+    result = project.run("npm exec --dry-run -- sturdis restore --yes")
+    assert "started as" not in result.stdout
+    assert " with restore --yes --dry-run\n" in project.run(extract_advice(result)).stdout
