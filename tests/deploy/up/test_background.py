@@ -48,6 +48,7 @@ def start_and_stop(*words):
     return result
 
 
+@pytest.mark.slow
 def test_down_fails_if_the_server_is_killed_before_it_has_saved(tmp_path):
     with run_local_server("--data", str(tmp_path / "data"), "--server", "embedded") as server:
         (pid,) = re.findall(r"process_id:(\d+)", server.cli("info", "server"))

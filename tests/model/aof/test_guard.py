@@ -61,6 +61,7 @@ def test_recognises_temporary_files():
         "appendonly.aof.manifest",
         "dump.rdb",
         "my-temp-1.rdb",
+        "temp-before-upgrade.rdb",
     }
     assert set(guard.find_temp_files(temporary | data)) == temporary
 

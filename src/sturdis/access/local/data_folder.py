@@ -8,6 +8,7 @@ left running.
 """
 
 import contextlib
+import fnmatch
 import os
 import re
 import shutil
@@ -409,6 +410,7 @@ def _reject_unrelated_files(path: Path) -> None:
         guard.SNAPSHOT_FILENAME,
         guard.LEGACY_AOF_FILENAME,
         *guard.find_temp_files(names),
+        *fnmatch.filter(names, "temp-*.rdb"),  # also a snapshot that the user has set aside
     }
     sturdis_files = {
         LOCK_FILENAME,

@@ -43,7 +43,7 @@ LEGACY_AOF_FILENAME = "appendonly.aof"
 SNAPSHOT_FILENAME = "dump.rdb"
 """Redis' default names for the manifest, the single-file AOF before 7.0, and the RDB."""
 
-_TEMP_FILE_PATTERN = re.compile(r"temp-(rewriteaof-.*\.aof|.*\.rdb|.*\.manifest)")
+_TEMP_FILE_PATTERN = re.compile(r"temp-(rewriteaof-.*\.aof|([0-9.]+|dump)\.rdb|.*\.manifest)")
 """Matches the temporary files created by a rewrite or snapshot."""
 
 
