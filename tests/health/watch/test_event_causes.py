@@ -20,6 +20,7 @@ from tests.health.watch.watchers import make_watcher
 from tests.support.faults import url_of
 from tests.support.moves import two_servers
 from tests.support.servers import LOOPBACK, start_server, wait_until
+from tests.support.watching import build_waiting_queue
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -61,6 +62,24 @@ def test_reports_one_event_if_the_counters_were_read_before_the_loss(server, com
     interrupted = make_round(server)
     server.call(command)
     assert collect_events(server, healthy, interrupted, make_round(server)) == [[], [event], []]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ignore", "expected"),
+    [
+        ((), ["server.flushed"]),
+        (("server.flushed",), ["jobs.lost"]),
+        (("server.flushed", "jobs.lost"), []),
+    ],
+)
+def test_reports_lost_jobs_even_if_their_cause_is_ignored(server, tmp_path, ignore, expected):
+    server.call_all(build_waiting_queue("mails", 50))
+    with make_watcher(server, tmp_path, ignore) as watcher:
+        watcher.run_check()
+        server.call("FLUSHALL")
+        notices = watcher.run_check().told
+    assert [notice.finding.id for notice in notices if notice.kind == "event"] == expected
 
 
 def replicate(replica, master):

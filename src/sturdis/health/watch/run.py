@@ -387,7 +387,11 @@ class Watcher(AbstractContextManager["Watcher"]):
         state = self._state
         commands = self._target.commands
         state.baseline, changes, emptied = flushes.detect_events(
-            state.baseline, round_, commands, partial(read_info, self._target.request, self._spec)
+            state.baseline,
+            round_,
+            commands,
+            read_info=partial(read_info, self._target.request, self._spec),
+            is_ignored=self._is_ignored,
         )
         changes = [change for change in changes if not self._is_intended(change)]
         notified = {subject for old in state.findings.values() for subject in old.notified_subjects}

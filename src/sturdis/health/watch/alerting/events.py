@@ -4,7 +4,7 @@ Invariant: a job is only considered lost if no event explains its disappearance.
 missed, the count is a lower bound.
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -118,10 +118,15 @@ class DetectedEvent(Struct, frozen=True):
 
 
 def detect_events(
-    before: CounterBaseline, round_: CheckRound, commands: Commands
+    before: CounterBaseline,
+    round_: CheckRound,
+    commands: Commands,
+    is_ignored: Callable[[Diagnosis], bool] = lambda _finding: False,
 ) -> tuple[CounterBaseline, list[DetectedEvent], set[str]]:
     """Compare a check with the baseline and return (new baseline, events, emptied queues)."""
     nodes, causes = _compare_nodes(before.nodes, round_, commands)
+    # Losses become part of their cause, so an ignored cause would hide them.
+    causes = [cause for cause in causes if not is_ignored(cause)]
     queues = {} if round_.has_all_queues else dict(before.queues)
     queues |= {
         name: _capture_queue_counters(samples, round_) for name, samples in round_.queues.items()

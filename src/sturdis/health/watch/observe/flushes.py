@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
+from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.alerting import events
 from sturdis.health.watch.alerting.events import CounterBaseline, DetectedEvent
 from sturdis.health.watch.rounds import CheckRound
@@ -15,12 +16,13 @@ def detect_events(
     round_: CheckRound,
     commands: Commands,
     read_info: Callable[[str], Mapping[str, str]],
+    is_ignored: Callable[[Diagnosis], bool] = lambda _finding: False,
 ) -> tuple[CounterBaseline, list[DetectedEvent], set[str]]:
     """Like `events.detect_events`, but read the flush counters again if a loss has no cause.
 
     A check usually reads them before it counts the jobs, so the flush would be a second alert.
     """
-    baseline, changes, emptied = events.detect_events(before, round_, commands)
+    baseline, changes, emptied = events.detect_events(before, round_, commands, is_ignored)
     if all(change.cause for change in changes):
         return baseline, changes, emptied
     info = read_info("all")
@@ -31,4 +33,4 @@ def detect_events(
         else master
         for master in round_.masters
     ]
-    return events.detect_events(before, replace(round_, masters=masters), commands)
+    return events.detect_events(before, replace(round_, masters=masters), commands, is_ignored)
