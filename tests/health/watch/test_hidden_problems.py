@@ -17,7 +17,7 @@ from tests.health.watch.watchers import find_problems, make_watcher, start_app
 from tests.support.examining import SETTINGS
 from tests.support.faults import url_of
 from tests.support.servers import LOOPBACK, start_server, wait_until
-from tests.support.watching import make_idle_queue, run_jobs
+from tests.support.watching import build_waiting_queue, make_idle_queue, run_jobs
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.slow]
 
@@ -50,6 +50,22 @@ def test_reports_denied_channels_until_they_are_allowed(server, tmp_path):
         assert problem.explanation.summary == gap.reason
         server.call("ACL", "SETUSER", "default", "allchannels")
         assert gap.reason not in watcher.run_check().unseen
+
+
+def test_reports_no_loss_for_completed_jobs_whose_events_were_not_read(server, tmp_path):
+    server.call_all(build_waiting_queue("mails", 20))
+    with make_watcher(server, tmp_path) as watcher:
+        watcher.run_check()
+        # A new queue's past events are read first, so this refusal precedes all other reads.
+        server.call_all(build_waiting_queue("other", 1))
+        server.call("ACL", "SETUSER", "default", "-xrevrange")
+        for job in range(1, 21):
+            server.call("RPOP", "bull:mails:wait")
+            server.call("DEL", f"bull:mails:{job}")
+            server.call("XADD", "bull:mails:events", "*", "event", "completed", "jobId", job)
+        view = watcher.run_check()
+    assert "jobs.lost" not in [notice.finding.id for notice in view.told]
+    assert not view.activity["bull:mails"].is_complete
 
 
 @with_node

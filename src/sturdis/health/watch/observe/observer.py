@@ -134,6 +134,9 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
             self._read_events(link, feed, glance)
         except RefusedError as error:
             feed.refusal = str(error)
+            # Otherwise, jobs that have finished since the last read would look lost.
+            for counter in feed.tallies.values():
+                counter.mark_events_missed(feed.now)
         if feed.refusal:
             return SamplingScope({snapshot.queue for snapshot in glance.queues})
         previous_at, previous_info = self._infos.get(node, (glance.at, glance.info))
