@@ -67,6 +67,16 @@ def test_title_is_the_worst_open_problem():
     assert AlertMessage("s", [Notice("event", 3, RISK), other]).title.startswith("[s] other")
 
 
+def test_later_event_does_not_supersede_a_loss_of_the_same_kind():
+    restart = Diagnosis.create(
+        id="server.restarted", severity=Severity.SERIOUS, title="restarted", **PARTS
+    )
+    loss = replace(restart, severity=Severity.CRITICAL, what="jobs were lost")
+    message = AlertMessage("s", [Notice("event", 1, loss), Notice("event", 2, restart)])
+    assert message.title == "[s] jobs were lost"
+    assert message.priority is Priority.URGENT
+
+
 def test_note_applies_only_to_its_queue():
     notices = [
         Notice("problem", 9, STUCK, "It may be over."),

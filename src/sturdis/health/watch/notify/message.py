@@ -100,7 +100,10 @@ class AlertMessage(Struct, frozen=True, dict=True):
             first = group[0]
             kind = NOTICE_KINDS.index(first.kind)
             severity = SEVERITY_ORDER.index(first.finding.severity)
-            is_outdated = all(notice.at < latest.get(notice.key, 0) for notice in group)
+            # Each event stands alone: a later restart does not undo the loss of an earlier one.
+            is_outdated = first.kind != "event" and all(
+                notice.at < latest.get(notice.key, 0) for notice in group
+            )
             return is_outdated, max(kind, NOTICE_KINDS.index("reminder")), severity, kind, first.at
 
         ranked = sorted(groups.values(), key=rank)
@@ -114,11 +117,12 @@ class AlertMessage(Struct, frozen=True, dict=True):
 
     @property
     def priority(self) -> Priority:
-        """The highest priority, considering only the latest notice for each finding."""
+        """The highest priority, considering all events and each finding's latest notice."""
         latest = {
             (notice.key, notice.kind == "digest"): notice for notice in self._described_notices
         }
-        return max(map(_get_priority, latest.values()))
+        events = (notice for notice in self._described_notices if notice.kind == "event")
+        return max(map(_get_priority, (*latest.values(), *events)))
 
     @property
     def link(self) -> str:
