@@ -75,6 +75,16 @@ def test_a_burst_that_drains_is_only_unusual_and_not_even_that_the_next_night():
         story.now += DAY
 
 
+@pytest.mark.parametrize(("days", "told"), [(10, []), (20, [("problem", "queue.backlog")])])
+def test_an_old_burst_raises_the_limit_for_only_15_days(days, told):
+    story = Story()
+    story.steadily(30)
+    assert work(story, 1, 1500, 20) + work(story, 120, 4, 20) == []
+    story.now += days * DAY
+    work(story, 30, 4, 4)
+    assert work(story, 60, 12, 6) == told
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arriving", "fetched", "seconds", "minutes", "words"),

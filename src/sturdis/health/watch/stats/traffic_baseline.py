@@ -32,8 +32,12 @@ def record_daily_peak(by_day: dict[int, float], at: float, value: float) -> None
     day = int(at // DAY)
     if value > by_day.get(day, 0):
         by_day[day] = value
-        for old in [old for old in by_day if old <= day - HISTORY_DAYS]:
-            del by_day[old]
+        _discard_expired_days(by_day, at)
+
+
+def _discard_expired_days(by_day: dict[int, float], now: float) -> None:
+    for day in [day for day in by_day if day <= now // DAY - HISTORY_DAYS]:
+        del by_day[day]
 
 
 class ArrivalStats(Struct, omit_defaults=True):
@@ -130,6 +134,7 @@ class WaitStats(Struct, omit_defaults=True):
 
     def advance(self, now: float, wait: float, waiting: int, every: float) -> None:
         """Update the backlog from the next job's wait time and the number of waiting jobs."""
+        _discard_expired_days(self.peaks, now)  # a queue that keeps up records no new peak
         if waiting and not wait:  # the next job was gone before its age could be read
             return
         late_threshold = get_late_threshold(every)
