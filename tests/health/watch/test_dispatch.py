@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import QueueSample, QueueSamples, ServerActivity
-from sturdis.health.watch.alerting.tracking import update_tracked_findings
-from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.alerting.tracking import TrackedFinding, update_tracked_findings
+from sturdis.health.watch.notices import OUTCOME_FAILED_JOBS_REMAIN, OUTCOME_PARTLY_RESOLVED, Notice
 from sturdis.health.watch.notify import silence
 from sturdis.health.watch.notify.delivery import AlertDestination
 from sturdis.health.watch.notify.dispatch import WARMUP_CHECKS, DeploymentLabels, Dispatcher
@@ -187,6 +187,32 @@ def test_silence_hides_no_loss_or_earlier_problems_resolution(tmp_path):
             ("reminder", "hooks"),
             ("resolved", "mails"),
         ]
+
+
+@pytest.mark.parametrize("last_incident", ["open", "resolved", "has failed jobs"])
+def test_silence_keeps_the_retry_command_of_each_incident(last_incident):
+    first_end = Notice("resolved", 2, MAILS, outcome=OUTCOME_FAILED_JOBS_REMAIN, retry="first")
+    withheld = [Notice("problem", 1, MAILS), first_end, Notice("problem", 3, MAILS)]
+    findings = {}
+    expected = [first_end]
+    if last_incident == "open":
+        findings[first_end.key] = TrackedFinding(MAILS, notified_urgency=6)
+        expected.append(Notice("problem", 5, MAILS, incident=first_end.key))
+    elif last_incident == "resolved":
+        withheld.append(Notice("resolved", 4, MAILS))
+    else:
+        withheld.append(replace(first_end, at=4, retry="second"))
+        expected.append(withheld[-1])
+    assert silence.build_catch_up_notices(withheld, findings, 5) == expected
+
+
+def test_silence_drops_a_partial_resolution_once_the_incident_is_over():
+    withheld = [
+        Notice("problem", 1, MAILS),
+        Notice("resolved", 2, MAILS, "Still open: a backlog.", outcome=OUTCOME_PARTLY_RESOLVED),
+        Notice("resolved", 3, MAILS),
+    ]
+    assert silence.build_catch_up_notices(withheld, {}, 4) == []
 
 
 def test_a_damaged_file_silences_nothing(tmp_path):

@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from sturdis.errors import DataError, FormatError
 from sturdis.health.watch.alerting.tracking import TrackedFinding
-from sturdis.health.watch.notices import Notice, NoticeKind, is_problem
+from sturdis.health.watch.notices import OUTCOME_POSSIBLE_LOSS, Notice, NoticeKind, is_problem
 from sturdis.model import formats
 
 SILENCE_FILENAME = "silence.json"
@@ -60,13 +60,20 @@ def build_catch_up_notices(
     notices = []
     is_new: dict[str, bool] = {}
     resolutions: dict[str, Notice] = {}
+    follow_ups = []
     for notice in withheld:
         key = notice.key
         if notice.kind in ("event", "digest", "ready"):
             notices += [notice] if notice.lost_jobs or notice.kind != "event" else []
             continue
         is_new.setdefault(key, notice.kind in ("problem", "risk") and not notice.is_escalation)
-        if notice.kind == "resolved" and (notice.needs_attention or not is_new[key]):
+        if notice.kind != "resolved":
+            continue
+        resolutions.pop(key, None)
+        # A later incident with the same key does not cover the jobs that this one left behind.
+        if notice.retry or notice.effective_outcome == OUTCOME_POSSIBLE_LOSS:
+            follow_ups.append(notice)
+        elif notice.needs_attention or not is_new[key]:
             resolutions[key] = notice
     for key, tracked in findings.items():
         if tracked.notified_urgency and (key in is_new or is_problem(tracked.finding)):
@@ -74,4 +81,4 @@ def build_catch_up_notices(
             kind = kind if is_problem(tracked.finding) else "risk"
             notices.append(Notice(kind, at, tracked.finding, incident=key))
             resolutions.pop(key, None)
-    return [*resolutions.values(), *notices]
+    return [*follow_ups, *resolutions.values(), *notices]
