@@ -54,6 +54,7 @@ class Story:
         self.unusual = {}
         self.errors = {}
         self.limited_seconds = 0
+        self.ignored_ids = set()
         self.history = RecentQueueHistory()
 
     def event(self, kind, job, **fields):
@@ -165,10 +166,10 @@ class Story:
             notified=notified,
             expectations=self.expected,
             commands=DEFAULT_COMMANDS,
+            is_ignored=lambda finding: finding.id in self.ignored_ids,
         )
-        self.tracked, notices = tracking.update_tracked_findings(
-            self.tracked, seen, seen.diagnoses.found, 1e9
-        )
+        alerts = [finding for finding in seen.diagnoses.found if finding.id not in self.ignored_ids]
+        self.tracked, notices = tracking.update_tracked_findings(self.tracked, seen, alerts, 1e9)
         self.activity = seen.activity[str(MAILS)]
         self.told += notices
         self.unusual |= {finding.id: finding for finding in seen.unusual}

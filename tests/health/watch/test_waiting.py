@@ -269,3 +269,20 @@ def test_alerts_on_a_backlog_while_another_job_name_fails(seed):
         story.work("failed")
         work(story, 1, 8, 8 if minute < 20 else random.randint(2, 4), seconds=1)
     assert [notice.finding.id for notice in story.told] == ["jobs.name_failing", "queue.backlog"]
+
+
+@pytest.mark.parametrize(
+    ("ignored_ids", "expected"),
+    [(set(), "jobs.failing"), ({"jobs.failing", "jobs.name_failing"}, "queue.backlog")],
+)
+def test_failures_replace_a_backlog_alert_only_if_they_are_reported(ignored_ids, expected):
+    story = Story()
+    story.ignored_ids = ignored_ids
+    work(story, 30, 8, 8, seconds=1)
+    for _round in range(60):
+        for _job in range(8):
+            story.add()
+        for _job in range(3):
+            story.work("failed")
+        story.round()
+    assert [notice.finding.id for notice in story.told] == [expected]

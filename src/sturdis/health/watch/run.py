@@ -324,7 +324,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         round_ = counters.expire_counter_findings(
             CheckRound(started_at, time.time(), diagnoses, masters), self._state.rises
         )
-        round_ = self._observer.evaluate(round_, self._target.commands)
+        round_ = self._observer.evaluate(round_, self._target.commands, self._is_ignored)
         self._critical_findings = safety_net.collect_critical_findings(
             round_, self._critical_findings, diagnoses.found
         )

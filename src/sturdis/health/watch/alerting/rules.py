@@ -6,7 +6,7 @@ but harmless conditions go into the daily digest.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -53,6 +53,8 @@ def apply_alert_rules(
     notified: Iterable[Diagnosis],
     expectations: Expectations,
     commands: Commands,
+    *,
+    is_ignored: Callable[[Diagnosis], bool] = lambda _finding: False,
 ) -> CheckRound:
     """Apply the alert rules to a check's findings, and add each queue's job statistics.
 
@@ -62,6 +64,7 @@ def apply_alert_rules(
         notified: The open findings that have already been sent.
         expectations: The user's per-queue rules.
         commands: Builds the suggested commands.
+        is_ignored: Returns whether the user ignores a finding.
     """
     by_queue: dict[str, list[Diagnosis]] = defaultdict(list)
     for finding in round_.diagnoses.found:
@@ -92,7 +95,7 @@ def apply_alert_rules(
             workers=round_.get_workers(samples) if round_.can_list_all_workers(samples) else None,
             is_server_stopped=round_.is_stopped,
         )
-        alerts = evaluate_queue(context, by_queue[name])
+        alerts = evaluate_queue(context, by_queue[name], is_ignored)
         _log_decision(context, by_queue[name], alerts)
         by_queue[name] = [finding.with_queue(samples.queue) for finding in alerts]
         unusual += [finding.with_queue(samples.queue) for finding in context.unusual]
@@ -134,7 +137,11 @@ def _log_decision(
         )
 
 
-def evaluate_queue(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagnosis]:
+def evaluate_queue(
+    context: QueueContext,
+    from_doctor: Sequence[Diagnosis],
+    is_ignored: Callable[[Diagnosis], bool] = lambda _finding: False,
+) -> list[Diagnosis]:
     """Return a queue's findings. Findings with the same symptom are merged into one alert."""
     waiting_findings = [
         finding for finding in from_doctor if get_symptom(finding) == WAITING_SYMPTOM
@@ -153,7 +160,10 @@ def evaluate_queue(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> l
 
     # Failures come first, because they can be the reason why other jobs wait.
     failing_alerts = failing.evaluate_failures(context, failure_findings)
-    is_failing = _covers_waiting_jobs(context, failing_alerts) and _is_currently_failing(context)
+    # An alert that is never sent cannot stand in for another.
+    queue = context.queue.queue
+    reported = [alert for alert in failing_alerts if not is_ignored(alert.with_queue(queue))]
+    is_failing = _covers_waiting_jobs(context, reported) and _is_currently_failing(context)
     waiting_alert = waiting.diagnose_waits(context, waiting_findings, is_failing=is_failing)
     is_postponed = any(finding.id == "jobs.postponed" for finding in others)
     is_in_backoff = bool(failing_alerts) and context.activity.retrying != 0

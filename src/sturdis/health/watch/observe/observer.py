@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from sturdis.access import system
 from sturdis.access.redis.client import RedisConnection, RefusedError
 from sturdis.health.doctor.catalog import FindingTrait, get_ids_with_trait
+from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import ServerActivity
 from sturdis.health.doctor.observe.routine import MasterSnapshot, SamplingScope
 from sturdis.health.verify.checks import CHECKS
@@ -218,7 +219,12 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
                 feed.poll_between_checks(only_channels=not is_due)
             last_read = now if is_due else last_read
 
-    def evaluate(self, round_: CheckRound, commands: Commands) -> CheckRound:
+    def evaluate(
+        self,
+        round_: CheckRound,
+        commands: Commands,
+        is_ignored: Callable[[Diagnosis], bool] = lambda _finding: False,
+    ) -> CheckRound:
         """Add per-queue job statistics and history-based findings to a check result."""
         counters: dict[str, tuple[QueueEventCounter, float]] = {}
         unavailable = [*round_.diagnoses.unseen]
@@ -233,6 +239,7 @@ class QueueObserver(AbstractContextManager["QueueObserver"]):
             notified=notified,
             expectations=self._expectations,
             commands=commands,
+            is_ignored=is_ignored,
         )
         now = max((feed.now for feed in self._active_feeds.values()), default=round_.at)
         for queue in self._find_missing_queues(round_):
