@@ -3,12 +3,14 @@
 import os
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from sturdis.drill import journal as drill_journal
 from sturdis.drill import store, undo
+from sturdis.drill.cluster.deployment import HOOK_TIMEOUT_SECONDS
 from sturdis.drill.journal import Journal
 from sturdis.drill.undo import (
     KillProcess,
@@ -162,3 +164,21 @@ def test_reports_a_short_write(tmp_path):
     command = [sys.executable, "-B", "-c", script]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert "File too large" in result.stderr
+
+
+@pytest.mark.parametrize("exit_code", [0, 1])
+def test_undoes_other_steps_after_a_hook_prints_invalid_utf8(tmp_path, exit_code):
+    created_dir = tmp_path / "made"
+    created_dir.mkdir()
+    hook = RunHookCommand(("sh", "-c", rf"printf 'ger\344t' >&2; exit {exit_code}"))
+    journal = Journal(tmp_path)
+    journal.note(RemoveFolder(str(created_dir)))
+    journal.note(hook)
+    with pytest.raises(DrillError) if exit_code else nullcontext():
+        journal.close()
+    assert not created_dir.exists()
+    assert read_open_steps(tmp_path) == ([hook] if exit_code else [])
+
+
+def test_undo_hooks_get_as_much_time_as_fault_hooks():
+    assert drill_journal.COMMAND_TIMEOUT_SECONDS >= HOOK_TIMEOUT_SECONDS

@@ -38,8 +38,8 @@ EXITED_STATES = ("Z", "X")
 KILL_TIMEOUT_SECONDS = 10.0
 """Seconds to wait after SIGKILL. A process that takes longer is stuck on disk I/O."""
 
-COMMAND_TIMEOUT_SECONDS = 60.0
-"""Undo command timeout in seconds."""
+COMMAND_TIMEOUT_SECONDS = 180.0
+"""Timeout for hooks and undo commands, long enough for a machine to power off or on."""
 
 
 def undo_step(step: UndoStep) -> None:
@@ -140,15 +140,30 @@ def _set_configuration(step: steps.SetConfiguration) -> None:
         raise undo_failed_error(step, reply.text)
 
 
+def run_command(command: Sequence[str]) -> subprocess.CompletedProcess[str]:
+    """Run a hook or an undo command, and capture its output, which may be in any encoding.
+
+    Raises:
+        OSError: The command cannot be started.
+        TimeoutExpired: It ran for `COMMAND_TIMEOUT_SECONDS`.
+    """
+    return subprocess.run(
+        command,
+        capture_output=True,
+        text=True,
+        errors="replace",
+        check=False,
+        timeout=COMMAND_TIMEOUT_SECONDS,
+    )
+
+
 def _run(command: Sequence[str]) -> None:
     """Run a command.
 
     Raises:
         DrillError: `drill.not_undone` if the command failed.
     """
-    result = subprocess.run(
-        command, capture_output=True, text=True, check=False, timeout=COMMAND_TIMEOUT_SECONDS
-    )
+    result = run_command(command)
     if result.returncode:
         why = result.stderr.strip() or f"exit code {result.returncode}"
         raise undo_failed_error(command[0], why)

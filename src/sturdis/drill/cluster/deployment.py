@@ -12,7 +12,7 @@ from sturdis.access.redis.client import RedisConnection
 from sturdis.drill.cluster import hooks as cluster_hooks
 from sturdis.drill.cluster.hooks import Command, HookContext
 from sturdis.drill.cluster.load_pods import LoadPods
-from sturdis.drill.journal import Journal
+from sturdis.drill.journal import COMMAND_TIMEOUT_SECONDS, Journal, run_command
 from sturdis.drill.undo import RunHookCommand
 from sturdis.errors import ClusterError, DrillError
 from sturdis.model import replies
@@ -23,8 +23,7 @@ from sturdis.model.render.objects import ClusterDeployment
 from sturdis.model.replies import Reply, as_text
 from sturdis.model.spec import Spec
 
-HOOK_TIMEOUT_SECONDS = 180.0
-"""Hook timeout, long enough for a machine to power off or on."""
+HOOK_TIMEOUT_SECONDS = COMMAND_TIMEOUT_SECONDS
 
 
 @dataclass(frozen=True)
@@ -99,9 +98,7 @@ class DeploymentUnderTest:
         """
         argv = cluster_hooks.expand_placeholders(command, server)
         try:
-            result = subprocess.run(
-                argv, capture_output=True, text=True, check=False, timeout=HOOK_TIMEOUT_SECONDS
-            )
+            result = run_command(argv)
         except (OSError, subprocess.TimeoutExpired) as error:
             raise _hook_error(argv, str(error)) from error
         if result.returncode:
