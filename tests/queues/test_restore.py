@@ -5,6 +5,7 @@ import json
 import pytest
 
 from sturdis.access.bullmq.reader import RawJob
+from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
 from sturdis.model.address import Address
 from sturdis.queues import restore
@@ -193,3 +194,21 @@ def test_a_repeated_filter_is_refused_instead_of_widening_a_removal(link, option
     result = queues(link, "remove", "mails", option, "true", option, "x", "--yes")
     assert (result.returncode, get_waiting_ids(link)) == (2, [1])
     assert "given 2 times" in result.stderr
+
+
+@pytest.mark.parametrize("option", ["--since", "--failed-since"])
+@pytest.mark.parametrize("ages", [("1h", "7d"), ("7d", "1h")])
+def test_removes_only_jobs_within_every_given_period(link, option, ages):
+    now_ms = clock.now_ms()
+    add(link, 1, timestamp=now_ms - 86_400_000)
+    add(link, 2, timestamp=now_ms)
+    filters = ("--state", "waiting", option, ages[0], "--since", ages[1])
+    assert queues(link, "remove", "mails", *filters, "--no-export", "--yes").returncode == 0
+    assert get_waiting_ids(link) == [1]
+
+
+def test_warns_that_no_export_overrides_export(link, tmp_path):
+    add(link, 1)
+    result = queues(link, "remove", "mails", 1, "--export", tmp_path / "jobs", "--no-export")
+    assert "--export is ignored" in result.stderr
+    assert get_waiting_ids(link) == [1]

@@ -111,6 +111,12 @@ def choose_export_path(output: Output, how: ChangeOptions, task: str) -> Path | 
     """
     path = how.get_export_path(task)
     if path is None:
+        if how.export:
+            output.warning(
+                "--export is ignored, so this change cannot be undone",
+                why="--no-export was also given",
+                do="to save the jobs first, remove --no-export",
+            )
         return None
     is_read_only = not os.access(".", os.W_OK)
     if is_read_only and how.export is None:

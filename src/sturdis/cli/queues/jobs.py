@@ -174,6 +174,7 @@ def _build_filter_options() -> "Sequence[Callable[[Any], Any]]":
         click.option(
             "--since",
             type=AGE,
+            multiple=True,
             metavar="AGE",
             help="Match jobs that finished (or, if unfinished, were added) within this period, "
             "such as 30m or 7d.",
@@ -191,7 +192,8 @@ def _build_filter_options() -> "Sequence[Callable[[Any], Any]]":
             metavar="TIME",
             help="Match jobs whose last attempt failed at or before this time.",
         ),
-        click.option("--failed-since", type=AGE, metavar="AGE", hidden=True),  # old name of --since
+        # The old name of --since.
+        click.option("--failed-since", type=AGE, multiple=True, metavar="AGE", hidden=True),
     )
 
 
@@ -206,16 +208,15 @@ def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
             where_: str | None,
             reason: str | None,
             name: str | None,
-            since: float | None,
+            since: Sequence[float],
             data: Sequence[str] = (),
             contains: Sequence[str] = (),
-            failed_since: float | None = None,
+            failed_since: Sequence[float] = (),
             signature: str | None = None,
             failed_after: float | None = None,
             failed_before: float | None = None,
             **options: Any,
         ) -> Any:
-            since = failed_since if since is None else since
             if failed_after and failed_before and failed_after > failed_before:
                 raise click.UsageError("--failed-after must not be later than --failed-before.")
             what = SearchOptions(
@@ -223,7 +224,7 @@ def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
                 where=where_,
                 reason=reason or "",
                 name=name or "",
-                since=since,
+                since=min((*since, *failed_since), default=None),  # a job must match every filter
                 data=data,
                 contains=contains,
                 signature=signature or "",
