@@ -116,3 +116,20 @@ def test_parses_config_like_the_server(tmp_path):
     assert not server_conf.includes_file(more, main)
     main.write_text(f"include {main}\n")
     assert server_conf.read(main) == {}, "it ends"
+
+
+@pytest.mark.tier("proc")
+@pytest.mark.parametrize(("command", "copies"), [("FLUSHDB", 1), ("PING", 0)])
+def test_keeps_own_snapshot_only_if_it_has_more_keys(command, copies, tmp_path):
+    snapshot = tmp_path / "data" / "dump.rdb"
+    with start_server(snapshot.parent, "--save", "") as server:
+        fill(server)
+        server.call("SAVE")
+        saved = snapshot.read_bytes()
+        server.call(command)
+        server.call("SET", "newer", 1)
+        assert sturdis("doctor", url_of(server), "--append-only", "--yes").returncode == 0
+        assert [path.read_bytes() for path in snapshot.parent.glob("dump.rdb?*")] == copies * [
+            saved
+        ]
+        assert b"newer" in snapshot.read_bytes()

@@ -5,7 +5,7 @@ import re
 import shutil
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from sturdis.access.local import clock, files, machine, signals
@@ -82,7 +82,7 @@ def enable_aof(
     backup_paths = tuple(_back_up_old_files(facts, commands))
     for path in backup_paths:
         done(f"saved a copy of the old data as {path}")
-    if not facts.snapshot_may_have_more_keys:
+    if facts.should_save_snapshot:
         server.save()
         done("saved a snapshot")
     server.enable()
@@ -155,17 +155,22 @@ class _AofEnabler:
                 why=f"{error.strerror}. Any files that the server overwrites there would be lost",
                 do=f"run this command as root or as the server's user:\n  {retry_command}",
             ) from error
-        return EnableAofFacts(
+        facts = EnableAofFacts(
             self.target,
             is_on=False,
             place=str(aof_path),
             data=replies.get_int_field(info, "used_memory_dataset"),
             old=old_aof,
-            snapshot=None if has_written_snapshot(info) else host.old_snapshot,
+            snapshot=host.old_snapshot,
             keys=_count_keys(info),
             free=host.disk_free if isinstance(host.disk_free, int) else None,
             neighbours=find_neighbours(int(info["process_id"]), config, "", self.address),
+            is_snapshot_own=has_written_snapshot(info),
         )
+        # After a FLUSHDB or an eviction, the server's own snapshot is the only copy of some keys.
+        if facts.is_snapshot_own and not facts.snapshot_may_have_more_keys:
+            return replace(facts, snapshot=None)
+        return facts
 
     def save(self) -> None:
         """Run BGSAVE and wait, in case the server is killed before its AOF is complete."""

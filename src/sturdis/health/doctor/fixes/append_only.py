@@ -30,18 +30,25 @@ class EnableAofFacts:
     old: ExistingAof | None
     """The existing AOF at `place`, if any."""
     snapshot: OldSnapshot | None
-    """An RDB file not written by the running server process, if any."""
+    """An RDB file that may hold data which the server does not have, if any."""
     keys: int
     """Number of keys in the server's first non-empty database."""
     free: int | None
     """Free disk space in bytes, or None if unknown."""
     neighbours: tuple[ColocatedServer, ...] | NotVisible = ()
+    is_snapshot_own: bool = False
+    """Whether the running server process wrote the RDB file."""
 
     @property
     def snapshot_may_have_more_keys(self) -> bool:
         """Whether the old RDB file may hold more keys than the server does now."""
         snapshot_keys = 0 if self.snapshot is None else self.snapshot.keys
         return snapshot_keys is None or snapshot_keys > self.keys
+
+    @property
+    def should_save_snapshot(self) -> bool:
+        """Whether to run BGSAVE. A fuller RDB file that the server never loaded stays in place."""
+        return self.is_snapshot_own or not self.snapshot_may_have_more_keys
 
 
 @dataclass(frozen=True)
@@ -70,7 +77,7 @@ class EnableAofPlan:
             )
         if facts.snapshot:
             steps.append(f"Keep a copy of {facts.snapshot.path} as {facts.snapshot.copy}")
-        if not facts.snapshot_may_have_more_keys:
+        if facts.should_save_snapshot:
             steps.append(
                 "Save a snapshot with BGSAVE. The server loads it if it restarts before the "
                 "append-only file is complete."
