@@ -133,3 +133,19 @@ def test_keeps_own_snapshot_only_if_it_has_more_keys(command, copies, tmp_path):
             saved
         ]
         assert b"newer" in snapshot.read_bytes()
+
+
+@pytest.mark.tier("proc")
+@pytest.mark.tier("prlimit")
+@pytest.mark.parametrize("stops_writes", ["yes", "no"])
+def test_reports_that_a_failed_snapshot_stopped_writes(stops_writes, tmp_path):
+    ignoring = ("sh", "-c", "trap '' XFSZ; exec \"$@\"", "sh")
+    settings = ("--save", "3600 1", "--stop-writes-on-bgsave-error", stops_writes)
+    with start_server(tmp_path / "data", *settings, before=ignoring) as server:
+        server.call("SET", "key", os.urandom(100_000).hex())
+        _soft, hard = resource.prlimit(server.process.pid, resource.RLIMIT_FSIZE)
+        resource.prlimit(server.process.pid, resource.RLIMIT_FSIZE, (50_000, hard))
+        result = sturdis("doctor", url_of(server), "--append-only", "--yes")
+    assert "error[target.rewrite_failed]" in result.stderr
+    assert ("refuses writes" in result.stderr) == (stops_writes == "yes")
+    assert ("nothing was changed" in result.stderr) == (stops_writes == "no")

@@ -180,6 +180,9 @@ class _AofEnabler:
             if isinstance(reply, ErrorReply):
                 raise self._write_failed_error(reply.text)
             if self._await_save(conn).get("rdb_last_bgsave_status") != "ok":
+                # With stop-writes-on-bgsave-error, the failed snapshot itself stops all writes.
+                if as_text(conn.call("PING")).startswith("MISCONF"):
+                    raise self._writes_stopped_error()
                 raise self._write_failed_error("BGSAVE failed, so nothing was changed")
 
     def _await_save(self, conn: RedisConnection) -> dict[str, str]:
@@ -244,6 +247,17 @@ class _AofEnabler:
             f"  {self.commands.sturdis('verify')}\n"
             "Or run this command on the server's machine:\n"
             f"  {retry_command}",
+        )
+
+    def _writes_stopped_error(self) -> TargetError:
+        return TargetError(
+            "target.rewrite_failed",
+            f"{self.target} could not save a snapshot, and now refuses writes",
+            why="BGSAVE failed, and stop-writes-on-bgsave-error is enabled. The data in memory is "
+            "intact, and the append-only file is still off",
+            do="free some disk space, or fix the error in the server's log. Then run:\n"
+            f"  {self.commands.redis('bgsave')}\n"
+            "Do not restart the server, because recent writes exist only in its memory",
         )
 
     def _write_failed_error(self, why: str) -> TargetError:
