@@ -21,11 +21,12 @@ from sturdis.health.doctor.archive import (
     add_backup_pod_findings,
     add_status_findings,
 )
-from sturdis.health.doctor.diagnosis import Diagnoses
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.model.address import Address
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Unavailable
 from sturdis.model.render import archive
+from sturdis.model.report import Severity
 from sturdis.model.spec import Archive, Spec
 from sturdis.model.target import ClusterRequest
 from tests.support.api_server import serve_objects
@@ -138,6 +139,21 @@ def test_deployed_backup_is_unseen_without_exec(tmp_path):
             (note,) = add_backup_pod_findings(healthy, cluster, Spec(), None).notes
     assert unseen.ids == ("archive",)
     assert note.startswith("this deployment has no built-in backup")
+
+
+@pytest.mark.parametrize("has_pod", [False, True])
+@pytest.mark.parametrize("is_reported", [False, True])
+def test_reports_a_backup_without_a_ready_pod_once(has_pod, is_reported, tmp_path):
+    spec = Spec(archive=Archive(store="s3://jobs/redis"))
+    status = {"name": archive.COMPONENT, "ready": False, "state": {"running": {}}}
+    pod = {"status": {"containerStatuses": [status]}} if has_pod else None
+    stopped = Diagnosis.create(id="pod.archiver", severity=Severity.SERIOUS, title="stopped")
+    diagnoses = Diagnoses("there", [stopped] if is_reported else [], ())
+    with serve_objects([], tmp_path) as kubeconfig:
+        os.environ["KUBECONFIG"] = str(kubeconfig)  # each test has an environment of its own
+        with connect(ClusterRequest("there"), spec) as (cluster, _spec):
+            result = add_backup_pod_findings(diagnoses, cluster, spec, pod)
+    assert [gap.ids for gap in result.unseen] == ([] if is_reported else [("archive",)])
 
 
 @pytest.mark.parametrize(

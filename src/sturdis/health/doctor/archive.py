@@ -111,7 +111,10 @@ def add_backup_pod_findings(
         )
         return found.with_findings(notes=[note])
     if not archiver or not any(state.get("ready") for state in container_statuses(archiver)):
-        return found  # Reported separately as `pod.archiver`.
+        if any(finding.id == "pod.archiver" for finding in found.found):
+            return found
+        reason = "its pod is not ready" if archiver else "no backup pod was found"
+        return _mark_backup_unavailable(found, reason)
     try:
         result = deployed.fetch_status(cluster, archiver)
     except SturdisError as error:
