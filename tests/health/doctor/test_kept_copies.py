@@ -102,6 +102,20 @@ def test_partly_read_copy_is_not_redundant(name, why, tmp_path):
     assert not comparison.is_redundant
 
 
+@pytest.mark.parametrize(
+    ("third", "title"),
+    [
+        (PodMember(MemberDataState("damaged"), "waiting"), "no server is the master"),
+        (PodMember(MemberDataState("unseen")), "no server that responds is the master"),
+    ],
+)
+def test_does_not_rule_out_a_silent_pod_as_the_master(third, title):
+    replica = PodMember(MemberDataState("whole"), "slave")
+    pods = {"redis-0": replica, "redis-1": replica, "redis-2": third}
+    (finding,) = add_member_findings(Diagnoses("", (), ()), pods, Commands()).found
+    assert finding.title == title
+
+
 def test_the_copy_of_a_pod_is_fetched_and_compared_as_advised():
     pod = PodMember(MemberDataState("unseen"), "master", ["/data/kept/7"], "redis")
     commands = Commands(context="prod", namespace="jobs", spec_namespace="jobs")

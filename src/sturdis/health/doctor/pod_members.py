@@ -97,7 +97,9 @@ def add_member_findings(
             commands.sturdis("doctor", "--promote", best),
         ),
     )
-    what = "no server is the master"
+    # A master that is busy, or whose pod cannot be queried, does not report its role.
+    has_silent_pod = any(pod.role == "none" for pod in pods.values())
+    what = "no server that responds is the master" if has_silent_pod else "no server is the master"
     finding = Diagnosis.create(
         id="member.undecided",
         severity=Severity.CRITICAL,
