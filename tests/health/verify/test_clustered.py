@@ -172,3 +172,15 @@ def test_every_master_is_fixed(tmp_path):
 
         healed = sturdis("doctor", get_url(named), "--heal", "--yes")
         assert healed.stdout.count("Nothing to repair") == 2
+
+
+@pytest.mark.tier("embedded")
+@pytest.mark.tier("proc")
+def test_failed_dry_run_does_not_claim_a_change(tmp_path):
+    with running_cluster(tmp_path, EMBEDDED) as (named, other):
+        for server in (named, other):
+            server.call("CONFIG", "SET", "appendonly", "no")
+        other.call("ACL", "SETUSER", "default", "-config")
+        result = sturdis("doctor", get_url(named), "--append-only", "--dry-run")
+    assert "error[target.not_allowed]" in result.stderr
+    assert "succeeded" not in result.stderr

@@ -174,7 +174,7 @@ def repair_each_master(
     Args:
         server: The server or cluster to repair.
         option: The `doctor` option, used in error messages.
-        mend: Repairs a single server.
+        mend: Repairs a single server, or returns None in a dry run.
         named_too: Also repair the specified node if it is a replica.
 
     Raises:
@@ -204,6 +204,8 @@ def repair_each_master(
     if errors:
         first = errors[0]
         rest = "".join(f". Also, {error.what}" for error in errors[1:])
-        why = f"{first.why}{rest}. The change succeeded on {len(results)} of {len(nodes)} nodes"
+        why = f"{first.why}{rest}"
+        if all(result is not None for result in results):
+            why += f". The change succeeded on {len(results)} of {len(nodes)} nodes"
         raise type(first)(first.code, first.what, why=why, do=first.do) from first
     return results
