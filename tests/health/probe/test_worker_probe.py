@@ -77,6 +77,16 @@ def test_stuck_jobs_fail_the_read_only_probe(server):
     assert server.info("persistence")["rdb_changes_since_last_save"] == before
 
 
+def test_does_not_blame_workers_while_writes_are_paused(tmp_path):
+    with start_server(tmp_path / "data") as server:
+        asyncio.run(add(server, "left"))
+        server.call("CLIENT", "PAUSE", 600_000, "WRITE")
+        state, why = probe_queue(server, "left")
+        server.call("CLIENT", "UNPAUSE")
+    assert state is ProbeStatus.UNKNOWN
+    assert "paused writes" in why
+
+
 def test_paused_and_rate_limited_queues_are_healthy(server):
     asyncio.run(add(server, "paused", paused=True))
     asyncio.run(add(server, "limited"))

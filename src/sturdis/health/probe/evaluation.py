@@ -105,6 +105,7 @@ def evaluate_stuck_queue(
     seconds: float,
     *,
     is_stale: bool = False,
+    are_writes_paused: bool = False,
 ) -> QueueProbeResult:
     """Return the result for a queue that made no progress during the probe.
 
@@ -114,9 +115,13 @@ def evaluate_stuck_queue(
         refused: Number of writes rejected during the probe, by error code.
         seconds: How long the queue was observed.
         is_stale: Whether the samples are from a replica that has lost its master.
+        are_writes_paused: Whether CLIENT PAUSE or FAILOVER is blocking the workers.
     """
     if is_stale:
         why = "this replica has lost its master, so it cannot show whether jobs are being processed"
+        return QueueProbeResult(name, ProbeStatus.UNKNOWN, why, exists=True)
+    if are_writes_paused:
+        why = "the server has paused writes, so restarting the workers will not help"
         return QueueProbeResult(name, ProbeStatus.UNKNOWN, why, exists=True)
     if refused:
         errors = ", ".join(sorted(refused))

@@ -16,6 +16,7 @@ from sturdis.access.redis.masters import Masters
 from sturdis.errors import AccessError, ClusterError, TargetError
 from sturdis.health.probe import evaluation
 from sturdis.health.probe.evaluation import ProbeSample, ProbeStatus, QueueProbeResult
+from sturdis.health.verify import server_state
 from sturdis.model.bullmq import queues as bullmq
 from sturdis.model.bullmq import suggest
 from sturdis.model.bullmq.coverage import SearchCoverage
@@ -160,6 +161,7 @@ def _poll_queues(
         with masters.use_master(name):
             current = _count_rejected_writes(conn)
             is_stale = _has_lost_master(conn)
+            are_writes_paused = server_state.are_writes_paused(conn)
             new_rejections = {
                 why: times
                 for why, times in current.items()
@@ -167,7 +169,12 @@ def _poll_queues(
             }
             for queue in node_queues:
                 verdicts[queue] = evaluation.evaluate_stuck_queue(
-                    queue.base, last[queue], new_rejections, elapsed, is_stale=is_stale
+                    name=queue.base,
+                    last=last[queue],
+                    refused=new_rejections,
+                    seconds=elapsed,
+                    is_stale=is_stale,
+                    are_writes_paused=are_writes_paused,
                 )
     return verdicts
 
