@@ -131,8 +131,17 @@ def promote(cluster: Cluster, spec: Spec, pod: str, *, dry_run: bool = False) ->
             do="check whether you need to choose a master:\n"
             f"  {cluster.commands.sturdis('doctor')}",
         )
-    if not dry_run:
-        _run_member_script(cluster, spec, list(pods).index(pod), "promote")
+    if dry_run:
+        return
+    member = _run_member_script(cluster, spec, list(pods).index(pod), "promote")
+    has_script_finished = bool(member.container)
+    if not has_script_finished:
+        raise ClusterError(
+            "cluster.refused",
+            f"cannot mark {pod} as the next master",
+            why=member.holding.problem or "the command in its pod printed nothing",
+            do=f"check the pod, and then try again:\n  {cluster.commands.sturdis('doctor')}",
+        )
 
 
 def _find_promotable_pods(pods: Mapping[str, PodMember]) -> list[str]:
