@@ -182,3 +182,10 @@ def test_undoes_other_steps_after_a_hook_prints_invalid_utf8(tmp_path, exit_code
 
 def test_undo_hooks_get_as_much_time_as_fault_hooks():
     assert drill_journal.COMMAND_TIMEOUT_SECONDS >= HOOK_TIMEOUT_SECONDS
+
+
+def test_failed_undo_does_not_print_the_arguments_of_a_hook():
+    with pytest.raises(DrillError) as exc_info:
+        drill_journal.undo_step(RunHookCommand(("false", "-P", "s3cret")))
+    assert "false" in exc_info.value.what
+    assert "s3cret" not in f"{exc_info.value.what} {exc_info.value.why} {exc_info.value.do}"

@@ -53,7 +53,14 @@ def undo_step(step: UndoStep) -> None:
     except SturdisError as error:
         raise undo_failed_error(step, error.why or error.what) from error
     except (OSError, subprocess.SubprocessError) as error:
-        raise undo_failed_error(step, str(error)) from error
+        raise undo_failed_error(step, describe_command_error(error)) from error
+
+
+def describe_command_error(error: Exception) -> str:
+    """Return why a command failed. Python's message for a timeout would list its arguments."""
+    if isinstance(error, subprocess.TimeoutExpired):
+        return f"it did not finish within {error.timeout:.0f}s"
+    return str(error)
 
 
 def _undo(step: UndoStep) -> None:

@@ -73,6 +73,10 @@ class RunHookCommand(_Step, frozen=True, tag="run command"):
 
     arguments: tuple[str, ...]
 
+    def __str__(self) -> str:
+        """Describe the step without its arguments, which may include a password."""
+        return f"run the hook {self.arguments[0]}"
+
 
 class DeleteObject(_Step, frozen=True, tag="delete object"):
     """Delete a Kubernetes object created by the drill."""

@@ -12,12 +12,16 @@ from sturdis.access.redis.client import RedisConnection
 from sturdis.drill.cluster import hooks as cluster_hooks
 from sturdis.drill.cluster.hooks import Command, HookContext
 from sturdis.drill.cluster.load_pods import LoadPods
-from sturdis.drill.journal import COMMAND_TIMEOUT_SECONDS, Journal, run_command
+from sturdis.drill.journal import (
+    COMMAND_TIMEOUT_SECONDS,
+    Journal,
+    describe_command_error,
+    run_command,
+)
 from sturdis.drill.undo import RunHookCommand
 from sturdis.errors import ClusterError, DrillError
 from sturdis.model import replies
 from sturdis.model.address import Address
-from sturdis.model.commands import shell_command
 from sturdis.model.manifests import POD, Manifest, Ref, is_ready
 from sturdis.model.render.objects import ClusterDeployment
 from sturdis.model.replies import Reply, as_text
@@ -100,13 +104,21 @@ class DeploymentUnderTest:
         try:
             result = run_command(argv)
         except (OSError, subprocess.TimeoutExpired) as error:
-            raise _hook_error(argv, str(error)) from error
+            raise _hook_error(argv, describe_command_error(error)) from error
         if result.returncode:
             why = result.stderr.strip() or f"it exited with code {result.returncode}"
             raise _hook_error(argv, why)
 
-    def run_undoable(self, command: Command, counterpart: Command, server: HookContext) -> int:
+    def run_undoable(
+        self,
+        command: Command,
+        counterpart: Command,
+        server: HookContext,
+        on_step: Callable[[int], None] = lambda _step: None,
+    ) -> int:
         """Record an undo hook in the journal, run `command`, and return the step number.
+
+        `on_step` gets the number first, since a command that fails may still have had an effect.
 
         Raises:
             DrillError: `drill.hook_failed`, or `drill.log_lost` if the journal write
@@ -115,6 +127,7 @@ class DeploymentUnderTest:
         step = self.journal.note(
             RunHookCommand(cluster_hooks.expand_placeholders(counterpart, server))
         )
+        on_step(step)
         self.run(command, server)
         return step
 
@@ -146,7 +159,7 @@ def _hook_error(argv: Command, why: str) -> DrillError:
         "drill.hook_failed",
         f"the hook {argv[0]} failed",
         why=why,
-        do=f"run the hook manually to debug it:\n  {shell_command(*argv)}",
+        do="to debug it, run its command from the --hooks file manually",
     )
 
 

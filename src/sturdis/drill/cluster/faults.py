@@ -185,11 +185,12 @@ class NodeCrashFault(ClusterFault):
         server = self.on.server(self.on.get_pod())
         # Steps are undone in reverse: the node is powered on before its taint is removed.
         taint = self.on.journal.note(RemoveTaint(self.on.cluster.name, server.node))
-        self._node, self._steps = server.node, [taint]
+        steps = [taint]
+        self._node = server.node
+        self._steps = steps
         hooks = self.on.hooks
         timeout = self.options.silent_within
-        power = self.on.run_undoable(hooks.node_crash, hooks.node_return, server)
-        self._steps = [taint, power]
+        self.on.run_undoable(hooks.node_crash, hooks.node_return, server, steps.append)
         reports = self.on.cluster.watch(NODE, "", name=server.node, seconds=timeout)
         if any(map(nodes.has_stopped_reporting, reports)):
             return ()
@@ -271,7 +272,7 @@ class PodMemoryFullFault(ClusterFault):
         del number
         if self._step is not None:
             self._memory.free([(self.on.prefix, queue) for queue in DRILL_QUEUES])
-            self.on.journal.mark_undone(self._step)
+            self.on.journal.undo(self._step)  # fails if the server has refused the old limit
             self._step = None
             self.on.wait_until_ready(lambda _pod: True, seconds)
         return ()
