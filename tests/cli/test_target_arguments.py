@@ -91,6 +91,7 @@ def test_mistyped_address_does_not_select_the_default_server(verb, rest, word):
     assert parse_args(verb, f"-- {word} {rest}")["target"] is None
 
 
-def test_address_is_not_treated_as_a_key_to_delete():
+@pytest.mark.parametrize("options", ["", "--json", "--password-file secret", "--tls-ca=ca.pem"])
+def test_address_is_not_treated_as_a_key_to_delete(options):
     with pytest.raises(UsageError, match="must come before the Redis command"):
-        parse_args("cli", f"del key {AT}")
+        parse_args("cli", f"del key {AT} {options}")

@@ -1,6 +1,7 @@
 """Parse `sturdis cli` arguments: Sturdis options, redis-cli options and the Redis command."""
 
 from collections.abc import Sequence
+from itertools import takewhile
 
 import click
 
@@ -46,16 +47,18 @@ class RedisCliCommand(TargetCommand):
         if start is None or ctx.resilient_parsing:
             return super().parse_args(ctx, args)
         reject_address_like_args(args[start : start + 1])
-        _reject_trailing_url(args[start:])
         names = {name for param in self.get_params(ctx) for name in param.opts if is_option(name)}
+        _reject_trailing_url(args[start:], names)
         return super().parse_args(
             ctx, [*args[:start], "--", *_extract_redis_command(args[start:], names)]
         )
 
 
-def _reject_trailing_url(args: Sequence[str]) -> None:
-    """Reject `del KEY redis://…`, which would delete KEY on the default server."""
-    if args[0].lower() in DELETE_COMMANDS and args[2:] and addresses.has_scheme(args[-1]):
+def _reject_trailing_url(args: Sequence[str], options: set[str]) -> None:
+    """Reject `del KEY redis://… [OPTIONS]`, which would delete KEY on the default server."""
+    before_options = list(takewhile(lambda arg: arg.partition("=")[0] not in options, args))
+    last_words = (*args[2:][-1:], *before_options[2:][-1:])
+    if args[0].lower() in DELETE_COMMANDS and any(map(addresses.has_scheme, last_words)):
         raise UsageError(
             "usage",
             "the Redis URL must come before the Redis command, so nothing was sent",
