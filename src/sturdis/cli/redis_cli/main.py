@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from sturdis.access.connect.connected_server import ConnectedServer
     from sturdis.access.redis.client import RedisConnection
+    from sturdis.model.address import Address
     from sturdis.model.replies import Reply
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest
@@ -161,8 +162,14 @@ def _run_prompt(
         def connect_to_master() -> "RedisConnection":
             master_server = stack.enter_context(connect_for_command("", request, spec))
             announce_server(output, master_server)
-            return stack.enter_context(
-                master_server.link(master_server.address.with_db(db), reply_seconds=None)
+            address = master_server.address.with_db(db).with_db(session.selected_db)
+            return stack.enter_context(master_server.link(address, reply_seconds=None))
+
+        def connect(address: "Address", *, reply_seconds: float | None) -> "RedisConnection":
+            # A sentinel has no databases, so the selected one applies only to its master.
+            is_sentinel = server.kind == "sentinel itself"
+            return server.link(
+                server.address if is_sentinel else address, reply_seconds=reply_seconds
             )
 
         def send(conn: "RedisConnection", args: "Sequence[str]") -> "Reply":
@@ -178,8 +185,9 @@ def _run_prompt(
             _print_reply(output, args, reply)
             return reply
 
-        address = server.address.with_db(None if server.kind == "sentinel itself" else db)
-        prompt.Prompt(output, address, server.name, send, connect=server.link).run()
+        address = server.address.with_db(db)
+        session: prompt.Prompt = prompt.Prompt(output, address, server.name, send, connect=connect)
+        session.run()
     return errors.OK
 
 

@@ -13,7 +13,7 @@ from sturdis.access.redis.client import RedisConnection
 from sturdis.cli.shared.output import Output
 from sturdis.errors import SturdisError, UsageError
 from sturdis.model.address import Address
-from sturdis.model.replies import ErrorReply, Reply
+from sturdis.model.replies import Reply
 
 MAX_HISTORY_LINES = 1000
 """Maximum number of lines in the history file."""
@@ -61,6 +61,10 @@ class Prompt:
         self._address = address
         self._name = name
         self._send = send
+        self.selected_db: int | None = None
+        """The database that was last selected at the prompt, if any."""
+        self._queued: list[Sequence[str]] = []
+        """The commands of the open transaction."""
         self._link: RedisConnection | None = connect(address, reply_seconds=None)
 
     def __str__(self) -> str:
@@ -88,8 +92,23 @@ class Prompt:
         if self._link is None:
             self._link = self._connect(self._address, reply_seconds=None)
         reply = self._send(self._link, args)
-        if args[0].lower() == "select" and not isinstance(reply, ErrorReply):
-            self._address = self._address.with_db(int(args[1]))
+        self._track_database(args, reply)
+
+    def _track_database(self, args: Sequence[str], reply: Reply) -> None:
+        """Follow the connection's database. In a transaction, SELECT takes effect at EXEC."""
+        name = args[0].lower()
+        if reply == b"QUEUED":
+            self._queued.append(args)
+        elif name == "multi" and reply == b"OK":
+            self._queued = []
+        elif name == "exec" and isinstance(reply, tuple):
+            for queued_args, queued_reply in zip([*self._queued], reply, strict=False):
+                self._track_database(queued_args, queued_reply)
+        elif name == "select" and reply == b"OK":
+            self.selected_db = int(args[1])
+        elif name == "reset" and reply == b"RESET":
+            self.selected_db = 0
+        self._address = self._address.with_db(self.selected_db)
 
     def _close(self) -> None:
         if self._link is not None:
