@@ -1,5 +1,7 @@
 """The archiver's pod in each kind of deployment, and the pod that runs a command for --context."""
 
+import json
+
 import click
 import pytest
 
@@ -162,6 +164,18 @@ def test_pod_gets_typed_arguments_and_deployment_addresses(line, sent):
 def test_rejects_local_files(line):
     with pytest.raises(UsageError, match="cannot be combined with --context"):
         build_pod_command(line)
+
+
+def test_rewrites_every_suggested_command_in_json():
+    advice = (
+        f"restore it:\n  sturdis restore {STORE} --loss 1 --into redis://other:6379\n"
+        f"Or accept it:\n  sturdis archive accept {STORE} --loss 1"
+    )
+    commands = Commands(context="prod")
+    as_text = rewrite_suggested_commands(advice, commands, [STORE])
+    as_json = rewrite_suggested_commands(json.dumps(advice), commands, [STORE])
+    assert as_text.count("--context prod") == 2
+    assert json.loads(as_json) == as_text
 
 
 def test_pod_gets_the_local_time_zone_with_dst():

@@ -222,7 +222,8 @@ _PROGRAM_PATTERN = re.compile(f"(?:{re.escape(sturdis())}|sturdis) ")
 """Matches the program name in the pod's suggested commands; older images always print `sturdis`."""
 
 _SUGGESTION_PATTERN = re.compile(
-    rf"{_PROGRAM_PATTERN.pattern}(restore|doctor|(?:archive|queues) (?!run)[a-z]+)\b([^\r\n`\";]*)"
+    rf"{_PROGRAM_PATTERN.pattern}(restore|doctor|(?:archive|queues) (?!run)[a-z]+)\b"
+    r"((?:(?!\\n)[^\r\n`\";])*)"  # in JSON, a line ends with a backslash and an n
 )
 
 
