@@ -49,6 +49,16 @@ def test_an_older_file_is_replaced_when_nothing_could_be_checked(tmp_path):
     assert link.is_symlink()
 
 
+def test_an_older_file_is_replaced_when_the_config_is_invalid(tmp_path):
+    path = tmp_path / "v.xml"
+    path.write_text("<older/>")
+    config = tmp_path / "invalid.yaml"
+    config.write_text("name: [")
+    result = sturdis("verify", NOWHERE, "--junit", path, "--spec", config)
+    assert error_code(result) == "spec.invalid"
+    assert read_cases(path) == {"target": ["error"]}
+
+
 def test_does_not_write_through_a_planted_symlink(tmp_path):
     precious = tmp_path / "precious"
     precious.write_text("mine")

@@ -79,14 +79,15 @@ def command(
     from sturdis.health.verify import run
 
     _reject_conflicting_options(read_only=read_only, write=write)
-    spec = place.spec
     try:
+        spec = place.spec
         report = run.verify(
             place.resolve_target(output, target, "verify"),
             spec=spec,
             metrics_url=metrics_url,
             read_only=read_only or (dry_run and not restart),
-            write=write,
+            # If the server cannot be restarted, no plan ends the dry run before the checks.
+            write=write and not (dry_run and restart),
             agree=functools.partial(_confirm_restart, output, yes, dry_run) if restart else None,
             announce=functools.partial(_announce_server, output, asks=restart),
             ignore=collect_ignore_rules(output, ignore, spec),

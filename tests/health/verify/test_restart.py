@@ -53,6 +53,16 @@ def test_aof_damaged_before_the_restart_loses_nothing(tmp_path):
 
 
 @pytest.mark.tier("embedded")
+def test_dry_run_writes_nothing_to_a_server_that_cannot_be_restarted(tmp_path):
+    with start_server(tmp_path / "data") as server:
+        url = f"redis://{LOOPBACK}:{server.port}"
+        result = sturdis("verify", url, "--restart", "--write", "--dry-run", "--json")
+        persistence = sturdis("cli", url, "info", "persistence").stdout
+    assert json.loads(result.stdout)["dry_run"]
+    assert "rdb_changes_since_last_save:0" in persistence
+
+
+@pytest.mark.tier("embedded")
 def test_restart_requires_confirmation():
     with run_local_server("--ephemeral", "--server", "embedded") as up:
         before = up.info("server")["run_id"]
