@@ -409,3 +409,22 @@ def test_doctor_warns_of_disabled_default_user_and_advice_recovers_jobs(tmp_path
         ids = conn.call("LRANGE", "bull:mails:wait", 0, -1)
         assert sorted(map(int, ids)) == [*range(1, 31)], "4 new jobs have the ids of old ones"
         assert get_finding(conn, "aof.skipped") is None
+
+
+@pytest.mark.slow
+@pytest.mark.tier(CHECKING.tier)
+def test_doctor_does_not_advise_a_rewrite_that_would_discard_skipped_jobs(tmp_path):
+    with run_custom_server(tmp_path, "off") as conn:
+        add_jobs(conn, 30, db=15)
+        execute_pipeline(
+            conn, [("SELECT", 15), ("INCRBY", "bull:mails:id", ID_COUNTER_MARGIN), ("SELECT", 0)]
+        )
+        conn.call("BGREWRITEAOF")  # so that the staged jobs survive the restart
+        wait_until(lambda: b"aof_rewrite_in_progress:0" in conn.call("INFO"), "the rewrite")
+        execute_pipeline(conn, [("MULTI",), ("SWAPDB", 0, 15), ("SET", "a", 1), ("EXEC",)])
+        add_jobs(conn, 4)
+    with run_custom_server(tmp_path, "off") as conn:
+        assert "turn off automatic rewrites" in get_finding(conn, "aof.skipped").do
+        advice = get_finding(conn, "restore.undone").do
+        assert "bgrewriteaof" not in advice
+        assert "aof.skipped" in advice

@@ -6,6 +6,8 @@ docs/decisions/persistence.md#transactions-at-a-restart.
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from msgspec.structs import replace
+
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
 from sturdis.health.doctor.rules.advice import format_db_command
@@ -42,6 +44,11 @@ GRANT_ACCESS_ADVICE = (
     "use the default user, give them their own user first"
 )
 
+RECOVER_FIRST_ADVICE = (
+    "recover the skipped writes first (see the aof.skipped finding), and check again. Until then, "
+    "do not rewrite the append-only file"
+)
+
 
 def has_aof_acl_bug(info: Mapping[str, str]) -> bool:
     """Return whether this server applies ACLs to transactions when it loads its AOF."""
@@ -54,13 +61,17 @@ def has_aof_acl_bug(info: Mapping[str, str]) -> bool:
 def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     """Yield diagnoses for restores undone by a restart, and for other skipped writes."""
     stranded_queues = _find_stranded_queues(activity)
+    has_other_skips = bool(_get_skipped_names(activity) - RESTORE_COMMANDS)
+    is_rewritten = activity.get_info_number("aof_rewrites") > 0
     for db, queues in stranded_queues.items():
-        yield _diagnose_undone_restore(activity, db, queues, commands)
+        finding = _diagnose_undone_restore(activity, db, queues, commands)
+        # Its fix starts with a rewrite, which would discard the only copy of the other writes.
+        if has_other_skips and not is_rewritten:
+            finding = replace(finding, caused_by="aof.skipped").revise(steps=RECOVER_FIRST_ADVICE)
+        yield finding
     # After a rewrite, the file matches memory again. Stranded jobs were already checked above.
-    is_explained = bool(stranded_queues) or activity.get_info_number("aof_rewrites") > 0
-    if _get_skipped_names(activity) - RESTORE_COMMANDS or (
-        _has_skipped_writes(activity) and not is_explained
-    ):
+    is_explained = bool(stranded_queues) or is_rewritten
+    if has_other_skips or (_has_skipped_writes(activity) and not is_explained):
         yield _diagnose_skipped_writes(activity, commands)
     elif activity.denied_to_default:
         yield _diagnose_restart_risk(activity, commands)
