@@ -484,6 +484,16 @@ def test_scheduler_with_an_unlisted_job_needs_an_upsert(jobs, expected):
         assert ("--lost-jobs drop" in dead.do) == (len(jobs) == 1)
 
 
+def test_does_not_advise_dropping_orphaned_jobs_that_a_sample_may_have_missed():
+    stopped = QueueProblem(ProblemKind.SCHEDULER_STOPPED, MAILS, 1, ("tick (every 10s)",))
+    lost = QueueProblem(ProblemKind.JOB_LOST, MAILS, 1, ("repeat:tick:2",))
+    check = KeyCheck([lost, stopped], sampled=[MAILS])
+    facts = make_running_server(queues=queue(HEALTHY_SAMPLE), clients=[BUSY], check=check)
+    by_id = {finding.id: finding for finding in get_diagnoses(facts)}
+    assert "--lost-jobs drop" not in by_id["schedulers.dead"].do
+    assert "jobs.orphaned" in by_id
+
+
 @pytest.mark.parametrize(("port", "is_suspect"), [(7001, True), (0, False)])
 def test_missing_workers_may_be_on_a_replica(port, is_suspect):
     replica = {"connected_slaves": "1", "slave0": f"ip=10.0.0.9,port={port},state=online"}

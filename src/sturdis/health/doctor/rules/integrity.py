@@ -137,7 +137,11 @@ def diagnose_with_causes(
 
 
 def diagnose_blocked_schedulers(
-    problems: Sequence[QueueProblem], queue: QueueSamples, commands: Commands
+    problems: Sequence[QueueProblem],
+    queue: QueueSamples,
+    commands: Commands,
+    *,
+    is_sampled: bool = False,
 ) -> tuple[list[Diagnosis], list[QueueProblem]]:
     """Diagnose stopped job schedulers whose job is orphaned (not in any list or set).
 
@@ -165,7 +169,8 @@ def diagnose_blocked_schedulers(
         "first requeue or delete the unfinished jobs that are not in any state (see the "
         "jobs.orphaned finding)"
     )
-    if len(jobs) == lost.count:  # otherwise a drop would delete other jobs too
+    # A drop deletes every orphaned job, including those that a sample has missed.
+    if len(jobs) == lost.count and not is_sampled:
         others.remove(lost)
         drop = queue_command(commands, "repair", queue.queue, "--lost-jobs", "drop")
         free_id = make_step("delete the orphaned job to free its ID", drop)

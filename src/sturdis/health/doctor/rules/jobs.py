@@ -198,7 +198,11 @@ def _diagnose_queue(
     yield from loops.diagnose(queue, activity, commands)
     yield from misuse.diagnose(queue, activity)
     yield from connections.report_outlier_workers(queue, activity)
-    blocked, problems = integrity.diagnose_blocked_schedulers(problems, queue, commands)
+    check = activity.check
+    is_sampled = bool(problems) and isinstance(check, KeyCheck) and queue.queue in check.sampled
+    blocked, problems = integrity.diagnose_blocked_schedulers(
+        problems, queue, commands, is_sampled=is_sampled
+    )
     key_findings: list[Diagnosis | Note] = [*blocked]
     for problem in problems:
         if problem.kind is ProblemKind.JOB_GROUPED and can_see_workers:
