@@ -8,6 +8,7 @@ from sturdis.health.doctor.facts import FailureStats, KeyCheck, StuckQueueTimes
 from sturdis.health.doctor.history import HistoryEvent, QueueLimits, RecentQueueHistory, SampledJob
 from sturdis.health.doctor.notes import Note
 from sturdis.health.doctor.rules import advice, integrity, loops
+from sturdis.health.doctor.rules.jobs import diagnose_queues
 from sturdis.model.bullmq.problems import ProblemKind, QueueProblem
 from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.bullmq.signature import signature_id
@@ -551,6 +552,23 @@ def test_bull_worker_may_be_named_on_another_connection(address, names):
     assert (
         get_diagnosis_ids(make_running_server(queues=served, clients=[PRODUCER, fetching])) == names
     )
+
+
+@pytest.mark.parametrize(("db", "is_this_database"), [(None, True), (0, False), (2, False)])
+def test_names_the_database_of_misplaced_workers(db, is_this_database):
+    stuck = queue(replace(IDLE, queue=Queue("bull", "mails", 1)))
+    facts = make_running_server(queues=stuck, clients=[replace(WORKER, db=db)])
+    (finding,) = diagnose_queues(facts.activity, Commands())
+    assert ("(this database)" in finding.seen) == is_this_database
+
+
+@pytest.mark.parametrize(("address", "is_unique"), [("10.0.0.7:1", True), ("/run/redis:0", False)])
+@pytest.mark.parametrize("flags", ["b", "O"], ids=["idle worker", "monitor"])
+def test_disconnects_by_address_only_if_the_address_is_unique(flags, address, is_unique):
+    clients = [replace(WORKER, address=address, flags=flags)]
+    facts = make_running_server(queues=queue(IDLE), clients=clients)
+    advice = " ".join(finding.do for finding in get_diagnoses(facts))
+    assert ("client kill addr" in advice) == is_unique
 
 
 def test_named_bull_connection_counts_as_a_worker_at_full_memory():

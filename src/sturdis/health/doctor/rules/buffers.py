@@ -1,7 +1,7 @@
 """Names the connection for which the server buffers replies or commands, and suggests a fix."""
 
 from sturdis.health.doctor.facts import ClientConnection, ServerActivity
-from sturdis.health.doctor.rules.connections import REPLICA_FLAG
+from sturdis.health.doctor.rules.connections import REPLICA_FLAG, has_unique_address
 from sturdis.model.commands import Commands
 from sturdis.model.steps import Step, make_step
 from sturdis.text.units import human_bytes, make_printable
@@ -61,6 +61,12 @@ def suggest_fix(client: ClientConnection, commands: Commands) -> Step:
             "check the replica's network, CPU and disk. Disconnecting it can force a full sync"
         )
     if client.queued <= client.pending:
+        if not has_unique_address(client):
+            return make_step(
+                "find the client's id by its flags and omem, and disconnect it with CLIENT KILL "
+                "ID. All clients of a Unix socket have the same address",
+                commands.redis("client", "list"),
+            )
         kill = commands.redis("client", "kill", "addr", client.address)
         return make_step("disconnect the client", kill)
     if client.is_blocked:

@@ -43,6 +43,11 @@ REPLICA_FLAG = "S"
 """The CLIENT LIST flag for a replica connection."""
 
 
+def has_unique_address(client: ClientConnection) -> bool:
+    """Return whether CLIENT KILL ADDR closes only this connection, unlike on a Unix socket."""
+    return not client.address.endswith(":0")
+
+
 def is_in_first_read(client: ClientConnection) -> bool:
     """Return whether a connection has been blocked since it was opened."""
     return client.is_blocked and client.age is not None and client.age - client.idle <= 1

@@ -451,7 +451,8 @@ def _diagnose_idle_workers(
     )
     restart = suggest_start("if the workers stay idle and are not paused on purpose, restart them")
     reconnect = None
-    if blocked := [worker for worker in workers[:MAX_WORKERS_SHOWN] if worker.is_blocked]:
+    addressable = filter(connections.has_unique_address, workers[:MAX_WORKERS_SHOWN])
+    if blocked := [worker for worker in addressable if worker.is_blocked]:
         kills = (commands.redis("client", "kill", "addr", worker.address) for worker in blocked)
         reconnect = suggest_start("or only make them reconnect", *kills)
     assessment = assess_causes(
@@ -503,7 +504,7 @@ def _diagnose_queue_mismatch(queue: QueueSamples, activity: ServerActivity) -> D
     mismatch = " and ".join(what for is_different, what in differences if is_different)
     location = (
         str(worker_queue)
-        if worker_queue.db == job_queue.db or worker_queue.db
+        if worker_queue.db == job_queue.db or worker_queue.db is not None
         else f"{worker_queue} (this database)"
     )
     advice = f"if those workers should process these jobs, give them the producer's {mismatch}"
