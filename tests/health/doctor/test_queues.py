@@ -554,6 +554,21 @@ def test_bull_worker_may_be_named_on_another_connection(address, names):
     )
 
 
+@pytest.mark.parametrize(
+    ("info", "expected"),
+    [
+        ({"used_memory": "960000"}, "workers.busy"),
+        ({"used_memory": "960000", "errorstat_OOM": "count=1"}, "workers.refused"),
+        ({"used_memory": "2000000"}, "workers.refused"),
+    ],
+)
+def test_blames_memory_for_a_busy_worker_only_if_writes_are_refused(info, expected):
+    info = healthy.INFO | {"maxmemory": "1000000"} | info
+    stuck = queue(HEALTHY_SAMPLE, standstill=StuckQueueTimes(busy=900))
+    facts = make_running_server(queues=stuck, clients=[BUSY], before=info, after=info)
+    assert get_diagnosis_ids(facts) == [expected]
+
+
 @pytest.mark.parametrize(("db", "is_this_database"), [(None, True), (0, False), (2, False)])
 def test_names_the_database_of_misplaced_workers(db, is_this_database):
     stuck = queue(replace(IDLE, queue=Queue("bull", "mails", 1)))

@@ -19,7 +19,7 @@ from sturdis.health.verify.checks.bullmq import MAX_FINISHED_JOBS
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands
-from sturdis.model.replies import get_effective_memory_usage
+from sturdis.model.replies import get_effective_memory_usage, get_error_count
 from sturdis.model.report import Severity
 from sturdis.model.steps import Step, StepsLike, collect_steps, make_step
 from sturdis.text.units import human_bytes
@@ -60,6 +60,14 @@ def is_full(activity: ServerActivity) -> bool:
         bool(limit)
         and 100 * get_effective_memory_usage(activity.after) >= MEMORY_FULL_PERCENT * limit
     )
+
+
+def has_reached_limit(activity: ServerActivity) -> bool:
+    """Return whether the server is at maxmemory, or has rejected a write for that reason."""
+    is_over = (
+        0 < activity.get_info_number("maxmemory") <= get_effective_memory_usage(activity.after)
+    )
+    return is_over or get_error_count(activity.after, "OOM") > 0
 
 
 def format_usage(activity: ServerActivity) -> str:

@@ -53,15 +53,18 @@ def diagnose_waiting_jobs(
     times = queue.standstill
     has_workers = bool(worker_clients) or times.checked is not None
     can_evict = activity.after.get("maxmemory_policy", "").startswith("allkeys")  # No OOM errors
+    limit = _get_rate_limit_ttl(queue)
+    # Just below maxmemory, writes still succeed, so a running job or a rate limit is the cause.
+    is_held = queue.after.is_processing or limit is not None
     # At maxmemory, a new worker cannot fetch jobs or set `stalled-check`, so it can only be
     # detected by its connection name.
     if (
         (has_workers or queue.queue in activity.producer_only_queues)
         and memory.is_full(activity)
         and not can_evict
+        and (memory.has_reached_limit(activity) or not is_held)
     ):
         return _diagnose_memory_full(queue, activity)
-    limit = _get_rate_limit_ttl(queue)
     if limit is not None and has_workers and queue.history and queue.history.limits.is_reached:
         return _diagnose_rate_limit(queue, limit, activity, commands)
     if queue.is_at_concurrency and (has_workers or _may_have_unnamed_worker(queue, activity)):
