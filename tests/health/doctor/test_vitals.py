@@ -195,3 +195,21 @@ def test_postpones_a_restart_if_a_long_job_has_no_comparable_job(name, is_restar
     (finding,) = trends.diagnose_long_running_jobs(samples, Commands())
     (restart,) = (step for step in finding.steps if step.effect is Effect.STARTS_WORKERS)
     assert restart.is_fallback == is_restart_a_fallback
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize(
+    ("event_ages", "expected"),
+    [([360], ["jobs.overlong"]), ([5], []), ([], [])],
+    ids=["long stalledInterval", "slow clock", "no event"],
+)
+def test_times_long_jobs_by_their_events_if_the_stalled_check_is_old(event_ages, expected):
+    history = RecentQueueHistory(
+        [HistoryEvent(age, "active", "9") for age in event_ages],
+        active=[SampledJob("9", started=360, lock=20)],
+        completed=[SampledJob(str(n), started=401, finished=400) for n in range(3)],
+        checked=200,
+    )
+    (samples,) = queue(replace(HEALTHY_SAMPLE, counts={"active": 1}), history=history)
+    long_jobs = trends.diagnose_long_running_jobs(samples, Commands())
+    assert [finding.id for finding in long_jobs] == expected

@@ -294,9 +294,9 @@ def diagnose_long_running_jobs(
 ) -> Iterator[Diagnosis | Note]:
     """Yield a diagnosis for locked jobs that have run far longer than is usual for their queue."""
     history = queue.history
-    if history is None or abs(history.checked or 0) > MIN_CLOCK_SKEW_SECONDS:
+    if history is None:
         return
-    ages = {job.id: job.started for job in history.active if job.started and job.lock is not None}
+    ages = _get_run_times(history)
     durations = history.durations
     if len(durations) < MIN_DURATION_SAMPLES:
         if (oldest := max(ages.values(), default=0)) >= LONG_JOB_NOTE_SECONDS:
@@ -341,6 +341,16 @@ def diagnose_long_running_jobs(
     if usual_names and long_names.isdisjoint(usual_names):
         finding = _qualify_for_other_job_type(finding, queue, show)
     yield finding
+
+
+def _get_run_times(history: RecentQueueHistory) -> dict[str, float]:
+    """Return the seconds for which each locked job has run, if that is known."""
+    ages = {job.id: job.started for job in history.active if job.started and job.lock is not None}
+    if abs(history.checked or 0) <= MIN_CLOCK_SKEW_SECONDS:
+        return ages
+    # Either a worker's clock is off, or stalledInterval is long. Events use the server's clock.
+    starts = {event.job: event.age for event in history.filter_events("active")}
+    return {job: min(age, starts[job]) for job, age in ages.items() if job in starts}
 
 
 def _list_completed_names(history: RecentQueueHistory) -> set[str]:
