@@ -213,3 +213,14 @@ def test_times_long_jobs_by_their_events_if_the_stalled_check_is_old(event_ages,
     (samples,) = queue(replace(HEALTHY_SAMPLE, counts={"active": 1}), history=history)
     long_jobs = trends.diagnose_long_running_jobs(samples, Commands())
     assert [finding.id for finding in long_jobs] == expected
+
+
+@pytest.mark.pure
+def test_counts_a_job_with_a_stall_event_and_a_lock_error_once():
+    history = RecentQueueHistory(
+        [HistoryEvent(30, "failed", "1", STALLED_ERROR)],
+        failed=[SampledJob("1", started=90, finished=30, stalls=2, error=LOST_LOCK)],
+    )
+    facts = make_running_server(queues=queue(FAILED, history=history), clients=[WORKER])
+    (finding,) = (finding for finding in get_diagnoses(facts) if finding.id == "jobs.stalling")
+    assert "and 1 failed as a result" in finding.seen

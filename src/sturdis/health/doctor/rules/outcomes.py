@@ -329,6 +329,7 @@ def _diagnose_stalls(
         failure for failure in failures if failure.job in stall_failed_ids and failure.age < HOUR
     ]
     failed += _filter_recent_failures(failures, STALLED_ERROR)
+    failed = [*{failure.job: failure for failure in failed}.values()]  # a job can match both
     stalls = _get_recent_stalls(history) | {failure.job: failure.age for failure in failed}
     if not stalls:
         return
