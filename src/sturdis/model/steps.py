@@ -35,6 +35,7 @@ class Effect(Enum):
     """Starts or restarts the usual workers."""
     QUEUES_JOBS = "queues_jobs"
     """Adds, retries or promotes jobs."""
+    REWRITES_AOF = "rewrites_aof"
     RESTARTS_SERVER = "restarts_server"
     """Implied by `Step.may_lose_data`."""
 

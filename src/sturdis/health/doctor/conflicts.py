@@ -39,6 +39,8 @@ _CONFLICTS = (
         "make Redis accept writes",
         _ADDS_WORK,
     ),
+    # The file is the only copy of those writes.
+    _Conflict(("aof.skipped recoverable",), "recover the skipped writes", (Effect.REWRITES_AOF,)),
     _Conflict(("clients",), "free some connections", (Effect.ADDS_WORKERS,)),
     _Conflict(
         ("load.costly", "load.polling", "server.slow", "errors.rising BUSY"),
@@ -52,6 +54,7 @@ _ACTIONS = {
     Effect.ADDS_WORKERS: "add workers or concurrency",
     Effect.STARTS_WORKERS: "start or restart workers",
     Effect.QUEUES_JOBS: "add, retry or promote jobs",
+    Effect.REWRITES_AOF: "rewrite the append-only file",
     Effect.RESTARTS_SERVER: "make a change that may restart Redis",
 }
 

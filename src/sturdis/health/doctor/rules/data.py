@@ -16,7 +16,7 @@ from sturdis.model.aof.scan import AofScanResult, TailKind
 from sturdis.model.commands import DEFAULT_COMMANDS, Commands, shell_command
 from sturdis.model.facts import OldSnapshot
 from sturdis.model.report import Severity
-from sturdis.model.steps import Steps, keep_together, make_step
+from sturdis.model.steps import Effect, Steps, keep_together, make_step
 from sturdis.text.units import capitalize, human_bytes, pluralize
 
 IN_PROGRESS_TAILS = (TailKind.TORN_COMMAND, TailKind.OPEN_TRANSACTION)
@@ -216,6 +216,7 @@ def _diagnose_damaged_aof(
                     "rewrite the append-only file from memory now, before any restart. No data is "
                     "lost",
                     commands.redis("bgrewriteaof"),
+                    effect=Effect.REWRITES_AOF,
                 ),
                 make_step("if the server has already stopped, see what can be recovered", repair),
             ),
@@ -251,7 +252,11 @@ def _diagnose_torn_write(files: DataFiles) -> Iterator[Diagnosis]:
 
 def _diagnose_corrupt_bytes(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
     if files.wrong_bytes:
-        rewrite = make_step("rewrite the append-only file", commands.redis("bgrewriteaof"))
+        rewrite = make_step(
+            "rewrite the append-only file",
+            commands.redis("bgrewriteaof"),
+            effect=Effect.REWRITES_AOF,
+        )
         steps: Steps = (rewrite,)
         if not files.is_live:
             start = DEFAULT_COMMANDS.sturdis("up", "--data", files.folder)

@@ -57,7 +57,7 @@ from sturdis.model.precautions import (
 )
 from sturdis.model.report import Finding, Severity, Verdict
 from sturdis.model.spec import Spec
-from sturdis.model.steps import collect_steps, keep_together, make_step
+from sturdis.model.steps import Effect, collect_steps, keep_together, make_step
 from sturdis.text.units import human_bytes, pluralize
 
 MIN_DISK_SAMPLES = 5
@@ -311,7 +311,11 @@ def _diagnose_volume_usage(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     if _can_rewrite_free_space(deployment, disk.free):
         rewrite = deployment.commands.redis("bgrewriteaof")
         steps = collect_steps(
-            make_step("rewrite the append-only file to make it smaller", rewrite),
+            make_step(
+                "rewrite the append-only file to make it smaller",
+                rewrite,
+                effect=Effect.REWRITES_AOF,
+            ),
             introduce_steps("or", grow),
         )
     else:
@@ -534,6 +538,7 @@ def _refine_diagnosis(
             make_step(
                 "then repair the append-only file, even if writes work again",
                 facts.commands.sturdis("doctor", "--heal"),
+                effect=Effect.REWRITES_AOF,
             ),
         )
         return diagnosis.revise(steps=guard_steps(DO_NOT_RESTART, steps))
@@ -683,8 +688,9 @@ def diagnose_short_writes(
             make_step(
                 "rewrite the append-only file now, before any restart",
                 commands.redis("bgrewriteaof"),
+                effect=Effect.REWRITES_AOF,
             ),
-            make_step("or let Sturdis repair it", heal),
+            make_step("or let Sturdis repair it", heal, effect=Effect.REWRITES_AOF),
             reset,
         ),
     )

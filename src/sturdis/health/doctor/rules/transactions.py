@@ -17,7 +17,7 @@ from sturdis.model.commands import Commands
 from sturdis.model.facts import Unavailable
 from sturdis.model.report import Severity
 from sturdis.model.running_command import suggest
-from sturdis.model.steps import Steps, keep_together, make_step
+from sturdis.model.steps import Effect, Steps, keep_together, make_step
 from sturdis.text.units import capitalize, format_list, pluralize
 
 LAST_AFFECTED_VERSIONS = {"redis": (8, 4, 0), "valkey": (9, 1, 0)}
@@ -44,11 +44,6 @@ GRANT_ACCESS_ADVICE = (
     "use the default user, give them their own user first"
 )
 
-RECOVER_FIRST_ADVICE = (
-    "recover the skipped writes first (see the aof.skipped finding), and check again. Until then, "
-    "do not rewrite the append-only file"
-)
-
 
 def has_aof_acl_bug(info: Mapping[str, str]) -> bool:
     """Return whether this server applies ACLs to transactions when it loads its AOF."""
@@ -65,9 +60,9 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
     is_rewritten = activity.get_info_number("aof_rewrites") > 0
     for db, queues in stranded_queues.items():
         finding = _diagnose_undone_restore(activity, db, queues, commands)
-        # Its fix starts with a rewrite, which would discard the only copy of the other writes.
+        # The other writes must be recovered before this fix rewrites the file.
         if has_other_skips and not is_rewritten:
-            finding = replace(finding, caused_by="aof.skipped").revise(steps=RECOVER_FIRST_ADVICE)
+            finding = replace(finding, caused_by="aof.skipped")
         yield finding
     # After a rewrite, the file matches memory again. Stranded jobs were already checked above.
     is_explained = bool(stranded_queues) or is_rewritten
@@ -149,6 +144,7 @@ def _diagnose_undone_restore(
             make_step(
                 "first rewrite the append-only file, so that the next start loads the current data",
                 commands.redis("bgrewriteaof"),
+                effect=Effect.REWRITES_AOF,
             ),
             _suggest_merging(db, _find_live_database(activity, queues), commands),
             (
@@ -229,7 +225,8 @@ def _diagnose_skipped_writes(activity: ServerActivity, commands: Commands) -> Di
             "errors. ACL LOG could not be read"
         )
     file = "since-the-start.jobs"
-    if activity.get_info_number("aof_rewrites"):
+    is_rewritten = activity.get_info_number("aof_rewrites") > 0
+    if is_rewritten:
         effect = (
             "The file has been rewritten since then, so those writes can only be recovered from "
             "a backup."
@@ -272,6 +269,7 @@ def _diagnose_skipped_writes(activity: ServerActivity, commands: Commands) -> Di
         id="aof.skipped",
         severity=Severity.CRITICAL,
         title=what,
+        variant="" if is_rewritten else "recoverable",
         summary=evidence,
         impact=why,
         steps=advice,

@@ -34,7 +34,7 @@ from sturdis.model.facts import HostFacts, NotVisible, RefusedAttempt, ServerFac
 from sturdis.model.report import Severity, Verdict
 from sturdis.model.running_command import suggest
 from sturdis.model.spec import Spec
-from sturdis.model.steps import StepsLike, collect_steps, keep_together, make_step
+from sturdis.model.steps import Effect, StepsLike, collect_steps, keep_together, make_step
 from sturdis.text import units
 
 FSYNC_POLICIES = ("no", "everysec", "always")
@@ -218,7 +218,11 @@ def _check_last_rewrite(_spec: Spec, facts: ServerFacts) -> CheckResult:
     return fail_result(
         f"with aof_last_bgrewrite_status {status}, the file keeps growing until a rewrite succeeds",
         collect_steps(
-            make_step("start another rewrite", facts.commands.redis("bgrewriteaof")),
+            make_step(
+                "start another rewrite",
+                facts.commands.redis("bgrewriteaof"),
+                effect=Effect.REWRITES_AOF,
+            ),
             "if it fails again, check the server's log for the reason",
         ),
     )
