@@ -113,10 +113,18 @@ def target_options(command: Command) -> Command:
             )
         else:
             _reject_hooks_without_cluster()
+            _warn_about_unused_config()
             choices = DrillOptions(target or LOCAL_TARGET, server=server)
         return command(*arguments, choices=choices, **options)
 
     return functools.reduce(lambda inner, option: option(inner), reversed(_TARGET_OPTIONS), wrapper)
+
+
+def _warn_about_unused_config() -> None:
+    ctx = click.get_current_context()
+    sources = map(ctx.get_parameter_source, ("spec_file", "environment"))
+    if ParameterSource.COMMANDLINE in sources:
+        ctx.ensure_object(Output).warning("--spec and --env are ignored without --context")
 
 
 def _reject_hooks_without_cluster() -> None:

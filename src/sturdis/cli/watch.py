@@ -170,6 +170,8 @@ def command(
         return _silence_alerts(
             output, silence, [state] if state else _get_state_dirs(target_request(), spec)
         )
+    if archive == "":  # probably an unset variable
+        output.warning("--archive is empty, so no backup is monitored")
     notify_urls, ping_url = resolve_destinations(notify, heartbeat)
     ignore_rules = load_ignore_rules(output, ignore, spec)
     deployment = build_deployment_info(spec, name, link, board)
