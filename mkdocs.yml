@@ -40,6 +40,7 @@ nav:
       - install.md
       - tutorial.md
       - protect.md
+      - platforms.md
       - upgrading.md
       - Changelog: repository/CHANGELOG.md
       - uninstall.md

@@ -126,7 +126,7 @@ def test_no_page_example_or_source_starts_a_download_of_sturdis():
 @pytest.mark.slow
 @pytest.mark.tier("node")
 def test_the_documented_commands_ask_no_registry_where_sturdis_is_missing(project):
-    for page in ("README.md", "npm/README.md", "docs/install.md", "docs/protect.md"):
+    for page in ("README.md", "npm/README.md", "docs/install.md", "docs/platforms.md"):
         commands = set(re.findall(r"[./\w]*/\.bin/sturdis", (ROOT / page).read_text()))
         assert [project.run(f"{command} --version").returncode for command in commands] == [127]
     assert project.registry.requests == []

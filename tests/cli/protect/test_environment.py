@@ -49,7 +49,7 @@ def test_every_variable_in_the_source_is_documented_or_internal():
 
 
 def test_guide_and_examples_use_only_documented_variables():
-    for path in (ROOT / "docs/protect.md", *EXAMPLES.iterdir()):
+    for path in (ROOT / "docs/protect.md", ROOT / "docs/platforms.md", *EXAMPLES.iterdir()):
         names = re.findall(r"\b(?:STURDIS|REDIS|AWS)_\w+", path.read_text())
         assert {*names} - {*list_documented_names()} == set(), path
 
