@@ -306,3 +306,21 @@ def test_a_resumed_queue_is_not_paused_again(link, tmp_path):
     link.call("HDEL", "bull:mails:meta", "paused")
     assert restore_file(link, tmp_path / "all").not_paused == [Queue("bull", "mails")]
     assert link.call("HEXISTS", "bull:mails:meta", "paused") == 0
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_a_queue_is_exported_without_the_queues_nested_under_its_name(link, tmp_path, is_busy):
+    for name, jobs in {"email": ["1"], "email:bulk": ["1", "order:7"]}.items():
+        link.call("SET", f"bull:{name}:id", 2)
+        link.call("LPUSH", f"bull:{name}:wait", *jobs)
+        for job in jobs:
+            link.call("HSET", f"bull:{name}:{job}", "timestamp", 1, "data", "{}", "opts", "{}")
+    link.call("HSET", "bull:email:lost:7", "timestamp", 1, "data", "{}", "opts", "{}")
+
+    def work(_jobs):
+        if is_busy:
+            link.call("HINCRBY", "bull:email:bulk:1", "progress", 1)
+
+    export(link, tmp_path / "email", [Queue("bull", "email")], progress=work)
+    states = {job["id"]: job["state"] for job in read_records(tmp_path / "email")}
+    assert states == {"1": "waiting", "lost:7": "orphaned"}

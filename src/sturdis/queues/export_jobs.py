@@ -23,6 +23,7 @@ from sturdis.access.bullmq.export_format import (
     to_text,
 )
 from sturdis.access.bullmq.lists import PAGE_SIZE, ListScanner, strip_markers
+from sturdis.access.bullmq.queues import snapshot_queues
 from sturdis.access.bullmq.reader import (
     BATCH_SIZE,
     DecodedJob,
@@ -42,7 +43,7 @@ from sturdis.model.bullmq import identity, invariants, layout
 from sturdis.model.bullmq.events import STARTED_STATES
 from sturdis.model.bullmq.keys import BULLMQ_ONLY_SUFFIXES, RESERVED_SUFFIXES, common_prefix
 from sturdis.model.bullmq.layout import KeyRole
-from sturdis.model.bullmq.queues import Queue
+from sturdis.model.bullmq.queues import Queue, iter_candidate_queues
 from sturdis.model.replies import Command, as_byte_strings, as_int
 from sturdis.queues.export_index import ExportJobIndex, ListPosition, RankedIds
 
@@ -267,6 +268,9 @@ class JobExporter:
     def _write_or_postpone(
         self, queue: Queue, jobs: Sequence[tuple[DecodedJob, str | None]]
     ) -> None:
+        unlisted = [job.id for job, state in jobs if not job.state and state in (None, ORPHANED)]
+        foreign = self._find_jobs_of_nested_queues(queue, unlisted)
+        jobs = [(job, state) for job, state in jobs if job.id not in foreign]
         ready = []
         for job, list_state in self._correct_inherited_states(queue, jobs):
             position = self._assign_list_position(queue, job, ListPosition(list_state))
@@ -275,6 +279,23 @@ class JobExporter:
             else:
                 ready.append((job, position))
         self._write(queue, ready)
+
+    def _find_jobs_of_nested_queues(self, queue: Queue, ids: Sequence[bytes]) -> set[bytes]:
+        """Return the IDs that belong to another queue, as `bulk:1` in `email` to `email:bulk`."""
+        owners: dict[Queue, list[bytes]] = defaultdict(list)
+        for job in ids:
+            for other in iter_candidate_queues(queue.key(job), queue.db):
+                if len(other.base_bytes) > len(queue.base_bytes):
+                    owners[other].append(job)
+        if not owners:
+            return set()
+        counts = self.link.call_all(
+            [("EXISTS", other.key("id"), other.key("meta")) for other in owners]
+        )
+        candidates = [*compress(owners, map(as_int, counts))]
+        return {
+            job for nested in snapshot_queues(self.link, candidates) for job in owners[nested.queue]
+        }
 
     def _correct_inherited_states(
         self, queue: Queue, jobs: Sequence[tuple[DecodedJob, str | None]]
