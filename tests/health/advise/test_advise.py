@@ -7,9 +7,10 @@ import json
 import pytest
 from bullmq import Queue, Worker
 
+from sturdis.access.redis.client import RedisConnection
 from sturdis.drill.load.python_bullmq import connect_bullmq
 from sturdis.errors import TargetError
-from sturdis.health.advise import observe
+from sturdis.health.advise import benchmark, observe
 from sturdis.health.advise.workload import compute_workload
 from sturdis.model.address import Address
 from tests.support.running import SERVERS, error_code, sturdis
@@ -114,3 +115,14 @@ def test_advises_starting_the_missing_workers(tmp_path):
         asyncio.run(add(server, 3))
         result = sturdis("advise", get_url(server), "--seconds", "1")
     assert "jobs are waiting in mails, but no worker is processing them" in result.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_benchmark_stores_a_limited_amount_of_job_data(tmp_path):
+    with (
+        start_server(tmp_path) as server,
+        RedisConnection(Address(LOOPBACK, server.port)) as conn,
+    ):
+        result = benchmark.run(conn, 300_000)
+    assert 0 < result.jobs * result.data_bytes <= 64 * 2**20

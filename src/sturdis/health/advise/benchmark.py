@@ -28,6 +28,12 @@ _SAFE_VALUE_PATTERN = re.compile(r"[a-z0-9 ]*")
 """Matches values that cannot inject configuration lines, even from a hostile server."""
 
 MAX_JOBS = 3_000
+MIN_JOBS = 50
+"""The load generator adds jobs in batches of this size."""
+
+MAX_DATA_BYTES = 64 * 2**20
+"""Limit for the data of all jobs. The temporary server may share a machine with the real one."""
+
 TIMEOUT_SECONDS = 20.0
 """Benchmark time limit in seconds. The benchmark also stops after `MAX_JOBS` jobs."""
 
@@ -92,11 +98,12 @@ def _measure(
     link: RedisConnection, address: Address, folder: Path, server: ServerBinary, data_bytes: int
 ) -> Benchmark:
     before = _read_cpu_seconds(link)
-    arguments = (address.path, str(MAX_JOBS), str(data_bytes))
+    jobs = _choose_job_count(data_bytes)
+    arguments = (address.path, str(jobs), str(data_bytes))
     with (folder / "load.log").open("wb") as log:
         load = process.start([*process.RUN_MODULE, LOAD_MODULE, *arguments], folder, log, ())
         try:
-            completed = _wait_for_jobs(link)
+            completed = _wait_for_jobs(link, jobs)
         finally:
             load.kill()
             load.wait()
@@ -108,13 +115,18 @@ def _measure(
     return Benchmark(str(server), completed, data_bytes, _read_cpu_seconds(link) - before)
 
 
-def _wait_for_jobs(link: RedisConnection) -> int:
+def _choose_job_count(data_bytes: int) -> int:
+    jobs = min(MAX_JOBS, MAX_DATA_BYTES // max(1, data_bytes))
+    return max(MIN_JOBS, jobs - jobs % MIN_JOBS)
+
+
+def _wait_for_jobs(link: RedisConnection, jobs: int) -> int:
     """Wait for all jobs to complete or time out, and return the number completed."""
     deadline = time.monotonic() + TIMEOUT_SECONDS
     pause = threading.Event()
     while True:
         completed = as_int(link.call("ZCARD", COMPLETED_KEY))
-        if completed >= MAX_JOBS or time.monotonic() > deadline:
+        if completed >= jobs or time.monotonic() > deadline:
             return completed
         pause.wait(POLL_SECONDS)
 
