@@ -170,3 +170,30 @@ def test_eviction_is_ruled_out_only_for_errors_since_the_last_restart(uptime, is
     (finding,) = get_findings(make_log_line(DAY, "Missing key for job 1. moveToFinished"), server)
 
     assert any("evicted" in cause.text for cause in finding.explanation.causes) == is_possible
+
+
+@pytest.mark.parametrize("earlier_errors", [1, 400])
+@pytest.mark.parametrize("has_recovered", [True, False])
+def test_error_is_over_only_if_every_process_recovered(earlier_errors, has_recovered):
+    def make_process_log(name: str, errors: int, *, recovers: bool) -> str:
+        process = f"shop-mail-worker-{name}"
+        completion = make_log_line(9, DONE, process) if recovers else ""
+        return errors * make_log_line(20, REFUSED, process) + completion
+
+    (finding,) = get_findings(
+        make_process_log("a", earlier_errors, recovers=True)
+        + make_process_log("b", 5, recovers=has_recovered)
+        + make_process_log("c", 5, recovers=True)
+    )
+    assert finding.is_over == has_recovered
+
+
+def test_error_that_returns_in_one_process_stays_current():
+    (finding,) = get_findings(
+        400 * make_log_line(30, REFUSED, "first")
+        + make_log_line(20, DONE, "first")
+        + make_log_line(10, REFUSED, "first")
+        + 2 * make_log_line(30, REFUSED, "second")
+        + make_log_line(20, DONE, "second")
+    )
+    assert not finding.is_over

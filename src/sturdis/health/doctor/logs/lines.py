@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from sturdis.health.doctor.logs.kinds import MessageTemplate
 
 # For speed, timestamps are parsed only for an error's first `MAX_UNSAMPLED_LINES` lines, then one
-# in `TIMESTAMP_SAMPLE_INTERVAL`, and the last. A line with a new prefix is parsed too, since it may
-# come from another process.
+# in `TIMESTAMP_SAMPLE_INTERVAL`, and the last of each process. A line with a new beginning is
+# parsed too.
 MAX_UNSAMPLED_LINES = 300
 TIMESTAMP_SAMPLE_INTERVAL = 1009
 
@@ -126,6 +126,7 @@ class ErrorOccurrences:
         """The matched messages, each with its address or number redacted for display."""
         self._latest_line = line
         self._seen_prefixes: set[bytes] = set()
+        self._unparsed_by_process: dict[bytes, LogLine] = {}
         self.job_ids = {line.job_id} - {""}
         """The jobs that the first lines name. Only for comparing, as they can be any text."""
 
@@ -135,6 +136,7 @@ class ErrorOccurrences:
             return
         self.count += 1
         self._latest_line = line
+        self._unparsed_by_process[error_attribution.extract_prefix(line.before)] = line
         prefix = line.before[:12]
         if prefix not in self._seen_prefixes and len(self._seen_prefixes) < MAX_UNSAMPLED_LINES:
             self._seen_prefixes.add(prefix)
@@ -143,8 +145,12 @@ class ErrorOccurrences:
             self.update_bounds()
 
     def update_bounds(self) -> None:
-        """Update the first and last occurrence using the most recently added line."""
-        line = self._latest_line
+        """Update the first and last occurrence using each process's most recently added line."""
+        for line in sorted(self._unparsed_by_process.values(), key=lambda line: line.number):
+            self._extend_bounds(line)
+        self._unparsed_by_process.clear()
+
+    def _extend_bounds(self, line: LogLine) -> None:
         if len(self.job_ids) < MAX_UNSAMPLED_LINES and (job_id := line.job_id):
             self.job_ids.add(job_id)
         if self.first.is_after(line):
