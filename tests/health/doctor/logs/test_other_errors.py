@@ -90,6 +90,9 @@ def test_most_frequent_errors_come_first():
         "password=hunter",
         "DB_PASSWORD: 'a hunter'", "Authorization: Bearer hunter", "API key provided: hunter",
         "sk_live_hunterhunter", '{"card":"hunter"}', "hunter@example.org", "--password hunter",
+        "AUTH default hunter", "HELLO 3 AUTH app hunter", "--pass hunter",
+        "CONFIG SET masterauth hunter", "ACL SETUSER app on >hunter", "curl -u admin:hunter",
+        "SECRET_KEY_BASE=hunter",
     ],
 )  # fmt: skip
 def test_masks_secrets(secret):

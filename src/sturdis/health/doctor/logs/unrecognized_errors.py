@@ -243,6 +243,10 @@ _SENSITIVE_KEY_REGEX = (
 )
 _SECRET_PATTERNS = (
     re.compile(r"((?:authorization|cookie)\W{0,2}[:=] *).*", re.IGNORECASE),
+    re.compile(r"(\bAUTH +)(?!failed\b)\S+(?: +(?!failed\b)\S+)?"),  # with or without a username
+    re.compile(r"(\bacl setuser +).+", re.IGNORECASE),
+    re.compile(r"((?:\b(?:master|primary)auth| --pass| -u| --user) +)\S+"),
+    re.compile(r"((?:PASS|SECRET|TOKEN|KEY)[A-Z_]{1,40}=)\S+"),  # such as SECRET_KEY_BASE
     re.compile(
         rf"({_SENSITIVE_KEY_REGEX}(?: provided| is| was)?\\?[\"']?(?: *[:=]+>? *| +(?=[\"'`])))"
         r"""(?:"[^"]*"|'[^']*'|`[^`]*`|\S+)""",
