@@ -117,7 +117,8 @@ def test_queue_warning_names_the_exceeded_limit(completed, failed, events, wante
     retention = get_check_finding(facts, "bullmq.retention")
     stream = get_check_finding(facts, "bullmq.events")
     assert (retention.verdict is Verdict.WARN) == (max(completed, failed) > 10_000)
-    assert (stream.verdict is Verdict.WARN) == (events > 2 * wanted or size > 10 * 2**20)
+    is_too_long = events > max(2 * wanted, wanted + 100)
+    assert (stream.verdict is Verdict.WARN) == (is_too_long or size > 10 * 2**20)
     for result in (retention, stream):
         assert result.verdict is Verdict.PASS or "bull:mails" in result.seen + result.do
 

@@ -192,6 +192,17 @@ def test_reports_leftovers_of_queues_and_caches(server, script, check):
     assert find_problems(server.port, spec=SPEC) == {check: "warn"}
 
 
+def test_short_event_stream_that_is_trimmed_approximately_passes(server):
+    script = """
+        redis.call('HSET', KEYS[1] .. 'meta', 'opts.maxLenEvents', 10)
+        for i = 1, 199 do
+            redis.call('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', 10, '*', 'e', 'x')
+        end"""
+    server.call("EVAL", f"{QUEUE} {script}", 1, "bull:mails:")
+    assert server.call("XLEN", "bull:mails:events") > 20
+    assert find_problems(server.port, spec=SPEC) == {}
+
+
 def test_bounded_queue_and_expiring_cache_pass(server):
     script = """
         for i = 1, 1000 do

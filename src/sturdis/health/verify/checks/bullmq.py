@@ -49,6 +49,9 @@ docs/decisions/checks.md#thresholds."""
 EVENTS_OVERSHOOT_FACTOR = 2
 """Factor by which an events stream may exceed its limit, since MAXLEN ~ is approximate."""
 
+MAX_STREAM_NODE_ENTRIES = 100
+"""The default stream-node-max-entries. MAXLEN ~ only removes whole nodes."""
+
 MAX_EVENT_STREAM_BYTES = 10 * 2**20
 """Warning threshold for event stream size (BullMQ's default 10,000 events at 1 KiB each).
 
@@ -135,12 +138,16 @@ def _check_retention(_spec: Spec, facts: ServerFacts) -> CheckResult:
     )
 
 
+def _compute_max_events(limit: int) -> int:
+    return max(EVENTS_OVERSHOOT_FACTOR * limit, limit + MAX_STREAM_NODE_ENTRIES)
+
+
 def _check_event_streams(_spec: Spec, facts: ServerFacts) -> CheckResult:
     queues = require_fact(facts.queues, suggest_acl_check(facts))
     large_queues = [
         queue
         for queue in queues
-        if queue.events > EVENTS_OVERSHOOT_FACTOR * queue.events_limit
+        if queue.events > _compute_max_events(queue.events_limit)
         or queue.events_bytes > MAX_EVENT_STREAM_BYTES
     ]
     if not large_queues:
