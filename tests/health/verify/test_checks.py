@@ -17,7 +17,7 @@ from sturdis.model.facts import (
     Unavailable,
 )
 from sturdis.model.report import Verdict
-from sturdis.model.spec import Memory, Persistence, Spec
+from sturdis.model.spec import Engine, Memory, Persistence, Spec
 from sturdis.model.steps import render_steps
 from tests.support.healthy_facts import (
     CONFIG,
@@ -260,3 +260,10 @@ def test_failure_outranks_unknown():
     report = checks.check(Spec(), facts)
     assert report.verdict is Verdict.FAIL
     assert report.counts == f"{USUAL_CHECKS - 3} checks passed, 1 failed, 1 unknown, 1 n/a"
+
+
+def test_names_the_engine_settings_that_were_not_compared():
+    spec = Spec(engine=Engine(settings={"notify-keyspace-events": "Ex"}))
+    findings = {finding.check: finding for finding in checks.check(spec, HEALTHY).findings}
+    assert "Not compared: notify-keyspace-events" in findings["configuration"].seen
+    assert "Not compared" not in get_check_finding(HEALTHY, "configuration").seen

@@ -248,11 +248,12 @@ def _check_configuration(spec: Spec, facts: ServerFacts) -> CheckResult:
     drift = {name: value for name, value in desired.items() if config[name] != value}
     if not drift:
         summary = f"{len(desired)} settings match sturdis.yaml"
-        return (
-            unknown_result(f"{summary}, but {hidden_reason}", manual_advice)
-            if hidden_reason
-            else pass_result(summary)
-        )
+        if hidden_reason:
+            return unknown_result(f"{summary}, but {hidden_reason}", manual_advice)
+        # Only the settings in `Check.settings` are read from the server.
+        if unread := [name for name in spec.engine.settings if name not in desired]:
+            summary += f". Not compared: {', '.join(unread)}"
+        return pass_result(summary)
     summary = "on the running server, " + ", ".join(
         f"{name} is {config[name]} (expected {value})" for name, value in drift.items()
     )
