@@ -306,6 +306,8 @@ class ClusterTarget(PodConnection):
             AccessError: Authentication failed.
             ClusterError: The pod's port is unreachable.
         """
+        if reason := _find_deletion_blocker(self._pod, self._deployment.container):
+            return Unavailable(f"not restarted: {reason}")
         with self.translate_errors():
             return restart_server(
                 self.address, self._delete_pod, compute_restart_timeout(self._spec)
@@ -488,6 +490,25 @@ class ClusterTarget(PodConnection):
         return objects.get_service_port(
             spec, self._get_live_object(Ref(SERVICE, spec.name, spec.namespace))
         )
+
+
+def _find_deletion_blocker(pod: Manifest, container_name: str) -> str:
+    """Return why a deleted pod would not come back with its data, or an empty string."""
+    name = pod["metadata"]["name"]
+    if not pod["metadata"].get("ownerReferences"):  # as after `kubectl delete --cascade=orphan`
+        return f"no StatefulSet owns {name}, so the pod may not be created again"
+    temporary_volumes = {
+        volume["name"] for volume in pod["spec"].get("volumes") or () if "emptyDir" in volume
+    }
+    is_data_temporary = any(
+        mount["mountPath"] == metadata.DATA_FOLDER and mount["name"] in temporary_volumes
+        for container in pod["spec"]["containers"]
+        if container["name"] == container_name
+        for mount in container.get("volumeMounts") or ()
+    )
+    if is_data_temporary:
+        return f"{metadata.DATA_FOLDER} is an emptyDir volume, so deleting {name} loses all data"
+    return ""
 
 
 def _to_unavailable(error: ClusterError) -> Unavailable:
