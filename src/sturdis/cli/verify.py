@@ -85,9 +85,9 @@ def command(
             place.resolve_target(output, target, "verify"),
             spec=spec,
             metrics_url=metrics_url,
-            read_only=read_only or (dry_run and not restart),
-            # If the server cannot be restarted, no plan ends the dry run before the checks.
-            write=write and not (dry_run and restart),
+            read_only=read_only,
+            write=write,
+            dry_run=dry_run,
             agree=functools.partial(_confirm_restart, output, yes, dry_run) if restart else None,
             announce=functools.partial(_announce_server, output, asks=restart),
             ignore=collect_ignore_rules(output, ignore, spec),

@@ -1,5 +1,6 @@
 """`verify --restart` on a Kubernetes deployment; a stand-in is the API server."""
 
+import json
 import os
 
 import pytest
@@ -12,6 +13,7 @@ from sturdis.model.spec import Spec
 from sturdis.model.target import ClusterRequest
 from tests.support.api_server import serve_objects
 from tests.support.cluster_objects import make_pod
+from tests.support.running import sturdis
 
 OWNER = {"kind": "StatefulSet", "name": "redis", "controller": True}
 
@@ -45,3 +47,17 @@ def test_pod_that_would_not_return_with_its_data_is_not_deleted(change, reason, 
             result = target.restart()
     assert isinstance(result, Unavailable)
     assert reason in result.reason
+
+
+@pytest.mark.slow
+def test_dry_run_skips_the_write_tests_of_a_sentinel_deployment(tmp_path):
+    (tmp_path / "sturdis.yaml").write_text(
+        "{topology: sentinel, monitoring: {serviceMonitor: false}}"
+    )
+    with serve_objects([make_owned_pod(Spec(topology="sentinel"))], tmp_path) as kubeconfig:
+        environ = os.environ | {"KUBECONFIG": str(kubeconfig)}
+        arguments = ("--context=there", "--restart", "--dry-run", "--json")
+        result = sturdis("verify", *arguments, cwd=tmp_path, env=environ)
+    checks = {check["id"]: check for check in json.loads(result.stdout)["checks"]}
+    assert checks["cluster.address"]["verdict"] == "n/a"
+    assert "failover" in checks["persistence.restart"]["seen"]

@@ -61,6 +61,7 @@ def verify(
     agree: Callable[[RestartPlan], None] | None = None,
     announce: Callable[[str], None] = lambda _server: None,
     ignore: Sequence[str] = (),
+    dry_run: bool = False,
 ) -> ServerReport:
     """Check a server, or every Redis Cluster master, against BullMQ's requirements.
 
@@ -75,6 +76,7 @@ def verify(
             the plan first; if it raises, nothing is restarted.
         announce: With `write` or `agree`, called first with the target and its origin.
         ignore: Findings to ignore, as `ID[:QUEUE]`, in addition to the config file's rules.
+        dry_run: Like `read_only`, but still call `agree` with the plan. Nothing is restarted.
 
     Raises:
         UsageError: An address, rule or TLS file is invalid.
@@ -86,12 +88,14 @@ def verify(
     url = None if metrics_url is None else addresses.parse_metrics_url(metrics_url)
     makes_changes = write or agree is not None
     rules = ignoring.parse(ignore)
+    skips_writes = read_only or dry_run
+    check_target = partial(_check, confirm=agree, read_only=read_only, dry_run=dry_run)
     if isinstance(target, ClusterRequest):
-        with _open_pod(target, spec, url, read_only=read_only) as (expected, pod, notice):
+        with _open_pod(target, spec, url, read_only=skips_writes) as (expected, pod, notice):
             origin = "the current context" if target.context is None else "--context"
             if makes_changes:
                 announce(f"{pod} (from {origin})")
-            report = _check(expected, pod, agree, read_only=read_only)
+            report = check_target(expected, pod)
             return replace(
                 report.apply_ignore_rules(rules.with_rules(expected.ignore)),
                 origin=origin,
@@ -102,7 +106,15 @@ def verify(
         (spec or (resolved_target.running.spec if resolved_target.running else Spec())).ignore
     )
     spec = None if spec and specs.has_only_rules(spec) else spec
-    check = partial(_check_server, spec, url, agree, read_only=read_only, write=write)
+    check = partial(
+        _check_server,
+        spec,
+        url,
+        check_target,
+        read_only=skips_writes,
+        write=write,
+        restarts=agree is not None,
+    )
     try:
         report = _connect_and_check(resolved_target, check, announce if makes_changes else None)
     except NearlyFullError as error:
@@ -133,11 +145,12 @@ def _connect_and_check(
 def _check_server(
     spec: Spec | None,
     metrics_url: str | None,
-    confirm: Callable[[RestartPlan], None] | None,
+    check_target: Callable[[Spec, VerifyTarget], ServerReport],
     server: ConnectedServer,
     *,
     read_only: bool,
     write: bool,
+    restarts: bool,
 ) -> ServerReport:
     local_server = server.running
     expected = spec or (local_server.spec if local_server else Spec())
@@ -152,10 +165,8 @@ def _check_server(
         spec=spec,
     )
     if server.kind == "cluster":
-        return _check_masters(expected, server, open_node, restarts=confirm is not None)
-    return _check(
-        expected, open_node(server.address, server.commands), confirm, read_only=read_only
-    )
+        return _check_masters(expected, server, open_node, restarts=restarts)
+    return check_target(expected, open_node(server.address, server.commands))
 
 
 @contextmanager
@@ -181,12 +192,15 @@ def _check(
     confirm: Callable[[RestartPlan], None] | None,
     *,
     read_only: bool,
+    dry_run: bool,
 ) -> ServerReport:
     if confirm is None:
         return checks.check_and_log(spec, server.observe())
     plan = SKIPPED_WRITE_CHECK if read_only else server.plan_restart()
     if isinstance(plan, RestartPlan):
         confirm(plan)
+        if dry_run:
+            plan = SKIPPED_WRITE_CHECK
     return _check_with_restart(spec, server, plan)
 
 
