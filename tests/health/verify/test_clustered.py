@@ -184,3 +184,14 @@ def test_failed_dry_run_does_not_claim_a_change(tmp_path):
         result = sturdis("doctor", get_url(named), "--append-only", "--dry-run")
     assert "error[target.not_allowed]" in result.stderr
     assert "succeeded" not in result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+@pytest.mark.parametrize("master", [0, 1])
+def test_write_pause_is_found_on_any_master(tmp_path, master):
+    with running_cluster(tmp_path, EMBEDDED) as servers:
+        servers[master].call("CLIENT", "PAUSE", 600_000, "WRITE")
+        _status, verdicts = get_non_passing(get_url(servers[0]))
+        servers[master].call("CLIENT", "UNPAUSE")
+    assert verdicts["roundtrip"] == "fail"

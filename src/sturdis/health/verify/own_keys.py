@@ -61,9 +61,14 @@ def new_uuid(slots: SlotMap | None) -> str:
 
 def get_registry_key(slots: SlotMap | None) -> str:
     """Return the registry key. In a cluster, a suffix makes it hash to this node."""
-    if slots is None or not slots.local_slots or slots.is_local_key(REGISTRY_KEY):
-        return REGISTRY_KEY
-    names = (f"{REGISTRY_KEY}:{number}" for number in count())
+    return make_local_key(REGISTRY_KEY, slots)
+
+
+def make_local_key(key: str, slots: SlotMap | None) -> str:
+    """Return a key without a hash tag, with a suffix if it would hash to another cluster node."""
+    if slots is None or not slots.local_slots or slots.is_local_key(key):
+        return key
+    names = (f"{key}:{number}" for number in count())
     return next(name for name in names if slots.is_local_key(name))
 
 

@@ -404,8 +404,9 @@ class RedisTarget:
             # Sample before this run writes any test keys.
             keys = read_keys(connection, self._search_seconds, self._queue_cache)
             slots = _read_slot_map(connection, fields)
-            paused = server_state.are_writes_paused(connection)
-            round_trip, features, job = self._test_writes(connection, ping, slots, paused=paused)
+            slot_map = None if isinstance(slots, Unavailable) else slots
+            paused = server_state.are_writes_paused(connection, slot_map)
+            round_trip, features, job = self._test_writes(connection, ping, slot_map, paused=paused)
             is_open = pong == b"PONG" and not (address.username or address.password)
             facts = ServerFacts(
                 address=str(self._address),
@@ -459,7 +460,7 @@ class RedisTarget:
         self,
         connection: RedisConnection,
         ping: PingResult | Unavailable,
-        slots: SlotMap | Unavailable | None,
+        slot_map: SlotMap | None,
         *,
         paused: bool,
     ) -> _WriteTests:
@@ -468,7 +469,6 @@ class RedisTarget:
         if paused:
             return SKIPPED_DURING_PAUSE, SKIPPED_DURING_PAUSE, SKIPPED_DURING_PAUSE
         address = connection.address
-        slot_map = None if isinstance(slots, Unavailable) else slots
         with register_run(connection, slot_map) as key_prefix:
             return (
                 run_round_trip(connection, f"{key_prefix}:roundtrip"),

@@ -5,8 +5,9 @@ from contextlib import suppress
 from sturdis.access.local import clock
 from sturdis.access.redis.client import MAX_CONNECTION_SECONDS, RedisConnection
 from sturdis.errors import TargetError
-from sturdis.health.verify.own_keys import VERIFY_KEY_PREFIX
+from sturdis.health.verify.own_keys import VERIFY_KEY_PREFIX, make_local_key
 from sturdis.model import replies
+from sturdis.model.slots import SlotMap
 
 MIN_PAUSE_SECONDS = 1.0
 """Minimum write pause to report. Shorter pauses are normal during a graceful failover."""
@@ -14,29 +15,31 @@ MIN_PAUSE_SECONDS = 1.0
 PROMPT_REPLY_SECONDS = 0.1
 """How long the probe may take, beyond a round trip, before CLIENT LIST is asked for the reason."""
 
-_PROBE_COMMAND = ("PFCOUNT", f"{VERIFY_KEY_PREFIX}:paused")
+_PROBE_KEY = f"{VERIFY_KEY_PREFIX}:paused"
 
 HELLO_CHANNEL = "__sentinel__:hello"
 """The channel that sentinels subscribe to on every server they monitor."""
 
 
-def are_writes_paused(connection: RedisConnection) -> bool:
+def are_writes_paused(connection: RedisConnection, slots: SlotMap | None = None) -> bool:
     """Return whether writes are paused by CLIENT PAUSE WRITE or FAILOVER.
 
     The probe runs PFCOUNT on a nonexistent key. It changes nothing, but a write pause blocks it
-    because it may update a cached count.
+    because it may update a cached count. A cluster node needs `slots`, because it redirects
+    commands for other nodes' keys even during a pause.
     """
+    command = ("PFCOUNT", make_local_key(_PROBE_KEY, slots))
     try:
         with (
             RedisConnection(connection.address, life_seconds=MAX_CONNECTION_SECONDS) as probe,
             probe.override_timeout(probe.round_trip_seconds + PROMPT_REPLY_SECONDS),
             suppress(TargetError),  # a timeout also closes the connection
         ):
-            probe.call(*_PROBE_COMMAND)
+            probe.call(*command)
             return False
         with RedisConnection(connection.address, life_seconds=MAX_CONNECTION_SECONDS) as probe:
             # The first reply shows that the server has read the whole packet.
-            probe.send(("CLIENT", "ID"), _PROBE_COMMAND)
+            probe.send(("CLIENT", "ID"), command)
             client = probe.receive()
             if not isinstance(client, int) or not _is_blocked(connection, client):
                 return False
