@@ -161,7 +161,8 @@ def _poll_queues(
         with masters.use_master(name):
             current = _count_rejected_writes(conn)
             is_stale = _has_lost_master(conn)
-            are_writes_paused = server_state.are_writes_paused(conn)
+            local_key = node_queues[0].key("sturdis:paused")
+            are_writes_paused = server_state.are_writes_paused(conn, local_key)
             new_rejections = {
                 why: times
                 for why, times in current.items()

@@ -405,7 +405,8 @@ class RedisTarget:
             keys = read_keys(connection, self._search_seconds, self._queue_cache)
             slots = _read_slot_map(connection, fields)
             slot_map = None if isinstance(slots, Unavailable) else slots
-            paused = server_state.are_writes_paused(connection, slot_map)
+            probe_key = own_keys.make_local_key(server_state.PAUSE_PROBE_KEY, slot_map)
+            paused = server_state.are_writes_paused(connection, probe_key)
             round_trip, features, job = self._test_writes(connection, ping, slot_map, paused=paused)
             is_open = pong == b"PONG" and not (address.username or address.password)
             facts = ServerFacts(

@@ -5,9 +5,8 @@ from contextlib import suppress
 from sturdis.access.local import clock
 from sturdis.access.redis.client import MAX_CONNECTION_SECONDS, RedisConnection
 from sturdis.errors import TargetError
-from sturdis.health.verify.own_keys import VERIFY_KEY_PREFIX, make_local_key
+from sturdis.health.verify.own_keys import VERIFY_KEY_PREFIX
 from sturdis.model import replies
-from sturdis.model.slots import SlotMap
 
 MIN_PAUSE_SECONDS = 1.0
 """Minimum write pause to report. Shorter pauses are normal during a graceful failover."""
@@ -15,20 +14,20 @@ MIN_PAUSE_SECONDS = 1.0
 PROMPT_REPLY_SECONDS = 0.1
 """How long the probe may take, beyond a round trip, before CLIENT LIST is asked for the reason."""
 
-_PROBE_KEY = f"{VERIFY_KEY_PREFIX}:paused"
+PAUSE_PROBE_KEY = f"{VERIFY_KEY_PREFIX}:paused"
 
 HELLO_CHANNEL = "__sentinel__:hello"
 """The channel that sentinels subscribe to on every server they monitor."""
 
 
-def are_writes_paused(connection: RedisConnection, slots: SlotMap | None = None) -> bool:
+def are_writes_paused(connection: RedisConnection, key: str = PAUSE_PROBE_KEY) -> bool:
     """Return whether writes are paused by CLIENT PAUSE WRITE or FAILOVER.
 
     The probe runs PFCOUNT on a nonexistent key. It changes nothing, but a write pause blocks it
-    because it may update a cached count. A cluster node needs `slots`, because it redirects
+    because it may update a cached count. A cluster node must own `key`, because it redirects
     commands for other nodes' keys even during a pause.
     """
-    command = ("PFCOUNT", make_local_key(_PROBE_KEY, slots))
+    command = ("PFCOUNT", key)
     try:
         with (
             RedisConnection(connection.address, life_seconds=MAX_CONNECTION_SECONDS) as probe,
