@@ -273,6 +273,29 @@ class CountingLink(RedisConnection):
         return super().call_all(commands)
 
 
+def test_saves_every_job_of_a_large_read_in_which_an_id_is_reused(server, app, tmp_path):
+    store = open_store(str(tmp_path / "store"))
+    direct = at_address(f"redis://{LOOPBACK}:{server.port}")
+    app("await add('mails');")
+    with Flushing(server) as proxy:
+        behind_proxy = at_address(f"redis://{LOOPBACK}:{proxy.port}")
+        with closing(
+            JournalRecorder(behind_proxy, store, lambda _notice: None, DEFAULT_INTERVALS)
+        ) as journal:
+            export_creation.create_export(direct, store, HOUR_MS, journal=journal)
+            proxy.is_open.clear()
+            app(
+                "await (await add('mails', { jobId: 'again' })).remove();"
+                "for (let n = 0; n < 12; n++) await queue('mails').add('large', 'x'.repeat(4e5));"
+                "await add('mails', { jobId: 'again' });"
+            )
+            proxy.is_open.set()
+            journal.sync()
+            server.call("FLUSHALL")
+            (loss,) = export_creation.create_export(direct, store, HOUR_MS, journal=journal).losses
+    assert loss.jobs == 14
+
+
 def test_more_queues_take_no_more_round_trips(server, app):
     def round_trips(numbers):
         names = [Queue("bull", f"q{number}") for number in numbers]

@@ -100,9 +100,12 @@ def read_jobs(
         base = queue.key(b"")
         modified_ids = {event.job for event in batch.events if not _is_dispatch_event(event)}
         started_ids = {event.job for event in batch.events if event.kind in _EXTRA_KEY_EVENTS}
-        for job, change in {to_bytes(change.id): change for change in batch.changes}.items():
-            if change.state in ("completed", "removed"):
+        latest = {change.id: change for change in batch.changes}
+        # Read in the order of the changes, since `flush_contents` stores all before the last read.
+        for change in batch.changes:
+            if change is not latest[change.id] or change.state in ("completed", "removed"):
                 continue
+            job = to_bytes(change.id)
             if change.state != "active" or job in modified_ids:
                 changes_by_key[base + job] = (queue, change)
                 bases[base + job] = base
