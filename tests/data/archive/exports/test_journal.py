@@ -9,11 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.data.archive import notices
-from sturdis.data.archive.exports import records, storage
+from sturdis.data.archive.exports import export_creation, records, storage
 from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.run import EventsMissedNotice, ExportStoredNotice, JobsLostNotice
+from sturdis.data.archive.layout import EXPORTS_MARKER
 from sturdis.data.archive.stores.folder_store import FolderStore
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import unavailable_error
@@ -235,6 +237,15 @@ def test_lists_jobs_that_may_have_run_during_archiver_downtime(server, backup_en
     summary = backup_env.restore("--all-queues")
     assert [job["id"] for job in summary["may_have_run"]] == ["1", "2"]
     assert (summary["jobs"], summary["since_export"][0]["paused"]) == (3, True)
+
+
+def test_writes_a_missing_marker_again_despite_the_change_log(backup_env, app):
+    app(add(1))
+    with backup_env.running():
+        pass
+    backup_env.store.remove(EXPORTS_MARKER)
+    export_creation.create_export(at_address(backup_env.url), backup_env.store, 60_000)
+    assert EXPORTS_MARKER in dict(backup_env.store.objects())
 
 
 @pytest.mark.slow
