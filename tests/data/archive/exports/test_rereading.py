@@ -7,6 +7,7 @@ import pytest
 
 from sturdis.access.bullmq.follow import EventFollower
 from sturdis.access.connect.server import at_address
+from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import export_creation, storage
@@ -294,6 +295,24 @@ def test_saves_every_job_of_a_large_read_in_which_an_id_is_reused(server, app, t
             server.call("FLUSHALL")
             (loss,) = export_creation.create_export(direct, store, HOUR_MS, journal=journal).losses
     assert loss.jobs == 14
+
+
+def test_saves_new_jobs_after_the_clock_was_set_back(server, app, tmp_path, monkeypatch):
+    store = open_store(str(tmp_path / "store"))
+    direct = at_address(f"redis://{LOOPBACK}:{server.port}")
+    app("await add('mails');")
+    with monkeypatch.context() as patch:
+        patch.setattr(clock, "now_ms", lambda now_ms=clock.now_ms: now_ms() + HOUR_MS)
+        export_creation.create_export(direct, store, HOUR_MS)
+    with closing(
+        JournalRecorder(direct, store, lambda _notice: None, DEFAULT_INTERVALS)
+    ) as journal:
+        export_creation.create_export(direct, store, HOUR_MS, journal=journal)
+        app("await add('mails'); await add('mails');")
+        journal.sync()
+        server.call("FLUSHALL")
+        (loss,) = export_creation.create_export(direct, store, HOUR_MS, journal=journal).losses
+    assert loss.jobs == 3
 
 
 def test_more_queues_take_no_more_round_trips(server, app):

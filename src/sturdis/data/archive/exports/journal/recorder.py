@@ -504,11 +504,13 @@ class JournalRecorder:
     def _new_block(self, queue: Queue, cursor: str = "") -> JournalBlock:
         db = self._to_stored_queue(queue).db or 0
         major = None if queue in self._follower.cursors else LEGACY_BULL_VERSION
+        # A replay skips the BullMQ blocks that are dated before their export.
+        time_ms = self._writer.now_ms() if major is None else clock.now_ms()
         return JournalBlock(
             prefix=queue.prefix,
             queue=queue.name,
             db=db,
-            time_ms=clock.now_ms(),
+            time_ms=time_ms,
             after=cursor,
             cursor=cursor,
             major=major,

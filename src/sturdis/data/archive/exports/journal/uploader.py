@@ -75,6 +75,10 @@ class SegmentUploader:
         with self._changed:
             return bool(self._lines) or self._is_writing_blocks
 
+    def now_ms(self) -> int:
+        """Return the time, or the last timestamp if the clock was set back to before it."""
+        return max(clock.now_ms(), self._last_ms)
+
     def next_timestamp(self, earliest_ms: int = 0) -> int:
         """Return a timestamp that sorts after all existing segments and before the next one."""
         with self._changed:
