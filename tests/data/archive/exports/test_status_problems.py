@@ -5,10 +5,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from sturdis.access.bullmq.export_file import ExportFile
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.data.archive import blocked, restores, segments
-from sturdis.data.archive.exports import inventory, storage
+from sturdis.data.archive.exports import export_creation, inventory, storage
 from sturdis.data.archive.exports.changes import ExportBaseline
 from sturdis.data.archive.exports.export_creation import create_export
 from sturdis.data.archive.exports.restore_testing import run_restore_test
@@ -72,6 +73,26 @@ def test_loss_stays_open_if_restored_jobs_are_flushed_during_the_export(
     assert backup.losses() == [("flush", 1)]
     add_job(server, 7)
     assert export(backup).losses[0].is_made_up
+
+
+def test_reports_a_queue_that_is_deleted_during_the_last_attempt(server, backup, monkeypatch):
+    names = [f"temporary{attempt}" for attempt in range(1, export_creation.MAX_ATTEMPTS)]
+    for name in (*names, "idle"):
+        server.call("HSET", f"bull:{name}:meta", "opts.maxLenEvents", 10000)
+        server.call("SET", f"bull:{name}:id", 1)
+        server.call("XADD", f"bull:{name}:events", "*", "event", "drained")
+    doomed = [*names, "mails"]
+    finish = ExportFile.finish
+
+    def delete_and_finish(file):
+        server.call("DEL", *server.call("KEYS", f"bull:{doomed.pop(0)}:*"))
+        return finish(file)
+
+    export(backup)
+    with monkeypatch.context() as patch:
+        patch.setattr(ExportFile, "finish", delete_and_finish)
+        export(backup)
+    assert [(loss.kind, loss.jobs) for loss in export(backup).losses] == [("obliterate", 1)]
 
 
 def test_loss_stays_open_while_its_jobs_are_staged_from_another_file(server, backup):

@@ -187,6 +187,7 @@ def _read_server(
             queues=states,
             counters=counters,
             previous_ms=previous.time_ms if previous else 0,
+            size=path.stat().st_size,
         )
         findings = _compare_with_previous(
             store,

@@ -106,7 +106,9 @@ def record_between_exports(
         with _open_job_table(base, later.only_db, server, later.counters.run_ids) as table:
             for name in unchanged:
                 table.get_entry(name).is_unchanged = True
-            if table.changed_entries:
+            # The file can also have a queue that its record lacks, if it was deleted mid-export.
+            is_same_file = later.size == base.size and len(later.queues) == len(base.queues)
+            if table.changed_entries or not is_same_file:
                 table.load(read_lines(store, base, checkpoint))
             for segment in compact_segments(segments.read(store, names)):
                 checkpoint()

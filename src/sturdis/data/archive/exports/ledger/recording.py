@@ -108,6 +108,8 @@ class ObservedServerState(Struct, frozen=True):
     """The previous export's time. Deletion records are named from it, 1 ms apart."""
     only_db: int | None = None
     """The backed-up database to compare with this state, or None for all databases."""
+    size: int = 0
+    """The size of the export file, if this state was exported."""
 
 
 def record_deletions(
