@@ -1,6 +1,7 @@
 """Lost jobs raise an alert and are not pruned until restored or acknowledged."""
 
 import json
+import os
 import re
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 from sturdis.access.local import clock
 from sturdis.data.archive import layout, run, segments
 from sturdis.data.archive.notices import DataLossDetected
+from sturdis.data.archive.stream.loss import snapshot_keys
 from tests.support.backup_sites import (
     HOUR_MS,
     ExportsEnv,
@@ -179,6 +181,21 @@ def test_a_flush_is_a_loss(backup_env, flush, lost):
         if isinstance(backup_env, StreamEnv):
             wait_until(lambda: backup_env.archiver.is_healthy, "the archiver has seen the jobs")
     assert (backup_env.unfinished("large"), backup_env.losses()) == (100, [])
+
+
+@only_stream
+def test_reports_only_real_losses_with_an_event_stream_too_large_to_load(backup_env, monkeypatch):
+    monkeypatch.setattr(snapshot_keys, "MAX_KEY_BYTES", 1 << 16)
+    backup_env.plant("mails", 5)
+    backup_env.plant("reports", 2)
+    event = ("XADD", "bull:reports:events", "*", "event", "progress", "data")
+    backup_env.server.call(*event, os.urandom(4 << 20))
+    with backup_env.backed_up():
+        backup_env.plant("reports", 1)
+    backup_env.server.call("DEBUG", "CHANGE-REPL-ID")
+    with backup_env.backed_up():
+        backup_env.server.call("FLUSHALL")
+    assert backup_env.losses() == [({"mails": 5, "reports": 3}, False)]
 
 
 @only_stream

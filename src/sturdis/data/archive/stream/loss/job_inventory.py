@@ -178,6 +178,8 @@ class JobInventory:
             )
         elif key.kind == layouts.STRING and name.endswith(b":id"):
             self._set_part(db, name, key.string())
+        elif not key.has_value:  # the stream exists, but its events are unknown
+            self._set_part(db, name, b"")
         elif key.kind in layouts.STREAM_VERSIONS and name.endswith(b":events"):
             self._set_part(db, name, b"%d-%d" % key.stream_state()[0], key.to_rdb())
             oldest = (entry for entry, _fields in islice(key.entries(()), 1))

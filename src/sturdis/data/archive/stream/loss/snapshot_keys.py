@@ -4,7 +4,7 @@ import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 
-from sturdis.data.archive.losses import EventId
+from sturdis.data.archive.losses import RESTORE_MARKERS_SUFFIX, EventId
 from sturdis.model.bullmq.layout import may_be_job_key
 from sturdis.model.rdb import layouts, packed, records, streaming, templates, values
 from sturdis.model.rdb.records import RdbRecord, RecordError
@@ -16,6 +16,9 @@ HASH_TYPES = frozenset(
     (records.HASH, layouts.ZIPMAP, 13, 16, *layouts.HASHES_WITH_TTLS, *templates.TYPES)
 )
 
+_MAX_JOB_FIELDS = 100
+"""A job has about 20 fields, so a hash with more than this is other data."""
+
 _MIN_VALKEY_RDB_VERSION = 80
 _ZIPPED_SORTED_SET = 12
 _EXPIRY_MS_OPCODE = 252
@@ -26,11 +29,13 @@ _FLAG_SAME_FIELDS = 2
 class SnapshotKey:
     """A key and its value. Methods raise `ValueError` or `IndexError` on corrupt data."""
 
-    def __init__(self, data: bytes, record: RdbRecord) -> None:
+    def __init__(self, data: bytes, record: RdbRecord, *, has_value: bool = True) -> None:
         self._data = data
         self._record = record
         self.name = record.key or b""
         self.kind = record.kind
+        self.has_value = has_value
+        """False if the value was too large to load."""
 
     @classmethod
     def from_dump(cls, payload: bytes) -> "SnapshotKey":
@@ -148,21 +153,37 @@ def _iter_node_entries(
 def iter_keys(chunks: Iterable[bytes]) -> Iterator[tuple[int, SnapshotKey]]:
     """Yield (database, key) pairs from an RDB, consuming the entire input.
 
-    Keys above `MAX_KEY_BYTES` are omitted, unless they may hold a job or a queue's events.
+    Keys above `MAX_KEY_BYTES` are omitted, but such an event stream is yielded without its value.
 
     Raises:
-        RecordError: The RDB is corrupt or too new, or such a key is too large.
+        RecordError: The RDB is corrupt or too new, or a key that may be a job is too large.
     """
     db = 0
-    for data, record in streaming.iter_records(chunks, MAX_KEY_BYTES, _skip_large_key):
+    large_streams: list[tuple[int, SnapshotKey]] = []
+
+    def skip_large_key(data: bytes, record: RdbRecord) -> streaming.ByteSink:
+        if _may_describe_jobs(data, record):
+            raise RecordError(record.start, "a key is too large to be read")
+        if record.kind in layouts.STREAM_VERSIONS and (record.key or b"").endswith(b":events"):
+            large_streams.append((db, SnapshotKey(data[: record.value], record, has_value=False)))
+        return lambda _value: None
+
+    for data, record in streaming.iter_records(chunks, MAX_KEY_BYTES, skip_large_key):
+        while large_streams:
+            yield large_streams.pop()
         if record.key is not None:
             yield db, SnapshotKey(data, record)
         elif record.kind == records.SELECTDB:
             db = record.numbers[0]
 
 
-def _skip_large_key(_data: bytes, record: RdbRecord) -> streaming.ByteSink:
+def _may_describe_jobs(data: bytes, record: RdbRecord) -> bool:
+    """Return whether a key may be a job's hash or a queue's restore markers."""
     name = record.key or b""
-    if name.endswith(b":events") or (record.kind in HASH_TYPES and may_be_job_key(name)):
-        raise RecordError(record.start, "a key is too large to be read")
-    return lambda _value: None
+    if record.kind not in HASH_TYPES or not may_be_job_key(name):
+        return False
+    if name.endswith(RESTORE_MARKERS_SUFFIX):
+        return True
+    if record.kind == records.HASH:
+        return records.read_length(data, record.value)[0] <= _MAX_JOB_FIELDS
+    return record.kind not in layouts.HASHES_WITH_TTLS
