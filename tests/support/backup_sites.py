@@ -60,9 +60,9 @@ class BackupEnv:
         command = [tiers.program("node"), script, str(self.server.port), package]
         subprocess.run(command, input=code, text=True, check=True, stdout=subprocess.DEVNULL)
 
-    def plant(self, name, jobs, db=0):
+    def plant(self, name, jobs, db=0, prefix="bull"):
         """Write waiting jobs as BullMQ does, for tests that need no worker."""
-        base = f"bull:{name}"
+        base = f"{prefix}:{name}"
         now = clock.now_ms()
         script = """
             redis.call('HSET', ARGV[1] .. ':meta', 'opts.maxLenEvents', 10000)

@@ -199,6 +199,16 @@ def test_reports_only_real_losses_with_an_event_stream_too_large_to_load(backup_
 
 
 @only_stream
+def test_reports_deleted_jobs_of_an_idle_queue_with_a_custom_prefix(backup_env):
+    backup_env.plant("mails", 5, prefix="shop")
+    with backup_env.backed_up():
+        backup_env.server.call_all([("DEL", f"shop:mails:{job}") for job in (1, 2, 3)])
+        backup_env.catch_up()
+        backup_env.archiver.next(DataLossDetected)
+    assert backup_env.losses() == [({"mails": 3}, False)]
+
+
+@only_stream
 def test_keeps_the_snapshot_from_before_a_flush(backup_env):
     with backup_env.backed_up():
         backup_env.plant("mails", 5)

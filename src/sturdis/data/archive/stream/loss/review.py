@@ -51,6 +51,8 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
+_EventsByQueue = dict[tuple[int | None, bytes], list[DeletionEvent]]
+
 _FLUSH_CAUSES: Mapping[bytes, LossCause] = {b"FLUSHALL": "flushall", b"FLUSHDB": "flushdb"}
 _SWAPDB_PATTERN = re.compile(rb"\r\nSWAPDB\r\n", re.IGNORECASE)
 
@@ -327,7 +329,7 @@ class _ChainReviewer:
         self._checkpoint = checkpoint
         self._replay: ChainReplay[JobInventory] | None = None
         self._detector = DeletionDetector()
-        self._events: dict[tuple[int | None, bytes], list[DeletionEvent]] | None = None
+        self._events: dict[tuple[bytes, ...], _EventsByQueue] = {}
 
     def close(self) -> None:
         if self._replay is not None:
@@ -386,11 +388,14 @@ class _ChainReviewer:
             self._review.of_failed_jobs = [*earlier, quiet][-MAX_QUIET_LOSSES:]
 
     def find_low_counters(self) -> None:
-        """Find the jobs that are above their queue's counter when the chain starts."""
+        """Find the chain's initial queues, and the jobs that are above their queue's counter."""
         inventory = self._get_inventory_at(self._chain.snapshots[0].offset)
+        queues = inventory.queues()
+        # The stream does not reveal an idle queue with a custom prefix.
+        self._detector.register_queues(queue.base_bytes for queue in queues)
         candidates = (
             JobsAboveCounter.find(inventory, queue, inventory.get_id_counter(queue))
-            for queue in inventory.queues()
+            for queue in queues
         )
         self._review.above_counter = [jobs for jobs in candidates if jobs.is_at_risk]
 
@@ -689,19 +694,28 @@ class _ChainReviewer:
 
     def _find_event(self, unit: WriteUnit, deletion: Deletion) -> DeletionEvent:
         """Return the event (such as an obliterate) that a deletion belongs to."""
-        if self._events is None:
-            events: dict[tuple[int | None, bytes], list[DeletionEvent]] = {}
-            start = self._chain.snapshots[0].offset  # the earliest restorable offset
-            traces = DeletionIndex(self._store).iter_traces(self._chain, self._read)
-            for event in deletions.group_traces(trace for trace in traces if trace.offset >= start):
-                if event.end >= unit.offset:
-                    events.setdefault((event.db, event.base), []).append(event)
-            self._events = events
-        for event in self._events.get((deletion.db, deletion.base), ()):
-            if event.offset <= unit.offset <= event.end:
-                return event
+        # The index lacks a custom-prefix queue's deletions from before the queue was known.
+        searches: list[tuple[bytes, ...]] = [()]
+        if not deletions.has_default_prefix(deletion.base):
+            searches.append((deletion.base,))
+        for bases in searches:
+            if bases not in self._events:
+                self._events[bases] = self._search_events(bases, unit.offset)
+            for event in self._events[bases].get((deletion.db, deletion.base), ()):
+                if event.offset <= unit.offset <= event.end:
+                    return event
         location = (unit.history, unit.offset, unit.time_ms)
         return DeletionEvent(deletion.kind, deletion.db, deletion.base, *location, end=unit.offset)
+
+    def _search_events(self, bases: tuple[bytes, ...], offset: int) -> _EventsByQueue:
+        """Return the events of the queues `bases` (or all) that end at or after an offset."""
+        events: _EventsByQueue = {}
+        start = self._chain.snapshots[0].offset  # the earliest restorable offset
+        traces = DeletionIndex(self._store).iter_traces(self._chain, self._read, bases)
+        for event in deletions.group_traces(trace for trace in traces if trace.offset >= start):
+            if event.end >= offset:
+                events.setdefault((event.db, event.base), []).append(event)
+        return events
 
     def _merge_into_loss(self, loss: StreamLoss, deleted: LostQueue, end: int) -> None:
         """Merge jobs into the loss of the same event, which spans `loss.offset` to `end`."""

@@ -165,13 +165,18 @@ class Indexer:
         part = self._part
         if head.end <= part.end:
             return
+        known_bases = self._losses.get_bases(self._chain)
+        self._detector.register_queues(known_bases or ())
         try:
             traces = [*deletion_index.scan((segment,), self._detector)]
         except (ValueError, IndexError):  # leave it unindexed, so that a search reads it
             return
+        unknown_prefixes = self._detector.pop_unknown_prefixes()
+        may_be_unknown_queue = known_bases is None and bool(unknown_prefixes)
         self._losses.note(
             DeletionFreeRange(self._chain, head.start, head.end, frozenset(self._detector.bases)),
-            may_lose_jobs=overwrites.may_lower_counter(segment.body, self._detector)
+            may_lose_jobs=may_be_unknown_queue
+            or overwrites.may_lower_counter(segment.body, self._detector)
             or any(deletion.may_lose_jobs for trace in traces for deletion in trace.deletions),
         )
         part.traces += (
@@ -180,7 +185,7 @@ class Indexer:
         if len(self._detector.bases) > len(part.bases):
             new = self._detector.bases - {base for base, _since in part.bases}
             part.bases = [*part.bases, *((base, head.end) for base in sorted(new))]
-        prefixes = {*part.prefixes, *self._detector.pop_unknown_prefixes()}
+        prefixes = {*part.prefixes, *unknown_prefixes}
         part.prefixes = sorted(prefixes) if len(prefixes) <= MAX_PREFIXES else [ANY_PREFIX]
         part.end = head.end
         self._unsaved_segments += 1

@@ -40,6 +40,7 @@ class LossMonitor:
         self._store = store
         self._review: LossReview | None = None
         self._quiet = DeletionFreeRange()
+        self._reviewed_bases: dict[str, frozenset[bytes]] = {}
         self._paused_until = 0.0
         self._thread: ThreadPoolExecutor | None = None
         self._request: Future[None] | None = None
@@ -71,6 +72,10 @@ class LossMonitor:
                 yield
             finally:
                 self._stop.set()
+
+    def get_bases(self, chain: str) -> frozenset[bytes] | None:
+        """Return a chain's custom-prefix queues, or None until a review has found them."""
+        return self._reviewed_bases.get(chain)
 
     def note(self, stored: DeletionFreeRange, *, may_lose_jobs: bool) -> None:
         """Record a stored segment, so that a review skips it unless it may have lost jobs."""
@@ -149,6 +154,7 @@ class LossMonitor:
                 quiet=self._quiet,
                 checkpoint=self._checkpoint,
             )
+            self._reviewed_bases = {current.chain: frozenset(current.bases)}
             job_losses = [loss_detection.summarize_job_loss(loss) for loss in current.losses]
             self._compare_keys(current, sizes)
         except _StoppedError:
