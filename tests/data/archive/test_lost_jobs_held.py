@@ -206,6 +206,9 @@ def test_reports_deleted_jobs_of_an_idle_queue_with_a_custom_prefix(backup_env):
         backup_env.catch_up()
         backup_env.archiver.next(DataLossDetected)
     assert backup_env.losses() == [({"mails": 3}, False)]
+    with backup_env.backed_up():
+        backup_env.follow_advice(backup_env.status()["problems"][0])
+    assert backup_env.losses() == []
 
 
 @only_stream

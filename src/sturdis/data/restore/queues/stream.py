@@ -307,12 +307,12 @@ class LostJobSearch:
 
     def _scan_events(self, span: _ChainSpan) -> Iterator[DeletionEvent]:
         segment_iter = span.read(self._store, self._on_progress, "searching the archive")
-        bases = [queue.base_bytes for queue in self._request.queues]
-        traces = (
-            trace
-            for trace in scan(segment_iter, DeletionDetector(bases))
-            if trace.offset >= span.offset
+        detector = DeletionDetector(queue.base_bytes for queue in self._request.queues)
+        # The span may have no write that reveals a queue with a custom prefix.
+        detector.register_queues(
+            lost.queue.base_bytes for loss in self._review.losses for lost in loss.queues
         )
+        traces = (trace for trace in scan(segment_iter, detector) if trace.offset >= span.offset)
         events = group_traces(
             DeletionIndex(self._store).add_job_counts(span.chain, traces, ("del",))
         )
