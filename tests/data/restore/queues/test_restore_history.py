@@ -256,3 +256,19 @@ def test_unit_offsets_are_valid_restore_points():
 def test_matches_jobs_by_key_or_member_and_never_by_value(command, names_it):
     parsed = StreamCommand(0, 0, tuple(command.encode().split()))
     assert parsed.references_job(b"25", b"mails") is names_it
+
+
+def test_jobs_inserted_by_priority_return_in_their_order():
+    app = Application(1)
+    for _ in range(3):
+        app.add()
+    for _ in range(40):
+        job = (f"p{app.clock}", app.clock)
+        index = app.random.randrange(len(app.waiting))
+        insertion = ("LINSERT", make_key("wait"), "BEFORE", app.waiting[index][0], job[0])
+        app.waiting.insert(index + 1, job)
+        app.emit(("HMSET", make_key(job[0]), "timestamp", job[1]), insertion)
+    order = [job[0] for job in app.waiting]
+    app.flush()
+    _history, lines = follow(app.units, RestorePolicy())
+    assert [(line.place, line.id) for line in lines] == [*zip(["", *order], order, strict=False)]

@@ -33,6 +33,7 @@ from sturdis.data.archive.stream.parsing import DELETE_COMMANDS, WriteCommand, e
 from sturdis.data.restore.queues.job_records import (
     CommandArgs,
     DeletedJob,
+    JobPosition,
     LossStatus,
     TrackedJob,
     TrackedScheduler,
@@ -109,6 +110,9 @@ class QueueReplayState:
         self._lowest_rank = 0
         self._highest_rank = 0
         self._rank_before_export = 0
+        self._next_insertions: dict[tuple[float, int], int] = {}
+        """Maps a job's (rank, insertion) to the insertion that is directly behind it."""
+        self._insertion_count = 0
 
     @property
     def has_losses(self) -> bool:
@@ -124,6 +128,15 @@ class QueueReplayState:
     def get_next_job_ids(self, name: bytes, scheduler: TrackedScheduler) -> list[bytes]:
         """Return the IDs that a scheduler's upcoming job can have."""
         return self._next_jobs.get_ids(name, layout.parse_due_time(scheduler.next))
+
+    def make_position_key(self) -> Callable[[TrackedJob], JobPosition]:
+        """Return a sort key for the order in which waiting jobs run, as of now."""
+        places: dict[int, int] = {}
+        for rank in (rank for rank, insertion in self._next_insertions if not insertion):
+            insertion = 0
+            while insertion := self._next_insertions.get((rank, insertion), 0):
+                places[insertion] = len(places) + 1
+        return lambda job: (job.rank, places.get(job.insertion, 0))
 
     def load_export(self, lines: Iterable[tuple[int, QueueRecord]]) -> None:
         """Reset the state from an export's (reference, line) pairs, keeping recorded losses."""
@@ -294,6 +307,7 @@ class QueueReplayState:
             self._set_state(job, line.state, to_bytes(line.place))
         if previous_job and _is_same_job(job, previous_job) and job.state == previous_job.state:
             job.rank = previous_job.rank  # keeps its place among the lost jobs
+            job.insertion = previous_job.insertion
 
     def write(self, writes: Sequence[WriteCommand]) -> None:
         """Apply this queue's writes from one command or transaction of normal processing."""
@@ -439,13 +453,15 @@ class QueueReplayState:
         BullMQ 5 and 6 keep their hashes, but then trim the list by count, starting with the newest
         jobs.
         """
-        oldest = min((job.rank for job in drained if job.state == "waiting"), default=math.inf)
+        position = self.make_position_key()
+        waiting = (job for job in drained if job.state == "waiting")
+        oldest = min(map(position, waiting), default=(math.inf, 0))
         ids = (
             b"repeat:%b:%d" % (name, layout.parse_due_time(scheduler.next))
             for name, scheduler in self._schedulers.items()
         )
         surviving_jobs = filter(None, map(self.jobs.get, ids))
-        return [job for job in surviving_jobs if job.state == "waiting" and job.rank > oldest]
+        return [job for job in surviving_jobs if job.state == "waiting" and position(job) > oldest]
 
     def _record_loss(self, job: TrackedJob, loss: DeletedJob) -> None:
         if loss.fate == "removed":  # cancelling an outdated job also cancels its lost successor
@@ -567,8 +583,18 @@ class QueueReplayState:
                     self._lowest_rank -= 1
                     job.rank = self._lowest_rank
                 elif name == b"LINSERT" and (pivot := self.jobs.get(args[3])):
-                    is_later = args[2].upper() == b"BEFORE"
-                    job.rank = pivot.rank + (0.5 if is_later else -0.5)
+                    if args[2].upper() == b"BEFORE":
+                        self._insert_behind(pivot, job)
+                    else:
+                        job.rank = pivot.rank - 0.5
+
+    def _insert_behind(self, pivot: TrackedJob, job: TrackedJob) -> None:
+        """Link a job in, since no gap between two ranks has room for any number of jobs."""
+        self._insertion_count += 1
+        job.rank, job.insertion = pivot.rank, self._insertion_count
+        if following := self._next_insertions.get((pivot.rank, pivot.insertion)):
+            self._next_insertions[job.rank, job.insertion] = following
+        self._next_insertions[pivot.rank, pivot.insertion] = job.insertion
 
     def _write_job(self, name: bytes, args: CommandArgs) -> None:
         suffix = args[1]
@@ -672,7 +698,7 @@ class QueueReplayState:
         job.score = score
         if state == "waiting":
             self._highest_rank += 1
-            job.rank = self._highest_rank
+            job.rank, job.insertion = self._highest_rank, 0
 
     def _schedule(self, name: bytes, due: bytes) -> None:
         scheduler = self._schedulers.setdefault(name, TrackedScheduler())

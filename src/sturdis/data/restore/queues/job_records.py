@@ -15,6 +15,9 @@ added a job with the same custom ID, or with the deduplication ID of an unfinish
 
 CommandArgs = Sequence[bytes]
 
+JobPosition = tuple[float, int]
+"""A job's `rank`, and its place among the jobs of that rank."""
+
 
 class TrackedJob(Struct, gc=False):
     """A job, represented by its exported line plus all later writes."""
@@ -34,6 +37,8 @@ class TrackedJob(Struct, gc=False):
     """A previous loss of this job, which is resolved once the job has a state again."""
     deduplication_id: bytes = b""
     has_generated_id: bool = False
+    insertion: int = 0
+    """The number of the LINSERT that put the job behind another of the same `rank`, or 0."""
 
     def has_same_custom_id(self, other: "TrackedJob") -> bool:
         """Return whether the application gave both jobs one ID, so that they do the same work."""

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -23,6 +24,7 @@ from sturdis.data.restore.queues.history import QueueReplayState
 from sturdis.data.restore.queues.job_records import (
     CommandArgs,
     DeletedJob,
+    JobPosition,
     TrackedJob,
     parse_zadd_members,
     update_hash,
@@ -137,9 +139,10 @@ class LostJobs:
             "reason": FULL_EXPORT_REASON,
         }
         common_fields |= {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
-        predecessors = self._map_predecessors()
+        position = history.make_position_key()
+        predecessors = self._map_predecessors(position)
         self.outcome.files.add(file)
-        for loss in sorted(self.restored, key=_export_sort_key):
+        for loss in sorted(self.restored, key=partial(_export_sort_key, position)):
             saved_line = _EMPTY_JOB_LINE if loss.job.source is None else load(loss.job.source)
             line = _apply_writes(
                 saved_line if isinstance(saved_line, JobLine) else _EMPTY_JOB_LINE, loss.job
@@ -192,15 +195,17 @@ class LostJobs:
             return to_text(job.id)
         return to_text(job.id + b"-" + job.timestamp)
 
-    def _map_predecessors(self) -> dict[int, str]:
+    def _map_predecessors(self, position: Callable[[TrackedJob], JobPosition]) -> dict[int, str]:
         """Map `id(loss)` to the preceding job's ID, for each job restored as waiting."""
         entries = [
-            (loss.job.state == "waiting", loss.job.rank, self._get_restored_id(loss), id(loss))
+            (loss.job.state == "waiting", position(loss.job), self._get_restored_id(loss), id(loss))
             for loss in self.restored
             if loss.job.state in ("waiting", "active") and not self.is_interrupted(loss)
         ]
         survivors = (job for job in self.history.jobs.values() if job.state == "waiting")
-        order = sorted(chain(entries, ((True, job.rank, to_text(job.id), 0) for job in survivors)))
+        order = sorted(
+            chain(entries, ((True, position(job), to_text(job.id), 0) for job in survivors))
+        )
         names = ("", *(name for _waits, _rank, name, _loss in order))
         return {entry[-1]: name for entry, name in zip(order, names, strict=False)}
 
@@ -220,14 +225,16 @@ class LostJobs:
         return rules.prepare_for_restore(line, self.decide_outcome(loss), loss.time_ms)
 
 
-def _export_sort_key(loss: DeletedJob) -> tuple[bool, float]:
+def _export_sort_key(
+    position: Callable[[TrackedJob], JobPosition], loss: DeletedJob
+) -> tuple[bool, JobPosition]:
     """Sort key that puts children before parents, although a flow is added parent first."""
     job = loss.job
     is_parent = job.state == "waiting-children"
     # Exported parents are already in this order.
     if is_parent and job.source is None:
-        return True, -job.rank
-    return is_parent, job.rank
+        return True, (-job.rank, 0)
+    return is_parent, position(job)
 
 
 def _apply_writes(line: JobLine, job: TrackedJob) -> JobLine:
