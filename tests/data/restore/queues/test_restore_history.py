@@ -272,3 +272,15 @@ def test_jobs_inserted_by_priority_return_in_their_order():
     app.flush()
     _history, lines = follow(app.units, RestorePolicy())
     assert [(line.place, line.id) for line in lines] == [*zip(["", *order], order, strict=False)]
+
+
+def test_scheduler_named_like_a_queue_key_keeps_its_template_when_that_key_expires():
+    app = Application(1)
+    app.emit(
+        ("ZADD", make_key("repeat"), 1_900_000_000_000, "stalled-check"),
+        ("HMSET", make_key("repeat:stalled-check"), "pattern", "0 * * * *"),
+    )
+    app.emit(("DEL", make_key("stalled-check")))
+    app.flush()
+    history, _lines = follow(app.units, RestorePolicy())
+    assert history.lost_schedulers[b"stalled-check"].fields == {"pattern": "0 * * * *"}

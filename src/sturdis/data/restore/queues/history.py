@@ -523,7 +523,9 @@ class QueueReplayState:
         elif key := self._deduplication.pop(suffix, None):
             if job := self.jobs.get(key[0]):
                 job.writes += ((b"DEL", b"de"),)
-        elif scheduler := self._schedulers.get(suffix.removeprefix(layout.SCHEDULED_JOB_PREFIX)):
+        elif suffix.startswith(layout.SCHEDULED_JOB_PREFIX) and (
+            scheduler := self._schedulers.get(suffix.removeprefix(layout.SCHEDULED_JOB_PREFIX))
+        ):
             scheduler.fields = {}
         else:
             self._write_job(b"DEL", (b"DEL", suffix))
