@@ -69,6 +69,12 @@ def test_ordinary_use_never_displaces_a_loss_as_the_default():
         assert not alarms or chosen is alarms[-1]
 
 
+def test_before_flushdb_selects_a_flush():
+    flush = DeletionCandidate(10, 3, is_deletion=True, is_open=True, kind="flush")
+    drain = DeletionCandidate(20, 3, is_deletion=True, is_open=True, kind="drain")
+    assert selection.select_single([flush, drain], "flushdb", names_queues=False).chosen == [flush]
+
+
 def test_the_default_of_the_list_is_every_certain_loss_and_never_a_quiet_one():
     obstacle = TargetError("target.in_use", "it is in use", why="it has keys", do="empty it")
     for seed in SEEDS:

@@ -18,8 +18,11 @@ MAX_DELETIONS_SHOWN = 5
 LEGACY_DELETION_KIND = "deletion"
 """The kind used for losses from older versions of Sturdis, which did not record a cause."""
 
+_FLUSH_KINDS = (("flush", "restart", LEGACY_DELETION_KIND), ("obliterate",))
+
 _MATCHING_KINDS = {
-    "flush": (("flush", "restart", LEGACY_DELETION_KIND), ("obliterate",)),
+    "flush": _FLUSH_KINDS,
+    "flushdb": _FLUSH_KINDS,  # exports do not show which command flushed a database
     "obliterate": (("obliterate", LEGACY_DELETION_KIND), ("flush", "restart")),
     "drain": (("drain",), ("eviction", "")),
     "clean": (("clean",), ("",)),
