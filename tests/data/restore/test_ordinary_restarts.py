@@ -158,6 +158,21 @@ def test_a_young_server_that_takes_over_the_address_must_be_empty(backup_env, is
         assert len(backup_env.waiting()) == (9 if is_empty else 0)
 
 
+def test_manual_restore_pauses_a_bull_queue_whose_jobs_may_have_run(backup_env):
+    backup_env.app(build_add_script("mails", 1, LATER) + build_add_script("mails", 2), "bull")
+    saved = backup_env.save()
+    backup_env.app(build_add_script("mails", 4, LATER), "bull")
+    with backup_env.backup() as process:
+        backup_env.await_current()
+        with restarted_first(backup_env, process, saved):
+            backup_env.app(build_finish_script("mails", 2), "bull")
+        wait_until(lambda: backup_env.status()["open_losses"], "the loss is noticed")
+        args = ("--into", backup_env.url, "--loss", "all", "--yes")
+        result = sturdis("restore", backup_env.address, *args)
+    assert "may have run already" in result.stderr
+    assert is_paused(backup_env, "mails")
+
+
 def test_bull_reruns_no_job_of_the_snapshot_although_its_counter_has_caught_up(backup_env):
     backup_env.app(
         build_add_script("mails", 3)

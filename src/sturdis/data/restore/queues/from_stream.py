@@ -165,7 +165,7 @@ class StreamSource:
                 with encryption.annotate_search_errors(unopened):
                     deletion, earlier_events = chooser.choose(requested)
                 result = search_since(AtOffset(deletion.offset, deletion.history), only=True)
-        if link and request.options.pause:
+        if link and any(outcome.needs_pause(request.options) for outcome in result.outcomes):
             with Masters(link) as masters:
                 for outcome in result.outcomes:
                     pauses.plan_pause(masters, outcome, request.options)

@@ -114,6 +114,14 @@ class QueueRestoreOutcome(Struct):
     """IDs of lost Bull jobs that cannot be restored because they collide with BullMQ key names."""
     added_again: list[tuple[str, str, str]] = field(default_factory=list)
     """The ID, timestamp and file of each job whose outcome is `reused`."""
+    has_lost_pause: bool = False
+    """In replication mode, whether the restore brings back the queue's own pause."""
+
+    def needs_pause(self, options: QueueRestoreOptions) -> bool:
+        """Return whether to add a pause that `queues resume --restored` will end."""
+        if options.pause is not None:
+            return options.pause
+        return bool(self.jobs["unknown"]) and not self.has_lost_pause
 
     def record_job(self, job: str, fate: RestoreDecision) -> None:
         """Record the outcome for a job."""

@@ -43,7 +43,7 @@ def plan_pause(
         UsageError: `usage` if waiting jobs have priorities and the BullMQ version is
             unknown.
     """
-    if not (outcome.jobs["unknown"] if options.pause is None else options.pause):
+    if not outcome.needs_pause(options):
         return
     queue = outcome.queue
     with keyspace.using_database(link := masters.get_connection(queue), queue.db):

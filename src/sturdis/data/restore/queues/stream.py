@@ -196,7 +196,7 @@ class LostJobSearch:
                 lines = (results.add_to(line) for line in jobs.iter_lines(self.replay.load, name))
                 if target and (first := self._get_first_deletion()):
                     lines = (
-                        pauses.enforce_lost_pause(target, jobs.queue, line, first.time_ms)
+                        _enforce_lost_pause(target, jobs, line, first.time_ms)
                         if isinstance(line, QueueLine)
                         else line
                         for line in lines
@@ -442,6 +442,14 @@ def _build_spans(
     else:
         raise plan.no_snapshot_error()
     return [first, *(_ChainSpan(chain) for chain in restorable if chain.name > first.chain.name)]
+
+
+def _enforce_lost_pause(
+    target: RedisConnection, jobs: LostJobs, line: QueueLine, lost_ms: int
+) -> QueueLine:
+    line = pauses.enforce_lost_pause(target, jobs.queue, line, lost_ms)
+    jobs.outcome.has_lost_pause = line.must_pause
+    return line
 
 
 def _make_file_id(events: Sequence[DeletionEvent]) -> str:
