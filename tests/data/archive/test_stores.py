@@ -9,7 +9,7 @@ import threading
 
 import pytest
 
-from sturdis.data.archive import layout
+from sturdis.data.archive import layout, segments
 from sturdis.data.archive.keys import using_keys
 from sturdis.data.archive.notices import BackupInterrupted, BackupRecovered, InSync
 from sturdis.data.archive.stores import contract
@@ -160,6 +160,13 @@ def test_lists_objects_in_order_under_any_prefix(store):
     assert store.objects() == [("a", 3), ("b/1", 3), ("b/10", 3), ("b/2", 3), ("ba/1", 3)]
     assert store.objects("b/1") == [("b/1", 3), ("b/10", 3)]
     assert store.objects("c") == []
+
+
+@pytest.mark.tier("s3")
+def test_backup_can_start_in_a_folder_created_in_the_s3_console(bucket):
+    bucket.request(tiers.program("curl"), "PUT", f"{buckets.BUCKET}/folder/", "--data", "")
+    os.environ.update(bucket.environ())
+    assert segments.open_for_writing(open_store(f"s3://{buckets.BUCKET}/folder")) == ()
 
 
 def test_missing_object_is_reported_and_can_be_deleted(store):

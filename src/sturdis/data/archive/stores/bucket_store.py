@@ -209,7 +209,8 @@ class BucketStore(ABC):
         folder = below.rpartition("/")[0] or None
         listing: list[tuple[str, int]] = []
         for page in obstore.list(self._bucket, folder, offset=start or None, chunk_size=1000):
-            entries = [(item["path"], item["size"]) for item in page]
+            # A folder that was created in a provider's console is an object without a name.
+            entries = [(item["path"], item["size"]) for item in page if item["path"]]
             listing += (entry for entry in entries if entry[0].startswith(below))
             has_passed = any(name[: len(below)] > below for name, _size in entries[-1:])
             if start and has_passed and entries == sorted(entries):  # not every provider sorts
