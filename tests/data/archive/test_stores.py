@@ -169,6 +169,17 @@ def test_backup_can_start_in_a_folder_created_in_the_s3_console(bucket):
     assert segments.open_for_writing(open_store(f"s3://{buckets.BUCKET}/folder")) == ()
 
 
+def test_removal_also_deletes_the_files_that_killed_writers_left_long_ago(tmp_path):
+    store = FolderStore(str(tmp_path))
+    store.create("chain/expired", b"x")
+    for name in (".part-abandoned", ".part-in-progress", "kept"):
+        (tmp_path / "chain" / name).write_bytes(b"x")
+    for name in (".part-abandoned", "kept"):
+        os.utime(tmp_path / "chain" / name, (0, 0))
+    store.remove("chain/expired")
+    assert {path.name for path in (tmp_path / "chain").iterdir()} == {".part-in-progress", "kept"}
+
+
 def test_missing_object_is_reported_and_can_be_deleted(store):
     with pytest.raises(ArchiveError) as exc_info:
         read_content(store, "gone")

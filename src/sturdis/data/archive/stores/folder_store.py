@@ -3,6 +3,7 @@
 import contextlib
 import os
 import tempfile
+import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -17,6 +18,9 @@ logger = Logger(__name__)
 CHUNK_SIZE = 1 << 20
 TEMP_FILE_PREFIX = ".part-"
 """Prefix for temporary files, which can be left behind if a writer is killed."""
+ABANDONED_AFTER_SECONDS = 86_400
+"""A temporary file that has not been written to for this long no longer has a writer."""
+SWEEP_INTERVAL_SECONDS = 3600
 
 
 def _may_hold(folder: str, after: str, below: str) -> bool:
@@ -37,6 +41,7 @@ class FolderStore:
     def __init__(self, path: str) -> None:
         self._root = Path(path)
         self._has_existed = False
+        self._last_sweep: tuple[Path, float] | None = None
 
     def __str__(self) -> str:
         return self._root.as_uri()
@@ -102,9 +107,22 @@ class FolderStore:
         path = self._root / name
         with self._request("remove", name):
             path.unlink(missing_ok=True)
+            self._remove_abandoned_files(path.parent)
             if path.parent != self._root:
                 with contextlib.suppress(OSError):  # not empty
                     path.parent.rmdir()
+
+    def _remove_abandoned_files(self, folder: Path) -> None:
+        """Delete what killed writers left behind. It is never listed, so pruning misses it."""
+        now = time.time()
+        sweep = (folder, now // SWEEP_INTERVAL_SECONDS)
+        if sweep == self._last_sweep:  # pruning removes thousands of objects from one directory
+            return
+        self._last_sweep = sweep
+        with contextlib.suppress(OSError):
+            for path in folder.glob(f"{TEMP_FILE_PREFIX}*"):
+                if now - path.stat().st_mtime > ABANDONED_AFTER_SECONDS:
+                    path.unlink()
 
     @contextlib.contextmanager
     def _temporary_file(self, path: Path, chunks: Iterable[bytes]) -> Iterator[Path]:
