@@ -16,6 +16,7 @@ from sturdis.data.restore.queues.outcomes import QueueRestoreOutcome
 from sturdis.model.bullmq.queues import Queue
 from tests.support.backup_sites import ExportsEnv, StreamEnv
 from tests.support.running import error_code, sturdis
+from tests.support.servers import start_server
 
 embedded = pytest.mark.tier("embedded")
 
@@ -105,6 +106,22 @@ def test_reports_a_parent_that_can_never_run_until_it_is_acknowledged(backup_env
         "Cleared the alert for 1 parent" in sturdis("archive", "accept", backup_env.address).stdout
     )
     assert backup_env.status()["stuck"] == []
+
+
+@pytest.mark.slow
+@embedded
+def test_restore_into_another_server_keeps_the_alert_for_a_stuck_parent(backup_env, tmp_path):
+    backup_env.server.call("HSET", "bull:orders:parent", "name", "job", "timestamp", 1)
+    backup_env.server.call("ZADD", "bull:orders:waiting-children", 1, "parent")
+    restores.record_stuck(
+        backup_env.store, [StuckItem("parent", Queue("bull", "orders"), "parent")]
+    )
+    assert [job["id"] for job in backup_env.status()["stuck"]] == ["parent"]
+    with start_server(tmp_path / "staging") as staging:
+        into = f"redis://127.0.0.1:{staging.port}"
+        process = sturdis("restore", backup_env.address, "--into", into, "--loss", "all", "--yes")
+    assert process.returncode == 0, process.stderr
+    assert [job["id"] for job in backup_env.status()["stuck"]] == ["parent"]
 
 
 @pytest.mark.parametrize(

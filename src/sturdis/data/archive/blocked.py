@@ -4,7 +4,7 @@ A restore checks its queues like `queues check` and records any stuck jobs in th
 status` then rechecks only those jobs, and fails while any of them is still stuck.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice
 
 from msgspec import Struct
@@ -12,7 +12,7 @@ from msgspec import Struct
 from sturdis.access.bullmq import flows
 from sturdis.access.bullmq.next_jobs import NextJobFinder
 from sturdis.access.connect.connected_server import ConnectedServer
-from sturdis.access.redis import keyspace
+from sturdis.access.redis import client, keyspace
 from sturdis.access.redis.client import RedisConnection, execute_pipeline
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import restores
@@ -83,9 +83,25 @@ def record(store: Store, link: RedisConnection, checked: StuckCheckResult) -> No
         ArchiveError: `archive.store`.
     """
     previously_stuck = restores.load_stuck(store)
-    currently_stuck = [*dict.fromkeys((*_iter_still_stuck(link, previously_stuck), *checked.stuck))]
+    still_stuck = [*_iter_still_stuck(link, previously_stuck)]
+    if still_stuck != [*previously_stuck] and _is_other_server(store, link):
+        still_stuck = [*previously_stuck]  # they may still be stuck on the backed-up server
+    currently_stuck = [*dict.fromkeys((*still_stuck, *checked.stuck))]
     if currently_stuck != [*previously_stuck]:
         restores.record_stuck(store, currently_stuck)
+
+
+def _is_other_server(store: Store, link: RedisConnection) -> bool:
+    """Return whether a server is known not to be the one that was backed up last."""
+    from sturdis.data.archive.ownership import observing
+
+    source = observing.read_source(store)
+    info = client.info(link)
+    if source is None or not isinstance(info, Mapping):
+        return False
+    source_ids = {*source.run_ids, *source.replication_ids}
+    server_ids = {info.get("run_id"), info.get("master_replid")}
+    return bool(source_ids) and source_ids.isdisjoint(server_ids)
 
 
 def find_still_stuck(store: Store, server: ConnectedServer) -> list[StuckItem]:
