@@ -140,6 +140,26 @@ def test_data_that_the_archive_lacks_is_never_replaced(store, tmp_path):
         assert conn.call("GET", "a") == b"1"
 
 
+def test_a_location_that_the_server_is_no_longer_backed_up_to_is_refused(store, tmp_path):
+    with run_server(tmp_path / "live") as (server, conn):
+        with run_archiver(server, store):
+            conn.call("SET", "a", 1)
+            wait_until_stored(server)
+        with run_archiver(server, open_store((tmp_path / "another").as_uri())):
+            conn.call("SET", "a", "newer")
+            with pytest.raises(ArchiveError, match="not replaced"):
+                run_replace(server, store, "latest")
+        assert conn.call("GET", "a") == b"newer"
+
+
+def test_replacing_needs_no_permission_to_replicate(store, tmp_path):
+    with run_server(tmp_path / "live") as (server, conn), run_archiver(server, store):
+        conn.call("SET", "a", 1)
+        wait_until_stored(server)
+        conn.call_all([("PUBLISH", "not", "stored"), ("ACL", "SETUSER", "default", "-psync")])
+        assert run_replace(server, store, "latest").undo is not None
+
+
 class Lingering(TcpProxy):
     """Closes the server's side of a connection late, as `kubectl port-forward` does."""
 

@@ -187,14 +187,7 @@ class _LiveServer:
         replication_ids = info.get("master_replid", ""), info.get("master_replid2", "")
         try:
             self._wait_for_archiver(offset)
-            if status.count_archivers(self.link) > 1:  # the first to reply may use another location
-                coverage = status.wait_for_coverage(
-                    self._store, self.link, info, BACKUP_WAIT_SECONDS
-                )
-                if coverage.lacking:
-                    raise point_not_found_error(
-                        coverage.lacking, "wait for the backup process to catch up"
-                    )
+            self._require_coverage(info)
             selection = run.select_restore_objects(
                 self._store, segments.load_chains(self._store), LiveOffset(offset, replication_ids)
             )
@@ -207,6 +200,16 @@ class _LiveServer:
                 raise self._not_archived_error(error.why) from error
             return False
         return True
+
+    def _require_coverage(self, info: Mapping[str, str]) -> None:
+        """Check the backup itself, since the process that replied may write to another location."""
+        lacking = status.wait_for_coverage(
+            self._store, self.link, info, BACKUP_WAIT_SECONDS
+        ).lacking
+        # If the server's backlog cannot be read, a sole backup process is taken at its word.
+        is_trusted = "PSYNC" in lacking and status.count_archivers(self.link) == 1
+        if lacking and not is_trusted:
+            raise point_not_found_error(lacking, "wait for the backup process to catch up")
 
     def flush_all(self, on_undo: Callable[[str], None]) -> str:
         """Delete all keys. Pass the position before the flush to `on_undo`, and return it."""
