@@ -22,6 +22,7 @@ from sturdis.model.address import Address
 from sturdis.model.bullmq.queues import ID_COUNTER_MARGIN
 from sturdis.model.render import pod_scripts
 from sturdis.model.target import TargetRequest
+from tests import matrix
 from tests.support.archives import SETTINGS, archiving, digest, wait_until_stored
 from tests.support.running import STURDIS, error_code
 from tests.support.servers import LOOPBACK, TcpProxy, start_server
@@ -90,6 +91,21 @@ def test_a_full_server_is_emptied_first_and_its_queues_come_back_paused(store, t
         assert conn.call("DBSIZE") == 2502
         assert conn.call("GET", "bull:q:id") == b"%d" % (7 + ID_COUNTER_MARGIN)
         assert conn.call("HGET", "bull:q:meta", "paused") == b"1"
+
+
+@pytest.mark.parametrize("row", matrix.params([matrix.BY_NAME["redis-7.0"]]))
+def test_a_server_that_refuses_writes_for_lack_of_memory_is_replaced(row, store, tmp_path):
+    settings = (*SETTINGS, "--repl-backlog-size", "1mb")
+    with (
+        start_server(tmp_path / "live", *settings, server=row.server) as server,
+        run_archiver(server, store),
+    ):
+        server.call("SET", "kept", 1)
+        point = wait_until_stored(server)
+        server.call("SETRANGE", "large", 20 << 20, "x")
+        server.call("CONFIG", "SET", "maxmemory", "16mb")
+        run_replace(server, store, point)
+        assert server.call("DBSIZE") == 1
 
 
 def test_missing_swapdb_permission_fails_before_the_plan(store, tmp_path):

@@ -116,9 +116,9 @@ def replace_data(
         with _connect(address, store) as server:
             swap_plan = server.plan_swap(_measure_dataset(temp_server.link))
             key_count = sum(server.keys().values())
-            server.require_allowed(
-                swap.build_commands(swap_plan, ())
-            )  # before a full server is emptied
+            server.require_allowed(  # before a full server is emptied
+                swap.build_commands(swap_plan, ()), may_be_full=swap_plan.empties_first
+            )
         replacement = Replacement(restored, key_count, swap_plan.empties_first)
         if not agree(replacement):
             return replacement
@@ -333,14 +333,19 @@ class _LiveServer:
     def _is_own_marker(self, mark: Reply) -> bool:
         return isinstance(mark, bytes) and mark.endswith(self._token)
 
-    def require_allowed(self, commands: list[Command]) -> None:
+    def require_allowed(self, commands: list[Command], *, may_be_full: bool = False) -> None:
         """Check the commands without running them, and raise `target.refused` if any is denied.
 
         If a SELECT were rejected, the following FLUSHDB would flush the wrong database.
         """
         with signals.defer_signals():
             self._run([("MULTI",)])
-            self._run([*commands, ("DISCARD",)])
+            responses = self.link.call_all([*commands, ("DISCARD",)])
+        for reply in responses:
+            # A full Redis 7.0 queues no command, but it checks the permissions first.
+            is_full = isinstance(reply, ErrorReply) and reply.text.startswith("OOM")
+            if not (is_full and may_be_full):
+                require_success(reply, _OPERATION_DESCRIPTION, self._address)
 
     def _run(self, commands: list[Command]) -> None:
         with signals.defer_signals():
