@@ -239,6 +239,12 @@ def test_rejects_ambiguous_local_time():
     assert "Add the UTC offset" in exc_info.value.why
 
 
+def test_a_region_is_an_unknown_time_zone():
+    with pytest.raises(UsageError) as exc_info:
+        plan.parse_moment("2026-10-25 14:02 America/Argentina")
+    assert exc_info.value.why == "the time zone America/Argentina is unknown"
+
+
 def test_number_is_an_offset_if_archived_and_otherwise_a_time():
     time_ms = 1_800_000_000_000
     covered = range(time_ms - 1, time_ms + 1)

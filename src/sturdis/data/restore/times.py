@@ -129,7 +129,7 @@ def _parse_timezone(name: str) -> tzinfo | None:
         return timezone(-shift if offset["sign"] == "-" else shift)
     try:
         return ZoneInfo(name) if "/" in name else None
-    except ZoneInfoNotFoundError:
+    except (ZoneInfoNotFoundError, OSError):  # a region, such as America/Indiana, is a directory
         raise ValueError(f"the time zone {name} is unknown") from None
 
 
