@@ -98,6 +98,8 @@ class StreamCoverage(Struct, frozen=True):
     """The reason that acknowledged writes may be missing from this backup."""
     objects: Sequence[tuple[str, int]] = ()
     """The listing that the chains come from."""
+    is_unverified: bool = False
+    """Whether `lacking` only says that the server's backlog could not be read."""
 
 
 def status(address: str, target: TargetRequest | None) -> StreamStatus:
@@ -300,9 +302,9 @@ def wait_for_coverage(
                 if is_last or done == len(offsets):
                     return coverage
                 continue
-            gap_reason = check_missing_writes(link.address, info, coverage.newest)
+            gap_reason, is_unverified = _inspect_tail(link.address, info, coverage.newest)
             if is_last or not gap_reason:
-                return replace(coverage, lacking=gap_reason)
+                return replace(coverage, lacking=gap_reason, is_unverified=is_unverified)
         else:
             checked = done  # an archiver may have disconnected
             clock.sleep(POLL_SECONDS)
@@ -382,7 +384,14 @@ def belongs_to_server(chain: ArchivedChain, info: Mapping[str, str]) -> bool:
 
 
 def check_missing_writes(server: Address, info: Mapping[str, str], chain: ArchivedChain) -> str:
-    """Explain why a chain may be missing writes up to the offset in `info`, or return "".
+    """Explain why a chain may be missing writes up to the offset in `info`, or return ""."""
+    return _inspect_tail(server, info, chain)[0]
+
+
+def _inspect_tail(
+    server: Address, info: Mapping[str, str], chain: ArchivedChain
+) -> tuple[str, bool]:
+    """Return why a chain may be missing writes, and whether that is only for lack of permission.
 
     An archiver acknowledges PINGs without storing them, and it may write to another store. So the
     bytes between the end of the chain and that offset are read from the server's backlog.
@@ -390,20 +399,20 @@ def check_missing_writes(server: Address, info: Mapping[str, str], chain: Archiv
     start = _end_offset(chain)
     end = replies.get_int_field(info, "master_repl_offset")
     if start >= end:
-        return ""
+        return "", False
     end_message = f"the backup ends at {layout.format_time_ms(chain.end_ms)}"
     has_writes = _has_writes(server, info, start, end)
     if has_writes is None and end - start <= MAX_NON_WRITE_BYTES:
         if (end - start) % PING_BYTES == 0:
-            return ""
-        return f"{end_message}. Checking for later writes requires the PSYNC permission"
+            return "", False
+        return f"{end_message}. Checking for later writes requires the PSYNC permission", True
     if has_writes is False:
-        return ""
-    return (
-        f"{end_message}, {end - start} bytes behind the server. "
-        "It is an old copy, its last segments "
-        "are missing, or the backup process writes to another location"
+        return "", False
+    reason = (
+        f"{end_message}, {end - start} bytes behind the server. It is an old copy, its last "
+        "segments are missing, or the backup process writes to another location"
     )
+    return reason, False
 
 
 def _end_offset(chain: ArchivedChain) -> int:

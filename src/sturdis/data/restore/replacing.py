@@ -203,13 +203,11 @@ class _LiveServer:
 
     def _require_coverage(self, info: Mapping[str, str]) -> None:
         """Check the backup itself, since the process that replied may write to another location."""
-        lacking = status.wait_for_coverage(
-            self._store, self.link, info, BACKUP_WAIT_SECONDS
-        ).lacking
+        coverage = status.wait_for_coverage(self._store, self.link, info, BACKUP_WAIT_SECONDS)
         # If the server's backlog cannot be read, a sole backup process is taken at its word.
-        is_trusted = "PSYNC" in lacking and status.count_archivers(self.link) == 1
-        if lacking and not is_trusted:
-            raise point_not_found_error(lacking, "wait for the backup process to catch up")
+        is_trusted = coverage.is_unverified and status.count_archivers(self.link) == 1
+        if coverage.lacking and not is_trusted:
+            raise point_not_found_error(coverage.lacking, "wait for the backup process to catch up")
 
     def flush_all(self, on_undo: Callable[[str], None]) -> str:
         """Delete all keys. Pass the position before the flush to `on_undo`, and return it."""
