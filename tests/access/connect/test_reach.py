@@ -104,6 +104,14 @@ def test_a_sentinel_is_followed_with_login_and_database(server, tmp_path, protec
     )
 
 
+def test_queries_an_open_sentinel_when_the_master_has_an_acl_user(server, tmp_path):
+    server.call("ACL", "SETUSER", "app", "on", f">{SECRET}", "~*", "+@all")
+    with sentinel(tmp_path / "sentinel", jobs=server.port) as watching:
+        connected = at_address(url(watching, f"app:{SECRET}@"))
+        facts = sentinels.query_all_sentinels(connected.sentinels, connected.address)
+    assert [view.master for view in facts.sentinels] == [f"{LOOPBACK}:{server.port}"]
+
+
 def test_several_masters_require_a_name(server, other, tmp_path):
     with sentinel(tmp_path / "sentinel", jobs=server.port, cache=other.port) as watching:
         address = url(watching)

@@ -141,11 +141,27 @@ def query_all_sentinels(sentinels: Sentinels | None, master: Address) -> Sentine
     views: list[SentinelView] = []
     replicas: list[ReplicaView] = []
     for sentinel in sentinels.addresses:
-        address = add_credentials(sentinel, master)
+        address = _drop_unneeded_login(add_credentials(sentinel, master))
         view, reported_replicas = query_sentinel(str(sentinel), address, sentinels.master_name)
         views.append(view)
         replicas += reported_replicas
     return SentinelFacts(sentinels.master_name, tuple(views), merge_replica_views(replicas))
+
+
+def _drop_unneeded_login(sentinel: Address) -> Address:
+    """Remove the login if the sentinel is open, since it then rejects the master's ACL user."""
+    if sentinel.username and _is_login_rejected(sentinel):
+        anonymous = sentinel.without_login()
+        return sentinel if _is_login_rejected(anonymous) else anonymous
+    return sentinel
+
+
+def _is_login_rejected(address: Address) -> bool:
+    try:
+        client.resolve_credentials(address)
+    except SturdisError as error:
+        return error.code == "access.denied"
+    return False
 
 
 def merge_replica_views(views: list[ReplicaView]) -> tuple[ReplicaView, ...]:
