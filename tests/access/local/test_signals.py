@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 
 import pytest
 
@@ -59,6 +60,19 @@ def test_deferred_signal_is_raised_after_the_block(number):
     with pytest.raises(KeyboardInterrupt):
         signal_while_deferred()
     assert steps == ["inner", "outer"]
+
+
+def test_background_job_also_defers_a_signal_to_the_outermost_block():
+    steps = []
+    before = signal.signal(signal.SIGINT, signal.SIG_IGN)  # as after `&` in a shell script
+    try:
+        with suppress(KeyboardInterrupt), signals.defer_signals():
+            with signals.defer_signals():
+                os.kill(os.getpid(), signal.SIGTERM)
+            steps.append("outer")
+    finally:
+        signal.signal(signal.SIGINT, before)
+    assert steps == ["outer"]
 
 
 def test_child_started_while_deferring_still_receives_signals():

@@ -59,7 +59,8 @@ def defer_signals() -> Iterator[None]:
     Unlike with `suppress_signals`, no signal is lost, and processes started in the block do not
     ignore them. In nested blocks, the outermost one raises.
     """
-    if isinstance(signal.getsignal(signal.SIGINT), _SignalRecorder):
+    # Some of them may be ignored, such as SIGINT in a background job.
+    if any(isinstance(signal.getsignal(number), _SignalRecorder) for number in STOP_SIGNALS):
         yield
         return
     recorder = _SignalRecorder()
