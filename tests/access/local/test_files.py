@@ -1,5 +1,6 @@
 """Local files: permissions, record names and config includes."""
 
+import resource
 import stat
 
 import pytest
@@ -15,6 +16,18 @@ def test_replacing_a_file_keeps_it_private(tmp_path, mode):
     files.write_atomically(str(report), "new")
     assert report.read_text() == "new"
     assert stat.S_IMODE(report.stat().st_mode) == before
+
+
+def test_keeps_the_backup_record_when_a_new_one_cannot_be_written(tmp_path):
+    record = archives.KnownArchive("file:///store", "1")
+    archives.save_archive_record(tmp_path, record)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))  # like a full disk
+    try:
+        archives.save_archive_record(tmp_path, archives.KnownArchive("file:///store", "2"))
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert archives.load_archive_record(tmp_path) == record
 
 
 def test_records_the_backup_of_directories_with_long_paths(tmp_path):

@@ -5,12 +5,13 @@ belong to a server running elsewhere, whose jobs would then run twice.
 """
 
 import contextlib
+import os
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
 
-from sturdis.access.local import server_registry
+from sturdis.access.local import files, server_registry
 from sturdis.errors import ArchiveError, TargetError
 from sturdis.model import formats
 
@@ -36,11 +37,17 @@ def save_archive_record(folder: Path, known: KnownArchive) -> None:
     Raises:
         FormatError: `format.newer` if the existing record uses a newer format.
     """
-    load_archive_record(folder)
+    if load_archive_record(folder) == known:
+        return
     with contextlib.suppress(OSError):
         path = server_registry.record_path("archives", folder)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        path.write_bytes(msgspec.json.encode(known))
+        temporary = path.with_name(f".{os.getpid()}")
+        try:  # a full disk or a crash must not empty the existing record
+            files.write_durably(temporary, msgspec.json.encode(known))
+            temporary.replace(path)
+        finally:
+            temporary.unlink(missing_ok=True)
 
 
 def load_archive_record(folder: Path) -> KnownArchive | None:
