@@ -5,7 +5,7 @@ import stat
 
 import pytest
 
-from sturdis.access.local import archives, files, server_conf
+from sturdis.access.local import archives, files, folder_scan, server_conf
 
 
 @pytest.mark.parametrize("mode", [0o600, 0o640])
@@ -28,6 +28,13 @@ def test_keeps_the_backup_record_when_a_new_one_cannot_be_written(tmp_path):
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert archives.load_archive_record(tmp_path) == record
+
+
+@pytest.mark.parametrize("name", ["dump.rdb", "appendonly.aof"])
+def test_finds_a_data_file_beside_a_directory_with_the_same_stem(tmp_path, name):
+    (tmp_path / name).touch()
+    (tmp_path / name).with_suffix("").mkdir()
+    assert [data.name for data in folder_scan.list_data_files(tmp_path)] == [name]
 
 
 def test_records_the_backup_of_directories_with_long_paths(tmp_path):

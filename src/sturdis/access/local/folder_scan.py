@@ -147,7 +147,8 @@ def _multi_part_aofs(folder: Path) -> Iterator[StoredData]:
 
 def _is_copy(name: str, names: Collection[str]) -> bool:
     """Return whether `name` looks like a copy of a sibling file, such as dump.rdb.bak."""
-    return any(name.startswith(f"{original}.") for original in names)
+    suffixes = (name.removeprefix(other) for other in names if name.startswith(f"{other}."))
+    return any(suffix not in (".rdb", ".aof") for suffix in suffixes)
 
 
 def _get_empty_base_time(parts: Path) -> int:
