@@ -4,13 +4,18 @@ import json
 import re
 import subprocess
 
+import msgspec
 import pytest
 
+from sturdis.data.migrate import run
+from sturdis.data.migrate.plan import MigrationMarker, Side
+from sturdis.data.migrate.server import MARKER_KEY
+from sturdis.data.migrate.server_state import UNREACHABLE_MASTER
 from sturdis.model.facts import Unavailable
 from sturdis.model.modules import is_config_rewrite_safe
 from sturdis.model.replies import as_text
 from tests import matrix
-from tests.support.moves import NO_SYNC_DELAY, migrate, two_servers
+from tests.support.moves import NO_SYNC_DELAY, migrate, two_servers, url
 from tests.support.servers import start_server
 
 MODULE_SOURCE = """
@@ -75,3 +80,16 @@ def test_warns_if_the_new_server_has_no_persistence(tmp_path):
 
 def test_rewrite_is_unsafe_if_modules_are_unknown():
     assert not is_config_rewrite_safe(Unavailable("denied"))
+
+
+@pytest.mark.tier("embedded")
+def test_dry_run_does_not_promote_an_old_server_that_lost_its_marker(tmp_path):
+    marker = msgspec.json.encode(
+        MigrationMarker("move", "old", "new", 0, turn=1, writer=Side.TARGET)
+    )
+    with two_servers(tmp_path) as (old, new):
+        old.call("SET", "stale", 1)
+        old.call("REPLICAOF", *UNREACHABLE_MASTER)
+        new.call("SET", MARKER_KEY, marker)
+        run.migrate(url(old), url(new), agree=lambda _plan: False)
+        assert old.info("replication")["role"] == "slave"

@@ -404,10 +404,10 @@ def _build_plan(
         _reject_other_migration(marker, str(old), str(new))
     facts = _collect_preflight_facts(old, new, asked_to_copy=copies)
     # A target that was emptied or replaced since the last attempt must be checked again.
-    starts_over = pair.target.note is None and pair.source.role is MigrationRole.PRIMARY
     is_new = (
         goal is MigrationGoal.MOVE
-        and (marker is None or starts_over)
+        and (marker is None or pair.target.note is None)
+        and pair.source.role is MigrationRole.PRIMARY  # The permission check would promote it.
         and pair.target.role is MigrationRole.PRIMARY
     )
     warnings = (
