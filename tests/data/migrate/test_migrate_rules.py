@@ -247,3 +247,22 @@ def test_refuses_confirmation_if_the_target_lost_its_data():
     world.target = Server()
     with pytest.raises(MigrateError, match="the new server is empty"):
         world.run(MigrationGoal.CONFIRM)
+
+
+def make_state_after_source_crash() -> MigrationState:
+    """Return the state after the read-only old server reloaded a snapshot that has no marker."""
+    moved = replace(NOTE, turn=1, writer=Side.TARGET)
+    return MigrationState(
+        MigrationServerStatus(MigrationRole.CLOSED),
+        MigrationServerStatus(MigrationRole.PRIMARY, moved),
+    )
+
+
+def test_rollback_does_not_promote_an_old_server_that_lost_its_marker():
+    with pytest.raises(MigrateError, match="the old server is not empty"):
+        next_step(MigrationGoal.ABORT, make_state_after_source_crash())
+
+
+def test_confirms_after_the_old_server_lost_its_marker():
+    step = next_step(MigrationGoal.CONFIRM, make_state_after_source_crash())
+    assert step == MigrationStep(StepKind.FORGET, Side.TARGET)

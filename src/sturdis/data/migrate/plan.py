@@ -176,9 +176,13 @@ class MigrationState(Struct, frozen=True):
     def writer(self) -> Side:
         """The server with the clients' latest writes, regardless of its current role."""
         target = self.target.note
-        was_emptied = self.source.is_empty and self.source.note is None
-        was_emptied = was_emptied and self.target.role is MigrationRole.PRIMARY
-        if target is None or not (self.is_same_migration or was_emptied):
+        # The source was emptied, or crashed and reloaded a snapshot from before the migration.
+        was_reset = (
+            self.source.note is None
+            and (self.source.is_empty or self.source.role is MigrationRole.CLOSED)
+            and self.target.role is MigrationRole.PRIMARY
+        )
+        if target is None or not (self.is_same_migration or was_reset):
             return Side.SOURCE
         source = self.source.note
         return source.writer if source is not None and source.turn > target.turn else target.writer
@@ -359,7 +363,7 @@ def _plan_confirmation(pair: MigrationState) -> MigrationStep | None:
             raise _target_emptied_error()
         return None
     if not (
-        pair.is_same_migration
+        (pair.is_same_migration or source.role is MigrationRole.CLOSED)
         and pair.writer is Side.TARGET
         and target.role is MigrationRole.PRIMARY
     ):
