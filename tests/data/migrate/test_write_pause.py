@@ -41,3 +41,24 @@ def test_each_step_renews_the_pause_on_the_read_only_server(tmp_path):
         run.run_handover(MigrationGoal.MOVE, handover)
 
     assert not unchecked
+
+
+def test_old_server_stays_read_only_if_a_copy_is_interrupted_after_the_switch(tmp_path):
+    class InterruptedHandover(Handover):
+        def do(self, step):
+            if step.act is StepKind.RELEASE:
+                raise KeyboardInterrupt
+            super().do(step)
+
+    with (
+        two_servers(tmp_path) as (old, new),
+        MigrationServer(Address(LOOPBACK, old.port)) as source,
+        MigrationServer(Address(LOOPBACK, new.port)) as target,
+    ):
+        source.reject_concurrent_run()
+        target.reject_concurrent_run()
+        handover = InterruptedHandover(source, target, ManualClientSwitch(60, print), copies=True)
+        with pytest.raises(KeyboardInterrupt):
+            run.run_handover(MigrationGoal.MOVE, handover)
+
+        assert not source.inspect().is_master

@@ -471,6 +471,7 @@ class Handover:
         marker = replace(
             marker, failed_writes=other_state.failed_writes, unknown_writes=unsupported_writes
         )
+        self._may_reopen = False  # A copy has no PROMOTE step, and a rerun would now go forward.
         server.write_marker(replace(marker, is_left=False))
 
     def _redirect_clients(self, side: Side) -> None:
