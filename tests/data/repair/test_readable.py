@@ -73,3 +73,18 @@ def test_a_finished_job_that_would_run_again_is_named():
             counter=1,
         )
         assert list(contents.find_rerun_jobs(QueueScan((queue,), {0: 1}))) == expected
+
+
+@pytest.mark.parametrize(
+    "earlier",
+    [
+        [(b"PEXPIREAT", b"session", b"1"), (b"HDEL", b"session", b"a")],
+        [(b"PEXPIREAT", b"draft", b"1"), (b"RENAME", b"draft", b"session")],
+        [(b"RESTORE", b"session", b"1", b"payload", b"ABSTTL")],
+        [(b"HPEXPIREAT", b"session", b"1", b"FIELDS", b"1", b"count")],
+    ],
+)
+def test_does_not_require_a_key_that_was_written_after_it_got_a_ttl(earlier):
+    commands = [command(*words) for words in earlier]
+    written = command(b"HINCRBY", b"session", b"count", b"1")
+    assert find_missing({b"old", b"gone"}, *commands, written) == []

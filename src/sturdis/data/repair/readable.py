@@ -39,7 +39,15 @@ _CREATE_COMMANDS = frozenset(
 )
 """Commands that always leave their key in existence."""
 
-_EXPIRE_COMMANDS = frozenset(b"EXPIRE EXPIREAT GETEX PEXPIRE PEXPIREAT PSETEX SETEX".split())
+_EXPIRE_COMMANDS = frozenset(
+    b"EXPIRE EXPIREAT GETEX HEXPIRE HEXPIREAT HGETEX HPEXPIRE HPEXPIREAT HSETEX PEXPIRE PEXPIREAT "
+    b"PSETEX RESTORE SETEX".split()
+)
+"""Commands that may give their key, or all of its fields, a TTL."""
+
+_TRANSFER_COMMANDS = frozenset((b"COPY", b"RENAME", b"RENAMENX"))
+"""Commands that pass a key's TTL on to another key."""
+
 _SET_TTL_OPTIONS = frozenset((b"EX", b"EXAT", b"KEEPTTL", b"PX", b"PXAT"))
 """SET options that set or preserve a TTL."""
 _FINISHED_STATES = frozenset((*job_states.FINISHED_STATES, REMOVED_STATE))
@@ -115,10 +123,13 @@ class ExpectedState:
         elif name in _EXPIRE_COMMANDS or name == b"SET":
             key_states[args[1]] = KeyState.EXPIRING
         elif name in _MULTI_KEY_COMMANDS or name not in KNOWN_COMMANDS:
-            key_states.update(dict.fromkeys(args[1:], KeyState.OPEN))
+            _mark_as_open(key_states, args[1:])
+        elif name in _TRANSFER_COMMANDS:
+            _mark_as_open(key_states, args[1:2])
+            key_states[args[2]] = KeyState.EXPIRING
         else:
             # a command may write to its first key, its second, or the one after STORE
-            key_states.update(dict.fromkeys((*args[1:3], args[-1]), KeyState.OPEN))
+            _mark_as_open(key_states, (*args[1:3], args[-1]))
 
     def find_mismatched_keys(
         self, existing: KeyLookup, base: Iterable[tuple[int, RdbRecord]]
@@ -172,6 +183,13 @@ class ExpectedState:
                     and state_counts.keys() & PENDING_STATES
                 ):
                     yield job_states.format_key_name(queue.db, queue.base + b":" + job)
+
+
+def _mark_as_open(key_states: dict[bytes, KeyState], keys: Iterable[bytes]) -> None:
+    """Record that keys may or may not exist, without forgetting that they have a TTL."""
+    for key in keys:
+        if key_states.get(key) is not KeyState.EXPIRING:
+            key_states[key] = KeyState.OPEN
 
 
 def _has_ttl_option(args: CommandArgs) -> bool:
