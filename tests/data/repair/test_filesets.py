@@ -167,3 +167,9 @@ def test_manifest_damage_never_loses_a_file(has_times, left):
         wrong = [bytes((byte ^ 1 << bit,)) for bit in range(4)] + [b"", b"\n", b"#"]
         for text in (before, *(before + new + behind for new in wrong)):
             assert get_loaded_names(find(text, *files)) == list(ALL), text
+
+
+def test_new_file_does_not_take_the_name_of_a_missing_one():
+    file_set = find(MANIFEST, BASE, SECOND)
+    entries = filesets.plan_renames(file_set, {SECOND.encode()}, [BASE.encode(), SECOND.encode()])
+    assert entries[SECOND.encode()].name == b"appendonly.aof.4.incr.aof"

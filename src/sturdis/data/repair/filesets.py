@@ -101,6 +101,8 @@ class FileSet:
     undecided: tuple[str, ...] = ()
     """Notes about loaded files that might not belong to this set."""
     rank: FileSetRank = _NO_PENALTY
+    max_listed: int = 0
+    """The highest sequence number in the manifest's filenames, even if that file is missing."""
 
     @property
     def loaded(self) -> tuple[ManifestEntry, ...]:
@@ -167,9 +169,11 @@ def find_file_sets(text: bytes | None, present: Collection[StoredFile]) -> tuple
         for file_set in _infer_sets_from_names(base, increments, files, problem):
             if file_set.loaded not in [existing.loaded for existing in file_sets]:
                 file_sets.append(_rank_file_set(file_set, bases, increments, files))
+    listed = filter(None, map(_parse_filename, to_text(text or b"").split()))
+    max_listed = max(map(_get_sequence, listed), default=0)
     return tuple(
         sorted(
-            (candidate for candidate in file_sets if candidate.loaded),
+            (replace(found, max_listed=max_listed) for found in file_sets if found.loaded),
             key=lambda candidate: candidate.rank,
         )
     )
@@ -396,10 +400,14 @@ def plan_renames(
 
 
 def get_max_sequence(found: FileSet, present: Collection[bytes]) -> int:
-    """Return the highest sequence number in use."""
+    """Return the highest sequence number in use.
+
+    This includes the missing files that the old manifest lists. If a new file took such a name,
+    that manifest would load it in addition to the original, after an interruption or an undo.
+    """
     matches = (_FILENAME_PATTERN.fullmatch(to_text(name)) for name in present)
     numbers = [int(match["number"]) for match in matches if match]
-    return max([*numbers, *map(_get_sequence, found.loaded)], default=0)
+    return max([found.max_listed, *numbers, *map(_get_sequence, found.loaded)])
 
 
 def build_rewrite_entries(
