@@ -6,7 +6,7 @@ from sturdis.data.migrate.clients import ManualClientSwitch
 from sturdis.data.migrate.forward import require_compatible_access
 from sturdis.data.migrate.handover import Handover
 from sturdis.data.migrate.plan import MigrationGoal, MigrationMarker
-from sturdis.data.migrate.run import run_handover
+from sturdis.data.migrate.run import migrate_and_forward, run_handover
 from sturdis.data.migrate.server import MigrationServer
 from sturdis.errors import MigrateError
 from sturdis.model.address import DEFAULT_TLS, Address
@@ -73,3 +73,17 @@ def test_abort_removes_the_old_password_from_the_target(server, tmp_path):
     ):
         run_handover(MigrationGoal.ABORT, Handover(old, new, ManualClientSwitch(0, print)))
         assert new.get_settings("masterauth") == {"masterauth": ""}
+
+
+@pytest.mark.parametrize(("new_password", "expected_count"), [("", 1), ("secret", 0)])
+def test_warns_if_forwarding_would_remove_the_need_for_a_password(
+    tmp_path, new_password, expected_count
+):
+    results = []
+    with two_servers(tmp_path) as (old, new):
+        old.call("CONFIG", "SET", "requirepass", "secret")
+        new.call("CONFIG", "SET", "requirepass", new_password)
+        source, target = (url(side).replace("//", "//default:secret@") for side in (old, new))
+        migrate_and_forward(source, target, agree=lambda _plan: False, done=results.append)
+    warnings = [text for text in results[0].plan.warnings if "without a password" in text]
+    assert len(warnings) == expected_count

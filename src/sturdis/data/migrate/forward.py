@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import socket
 import threading
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -12,10 +12,11 @@ from typing import Any, TypeVar
 import msgspec
 
 from sturdis.access.local import ports
+from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.connection_errors import CONNECT_TIMEOUT_SECONDS
 from sturdis.data.migrate import compatibility
 from sturdis.data.migrate.server import MigrationServer
-from sturdis.errors import MigrateError, SturdisError
+from sturdis.errors import AccessError, MigrateError, SturdisError
 from sturdis.model.address import Address
 
 CHUNK_BYTES = 1 << 16
@@ -219,6 +220,23 @@ def require_compatible_access(source: MigrationServer, target: MigrationServer) 
         raise _forwarding_error(
             f"the new server rejects the clients' credentials: {error.why}"
         ) from error
+
+
+def iter_access_warnings(source: MigrationServer, target: MigrationServer) -> Iterator[str]:
+    """Yield a warning if the old address would no longer require a password."""
+    if _requires_login(source) and not _requires_login(target):
+        yield (
+            f"the new server accepts clients without a password, so anyone who can reach {source} "
+            "will have full access while it is forwarded. Set a password on the new server first"
+        )
+
+
+def _requires_login(server: MigrationServer) -> bool:
+    try:
+        RedisConnection(replace(server.address, username=None, password=None)).close()
+    except AccessError:
+        return True
+    return False
 
 
 def require_replication(source: MigrationServer, target: MigrationServer) -> None:
