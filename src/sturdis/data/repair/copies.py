@@ -79,6 +79,8 @@ MIN_FREE_BYTES = 16 << 20
 
 def choose_backup_path(path: Path, before: str = "repair") -> Path:
     """Return an unused sibling path for a backup, named after the operation and time."""
+    if path.name == "..":  # `with_name` would give a path inside the directory
+        path = path.resolve()
     timestamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
     base_path = path.with_name(f"{path.name}.before-{before}-{timestamp}")
     numbered_paths = (
