@@ -425,6 +425,21 @@ def test_the_page_is_green_only_if_nothing_is_wrong_or_unseen(trouble):
 
 
 @pytest.mark.pure
+def test_the_page_shows_a_scheduler_that_is_due_after_the_year_9999():
+    scheduler = SchedulerStats("daily", next_run=NOW + 20_000_000 * DAY)
+    view = WatchView(
+        "t",
+        60,
+        NOW,
+        queues={"bull:a": IDLE},
+        activity={"bull:a": QueueActivity(NOW - DAY, schedulers=[scheduler])},
+    )
+    root = parse_page(content.render_dashboard(view, None, NOW))
+    row = root.find(".//table[@class='jobs']//tr[td]")
+    assert texts(row, "td")[-1] == "in 20000000 days"
+
+
+@pytest.mark.pure
 def test_the_page_has_failed_jobs_names_schedulers_and_the_board():
     names = {
         "fine": JobStats(1200, wait=0.25, duration=3),

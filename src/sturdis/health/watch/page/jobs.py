@@ -89,7 +89,10 @@ def _render_duration(seconds: float | None) -> str:
 def _render_relative_time(timestamp: float, now: float) -> str:
     distance = format_duration(abs(now - timestamp))
     relative = f"in {distance}" if timestamp > now else f"{distance} ago"
-    return f'<span title="{format_datetime(timestamp)} UTC">{relative}</span>'
+    try:
+        return f'<span title="{format_datetime(timestamp)} UTC">{relative}</span>'
+    except (ValueError, OverflowError, OSError):  # a scheduler can be due after the year 9999
+        return relative
 
 
 def _render_table(head: Sequence[str], rows: Sequence[Sequence[str]], total: int) -> Iterator[str]:
