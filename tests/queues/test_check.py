@@ -1,6 +1,7 @@
 """`queues check` finds each broken invariant, `repair` fixes it, and `restore` undoes that."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +12,7 @@ from sturdis.health.doctor.run import doctor
 from sturdis.model.address import Address
 from sturdis.model.bullmq.problems import ProblemKind
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import ErrorReply
 from sturdis.queues import export_run, restore
 from sturdis.queues.check import run as check
 from sturdis.queues.repair.plan import RepairChoices
@@ -219,6 +221,19 @@ def test_unreadable_child_is_unknown(link):
         add(link, 1, base="secret:parts")
         report = check.check(reader, QUICK)
         assert (report.problems, report.gaps) == ((), ("1 possible queue was not read",))
+
+
+@pytest.mark.parametrize(("rule", "expected"), [("+memory", True), ("-memory", False)])
+def test_memory_can_be_measured_by_a_user_who_is_limited_to_another_prefix(link, rule, expected):
+    link.call("ACL", "SETUSER", "app", "reset", "on", ">word", "~app:*", "+@all", rule)
+    address = Address(LOOPBACK, link.address.port, username="app", password="word")
+    with RedisConnection(address) as conn:
+        assert check.can_measure_memory(conn) is expected
+
+
+def test_memory_can_be_measured_on_a_master_that_redirects_the_probe():
+    master = SimpleNamespace(call=lambda *_command: ErrorReply("MOVED 3999 127.0.0.1:7001"))
+    assert check.can_measure_memory(master)
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,9 @@ from sturdis import errors
 from sturdis.access.bullmq import discovery, queues, search
 from sturdis.access.bullmq.search import QueueSearchResult
 from sturdis.access.bullmq.spill import temporary_database
-from sturdis.access.redis import keyspace
+from sturdis.access.redis import fallbacks, keyspace
 from sturdis.access.redis.client import RedisConnection, RefusedError
+from sturdis.access.redis.cluster import parse_redirect
 from sturdis.access.redis.masters import Masters
 from sturdis.model import ignore as ignoring
 from sturdis.model.bullmq.coverage import SearchCoverage
@@ -116,7 +117,12 @@ class CheckSession(Struct, frozen=True):
 
 def can_measure_memory(link: RedisConnection) -> bool:
     """Return whether MEMORY USAGE is available. Some managed services disable it."""
-    return not isinstance(link.call("MEMORY", "USAGE", "bull:sturdis:meta"), ErrorReply)
+    reply = link.call("MEMORY", "USAGE", "bull:sturdis:meta")
+    if not isinstance(reply, ErrorReply):
+        return True
+    # The key may belong to another master, or be outside the user's key patterns.
+    is_key_denied = reply.is_forbidden and not fallbacks.is_command_unavailable(reply)
+    return is_key_denied or parse_redirect(reply) is not None
 
 
 def check(
