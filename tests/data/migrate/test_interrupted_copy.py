@@ -4,8 +4,10 @@ import pytest
 
 from sturdis.data.migrate import run
 from sturdis.data.migrate.clients import ManualClientSwitch
+from sturdis.data.migrate.handover import Handover
 from sturdis.errors import ClusterError
 from tests.support.moves import two_servers, url
+from tests.support.servers import start_server
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.slow]
 
@@ -26,3 +28,27 @@ def test_old_server_stays_read_only_once_the_switch_is_recorded(tmp_path):
             )
 
         assert old.info("replication")["role"] == "slave"
+
+
+def test_resumed_switch_reports_jobs_added_to_a_managed_server_since_the_copy(
+    tmp_path, monkeypatch
+):
+    def stop(_handover, _side):
+        raise InterruptedError
+
+    with (
+        start_server(tmp_path / "old", "--rename-command", "REPLICAOF", "") as old,
+        start_server(tmp_path / "new") as new,
+    ):
+        old.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10_000)
+        old.call("RPUSH", "bull:mails:wait", old.call("INCR", "bull:mails:id"))
+        with monkeypatch.context() as killed:
+            killed.setattr(Handover, "_record_switch", stop)
+            killed.setattr(Handover, "clean_up", lambda _handover: None)
+            with pytest.raises(InterruptedError):
+                run.migrate(url(old), url(new), agree=lambda _plan: True, copies=True)
+        old.call("RPUSH", "bull:mails:wait", old.call("INCR", "bull:mails:id"))
+
+        result = run.migrate(url(old), url(new), agree=lambda _plan: True, copies=True)
+
+    assert result.strays == 1

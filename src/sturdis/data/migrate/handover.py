@@ -460,6 +460,9 @@ class Handover:
             server.configure(MIGRATION_SETTINGS | {"repl-backlog-size": str(size)})
         queues = self._queues or contents.list_queue_names(server.link)
         old_job_count = contents.count_added_jobs(other.link, queues)
+        if self._paused_side is None:
+            # After an interruption, a server that stays writable may have jobs that were not moved.
+            old_job_count = min(old_job_count, contents.count_added_jobs(server.link, queues))
         other.renew_pause()  # this step takes the most round trips
         contents.advance_job_ids(server.link, queues)
         other_state = other.inspect()
