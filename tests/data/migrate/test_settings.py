@@ -75,15 +75,15 @@ def test_abort_removes_the_old_password_from_the_target(server, tmp_path):
         assert new.get_settings("masterauth") == {"masterauth": ""}
 
 
-@pytest.mark.parametrize(("new_password", "expected_count"), [("", 1), ("secret", 0)])
-def test_warns_if_forwarding_would_remove_the_need_for_a_password(
-    tmp_path, new_password, expected_count
-):
-    results = []
+def test_refuses_to_forward_to_a_server_without_a_password(tmp_path):
     with two_servers(tmp_path) as (old, new):
         old.call("CONFIG", "SET", "requirepass", "secret")
-        new.call("CONFIG", "SET", "requirepass", new_password)
         source, target = (url(side).replace("//", "//default:secret@") for side in (old, new))
+        with pytest.raises(MigrateError) as refusal:
+            migrate_and_forward(source, target, agree=lambda _plan: False)
+        assert "has no password" in refusal.value.why
+
+        new.call("CONFIG", "SET", "requirepass", "secret")
+        results = []
         migrate_and_forward(source, target, agree=lambda _plan: False, done=results.append)
-    warnings = [text for text in results[0].plan.warnings if "without a password" in text]
-    assert len(warnings) == expected_count
+        assert len(results) == 1

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import socket
 import threading
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Coroutine, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -220,14 +220,11 @@ def require_compatible_access(source: MigrationServer, target: MigrationServer) 
         raise _forwarding_error(
             f"the new server rejects the clients' credentials: {error.why}"
         ) from error
-
-
-def iter_access_warnings(source: MigrationServer, target: MigrationServer) -> Iterator[str]:
-    """Yield a warning if the old address would no longer require a password."""
+    # A server without a password accepts any password for the default user.
     if _requires_login(source) and not _requires_login(target):
-        yield (
-            f"the new server accepts clients without a password, so anyone who can reach {source} "
-            "will have full access while it is forwarded. Set a password on the new server first"
+        raise _forwarding_error(
+            f"the new server has no password, so anyone who can reach {source} would have full "
+            "access to it"
         )
 
 

@@ -22,7 +22,6 @@ from sturdis.data.migrate.clients import WAIT_SECONDS, ManualClientSwitch
 from sturdis.data.migrate.environment import MigrationEnvironment
 from sturdis.data.migrate.forward import (
     ForwardedClients,
-    iter_access_warnings,
     require_compatible_access,
     require_replication,
 )
@@ -202,7 +201,6 @@ def migrate_and_forward(
         new = environment.new
         require_compatible_access(old, new)
         require_replication(old, new)
-        environment.warnings = tuple(iter_access_warnings(old, new))
         handover = Handover(old, new, clients, tell, grace=grace)
         migration_plan = replace(
             _build_plan(MigrationGoal.MOVE, environment, handover, tell), is_done=False
