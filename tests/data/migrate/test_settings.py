@@ -76,14 +76,14 @@ def test_abort_removes_the_old_password_from_the_target(server, tmp_path):
 
 
 def test_refuses_to_forward_to_a_server_without_a_password(tmp_path):
+    results = []
     with two_servers(tmp_path) as (old, new):
         old.call("CONFIG", "SET", "requirepass", "secret")
         source, target = (url(side).replace("//", "//default:secret@") for side in (old, new))
         with pytest.raises(MigrateError) as refusal:
-            migrate_and_forward(source, target, agree=lambda _plan: False)
+            migrate_and_forward(source, target, agree=lambda _plan: False, done=results.append)
         assert "has no password" in refusal.value.why
 
         new.call("CONFIG", "SET", "requirepass", "secret")
-        results = []
         migrate_and_forward(source, target, agree=lambda _plan: False, done=results.append)
         assert len(results) == 1
