@@ -1,5 +1,6 @@
 """Parse `sturdis cli` arguments: Sturdis options, redis-cli options and the Redis command."""
 
+import re
 from collections.abc import Sequence
 from itertools import takewhile
 
@@ -72,16 +73,17 @@ def _reject_trailing_url(args: Sequence[str], options: set[str]) -> None:
 
 def _extract_redis_command(args: Sequence[str], options: set[str]) -> list[str]:
     """Return the Redis command, dropping any `--` used to escape option-like arguments."""
-    option_indexes = [index for index, arg in enumerate(args) if arg.partition("=")[0] in options]
+    names = [arg.partition("=")[0] for arg in args]
+    if args[0].lower() in DELETE_COMMANDS:  # `del KEY -n1` would delete KEY in database 0
+        names = [re.sub(r"^(-[np])\d+$", r"\1", name) for name in names]
+    option_indexes = [index for index, name in enumerate(names) if name in options]
     if option_indexes and "--" in args[: option_indexes[0]]:
         index = args.index("--")
         return [*args[:index], *args[index + 1 :]]
-    server_option_indexes = [
-        index for index in option_indexes if args[index].partition("=")[0] in SERVER_OPTIONS
-    ]
+    server_option_indexes = [index for index in option_indexes if names[index] in SERVER_OPTIONS]
     if not server_option_indexes:
         return list(args)
-    option = args[server_option_indexes[0]].partition("=")[0]
+    option = names[server_option_indexes[0]]
     raise UsageError(
         "usage",
         f"{option} must come before the Redis command, so nothing was sent",
