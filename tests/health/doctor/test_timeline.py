@@ -217,5 +217,7 @@ def test_queue_option_limits_the_report_and_the_exit_code(tmp_path):
 def test_reading_waiting_jobs_causes_no_wrongtype_errors(tmp_path):
     with start_server(tmp_path, *SETTINGS) as server:
         subprocess.run(build_command(server, "fill"), check=True)
+        server.call("SET", "bull:mails:1:lock", "token", "EX", 600)
+        server.call("RPUSH", "bull:mails:1:logs", "line")
         assert "mails" in sturdis("doctor", url_of(server), "--now").stdout
         assert "errorstat_WRONGTYPE" not in server.info("errorstats")

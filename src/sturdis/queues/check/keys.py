@@ -23,6 +23,8 @@ of a long list."""
 
 MAX_EXAMPLES = 5
 
+_JOB_FIELDS = (b"timestamp", b"parentKey", b"finishedOn")
+
 MAX_PREFIXES = 1_000
 """Maximum number of prefixes used to group non-queue keys."""
 
@@ -200,20 +202,33 @@ class KeyClassifier:
             if is_job and invariants.id_matches_options(suffix, as_byte_strings(fields)[1]):
                 self.former.add(queue)
 
+    def _read_possible_jobs(self, keys: Sequence[tuple[Queue, bytes]]) -> dict[bytes, Reply]:
+        """Read the keys that may be jobs, without increasing the server's error counters."""
+        names = []
+        unlikely_names = []  # such as locks and logs, unless a custom ID looks like one
+        for queue, suffix in keys:
+            if suffix not in RESERVED_SUFFIXES:
+                is_likely = layout.classify(suffix).type in ("hash", None)
+                (names if is_likely else unlikely_names).append(queue.key(suffix))
+        commands = [(b"HMGET", name, *_JOB_FIELDS) for name in names]
+        replies = execute_pipeline(
+            self._link, [*commands, *((b"TYPE", name) for name in unlikely_names)]
+        )
+        types = zip(unlikely_names, replies[len(names) :], strict=True)
+        hashes = dict(zip(names, replies, strict=False))
+        if others := [name for name, kind in types if kind == b"hash"]:
+            commands = [(b"HMGET", name, *_JOB_FIELDS) for name in others]
+            hashes.update(zip(others, execute_pipeline(self._link, commands), strict=True))
+        return hashes
+
     def _add_queue_keys(self, by_queue: Mapping[Queue, Sequence[_ScannedKey]]) -> None:
         """Batch key reads across queues to reduce round trips for small queues."""
         keys = [(queue, key) for queue, queue_keys in by_queue.items() for key in queue_keys]
-        commands = [
-            (b"HMGET", queue.key(key.suffix), b"timestamp", b"parentKey", b"finishedOn")
-            for queue, key in keys
-            # Reading a queue's fixed keys as jobs would increase the server's error counters.
-            if key.suffix not in RESERVED_SUFFIXES
-        ]
-        hashes = iter(execute_pipeline(self._link, commands))
+        hashes = self._read_possible_jobs([(queue, key.suffix) for queue, key in keys])
         job_keys: dict[Queue, list[_JobKey]] = defaultdict(list)
         others = []
         for queue, key in keys:
-            fields = None if key.suffix in RESERVED_SUFFIXES else next(hashes)
+            fields = hashes.get(queue.key(key.suffix))
             if isinstance(fields, tuple) and fields[0]:
                 job_keys[queue].append(
                     _JobKey(*key, is_job=True, parent=fields[1], is_finished=bool(fields[2]))
