@@ -7,9 +7,14 @@ import uuid
 import pytest
 from msgspec.structs import replace
 
+from sturdis.access.bullmq.queues import snapshot_queues
+from sturdis.access.redis.client import RedisConnection
 from sturdis.health.doctor import duplicate_jobs
 from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN_MESSAGE
 from sturdis.health.doctor.duplicate_jobs import JobFingerprint
+from sturdis.health.doctor.observe.outcomes import BullEventListener
+from sturdis.model.address import Address
+from sturdis.model.bullmq.queues import Queue
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.examining import (
@@ -22,7 +27,7 @@ from tests.support.examining import (
 )
 from tests.support.faults import url_of
 from tests.support.running import sturdis
-from tests.support.servers import start_server
+from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
 
@@ -135,6 +140,23 @@ def test_removed_bull_failures_are_observed_or_unknown(app, server):
     finding = get_finding(diagnose_target(server), "jobs.failing")
     assert "no record" in finding.seen
     assert "queues retry" not in finding.do
+
+
+def test_counts_only_the_last_outcome_of_a_retried_bull_job(server):
+    queue = Queue("bull", "mails")
+    server.call("SET", queue.key("id"), 2)
+    server.call("HSET", queue.key("2"), "timestamp", 1, "opts", "{}", "data", "{}")
+    server.call("LPUSH", queue.key("wait"), 2)
+    outcomes = [*[("failed", "1"), ("failed", "2")] * 5, ("completed", "1")]
+    with (
+        RedisConnection(Address(LOOPBACK, server.port)) as conn,
+        BullEventListener(conn, snapshot_queues(conn, [queue])) as listener,
+    ):
+        for channel, job in outcomes:  # a stand-in for Bull's messages
+            server.call("PUBLISH", queue.key(channel), json.dumps({"jobId": job, "val": "error"}))
+        published = listener.collect_outcomes()[queue]
+    assert published.completed == 1
+    assert [failure.job for failure in published.failures] == ["2"]
 
 
 @pytest.mark.slow

@@ -91,23 +91,27 @@ class BullEventListener(AbstractContextManager["BullEventListener"]):
         if not (self._subscription and self._queues):
             return {}
         completed: Counter[Queue] = Counter()
-        failures: dict[Queue, list[FailedJob]] = {queue: [] for queue in self._queues}
+        failures: dict[Queue, dict[str, FailedJob]] = {queue: {} for queue in self._queues}
         try:
             for queue, event in self._subscription.receive():
+                job = as_text(event.job or b"")
+                # After `job.retry()`, only the job's last outcome counts.
                 if event.kind == "completed":
                     completed[queue] += 1
+                    failures[queue].pop(job, None)
                 elif event.kind == "failed":
                     error = (
                         STALLED_ERROR
                         if as_text(event.detail) == PUBLISHED_STALL_ERROR
                         else as_text(event.detail)
                     )
-                    failures[queue].append(build_failed_job(as_text(event.job or b""), 0, error))
+                    failures[queue][job] = build_failed_job(job, 0, error)
         except TargetError:
             return {}
         seconds = time.monotonic() - self._started_at
         return {
-            queue: PubSubOutcomes(seconds, completed[queue], failures[queue]) for queue in failures
+            queue: PubSubOutcomes(seconds, completed[queue], [*jobs.values()])
+            for queue, jobs in failures.items()
         }
 
 
