@@ -203,7 +203,7 @@ def _format_maintenance_notice(
             return (
                 f"a restore test and a snapshot run every {units.format_duration(every)}. "
                 "Restore points "
-                f"older than {units.format_duration(keep)} are then pruned (--keep)"
+                f"older than {units.format_duration(keep)} are then pruned"
             )
         case notices.SnapshotRenewed(time_ms=time_ms, size=size):
             return (

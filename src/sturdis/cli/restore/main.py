@@ -279,7 +279,7 @@ def _restore_env_losses(output: Output, opts: RestoreOptions) -> int:
     obstacle = UsageError(
         "usage",
         "no destination was given",
-        why="it requires --into",
+        why="a server from the environment is only used to restore lost jobs",
         do="add --into DIR or --into redis://HOST:PORT",
     )
     loss_offer = offer.build_offer(listing.status, obstacle, is_agreed=opts.yes)

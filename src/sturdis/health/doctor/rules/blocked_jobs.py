@@ -251,8 +251,8 @@ def _diagnose_stale_locks(
             summary=summary,
             evidence=[
                 (
-                    "no worker connection is older than these locks, so the worker that picked up "
-                    "the jobs may have been replaced"
+                    "the workers connected at about the time when these jobs were picked up. They "
+                    "may be running the jobs, or may have replaced the worker that did"
                 )
             ],
             steps=make_step(

@@ -231,7 +231,7 @@ def format_retry_advice(queue: QueueSamples, commands: Commands, *filters: str) 
         may_be_n8n = detect_library(queue, None).may_be_n8n
         return collect_steps(
             f"if you use n8n, {n8n.FAILURE_ADVICE}" if may_be_n8n else "",
-            "the failed jobs were removed, for example by removeOnFail, so their producer must add "
+            "no failed job is stored. If removeOnFail has removed them, their producer must add "
             "them again. If `queues clean` removed them, restore its file instead",
         )
     if queue.is_watched:

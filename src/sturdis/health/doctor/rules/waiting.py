@@ -175,7 +175,7 @@ HANG_CAUSES_MESSAGE = (
 
 FREE_SLOTS_HINT = (
     "If the workers' total concurrency is higher than the number of active jobs, the workers are "
-    "stuck and need a restart"
+    "stuck. A restart helps, and a newer version of the library may prevent it"
 )
 
 STUCK_JOBS_ADVICE = collect_steps(
@@ -296,7 +296,7 @@ def _diagnose_busy_workers(
     return Diagnosis.create(
         id="workers.busy",
         severity=Severity.SERIOUS,
-        title="jobs are waiting because all workers are busy with long-running jobs",
+        title="jobs are waiting behind long-running jobs",
         subject=queue.name,
         summary=summary,
         evidence=evidence,
@@ -314,8 +314,8 @@ def _diagnose_busy_workers(
             done_advice,
             STUCK_JOBS_ADVICE,
             make_step(
-                "if the jobs are expected to take this long, run more workers or increase "
-                "their concurrency",
+                "if the jobs are expected to take this long, and their number equals the "
+                "workers' total concurrency, run more workers or increase their concurrency",
                 effect=Effect.ADDS_WORKERS,
             ),
         ),
