@@ -7,7 +7,7 @@ import pytest
 
 from sturdis.access.connect import failover
 from sturdis.access.connect.server import at_address
-from sturdis.access.local import binaries
+from sturdis.access.local import binaries, ports
 from sturdis.access.redis import sentinels
 from sturdis.errors import AccessError, TargetError
 from sturdis.model import slots
@@ -122,6 +122,30 @@ def test_several_masters_require_a_name(server, other, tmp_path):
         sturdis("cli", address, "--master-name", "jobs", "set", "k", "1")
         sturdis("cli", address, "set", "k", "2", env=os.environ | {"REDIS_MASTER_NAME": "cache"})
     assert (server.call("GET", "k"), other.call("GET", "k")) == (b"1", b"2")
+
+
+@pytest.mark.parametrize("is_same_group", [True, False])
+def test_peers_without_myid_are_trusted_only_if_they_share_a_peer(
+    server, other, tmp_path, is_same_group
+):
+    """Redis 6.0 has no SENTINEL MYID. The first sentinel has missed a failover."""
+    no_myid = "user default on nopass ~* &* +@all -sentinel|myid"
+    third = f"sentinel known-sentinel jobs {LOOPBACK} {ports.free_port()}"
+    lines = (no_myid, f"{third} {('3' if is_same_group else '4') * 40}")
+    with sentinel(
+        tmp_path / "current", *lines, "sentinel config-epoch jobs 5", jobs=other.port
+    ) as current:
+        second = f"sentinel known-sentinel jobs {LOOPBACK} {current.port} {'2' * 40}"
+        lines = (no_myid, second, f"{third} {'3' * 40}")
+        with sentinel(tmp_path / "stale", *lines, jobs=server.port) as stale:
+            wait_until(
+                lambda: any(
+                    b"sentinel" in peer for peer in stale.call("SENTINEL", "SENTINELS", "jobs")
+                ),
+                "a connected peer",
+            )
+            master = at_address(url(stale)).address
+    assert master.port == (other.port if is_same_group else server.port)
 
 
 def test_sentinel_commands_are_not_sent_to_the_master(server, tmp_path):

@@ -14,7 +14,7 @@ from sturdis.access.redis.client import RedisConnection
 from sturdis.errors import SturdisError, TargetError
 from sturdis.model import replies
 from sturdis.model.address import Address, Sentinels
-from sturdis.model.replies import Reply
+from sturdis.model.replies import ErrorReply, Reply
 from sturdis.model.target import ResolvedTarget
 
 Fields = Mapping[str, str]
@@ -55,11 +55,13 @@ def discover_master(found: ResolvedTarget, sentinel: Address) -> MonitoredMaster
     group = Sentinels(master["name"], (sentinel.without_login(), *peers))
     # This sentinel may have missed a failover. Unreachable ones cost one timeout, not one each.
     with ThreadPoolExecutor() as pool:
-        views = list(pool.map(partial(_query_peer, sentinel, group.master_name), peer_fields))
+        views = list(pool.map(partial(_query_peer, sentinel, group.master_name, ids), peer_fields))
     return MonitoredMaster(group, sentinels.choose_master([master, *views]), ids)
 
 
-def _query_peer(credentials: Address, master_name: str, peer: Fields) -> Fields:
+def _query_peer(
+    credentials: Address, master_name: str, group_ids: Collection[str], peer: Fields
+) -> Fields:
     """Return another sentinel's view of the master, or an empty dict if it is unreachable."""
     if {"s_down", "disconnected"} & set(peer.get("flags", "").split(",")):
         return {}
@@ -71,7 +73,13 @@ def _query_peer(credentials: Address, master_name: str, peer: Fields) -> Fields:
         RedisConnection(peer_address, reply_seconds=sentinels.SENTINEL_TIMEOUT_SECONDS) as link,
     ):
         # Through a tunnel or a mapped port, its address may be another sentinel's.
-        if replies.as_text(link.call("SENTINEL", "MYID")) == peer["runid"]:
+        own_id = link.call("SENTINEL", "MYID")
+        if isinstance(own_id, ErrorReply):  # Redis 6.0, or a user without that permission
+            its_peers = _parse_entries(link.call("SENTINEL", "SENTINELS", master_name))
+            is_member = any(other["runid"] in group_ids for other in its_peers)
+        else:
+            is_member = replies.as_text(own_id) == peer["runid"]
+        if is_member:
             return sentinels.query_master(link.call, master_name)
     return {}
 
