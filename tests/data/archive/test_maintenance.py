@@ -5,14 +5,26 @@ import urllib.request
 import pytest
 
 from sturdis.data.archive import run, segments
-from sturdis.data.archive.notices import InSync, ObjectsPruned, RestoreTestFinished, SnapshotRenewed
+from sturdis.data.archive.layout import RestoreTestResult
+from sturdis.data.archive.notices import (
+    InSync,
+    MaintenanceFailed,
+    ObjectsPruned,
+    RestoreTestFinished,
+    ResumePosition,
+    SnapshotRenewed,
+)
 from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.archive.stream.writer import maintenance
+from sturdis.data.archive.stream.writer.archiver import Archiver
 from sturdis.data.archive.stream.writer.maintenance import (
     DAY_SECONDS,
     REPLAY_THRESHOLD_BYTES,
     MaintenanceBaseline,
     MaintenancePolicy,
     MaintenanceRequest,
+    MaintenanceResult,
+    MaintenanceScheduler,
     read_baseline,
 )
 from sturdis.data.restore.maintenance import run_maintenance
@@ -154,6 +166,21 @@ def test_rounds_are_daily_or_follow_the_retention_and_the_stream():
         True,
     )
     assert not large.needs_new_snapshot(7 + REPLAY_THRESHOLD_BYTES)
+
+
+def test_bounded_loss_waits_an_hour_after_a_snapshot_that_cannot_be_written(store, monkeypatch):
+    archiver = Archiver(Address(LOOPBACK, 1), store, lambda _notice: None, max_loss=10)
+    scheduler = MaintenanceScheduler(archiver, MaintenancePolicy())
+    outcome = MaintenanceResult(
+        proven=RestoreTestFinished(RestoreTestResult(0, "", 1, 0, 0, ())),
+        failed=MaintenanceFailed("cannot write the snapshot", "no such server is installed", ""),
+        needs_full_resync=True,
+    )
+    monkeypatch.setattr(scheduler, "_run_child", lambda _request: outcome)
+    baseline = MaintenanceBaseline(chain="", offset=0, size=1, maintained=0, proof=None)
+    outgrown = ResumePosition("", "", 1, REPLAY_THRESHOLD_BYTES, 0, 0, "")
+    pause = scheduler._run_if_due(baseline, outgrown)  # noqa: SLF001
+    assert pause == maintenance.RETRY_SECONDS
 
 
 @pytest.mark.parametrize(

@@ -274,7 +274,10 @@ class MaintenanceScheduler:
             is_proof_only=not is_due, is_outgrown=is_outgrown, is_stale=is_stale
         )
         failed = outcome.should_retry
-        pause = min(RETRY_SECONDS if failed or outcome.is_partial else SETTLE_SECONDS, interval)
+        # With bounded loss no resync follows, so an outgrown snapshot makes the next run due too.
+        is_stuck = outcome.needs_full_resync and self._archiver.most_behind != math.inf
+        is_incomplete = failed or outcome.is_partial or is_stuck
+        pause = min(RETRY_SECONDS if is_incomplete else SETTLE_SECONDS, interval)
         if failed:
             logger.debug("retrying the restore test and pruning in %.0fs", pause)
         if is_due or failed:
