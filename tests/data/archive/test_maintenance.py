@@ -1,5 +1,6 @@
 """Backup maintenance: restore tests, new snapshots and retention-based pruning."""
 
+import sys
 import urllib.request
 
 import pytest
@@ -181,6 +182,16 @@ def test_bounded_loss_waits_an_hour_after_a_snapshot_that_cannot_be_written(stor
     outgrown = ResumePosition("", "", 1, REPLAY_THRESHOLD_BYTES, 0, 0, "")
     pause = scheduler._run_if_due(baseline, outgrown)  # noqa: SLF001
     assert pause == maintenance.RETRY_SECONDS
+
+
+def test_the_child_gets_its_request_even_if_the_first_poll_times_out(store, monkeypatch):
+    child = "import signal, sys; signal.alarm(10); assert sys.stdin.buffer.read(); print('{}')"
+    monkeypatch.setattr(maintenance, "CHILD_COMMAND", (sys.executable, "-c", child))
+    monkeypatch.setattr(maintenance, "POLL_SECONDS", 1e-5)
+    address, policy = Address(LOOPBACK, 1), MaintenancePolicy()
+    scheduler = MaintenanceScheduler(Archiver(address, store, lambda _notice: None), policy)
+    outcome = scheduler._run_child(MaintenanceRequest(str(store), address, policy))  # noqa: SLF001
+    assert outcome.failed is None
 
 
 @pytest.mark.parametrize(

@@ -347,10 +347,13 @@ class MaintenanceScheduler:
         failed = MaintenanceFailed("the backup maintenance failed", why, advice)
         return MaintenanceResult(failed=failed, obstacle=why)
 
-    def _communicate(self, child: "subprocess.Popen[bytes]", request: bytes | None) -> bytes:
+    def _communicate(self, child: "subprocess.Popen[bytes]", request: bytes) -> bytes:
+        # `communicate` never sends its input if it times out first. The request fits in the pipe.
+        assert child.stdin is not None  # noqa: S101
+        with suppress(BrokenPipeError):
+            child.stdin.write(request)
         while not self._stop.is_set():
             with suppress(subprocess.TimeoutExpired):
-                return child.communicate(request, timeout=POLL_SECONDS)[0]
-            request = None
+                return child.communicate(timeout=POLL_SECONDS)[0]
         child.terminate()  # the child stops its temporary server and removes its files
         return child.communicate()[0]
