@@ -216,7 +216,8 @@ def watch(target_env):
 def protect(target_env):
     options = ("--backup", target_env.folder / "protected", "--listen", "127.0.0.1:0")
     report, _stderr = target_env.ask("protect", "--check", *options)
-    assert (report["ready"], report["queues"]) == (True, len(QUEUES)), report
+    assert report["ready"] is True, report
+    assert report["queues"] == len(QUEUES), report
     with target_env.started("protect", "--every", "1s", *options) as lines:
         notified = set()
         while not notified >= {*QUEUES}:
@@ -319,11 +320,13 @@ def assert_empty(found):
 
 
 def assert_no_problems(found):
-    assert (found["behind"], found["problems"]) == (0 if found["chain"] else None, [])
+    assert found["behind"] == (0 if found["chain"] else None)
+    assert found["problems"] == []
 
 
 def assert_restore_test_passed(found):
-    assert (found["queues"], found["differences"]) == (len(QUEUES), [])
+    assert found["queues"] == len(QUEUES)
+    assert found["differences"] == []
 
 
 SUBCOMMAND_CHECKS = {

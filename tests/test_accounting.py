@@ -54,7 +54,8 @@ def test_skipped(): note("skipped"); pytest.skip()
     status, _output, executed_tests = run_step(
         tmp_path, ("make", "test", "ARGS=--without-passed=passed")
     )
-    assert (status, sorted(executed_tests[3:])) == (0, ["partly", "skipped"])
+    assert status == 0
+    assert sorted(executed_tests[3:]) == ["partly", "skipped"]
 
 
 @pytest.mark.slow

@@ -33,7 +33,8 @@ def run_with_server(*command: str) -> subprocess.CompletedProcess[str]:
 @examples
 def test_an_example_says_in_one_line_what_it_did(example):
     run = run_with_server(*example)
-    assert (run.returncode, bool(re.fullmatch(LINE, run.stdout))) == (0, True), run
+    assert run.returncode == 0, run
+    assert bool(re.fullmatch(LINE, run.stdout)), run
 
 
 @pytest.mark.slow
@@ -41,7 +42,8 @@ def test_an_example_says_in_one_line_what_it_did(example):
 @examples
 def test_an_example_leaves_no_keys_behind(example):
     run = run_with_server("sh", "-c", f"{shlex.join(example)} && {shlex.join(STURDIS)} cli dbsize")
-    assert (run.returncode, bool(re.fullmatch(LINE + r"0\n", run.stdout))) == (0, True), run
+    assert run.returncode == 0, run
+    assert bool(re.fullmatch(LINE + r"0\n", run.stdout)), run
 
 
 @pytest.mark.slow

@@ -115,7 +115,8 @@ def test_the_commands_of_a_guide_work_in_order(reader, page, outputs):
 )
 def test_each_command_for_failed_jobs_selects_the_jobs_it_says(reader, number, waiting, failed):
     reader.run(read_commands("failed-jobs.md")[number])
-    assert (reader.waiting(), reader.server.call("ZCARD", "bull:mails:failed")) == (waiting, failed)
+    assert reader.waiting() == waiting
+    assert reader.server.call("ZCARD", "bull:mails:failed") == failed
 
 
 def test_the_doctor_options_work(reader):

@@ -54,7 +54,8 @@ def test_prints_reply_as_json(up):
 def test_error_reply_is_printed_and_exits_1(up):
     cli(up, "set", "s", "x")
     result = cli(up, "lpush", "s", "y")
-    assert (result.returncode, result.stdout.split()[0]) == (1, "WRONGTYPE")
+    assert result.returncode == 1
+    assert result.stdout.split()[0] == "WRONGTYPE"
     assert cli(up, "nonsense").stdout.startswith("ERR unknown command")
 
 
@@ -93,7 +94,8 @@ def test_waits_for_a_blocking_command(up):
 def test_rejects_commands_without_exactly_one_reply(up, command):
     for args in (command.split(), [command]):  # the client sends one word with a space as two
         result = cli(up, *args)
-        assert (result.returncode, error_code(result)) == (2, "usage")
+        assert result.returncode == 2
+        assert error_code(result) == "usage"
 
 
 def test_client_reply_on_is_allowed(up):
@@ -103,7 +105,9 @@ def test_client_reply_on_is_allowed(up):
 def test_shutdown_counts_as_success(tmp_path):
     with start_server(tmp_path) as server:
         result = sturdis("cli", "--target", f"redis://127.0.0.1:{server.port}", "shutdown")
-        assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
+        assert result.returncode == 0
+        assert result.stdout == ""
+        assert result.stderr == ""
         assert server.process.wait() == 0
 
 
@@ -119,14 +123,16 @@ def test_a_database_is_chosen_by_the_address(up):
 def test_a_closed_pipe_is_no_error(up):
     line = f"set -o pipefail; {' '.join(STURDIS)} cli --target {up.url} command | head -1"
     result = subprocess.run(["bash", "-c", line], capture_output=True, text=True, check=False)
-    assert (result.returncode, result.stderr) == (0, "")
+    assert result.returncode == 0
+    assert result.stderr == ""
 
 
 @pytest.mark.tier("dev-full")
 def test_reports_full_disk_on_stdout(up):
     line = f"{' '.join(STURDIS)} cli --target {up.url} ping > /dev/full"
     result = subprocess.run(["sh", "-c", line], capture_output=True, text=True, check=False)
-    assert (result.returncode, error_code(result)) == (15, "output.lost")
+    assert result.returncode == 15
+    assert error_code(result) == "output.lost"
 
 
 @pytest.mark.slow
@@ -135,14 +141,16 @@ def test_reports_full_disk_on_stdout(up):
 def test_reports_full_disk_when_printing_help(words):
     line = f"{' '.join(STURDIS)} {' '.join(words)} > /dev/full"
     result = subprocess.run(["sh", "-c", line], capture_output=True, text=True, check=False)
-    assert (result.returncode, error_code(result)) == (15, "output.lost")
+    assert result.returncode == 15
+    assert error_code(result) == "output.lost"
 
 
 @pytest.mark.tier("dev-full")
 def test_full_disk_on_stderr_keeps_the_exit_status():
     line = f"{' '.join(STURDIS)} 2> /dev/full"
     result = subprocess.run(["sh", "-c", line], capture_output=True, check=False)
-    assert (result.returncode, result.stdout) == (2, b"")
+    assert result.returncode == 2
+    assert result.stdout == b""
 
 
 INTERRUPTED_WHILE_LOADING = """
@@ -163,7 +171,9 @@ main()
 def test_interrupt_during_startup_is_quiet():
     command = [STURDIS[0], "-c", INTERRUPTED_WHILE_LOADING]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (result.returncode, result.stdout, result.stderr) == (130, "", "Interrupted.\n")
+    assert result.returncode == 130
+    assert result.stdout == ""
+    assert result.stderr == "Interrupted.\n"
 
 
 def test_installed_command_and_python_m_share_an_entry_point():
@@ -174,7 +184,8 @@ def test_installed_command_and_python_m_share_an_entry_point():
 @pytest.mark.parametrize("words", [("verify", ""), ("cli", "--target", "", "ping")])
 def test_empty_target_does_not_fall_back_to_up(up, words):
     result = sturdis(*words)
-    assert (result.returncode, error_code(result)) == (2, "usage.address")
+    assert result.returncode == 2
+    assert error_code(result) == "usage.address"
 
 
 @pytest.mark.slow

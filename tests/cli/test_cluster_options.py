@@ -68,7 +68,8 @@ def test_reports_unreachable_api_server(tmp_path):
     config.write_text(GONE)
     for args in (("verify", "--context", "gone"), ("cli", "--context", "gone", "ping")):
         result = sturdis(*args, env=os.environ | {"KUBECONFIG": str(config)})
-        assert (result.returncode, error_code(result)) == (18, "cluster.unreachable")
+        assert result.returncode == 18
+        assert error_code(result) == "cluster.unreachable"
 
 
 def test_a_kubeconfig_may_come_through_a_pipe(tmp_path):
@@ -78,7 +79,8 @@ def test_a_kubeconfig_may_come_through_a_pipe(tmp_path):
     writing.start()
     result = sturdis("verify", "--context", "gone", env=os.environ | {"KUBECONFIG": str(pipe)})
     writing.join()
-    assert (result.returncode, error_code(result)) == (18, "cluster.unreachable")
+    assert result.returncode == 18
+    assert error_code(result) == "cluster.unreachable"
 
 
 @pytest.mark.parametrize(
@@ -93,7 +95,8 @@ def test_reports_invalid_current_context(tmp_path, words, text, told):
     config = tmp_path / "config"
     config.write_text(text)
     result = sturdis(*words, env=os.environ | {"KUBECONFIG": str(config)})
-    assert (result.returncode, error_code(result)) == (18, "cluster.kubeconfig")
+    assert result.returncode == 18
+    assert error_code(result) == "cluster.kubeconfig"
     assert told in result.stderr
 
 
@@ -114,7 +117,8 @@ def test_reports_invalid_kubeconfig(tmp_path, there, wrong):
     result = sturdis(
         "cli", "--context", "gone", "ping", env=os.environ | {"KUBECONFIG": str(config)}
     )
-    assert (result.returncode, error_code(result)) == (18, "cluster.kubeconfig")
+    assert result.returncode == 18
+    assert error_code(result) == "cluster.kubeconfig"
 
 
 def test_reports_login_helper_that_cannot_run(tmp_path):
@@ -124,11 +128,13 @@ def test_reports_login_helper_that_cannot_run(tmp_path):
     config = tmp_path / "config"
     config.write_text(GONE.replace("token: x", f"exec: {called}"))
     result = sturdis("verify", "--context", "gone", env=os.environ | {"KUBECONFIG": str(config)})
-    assert (result.returncode, error_code(result)) == (18, "cluster.kubeconfig")
+    assert result.returncode == 18
+    assert error_code(result) == "cluster.kubeconfig"
     assert "cannot log in: " in result.stderr
 
 
 def test_reports_kubeconfig_that_is_a_folder(tmp_path):
     result = sturdis("apply", "--dry-run", env=os.environ | {"KUBECONFIG": str(tmp_path)})
-    assert (result.returncode, error_code(result)) == (18, "cluster.kubeconfig")
+    assert result.returncode == 18
+    assert error_code(result) == "cluster.kubeconfig"
     assert f"{tmp_path}: Is a directory" in result.stderr

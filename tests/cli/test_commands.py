@@ -157,7 +157,8 @@ def test_each_fix_names_only_its_queue_and_job(name):
         lines = [HERE.sturdis(" ".join(fix.words[:2]), *fix.words[2:]) for fix in fixes]
         for fix, params in zip(fixes, parse_via_shell(lines), strict=True):
             (typed,) = params.get("queues") or (params["queue"],)
-            assert (parse_queue_name(typed), params["target"]) == (queue, HERE.address)
+            assert parse_queue_name(typed) == queue
+            assert params["target"] == HERE.address
             ids = {"retry": (name, "7"), "remove": (name,)}.get(fix.words[1], ())
             assert params.get("ids", ()) == ids
 
@@ -177,8 +178,11 @@ def test_a_suggested_name_stays_a_name(name):
         ]
     )
     assert {show["queue"], promote["queue"], find["queue"]} == {queue.base}
-    assert (show["job"], promote["ids"], resume["queue"]) == (name, (name,), name)
-    assert (clean["queues"], probe["queues"]) == (("mails", name), (name,))
+    assert show["job"] == name
+    assert promote["ids"] == (name,)
+    assert resume["queue"] == name
+    assert clean["queues"] == ("mails", name)
+    assert probe["queues"] == (name,)
     assert ("del", "key", name) in delete.values()
     assert {params["target"] for params in (show, find, resume, clean, probe, delete)} == {
         HERE.address
@@ -195,7 +199,9 @@ def test_a_suggested_path_stays_a_path(path):
             DEFAULT_COMMANDS.sturdis("up", "--data", path),
         ]
     )
-    assert (restore["new_ids"], repair["dry_run"], undo["undo"]) == (True, True, True)
+    assert restore["new_ids"] is True
+    assert repair["dry_run"] is True
+    assert undo["undo"] is True
     assert {*map(Path, (restore["file"], repair["data"], undo["data"], up["data"]))} == {Path(path)}
 
 

@@ -25,7 +25,8 @@ def complete_in_subprocess(*args: str, **variables: str) -> list[str]:
     result = sturdis(
         env={**os.environ, **completion_env, "COMP_CWORD": str(len(args)), **variables}
     )
-    assert (result.returncode, result.stderr) == (0, "")
+    assert result.returncode == 0
+    assert result.stderr == ""
     return [line.partition(",")[2] for line in result.stdout.split()]
 
 

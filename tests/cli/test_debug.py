@@ -69,7 +69,8 @@ def test_the_log_is_the_only_difference(url, line, variable):
     arguments = (url, "missing", "--json")
     plain = sturdis("queues", "pause", *arguments, env=os.environ | {"STURDIS_DEBUG": "0"})
     result = sturdis(*line.split(), *arguments, env=os.environ | {"STURDIS_DEBUG": variable})
-    assert (result.returncode, result.stdout) == (plain.returncode, plain.stdout)
+    assert result.returncode == plain.returncode
+    assert result.stdout == plain.stdout
     assert LINE.sub("", result.stderr) == plain.stderr
     assert safe_log(result.stderr).count("queues pause, options:") == 1
 
@@ -216,7 +217,8 @@ def test_the_library_configures_nothing(url):
         "print(logger.level, logger.handlers, logging.root.handlers)"
     )
     result = python(program, url, STURDIS_DEBUG="1")
-    assert (result.stdout, result.stderr) == ("0 [] []\n", "")
+    assert result.stdout == "0 [] []\n"
+    assert result.stderr == ""
 
 
 @pytest.mark.slow

@@ -126,7 +126,8 @@ def test_an_alias_prints_the_same(capsys, word, flag):
 )
 def test_synonym_suggests_the_command_and_runs_nothing(capsys, word, hint):
     status, out, err = run_cli(capsys, *word.split())
-    assert (status, out) == (2, "")
+    assert status == 2
+    assert out == ""
     assert hint in err
 
 

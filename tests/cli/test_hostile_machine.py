@@ -45,7 +45,8 @@ def test_thread_limit_gives_a_clean_error_and_no_leftovers(tmp_path):
         env={**os.environ, "TMPDIR": str(tmp_path)},
         capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert (result.returncode, error_code(result)) == (17, "machine.exhausted")
+    assert result.returncode == 17
+    assert error_code(result) == "machine.exhausted"
     assert list(tmp_path.iterdir()) == []
 
 
@@ -55,13 +56,15 @@ def test_recognises_a_sentinel(tmp_path):
     with start_server(tmp_path / "data", before=("sh", "-c", as_sentinel)) as server:
         address = f"redis://127.0.0.1:{server.port}"
         result = sturdis("verify", address)
-    assert (result.returncode, error_code(result)) == (13, "target.sentinel")
+    assert result.returncode == 13
+    assert error_code(result) == "target.sentinel"
     assert f"{address} is a Sentinel that does not monitor any master" in result.stderr
 
 
 def test_rejects_folder_name_with_a_newline(tmp_path):
     result = sturdis("up", "--data", str(tmp_path / "two\nlines"))
-    assert (result.returncode, error_code(result)) == (11, "data.not_writable")
+    assert result.returncode == 11
+    assert error_code(result) == "data.not_writable"
     assert list(tmp_path.iterdir()) == []
 
 

@@ -27,7 +27,8 @@ def test_the_file_holds_every_check_beside_the_json(tmp_path):
     with start_server(tmp_path / "server") as server:
         result = sturdis("verify", f"redis://127.0.0.1:{server.port}", "--json", "--junit", path)
     report = json.loads(result.stdout)
-    assert (result.returncode, result.stderr) == (1, "")
+    assert result.returncode == 1
+    assert result.stderr == ""
     tag = {"fail": ["failure"], "unknown": ["skipped"], "n/a": ["skipped"]}
     assert read_cases(path) == {
         check["id"]: [*tag.get(check["verdict"], []), "system-out"] for check in report["checks"]
@@ -44,7 +45,8 @@ def test_an_older_file_is_replaced_when_nothing_could_be_checked(tmp_path):
     link = tmp_path / "link.xml"
     link.symlink_to(path)
     result = sturdis("verify", NOWHERE, "--junit", link)
-    assert (result.returncode, error_code(result)) == (13, "target.unreachable")
+    assert result.returncode == 13
+    assert error_code(result) == "target.unreachable"
     assert read_cases(path) == {"target": ["error"]}
     assert link.is_symlink()
 
@@ -64,7 +66,8 @@ def test_does_not_write_through_a_planted_symlink(tmp_path):
     precious.write_text("mine")
     (tmp_path / f".v.xml.{os.getpid()}.new").symlink_to(precious)
     files.write_atomically(str(tmp_path / "v.xml"), "<report/>")
-    assert (precious.read_text(), (tmp_path / "v.xml").read_text()) == ("mine", "<report/>")
+    assert precious.read_text() == "mine"
+    assert (tmp_path / "v.xml").read_text() == "<report/>"
 
 
 @pytest.mark.slow
@@ -72,10 +75,12 @@ def test_does_not_write_through_a_planted_symlink(tmp_path):
 def test_unwritable_file_keeps_the_verdict(tmp_path, name):
     with run_local_server("--ephemeral", "--server", "embedded"):
         result = sturdis("verify", "--junit", name, cwd=tmp_path)
-        assert (result.returncode, error_code(result)) == (15, "output.file")
+        assert result.returncode == 15
+        assert error_code(result) == "output.file"
         assert result.stdout.startswith("No problems found\n")
     unreached = sturdis("verify", NOWHERE, "--junit", name, cwd=tmp_path)
-    assert (unreached.returncode, error_code(unreached)) == (13, "target.unreachable")
+    assert unreached.returncode == 13
+    assert error_code(unreached) == "target.unreachable"
     assert unreached.stderr.startswith("warning: cannot write the file")
     assert list(tmp_path.iterdir()) == []
 

@@ -32,9 +32,11 @@ CASE_CHILDREN = ("skipped", "error", "failure", "system-out")
 def parse_suite(text: str) -> ET.Element:
     """Read a file as CI does, held against what the schema allows of it."""
     root = ET.fromstring(text.encode())  # noqa: S314  our own
-    assert (root.tag, len(root)) == ("testsuites", 1)
+    assert root.tag == "testsuites"
+    assert len(root) == 1
     suite = root[0]
-    assert (suite.tag, set(suite.attrib)) == ("testsuite", SUITE)
+    assert suite.tag == "testsuite"
+    assert set(suite.attrib) == SUITE
     tags = [child.tag for child in suite]
     assert tags == sorted(tags), "properties before testcases"
     cases = suite.findall("testcase")

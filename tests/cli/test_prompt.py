@@ -106,4 +106,5 @@ def test_a_prompt_answers_and_remembers_no_password(tmp_path):
 
 def test_without_a_terminal_a_command_is_needed():
     result = sturdis("cli", "--target", "redis://127.0.0.1:1")
-    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert result.returncode == 2
+    assert error_code(result) == "usage"

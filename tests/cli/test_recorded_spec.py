@@ -74,7 +74,8 @@ def test_commands_with_a_context_say_once_which_spec_they_use(line, clone):
 @pytest.mark.parametrize("line", ["apply", "apply --prepare --context c", "grow --yes"])
 def test_commands_that_deploy_ask_for_the_spec(line, clone):
     result = run(clone, *line.split())
-    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert result.returncode == 2
+    assert error_code(result) == "usage"
     assert "pass --spec apps/sturdis.yaml. " in result.stderr
     for spec in ("apps/sturdis.yaml", os.devnull):
         assert run(clone, *line.split(), "--spec", spec).returncode == CLUSTER_ERROR
@@ -85,7 +86,8 @@ def test_commands_that_deploy_ask_for_the_spec(line, clone):
 def test_several_specs_are_listed(form, clone):
     render_another(clone, *form)
     result = run(clone, "verify", "--context", "c")
-    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert result.returncode == 2
+    assert error_code(result) == "usage"
     assert "pass --spec apps/sturdis.yaml or --spec cache.yaml. " in result.stderr
 
 

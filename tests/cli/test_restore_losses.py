@@ -51,22 +51,17 @@ def test_restores_one_loss_and_acknowledges_the_other(backup_env):
     assert process.returncode == 0, process.stderr
     assert re.search(r"^30 jobs will be restored\n(.*\n)*orders +30$", process.stderr, re.MULTILINE)
     assert process.stdout.startswith("Restored 30 jobs\n")
-    assert (
-        backup_env.unfinished("orders"),
-        backup_env.unfinished("mails"),
-        get_loss_ids(backup_env),
-    ) == (
-        30,
-        0,
-        [mails],
-    )
+    assert backup_env.unfinished("orders") == 30
+    assert backup_env.unfinished("mails") == 0
+    assert get_loss_ids(backup_env) == [mails]
 
     assert error_code(restore(backup_env, "--loss", orders, "--yes")) == "usage"
     assert sturdis("archive", "accept", backup_env.address, "--loss", mails).stdout.startswith(
         "Acknowledged 1 loss\n"
     )
     nothing = restore(backup_env, "--loss", "all", "--yes")
-    assert (nothing.returncode, nothing.stdout.split("\n")[0]) == (0, "No losses to restore")
+    assert nothing.returncode == 0
+    assert nothing.stdout.split("\n")[0] == "No losses to restore"
     assert backup_env.unfinished("mails") == 0
 
 
@@ -78,9 +73,12 @@ def test_restores_all_losses_with_one_json_document(backup_env):
         assert "error[usage.not_agreed]" in restore(backup_env, "--loss", "all").stderr
         process = restore(backup_env, "--loss", "all", "--yes", "--json")
     result = json.loads(process.stdout)
-    assert (process.returncode, result["unfinished_jobs"], result["stuck"]) == (0, 35, [])
+    assert process.returncode == 0
+    assert result["unfinished_jobs"] == 35
+    assert result["stuck"] == []
     assert [(loss["loss"], loss["jobs"]) for loss in result["losses"]] == [(mails, 5), (orders, 30)]
-    assert (backup_env.unfinished("orders"), backup_env.unfinished("mails")) == (30, 5)
+    assert backup_env.unfinished("orders") == 30
+    assert backup_env.unfinished("mails") == 5
 
 
 @pytest.mark.slow
@@ -147,7 +145,8 @@ def test_counts_unfinished_jobs_as_the_list_does():
     jobs = Counter({(queue, "waiting"): 5, (queue, "failed"): 3, (queue, "completed"): 7})
     outcome = QueueRestoreOutcome(queue, jobs=Counter(interrupted=2), held_back=1)
     counts = RestoreJobCounts.from_plan(JobRestorePlan(ExportSummary(), jobs), [outcome])
-    assert (counts.headline_count, counts.extra_count) == (6, 9)
+    assert counts.headline_count == 6
+    assert counts.extra_count == 9
     assert counts.format_table(5).split() == [
         "QUEUE",
         "WAITING",

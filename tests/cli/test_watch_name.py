@@ -28,7 +28,8 @@ def render_with_name(folder, name):
 )
 def test_accepts_any_script(tmp_path, name):
     result, fits_schema = render_with_name(tmp_path, name)
-    assert (result.returncode, fits_schema) == (0, True), result.stderr
+    assert result.returncode == 0, result.stderr
+    assert fits_schema is True, result.stderr
     (watcher,) = (
         manifest
         for manifest in yaml.safe_load_all(result.stdout)
@@ -43,5 +44,6 @@ def test_accepts_any_script(tmp_path, name):
 )
 def test_refuses_controls_and_markup(tmp_path, name):
     result, fits_schema = render_with_name(tmp_path, name)
-    assert (result.returncode, fits_schema) == (2, False)
+    assert result.returncode == 2
+    assert fits_schema is False
     assert result.stderr.startswith("error[spec.invalid]")

@@ -97,7 +97,9 @@ def role_over_tls(deployed):
 def test_all_volumes_grow_while_the_pods_keep_running(deployed):
     deployed.file.write_text(deployed.file.read_text().replace('"1Gi"', '"2Gi"'))
     grown = json.loads(deployed.sturdis("grow", "--yes", "--json").stdout)
-    assert (grown["done"], grown["podRanOn"], grown["downtime"]) == (True, True, None)
+    assert grown["done"] is True
+    assert grown["podRanOn"] is True
+    assert grown["downtime"] is None
     claims = deployed.get("pvc")["items"]
     assert [claim["status"]["capacity"]["storage"] for claim in claims] == ["2Gi"] * 3
     assert "Nothing to change" in deployed.sturdis("apply", "--yes").stderr

@@ -33,7 +33,8 @@ def test_apply_deploys_and_is_idempotent(applying):
     assert set(get_changes(first).values()) == {"create"}
     assert applying.redis("ping") == "PONG"
     second = applying.apply()
-    assert (get_changes(second), second["serves"]) == ({}, True)
+    assert get_changes(second) == {}
+    assert second["serves"] is True
     assert "Nothing to change" in applying.run().stderr  # and so nobody is asked
 
 

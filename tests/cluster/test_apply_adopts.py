@@ -84,7 +84,8 @@ def test_adopts_statefulset_with_claim_and_data(applying):
     assert "the pod keeps running" in output
     assert "--appendonly" not in output  # what others wrote may hold a password
     actions = get_changes(applying.apply("--adopt"))
-    assert (actions["pod/redis-0"], actions["statefulset/redis"]) == ("label", "re-create")
+    assert actions["pod/redis-0"] == "label"
+    assert actions["statefulset/redis"] == "re-create"
     assert applying.redis("get", "kept") == "yes"
     assert applying.get("pvc", "data-redis-0")["metadata"]["uid"] == claim
     assert get_changes(applying.apply()) == {}
@@ -127,7 +128,8 @@ def test_adoption_resumes_after_any_step(applying):
         except KeyboardInterrupt:
             continue
         break
-    assert (applied.serves, list(applied.plan.mutating_steps)) == (True, [])
+    assert applied.serves is True
+    assert list(applied.plan.mutating_steps) == []
     assert completed.count("statefulset/redis") == 1
     assert len(completed) == len(set(completed))  # nothing was done twice
     assert applying.redis("get", "kept") == "yes"

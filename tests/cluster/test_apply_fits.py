@@ -54,4 +54,5 @@ def test_single_server_restarts_with_the_scripts_for_sentinel(applying):
     wait_until(restarts, "the restart", every=1)
     wait_until(lambda: inside("redis-cli", "set", "new", "yes") == "OK", "a write", every=1)
     applying.cluster.wait_ready(applying.namespace, "redis-0")
-    assert (applying.redis("get", "kept"), restarts()) == ("yes", 1)
+    assert applying.redis("get", "kept") == "yes"
+    assert restarts() == 1

@@ -49,7 +49,8 @@ def test_password_is_enforced_and_the_containers_client_has_it(applying):
 def test_second_apply_reuses_the_secret(applying):
     before = password(applying)
     report = applying.apply()
-    assert (get_changes(report), report["warnings"]) == ({}, [])
+    assert get_changes(report) == {}
+    assert report["warnings"] == []
     assert password(applying) == before
 
 

@@ -104,6 +104,7 @@ def _prove(archived: RunningDeployment, store: str) -> None:
     run_restore_test(archived)
     proof = segments.last_restore_test(open_store(store))
     assert proof is not None
-    assert (proof.keys, proof.differences) == (1, ())
+    assert proof.keys == 1
+    assert proof.differences == ()
     newest = segments.load_chains(open_store(store))[-1]
     assert newest.snapshots[-1].number > 1, "the proven server gave a new snapshot"

@@ -68,7 +68,8 @@ def fill_keys(deployed: RunningDeployment, count: int, size: int) -> None:
 
 def test_nothing_is_wrong_with_a_healthy_deployment(running):
     report = doctor(running)
-    assert (report.ids, report.unseen) == (set(), ()), report.told
+    assert report.ids == set(), report.told
+    assert report.unseen == (), report.told
     output = " ".join(running.sturdis("doctor").stdout.split())
     assert output.startswith("No BullMQ queues found on this server")
     assert f"pod/{POD} in namespace {running.namespace} of " in output
@@ -107,7 +108,8 @@ def test_counts_evictions_after_the_policy_is_fixed(changed):
     fill_keys(changed, 200, 100_000)
     redis(changed, "config", "set", "maxmemory-policy", "noeviction", "maxmemory", "80530636")
     finding = doctor(changed).find("keys.evicted")
-    assert (finding["severity"], finding["wrong_now"]) == ("serious", False)
+    assert finding["severity"] == "serious"
+    assert finding["wrong_now"] is False
     assert re.search(r"evicted_keys is [1-9]", finding["seen"])
 
 
@@ -216,4 +218,5 @@ def assert_unseen(found: DoctorResult, *phrases: str) -> None:
 
 def test_missing_deployment_is_an_error_with_advice(running):
     absent = running.sturdis("doctor", "-n", "no-such-namespace")
-    assert (absent.returncode, error_code(absent)) == (18, "cluster.no_pod")
+    assert absent.returncode == 18
+    assert error_code(absent) == "cluster.no_pod"

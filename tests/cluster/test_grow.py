@@ -51,7 +51,8 @@ def test_volume_grows_under_load_without_a_restart(growing, capsys):
         print(f"\ngrown in {report['seconds']}s, {writer.last} writes acknowledged")  # noqa: T201
     assert report["podRanOn"]
     assert growing.sizes() == ("2Gi", "2Gi", "2Gi")
-    assert (growing.pod(), growing.run_id()) == (pod, run_id)
+    assert growing.pod() == pod
+    assert growing.run_id() == run_id
     assert int(growing.redis("get", "written")) >= writer.last
     owner = growing.get("pod", "redis-0")["metadata"]["ownerReferences"][0]
     assert owner["uid"] == growing.stateful_set()["metadata"]["uid"]
@@ -62,7 +63,8 @@ def test_grow_and_apply_leave_a_grown_volume_alone(growing):
     growing.grow()
     original_uid = growing.stateful_set()["metadata"]["uid"]
     rerun = growing.try_grow()
-    assert (rerun.returncode, rerun.stdout.strip()) == (0, NOTHING_TO_EXPAND)
+    assert rerun.returncode == 0
+    assert rerun.stdout.strip() == NOTHING_TO_EXPAND
     assert get_changes(growing.apply()) == {}
     assert growing.stateful_set()["metadata"]["uid"] == original_uid
 
@@ -181,7 +183,8 @@ def test_interrupted_run_resumes_without_a_restart(growing, behind, rest):
     growing.settle()
     assert rest is None or [step["action"] for step in report["steps"]] == rest
     assert growing.sizes() == ("2Gi", "2Gi", "2Gi")
-    assert (growing.pod(), growing.run_id()) == (pod, run_id)
+    assert growing.pod() == pod
+    assert growing.run_id() == run_id
 
 
 # Kept in Git

@@ -43,7 +43,8 @@ def test_doctor_finds_nothing_from_outside_or_inside(cluster, namespace, tmp_pat
     deployed.kubectl("rollout", "status", WATCH, "--timeout=180s")
 
     outside = doctor(deployed)
-    assert (outside.ids, outside.unseen) == (set(), ()), outside.told
+    assert outside.ids == set(), outside.told
+    assert outside.unseen == (), outside.told
 
     (container,) = deployed.get(WATCH)["spec"]["template"]["spec"]["containers"]
     _verb, target, *_options = container["args"]

@@ -58,7 +58,8 @@ def test_release_passes_verify_and_grows_as_advised(cluster, namespace, tmp_path
     upgraded = upgrade("storage.size=2Gi")
     assert upgraded.returncode == 0, upgraded.stderr
     wait_until(lambda: release.sizes() == ("2Gi", "2Gi", "2Gi"), "the volume has grown")
-    assert (release.pod(), failures()) == (pod, "")
+    assert release.pod() == pod
+    assert failures() == ""
 
     check_new_install_over_the_volume(cluster, namespace, release, upgrade)
 

@@ -38,7 +38,8 @@ def deploy(cluster, namespace, folder, **keys):
 def moved_by_longhorn(deployed):
     """Change the policy as `verify` advises; the other tests of nodes need its default."""
     check = deployed.verify("--read-only").checks[CHECK]
-    assert (check["verdict"], check["seen"].split()[-1]) == ("fail", "do-nothing")
+    assert check["verdict"] == "fail"
+    assert check["seen"].split()[-1] == "do-nothing"
     (command,) = extract_commands(check["do"])
     assert "whole cluster" in check["do"].partition(command)[0]
     try:

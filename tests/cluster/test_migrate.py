@@ -143,7 +143,8 @@ class Migration:
         assert account.outcome_counts == {
             JobOutcome.PROCESSED: account.asked - account.unpromised.in_doubt
         }
-        assert (account.duplicates, account.done_twice) == ({}, 0)
+        assert account.duplicates == {}
+        assert account.done_twice == 0
 
     def _from_pod(self, load_pods: LoadPods, language: str) -> Address:
         """Give the old address for a pod, which gets the authority's certificate."""
@@ -193,7 +194,8 @@ def test_clients_are_redirected_and_back(hand_written, tmp_path, report_metrics)
     with hand_written.under_load(tmp_path) as log:
         for args in (("--forward",), ("--abort",), ("--forward",)):
             report = hand_written.migrate(*args)
-            assert (report["done"], report["left_behind"]) == (True, 0)
+            assert report["done"] is True
+            assert report["left_behind"] == 0
             wait_for_more_jobs(log)
             if "--abort" in args:  # which leaves a copy there
                 assert applying.redis("replicaof", "no", "one") == "OK"
@@ -336,7 +338,9 @@ def test_clients_are_redirected_to_a_sentinel_deployment(applying, tmp_path, rep
     with moving.under_load(tmp_path) as log:
         report = moving.migrate("--forward")
         wait_for_more_jobs(log)
-    assert (report["copies"], report["replicas"], report["left_behind"]) == (False, 2, 0)
+    assert report["copies"] is False
+    assert report["replicas"] == 2
+    assert report["left_behind"] == 0
     assert moving.migrate("--confirm")["done"]
     report_metrics(f"migrate, to three servers: no add for {longest_wait(log):.2f}s")
 

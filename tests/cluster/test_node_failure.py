@@ -52,7 +52,8 @@ def test_healthy_missing_or_unrelated_node_cannot_be_declared_off(cluster, deplo
     here = get_node_name(deployed)
     for node, message in ((here, "is not powered off"), ("node9", "no node named node9")):
         result = deployed.sturdis("doctor", "--node-is-off", node, "--yes")
-        assert (result.returncode, error_code(result)) == (18, "cluster.node")
+        assert result.returncode == 18
+        assert error_code(result) == "cluster.node"
         assert message in result.stderr
     assert "did you mean node" in deployed.sturdis("doctor", "--node-is-off", "node9").stderr
     back = deployed.sturdis("doctor", "--node-returned", here)
@@ -68,7 +69,8 @@ def test_node_with_a_dead_kubelet_is_not_considered_off(cluster, deployed):
         finding = doctor(deployed).find("node.kubelet")
         assert "still responds" in finding["what"]
         result = deployed.sturdis("doctor", "--node-is-off", node, "--yes")
-        assert (result.returncode, error_code(result)) == (18, "cluster.node")
+        assert result.returncode == 18
+        assert error_code(result) == "cluster.node"
         assert "responds through the API server" in result.stderr
     cluster.kubectl("wait", f"node/{node}", "--for=condition=Ready", "--timeout=90s")
     assert get_pod_uid(deployed) == before
@@ -102,7 +104,8 @@ def test_two_servers_on_one_volume_lose_acknowledged_writes(
     processes.wait("the old server ends", lambda: not Path(f"/proc/{old}").exists())
     assert doctor(deployed).find("node.returned")["do"].endswith(f"--node-returned {node}")
     back = deployed.sturdis("doctor", "--node-returned", node)
-    assert (back.returncode, OUT_OF_SERVICE in taints(cluster, node)) == (0, False), back.stderr
+    assert back.returncode == 0, back.stderr
+    assert OUT_OF_SERVICE not in taints(cluster, node), back.stderr
     assert Path(f"/proc/{find_server_pid(deployed)}").exists(), "and it is the only one"
 
 
@@ -122,7 +125,8 @@ def assert_needs_confirmation(deployed: RunningDeployment, node: str) -> None:
     assert "Only you can confirm that the node is powered off." in unconfirmed.stderr
     deployments.grant(deployed.cluster, deployed.namespace, LIMITED, {"pods": ["get"]})
     few = deployed.sturdis("doctor", "--node-is-off", node, "--yes", context=LIMITED)
-    assert (few.returncode, error_code(few)) == (18, "cluster.forbidden")
+    assert few.returncode == 18
+    assert error_code(few) == "cluster.forbidden"
 
 
 def assert_split_brain_loss(

@@ -44,7 +44,8 @@ def test_a_torn_write_does_no_harm_with_a_password_and_tls(cluster, namespace, t
 
     applying.spec(profile="plain", access={"tlsSecret": "tls"}, memory={"limit": "160Mi"})
     steps = get_changes(applying.apply())
-    assert (steps["statefulset/redis"], steps.get(f"pod/{POD}")) == ("change", None)
+    assert steps["statefulset/redis"] == "change"
+    assert steps.get(f"pod/{POD}") is None
     assert applying.redis("--tls", "--insecure", "-p", "6380", "mget", "half", "later") == "1\n1"
 
 
@@ -70,10 +71,8 @@ def test_apply_rewrites_what_an_earlier_release_left_open(cluster, namespace, tm
 
     applying.spec(profile=profile)
     applied = applying.apply()
-    assert (applied["steps"][0]["action"], applied["steps"][0]["object"]) == (
-        "rewrite",
-        f"pod/{POD}",
-    )
+    assert applied["steps"][0]["action"] == "rewrite"
+    assert applied["steps"][0]["object"] == f"pod/{POD}"
     assert applying.redis("mget", "half", "later") == "1\n1"
 
 

@@ -139,7 +139,8 @@ def test_a_pod_that_is_replaced_is_found_again(cluster, api, server, forward):
     assert forward.refusal.code == "cluster.not_found"
     start(cluster, server.namespace)
     with RedisConnection(get_address(forward), reply_seconds=SECONDS) as conn:
-        assert (conn.call("PING"), conn.call("GET", "mine")) == (b"PONG", None)
+        assert conn.call("PING") == b"PONG"
+        assert conn.call("GET", "mine") is None
 
 
 def test_closed_port_is_refused_with_a_reason(api, server):
@@ -166,7 +167,8 @@ def test_exec_uses_no_shell(api, server):
 def test_long_output_is_complete(api, server):
     command = ["head", "-c", str(5 * MEBI), "/dev/zero"]
     result = streams.exec_in_pod(api, server, "redis", command, seconds=SECONDS)
-    assert (result.status, len(result.out)) == (0, 5 * MEBI)
+    assert result.status == 0
+    assert len(result.out) == 5 * MEBI
 
 
 def test_hanging_program_times_out(api, server):

@@ -76,7 +76,9 @@ def test_every_task_works_on_a_deployment(deployed, tmp_path):
         return run(deployed, *args, cwd=tmp_path)
 
     (row,) = queues()["queues"]
-    assert (row["queue"], row["failed"], row["delayed"]) == ("mails", 10, 10)
+    assert row["queue"] == "mails"
+    assert row["failed"] == 10
+    assert row["delayed"] == 10
     assert queues("show", "mails")["failures"][0]["jobs"] == 10
     assert "failed jobs in bull:mails" in {share["what"] for share in queues("memory")["shares"]}
     output = queues("find", "mails", "--reason", "timeout", "--state", "failed", "--limit", "3")
@@ -100,7 +102,8 @@ def test_every_task_works_on_a_deployment(deployed, tmp_path):
     assert queues("clean", "mails", "--yes")["jobs"] == 10
     assert queues("pause", "mails", "--reason", "test")["changed"]
     (row,) = queues()["queues"]
-    assert (row["waiting"], row["state"]) == (11, "paused")
+    assert row["waiting"] == 11
+    assert row["state"] == "paused"
     assert queues("resume", "mails")["changed"]
 
 

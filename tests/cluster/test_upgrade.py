@@ -89,7 +89,8 @@ def test_irreversible_upgrade_keeps_data_and_warns(applying, new):
     applying.redis("bgrewriteaof")
     set_image(applying, REDIS_7)
     error = applying.refused()
-    assert (error["code"], error["exit"]) == ("data.newer_server", 11)
+    assert error["code"] == "data.newer_server"
+    assert error["exit"] == 11
     assert get_running_image(applying) == new
 
 

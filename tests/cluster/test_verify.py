@@ -60,7 +60,8 @@ def guarded(
 
 def test_a_healthy_deployment_passes_every_check(running):
     report = running.verify()
-    assert (report.status, report.not_passed) == (0, OPEN), report.checks
+    assert report.status == 0, report.checks
+    assert report.not_passed == OPEN, report.checks
     others = {
         checks.RESTART_CHECK_ID,
         *checks.SLOT_CHECK_IDS,
@@ -88,13 +89,15 @@ def test_other_servers_of_the_matrix_pass_as_well(cluster, tmp_path, engine):
         cluster, tmp_path, lines=f"engine: {engine}\n"
     ) as deployment:
         report = deployment.verify("--restart", "--yes")
-        assert (report.status, report.not_passed) == (0, OPEN), report.checks
+        assert report.status == 0, report.checks
+        assert report.not_passed == OPEN, report.checks
 
 
 @pytest.mark.thorough
 def test_password_clears_all_warnings_and_is_never_shown(guarded):
     report = guarded.verify()
-    assert (report.status, report.not_passed) == (0, {}), report.checks
+    assert report.status == 0, report.checks
+    assert report.not_passed == {}, report.checks
     output = json.dumps(report.checks) + report.aside
     for result in (guarded.sturdis("verify"), guarded.sturdis("cli", "acl", "whoami")):
         output += result.stdout + result.stderr
@@ -219,7 +222,8 @@ def test_pod_that_cannot_start_is_a_verdict_and_not_an_error(cluster, tmp_path):
         assert "cannot pull the image redis:8.0.99 for container redis" in report.seen(
             "cluster.pod"
         )
-        assert (report.verdict("ping"), report.verdict("bullmq.job")) == ("unknown", "unknown")
+        assert report.verdict("ping") == "unknown"
+        assert report.verdict("bullmq.job") == "unknown"
         assert "nothing is listening on that port in the pod" in report.seen("ping")
         assert report.verdict("cluster.claim") == "pass"
 
@@ -277,11 +281,13 @@ def test_another_namespace_can_be_named(running, tmp_path):
     elsewhere = tmp_path / "elsewhere.yaml"
     elsewhere.write_text(running.file.read_text().replace(running.namespace, "elsewhere"))
     not_found = running.sturdis("cli", "ping", spec=elsewhere)
-    assert (not_found.returncode, error_code(not_found)) == (18, "cluster.no_pod")
+    assert not_found.returncode == 18
+    assert error_code(not_found) == "cluster.no_pod"
     result = running.sturdis("cli", "-n", running.namespace, "ping", spec=elsewhere)
     assert result.stdout == "PONG\n"
     wrong = running.sturdis("cli", "-n", "No Such", "ping")
-    assert (wrong.returncode, error_code(wrong)) == (2, "usage")
+    assert wrong.returncode == 2
+    assert error_code(wrong) == "usage"
 
 
 def test_writes_junit_report(running, tmp_path):
@@ -295,7 +301,8 @@ def test_writes_junit_report(running, tmp_path):
 
 def test_missing_cluster_is_an_error_with_advice(cluster, tmp_path):
     unknown = sturdis("verify", "--context", "no-such-context")
-    assert (unknown.returncode, error_code(unknown)) == (18, "cluster.unknown_context")
+    assert unknown.returncode == 18
+    assert error_code(unknown) == "cluster.unknown_context"
     nowhere = sturdis(
         "verify",
         "--context",
@@ -315,13 +322,15 @@ def test_reports_server_that_is_not_listening(cluster, tmp_path):
         deployment.kubectl("wait", f"pod/{POD}", "--for=create", "--timeout=60s")
         deployment.kubectl("wait", f"pod/{POD}", f"{running}=true", "--timeout=120s")
         result = deployment.sturdis("cli", "ping")
-        assert (result.returncode, error_code(result)) == (18, "cluster.refused")
+        assert result.returncode == 18
+        assert error_code(result) == "cluster.refused"
         assert "nothing is listening on that port in the pod" in result.stderr
 
 
 def test_detects_the_environment_without_gitops(running):
     spec = running.with_spec(storage="{size: 2Gi}\nenvironments: {prod: {storage: {size: 1Gi}}}")
     report = running.verify(spec=spec)
-    assert (report.status, report.not_passed) == (0, OPEN), report.checks
+    assert report.status == 0, report.checks
+    assert report.not_passed == OPEN, report.checks
     assert "Using --env prod" in report.aside
     assert "cluster.drift" not in running.sturdis("doctor", spec=spec).stdout

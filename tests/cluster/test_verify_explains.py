@@ -37,7 +37,8 @@ def guarded(
 
 def test_reports_changed_secret_with_its_key(guarded):
     result = guarded.sturdis("cli", "ping", env=os.environ | {"REDISCLI_AUTH": "does not count"})
-    assert (result.returncode, error_code(result)) == (14, "access.denied")
+    assert result.returncode == 14
+    assert error_code(result) == "access.denied"
     assert f"secret/{SECRET}" in result.stderr
     assert "sturdis-password" in result.stderr
     context = guarded.cluster.context
@@ -59,7 +60,8 @@ def test_rejection_blames_the_given_password(guarded, tmp_path):
     file.write_text("wrong")
     file.chmod(0o600)
     result = guarded.sturdis("cli", "--password-file", str(file), "ping")
-    assert (result.returncode, error_code(result)) == (14, "access.denied")
+    assert result.returncode == 14
+    assert error_code(result) == "access.denied"
     assert "rejected the password for the user sturdis" in result.stderr
     file.write_text(guarded.passwords[2])
     assert guarded.sturdis("cli", "--password-file", str(file), "ping").stdout == "PONG\n"
@@ -70,7 +72,8 @@ def test_finds_secret_not_named_in_the_spec(guarded):
     other = guarded.file.with_name("open.yaml")
     other.write_text("".join(line for line in lines if not line.startswith("access:")))
     result = guarded.sturdis("cli", "ping", spec=other)
-    assert (result.returncode, error_code(result)) == (14, "access.denied")
+    assert result.returncode == 14
+    assert error_code(result) == "access.denied"
     assert f"secret/{SECRET}" in result.stderr
 
 
@@ -95,7 +98,8 @@ def test_works_with_a_long_tmpdir(guarded, tmp_path):
     file.chmod(0o600)
     env = os.environ | {"TMPDIR": str(folder)}
     result = guarded.sturdis("cli", "--password-file", str(file), "ping", env=env)
-    assert (result.stdout, result.stderr) == ("PONG\n", "")
+    assert result.stdout == "PONG\n"
+    assert result.stderr == ""
     assert list(folder.iterdir()) == []
 
 

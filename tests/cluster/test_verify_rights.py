@@ -33,7 +33,8 @@ def guarded(
 
 def test_names_missing_permission_to_read_the_pod(guarded):
     result = guarded.sturdis("verify", context=LIMITED)
-    assert (result.returncode, error_code(result)) == (18, "cluster.forbidden")
+    assert result.returncode == 18
+    assert error_code(result) == "cluster.forbidden"
     assert "permission to get pod/redis-0" in result.stderr
 
 
@@ -72,14 +73,16 @@ def test_given_password_replaces_an_unreadable_secret(guarded, tmp_path):
     permissions = LOOKING | {"pods/portforward": ["get", "create"]}
     deployments.grant(guarded.cluster, guarded.namespace, LIMITED, permissions)
     denied = guarded.sturdis("cli", "ping", context=LIMITED)
-    assert (denied.returncode, error_code(denied)) == (18, "cluster.forbidden")
+    assert denied.returncode == 18
+    assert error_code(denied) == "cluster.forbidden"
     assert f"secret/{SECRET}" in denied.stderr
     file = tmp_path / "password"
     file.write_text(guarded.passwords[2])
     file.chmod(0o600)
     password_args = ("--password-file", str(file))
     result = guarded.sturdis("cli", *password_args, "acl", "whoami", context=LIMITED)
-    assert (result.stdout, result.stderr) == ("sturdis\n", "")
+    assert result.stdout == "sturdis\n"
+    assert result.stderr == ""
 
 
 def test_forbidden_restart_is_unknown_and_keeps_the_pod(guarded):

@@ -23,7 +23,8 @@ def test_a_dry_run_does_not_leave_a_library_with_a_quoted_name(tmp_path):
     with two_servers(tmp_path) as (old, new):
         assert old.call("FUNCTION", "LOAD", code) == b"mails"
         result = migrate(old, new, "--copy", "--dry-run")
-        assert (result.returncode, new.call("FUNCTION", "LIST")) == (0, ())
+        assert result.returncode == 0
+        assert new.call("FUNCTION", "LIST") == ()
 
 
 @pytest.mark.tier("embedded")

@@ -25,7 +25,9 @@ def test_a_workers_token_is_no_job():
 
 def test_destroyed_event_has_size_and_jobs():
     gone = rig_fault.make_data_loss_event(2, f'{{"uuid":"{UUID}"}}'.encode())
-    assert (gone.round, gone.size, gone.uuids) == (2, 47, (UUID,))
+    assert gone.round == 2
+    assert gone.size == 47
+    assert gone.uuids == (UUID,)
     assert not gone.everything
 
 

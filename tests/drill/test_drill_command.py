@@ -185,13 +185,15 @@ def test_undo_command_cleans_up_a_killed_drill(tmp_path):
     process, run = start_hanging_drill(tmp_path)
     left = list_process_steps(run)
     second = drill("run", "kill-9", *SHORT)
-    assert (error_code(second), second.returncode) == ("drill.running", 16)
+    assert error_code(second) == "drill.running"
+    assert second.returncode == 16
     assert error_code(drill("undo")) == "drill.running"
     os.killpg(process.pid, signal.SIGKILL)
     process.communicate()
     assert any(map(is_alive, left))  # it is stopped, and heard nothing of our end
     result = drill("run", "kill-9", *SHORT)
-    assert (error_code(result), result.returncode) == ("drill.left_behind", 16)
+    assert error_code(result) == "drill.left_behind"
+    assert result.returncode == 16
     undone = drill("undo", "--json")
     assert undone.returncode == 0, undone.stdout
     assert {"end process", "resume process"} <= {
@@ -290,4 +292,5 @@ def test_without_a_compiler_a_drill_that_needs_one_is_unknown(tmp_path):
 @pytest.mark.parametrize("name", [[], ["2026"]])
 def test_report_without_runs_says_so(name):
     result = drill("report", *name)
-    assert (error_code(result), result.returncode) == ("drill.no_run", 16)
+    assert error_code(result) == "drill.no_run"
+    assert result.returncode == 16

@@ -43,7 +43,8 @@ def test_unreplicated_job_is_reported_lost_with_its_master(tmp_path):
         killed, served = fault.undo(1, PATIENCE)
         assert isinstance(killed, ServerKilled)
         assert isinstance(served, ServerRecovered)
-        assert (killed.unwritten, killed.files_read) == ((LOST,), True)
+        assert killed.unwritten == (LOST,)
+        assert killed.files_read is True
         assert fault.address.port != first.port
         assert fault.undo(1, PATIENCE) == ()  # nothing is broken any more
 

@@ -59,7 +59,8 @@ def test_only_jobs_in_the_missing_bytes_are_lost(options, server, tmp_path):
         fault.rig.start()
         assert find_existing(fault.rig, later) == set(later)
         figures = fault.figures()
-    assert (figures.get("unmet", 0), figures["left_torn"]) == (0, 0)
+    assert figures.get("unmet", 0) == 0
+    assert figures["left_torn"] == 0
     assert figure(fault, "bytes_behind_the_last_unit") > 0
 
 
@@ -148,7 +149,8 @@ def test_on_an_empty_volume_a_server_starts_empty(tmp_path):
     with faulty(tmp_path, VolumeLost(), "embedded") as fault:
         job_ids = add(fault.rig)
         (_killed, gone), (served,) = inject_and_undo(fault)
-        assert (gone.everything, gone.size > 1000) == (True, True)
+        assert gone.everything is True
+        assert gone.size > 1000
         assert isinstance(served, ServerRecovered)
         assert find_existing(fault.rig, job_ids) == set()
         assert fault.rig.call("GET", "id") is None

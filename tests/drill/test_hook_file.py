@@ -11,7 +11,8 @@ def test_program_path_is_relative_to_the_hook_file(tmp_path):
     file.write_text("kill: [./hand, kill]\nnode-crash: [ssh, a/b]\nnode-return: [/bin/true]\n")
     parsed = hooks.load_hooks(file)
     assert parsed.kill == (str(tmp_path / "hand"), "kill")
-    assert (parsed.node_crash, parsed.node_return) == (("ssh", "a/b"), ("/bin/true",))
+    assert parsed.node_crash == ("ssh", "a/b")
+    assert parsed.node_return == ("/bin/true",)
 
 
 def test_no_file_means_no_hooks():

@@ -74,9 +74,8 @@ def test_placeholders_are_not_expanded_twice():
 def test_rejects_invalid_hooks_with_a_reason(text, told):
     with pytest.raises(DrillError) as refusal:
         hooks.parse_hooks(text, "hooks.yaml")
-    assert (refusal.value.code, told in refusal.value.why) == ("drill.invalid", True), (
-        refusal.value.why
-    )
+    assert refusal.value.code == "drill.invalid", refusal.value.why
+    assert told in refusal.value.why, refusal.value.why
 
 
 def test_empty_file_provides_no_abilities():

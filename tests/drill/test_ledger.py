@@ -121,7 +121,8 @@ def test_done_event_marks_a_job_processed(left):
 def test_redis_state_decides_the_fate_of_an_unprocessed_job(state, reason, fate, detail):
     left = make_drill(*acknowledged("a"), ScannedJob("a", "1", state, reason))
     (entry,) = account(left).entries
-    assert (entry.fate, entry.detail) == (fate, detail)
+    assert entry.fate == fate
+    assert entry.detail == detail
 
 
 def test_runnable_copy_of_a_job_wins():
@@ -154,7 +155,8 @@ def test_unacknowledged_jobs_are_never_counted_as_lost():
     assert accounting.unpromised == UnacknowledgedCounts(
         in_doubt=3, in_doubt_there=1, rejected=2, rejected_there=1
     )
-    assert (accounting.entries, accounting.asked) == ((), 5)
+    assert accounting.entries == ()
+    assert accounting.asked == 5
 
 
 def test_reports_parent_started_before_its_children():

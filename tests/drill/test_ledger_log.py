@@ -92,7 +92,8 @@ def test_rejects_invalid_event_with_line_number(tmp_path):
 def test_two_writers_may_not_share_a_file(tmp_path):
     with LedgerLog(tmp_path, "one"), pytest.raises(DrillError) as exc_info:
         LedgerLog(tmp_path, "one")
-    assert (exc_info.value.code, exc_info.value.why) == ("drill.log_lost", "File exists")
+    assert exc_info.value.code == "drill.log_lost"
+    assert exc_info.value.why == "File exists"
 
 
 FULL = """
@@ -118,5 +119,6 @@ def test_failed_write_is_never_confirmed(tmp_path):
         [sys.executable, "-c", FULL, str(tmp_path)], capture_output=True, text=True, check=True
     )
     number, code, why = run.stdout.strip().split(" ", maxsplit=2)
-    assert (code, why) == ("drill.log_lost", "File too large")
+    assert code == "drill.log_lost"
+    assert why == "File too large"
     assert len(load_log.read_events(tmp_path)) == int(number) > 0

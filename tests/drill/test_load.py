@@ -97,12 +97,11 @@ def test_each_language_processes_jobs_of_the_other(producer, worker, server, add
     accounting = account(address, log)
     assert accounting.outcome_counts == {JobOutcome.PROCESSED: len(intents)}
     assert accounting.unpromised == UnacknowledgedCounts(0, 0, 0, 0)
-    assert (accounting.duplicates, accounting.done_twice) == ({}, 0)
-    assert (accounting.parents_early, accounting.delayed_early, accounting.strangers) == (
-        (),
-        (),
-        (),
-    )
+    assert accounting.duplicates == {}
+    assert accounting.done_twice == 0
+    assert accounting.parents_early == ()
+    assert accounting.delayed_early == ()
+    assert accounting.strangers == ()
 
 
 @pytest.mark.slow
@@ -140,10 +139,8 @@ def test_planned_retries_are_not_duplicates(language, server, address, tmp_path)
     workload = plan(server, log, language, mix=(JobKind.RETRIED,))
     orders = [loads.generate_job(workload, number) for number in range(accounting.asked)]
     assert count_events(log, PlannedJobFailure) == sum(job.failures for job in orders)
-    assert (accounting.outcome_counts, accounting.duplicates) == (
-        {JobOutcome.PROCESSED: accounting.asked},
-        {},
-    )
+    assert accounting.outcome_counts == {JobOutcome.PROCESSED: accounting.asked}
+    assert accounting.duplicates == {}
 
 
 @pytest.mark.slow

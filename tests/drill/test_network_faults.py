@@ -214,4 +214,5 @@ def test_storm_distinguishes_a_hang_from_a_refusal(tmp_path):
         fault.inject(1)
         fault.rig.journal.undo(entry)
         fault.undo(1, 10)
-        assert (figure(fault, "refused_connections"), figure(fault, "silent_connections")) == (0, 1)
+        assert figure(fault, "refused_connections") == 0
+        assert figure(fault, "silent_connections") == 1

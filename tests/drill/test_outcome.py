@@ -72,10 +72,8 @@ def test_id_reuse_losses_must_be_allowed_or_expected():
         drills.done("old", 10_300, job_id="7"),
     )
     outcome = conclude_drill(*parts, expected=PassCriteria(AllowedLoss.NONE))
-    assert (outcome.verdict, outcome.reasons[0]) == (
-        Verdict.FAIL,
-        "lost_to_reused_ids 1, but expected 0",
-    )
+    assert outcome.verdict == Verdict.FAIL
+    assert outcome.reasons[0] == "lost_to_reused_ids 1, but expected 0"
     assert any(line.startswith("Reused IDs    1 ") for line in report.format_outcome(outcome))
     assert conclude_drill(*parts, expected=PassCriteria(AllowedLoss.WINDOW)).verdict is Verdict.PASS
     no_reuse = PassCriteria(
@@ -138,4 +136,5 @@ def test_phases_are_not_job_events():
 
 def test_skipped_drill_is_unknown_with_all_reasons():
     outcome = drill_verdict.build_skipped_outcome(["preload: no cc", "node: none"])
-    assert (outcome.verdict, outcome.reasons) == (Verdict.UNKNOWN, ("preload: no cc", "node: none"))
+    assert outcome.verdict == Verdict.UNKNOWN
+    assert outcome.reasons == ("preload: no cc", "node: none")

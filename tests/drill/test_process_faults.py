@@ -113,7 +113,8 @@ def test_guard_removes_rewrite_leftovers_and_keeps_the_chain(tmp_path):
         fault.undo(1, PATIENCE)
         figures = fault.figures()
         assert figures["temporary_files"]
-        assert (figures["temporary_files_left"], figures["broken_chains"]) == (0, 0)
+        assert figures["temporary_files_left"] == 0
+        assert figures["broken_chains"] == 0
 
 
 def test_rewrite_leftovers_stay_without_the_guard(tmp_path):
@@ -310,6 +311,7 @@ def test_clock_set_back_stops_automatic_fsyncs(tmp_path):
             fault.inject(1)
             fault.undo(1, PATIENCE)
         figures = fault.figures()
-        assert (figures["fsyncs_stopped_ahead"], figures["fsyncs_stopped_back"]) == (0, 1)
+        assert figures["fsyncs_stopped_ahead"] == 0
+        assert figures["fsyncs_stopped_back"] == 1
         assert figures["fsyncs_not_mended"] == 0
         assert figures["late_expiries"] == 1

@@ -25,11 +25,9 @@ def test_the_batches_of_a_drill_are_one_row():
     head, line, row = tables.summary_rows(batches, tables.RECORD_COLUMNS)
     by_column = dict(zip(split_cells(head), split_cells(row), strict=True))
     assert set(split_cells(line)) == {"---"}
-    assert (by_column["rounds"], by_column["acknowledged"], by_column["LOST"]) == (
-        "1,000",
-        "20,000",
-        "0",
-    )
+    assert by_column["rounds"] == "1,000"
+    assert by_column["acknowledged"] == "20,000"
+    assert by_column["LOST"] == "0"
     assert by_column["95% bound"] == "0.30%"
     assert by_column["verdicts"] == "20 pass"
 
@@ -48,7 +46,9 @@ def test_lossy_round_widens_the_bound_and_excused_loss_is_shown():
     )
     head, _line, row = tables.summary_rows([KILLS, bad], tables.RECORD_COLUMNS)
     by_column = dict(zip(split_cells(head), split_cells(row), strict=True))
-    assert (by_column["LOST"], by_column["excused"], by_column["oldest"]) == ("3", "2", "1.20s")
+    assert by_column["LOST"] == "3"
+    assert by_column["excused"] == "2"
+    assert by_column["oldest"] == "1.20s"
     assert by_column["95% bound"] == "4.66%"
     assert by_column["duplicates"] == "7"
     assert by_column["verdicts"] == "1 pass, 1 fail"

@@ -78,7 +78,8 @@ def test_each_lost_and_each_doubled_job_is_listed_with_its_cause():
 def test_the_time_line_counts_in_steps_of_100_ms():
     report = build_sample_report()
     assert [bucket.acknowledged for bucket in report.buckets[:10]] == [1, 1, 0, 0, 0, 0, 0, 0, 0, 1]
-    assert (report.buckets[9].in_doubt, report.buckets[10].refused) == (1, 1)
+    assert report.buckets[9].in_doubt == 1
+    assert report.buckets[10].refused == 1
     assert report.buckets[13].done == 1
 
 

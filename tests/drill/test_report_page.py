@@ -99,8 +99,12 @@ def test_page_fits_any_screen(page, tmp_path, width, dark):
     layout = measure_page(path, tmp_path, width, dark=dark)
     assert layout["title"] == f"power-cut: {verdict}"
     assert layout["dark"] is dark
-    assert (layout["scripts"], layout["fetched"]) == (1, 0)  # the script that looks
+    # the script that looks
+    assert layout["scripts"] == 1
+    assert layout["fetched"] == 0
     assert layout["wide"] <= layout["seen"] == width
     assert {"fault 1", "fault 3", "0s", "added/s", "settle"} <= set(layout["texts"])
     assert layout["smallest"] >= 8
-    assert (layout["outside"], layout["covered"], layout["pale"]) == ([], [], [])
+    assert layout["outside"] == []
+    assert layout["covered"] == []
+    assert layout["pale"] == []

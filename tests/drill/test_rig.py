@@ -31,8 +31,10 @@ def test_data_survives_kill_and_restart(server, tmp_path):
             rig.call("GET", "a")
         served = rig.start()
         assert rig.call("GET", "a") == b"b"
-        assert (killed.pid, killed.round) == (before, 4)
-        assert (served.pid, served.round) == (rig.pid, 4)
+        assert killed.pid == before
+        assert killed.round == 4
+        assert served.pid == rig.pid
+        assert served.round == 4
         assert served.at >= killed.at
     assert not drill_journal.get_process_start_time(rig.pid)
 

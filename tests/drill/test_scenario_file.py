@@ -31,7 +31,8 @@ def get_parse_errors(text: str) -> str:
 
 def test_file_overrides_defaults():
     drill = scenario.parse_scenario(KILL, source="mine.yaml")
-    assert (drill.name, drill.rounds) == ("mine", 3)
+    assert drill.name == "mine"
+    assert drill.rounds == 3
     assert drill.fault == KillOptions(KillTiming.REWRITE)
     assert drill.needs == (Capability.KILL, Capability.SMALL_DISK)
     assert drill.load == LoadSpec()

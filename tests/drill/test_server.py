@@ -25,8 +25,10 @@ def test_kill_records_preceding_fsyncs(appendonly, tmp_path):
     ):
         killed = target.kill(3)
         assert server.process.wait() == -signal.SIGKILL
-    assert (killed.round, killed.pid) == (3, server.process.pid)
-    assert (killed.delayed_fsyncs, killed.fsync_pending) == (0, False)
+    assert killed.round == 3
+    assert killed.pid == server.process.pid
+    assert killed.delayed_fsyncs == 0
+    assert killed.fsync_pending is False
 
 
 @pytest.mark.slow
@@ -38,7 +40,8 @@ def test_kill_of_unresponsive_server_records_no_observation(tmp_path):
         server.process.send_signal(signal.SIGSTOP)
         killed = target.kill(1)
         assert server.process.wait() == -signal.SIGKILL
-    assert (killed.delayed_fsyncs, killed.fsync_pending) == (None, None)
+    assert killed.delayed_fsyncs is None
+    assert killed.fsync_pending is None
 
 
 def test_detects_restarted_server(tmp_path):
@@ -51,7 +54,8 @@ def test_detects_restarted_server(tmp_path):
                 pids.append(restarted.process.pid)
                 served = target.wait_until_ready(1, 10)
                 assert target.kill(2).pid == restarted.process.pid
-    assert (served.round, served.pid) == (1, restarted.process.pid)
+    assert served.round == 1
+    assert served.pid == restarted.process.pid
     assert served.at >= killed.at
 
 

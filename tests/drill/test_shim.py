@@ -105,13 +105,8 @@ for name in ("appendonlydir/appendonly.aof.1.base.rdb", name, name, name):
         print(error.errno)
 """)
     assert [int(code) for code in output.split()] == [0, errno.EIO, errno.EIO, 0]
-    assert (
-        preloaded.shim.count(ControlField.FAILED),
-        preloaded.shim.count(ControlField.FAILURES),
-    ) == (
-        2,
-        0,
-    )
+    assert preloaded.shim.count(ControlField.FAILED) == 2
+    assert preloaded.shim.count(ControlField.FAILURES) == 0
 
 
 def test_failed_fsync_syncs_nothing(preloaded):
@@ -231,7 +226,8 @@ def test_power_cut_keeps_synced_bytes_and_part_of_the_rest(tmp_path):
         kept = left.rstrip(b"\0")
         assert kept == b"x" * len(kept)
         assert 600 <= len(kept) <= len(left) <= 1000
-        assert (took.lost, took.unsynced) == (1000 - len(kept), 400)
+        assert took.lost == 1000 - len(kept)
+        assert took.unsynced == 400
         assert program.covered() == len(left)  # nothing but what is on the disk is there now
         sizes.add(len(left))
         zeros += left != kept

@@ -132,7 +132,8 @@ def test_torn_multi_every_cut_of_the_file_ends_at_a_whole_unit(server, written, 
     for before, end, following in zip((0, *ends), ends, (*ends[1:], len(intact) + 1), strict=False):
         for cut in range(end, following):
             seen = scan([intact[before:cut]])  # from the start of a unit on, for speed
-            assert (before + seen.safe_end, seen.tail is TailKind.NONE) == (end, end == cut), cut
+            assert before + seen.safe_end == end, cut
+            assert (seen.tail is TailKind.NONE) == (end == cut), cut
             planned = guard.plan_truncation("incr", seen, last=True)
             truncated = TruncatedTail("incr", end - before, cut - end, seen.tail)
             assert planned == (None if end == cut else truncated)

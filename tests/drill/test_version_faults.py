@@ -35,7 +35,9 @@ def test_upgrade_keeps_all_data(old, new, tmp_path):
         fault.undo(1, 20)
         assert fault.rig.call("GET", "a") == b"b"
         figures = fault.figures()
-    assert (figures["moved"], figures["not_loaded"], figures["unmet"]) == (1, 0, 0)
+    assert figures["moved"] == 1
+    assert figures["not_loaded"] == 0
+    assert figures["unmet"] == 0
 
 
 def test_counts_upgrade_that_fails_to_load(tmp_path):
@@ -47,7 +49,8 @@ def test_counts_upgrade_that_fails_to_load(tmp_path):
         fault.undo(1, 20)
         assert fault.rig.call("GET", "a") == b"b"
         figures = fault.figures()
-    assert (figures["moved"], figures["not_loaded"]) == (0, 1)
+    assert figures["moved"] == 0
+    assert figures["not_loaded"] == 1
 
 
 @pytest.mark.slow
@@ -74,7 +77,9 @@ def test_counts_changes_by_an_unguarded_server(tmp_path):
         fault.inject(1)
         figures = fault.figures()
         fault.undo(1, 20)
-    assert (figures["turned_away"], figures["untold"], figures["unmet"]) == (1, 1, 0)
+    assert figures["turned_away"] == 1
+    assert figures["untold"] == 1
+    assert figures["unmet"] == 0
     assert figure(fault, "changed_files") > 0
 
 

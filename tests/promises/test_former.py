@@ -151,7 +151,8 @@ def test_a_spec_is_read_rendered_and_sized(tmp_path):
     assert isinstance(wiring.load_spec(file), resolve_old_name("core.spec:Spec"))
     wiring.render(tmp_path, spec_file=file, agree=lambda _plan: None)
     sized = wiring.sized(file)
-    assert (sized.name, sized.claim) == ("jobs", "data-jobs-0")
+    assert sized.name == "jobs"
+    assert sized.claim == "data-jobs-0"
     assert sized.files
     assert all((tmp_path / path).is_file() for path in sized.files)
 

@@ -202,7 +202,8 @@ def test_class_names_and_the_order_of_fields_are_no_change():
 def test_a_removed_format_or_a_lower_version_is_noticed():
     for entries_now in ([], ["file version 1"]):
         (change,) = shapes.unversioned_changes(["file version 2"], entries_now)
-        assert (change.format, change.path) == ("file", shapes.VERSION)
+        assert change.format == "file"
+        assert change.path == shapes.VERSION
 
 
 def test_the_suggested_declaration_covers_only_its_changes():

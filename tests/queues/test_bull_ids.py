@@ -52,7 +52,8 @@ def list_waiting(link):
 def test_jobs_named_like_markers_are_counted_and_listed(link):
     add(link, LIKE_MARKERS)
     (snapshot,) = server_queues.snapshot_queues(link, [PAGES])
-    assert (snapshot.waiting, snapshot.next_jobs) == (4, ("0:0",))
+    assert snapshot.waiting == 4
+    assert snapshot.next_jobs == ("0:0",)
     assert {
         job for page in lists.iter_job_positions(link, PAGES, "waiting", 100) for job in page
     } == {*LIKE_MARKERS}
@@ -86,7 +87,8 @@ def test_a_backup_with_jobs_named_like_markers_is_proven(link, tmp_path):
     store = open_store(str(tmp_path / "store"))
     export_creation.create_export(at_address(str(link.address)), store, 3_600_000)
     result = sturdis("archive", "test", str(link.address), str(tmp_path / "store"), "--json")
-    assert (result.returncode, json.loads(result.stdout)["jobs"]) == (0, 4)
+    assert result.returncode == 0
+    assert json.loads(result.stdout)["jobs"] == 4
 
 
 @pytest.mark.slow

@@ -489,11 +489,13 @@ def test_interrupted_restore_adds_a_waiting_job_once(link, tmp_path):
         restore.restore(link, file, restore.read_summary(file), stop, batch=2)
     link.call("DEL", queue.key("wait"), *(queue.key(str(job)) for job in range(1, 4)))
     once = restore.restore(link, file, restore.read_summary(file), lambda _back: None)
-    assert (once.back, once.before) == (1, 2)
+    assert once.back == 1
+    assert once.before == 2
     repeated_result = restore.restore(
         link, file, restore.read_summary(file), lambda _back: None, again=True
     )
-    assert (repeated_result.back, repeated_result.in_use) == (2, 1)
+    assert repeated_result.back == 2
+    assert repeated_result.in_use == 1
     link.call("FLUSHALL")
     assert put_back(link, file) == 3, "on a server that has lost them"
 

@@ -172,10 +172,8 @@ def test_jobs_under_a_key_prefix_are_intact_and_only_moved_on_request(link, tmp_
     assert fix(link, tmp_path / "none", RepairChoices("drop")) == {}
     assert dump_exported_keys(link) == before
     assert fix(link, tmp_path / "moved") == {ProblemKind.JOB_DISPLACED: 3}
-    assert (count_problems(link), link.call("HGET", "shop:bull:mails:2", "data")) == (
-        {},
-        b'{"n":1}',
-    )
+    assert count_problems(link) == {}
+    assert link.call("HGET", "shop:bull:mails:2", "data") == b'{"n":1}'
     undo(link, tmp_path / "moved")
     assert dump_exported_keys(link) == before
 
@@ -220,7 +218,8 @@ def test_unreadable_child_is_unknown(link):
         assert count_problems(reader) == {}
         add(link, 1, base="secret:parts")
         report = check.check(reader, QUICK)
-        assert (report.problems, report.gaps) == ((), ("1 possible queue was not read",))
+        assert report.problems == ()
+        assert report.gaps == ("1 possible queue was not read",)
 
 
 @pytest.mark.parametrize(("rule", "expected"), [("+memory", True), ("-memory", False)])
@@ -251,7 +250,8 @@ def test_a_damaged_fix_is_not_undone(link, tmp_path, damage):
     fix(link, path := tmp_path / "file")
     line = path.read_text()
     path.write_text(line + json.dumps(json.loads(line) | damage) + "\n")
-    assert (restore.read_summary(path).damaged, restore.read_summary(path).fixes) == ([2], 1)
+    assert restore.read_summary(path).damaged == [2]
+    assert restore.read_summary(path).fixes == 1
 
 
 def test_a_job_that_moves_after_the_check_is_left_alone(link, tmp_path):
@@ -273,7 +273,8 @@ def test_a_job_that_moves_after_the_check_is_left_alone(link, tmp_path):
     assert [dump_exported_keys(link)] == states
     link.call("FLUSHALL")
     result = undo(link, tmp_path / "file")
-    assert (result.back, result.undone) == (0, 0)
+    assert result.back == 0
+    assert result.undone == 0
 
 
 @pytest.mark.slow
@@ -296,7 +297,9 @@ def test_long_lists_are_walked_and_repaired_on_a_full_server(link, tmp_path):
     assert [*reversed(link.call("LRANGE", "bull:q:wait", 0, -1))] == order
     assert count_problems(link) == {}
     sample = check.check(link, check.CheckBudget(seconds=0, settle_seconds=0))
-    assert (sample.problems, sample.is_complete, len(sample.gaps) >= 2) == ((), False, True)
+    assert sample.problems == ()
+    assert sample.is_complete is False
+    assert len(sample.gaps) >= 2
 
 
 def test_finished_schedulers_are_not_dead_and_duplicates_are_reported(link):
@@ -374,7 +377,8 @@ def test_the_commands_show_a_plan_attribute_leaks_and_print_a_working_undo(link,
     assert "usage.not_agreed" in queues(link, "repair").stderr
     assert link.call("DBSIZE") == 304
     result = queues(link, "repair", "--yes", "--lost-jobs", "drop", "--export", tmp_path / "file")
-    assert (result.returncode, link.call("DBSIZE")) == (0, 3), result
+    assert result.returncode == 0, result
+    assert link.call("DBSIZE") == 3, result
     assert queues(link, "restore", tmp_path / "file", "--yes").returncode == 0
     assert link.call("DBSIZE") == 304
 

@@ -117,12 +117,14 @@ def test_undo_restores_jobs_of_a_failed_removal(link, state, fault, tmp_path):
         with UndoFile(file) as export:
             error = try_change(link=failing, action="remove", state=state, release=6, export=export)
         if fault == "full":
-            assert (error, check_intact_jobs(link)) == (None, [])
+            assert error is None
+            assert check_intact_jobs(link) == []
         if fault == "refused":
             assert check_intact_jobs(link) == [] or (error and read_states(link) == before)
         if not link.call("EXISTS", QUEUE.key("1")):
             assert put_back(link, file) == 3
-            assert (read_states(link), check_intact_jobs(link)) == (before, ["1", "2", "3"])
+            assert read_states(link) == before
+            assert check_intact_jobs(link) == ["1", "2", "3"]
 
 
 @pytest.mark.slow
@@ -135,7 +137,8 @@ def test_cleaning_by_rank_says_what_it_has_deleted(link, fault):
                 link=failing, queue=QUEUE, state="failed", before_ms=9, skipped=0
             ).changed
         except TargetError:
-            assert (fault, read_states(link)) == ("refused", before)
+            assert fault == "refused"
+            assert read_states(link) == before
             deleted = ()
         assert len(check_intact_jobs(link)) == 3 - len(deleted)
 
@@ -155,7 +158,8 @@ def test_full_dragonfly_stand_in_refuses_retry_but_allows_removal(tmp_path):
         before = read_states(link)
         front.call("CONFIG", "SET", "maxmemory", 1)
         assert "queues clean" in run("retry", "mails").stderr
-        assert (read_states(link), check_intact_jobs(link)) == (before, ["1", "2", "3"])
+        assert read_states(link) == before
+        assert check_intact_jobs(link) == ["1", "2", "3"]
         assert run("clean", "mails", "--keep-failed", "0s").returncode == 0
         assert check_intact_jobs(link) == []
         fill(link, "wait")
@@ -163,7 +167,5 @@ def test_full_dragonfly_stand_in_refuses_retry_but_allows_removal(tmp_path):
         assert check_intact_jobs(link) == []
         front.call("CONFIG", "SET", "maxmemory", "256mb")
         assert run("restore", "saved").returncode == 0
-        assert (read_states(link)["wait"], check_intact_jobs(link)) == (
-            ("3", "2", "1"),
-            ["1", "2", "3"],
-        )
+        assert read_states(link)["wait"] == ("3", "2", "1")
+        assert check_intact_jobs(link) == ["1", "2", "3"]

@@ -75,13 +75,15 @@ def test_nothing_is_restored_from_an_export_with_a_newer_line(server, export):
 def test_nothing_is_restored_beside_a_newer_record_of_removed_jobs(server, export):
     server.call("HSET", HISTORY, "format", 2)
     assert "error[format.newer]" in run_queues(server, "restore", str(export), "--yes").stderr
-    assert (server.call("EXISTS", WAIT), server.call("HGET", HISTORY, "format")) == (0, b"2")
+    assert server.call("EXISTS", WAIT) == 0
+    assert server.call("HGET", HISTORY, "format") == b"2"
 
 
 def test_nothing_is_removed_beside_a_newer_record_of_removed_jobs(server, tmp_path):
     server.call("HSET", HISTORY, "format", 2)
     assert "error[format.newer]" in remove(server, tmp_path / "jobs.jsonl").stderr
-    assert (server.call("LLEN", WAIT), server.call("HGETALL", HISTORY)) == (2, (b"format", b"2"))
+    assert server.call("LLEN", WAIT) == 2
+    assert server.call("HGETALL", HISTORY) == (b"format", b"2")
 
 
 def test_the_pause_note_has_a_version_and_is_read_without_one(server):

@@ -61,8 +61,11 @@ def test_shows_job_with_its_flow_and_escapes_newlines(link, run):
     link.call("SADD", QUEUE.key("42:dependencies"), "bull:parts:7")
     link.call("HSET", QUEUE.key("42:processed"), "bull:parts:8", "5")
     report = json.loads(run("show", "mails", "42", "--json").stdout)
-    assert (report["state"], report["data"], report["attempts"]) == ("failed", {"to": "ann"}, 2)
-    assert (report["parent"], report["logs"]) == ("bull:orders:1", ["began", FORGED])
+    assert report["state"] == "failed"
+    assert report["data"] == {"to": "ann"}
+    assert report["attempts"] == 2
+    assert report["parent"] == "bull:orders:1"
+    assert report["logs"] == ["began", FORGED]
     assert [child["status"] for child in report["children"]] == ["pending", "completed"]
     output = run("show", "mails", "42").stdout
     assert all(part in output for part in ("ann", "began", "bull:orders:1", "bull:parts:7"))
@@ -75,7 +78,8 @@ def test_named_jobs_are_changed_and_the_others_are_explained(link, run):
         add(link, str(job), state)
     retried = run("retry", "mails", "1", "5", "9", "--yes", "--json")
     report = json.loads(retried.stdout)
-    assert (retried.returncode, report["jobs"]) == (1, 1)
+    assert retried.returncode == 1
+    assert report["jobs"] == 1
     assert [entry["why"] for entry in report["skipped"]] == ["is completed", "does not exist"]
     assert run("promote", "mails", "3", "--yes").returncode == 0
     assert run("remove", "mails", "6", "5", "--yes").returncode == 0
@@ -92,7 +96,8 @@ def test_a_job_that_cannot_be_evaluated_is_counted_and_stays(link, run):
     assert "job 3: data is not valid JSON" in removed.stderr
     assert "Removed 1 job in bull:mails\nSkipped 1 job that could not be checked" in removed.stdout
     report = json.loads(run("find", "mails", "--contains", "421", "--json").stdout)
-    assert ([job["id"] for job in report["jobs"]], report["unevaluated"]) == (["2"], 1)
+    assert [job["id"] for job in report["jobs"]] == ["2"]
+    assert report["unevaluated"] == 1
 
 
 def test_the_plan_and_the_result_say_which_jobs_stay_and_why(link, run):
@@ -139,7 +144,9 @@ def test_the_undo_of_a_removal_restores_expiries(link, run):
     assert run("remove", "mails", "1", "2", "--export", "saved", "--yes").returncode == 0
     assert run("restore", "saved", "--yes").returncode == 0
     job, logs, other = (link.call("TTL", QUEUE.key(key)) for key in ("1", "1:logs", "2"))
-    assert (round(job, -3), round(logs, -3), other) == (9_000, 5_000, -1)
+    assert round(job, -3) == 9_000
+    assert round(logs, -3) == 5_000
+    assert other == -1
 
 
 def test_attempts_are_reset_only_on_request(link, run):
@@ -163,7 +170,8 @@ def test_all_queues_of_all_databases_are_searched(link, run):
     report = json.loads(run("find", "--data", "c=42", "--json").stdout)
     jobs = [(job["queue"], job.get("db"), job["id"]) for job in report["jobs"]]
     assert jobs == [("mails", None, "1"), ("sms", None, "1"), ("orders", 3, "1")]
-    assert (report["searched"], report["unevaluated"]) == (9, 3)
+    assert report["searched"] == 9
+    assert report["unevaluated"] == 3
     headline, table, more = run("find", "--limit", "4").stdout.split("\n\n")
     assert headline.startswith("4 matches in 3 queues")
     assert [line.split()[0] for line in table.splitlines()[1:]] == [*["mails"] * 3, "sms"]
@@ -270,7 +278,8 @@ def test_concurrent_changes_skip_no_job(link, leaving):
                 [("DEL", QUEUE.key("wait")), ("RPUSH", QUEUE.key("wait"), *new, *entries)]
             )
     assert {b"%d" % job for job in range(1, 14_001)} - gone <= seen.keys()
-    assert (seen[b"13999"], seen[b"14000"]) == (b"14000", b"")
+    assert seen[b"13999"] == b"14000"
+    assert seen[b"14000"] == b""
 
 
 WORKER = """

@@ -129,7 +129,8 @@ def test_odd_names_cause_no_false_damage_or_lost_keys(link, package, tmp_path):
             before = dump_keys(link, rebuilt)
 
             report = check.check(link, QUICK)
-            assert (report.problems, report.is_complete) == ((), True), seed
+            assert report.problems == (), seed
+            assert report.is_complete is True, seed
             assert sorted(queue.base for queue in report.queues) == sorted(bases), seed
             assert fix(link, tmp_path / f"repair-{seed}", EVERY_FIX) == {}, seed
             assert dump_keys(link, rebuilt) == before, seed

@@ -94,5 +94,6 @@ def test_measures_foreign_key_with_one_huge_field_in_full(server):
         server.call("HSET", f"cache:{number}", *fields, "large", "x" * 100_000)
     facts = RedisTarget(Address(LOOPBACK, server.port), metrics_url=None).observe()
     assert isinstance(facts.sample, KeySample)
-    assert (facts.sample.stray, facts.queues) == (20, [])
+    assert facts.sample.stray == 20
+    assert facts.queues == []
     assert 2_000_000 < facts.sample.stray_bytes < 2_600_000

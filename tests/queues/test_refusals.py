@@ -216,7 +216,8 @@ def test_non_job_entries_are_reported_and_skipped(server, tmp_path):
         clean = ("clean", "mails", "--keep-failed", "0s", "--yes", *target)
         result = sturdis("queues", *clean, "--json", cwd=tmp_path)
         report = json.loads(result.stdout)
-        assert (report["jobs"], sorted(report["others"])) == (3, sorted(map(QUEUE.key, others)))
+        assert report["jobs"] == 3
+        assert sorted(report["others"]) == sorted(map(QUEUE.key, others))
         assert QUEUE.key("meta") in sturdis("queues", *clean, cwd=tmp_path).stderr
         sturdis("queues", "remove", "mails", "--state", "failed", "--yes", *target, cwd=tmp_path)
         assert [conn.call("DUMP", QUEUE.key(entry)) for entry in others] == kept

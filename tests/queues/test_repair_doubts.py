@@ -55,7 +55,8 @@ def test_a_hash_that_two_queues_claim_is_never_moved(link, tmp_path, task, produ
 def test_a_displaced_hash_that_is_overwritten_after_the_check_stays(link, tmp_path):
     node(link, "bullmq-5", "prefixed")
     fixed = fix(link, tmp_path / "file", meanwhile=lambda: add(link, 1, base="bull:mails"))
-    assert (fixed, link.call("EXISTS", "bull:mails:1")) == ({ProblemKind.JOB_DISPLACED: 2}, 1)
+    assert fixed == {ProblemKind.JOB_DISPLACED: 2}
+    assert link.call("EXISTS", "bull:mails:1") == 1
 
 
 @pytest.mark.slow
@@ -111,7 +112,9 @@ def test_failing_a_parent_reports_the_grandparent_that_is_stuck_now(link, tmp_pa
     args = ("--stuck-parents", "fail", "--yes", "--json", "--export")
     result = queues(link, "repair", "q", *args, tmp_path / "first")
     (stuck,) = json.loads(result.stdout)["stuck"]
-    assert (result.returncode, stuck["queue"], stuck["examples"]) == (1, "reports", ["top"])
+    assert result.returncode == 1
+    assert stuck["queue"] == "reports"
+    assert stuck["examples"] == ["top"]
     assert queues(link, "repair", "reports", *args, tmp_path / "second").returncode == 0
 
 

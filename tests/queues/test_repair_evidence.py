@@ -118,7 +118,8 @@ def test_a_scheduler_whose_finished_job_was_added_again_is_alive(link, tmp_path,
         ProblemKind.SCHEDULER_DEAD: 0
     }
     assert fix(link, tmp_path / "file") == {ProblemKind.JOB_TWICE: 1}
-    assert (count_problems(link), schedulers.count_dead(link, QUEUE, now_ms())) == ({}, 0)
+    assert count_problems(link) == {}
+    assert schedulers.count_dead(link, QUEUE, now_ms()) == 0
 
 
 def test_an_undo_restores_expiries(link, tmp_path):

@@ -117,7 +117,8 @@ def test_an_interrupted_merge_is_completed_by_the_next_restore(link, tmp_path, s
 def test_jobs_that_stayed_in_their_queue_do_not_run_twice(link, tmp_path, reason):
     file = save(tmp_path / "jobs", [1], db=0, reason=reason)
     assert "release" not in json.loads(file.read_text()), "so that 109b777 refuses the line"
-    assert (restore_file(link, file).before, get_waiting_ids(link)) == (1, [])
+    assert restore_file(link, file).before == 1
+    assert get_waiting_ids(link) == []
     assert restore_file(link, file, again=True).back == 1
 
 
@@ -147,7 +148,8 @@ def test_reports_bad_lines_before_writing(link, tmp_path):
     for expected, cause in zip(bad, causes.values(), strict=True):
         assert expected in cause
     result = queues(link, "restore", tmp_path / "jobs", "--yes")
-    assert (result.returncode, link.call("DBSIZE")) == (2, 0)
+    assert result.returncode == 2
+    assert link.call("DBSIZE") == 0
     assert "line 7: `place` is not a number" in result.stderr
 
 
@@ -192,7 +194,8 @@ def test_second_restore_adds_no_parent_without_its_child(link, tmp_path):
 def test_a_repeated_filter_is_refused_instead_of_widening_a_removal(link, option):
     add(link, 1)
     result = queues(link, "remove", "mails", option, "true", option, "x", "--yes")
-    assert (result.returncode, get_waiting_ids(link)) == (2, [1])
+    assert result.returncode == 2
+    assert get_waiting_ids(link) == [1]
     assert "given 2 times" in result.stderr
 
 

@@ -53,7 +53,8 @@ def test_timed_out_search_says_so_and_finds_queues_with_workers(server, name):
         names, coverage = search(server, seconds=0)
     assert names == ["bull:mails"]
     assert not coverage.is_complete
-    assert (coverage.keys, coverage.databases_searched) == (CACHE_KEY_COUNT + 3, 0)
+    assert coverage.keys == CACHE_KEY_COUNT + 3
+    assert coverage.databases_searched == 0
     assert str(coverage).endswith(" of 100,003 keys were searched")
 
 
@@ -63,7 +64,8 @@ def test_foreign_connection_name_needs_no_permissions(server):
     with RedisConnection(Address(LOOPBACK, server.port)) as other:
         other.call("CLIENT", "SETNAME", "shop:web")
         names, coverage = search(server, "app", seconds=0)
-    assert (names, coverage.unread) == ([], 0)
+    assert names == []
+    assert coverage.unread == 0
 
 
 @pytest.mark.parametrize(
@@ -86,7 +88,8 @@ def test_inaccessible_database_is_a_gap(server, right, gap):
 def test_names_unread_at_timeout_are_a_gap(server):
     add_queue(server, "mails")
     names, coverage = search(server, look_seconds=0)
-    assert (names, coverage.gaps) == ([], ("1 possible queue was not read",))
+    assert names == []
+    assert coverage.gaps == ("1 possible queue was not read",)
 
 
 @pytest.mark.slow
@@ -103,5 +106,6 @@ def test_any_cluster_node_finds_all_queues_and_a_dead_master_is_a_gap(tmp_path):
         servers[1].kill()
         names, coverage = search(servers[0])
         assert names == ["bull:{b}"]
-        assert (coverage.nodes, coverage.nodes_searched) == (2, 1)
+        assert coverage.nodes == 2
+        assert coverage.nodes_searched == 1
         assert f"cannot reach master {LOOPBACK}:{servers[1].port}" in str(coverage)

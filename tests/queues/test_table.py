@@ -97,7 +97,9 @@ def test_table_fits_the_terminal_with_all_its_columns(tmp_path, columns):
         status, written = run_in_terminal([*STURDIS, "queues", url(server)], columns=columns)
     lines = measure_lines(written)
     head, row = [*lines][2:4]
-    assert (status, head.split()[6], head.split()[-1]) == (0, "RUNNING", "PARENTS")
+    assert status == 0
+    assert head.split()[6] == "RUNNING"
+    assert head.split()[-1] == "PARENTS"
     assert len(row.split()) == len(head.split())
     assert max(lines.values()) <= columns
 

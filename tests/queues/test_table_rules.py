@@ -35,9 +35,11 @@ def test_rates_come_from_two_samples():
     before = make_sample(make_stats(counter=100, waiting=50))
     after = make_sample(make_stats(counter=120, waiting=30), at=10)
     (row,) = table.build_rows(after, before)
-    assert (row.added, row.finished) == (2.0, 4.0)
+    assert row.added == 2.0
+    assert row.finished == 4.0
     (first,) = table.build_rows(after)
-    assert (first.added, first.finished) == (None, None)
+    assert first.added is None
+    assert first.finished is None
 
 
 @given(st.integers(0, 9), st.integers(0, 9), st.integers(0, 9), st.integers(0, 9))
@@ -72,7 +74,8 @@ def test_workers_that_cannot_be_seen_are_not_missing():
     waiting = make_stats(waiting=1)
     for workers in (None, {("", 0): 1}):  # refused, or some have no name, as those of Bull 3
         (row,) = table.build_rows(make_sample(waiting, workers=workers))
-        assert (row.workers, row.state) == (None, "")
+        assert row.workers is None
+        assert row.state == ""
     (row,) = table.build_rows(
         make_sample(waiting, workers={("bull:bWFpbHM=", 0): 2, ("bull:mails", 1): 1})
     )
@@ -86,9 +89,7 @@ def test_failures_that_differ_in_numbers_have_one_cause():
         "7": (None, None),
     }
     grouped_failure, single_failure = detail.group_failed_jobs(jobs, 1_000_000)
-    assert (grouped_failure.jobs, grouped_failure.newest, grouped_failure.seconds) == (
-        2,
-        "9",
-        100.0,
-    )
+    assert grouped_failure.jobs == 2
+    assert grouped_failure.newest == "9"
+    assert grouped_failure.seconds == 100.0
     assert single_failure.jobs == 1

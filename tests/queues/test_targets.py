@@ -79,7 +79,8 @@ def test_reading_tasks_cover_all_masters(cluster, node):
         assert len(run_json("queues", "show", "{a}", target_url)["workers"]) == 1
     rows = {row["queue"]: (row["waiting"], row["workers"]) for row in table["queues"]}
     assert rows == {"{a}": (1, 1), "{b}": (1, 0)}
-    assert (table["coverage"]["complete"], table["coverage"]["nodes"]) == (True, 2)
+    assert table["coverage"]["complete"] is True
+    assert table["coverage"]["nodes"] == 2
     memory = run_json("queues", "memory", target_url)
     assert {share["queue"] for share in memory["shares"]} == {"bull:{a}", "bull:{b}", None}
     assert memory["maxmemory"] == 2 * 64 << 20
@@ -110,15 +111,18 @@ def test_probe_and_advise_cover_all_masters(cluster):
     assert [row["state"] for row in probed] == ["stuck", "stuck", "unknown"]
     assert probed[2]["why"] == "queue not found. Did you mean {a}?"
     advice = run_json("advise", target_url, "--seconds", "1")
-    assert (advice["load"]["queues"], advice["load"]["waiting"]) == (2, 2)
-    assert (advice["complete"], advice["coverage"]["nodes_searched"]) == (True, 2)
+    assert advice["load"]["queues"] == 2
+    assert advice["load"]["waiting"] == 2
+    assert advice["complete"] is True
+    assert advice["coverage"]["nodes_searched"] == 2
 
 
 def test_reports_partial_result_when_nodes_cannot_be_listed(cluster):
     for node in cluster:
         node.call("ACL", "SETUSER", "app", "on", "nopass", "+@all", "-cluster", "~*")
     table = run_json("queues", url(cluster[0]).replace("//", "//app@"), status=3)
-    assert ([row["queue"] for row in table["queues"]], table["unreadable"]) == (["{b}"], 0)
+    assert [row["queue"] for row in table["queues"]] == ["{b}"]
+    assert table["unreadable"] == 0
     (gap,) = table["coverage"]["gaps"]
     assert gap.startswith("the other masters: the server rejected CLUSTER NODES")
 
@@ -159,7 +163,8 @@ def test_a_dead_master_makes_every_result_partial(tmp_path):
             ("probe", "{a}", "--strict"),
         ):
             result = sturdis(*args, target_url)
-            assert (result.returncode, dead in result.stdout) == (3, True), result
+            assert result.returncode == 3, result
+            assert dead in result.stdout, result
         assert servers[0].call("ZCARD", "bull:{b}:completed") == 0
         assert run_json("queues", "clean", "{b}", target_url, "--dry-run")["coverage"]["complete"]
         assert error_code(sturdis("queues", "show", "{a}", target_url)) == "target.unreachable"
@@ -199,7 +204,8 @@ def test_replica_is_reported_and_not_changed(tmp_path):
         result = sturdis("queues", url(replica), "--json")
         assert "is a replica" in result.stderr
         (row,) = json.loads(result.stdout)["queues"]
-        assert (row["waiting"], row["workers"]) == (1, None)
+        assert row["waiting"] == 1
+        assert row["workers"] is None
         assert error_code(sturdis("queues", "pause", "mails", url(replica))) == "target.replica"
         master.kill()
         (probed,) = run_json("probe", "mails", url(replica), "--seconds", "1")["queues"]
@@ -218,8 +224,10 @@ def test_the_table_follows_a_failover(tmp_path):
         group.replica.call("LPUSH", "bull:mails:wait", 2)
         after = next(tables)
         tables.close()
-    assert (after.server, after.rows[0].queue) == (url(group.replica), Queue("bull", "mails"))
-    assert (after.rows[0].waiting, failures[0].code) == (2, "target.lost")
+    assert after.server == url(group.replica)
+    assert after.rows[0].queue == Queue("bull", "mails")
+    assert after.rows[0].waiting == 2
+    assert failures[0].code == "target.lost"
 
 
 def test_probe_with_a_context_fails_without_a_kubeconfig(tmp_path):
@@ -236,6 +244,7 @@ def test_probe_reports_missing_queue_with_a_hint(tmp_path):
         assert lenient.returncode == 0
         assert "queue not found. Did you mean mails in database 2" in lenient.stdout
         (probed,) = run_json("probe", url(server), "mails", "--strict", status=3)["queues"]
-        assert (probed["exists"], probed["nearest"]) == (False, {"queue": "bull:mails", "db": 2})
+        assert probed["exists"] is False
+        assert probed["nearest"] == {"queue": "bull:mails", "db": 2}
         assert run_json("probe", url(server), "drained", "--strict")["queues"][0]["state"] == "ok"
         assert "did you mean mails in" in sturdis("queues", "show", "mail", url(server)).stderr

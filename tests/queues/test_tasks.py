@@ -97,7 +97,9 @@ def clean_full(server: Server, tmp_path: Path) -> None:
         asyncio.run(add(server, "mails"))
     plan = run(tmp_path, "clean", "--dry-run", "--target", url(server))
     (part,) = plan["parts"]
-    assert (part["queue"], part["kind"], part["count"]) == ("bull:mails", "completed", 300)
+    assert part["queue"] == "bull:mails"
+    assert part["kind"] == "completed"
+    assert part["count"] == 300
     assert 5_000_000 < part["bytes"] < 8_000_000
     cleaned = run(tmp_path, "clean", "--yes", "--target", url(server))
     assert cleaned["jobs"] == 300
@@ -192,7 +194,8 @@ def test_jobs_are_found_by_their_data_and_retried_or_removed(server, tmp_path):
     assert server.call("ZCARD", "bull:mails:failed") == 40
     for back in (50, 0):
         restored = run(tmp_path, "restore", removed["export"], "--yes", "--target", url(server))
-        assert (restored["jobs"], restored["left_out"]) == (back, 50 - back)
+        assert restored["jobs"] == back
+        assert restored["left_out"] == 50 - back
     assert server.call("ZCARD", "bull:mails:failed") == 90
     (tmp_path / "other").write_text('{"a": 1}\n')
     assert get_error_code(tmp_path, "restore", "other", "--yes", "--target", url(server)) == "usage"
@@ -268,7 +271,8 @@ def test_a_paused_queue_says_who_paused_it_and_why(server, tmp_path):
     assert run(tmp_path, "show", "mails", "--target", url(server))["pause"] == row["pause"]
     assert run(tmp_path, "resume", "mails", "--target", url(server))["changed"]
     (row,) = run(tmp_path, url(server))["queues"]
-    assert (row["paused"], row["pause"]) == (False, "")
+    assert row["paused"] is False
+    assert row["pause"] == ""
 
 
 def test_a_queue_of_bull_3_is_paused_and_its_jobs_are_retried(server, tmp_path):

@@ -35,7 +35,8 @@ def compose_config(folder: Path, *args: str) -> subprocess.CompletedProcess[str]
 def load_project(folder: Path, *args: str) -> Any:
     """Return the project as Compose would run it."""
     result = compose_config(folder, *args)
-    assert (result.returncode, result.stderr) == (0, "")
+    assert result.returncode == 0
+    assert result.stderr == ""
     return json.loads(result.stdout.replace("$$", "$"))
 
 

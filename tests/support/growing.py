@@ -110,7 +110,8 @@ class SimulatedCluster:
     def delete(self, _ref: Ref, uid: str, *, orphan: bool) -> None:
         live = self.stateful_set
         assert live is not None
-        assert (live["metadata"]["uid"], orphan) == (uid, True)
+        assert live["metadata"]["uid"] == uid
+        assert orphan is True
         ends = {"deletionTimestamp": "2026-11-25T12:00:00Z", "finalizers": ["orphan"]}
         self._request(lambda: live["metadata"].update(ends))
         self._request(self._orphan)

@@ -52,7 +52,9 @@ def test_the_plan_counts_what_will_change(link, tmp_path):
     file = export_to_file(link, tmp_path)
     link.call_all([("LREM", WAIT, 1, 2), ("DEL", "bull:mails:2")])
     plan = run_restore(link, file, "--dry-run")
-    assert (plan["counts"], plan["present"], plan["schedulers"]) == ({"waiting": 1}, 2, 0)
+    assert plan["counts"] == {"waiting": 1}
+    assert plan["present"] == 2
+    assert plan["schedulers"] == 0
     assert run_restore(link, file)["jobs"] == 1
     unasked = queues(link, "restore", file)
     assert unasked.returncode == 0
@@ -83,16 +85,15 @@ def test_two_restores_place_a_hash_once(link, tmp_path):
             others.append(restore_file(link, file).back if len(others) == 2 else 0)
 
     assert restore_watched(link, file, overtake).back == 0
-    assert (others[-1], get_waiting_ids(link)) == (2, [1, 2])
+    assert others[-1] == 2
+    assert get_waiting_ids(link) == [1, 2]
 
 
 def test_staged_job_already_listed_is_not_duplicated(link, tmp_path):
     add(link, 1)
     link.call("HSET", "bull:mails:sturdis:removed", "1@1", "staged")
-    assert (restore_file(link, save(tmp_path / "jobs", [1])).back, get_waiting_ids(link)) == (
-        0,
-        [1],
-    )
+    assert restore_file(link, save(tmp_path / "jobs", [1])).back == 0
+    assert get_waiting_ids(link) == [1]
 
 
 def add_deduplicated(link, job, name, timestamp, *expiry):
@@ -112,7 +113,8 @@ def test_readded_job_is_not_duplicated(link, tmp_path, new_id, expiry):
     add(link, "order-7", timestamp=5)
     result = restore_file(link, file)
     assert [job.id for job in (*result.duplicates, *result.conflicts)] == ["1", "order-7"]
-    assert (result.back, link.call("GET", "bull:mails:de:once")) == (1, b"2")
+    assert result.back == 1
+    assert link.call("GET", "bull:mails:de:once") == b"2"
     link.call("LREM", WAIT, 1, new_id)
     link.call("DEL", f"bull:mails:{new_id}", "bull:mails:de:again")  # it has run
     assert restore_file(link, file).back == 0
@@ -183,7 +185,8 @@ def test_a_child_on_the_server_reports_to_the_new_id_of_its_parent(link, tmp_pat
     add(link, 5, queue="reports", timestamp=9)
     assert restore_file(link, file).back == 1
     key, parent = link.call("HMGET", "bull:mails:1", "parentKey", "parent")
-    assert (key, json.loads(parent)["id"]) == (b"bull:reports:5-1", "5-1")
+    assert key == b"bull:reports:5-1"
+    assert json.loads(parent)["id"] == "5-1"
 
 
 def test_an_undo_finds_the_jobs_that_its_file_wrongly_calls_unchanged(link, tmp_path):
@@ -213,10 +216,8 @@ def test_restores_job_orphaned_by_a_failed_task(link, tmp_path, reason, state):
     add(link, 1)
     add(link, 2, listed=False)
     assert restore_file(link, tmp_path / "jobs").back == 1
-    assert (get_waiting_ids(link), link.call("ZRANGE", f"bull:mails:{state}", 0, -1)) == (
-        [1],
-        (b"2",),
-    )
+    assert get_waiting_ids(link) == [1]
+    assert link.call("ZRANGE", f"bull:mails:{state}", 0, -1) == (b"2",)
 
 
 def test_restores_expiries_that_have_not_passed(link, tmp_path):

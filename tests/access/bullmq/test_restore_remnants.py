@@ -71,4 +71,5 @@ def test_does_not_count_a_job_that_is_deleted_before_the_merge(link, tmp_path):
     file = save(tmp_path / "jobs", range(1, 101))
     result = restore_watched(link, file, lambda _command: link.call("DEL", "bull:mails:1"))
     assert get_waiting_ids(link) == [*range(2, 102)]
-    assert (result.back, result.before) == (99, 1)
+    assert result.back == 99
+    assert result.before == 1

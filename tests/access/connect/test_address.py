@@ -103,7 +103,8 @@ def test_a_refusal_names_the_cause_and_the_origin(text, cause):
 
 def test_lone_userinfo_is_masked_until_known_to_be_the_user():
     address = addresses.parse("redis://word@h")
-    assert (address.username, address.lone_user) == ("word", True)
+    assert address.username == "word"
+    assert address.lone_user is True
     assert "word@" not in str(address)
     assert "'word'" not in repr(address)
     assert str(address.with_userinfo_as_username()) == "redis://word@h:6379"

@@ -121,7 +121,8 @@ def test_library_ignores_the_file_and_variables_win(project):
     with chdir(project.folder), pytest.raises(TargetError):
         locate(None, reads_only=True)
     result = sturdis("queues", cwd=project.folder, env={**os.environ, "REDIS_URL": project.url})
-    assert (result.returncode, ".env" in result.stderr) == (0, False)
+    assert result.returncode == 0
+    assert ".env" not in result.stderr
 
 
 @pytest.mark.tier("embedded")

@@ -51,9 +51,11 @@ def test_options_override_variables_and_dotenv_ignores_them():
     environ = {"REDIS_URL": "rediss://a", "STURDIS_TLS_INSECURE": "1", "STURDIS_PASSWORD_FILE": "f"}
     assert resolve_target(TargetRequest(), environ, ()).address.tls.insecure
     target = resolve_target(TargetRequest(password="typed", tls=Tls("ca")), environ, ())
-    assert (target.address.tls, target.password_file) == (Tls("ca"), None)
+    assert target.address.tls == Tls("ca")
+    assert target.password_file is None
     target = resolve_target(TargetRequest(), environ, (), is_dotenv=True)
-    assert (target.address.tls, target.password_file) == (Tls(), None)
+    assert target.address.tls == Tls()
+    assert target.password_file is None
     for mistake in ({"STURDIS_TLS_INSECURE": "maybe"}, {"REDIS_URL": "rediss://:second@a"}):
         with pytest.raises(UsageError):
             resolve_target(TargetRequest(), environ | mistake, ())
@@ -109,5 +111,7 @@ def test_protect_prefers_the_environment_and_reads_a_pipe_once():
     requests = [reach.server(Output(), None, "protect") for _ in range(2)]
     os.close(reading)
     for request in requests:
-        assert (request.password, type(request.password)) == ("secret", str)
-        assert (request.prefers_env, request.dotenv) == (True, None)
+        assert request.password == "secret"
+        assert type(request.password) is str
+        assert request.prefers_env is True
+        assert request.dotenv is None

@@ -42,14 +42,16 @@ def ping(url: str, *options: str) -> subprocess.CompletedProcess[str]:
 def test_password_file_may_end_in_a_newline(protected_url, tmp_path, end):
     path = password_file(tmp_path, f"{SECRET}{end}".encode())
     result = ping(protected_url, "--password-file", path)
-    assert (result.stdout, result.stderr) == ("PONG\n", "")
+    assert result.stdout == "PONG\n"
+    assert result.stderr == ""
 
 
 def test_a_space_at_the_end_is_part_of_the_password(protected_url, tmp_path):
     result = ping(
         protected_url, "--password-file", password_file(tmp_path, f"{SECRET} \n".encode())
     )
-    assert (result.returncode, error_code(result)) == (14, "access.denied")
+    assert result.returncode == 14
+    assert error_code(result) == "access.denied"
 
 
 def test_a_password_need_not_be_utf8(tmp_path):
@@ -67,7 +69,8 @@ def test_a_password_need_not_be_utf8(tmp_path):
 def test_a_password_comes_through_a_pipe(protected_url, path):
     command = [*STURDIS, "cli", "--target", protected_url, "--password-file", path, "ping"]
     result = subprocess.run(command, input=SECRET, capture_output=True, text=True, check=True)
-    assert (result.stdout, result.stderr) == ("PONG\n", "")
+    assert result.stdout == "PONG\n"
+    assert result.stderr == ""
 
 
 def test_password_prompt_does_not_echo(protected_url):
@@ -107,7 +110,8 @@ def test_password_in_the_address_works_with_a_warning(protected_url):
     )
     environ = {**os.environ, "STURDIS_TARGET": protected_url.replace("//", "//:s3cr3t%20%C3%BC@")}
     quiet = sturdis("cli", "ping", env=environ)
-    assert (quiet.stdout, quiet.stderr) == ("PONG\n", "")
+    assert quiet.stdout == "PONG\n"
+    assert quiet.stderr == ""
 
 
 def test_rejects_empty_password_file(protected_url, tmp_path):
@@ -119,13 +123,15 @@ def test_rejects_empty_password_file(protected_url, tmp_path):
         "",
     ):
         result = ping(protected_url, "--password-file", path)
-        assert (result.returncode, error_code(result)) == (14, "access.unreadable"), path
+        assert result.returncode == 14, path
+        assert error_code(result) == "access.unreadable", path
 
 
 def test_rejects_two_passwords(protected_url, tmp_path):
     path = password_file(tmp_path, SECRET.encode())
     result = ping(protected_url.replace("//", "//:x@"), "--password-file", path)
-    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert result.returncode == 2
+    assert error_code(result) == "usage"
 
 
 def test_suggested_commands_prompt_for_the_password_again(protected_url, tmp_path):

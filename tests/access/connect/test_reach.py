@@ -45,7 +45,8 @@ def test_lone_userinfo_is_the_password_unless_another_is_given(server):
     server.call("ACL", "SETUSER", "open", "on", "nopass", "~*", "+@all")
     server.call("CONFIG", "SET", "requirepass", SECRET)
     connected = at_address(url(server, f"{SECRET}@"))
-    assert (connected.address.username, connected.address.password) == (None, SECRET)
+    assert connected.address.username is None
+    assert connected.address.password == SECRET
     assert connected.commands.redis() == f"sturdis cli {url(server)} --password-file -"
     connected = at_address(TargetRequest(url(server, "app@"), "its"))
     assert connected.name == connected.commands.address == url(server, "app@")
@@ -66,7 +67,8 @@ def test_hints_at_trailing_space_in_a_rejected_password(server):
 def test_replica_is_detected_and_refused_for_changes(server, other, denied):
     other.call("REPLICAOF", LOOPBACK, server.port)
     other.call("ACL", "SETUSER", "default", *denied)
-    assert (at_address(url(server)).kind, at_address(url(other)).kind) == ("single", "replica")
+    assert at_address(url(server)).kind == "single"
+    assert at_address(url(other)).kind == "replica"
     assert error_code(sturdis("queues", "pause", url(other), "mails")) == "target.replica"
 
 
@@ -121,7 +123,8 @@ def test_several_masters_require_a_name(server, other, tmp_path):
             assert "cache, jobs" in result.stderr
         sturdis("cli", address, "--master-name", "jobs", "set", "k", "1")
         sturdis("cli", address, "set", "k", "2", env=os.environ | {"REDIS_MASTER_NAME": "cache"})
-    assert (server.call("GET", "k"), other.call("GET", "k")) == (b"1", b"2")
+    assert server.call("GET", "k") == b"1"
+    assert other.call("GET", "k") == b"2"
 
 
 @pytest.mark.parametrize("is_same_group", [True, False])
@@ -182,7 +185,8 @@ def test_follows_moved_slot_and_reports_lost_master(tmp_path):
             second.port,
             third.port,
         ]
-        assert (connected.kind, connected.unreached) == ("cluster", {})
+        assert connected.kind == "cluster"
+        assert connected.unreached == {}
         slot = slots.get_key_slot("b")
         ids = [as_text(node.call("CLUSTER", "MYID")) for node in (first, third)]
         with connected.link() as conn:
@@ -192,7 +196,8 @@ def test_follows_moved_slot_and_reports_lost_master(tmp_path):
             third.call("CLUSTER", "SETSLOT", slot, "IMPORTING", ids[0])
             first.call("CLUSTER", "SETSLOT", slot, "MIGRATING", ids[1])
             assert conn.call_all([("INCR", "{b}1"), ("INCR", "{b}2")]) == (3, 1)
-            assert (first.call("DBSIZE"), third.call("DBSIZE")) == (1, 2)
+            assert first.call("DBSIZE") == 1
+            assert third.call("DBSIZE") == 2
             conn.call("MULTI")
             assert isinstance(conn.call("INCR", "{a}"), ErrorReply), "it would run outside MULTI"
         assert url(third) in sturdis("cli", url(second), "dbsize").stderr

@@ -99,8 +99,10 @@ def test_read_only_verbs_use_host_port_and_password_variables():
     environ = {"REDIS_HOST": "app", "REDIS_PORT": "tcp://10.0.0.1:7000", "REDIS_PASSWORD": "its"}
     reading = TargetRequest(fallbacks=target.APPLICATION_ENV_VARS)
     chosen = target.resolve_target(reading, environ, [])
-    assert (chosen.address.host, chosen.address.port) == ("app", 7000)
-    assert (chosen.address.password, chosen.origin) == ("its", "REDIS_HOST")
+    assert chosen.address.host == "app"
+    assert chosen.address.port == 7000
+    assert chosen.address.password == "its"
+    assert chosen.origin == "REDIS_HOST"
     assert target.resolve_target(reading, environ | {"REDIS_URL": "url"}, []).address.host == "url"
     assert target.resolve_target(reading, environ, [up(1)]).address.password is None
     with pytest.raises(TargetError):
@@ -163,7 +165,8 @@ def test_most_specific_password_wins(address, file, variable, password, offered)
     chosen = target.resolve_target(
         TargetRequest(address, file), {"REDISCLI_AUTH": variable}, []
     ).address
-    assert (chosen.password, chosen.password_offered) == (password, offered)
+    assert chosen.password == password
+    assert chosen.password_offered == offered
 
 
 @pytest.mark.parametrize(

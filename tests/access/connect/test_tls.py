@@ -79,7 +79,8 @@ def test_detects_password_requirement_over_tls(tmp_path, authority):
 def test_an_unknown_authority_is_not_trusted(tls_server, tmp_path):
     for options in ((), ("--tls-ca", Authority(tmp_path / "other").ca)):
         result = ping(tls_server.url, *options)
-        assert (result.returncode, error_code(result)) == (13, "target.tls")
+        assert result.returncode == 13
+        assert error_code(result) == "target.tls"
         assert "self-signed certificate in certificate chain" in result.stderr
         assert "--tls-ca" in result.stderr
 
@@ -91,7 +92,8 @@ def test_a_certificate_for_another_host_is_not_trusted(tmp_path, authority):
         result = ping(*trusted)
         wrong = ping(*trusted, "--tls-server-name", "other.example")
         named = sturdis("verify", "-v", "--write", *trusted, "--tls-server-name", "redis.example")
-    assert (result.returncode, error_code(result)) == (13, "target.tls")
+    assert result.returncode == 13
+    assert error_code(result) == "target.tls"
     assert "not valid for '127.0.0.1'" in result.stderr
     assert "pass --tls-server-name" in result.stderr
     assert error_code(wrong) == "target.tls"
@@ -112,7 +114,8 @@ def test_an_expired_certificate_is_not_trusted(tmp_path, authority):
     files = authority.certificate("old", "127.0.0.1", expired=True)
     with start_tls_server(tmp_path, authority, files) as server:
         result = ping(server.url, "--tls-ca", authority.ca)
-    assert (result.returncode, error_code(result)) == (13, "target.tls")
+    assert result.returncode == 13
+    assert error_code(result) == "target.tls"
     assert "certificate has expired" in result.stderr
 
 
@@ -129,16 +132,19 @@ def test_sends_client_certificate(tmp_path, authority, protocols):
         none = ping(*trusted)
         wrong = ping(*trusted, "--tls-cert", alien[0], "--tls-key", alien[1])
     assert accepted.stdout == "PONG\n", accepted.stderr
-    assert (none.returncode, error_code(none)) == (13, "target.tls")
+    assert none.returncode == 13
+    assert error_code(none) == "target.tls"
     assert "No client certificate was sent" in none.stderr
     assert "--tls-cert FILE" in none.stderr
-    assert (wrong.returncode, error_code(wrong)) == (13, "target.tls")
+    assert wrong.returncode == 13
+    assert error_code(wrong) == "target.tls"
     assert f"The client certificate was {alien[0]}" in wrong.stderr
 
 
 def test_reports_tls_to_a_plain_port(tls_server, authority):
     result = ping(f"rediss://{LOOPBACK}:{tls_server.plain_port}", "--tls-ca", authority.ca)
-    assert (result.returncode, error_code(result)) == (13, "target.tls")
+    assert result.returncode == 13
+    assert error_code(result) == "target.tls"
     assert "does not use TLS" in result.stderr
     assert "with redis:// instead" in result.stderr
 
@@ -146,7 +152,8 @@ def test_reports_tls_to_a_plain_port(tls_server, authority):
 def test_reports_plain_connection_to_a_tls_port(tls_server):
     for url in (tls_server.url, tls_server.url.replace("//", "//:password@")):
         result = ping(url.replace("rediss", "redis"))
-        assert (result.returncode, error_code(result)) == (13, "target.tls")
+        assert result.returncode == 13
+        assert error_code(result) == "target.tls"
         assert "with rediss:// instead" in result.stderr
 
 
@@ -164,7 +171,8 @@ def test_rejects_unusable_tls_files_before_connecting(tmp_path, authority):
         ("--tls-cert", cert, "--tls-key", str(nonsense)),
     ):
         result = ping("rediss://127.0.0.1:1", *options)
-        assert (result.returncode, error_code(result)) == (2, "usage.tls"), options
+        assert result.returncode == 2, options
+        assert error_code(result) == "usage.tls", options
 
 
 def test_a_socket_in_an_odd_folder_is_checked_as_well(tmp_path):
@@ -176,7 +184,8 @@ def test_a_socket_in_an_odd_folder_is_checked_as_well(tmp_path):
         result = sturdis("verify", "--write", url, "--json")
         report = json.loads(result.stdout)
         checks = {check["id"]: check for check in report["checks"]}
-        assert (report["target"], result.stderr) == (url, "")
+        assert report["target"] == url
+        assert result.stderr == ""
         assert checks["roundtrip"]["verdict"] == checks["bullmq.job"]["verdict"] == "pass"
         assert checks["access"]["verdict"] == "pass"
         command = limit_command(checks["memory.maxmemory"]["do"])
@@ -199,7 +208,8 @@ def run_in_shell(line: str) -> str:
 def test_missing_socket_is_unreachable():
     with socket_path("none.sock") as socket:
         result = ping(f"unix://{socket}")
-    assert (result.returncode, error_code(result)) == (13, "target.unreachable")
+    assert result.returncode == 13
+    assert error_code(result) == "target.unreachable"
     assert "No such file" in result.stderr
 
 

@@ -50,7 +50,8 @@ current-context: there
 def test_rejects_html_response(environ, words):
     with fixed_response_server("text/html", b"<html>Please log in</html>") as server:
         result = sturdis(*words, env=environ(server))
-    assert (result.returncode, error_code(result)) == (18, "cluster.unreachable")
+    assert result.returncode == 18
+    assert error_code(result) == "cluster.unreachable"
     assert f"{server} responded, but is not a Kubernetes API server" in result.stderr
     assert "status 200 with text/html" in result.stderr
 
@@ -61,7 +62,8 @@ def test_rejects_non_kubernetes_response(environ, body, status):
     with fixed_response_server("application/json", body, status) as server:
         for args in (("apply", "--dry-run"), ("verify", "--context", "there")):
             result = sturdis(*args, env=environ(server))
-            assert (result.returncode, error_code(result)) == (18, "cluster.unreachable")
+            assert result.returncode == 18
+            assert error_code(result) == "cluster.unreachable"
             assert f"status {status}" in result.stderr
 
 
@@ -115,7 +117,9 @@ def test_interrupt_during_imports_stays_an_interrupt(tmp_path):
     )
     # From Python 3.12 on click sees the interrupt, and ends the line on which a terminal shows ^C.
     expected = "Interrupted.\n" if sys.version_info < (3, 12) else "\nInterrupted.\n"
-    assert (result.returncode, result.stdout, result.stderr) == (130, "", expected)
+    assert result.returncode == 130
+    assert result.stdout == ""
+    assert result.stderr == expected
 
 
 @pytest.mark.slow
@@ -150,5 +154,6 @@ def test_connection_to_a_missing_deployment_is_not_guessed(environ):
 def test_rejects_invalid_namespace(environ, verb, namespace, why):
     with fixed_response_server("text/html", b"") as server:
         result = sturdis(verb, "-n", namespace, "--dry-run", env=environ(server))
-    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert result.returncode == 2
+    assert error_code(result) == "usage"
     assert why in result.stderr

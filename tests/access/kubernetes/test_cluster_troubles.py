@@ -60,7 +60,8 @@ def test_reports_missing_storage_class():
     problem = get_only_problem(
         make_unscheduled_state("pod has unbound immediate claims", claim=PENDING, events=events)
     )
-    assert (problem.about, problem.why) == ("claim", message)
+    assert problem.about == "claim"
+    assert problem.why == message
     assert "kubectl --context test get storageclass" in problem.do
 
 

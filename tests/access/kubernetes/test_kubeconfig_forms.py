@@ -162,7 +162,8 @@ def test_requests_watches_and_streams_impersonate(api, configure):
     request_in_every_way()
     assert get_tokens(api) == ["Bearer t"] * 4
     for headers, _ in api.seen:
-        assert (headers["Impersonate-User"], headers["Impersonate-Uid"]) == ("ann", "7")
+        assert headers["Impersonate-User"] == "ann"
+        assert headers["Impersonate-Uid"] == "7"
         assert headers.get_all("Impersonate-Group") == ["x", "y"]
         assert headers.get_all("Impersonate-Extra-acme.com%2Fscope") == ["a", "b"]
 
@@ -174,7 +175,8 @@ def test_requests_watches_and_streams_take_the_proxy(api, configure, scheme):
         url = f"{scheme}://127.0.0.1:{proxy.server_address[1]}"
         configure({"token": "t"}, server=f"https://localhost:{api.server_port}", proxy_url=url)
         request_in_every_way()
-    assert (proxy.seen, len(api.seen)) == (["localhost"] * 4, 4)
+    assert proxy.seen == ["localhost"] * 4
+    assert len(api.seen) == 4
 
 
 def test_a_proxy_that_is_down_is_named_and_not_bypassed(api, configure):
@@ -270,7 +272,8 @@ def test_a_plugin_reads_from_a_terminal_and_never_from_a_pipe(api, configure, tm
     assert get_tokens(api) == ["Bearer code-123", "Bearer code-"]
     configure(write_plugin(tmp_path, script, interactiveMode="Always"))
     result = subprocess.run(command, input=b"", capture_output=True, check=False)
-    assert (result.returncode, len(api.seen)) == (1, 2)
+    assert result.returncode == 1
+    assert len(api.seen) == 2
 
 
 @pytest.mark.parametrize(

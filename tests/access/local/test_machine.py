@@ -63,7 +63,8 @@ def test_identifies_local_server_by_pid_and_uptime(tmp_path):
             info | {"process_id": "99999999"}, {"dir": str(tmp_path)}
         )
     assert isinstance(host, HostFacts)
-    assert (older, ended) == (machine.HOST_NOT_VISIBLE, machine.HOST_NOT_VISIBLE)
+    assert older == machine.HOST_NOT_VISIBLE
+    assert ended == machine.HOST_NOT_VISIBLE
     free = subprocess.run(
         ["df", "--output=avail", "--block-size=1", tmp_path],
         capture_output=True,
@@ -91,9 +92,12 @@ def test_huge_pages_are_invisible_without_sysfs(fake_root):
 def test_reads_linux_settings(fake_root):
     host = inspect_host(fake_root)
     assert isinstance(host, HostFacts)
-    assert (host.memory_limit, host.limited_by) == (256 * MIB, "its cgroup")
-    assert (host.available, host.commit_room) == (768 * MIB, 512 * MIB)
-    assert (host.overcommit, host.huge_pages) == ("1", "always")
+    assert host.memory_limit == 256 * MIB
+    assert host.limited_by == "its cgroup"
+    assert host.available == 768 * MIB
+    assert host.commit_room == 512 * MIB
+    assert host.overcommit == "1"
+    assert host.huge_pages == "always"
 
 
 @pytest.mark.parametrize(

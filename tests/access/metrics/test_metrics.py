@@ -48,7 +48,8 @@ def test_supports_head_requests():
         with closing(http.client.HTTPConnection(netloc)) as connection:
             connection.request("HEAD", "/metrics")
             reply = connection.getresponse()
-            assert (reply.status, reply.read()) == (200, b"")
+            assert reply.status == 200
+            assert reply.read() == b""
             assert reply.headers["Content-Type"].startswith("text/plain; version=0.0.4")
             assert int(reply.headers["Content-Length"]) > 1000
         for method in ("GET", "HEAD"):

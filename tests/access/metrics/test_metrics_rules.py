@@ -115,7 +115,8 @@ def test_prometheus_parser_reads_the_output(value, labels, meaning):
     written = format_exposition([MetricSample(metric, value, labels)]).decode()
     (family,) = text_string_to_metric_families(written)
     (sample,) = family.samples
-    assert (family.name, family.type) == ("a_metric", "gauge")
+    assert family.name == "a_metric"
+    assert family.type == "gauge"
     assert sample.labels == {"one": labels[0], "other": labels[1]}
     assert math.isclose(sample.value, value, rel_tol=0)
 

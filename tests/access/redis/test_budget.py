@@ -156,7 +156,8 @@ def test_without_scripts_a_large_stream_waits_for_room_and_others_go_on(server):
         follower.follow(QUEUE)
         follower.follow(OTHER)
         with connect_as_reader(server, "-@scripting") as conn:
-            assert ([*drain_events(conn, follower)], [*follower.unread]) == ([OTHER], [QUEUE])
+            assert [*drain_events(conn, follower)] == [OTHER]
+            assert [*follower.unread] == [QUEUE]
         leave_free(server, 20 << 20)
         with connect_as_reader(server, "-@scripting") as conn:
             assert drain_events(conn, follower)[QUEUE][-1].detail == LARGE.encode()
@@ -177,7 +178,8 @@ def test_the_journal_leaves_out_only_the_job_that_does_not_fit(server):
         )
         assert [*capture.read_jobs(conn, {QUEUE: reading}, lambda: unread.append(1))]
     saved = [(change.id, bool(change.fields)) for change in reading.block.changes]
-    assert (saved, unread) == ([("1", True), ("2", False), ("3", True)], [1])
+    assert saved == [("1", True), ("2", False), ("3", True)]
+    assert unread == [1]
 
 
 def run_json(server, *args):
@@ -190,9 +192,13 @@ def test_a_job_that_does_not_fit_is_unknown_and_can_still_be_removed(server, tmp
     server.call("HSET", QUEUE.key("2"), "data", LARGE, "failedReason", LARGE)
     leave_free(server, 2 << 20)
     status, exported = run_json(server, "queues", "export", "--output", "jobs.jsonl")
-    assert (status, exported["jobs"], exported["coverage"]["complete"]) == (3, 5, False)
+    assert status == 3
+    assert exported["jobs"] == 5
+    assert exported["coverage"]["complete"] is False
     status, matches = run_json(server, "queues", "find", "reports")
-    assert (status, len(matches["jobs"]), matches["unevaluated"]) == (3, 2, 1)
+    assert status == 3
+    assert len(matches["jobs"]) == 2
+    assert matches["unevaluated"] == 1
     assert (
         run_json(server, "queues", "show", "reports", "2")[1]["error"]["code"] == "target.no_room"
     )
@@ -213,10 +219,12 @@ def test_only_a_server_that_is_full_now_is_exported_whole(server):
     leave_free(server, 2 << 20)
     assert server.call("HSET", QUEUE.key("4"), "data", LARGE).text.startswith("OOM")
     status, exported = run_json(server, "queues", "export", "--output", "some.jsonl")
-    assert (status, exported["jobs"]) == (3, 5)
+    assert status == 3
+    assert exported["jobs"] == 5
     leave_free(server, 0)
     status, exported = run_json(server, "queues", "export", "--output", "all.jsonl")
-    assert (status, exported["jobs"]) == (0, 6)
+    assert status == 0
+    assert exported["jobs"] == 6
 
 
 @pytest.mark.parametrize("rules", [(), ("-memory",)], ids=["all commands", "no MEMORY"])
@@ -235,7 +243,8 @@ def test_a_large_scheduler_hides_no_other_job(server):
     server.call("HSET", QUEUE.key("repeat:nightly"), "name", "a", "every", 1000, "data", LARGE)
     leave_free(server, 2 << 20)
     status, exported = run_json(server, "queues", "export", "--output", "jobs.jsonl")
-    assert (status, exported["jobs"]) == (3, 6)
+    assert status == 3
+    assert exported["jobs"] == 6
     assert run_json(server, "queues", "check")[0] == 3
 
 

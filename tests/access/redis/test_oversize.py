@@ -77,7 +77,8 @@ def test_events_are_read_under_a_limit_on_client_buffers(server, setting, user):
     with connect(server.port, user) as conn:
         completions, unread = follow_both(conn)
     assert [event.job for event in completions[REPORTS]] == [b"%d" % job for job in range(150)]
-    assert (len(completions[MAILS]), unread) == (1, {})
+    assert len(completions[MAILS]) == 1
+    assert unread == {}
     if user == "default":  # it sees the limit
         assert count_closed_connections(server) == 0
     elif setting == "maxmemory-clients":  # a reply that is sent at once is not counted
@@ -120,7 +121,8 @@ def test_events_are_read_in_pages_after_a_refusal(server):
     server.call("DEL", MAILS.key("events"))
     with Refusing(server.port) as proxy, connect(proxy.port) as conn:
         completions, unread = follow_both(conn)
-    assert (len(completions[REPORTS]), unread) == (150, {})
+    assert len(completions[REPORTS]) == 150
+    assert unread == {}
 
 
 def test_a_queue_without_permission_does_not_block_the_others(server):
@@ -128,7 +130,8 @@ def test_a_queue_without_permission_does_not_block_the_others(server):
     server.call("ACL", "SETUSER", "reader", "resetkeys", "~bull:mails:*")
     with connect(server.port) as conn:
         completions, unread = follow_both(conn)
-    assert (len(completions[MAILS]), [*unread]) == (1, [REPORTS])
+    assert len(completions[MAILS]) == 1
+    assert [*unread] == [REPORTS]
 
 
 def test_a_connection_that_was_closed_for_another_reason_is_an_error(server):

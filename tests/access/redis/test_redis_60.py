@@ -202,7 +202,8 @@ def test_job_that_has_left_the_state_is_not_changed(link, task, part):
         link, action=task, queue=QUEUE, state=part, places=places, export=UndoFile(None), release=6
     )
 
-    assert (step.changed, step.absent) == ((b"1", b"3"), (b"2",))
+    assert step.changed == (b"1", b"3")
+    assert step.absent == (b"2",)
     assert decode_strings(link.call("LRANGE", WAIT, 0, -1)) == ("3", "1")
     assert decode_strings(link.call("ZRANGE", QUEUE.key("completed"), 0, -1)) == ("2",)
     assert link.call("EXISTS", QUEUE.key(part)) == 0
@@ -244,7 +245,8 @@ def test_list_counts_recently_finished_jobs(link):
             QUEUE
         ]
 
-    assert (figures.failed, figures.completed) == (2, 1)
+    assert figures.failed == 2
+    assert figures.completed == 1
 
 
 def test_queue_that_the_user_may_not_read_is_reported(redis_60):

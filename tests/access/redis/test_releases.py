@@ -234,7 +234,8 @@ def test_no_job_is_lost_in_a_move_to_the_newest_release(row, tmp_path):
         ledger = account(service.address, log)
     assert not get_unacknowledged_adds(log)
     assert ledger.outcome_counts == {JobOutcome.PROCESSED: ledger.asked}
-    assert (ledger.duplicates, ledger.done_twice) == ({}, 0)
+    assert ledger.duplicates == {}
+    assert ledger.done_twice == 0
 
 
 @pytest.mark.slow
@@ -265,7 +266,8 @@ def test_up_passes_verify_and_starts_again_on_its_copy(row, tmp_path):
     assert not {"fail", "unknown"} & {*verdicts.values()}
     assert copied["server"] == str(get_version(row))
     with run_local_server("--data", copied["folder"]) as up:
-        assert (up.ready["server"], up.cli("get", "kept").strip()) == (copied["server"], "1")
+        assert up.ready["server"] == copied["server"]
+        assert up.cli("get", "kept").strip() == "1"
 
 
 @pytest.mark.tier(REDIS_62.tier)

@@ -63,7 +63,8 @@ def test_working_setup_passes_and_changes_nothing(server, tmp_path):
         )
     assert not list_failures(rows)
     assert "replication mode, kept for 30 days" in rows["Backup"]["detail"]
-    assert (len(receiver.bodies), receiver.beats) == (1, 1)
+    assert len(receiver.bodies) == 1
+    assert receiver.beats == 1
     assert open_store(str(tmp_path / "backup")).objects() == []
     assert server.info("persistence")["rdb_changes_since_last_save"] == writes
 

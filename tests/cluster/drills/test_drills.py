@@ -84,7 +84,8 @@ def test_node_drills_are_unknown_without_hooks(redis):
     before = redis.uid(), redis.status()["containerID"]
     for name in ("kill-9", "partition", "node-crash"):
         lacking = drill(redis, name, hooks=False)
-        assert (lacking.status, lacking.run["verdict"]) == (3, "unknown")
+        assert lacking.status == 3
+        assert lacking.run["verdict"] == "unknown"
         assert "command in the --hooks file" in lacking.run["reasons"][0]["what"]
     assert (redis.uid(), redis.status()["containerID"], list_leftovers(redis)) == (*before, [])
 
@@ -104,11 +105,14 @@ def assert_untouched(redis: FaultyDeployment) -> None:
     cluster = redis.deployed.cluster
     deployments.grant(cluster, redis.namespace, LIMITED, {"pods": ["get"], "namespaces": ["get"]})
     few = drill(redis, "pod-delete", context=LIMITED)
-    assert (few.status, few.run["verdict"]) == (3, "unknown")
+    assert few.status == 3
+    assert few.run["verdict"] == "unknown"
     assert "you do not have permission to" in few.run["reasons"][0]["what"]
     cluster.kubectl("label", "namespace", redis.namespace, f"{deployment.DRILLS_LABEL}-")
     for args in (("run", "pod-delete"), ("list",)):
         result = sturdis("drill", *args, *build_target_args(redis))
-        assert (result.returncode, error_code(result)) == (16, "drill.not_marked")
+        assert result.returncode == 16
+        assert error_code(result) == "drill.not_marked"
         assert f"label namespace {redis.namespace} sturdis/drills=allowed" in result.stderr
-    assert (redis.uid(), list_leftovers(redis)) == (before, [])
+    assert redis.uid() == before
+    assert list_leftovers(redis) == []

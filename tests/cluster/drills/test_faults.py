@@ -120,5 +120,6 @@ def test_full_memory_drains_without_an_oom_kill(cluster, tmp_path, report_metric
         status = redis.status()
     report_metrics(format_outcome("memory full", outcome))
     assert (outcome.figures["refused"] or 0) >= REFUSED
-    assert (status["restartCount"], status["lastState"]) == (0, {})
+    assert status["restartCount"] == 0
+    assert status["lastState"] == {}
     assert_no_loss(outcome)

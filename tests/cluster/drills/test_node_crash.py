@@ -62,7 +62,8 @@ def test_killed_drill_is_undone(redis, machine):
         drilling.wait()
     assert list_leftovers(redis)
     result = sturdis(*build_drill_args(redis, "pod-delete"))
-    assert (result.returncode, error_code(result)) == (16, "drill.left_behind")
+    assert result.returncode == 16
+    assert error_code(result) == "drill.left_behind"
     undone = sturdis("drill", "undo", "--json", timeout=200)
     assert undone.returncode == 0, undone.stderr
     assert len(json.loads(undone.stdout)["undone"]) == 5
@@ -70,7 +71,8 @@ def test_killed_drill_is_undone(redis, machine):
     assert_node_recovered(redis, node)
     cluster.wait_ready(redis.namespace, NAME)
     rerun = sturdis("drill", "undo")
-    assert (rerun.returncode, rerun.stdout) == (0, "Nothing to undo.\n")
+    assert rerun.returncode == 0
+    assert rerun.stdout == "Nothing to undo.\n"
 
 
 def assert_node_recovered(redis: FaultyDeployment, node: str) -> None:

@@ -86,7 +86,8 @@ def test_injects_no_fault_after_the_label_is_removed(redis, tmp_path):
         namespace,
         f"{deployment.DRILLS_LABEL}={deployment.ALLOWED_LABEL_VALUE}",
     )
-    assert (outcome.verdict, broken) == (Verdict.UNKNOWN, [])
+    assert outcome.verdict == Verdict.UNKNOWN
+    assert broken == []
     assert f"namespace {namespace} of" in str(outcome.reasons)
     assert "is not marked for drills" in str(outcome.reasons)
 
@@ -94,13 +95,15 @@ def test_injects_no_fault_after_the_label_is_removed(redis, tmp_path):
 def test_unmarked_node_is_not_powered_off(redis, drill_files, tmp_path):
     crash = {"node-crash": ["touch", "off"], "node-return": ["touch", "on"]}
     result = drill_files.drill(crash, **(KILL | {"fault": {"kind": "node-crash"}}))
-    assert (result.status, result.run["verdict"]) == (3, "unknown")
+    assert result.status == 3
+    assert result.run["verdict"] == "unknown"
     assert "is not marked for drills" in result.run["reasons"][0]["what"]
     broken = []
     scenario = msgspec.structs.replace(UNLOADED, fault=NodeCrash())
     with pytest.raises(DrillError) as error:
         run_under_load(redis, tmp_path, make_fault(lambda: broken.append(True)), scenario)
-    assert (error.value.code, broken) == ("drill.not_marked", [])
+    assert error.value.code == "drill.not_marked"
+    assert broken == []
     assert error.value.what.startswith("node ")
 
 
@@ -116,7 +119,8 @@ def test_unmarked_node_is_not_powered_off(redis, drill_files, tmp_path):
 def test_reports_failing_or_ineffective_hook(hook, told, redis, drill_files):
     before = redis.status()["containerID"]
     drilled = drill_files.drill({"kill": hook}, **KILL)
-    assert (drilled.status, drilled.run["verdict"]) == (3, "unknown")
+    assert drilled.status == 3
+    assert drilled.run["verdict"] == "unknown"
     assert told in str(drilled.run["reasons"])
     assert redis.status()["containerID"] == before
 
@@ -135,7 +139,8 @@ def test_reports_ineffective_partition(drill_files):
     fault = {"kind": "partition", "seconds": 1}
     expect = {"figures": {"unmet": {"equals": 0}}}
     drilled = drill_files.drill(make_noop_hooks(drill_files), fault=fault, expect=expect, **STEADY)
-    assert (drilled.status, drilled.run["figures"]["unmet"]) == (3, 1)
+    assert drilled.status == 3
+    assert drilled.run["figures"]["unmet"] == 1
 
 
 def test_ctrl_c_undoes_the_fault_and_cleans_up(redis, drill_files):
@@ -150,7 +155,8 @@ def test_ctrl_c_undoes_the_fault_and_cleans_up(redis, drill_files):
     assert list(drill_files.folder.glob("joined-*"))
     assert list_leftovers(redis) == []
     undo = sturdis("drill", "undo")
-    assert (undo.returncode, undo.stdout) == (0, "Nothing to undo.\n")
+    assert undo.returncode == 0
+    assert undo.stdout == "Nothing to undo.\n"
 
 
 def make_noop_hooks(drill_files):

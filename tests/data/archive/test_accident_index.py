@@ -127,7 +127,8 @@ def test_index_finds_accidents_without_reading_the_stream(backup_env):
 
     indexed = list_deletions()
     assert [kind for kind, _jobs in indexed] == ["del", "clean", "drain", "obliterate", "flushall"]
-    assert (indexed[0][1], indexed[-1][1]) == (171, 173)
+    assert indexed[0][1] == 171
+    assert indexed[-1][1] == 173
     (name,) = (name for name, _size in backup_env.store.objects(layout.DELETION_INDEX_PREFIX))
     backup_env.store.upload(name, [b"damaged"])
     assert list_deletions() == indexed

@@ -121,16 +121,15 @@ def test_only_unfinished_jobs_are_lost(backup_env, accident, has_unfinished, los
     if is_restart:
         ACCIDENTS[accident](backup_env, saved)
     is_held = bool(backup_env.prune())
-    assert (backup_env.losses(), is_held) == (
-        [({"mails": lost}, False)] if lost else [],
-        bool(lost),
-    )
+    assert backup_env.losses() == ([({"mails": lost}, False)] if lost else [])
+    assert is_held == bool(lost)
     if lost:
         with backup_env.backed_up():
             (problem,) = backup_env.status()["problems"]
             backup_env.follow_advice(problem)
         assert backup_env.unfinished("mails") == lost
-        assert (backup_env.losses(), backup_env.prune()) == ([], 0)
+        assert backup_env.losses() == []
+        assert backup_env.prune() == 0
 
 
 @pytest.mark.slow
@@ -154,14 +153,13 @@ def test_detects_losses_while_the_archiver_was_stopped(backup_env, call, lost):
     with backup_env.backed_up():
         backup_env.app(add_unfinished_jobs("mails"))
     backup_env.app(build_finish_script("mails", 1) + call("mails") + build_add_script("mails", 1))
-    assert (backup_env.prune(), backup_env.losses()) == (
-        bool(lost),
-        [({"mails": lost}, False)] if lost else [],
-    )
+    assert backup_env.prune() == bool(lost)
+    assert backup_env.losses() == ([({"mails": lost}, False)] if lost else [])
     if lost:
         with backup_env.backed_up():
             backup_env.follow_advice(backup_env.status()["problems"][0])
-        assert (backup_env.unfinished("mails"), backup_env.losses()) == (lost + 1, [])
+        assert backup_env.unfinished("mails") == lost + 1
+        assert backup_env.losses() == []
 
 
 @pytest.mark.slow
@@ -193,7 +191,9 @@ def test_obliterate_reviewed_halfway_is_one_loss(backup_env):
     review.update(backup_env.store, stored, dict(backup_env.store.objects()))
     (loss,) = stored.losses
     (accident,) = log.iter_bulk_deletions(backup_env.address)
-    assert (loss.cause, loss.position, loss.queues[0].jobs) == ("obliterate", accident.position, 6)
+    assert loss.cause == "obliterate"
+    assert loss.position == accident.position
+    assert loss.queues[0].jobs == 6
 
 
 @pytest.mark.slow
@@ -203,7 +203,8 @@ def test_surviving_jobs_do_not_hide_drained_ones(backup_env):
         backup_env.app(f"const now = Date.now(); await queue('mails').addBulk({bulk});")
         backup_env.app("await queue('mails').drain();")
     backup_env.restart(backup_env.save())
-    assert (backup_env.prune(), backup_env.losses()) == (1, [({"mails": 2}, False)])
+    assert backup_env.prune() == 1
+    assert backup_env.losses() == [({"mails": 2}, False)]
 
 
 @pytest.mark.slow
@@ -213,7 +214,8 @@ def test_restored_jobs_that_are_drained_again_are_lost_again(backup_env):
         backup_env.follow_advice(backup_env.status()["problems"][0])
         backup_env.app(drain("mails"))
     backup_env.restart(backup_env.save())
-    assert (backup_env.prune(), backup_env.losses()) == (1, [({"mails": 6}, False)])
+    assert backup_env.prune() == 1
+    assert backup_env.losses() == [({"mails": 6}, False)]
 
 
 @pytest.mark.slow
@@ -284,4 +286,5 @@ def test_ordinary_work_is_no_loss(backup_env):
     with backup_env.backed_up():
         backup_env.app(f"{{ {WORK} {WORK_OFF} }} {{ {WORK} }}")
     backup_env.app(WORK + WORK_OFF)  # in a gap
-    assert (backup_env.prune(), backup_env.losses()) == (0, [])
+    assert backup_env.prune() == 0
+    assert backup_env.losses() == []

@@ -231,7 +231,8 @@ def test_unarchived_flush_is_not_ignored(store, tmp_path):
     assert f"during that gap, pass --to {nearest}" in exc_info.value.do
     assert restore(store, nearest, tmp_path / "first").keys == 1
     (gap,) = restore(store, "before:flushall", tmp_path / "second").gaps
-    assert (gap.since_ms, gap.keys) == (second.end_ms, 0)
+    assert gap.since_ms == second.end_ms
+    assert gap.keys == 0
     output = sturdis("restore", str(store), "--to", "before:flushall", "--dry-run").stdout
     assert (
         "If the FLUSHALL happened during that gap, "

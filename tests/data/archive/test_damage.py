@@ -116,11 +116,9 @@ def test_damage_counts_only_while_the_latest_point_needs_the_object(backup_env):
     assert get_problems(backup_env, with_server=False) == ""
     corrupt(backup_env)
     (report,) = verify(backup_env)
-    assert (len(report.damage), report.advice, get_problems(backup_env, with_server=False)) == (
-        1,
-        "",
-        "",
-    )
+    assert len(report.damage) == 1
+    assert report.advice == ""
+    assert get_problems(backup_env, with_server=False) == ""
 
 
 class Limited(FolderStore):

@@ -57,7 +57,8 @@ def test_the_command_of_a_listed_loss_undoes_only_that_and_names_the_other_losse
                 candidates, listed_loss.time_ms, is_export=False, names_queues=False
             )
             selected = selection.select_first(later, candidates)
-            assert (selected.chosen, selected.named) == ([listed_loss], listed_loss)
+            assert selected.chosen == [listed_loss]
+            assert selected.named == listed_loss
             assert {loss for loss in candidates if loss.is_open} <= {listed_loss, *selected.left}
 
 

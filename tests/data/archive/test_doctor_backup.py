@@ -65,8 +65,10 @@ def test_both_kinds_report_the_same_loss(backup_env):
         backup = open_backup(backup_env.address)
         status = backup.status(at_address(backup_env.url))
         (loss,) = status.losses
-        assert ([queue.name for queue in loss.queues], loss.jobs) == (["orders"], 30)
-        assert (len(status.problems), status.faults) == (1, ())
+        assert [queue.name for queue in loss.queues] == ["orders"]
+        assert loss.jobs == 30
+        assert len(status.problems) == 1
+        assert status.faults == ()
         backup.accept(point=loss.point)
         assert not backup.status(at_address(backup_env.url)).problems
 

@@ -75,7 +75,8 @@ def test_memory_does_not_grow_with_object_size(store):
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert (size, peak < 12 * MIB) == (32 * MIB, True)
+    assert size == 32 * MIB
+    assert peak < 12 * MIB
 
 
 def test_failed_source_stores_nothing_and_closed_reader_stops_its_thread(store):
@@ -174,13 +175,12 @@ def test_a_new_key_replaces_the_old_one_in_any_order(store, folder, key, tmp_pat
     both = open_with_keys(folder, *[key, new][::order], recipients=[safe.public])
     both.adopt_keys(layout.MARKER_FILENAME, CHANGE_MS)
     both.create(LATE, b"late")
-    assert (read(both, EARLY), read(both, LATE)) == (b"early", b"late")
+    assert read(both, EARLY) == b"early"
+    assert read(both, LATE) == b"late"
     assert not open_with_keys(folder, key, new, recipients=[safe.public]).has_changed_recipients()
     for reader in (open_with_keys(folder, new), open_with_keys(folder, safe)):
-        assert (read(reader, LATE), read(reader, layout.LOST_JOBS_FILENAME)) == (
-            b"late",
-            b"summary",
-        )
+        assert read(reader, LATE) == b"late"
+        assert read(reader, layout.LOST_JOBS_FILENAME) == b"summary"
         assert catch_error_code(lambda: read(reader, EARLY)) == "archive.key"  # noqa: B023
     old = open_with_keys(folder, key)
     assert read(old, EARLY) == b"early"
@@ -241,7 +241,8 @@ def test_rejects_unusable_key_without_printing_it(key, tmp_path):
         with pytest.raises(UsageError) as exc_info:
             keys.load(environ)
         error = exc_info.value
-        assert (error.code, why in error.why) == ("usage.key", True), error.why
+        assert error.code == "usage.key", error.why
+        assert why in error.why, error.why
         assert key.secret[16:40] not in error.what + error.why + error.do
 
 

@@ -235,8 +235,10 @@ def test_each_rotated_key_restores_its_own_period(backup_env):
         [backup_env.new.public, backup_env.safe.public]
     )
     (earlier,) = status["encryption"]["earlier"]
-    assert (earlier["recipients"], earlier["is_given"]) == ([backup_env.key.public], False)
-    assert (status["problems"], status["losses"]) == ([], [])
+    assert earlier["recipients"] == [backup_env.key.public]
+    assert earlier["is_given"] is False
+    assert status["problems"] == []
+    assert status["losses"] == []
     assert not [*backup_env.folder.rglob(layout.DAMAGE_FILENAME)]
 
 
@@ -281,27 +283,28 @@ def test_newer_chains_work_without_the_old_key(backup_env):
         wait_until_stored(backup_env.server)
         for args in ((), ("--to", "1h ago")):
             nothing = sturdis(*undo, *args)
-            assert (nothing.returncode, unseen in nothing.stderr) == (19, True), nothing.stderr
+            assert nothing.returncode == 19, nothing.stderr
+            assert unseen in nothing.stderr, nothing.stderr
         for args, status in (((), 0), (("--to", "1h ago"), 3)):
             backup_env.server.call("FLUSHALL")
             wait_until_stored(backup_env.server)
             result = sturdis(*undo, *args)
-            assert (result.returncode, unseen in result.stdout + result.stderr) == (status, True), (
-                result
-            )
+            assert result.returncode == status, result
+            assert unseen in result.stdout + result.stderr, result
             assert backup_env.server.call("LLEN", f"bull:{QUEUE}:wait") == 2
             wait_until_stored(backup_env.server)
     full_restore = sturdis(
         "restore", backup_env.store, "--to", "before:flushall", "--dry-run", *new
     )
-    assert (full_restore.returncode, unseen in full_restore.stderr) == (0, True), (
-        full_restore.stderr
-    )
+    assert full_restore.returncode == 0, full_restore.stderr
+    assert unseen in full_restore.stderr, full_restore.stderr
     logged = sturdis("archive", "log", backup_env.store, "--losses", *new)
-    assert (logged.stdout.count("FLUSHALL"), error_code(logged)) == (2, "archive.key")
+    assert logged.stdout.count("FLUSHALL") == 2
+    assert error_code(logged) == "archive.key"
     verified = sturdis("archive", "verify", backup_env.store, *new)
     verdicts = re.findall(r"(?m)^(ok|damaged|unknown)\b", verified.stdout)
-    assert (verified.returncode, verdicts) == (3, ["ok", "unknown"])
+    assert verified.returncode == 3
+    assert verdicts == ["ok", "unknown"]
     check_that_prune_keeps_the_first(backup_env)
 
 
@@ -431,7 +434,8 @@ def test_newer_exports_work_without_the_old_key(backup_env):
     export_a_job(backup_env, backup_env.key, backup_env.new)
     verified = sturdis("archive", "verify", backup_env.store, *new)
     verdicts = re.findall(r"(?m)^(ok|damaged|unknown)\b", verified.stdout)
-    assert (verified.returncode, verdicts) == (3, ["ok", "unknown"])
+    assert verified.returncode == 3
+    assert verdicts == ["ok", "unknown"]
     backup_env.server.call("FLUSHALL")
     undo = (
         "restore",
@@ -444,10 +448,8 @@ def test_newer_exports_work_without_the_old_key(backup_env):
         "1h ago",
     )
     result = sturdis(*undo, *new)
-    assert (result.returncode, "could not be checked" in result.stdout + result.stderr) == (
-        3,
-        True,
-    ), result
+    assert result.returncode == 3, result
+    assert "could not be checked" in result.stdout + result.stderr, result
     assert backup_env.server.call("LLEN", f"bull:{QUEUE}:wait") == 2
     check_that_prune_keeps_the_first(backup_env)
 

@@ -21,7 +21,8 @@ HEAD = StreamSegmentHeader(7, "f" * 40, 100, 200, 3, 1_798_029_331_700, "a" * 64
 def test_object_name_encodes_its_position(place, count):
     stored = SegmentObject(place, count, 5)
     (chain,) = layout.group_chains([(f"{CHAIN}/{stored}", 5)])
-    assert (chain.name, chain.segments) == (CHAIN, (stored,))
+    assert chain.name == CHAIN
+    assert chain.segments == (stored,)
 
 
 def test_segments_that_were_merged_count_once():

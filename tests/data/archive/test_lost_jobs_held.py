@@ -62,7 +62,8 @@ def test_advised_restore_clears_the_alarm_even_after_jobs_ran(backup_env):
         ]
         backup_env.app(build_finish_script("mails", 70) + build_finish_script("small", 1))
         assert backup_env.status()["problems"] == []
-    assert (backup_env.losses(), backup_env.prune()) == ([], 0)
+    assert backup_env.losses() == []
+    assert backup_env.prune() == 0
 
 
 @pytest.mark.slow
@@ -98,7 +99,8 @@ def test_each_queue_and_loss_is_decided_separately(backup_env):
     assert backup_env.prune()
     assert backup_env.losses() == [({"small": 2}, False)]
     backup_env.accept()
-    assert (backup_env.losses(), backup_env.prune()) == ([], 0)
+    assert backup_env.losses() == []
+    assert backup_env.prune() == 0
 
 
 def test_the_advice_to_accept_one_loss_keeps_the_other(backup_env):
@@ -180,7 +182,8 @@ def test_a_flush_is_a_loss(backup_env, flush, lost):
         assert backup_env.unfinished("small", db=3) == 202
         if isinstance(backup_env, StreamEnv):
             wait_until(lambda: backup_env.archiver.is_healthy, "the archiver has seen the jobs")
-    assert (backup_env.unfinished("large"), backup_env.losses()) == (100, [])
+    assert backup_env.unfinished("large") == 100
+    assert backup_env.losses() == []
 
 
 @only_stream
@@ -232,7 +235,8 @@ def test_full_restore_clears_the_alarm(backup_env):
         options = ("--to", "before:flushall", "--into", backup_env.url, "--replace", "--yes")
         result = sturdis("restore", backup_env.address, *options)
         assert result.returncode == 0, result.stderr
-    assert (backup_env.unfinished("mails"), backup_env.losses()) == (5, [])
+    assert backup_env.unfinished("mails") == 5
+    assert backup_env.losses() == []
 
 
 @pytest.mark.slow
@@ -246,7 +250,8 @@ def test_bull_jobs_that_may_have_run_are_kept_without_alarm(backup_env):
         result = sturdis("archive", "status", backup_env.url, backup_env.address)
     assert result.returncode == 0
     assert "\nPossible losses" in result.stdout
-    assert (backup_env.prune(), backup_env.losses()) == (1, [({"mails": 3}, True)])
+    assert backup_env.prune() == 1
+    assert backup_env.losses() == [({"mails": 3}, True)]
     backup_env.accept()
     assert backup_env.prune() == 0
 
@@ -257,7 +262,8 @@ def test_deleting_one_queue_is_a_loss(backup_env):
         backup_env.plant("large", 100)
         backup_env.plant("small", 2)
     backup_env.server.call("DEL", *backup_env.server.call("KEYS", "bull:small:*"))
-    assert (backup_env.prune(), backup_env.losses()) == (1, [({"small": 2}, False)])
+    assert backup_env.prune() == 1
+    assert backup_env.losses() == [({"small": 2}, False)]
     assert "an obliterate" in backup_env.status()["problems"][0]
 
 
@@ -286,7 +292,8 @@ def test_loss_auto_accepted_by_an_earlier_release_still_counts(backup_env, added
     backup_env.store.create(
         f"{segments.load_chains(backup_env.store)[-1].name}/{layout.ACCEPTED_MARKER}", b""
     )
-    assert (backup_env.losses(), bool(backup_env.prune())) == (left, bool(left))
+    assert backup_env.losses() == left
+    assert bool(backup_env.prune()) == bool(left)
 
 
 @only_stream

@@ -142,7 +142,8 @@ def test_names_the_permissions_that_a_proof_needs(server, store):
         advised = ("+@read", "+@transaction", "+select", "+time", "%R~*")
         server.call("ACL", "SETUSER", "backup", *advised)
         outcome = run_maintenance(MaintenanceRequest(str(store), login, MaintenancePolicy()))
-    assert (outcome.failed, outcome.proven.proof.keys) == (None, 1)
+    assert outcome.failed is None
+    assert outcome.proven.proof.keys == 1
 
 
 def test_rounds_are_daily_or_follow_the_retention_and_the_stream():
@@ -151,21 +152,14 @@ def test_rounds_are_daily_or_follow_the_retention_and_the_stream():
         == MaintenancePolicy(keep=30 * DAY_SECONDS).interval
         == DAY_SECONDS
     )
-    assert (
-        MaintenancePolicy(keep=3600).interval,
-        MaintenancePolicy(keep=3600, every=60).interval,
-    ) == (3600, 60)
+    assert MaintenancePolicy(keep=3600).interval == 3600
+    assert MaintenancePolicy(keep=3600, every=60).interval == 60
     small, large = (
         MaintenanceBaseline(chain="", offset=7, size=size, maintained=0, proof=None)
         for size in (1, REPLAY_THRESHOLD_BYTES)
     )
-    assert (
-        small.needs_new_snapshot(REPLAY_THRESHOLD_BYTES),
-        small.needs_new_snapshot(7 + REPLAY_THRESHOLD_BYTES),
-    ) == (
-        False,
-        True,
-    )
+    assert small.needs_new_snapshot(REPLAY_THRESHOLD_BYTES) is False
+    assert small.needs_new_snapshot(7 + REPLAY_THRESHOLD_BYTES) is True
     assert not large.needs_new_snapshot(7 + REPLAY_THRESHOLD_BYTES)
 
 

@@ -126,7 +126,9 @@ def test_a_flush_of_bull_is_one_loss(backup_env, seed):
         backup_env.app(fill(0, 5) + "await queue('q0').client.flushall();" + fill(0, 40), "bull")
         (loss,) = list_offered_losses(backup_env)
         (listed_loss,) = open_backup(backup_env.address).status(at_address(backup_env.url)).losses
-    assert (loss["kind"], len(loss["queues"]), listed_loss.is_of_all_queues) == ("flush", 5, True)
+    assert loss["kind"] == "flush"
+    assert len(loss["queues"]) == 5
+    assert listed_loss.is_of_all_queues is True
     assert loss["command"].endswith(f"--loss {listed_loss.short_id}")
 
 
@@ -142,15 +144,12 @@ def test_failed_jobs_are_offered_without_an_alarm(backup_env, kind):
             backup_env.app(f"await queue('mails').{calls[kind]};")
         assert backup_env.status()["problems"] == []
         (loss,) = list_offered_losses(backup_env)
-        assert (loss["kind"], loss["jobs"], loss["quiet"]) == (kind, 4, True)
+        assert loss["kind"] == kind
+        assert loss["jobs"] == 4
+        assert loss["quiet"] is True
         run_printed_command(f"{loss['command']} --yes")
-        assert (
-            backup_env.server.call("ZCARD", "bull:mails:failed"),
-            list_offered_losses(backup_env),
-        ) == (
-            4,
-            [],
-        )
+        assert backup_env.server.call("ZCARD", "bull:mails:failed") == 4
+        assert list_offered_losses(backup_env) == []
 
 
 @both_kinds
@@ -169,7 +168,8 @@ def test_a_queue_that_is_drained_on_purpose_raises_only_the_alarm_of_a_flush(bac
         backup_env.app("await queue('nightly').drain(); await queue('mails').drain();")
         assert list_alerts(backup_env) == [("drain", ["mails"])]
         backup_env.follow_advice(backup_env.status()["problems"][0])
-    assert (backup_env.unfinished("nightly"), backup_env.unfinished("mails")) == (0, 2)
+    assert backup_env.unfinished("nightly") == 0
+    assert backup_env.unfinished("mails") == 2
     backup_env.app(build_add_script("nightly", 3))
     with backup_env.backed_up():
         backup_env.server.call("FLUSHALL")
@@ -202,7 +202,8 @@ def test_missing_lists_and_saves_the_lost_jobs(backup_env):
         ):
             result = sturdis("archive", "missing", "--json", *args)
             (group,) = json.loads(result.stdout)
-            assert (result.returncode, sorted(group["ids"])) == (1, ["1", "2", "3"])
+            assert result.returncode == 1
+            assert sorted(group["ids"]) == ["1", "2", "3"]
         assert (
             sturdis("queues", "restore", str(file), "--yes", "--target", backup_env.url).returncode
             == 0

@@ -29,11 +29,14 @@ def test_databases_are_never_merged(stored, databases, server):
     assert len({*map(pairing.get_comparison_db, databases)}) == len(databases)
     assert pairing.into_db == server.db
     if server.db is None:
-        assert (restored, pairing.is_ambiguous) == (databases, False)
+        assert restored == databases
+        assert pairing.is_ambiguous is False
     elif server.db in databases or (pairing.is_source and stored.db in (None, server.db)):
-        assert (restored, pairing.is_ambiguous) == (databases & {server.db}, False)
+        assert restored == databases & {server.db}
+        assert pairing.is_ambiguous is False
     elif len(databases) > 1:
-        assert (restored, pairing.is_ambiguous) == (set(), True)
+        assert restored == set()
+        assert pairing.is_ambiguous is True
 
 
 @given(NUMBERS, NUMBERS)
@@ -41,4 +44,5 @@ def test_only_database_moves_onto_another_server(old, new):
     pairing = pair_databases(
         ServerIdentity(frozenset({"old"})), {old}, ServerIdentity(frozenset({"new"}), new)
     )
-    assert (pairing.should_restore(old), pairing.get_comparison_db(old)) == (True, new)
+    assert pairing.should_restore(old) is True
+    assert pairing.get_comparison_db(old) == new

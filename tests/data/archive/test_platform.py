@@ -110,7 +110,8 @@ def test_a_second_archiver_ends_when_its_patience_does(backup_env):
                 threading.Event(),
                 patience=3,
             )
-    assert (exc_info.value.code, first.error) == ("archive.other_writer", None)
+    assert exc_info.value.code == "archive.other_writer"
+    assert first.error is None
 
 
 @pytest.mark.slow

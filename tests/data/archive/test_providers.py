@@ -261,7 +261,8 @@ def test_a_profile_names_the_endpoint(tmp_path):
         name: os.environ[name] for name in ("AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE")
     }
     settings = aws.load_settings(environ | {"AWS_PROFILE": "backup"})
-    assert (settings.config["endpoint"], settings.allow_http) == (f"http://{LOOPBACK}:9", True)
+    assert settings.config["endpoint"] == f"http://{LOOPBACK}:9"
+    assert settings.allow_http is True
 
 
 @pytest.mark.parametrize(

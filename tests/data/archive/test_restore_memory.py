@@ -55,7 +55,8 @@ def test_reads_the_tightest_limit(tmp_path, files, configured, limit, used):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(content)
     budget = memory_guard.make_budget_reader(tmp_path, {LIMIT_ENV_VAR: configured})()
-    assert (budget.limit, budget.used) == (limit * MIB, used * MIB)
+    assert budget.limit == limit * MIB
+    assert budget.used == used * MIB
 
 
 def test_rejects_a_limit_that_is_not_a_size():

@@ -34,7 +34,8 @@ def test_proof_compares_at_one_offset_under_load(store, tmp_path):
     assert proof["queues"] == len(loads.QUEUES)
     assert proof["jobs"]
     status = json.loads(sturdis("archive", "status", str(store), "--json").stdout)
-    assert (status["proof"], status["problems"]) == (proof, [])
+    assert status["proof"] == proof
+    assert status["problems"] == []
 
 
 def test_incomplete_archive_is_unhealthy(store, tmp_path):

@@ -130,7 +130,8 @@ def test_trial_restore_proves_the_archive_or_fails(pod):
             conn.call("SET", "greeting", "hello")
             assert "holds what the server has" in pod.restore("prove")
             proof = wait_for_notice(RestoreTestFinished, notices).proof
-            assert (proof.keys, proof.differences) == (1, ())
+            assert proof.keys == 1
+            assert proof.differences == ()
             assert segments.last_restore_test(open_store(pod.store)) == proof
             conn.call("EVAL", UNSEEN, 0)
             with pod.start_restoring("prove") as process:

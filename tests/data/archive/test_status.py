@@ -214,7 +214,8 @@ def test_time_refers_to_the_corrected_clock(server, store):
         write(server, "SET", "second", 1)
         after = moment()
         write(server, "FLUSHALL")
-    assert (resolve_time(before).point, resolve_time(before).doubt) == (AtTime(before), "")
+    assert resolve_time(before).point == AtTime(before)
+    assert resolve_time(before).doubt == ""
     assert "clock was ahead" in resolve_time(during).doubt
     assert resolve_time(ahead_ms).point == AtTime(ahead_ms), (
         "a time that `list` printed keeps its meaning"
@@ -282,4 +283,5 @@ def test_encrypted_archiver_does_not_stop_a_plain_one(server, store, tmp_path):
         args = ("archive", "run", get_url(server), str(store), "--key-file", str(tmp_path / "key"))
         assert "[archive.other_writer]" in sturdis(*args).stderr
         write(server, "SET", "key", 1)
-        assert (first.error, get_problems(store, server)) == (None, "")
+        assert first.error is None
+        assert get_problems(store, server) == ""

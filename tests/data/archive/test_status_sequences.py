@@ -143,7 +143,8 @@ class Site:
     def second_archiver(self):
         with archiving(self.server, self.store) as second:
             second.thread.join()
-        assert (second.error.code, self.archiver.error) == ("archive.other_writer", None)
+        assert second.error.code == "archive.other_writer"
+        assert self.archiver.error is None
 
     def snapshot_and_prune(self):
         snapshot.create_snapshot(str(self.store), None)

@@ -185,7 +185,8 @@ def test_missing_object_is_reported_and_can_be_deleted(store):
         read_content(store, "gone")
     assert exc_info.value.code == "archive.damaged"
     store.create("a/b", b"")
-    assert (exists(store, "a/b"), exists(store, "a/c")) == (True, False)
+    assert exists(store, "a/b") is True
+    assert exists(store, "a/c") is False
     assert read_content(store, "a/b") == b""
     store.remove("a/b")
     store.remove("a/b")

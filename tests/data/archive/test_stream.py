@@ -46,7 +46,8 @@ def test_taking_between_chunks_loses_nothing(units, cuts):
     for piece in split_at(data, cuts):
         pending.feed(piece)
         taken += pending.pop_complete()
-    assert (taken, pending.start) == (data, len(data))
+    assert taken == data
+    assert pending.start == len(data)
 
 
 @pytest.mark.parametrize(
@@ -72,10 +73,12 @@ def test_ack_request_is_pending_until_the_next_write():
 
 def test_segment_records_its_first_and_last_database():
     pending = feed_chunks(SET + wire.encode_select(12) + SET, MULTI + wire.encode_select(7), db=5)
-    assert (pending.first_db, pending.db) == (5, 12), "the transaction is not whole"
+    assert pending.first_db == 5, "the transaction is not whole"
+    assert pending.db == 12, "the transaction is not whole"
     pending.pop_complete()
     pending.feed(SET + EXEC)
-    assert (pending.first_db, pending.db) == (12, 7)
+    assert pending.first_db == 12
+    assert pending.db == 7
 
 
 @pytest.mark.parametrize("wrong", [b"x", b"*0\r\n", b"*1\r\n+OK\r\n", SET + b"\n"])

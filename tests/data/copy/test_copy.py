@@ -132,7 +132,8 @@ def test_next_copy_cleans_up_after_a_killed_one(tmp_path):
         process.wait()
         assert get_disable_auto_gc(server) == "yes"
         result = sturdis("up", "--data", str(tmp_path / "copy"))
-        assert (result.returncode, error_code(result)) == (11, "data.foreign"), "it looks like none"
+        assert result.returncode == 11, "it looks like none"
+        assert error_code(result) == "data.foreign", "it looks like none"
         server.call("CONFIG", "SET", "rdb-key-save-delay", 0)
         end_rewrite(server)
         assert copy(url(server), tmp_path / "copy").returncode == 0
@@ -169,7 +170,8 @@ def test_keeps_aof_auto_gc_disabled_if_it_was(tmp_path):
 def test_concurrent_copies_to_one_folder_do_not_collide(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
         result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
-        assert (result.returncode, error_code(result)) == (11, "data.locked")
+        assert result.returncode == 11
+        assert error_code(result) == "data.locked"
         assert (tmp_path / "copy/.copying/appendonlydir").is_dir(), "the first goes on"
         assert process.poll() is None
 
@@ -178,7 +180,8 @@ def test_concurrent_copies_to_one_folder_do_not_collide(tmp_path):
 def test_concurrent_copies_of_one_server_do_not_collide(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
         result = sturdis("copy", str(tmp_path / "other"), "--target", url(server))
-        assert (result.returncode, error_code(result)) == (11, "data.locked")
+        assert result.returncode == 11
+        assert error_code(result) == "data.locked"
         assert get_disable_auto_gc(server) == "yes", "the first goes on"
         assert process.poll() is None
         assert {path.name for path in tmp_path.iterdir()} == {"data", "copy"}
@@ -256,7 +259,8 @@ def test_omits_a_partial_write(data):
     torn = MULTI + command(b"SET", b"x", b"y" * (2 << 20))
     (data / INCREMENT).write_bytes(content + torn)
     copied = copy_manually(data)
-    assert (copied.left_out, copied.server) == (len(torn), "valkey 9.1.2")
+    assert copied.left_out == len(torn)
+    assert copied.server == "valkey 9.1.2"
     assert (data.parent / "copy" / INCREMENT).read_bytes() == content
     with run_local_server("--data", copied.folder, "--server", "embedded") as up:
         assert up.cli("get", "k") == "v"

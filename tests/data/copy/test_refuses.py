@@ -16,7 +16,8 @@ def test_leaves_existing_destination_untouched(tmp_path):
     (tmp_path / "copy/mine").write_text("mine")
     with start_server(tmp_path / "data", *AOF) as server:
         result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
-        assert (result.returncode, error_code(result)) == (11, "data.not_empty")
+        assert result.returncode == 11
+        assert error_code(result) == "data.not_empty"
         (tmp_path / "copy/mine").unlink()
         assert copy(url(server), tmp_path / "copy").returncode == 0, "an empty folder is none"
 
@@ -24,7 +25,8 @@ def test_leaves_existing_destination_untouched(tmp_path):
 def test_rejects_server_without_aof(tmp_path):
     with start_server(tmp_path / "data") as server:
         result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
-    assert (result.returncode, error_code(result)) == (13, "target.no_aof")
+    assert result.returncode == 13
+    assert error_code(result) == "target.no_aof"
     assert f"sturdis verify {url(server)}\n" in result.stderr
 
 
@@ -32,7 +34,8 @@ def test_rejects_files_that_are_not_local(tmp_path):
     with start_server(tmp_path / "data", *AOF) as server:
         (tmp_path / "data/appendonlydir").rename(tmp_path / "moved")
         result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
-    assert (result.returncode, error_code(result)) == (13, "target.files_elsewhere")
+    assert result.returncode == 13
+    assert error_code(result) == "target.files_elsewhere"
     assert not (tmp_path / "copy").exists()
 
 
@@ -41,7 +44,8 @@ def test_reports_unreadable_files(tmp_path):
     with start_server(tmp_path / "data", *AOF) as server:
         (tmp_path / "data/appendonlydir/appendonly.aof.manifest").chmod(0)
         result = run_unprivileged("copy", str(tmp_path / "copy"), "--target", url(server))
-    assert (result.returncode, error_code(result)) == (13, "target.files_elsewhere")
+    assert result.returncode == 13
+    assert error_code(result) == "target.files_elsewhere"
     assert "Permission denied" in result.stderr
 
 
@@ -49,14 +53,16 @@ def test_reports_missing_config_permission(tmp_path):
     with start_server(tmp_path / "data", *AOF) as server:
         server.call("ACL", "SETUSER", "default", "-config")
         result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
-    assert (result.returncode, error_code(result)) == (13, "target.not_allowed")
+    assert result.returncode == 13
+    assert error_code(result) == "target.not_allowed"
 
 
 def test_reports_unwritable_destination(tmp_path):
     (tmp_path / "file").write_text("mine")
     with start_server(tmp_path / "data", *AOF) as server:
         result = sturdis("copy", str(tmp_path / "file/copy"), "--target", url(server))
-    assert (result.returncode, error_code(result)) == (11, "data.not_writable")
+    assert result.returncode == 11
+    assert error_code(result) == "data.not_writable"
 
 
 def test_reports_unwritable_state_folder_before_any_change(tmp_path):
@@ -64,6 +70,7 @@ def test_reports_unwritable_state_folder_before_any_change(tmp_path):
     environ = {**os.environ, "XDG_STATE_HOME": str(tmp_path / "file/state")}
     with start_server(tmp_path / "data", *AOF) as server:
         result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server), env=environ)
-        assert (result.returncode, error_code(result)) == (11, "data.not_writable")
+        assert result.returncode == 11
+        assert error_code(result) == "data.not_writable"
         assert get_disable_auto_gc(server) == "no"
     assert {path.name for path in tmp_path.iterdir()} == {"data", "file"}

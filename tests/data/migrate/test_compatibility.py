@@ -81,7 +81,8 @@ def test_lists_all_incompatible_data_at_once(tmp_path):
             "database 5",
         ):
             assert fragment in result.stderr
-        assert (old.call("EXISTS", MARKER_KEY), new.call("DBSIZE")) == (0, 0)
+        assert old.call("EXISTS", MARKER_KEY) == 0
+        assert new.call("DBSIZE") == 0
         old.call_all([("FLUSHALL",), ("XADD", "s", "IDMP", "producer", "one", "*", "a", "b")])
         assert "idempotency records" in migrate(old, new).stderr
         assert new.call("XLEN", "s") == 1
@@ -132,7 +133,8 @@ class TestTheWayBackToAnOlderRelease:
         assert "does not support: HPERSIST, HSETEX" in result.stderr
         assert old.call("HGETALL", "h") == (b"a", b"1")
         run_advised_command(result)
-        assert (old.call("HGET", "h", "token"), old.call("SET", "later", 1)) == (b"v", b"OK")
+        assert old.call("HGET", "h", "token") == b"v"
+        assert old.call("SET", "later", 1) == b"OK"
 
     def test_fails_for_a_write_that_the_preflight_could_not_see(self, moved):
         old, new = moved
@@ -178,7 +180,9 @@ def test_a_move_into_the_dragonfly_stand_in_needs_flags_that_suit_the_queues(
         if refusal:
             assert "error[migrate.not_suited]" in ended.stderr
             assert refusal in " ".join(ended.stderr.split())
-            assert (keys, old.call("DBSIZE"), old.call("SET", "later", 1)) == ([], 1, b"OK")
+            assert keys == []
+            assert old.call("DBSIZE") == 1
+            assert old.call("SET", "later", 1) == b"OK"
         else:
             assert ended.returncode == 0, ended.stderr
             assert keys == [b"bull:{mails}:meta", MARKER_KEY.encode()]
@@ -220,7 +224,8 @@ class TestDragonflyByItsStandIn:
         new.call("SET", "since", 1)
         run_advised_command(move("--abort"))
         expiry, lasting = old.call("HPEXPIRETIME", "h", "FIELDS", 2, "a", "b")
-        assert (expiry, lasting) == (pytest.approx(EXPIRY_MS, abs=WAIT_TIMEOUT_SECONDS * 1000), -1)
+        assert expiry == pytest.approx(EXPIRY_MS, abs=WAIT_TIMEOUT_SECONDS * 1000)
+        assert lasting == -1
         assert old.call("GET", "since") == b"1"
         assert has_streams(old)
 

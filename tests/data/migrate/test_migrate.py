@@ -84,7 +84,8 @@ def test_migration_and_rollback_lose_and_duplicate_no_job(source, target, langua
         assert old.info("replication")["role"] == "master"
     assert not get_unacknowledged_adds(log)
     assert accounting.outcome_counts == {JobOutcome.PROCESSED: accounting.asked}
-    assert (accounting.duplicates, accounting.done_twice) == ({}, 0)
+    assert accounting.duplicates == {}
+    assert accounting.done_twice == 0
 
 
 @pytest.mark.slow
@@ -117,7 +118,8 @@ def test_clients_with_a_fixed_address_are_waited_for(source, target, language, t
         accounting = account(Address(LOOPBACK, new.port), log)
         assert as_text(old.call("SET", "late", 1)).startswith("READONLY")
     assert accounting.outcome_counts == {JobOutcome.PROCESSED: accounting.asked}
-    assert (accounting.duplicates, accounting.done_twice) == ({}, 0)
+    assert accounting.duplicates == {}
+    assert accounting.done_twice == 0
 
 
 @pytest.mark.slow
@@ -283,7 +285,8 @@ def test_functions_that_the_target_cannot_load_are_refused_before_the_move(tmp_p
         result = migrate(old, new)
         assert "error[migrate.not_suited]" in result.stderr
         assert "cannot load the function library mails" in result.stderr
-        assert (old.call("EXISTS", MARKER_KEY), new.call("FUNCTION", "LIST")) == (0, ())
+        assert old.call("EXISTS", MARKER_KEY) == 0
+        assert new.call("FUNCTION", "LIST") == ()
 
 
 @pytest.mark.slow

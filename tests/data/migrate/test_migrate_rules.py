@@ -126,7 +126,8 @@ def test_interrupted_run_is_completed_or_rolled_back(goal, then):
             world.run(then, second)
             assert world.run(then)
         except MigrateError:  # it was taken back, and its copy is on the target
-            assert (goal, then) == (MigrationGoal.ABORT, MigrationGoal.MOVE)
+            assert goal == MigrationGoal.ABORT
+            assert then == MigrationGoal.MOVE
             require_reached(world, MigrationGoal.ABORT)
         else:
             require_reached(world, then)
@@ -156,7 +157,8 @@ def test_a_target_with_data_is_left_alone():
     world = SimulatedMigration(target=Server([7]))
     with pytest.raises(MigrateError, match="the new server is not empty"):
         world.run(MigrationGoal.MOVE)
-    assert (world.target.writes, world.source.note) == ([7], None)
+    assert world.target.writes == [7]
+    assert world.source.note is None
 
 
 def test_rollback_is_possible_until_confirmed():

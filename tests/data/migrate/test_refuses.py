@@ -213,7 +213,8 @@ def test_rejects_user_who_cannot_close_the_source(source, target):
     ended = migrate(source, target, user="weak")
     assert "error[target.not_allowed]" in ended.stderr
     assert "REPLICAOF" in ended.stderr
-    assert (source.call("EXISTS", MARKER_KEY), target.call("DBSIZE")) == (0, 0)
+    assert source.call("EXISTS", MARKER_KEY) == 0
+    assert target.call("DBSIZE") == 0
 
 
 def test_rejects_user_who_cannot_read_all_keys(tmp_path):

@@ -71,7 +71,8 @@ def test_no_job_is_lost_under_load_nor_by_a_failover_afterwards(servers, tmp_pat
     ):
         wait_for_events(log, JobProcessed, 50)
         moved = run.migrate(url(old), sentinel, agree=bool, clients_of=service, grace=3)
-        assert (moved.done, moved.plan.survey.uses_copy) == (True, False)
+        assert moved.done is True
+        assert moved.plan.survey.uses_copy is False
         for replica in list_replicas(group):
             assert json.loads(group.call("GET", "sturdis:migrate", at=replica))["turn"] == 1
         wait_for_events(log, JobProcessed, count_events(log, JobProcessed) + 50)
@@ -87,7 +88,8 @@ def test_no_job_is_lost_under_load_nor_by_a_failover_afterwards(servers, tmp_pat
     accounting = account(group.master, log)
     assert not get_unacknowledged_adds(log)
     assert accounting.outcome_counts == {JobOutcome.PROCESSED: accounting.asked}
-    assert (accounting.duplicates, accounting.done_twice) == ({}, 0)
+    assert accounting.duplicates == {}
+    assert accounting.done_twice == 0
     confirmed = sturdis("migrate", "--from", url(old), *moved.plan.to, "--confirm", "--yes")
     assert confirmed.returncode == 0, confirmed.stderr
 

@@ -37,7 +37,8 @@ def get_loaded_names(found: FileSet) -> list[str]:
 
 def test_trusts_manifest_that_matches_its_files():
     file_set = find(MANIFEST, *ALL, make_file("appendonly.aof.9.incr.aof", size=0))
-    assert (get_loaded_names(file_set), file_set.problem) == (list(ALL), "")
+    assert get_loaded_names(file_set) == list(ALL)
+    assert file_set.problem == ""
 
 
 @pytest.mark.parametrize(
@@ -100,7 +101,8 @@ def test_keeps_increments_the_base_may_lack_despite_a_gap():
 
 def test_missing_base_is_lost():
     file_set = find(MANIFEST, SECOND, THIRD)
-    assert (get_loaded_names(file_set), file_set.base_lost) == ([SECOND, THIRD], True)
+    assert get_loaded_names(file_set) == [SECOND, THIRD]
+    assert file_set.base_lost is True
 
 
 def test_missing_increment_is_a_gap():
@@ -115,7 +117,8 @@ def test_legacy_aof_adopted_by_redis_7_is_the_first_base():
         b"2", b"1"
     )
     file_set = find(text, "appendonly.aof", FIRST)
-    assert (get_loaded_names(file_set), file_set.problem) == (["appendonly.aof", FIRST], "")
+    assert get_loaded_names(file_set) == ["appendonly.aof", FIRST]
+    assert file_set.problem == ""
     assert get_loaded_names(find(None, "appendonly.aof", FIRST)) == ["appendonly.aof", FIRST]
 
 

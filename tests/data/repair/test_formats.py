@@ -56,7 +56,8 @@ def test_a_bad_sector_in_one_value_costs_no_other_key(row, tmp_path):
     offset = (content.index(b"~" * 99) // SECTOR + 2) * SECTOR
     base.write_bytes(content[:offset] + bytes(SECTOR) + content[offset + SECTOR :])
     plan = damaged.repair(data, row.server).plan
-    assert (plan.keys_after, plan.losses.names) == ({0: 80}, ("job:large",))
+    assert plan.keys_after == {0: 80}
+    assert plan.losses.names == ("job:large",)
 
 
 @embedded
@@ -102,7 +103,9 @@ def test_every_command_after_damage_is_kept(row, tmp_path):
     plan = damaged.repair(data, row.server).plan
     (file,) = (file for file in plan.files if file.gaps)
     assert sum(gap.size for gap in file.gaps) == len(command(b"SET", b"lost", b"1"))
-    assert (plan.keys_after, plan.notes, plan.refused) == ({0: keys - 1}, (), ())
+    assert plan.keys_after == {0: keys - 1}
+    assert plan.notes == ()
+    assert plan.refused == ()
 
 
 @embedded
@@ -140,7 +143,8 @@ def test_a_base_of_format_4_is_not_damaged(tmp_path):
 @embedded
 def test_an_empty_base_is_lost(tmp_path):
     repaired = damaged.repair(write_folder(tmp_path / "data", b""), EMBEDDED)
-    assert (repaired.done, repaired.plan.base) == (True, BaseState.LOST)
+    assert repaired.done is True
+    assert repaired.plan.base == BaseState.LOST
     assert repaired.plan.keys_after == {0: 1}
 
 
@@ -150,7 +154,8 @@ def test_an_empty_base_is_lost(tmp_path):
 def test_corrects_byte_that_makes_a_base_look_like_a_command(first, tmp_path):
     base = first + rdb(b"REDIS0011", SELECT_0, jobs(range(9)))[1:]
     plan = damaged.repair(write_folder(tmp_path / "data", base), EMBEDDED).plan
-    assert (plan.base, plan.keys_after) == (BaseState.CORRECTED, {0: 10})
+    assert plan.base == BaseState.CORRECTED
+    assert plan.keys_after == {0: 10}
 
 
 @pytest.mark.slow
@@ -175,7 +180,8 @@ def test_a_flipped_bit_in_the_format_number_is_corrected(written, header, tmp_pa
         assert error_code(refusal) == "data.corrupt"
         assert "sturdis repair" in refusal.stderr
     plan = damaged.repair(data, EMBEDDED).plan
-    assert (plan.base, plan.keys_after) == (BaseState.CORRECTED, {0: 10})
+    assert plan.base == BaseState.CORRECTED
+    assert plan.keys_after == {0: 10}
     assert [path.read_bytes() for path in (data / PARTS).glob("*.rdb")] == [base]
 
 

@@ -36,5 +36,6 @@ def test_corrects_most_single_frame_bytes_and_none_wrongly():
 def test_more_wrong_bytes_are_a_gap(size):
     offset = TEXT.index(b"$3\r\nkey")
     result, after = split_regions(TEXT[:offset] + b"\xff" * size + TEXT[offset + size :])
-    assert (result.corrections, len(result.gaps)) == ((), 1)
+    assert result.corrections == ()
+    assert len(result.gaps) == 1
     assert after[offset : offset + size] == b"\xff" * size

@@ -179,7 +179,9 @@ def test_outcomes_are_added_up_by_kind(source_folders, tmp_path):
         evaluate_repair(source_folders, tmp_path, mend) for mend in (fixing_alone, emptying)
     ]
     (line,) = table.summarize_by_kind("redis 7.0.15", outcomes)
-    assert (line.kind, line.cases, line.fewer) == ("byte", 2, 1)
+    assert line.kind == "byte"
+    assert line.cases == 2
+    assert line.fewer == 1
     assert line.fix == sum(len(outcome.by_fix) for outcome in outcomes)
     assert line.acknowledged == 2 * len(source_folders["aof-1"].held.jobs)
     assert table.decode(table.encode(line) * 2) == [line]

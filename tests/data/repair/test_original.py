@@ -49,7 +49,8 @@ def test_snapshot_repair_keeps_the_format_and_is_undoable(tmp_path):
 
     result = repair_as_advised(data)
     assert result["appended"], "a list names a job that is lost"
-    assert (result["repairs_original"], dump.read_bytes()[:9]) == (True, content[:9])
+    assert result["repairs_original"] is True
+    assert dump.read_bytes()[:9] == content[:9]
     with start_server(data) as server:
         assert (
             JOBS - 5 < read_jobs(server) == sum(result["jobs"]["repaired"]["bull:mails"].values())

@@ -101,28 +101,32 @@ def test_rejects_custom_file_names(data):
 def test_rejects_folder_used_by_up(tmp_path):
     with run_local_server("--data", str(tmp_path / "data")):
         result = sturdis("repair", str(tmp_path / "data"), "--yes")
-    assert (result.returncode, error_code(result)) == (11, "data.locked")
+    assert result.returncode == 11
+    assert error_code(result) == "data.locked"
 
 
 @pytest.mark.tier("proc")
 def test_rejects_folder_used_by_another_server(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes"):
         result = sturdis("repair", str(tmp_path / "data"), "--yes")
-    assert (result.returncode, error_code(result)) == (11, "data.locked")
+    assert result.returncode == 11
+    assert error_code(result) == "data.locked"
     assert "Reason: a server (process " in result.stderr
 
 
 def test_rejects_unreadable_folder(data):
     (data / INCREMENT).chmod(0)
     result = run_unprivileged("repair", str(data), "--yes")
-    assert (result.returncode, error_code(result)) == (11, "data.not_readable")
+    assert result.returncode == 11
+    assert error_code(result) == "data.not_readable"
 
 
 @pytest.mark.slow
 def test_read_only_folder_still_shows_the_plan(data):
     (data / PARTS).chmod(0o500)
     result = run_unprivileged("repair", str(data), "--yes")
-    assert (result.returncode, error_code(result)) == (11, "data.not_writable")
+    assert result.returncode == 11
+    assert error_code(result) == "data.not_writable"
     dry = run_unprivileged("repair", str(data), "--dry-run")
     assert dry.returncode == 0, dry
     (data / PARTS).chmod(0o700)
@@ -165,7 +169,8 @@ def test_rejects_disk_too_full_for_the_backup(data, tmp_path):
     repair = '"$PYTHON" -m sturdis repair "$1/data" --yes; code=$?; ls "$1"; exit $code'
     script = f'cp -r {data} "$1/data" && {repair}'
     result = _run_on_small_disk(disk, "8m", script)
-    assert (result.returncode, result.stdout) == (11, "data\n"), result
+    assert result.returncode == 11, result
+    assert result.stdout == "data\n", result
     assert "error[data.no_room]" in result.stderr
 
 

@@ -166,7 +166,9 @@ def test_drops_unfinished_transaction_and_keeps_the_next():
 )
 def test_classifies_the_tail(text, kind):
     (gap,) = split_regions(text).gaps
-    assert (gap.start, gap.end, gap.kind) == (len(add(1)), len(text), kind)
+    assert gap.start == len(add(1))
+    assert gap.end == len(text)
+    assert gap.kind == kind
 
 
 def test_duplicated_region_is_kept_once():

@@ -71,7 +71,8 @@ def test_corrects_one_wrong_command_byte(server, tmp_path):
     data = damaged.make_data_dir(tmp_path / "data", server, flip_bit(WHOLE, len(HEAD) + 20))
     plan = damaged.repair(data, server).plan
     assert plan.after["bull:mails"] == {"active": 1, "completed": 2, "wait": 4}
-    assert (plan.files[1].corrected, plan.losses.jobs) == (1, {})
+    assert plan.files[1].corrected == 1
+    assert plan.losses.jobs == {}
 
 
 @pytest.mark.slow
@@ -81,7 +82,8 @@ def test_corrects_one_wrong_base_bit(server, tmp_path):
     content = base.read_bytes()
     base.write_bytes(flip_bit(content, len(content) // 2))
     plan = damaged.repair(tmp_path / "data", server).plan
-    assert (plan.base, plan.keys_after) == (BaseState.CORRECTED, {0: 301})
+    assert plan.base == BaseState.CORRECTED
+    assert plan.keys_after == {0: 301}
     assert damaged.repair(tmp_path / "data", server).plan.is_needed is False
 
 
@@ -219,7 +221,8 @@ def test_intact_folder_is_untouched(server, tmp_path):
     data = damaged.make_data_dir(tmp_path / "data", server)
     before = {path: path.stat() for path in data.rglob("*") if path.is_file()}
     result = sturdis("repair", str(data))
-    assert (result.returncode, result.stdout.split(" in ")[0]) == (0, "Nothing to repair")
+    assert result.returncode == 0
+    assert result.stdout.split(" in ")[0] == "Nothing to repair"
     after = {path: path.stat() for path in data.rglob("*") if path.is_file()}
     assert {path: (stat.st_mtime_ns, stat.st_ino) for path, stat in before.items()} == {
         path: (stat.st_mtime_ns, stat.st_ino) for path, stat in after.items()
@@ -254,7 +257,8 @@ def test_job_states_reveal_cleanly_duplicated_units(server, tmp_path):
     once = fetch(1) + complete(1)
     data = damaged.make_data_dir(tmp_path / "data", server, HEAD + once + once)
     result = damaged.repair(data, server)
-    assert (result.done, result.plan.duplicates) == (True, 2)
+    assert result.done is True
+    assert result.plan.duplicates == 2
     assert result.plan.after["bull:mails"] == {"completed": 1, "wait": 5}
 
 

@@ -111,10 +111,8 @@ def test_implausible_id_is_reported_and_ignored():
             f"bull:mails: the ID counter is not raised above job ID {beyond},"
         )
     resolution = resolve_queue(make_queue(5), lost=b"bull:mails:%d\r\n" % below)
-    assert (format_commands(resolution), resolution.undecided) == (
-        [f"INCRBY id {below - 5 + ID_COUNTER_MARGIN}"],
-        (),
-    )
+    assert format_commands(resolution) == [f"INCRBY id {below - 5 + ID_COUNTER_MARGIN}"]
+    assert resolution.undecided == ()
 
 
 def test_job_in_two_states_follows_its_last_unit():

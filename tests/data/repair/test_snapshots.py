@@ -129,8 +129,6 @@ def test_intact_snapshot_is_unchanged():
     text = b"REDIS0010" + encode_database(0, "of A", "a", "b") + END
 
     result = snapshots.examine(text, checksum.verify(text))
-    assert (result.state, result.end, b"".join(result.iter_chunks(text))) == (
-        BaseState.WHOLE,
-        len(text),
-        text,
-    )
+    assert result.state == BaseState.WHOLE
+    assert result.end == len(text)
+    assert b"".join(result.iter_chunks(text)) == text

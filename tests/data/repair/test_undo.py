@@ -33,12 +33,14 @@ def test_undo_restores_every_byte_and_is_idempotent(has_manifest, tmp_path):
     assert damaged.repair(data, EMBEDDED).done
     repaired = read_server_files(data)
     result = undo(data)
-    assert (result.returncode, result.stdout.split()[0]) == (0, "Restored"), result
+    assert result.returncode == 0, result
+    assert result.stdout.split()[0] == "Restored", result
     assert read_server_files(data) == before
     (kept,) = tmp_path.glob("data.before-undo-*")
     assert read_server_files(kept) == repaired
     rerun = undo(data)
-    assert (rerun.returncode, rerun.stdout.split(":")[0]) == (0, "Nothing to undo")
+    assert rerun.returncode == 0
+    assert rerun.stdout.split(":")[0] == "Nothing to undo"
     assert read_server_files(data) == before
     assert damaged.repair(data, EMBEDDED).done, "it can be repaired again"
 

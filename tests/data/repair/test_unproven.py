@@ -35,7 +35,8 @@ def test_unknown_command_is_kept_but_unproven(server, tmp_path):
     data = write_module_folder(tmp_path / "data", server)
     before = damaged.read_files(tmp_path)
     result = sturdis("repair", str(data), "--yes", "--server", server)
-    assert (result.returncode, error_code(result)) == (11, "data.not_proven")
+    assert result.returncode == 11
+    assert error_code(result) == "data.not_proven"
     assert "command 'JSON.SET'" in result.stderr.partition("Reason: ")[2]
     assert damaged.read_files(tmp_path) == before
 

@@ -87,7 +87,9 @@ ORDINARY = {
 def test_acts_after_every_ordinary_restart(name):
     facts, cause = ORDINARY[name]
     record = decide(**facts)
-    assert (record.state, record.cause, record.doubtful_until_ms) == ("started", cause, 0), record
+    assert record.state == "started", record
+    assert record.cause == cause, record
+    assert record.doubtful_until_ms == 0, record
 
 
 @pytest.mark.parametrize("doubt", DOUBTS)
@@ -107,7 +109,8 @@ def test_no_doubt_cancels_another_whatever_the_limit():
 def test_a_long_unobserved_period_withholds_jobs_but_does_not_cancel():
     contact = replace(CONTACT, unobserved_ms=5_001)
     record = decide(contact=contact)
-    assert (record.state, record.doubtful_until_ms) == ("started", NOW)
+    assert record.state == "started"
+    assert record.doubtful_until_ms == NOW
     assert decide(contact=contact, limit_ms=300_000).doubtful_until_ms == 0
 
 
@@ -130,7 +133,9 @@ def test_accepts_a_snapshot_of_other_keys_only_if_no_client_can_have_deleted_the
 def test_an_interrupted_restore_passes_on_its_points_and_doubts():
     interrupted = replace(EARLIER, state="started", points=("q",), doubtful_until_ms=5)
     record = decide(records=[interrupted])
-    assert (record.points, record.doubtful_until_ms, record.is_resumed) == (("p", "q"), 5, True)
+    assert record.points == ("p", "q")
+    assert record.doubtful_until_ms == 5
+    assert record.is_resumed is True
 
 
 def test_jobs_must_fit_and_be_older_than_the_restart():

@@ -35,7 +35,8 @@ def test_restores_after_an_empty_restart_and_reports_it(backup_env):
         backup_env.await_current()
         backup_env.come_back()
         result = backup_env.await_result()
-        assert (result["state"], result["jobs"]) == ("restored", JOBS), result
+        assert result["state"] == "restored", result
+        assert result["jobs"] == JOBS, result
         assert backup_env.waiting() == before
         assert not backup_env.server.call("HEXISTS", "bull:mails:meta", "paused")
         backup_env.await_current()
@@ -66,7 +67,8 @@ def test_restores_after_a_rollback(backup_env):
         backup_env.await_current()
         backup_env.come_back(saved=saved)
         result = backup_env.await_result()
-    assert (result["state"], result["jobs"]) == ("restored", 8), result
+    assert result["state"] == "restored", result
+    assert result["jobs"] == 8, result
     assert backup_env.waiting() == before
     assert backup_env.unfinished("newer") == 3
 
@@ -83,7 +85,9 @@ def test_restores_after_a_rollback_to_a_restored_queue(backup_env):
         backup_env.await_current()
         backup_env.come_back(saved=saved)
         result = backup_env.await_result(2)
-    assert (result["state"], result["jobs"], result["is_older"]) == ("restored", 5, True), result
+    assert result["state"] == "restored", result
+    assert result["jobs"] == 5, result
+    assert result["is_older"] is True, result
     assert backup_env.waiting() == before
 
 
@@ -93,7 +97,8 @@ def test_withholds_waiting_jobs_after_a_restart_that_it_has_missed(backup_env):
     backup_env.come_back()
     with backup_env.backup("--auto-restore", "--max-unobserved", "0s"):
         result = backup_env.await_result()
-    assert (result["state"], result["may_have_run"]) == ("skipped", JOBS), result
+    assert result["state"] == "skipped", result
+    assert result["may_have_run"] == JOBS, result
     assert [record.state for record in restores.list_auto_restores(backup_env.store)] == ["skipped"]
     assert backup_env.waiting() == []
 
@@ -113,7 +118,8 @@ def test_restores_after_a_failover_to_an_older_replica(backup_env):
             backup_env.server.kill()
             replica.call("CONFIG", "SET", "port", backup_env.server.port)
             result = backup_env.await_result()
-        assert (result["state"], result["cause"]) == ("restored", "failover"), result
+        assert result["state"] == "restored", result
+        assert result["cause"] == "failover", result
         assert backup_env.waiting() == before
 
 
@@ -127,7 +133,8 @@ def test_leaves_a_flush_and_an_earlier_loss_alone(backup_env):
         wait_until(lambda: not backup_env.status().get("unstored"), "the new queue is known")
         backup_env.come_back()
         assert backup_env.await_result()["jobs"] == 4
-        assert (backup_env.unfinished("mails"), backup_env.unfinished("orders")) == (0, 4)
+        assert backup_env.unfinished("mails") == 0
+        assert backup_env.unfinished("orders") == 4
         assert backup_env.status()["problems"]
 
 
@@ -253,7 +260,8 @@ def test_continues_after_a_crash_without_repeating_a_job(backup_env):
 
     with backup_env.backup("--auto-restore"):
         assert backup_env.await_result()["state"] == "restored"
-    assert (backup_env.unfinished("mails"), backup_env.unfinished("orders")) == (JOBS, 3)
+    assert backup_env.unfinished("mails") == JOBS
+    assert backup_env.unfinished("orders") == 3
 
 
 def test_refuses_to_start_without_permission_to_write(backup_env):

@@ -83,21 +83,19 @@ def test_a_stack_restart_restores_what_cannot_have_run_and_leaves_the_rest_open(
             proxy.accept()[0].close()
         backup_env.come_back()
         result = backup_env.await_result()
-        assert (result["state"], result["jobs"], result["may_have_run"]) == ("restored", 8, 9)
-        assert (backup_env.waiting(), count_delayed(backup_env), backup_env.unfinished("held")) == (
-            [],
-            5,
-            3,
-        )
+        assert result["state"] == "restored"
+        assert result["jobs"] == 8
+        assert result["may_have_run"] == 9
+        assert backup_env.waiting() == []
+        assert count_delayed(backup_env) == 5
+        assert backup_env.unfinished("held") == 3
         assert is_paused(backup_env, "held")
         assert [loss["jobs"] for loss in backup_env.status()["open_losses"]] == [9]
 
         restore_all(backup_env)
-        assert (
-            len(backup_env.waiting()),
-            count_delayed(backup_env),
-            backup_env.unfinished("flows"),
-        ) == (4, 5, 3)
+        assert len(backup_env.waiting()) == 4
+        assert count_delayed(backup_env) == 5
+        assert backup_env.unfinished("flows") == 3
         backup_env.await_current()
 
 
@@ -112,7 +110,8 @@ def test_withheld_jobs_stay_withheld_after_the_next_restart(backup_env):
         wait_until(lambda: backup.status().losses[0].jobs == 4, "the restore is backed up")
         backup_env.come_back()
         backup_env.await_result(2)
-        assert (backup_env.waiting(), count_delayed(backup_env)) == ([], 5)
+        assert backup_env.waiting() == []
+        assert count_delayed(backup_env) == 5
         assert [loss["jobs"] for loss in backup_env.status()["open_losses"]] == [4]
 
 
@@ -127,8 +126,11 @@ def test_recognizes_its_own_snapshot_without_a_job_in_every_database(backup_env,
         backup_env.await_current()
         backup_env.come_back(saved=saved)
         result = backup_env.await_result()
-        assert (result["state"], result["jobs"], result["is_older"]) == ("restored", 8, True)
-        assert (count_delayed(backup_env), backup_env.unfinished("orders", db=3)) == (6, 2)
+        assert result["state"] == "restored"
+        assert result["jobs"] == 8
+        assert result["is_older"] is True
+        assert count_delayed(backup_env) == 6
+        assert backup_env.unfinished("orders", db=3) == 2
         backup_env.await_current()
 
 
@@ -188,8 +190,10 @@ def test_bull_reruns_no_job_of_the_snapshot_although_its_counter_has_caught_up(b
             backup_env.app(build_add_script("mails", 6) + build_finish_script("mails", 11), "bull")
         result = backup_env.await_result()
         # The surviving job proves that the snapshot had the three before it, but not the two after.
-        assert (result["jobs"], result["may_have_run"]) == (4, 2), result
-        assert (backup_env.waiting(), count_delayed(backup_env)) == ([], 5)
+        assert result["jobs"] == 4, result
+        assert result["may_have_run"] == 2, result
+        assert backup_env.waiting() == []
+        assert count_delayed(backup_env) == 5
         assert [loss["jobs"] for loss in backup_env.status()["open_losses"]] == [2]
 
 
@@ -207,7 +211,8 @@ def test_cancelling_a_job_of_bull_after_a_clean_restart_is_no_rollback(backup_en
     with patient_backup(backup_env):
         backup_env.await_current()
         assert backup_env.status()["open_losses"] == []
-    assert (backup_env.results(), count_delayed(backup_env)) == ([], 2)
+    assert backup_env.results() == []
+    assert count_delayed(backup_env) == 2
 
 
 def test_a_cancelled_job_of_bull_does_not_bring_back_a_deleted_queue(backup_env):
@@ -243,8 +248,10 @@ def test_the_application_comes_back_first(backup_env):
         with restarted_first(backup_env, process):
             backup_env.app(schedulers + build_add_script("held", 3))
         assert backup_env.await_result()["jobs"] == 4
-        assert (count_delayed(backup_env), count_delayed(backup_env, "cron")) == (3, 1)
-        assert (is_paused(backup_env, "held"), backup_env.unfinished("held")) == (True, 5)
+        assert count_delayed(backup_env) == 3
+        assert count_delayed(backup_env, "cron") == 1
+        assert is_paused(backup_env, "held") is True
+        assert backup_env.unfinished("held") == 5
         backup_env.await_current()
 
 
@@ -262,7 +269,8 @@ def test_a_job_that_the_snapshot_holds_back_is_not_lost(backup_env):
         with restarted_first(backup_env, process, saved):
             backup_env.app(complete + build_finish_script("mails", 1))
         assert backup_env.await_result()["jobs"] == 1
-        assert (backup_env.waiting(), count_delayed(backup_env)) == ([], 1)
+        assert backup_env.waiting() == []
+        assert count_delayed(backup_env) == 1
         backup_env.await_current()
 
 
@@ -292,7 +300,8 @@ def test_resumes_after_the_server_crashes_during_the_restore(backup_env):
         assert 0 < len(backup_env.waiting()) < jobs
         backup_env.come_back()
         result = backup_env.await_result()
-        assert (result["state"], result["is_resumed"]) == ("restored", True), result
+        assert result["state"] == "restored", result
+        assert result["is_resumed"] is True, result
         assert backup_env.waiting() == before
         backup_env.await_current()
         assert process.poll() is None

@@ -70,11 +70,13 @@ def test_replaces_databases_and_functions_and_can_be_undone(store, tmp_path):
         assert run_replace(server, store, point, agree=lambda _plan: False).replaced_keys == 2
         assert digest(server) == late
         result = run_replace(server, store, point)
-        assert (digest(server), conn.call("FCALL", "old", 0)) == (early, 1)
+        assert digest(server) == early
+        assert conn.call("FCALL", "old", 0) == 1
         assert len(conn.call("FUNCTION", "LIST")) == 1
         wait_until_stored(server)
         run_replace(server, store, result.undo)
-        assert (digest(server), conn.call("FCALL", "new", 0)) == (late, 1)
+        assert digest(server) == late
+        assert conn.call("FCALL", "new", 0) == 1
 
 
 @pytest.mark.slow
@@ -87,7 +89,8 @@ def test_a_full_server_is_emptied_first_and_its_queues_come_back_paused(store, t
         undo_notices = []
         conn.call("SET", "newer", 1)
         result = run_replace(server, store, point, on_undo=undo_notices.append)
-        assert (result.empties_first, [result.undo]) == (True, undo_notices)
+        assert result.empties_first is True
+        assert [result.undo] == undo_notices
         assert conn.call("DBSIZE") == 2502
         assert conn.call("GET", "bull:q:id") == b"%d" % (7 + ID_COUNTER_MARGIN)
         assert conn.call("HGET", "bull:q:meta", "paused") == b"1"

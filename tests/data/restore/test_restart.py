@@ -314,7 +314,8 @@ def test_restore_persists_on_master_replica_and_disk_without_default_user(row, t
         run(*restore, "--into", get_url(pod.port), "--replace", "--yes")
         run(*restore, "--into", tmp_path / "folder")
         expected = read_all_data(master)
-        assert (expected[1, b"data"], (7, b"newer") in expected) == ((LOOKALIKE, -1), False)
+        assert expected[1, b"data"] == (LOOKALIKE, -1)
+        assert (7, b"newer") not in expected
         wait_until(lambda: read_all_data(replica) == expected, "the replica has it")
     for name in ("master", "replica", "folder"):
         with serving(name) as conn:

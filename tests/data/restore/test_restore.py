@@ -229,7 +229,8 @@ def test_cli_shows_archive_contents(store, tmp_path):
             report = json.loads(
                 sturdis("archive", "status", str(store), "--target", target, "--json").stdout
             )
-            assert (report["behind"], report["problems"]) == (0, [])
+            assert report["behind"] == 0
+            assert report["problems"] == []
         result = sturdis("archive", "status", str(store), "--target", target)
         assert result.returncode == 1
         assert "no backup process is connected to the server" in result.stdout
@@ -269,7 +270,8 @@ def test_restores_into_an_idle_running_server(store, tmp_path):
             assert parse_error_code(sturdis(*command, "--yes")) == "target.in_use"
         server.call("CONFIG", "SET", "maxmemory", "1gb", "maxmemory-policy", "allkeys-lru")
         evicts = sturdis(*command, "--yes")
-        assert (parse_error_code(evicts), server.call("DBSIZE")) == ("target.refused", 0)
+        assert parse_error_code(evicts) == "target.refused"
+        assert server.call("DBSIZE") == 0
         assert "could evict the restored data" in evicts.stdout
         server.call("CONFIG", "SET", "maxmemory-policy", "noeviction")
         result = sturdis(*command, "--yes")

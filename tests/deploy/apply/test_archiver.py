@@ -42,7 +42,8 @@ def test_reports_rejected_store_until_it_works(format_log, health_events):
     assert evaluate_archiver(SPEC, make_pod(SPEC), of_older_image, COMMANDS).trouble.why == "denied"
     result = evaluate_archiver(SPEC, make_pod(SPEC), format_log(behind), COMMANDS)
     assert result.trouble
-    assert (result.trouble.what, result.trouble.why) == (REFUSED.what, REFUSED.why)
+    assert result.trouble.what == REFUSED.what
+    assert result.trouble.why == REFUSED.why
     for later in (SnapshotStarted("redis 8.0.2", 0), BackupRecovered(5.0)):
         result = evaluate_archiver(SPEC, make_pod(SPEC), format_log(behind, later), COMMANDS)
         assert (result.trouble is None) == isinstance(later, BackupRecovered)
@@ -51,7 +52,8 @@ def test_reports_rejected_store_until_it_works(format_log, health_events):
 def test_archiver_waiting_for_its_server_is_healthy(format_log):
     waits = BackupInterrupted("nothing accepts connections at redis://redis-0:6379", "refused")
     result = evaluate_archiver(SPEC, make_pod(SPEC), format_log(waits), COMMANDS)
-    assert (result.is_known, result.trouble) == (True, None)
+    assert result.is_known is True
+    assert result.trouble is None
 
 
 def test_reports_missing_secret():

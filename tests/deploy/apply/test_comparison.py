@@ -64,7 +64,8 @@ def test_an_ordinary_deployment_is_not_refused():
     old.add("Service", "web", selector={"app": "web"})
     old.add_quota("1056Mi")  # enough once the old pod is gone
     comparison = old.compare(read_spec())
-    assert (comparison.blocking, comparison.unchecked) == ([], ())
+    assert comparison.blocking == []
+    assert comparison.unchecked == ()
     assert "setting/hz" in {difference.id for difference in comparison.differences}
 
 
@@ -193,7 +194,8 @@ def test_every_referenced_secret_must_exist():
     assert not [*secrets.check_secrets(spec, complete, is_takeover=True)]
     for name, keys in (*((name, None) for name in names), ("tls", frozenset({"tls.crt"}))):
         (difference,) = secrets.check_secrets(spec, complete | {name: keys}, is_takeover=True)
-        assert (difference.id, difference.is_blocking) == (f"secret/{name}", True)
+        assert difference.id == f"secret/{name}"
+        assert difference.is_blocking is True
 
 
 @pytest.mark.parametrize(

@@ -68,7 +68,8 @@ def test_long_values_are_shown_where_they_differ(filler):
     before, after = ({"command": ["sh", f"{filler} --maxmemory {size}"]} for size in (100, 250))
     (change,) = format_diff(before, after)
     old, new = change.partition(": ")[2].split(" → ")
-    assert (old[0], new[0]) == ("…", "…")
+    assert old[0] == "…"
+    assert new[0] == "…"
     assert "--maxmemory 100" in old
     assert "--maxmemory 250" in new
 
@@ -78,7 +79,8 @@ def test_long_value_that_only_grows_shows_its_new_end():
         {"command": "word " * 40 + "end"}, {"command": "word " * 40 + "end --more"}
     )
     old, new = change.split(" → ")
-    assert (old.endswith("word end"), new.endswith("word end --more")) == (True, True)
+    assert old.endswith("word end") is True
+    assert new.endswith("word end --more") is True
 
 
 def test_long_values_with_a_password_stay_hidden():

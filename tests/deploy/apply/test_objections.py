@@ -212,7 +212,8 @@ def test_default_storage_class_accepts_any_claim():
 def test_existing_claim_must_exist_in_any_class():
     theirs = Spec(storage=Storage(existing_claim="jobs"))
     error = catch_error(theirs, make_empty_facts(theirs))
-    assert (error.code, error.what) == ("cluster.claim", "PVC jobs does not exist")
+    assert error.code == "cluster.claim"
+    assert error.what == "PVC jobs does not exist"
     preflight.run_preflight_checks(
         theirs, make_running_facts(theirs, claim=make_claim(storage_class="gp3")), adopt=False
     )
@@ -223,7 +224,8 @@ SECURED = Spec(access=Access(password_secret="redis-access"))
 
 def test_missing_secret_gets_a_create_command():
     error = catch_error(SECURED, make_empty_facts(SECURED, secret_keys=None))
-    assert (error.code, error.what) == ("cluster.secret", "Secret redis-access does not exist")
+    assert error.code == "cluster.secret"
+    assert error.what == "Secret redis-access does not exist"
     assert "create secret generic redis-access" in error.do
     assert "--from-literal" not in error.do  # every user could read that in the process list
 

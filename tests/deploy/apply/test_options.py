@@ -14,7 +14,8 @@ NOWHERE = {"KUBECONFIG": "/nonexistent/config"}
 @pytest.mark.parametrize("seconds", ["nan", "inf", "-inf", "-1", "soon"])
 def test_rejects_invalid_wait_time(verb, seconds):
     result = sturdis(verb, f"--wait={seconds}", env=os.environ | NOWHERE)
-    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert result.returncode == 2
+    assert error_code(result) == "usage"
     assert "--wait" in result.stderr
 
 

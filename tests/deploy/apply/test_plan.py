@@ -75,12 +75,14 @@ def test_foreign_namespace_is_unchanged():
         SPEC, namespace=make_live_object({"metadata": {"name": "redis"}}, by="kubectl-create")
     )
     (first, *_rest) = plan_steps(SPEC, facts)
-    assert (first.ref.kind, first.action) == (NAMESPACE, Action.KEEP)
+    assert first.ref.kind == NAMESPACE
+    assert first.action == Action.KEEP
 
 
 def test_unreadable_namespace_is_assumed_to_exist():
     (first, *_rest) = plan_steps(SPEC, make_empty_facts(SPEC, namespace=Unavailable("forbidden")))
-    assert (first.ref.kind, first.action) == (NAMESPACE, Action.KEEP)
+    assert first.ref.kind == NAMESPACE
+    assert first.action == Action.KEEP
 
 
 def test_new_claim_template_recreates_statefulset_and_keeps_the_pod():
@@ -143,7 +145,8 @@ def test_adoption_labels_the_pod_first_and_recreates_the_statefulset():
     foreign["metadata"]["labels"] = {"app": "redis"}
     steps = plan_steps(SPEC, replace(facts, pod=foreign), adopt=True)
     first = steps[0]
-    assert (first.ref, first.action) == (Ref(POD, "redis-0", "redis"), Action.LABEL)
+    assert first.ref == Ref(POD, "redis-0", "redis")
+    assert first.action == Action.LABEL
     assert first.manifest is not None
     assert first.manifest["metadata"]["labels"]["app.kubernetes.io/managed-by"] == "sturdis"
     assert get_actions(steps)[SET] is Action.RECREATE
@@ -171,7 +174,9 @@ def test_replaces_unready_pod_when_the_statefulset_is_fixed():
     broken = make_running_facts(SPEC, pod=make_pod(SPEC, ready=False))
     desired = msgspec.structs.replace(SPEC, memory=Memory(limit="2Gi"))
     last = plan_steps(desired, broken)[-1]
-    assert (last.ref.kind, last.action, last.uid) == (POD, Action.REPLACE, "uid-of-pod")
+    assert last.ref.kind == POD
+    assert last.action == Action.REPLACE
+    assert last.uid == "uid-of-pod"
 
 
 def test_replaces_unready_pod_of_an_old_revision():
@@ -226,7 +231,8 @@ def test_dry_run_in_another_namespace_blocks_nothing(code):
         step, None, make_error(code, "policy 7"), has_namespace=False
     )
     assert result is not None
-    assert (result.action, result.manifest) == (Action.CREATE, step.manifest)
+    assert result.action == Action.CREATE
+    assert result.manifest == step.manifest
     assert "policy 7" in result.note
     assert plan.handle_dry_run_failure(step, None, make_error(code), has_namespace=True) is None
     assert (

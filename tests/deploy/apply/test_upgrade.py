@@ -33,7 +33,8 @@ pytestmark = pytest.mark.pure
 def test_infers_server_from_image_name_and_tag(image, product, version):
     server = servers.parse_server_image(image)
     assert server is not None
-    assert (server.product, server.version) == (product, version)
+    assert server.product == product
+    assert server.version == version
 
 
 @pytest.mark.parametrize(
@@ -72,7 +73,8 @@ def test_unknown_image_is_not_guessed(image):
 )
 def test_upgrades_are_allowed_forbidden_or_irreversible(old, new, verdict, one_way):
     move = servers.evaluate_image_change(old, new)
-    assert (move.verdict, move.one_way) == (verdict, one_way)
+    assert move.verdict == verdict
+    assert move.one_way == one_way
     assert bool(move.why) is (one_way or verdict is ServerChangeVerdict.FORBIDDEN)
 
 
@@ -144,7 +146,8 @@ def test_a_server_that_cannot_read_the_data_is_refused():
             make_spec("redis:7.0.15"), make_facts("redis:8.0.2"), adopt=False
         )
     error = exc_info.value
-    assert (error.code, error.exit_status) == ("data.newer_server", 11)
+    assert error.code == "data.newer_server"
+    assert error.exit_status == 11
     assert error.what == "redis 7.0.15 cannot read data written by redis 8.0.2"
     assert "engine.image in sturdis.yaml to redis:8.0.2" in error.do
 

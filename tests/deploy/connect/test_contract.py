@@ -159,7 +159,8 @@ def compile_snippet() -> str:
             bullmq_connection.render_typescript(AppConnectionInfo(Address(LOOPBACK, 6379)))
         )
         compiler = compile_strictly(folder)
-        assert (compiler.returncode, compiler.stdout) == (0, "")
+        assert compiler.returncode == 0
+        assert compiler.stdout == ""
         return (folder / "pasted.mjs").read_text()
 
 

@@ -138,4 +138,5 @@ def test_every_form_is_strict_typescript(folder):
     how = ("--strict", "--noEmit", "--module", "nodenext", "--target", "es2022", "--types", "node")
     command = [PACKAGES / ".bin/tsc", *how, *(f"{name}.mts" for name in logins)]
     process = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
-    assert (process.returncode, process.stdout) == (0, "")
+    assert process.returncode == 0
+    assert process.stdout == ""

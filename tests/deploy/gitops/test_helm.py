@@ -59,7 +59,8 @@ def test_chart_is_valid_and_works_as_a_dependency(tmp_path):
     assert 'storage: "5Gi"' in result.stdout, result.stderr
     (parent / "values.yaml").write_text('redis: {storage: {class: ""}}')
     result = helm("template", "shop", parent, "-n", "shop")
-    assert (result.returncode, "storageClassName" in result.stdout) == (0, False)
+    assert result.returncode == 0
+    assert "storageClassName" not in result.stdout
     rejected = helm("template", "shop", parent, "--set", "redis.environment=prdo")
     assert 'there is no environment "prdo"; there are: stage, prod' in rejected.stderr
 
@@ -72,7 +73,8 @@ def test_release_in_another_namespace_works_with_a_note(tmp_path):
     warning = "WARNING: redis is installed into the configured namespace queues, not into"
     for namespace in ("staging", "queues", "default"):
         result = helm("template", *args, namespace)
-        assert (result.returncode, warning in result.stdout) == (0, namespace == "staging")
+        assert result.returncode == 0
+        assert (warning in result.stdout) == (namespace == "staging")
         namespaces = {
             manifest["metadata"]["namespace"] for manifest in yaml.safe_load_all(result.stdout)
         }

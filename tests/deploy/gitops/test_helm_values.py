@@ -259,7 +259,8 @@ def test_reads_spec_back_from_an_installed_release(tmp_path):
     )
     assert parse_manifests(result) == index_by_name(map(objects.relabel_for_helm, expected))
     chosen = apply_release_overrides(base, secret, keep_environment=True)
-    assert (chosen.persistence.fsync, chosen.memory.limit) == ("everysec", 4 << 30)
+    assert chosen.persistence.fsync == "everysec"
+    assert chosen.memory.limit == 4 << 30
     assert (
         apply_release_overrides(
             base, secret | {"data": {"release": "e30="}}, keep_environment=False

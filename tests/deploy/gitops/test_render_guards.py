@@ -39,7 +39,8 @@ def test_stranding_data_requires_confirmation(render):
         ({"engine": {"kind": "valkey"}}, "cannot read"),
     ]:
         result = render(change)
-        assert (result.returncode, expected in result.stderr) == (2, True), change
+        assert result.returncode == 2, change
+        assert expected in result.stderr, change
         assert "--yes" in result.stderr
         assert read_output_files() == before
     assert render({"name": "jobs"}, "--yes").returncode == 0
@@ -68,7 +69,8 @@ def test_another_spec_replaces_a_tree_only_with_consent(render):
     assert render({"labels": {"team": "jobs"}}, file="kept.yaml").returncode == 0
     before = read_output_files()
     result = render({})
-    assert (result.returncode, read_output_files()) == (2, before)
+    assert result.returncode == 2
+    assert read_output_files() == before
     assert "--spec kept.yaml" in " ".join(result.stderr.split())
     Path("kept.yaml").unlink()
     assert render({}).returncode == 0
@@ -138,6 +140,7 @@ def test_no_environment_is_removed_without_consent(render, listed):
     rendered = render(spec)
     assert set(re.findall(r"the environment (\w+) will be removed", rendered.stderr)) == removed
     if removed:
-        assert (rendered.returncode, read_output_files()) == (2, before)
+        assert rendered.returncode == 2
+        assert read_output_files() == before
     assert render(spec, "--yes").returncode == 0
     assert not [path for path in read_output_files() if removed & {path.parent.name, path.stem}]

@@ -32,7 +32,8 @@ def read_base(downgrade_args: tuple[str, ...]) -> str:
 def test_tree_is_unchanged_until_the_upgrade_is_confirmed(downgrade_args):
     before = read_base(downgrade_args)
     result = sturdis(*downgrade_args)
-    assert (result.returncode, read_base(downgrade_args)) == (2, before)
+    assert result.returncode == 2
+    assert read_base(downgrade_args) == before
     assert "error[usage.not_agreed]" in result.stderr
     assert f"problem: {NEVER}" in result.stderr
     confirmed = sturdis(*downgrade_args, "--yes")

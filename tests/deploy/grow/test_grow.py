@@ -41,14 +41,16 @@ def grow(world: SimulatedCluster, wanted: Spec = DESIRED_SPEC) -> run.GrowResult
 def test_grows_claim_waits_and_recreates_the_statefulset():
     world = SimulatedCluster(SMALL, "10Gi")
     growth = plan_growth(DESIRED_SPEC, world.facts)
-    assert (get_actions(growth), growth.waits) == ([Action.GROW, Action.RECREATE], True)
+    assert get_actions(growth) == [Action.GROW, Action.RECREATE]
+    assert growth.waits is True
     claim = growth.claim
     assert claim is not None
     assert claim.manifest == {
         "metadata": {"uid": "uid-of-claim"},
         "spec": {"resources": {"requests": {"storage": "20Gi"}}},
     }
-    assert (claim.changes[0].before, claim.changes[0].after) == ("10Gi", "20Gi")
+    assert claim.changes[0].before == "10Gi"
+    assert claim.changes[0].after == "20Gi"
 
 
 def test_does_nothing_when_sizes_match():
@@ -86,7 +88,8 @@ def test_next_run_completes_after_any_interruptions(
     world.requests_left = 1_000_000
     grown = grow(world, wanted)
     assert grown.ran_on
-    assert (world.pod_uid, world.pod_template) == (pod, template)
+    assert world.pod_uid == pod
+    assert world.pod_template == template
     assert plan.get_requested_bytes(world.claim) == plan.get_capacity_bytes(world.claim) == 20 * GI
     assert world.stateful_set is not None
     assert plan.get_template_size(world.stateful_set) == 20 * GI

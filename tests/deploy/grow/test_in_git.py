@@ -39,7 +39,8 @@ def test_changes_only_the_claim_under_argo_cd(kind):
     facts = add_argo_tracking(SimulatedCluster(SMALL, "10Gi").facts, kind)
     plan.ensure_expandable(DESIRED_SPEC, facts)
     growth = plan_growth(DESIRED_SPEC, facts)
-    assert (get_actions(growth), growth.waits) == ([Action.GROW], True)
+    assert get_actions(growth) == [Action.GROW]
+    assert growth.waits is True
     assert growth.keeper == "Argo CD, Application cache"
 
 
@@ -49,14 +50,16 @@ def test_shows_what_to_commit_until_the_size_matches():
     live = {**grown.facts.live, SET: render_stateful_set(SMALL)}
     behind = add_argo_tracking(replace(grown.facts, live=live))
     growth = plan_growth(DESIRED_SPEC, behind)
-    assert (growth.is_done, growth.keeper) == (True, "Argo CD, Application cache")
+    assert growth.is_done is True
+    assert growth.keeper == "Argo CD, Application cache"
 
 
 def test_leaves_recreating_the_statefulset_to_argo_cd():
     facts = add_argo_tracking(SimulatedCluster(DESIRED_SPEC, "20Gi").facts, "Service")
     gone = replace(facts, live={**facts.live, SET: None})
     growth = plan_growth(DESIRED_SPEC, gone)
-    assert (get_actions(growth), bool(growth.keeper)) == ([], True)
+    assert get_actions(growth) == []
+    assert bool(growth.keeper)
 
 
 SPEC_FILE = """

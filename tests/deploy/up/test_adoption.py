@@ -77,7 +77,8 @@ def left_behind(tmp_path):
 def test_orphaned_server_keeps_its_folder_and_can_be_adopted(left_behind, tmp_path):
     up, pid = left_behind
     result = sturdis("up", "--data", str(tmp_path / "data"), "--port", "0", "--metrics-port", "0")
-    assert (result.returncode, error_code(result)) == (11, "data.locked")
+    assert result.returncode == 11
+    assert error_code(result) == "data.locked"
     assert f"process {pid} is still listening at {up.url}" in result.stderr
     assert f"saves its data first:\n    kill {pid}\n" in result.stderr
     assert f"\n    sturdis up --data {tmp_path / 'data'} --adopt\n" in result.stderr
@@ -91,7 +92,8 @@ def test_lock_detects_dead_up_despite_pid_reuse(left_behind, tmp_path):
     lock = tmp_path / "data" / "sturdis.lock"
     lock.write_text(json.dumps(json.loads(lock.read_text()) | {"up": os.getpid()}))
     result = sturdis("up", "--data", str(tmp_path / "data"), "--port", "0", "--metrics-port", "0")
-    assert (result.returncode, error_code(result)) == (11, "data.locked")
+    assert result.returncode == 11
+    assert error_code(result) == "data.locked"
     assert f"saves its data first:\n    kill {pid}\n" in result.stderr
 
 
@@ -105,7 +107,8 @@ def test_adopted_server_keeps_running_under_supervision(left_behind, tmp_path):
         assert adopter.server_pid == pid
         assert adopter.cli("get", "k") == "v"
         second = sturdis("up", "--data", str(tmp_path / "data"), "--adopt")
-        assert (second.returncode, error_code(second)) == (11, "data.locked")
+        assert second.returncode == 11
+        assert error_code(second) == "data.locked"
         os.kill(pid, signal.SIGKILL)
         assert adopter.next_event("ended")
         assert adopter.next_event("serving")
@@ -127,7 +130,8 @@ def test_a_server_without_its_append_only_file_is_not_adopted(left_behind, tmp_p
     up, _pid = left_behind
     up.cli("config", "set", "appendonly", "no")
     result = sturdis("up", "--data", str(tmp_path / "data"), "--adopt", "--metrics-port", "0")
-    assert (result.returncode, error_code(result)) == (11, "data.locked")
+    assert result.returncode == 11
+    assert error_code(result) == "data.locked"
     assert "its append-only file is turned off" in result.stderr
     assert up.cli("get", "k") == "v"
 
@@ -137,7 +141,8 @@ def test_a_server_that_does_not_answer_is_not_adopted(left_behind, tmp_path):
     _up, pid = left_behind
     os.kill(pid, signal.SIGSTOP)
     result = sturdis("up", "--data", str(tmp_path / "data"), "--adopt", "--metrics-port", "0")
-    assert (result.returncode, error_code(result)) == (11, "data.locked")
+    assert result.returncode == 11
+    assert error_code(result) == "data.locked"
     assert f"kill {pid}" in result.stderr
     assert not has_exited(pid)
 

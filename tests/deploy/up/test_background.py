@@ -19,7 +19,8 @@ pytestmark = pytest.mark.tier("embedded")
 def test_background_up_is_found_and_stopped(tmp_path):
     environ = {**os.environ, "HOME": str(tmp_path), "XDG_STATE_HOME": str(tmp_path / "state")}
     none = sturdis("status", env=environ)
-    assert (none.returncode, none.stdout.splitlines()[0]) == (1, "No local server is running")
+    assert none.returncode == 1
+    assert none.stdout.splitlines()[0] == "No local server is running"
     folder = ("--data", str(tmp_path / "data"), "--server", "embedded")
     backup = ("--archive", str(tmp_path / "backup"), "--keep", "1d")
     started = sturdis("up", "-d", *FREE, *folder, *backup, env=environ)
@@ -32,9 +33,11 @@ def test_background_up_is_found_and_stopped(tmp_path):
         assert entry["data"] == str(tmp_path / "data")
         assert entry["trouble"] is None
         rerun = sturdis("up", "-d", *FREE, *folder, env=environ)
-        assert (rerun.returncode, error_code(rerun)) == (11, "data.locked")
+        assert rerun.returncode == 11
+        assert error_code(rerun) == "data.locked"
         elsewhere = sturdis("down", "redis://127.0.0.1:1", env=environ)
-        assert (elsewhere.returncode, error_code(elsewhere)) == (2, "usage")
+        assert elsewhere.returncode == 2
+        assert error_code(elsewhere) == "usage"
     finally:
         ended = sturdis("down", env=environ)
     assert ended.stdout.splitlines()[0] == f"Stopped Redis at {entry['url']}"
@@ -99,4 +102,5 @@ def test_failed_start_does_not_print_the_log_of_another_server(tmp_path):
 @pytest.mark.parametrize("words", [("--spec", "-"), ("--password-file", "-"), ("--", "true")])
 def test_background_rejects_options_that_need_a_terminal(words):
     result = sturdis("up", "-d", *words)
-    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert result.returncode == 2
+    assert error_code(result) == "usage"

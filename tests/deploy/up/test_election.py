@@ -204,7 +204,8 @@ def test_failed_members_are_reported_and_join_later(data):
     stranger = socket.create_server((LOOPBACK, port))
     with stranger, deployment(data) as restarted:
         (failed,) = (event for event in restarted.up.before if event["event"] == "failed")
-        assert (failed["member"], failed["code"]) == ("server-1", "port.taken")
+        assert failed["member"] == "server-1"
+        assert failed["code"] == "port.taken"
         assert restarted.call("DBSIZE") == str(KEYS)
         assert json.loads(sturdis("status", "--json").stdout)[0]["stopped"] == ["server-1"]
         with pytest.raises(AccessError):

@@ -220,7 +220,8 @@ def test_unfixable_damage_is_refused_and_untouched(damage, code, remembered, dat
     before = read_files(data)
     free = ("--port", "0", "--metrics-port", "0")
     result = sturdis("up", "--data", str(data), "--server", "embedded", *free)
-    assert (result.returncode, error_code(result)) == (11, code)
+    assert result.returncode == 11
+    assert error_code(result) == code
     conf = {"redis.conf": None}  # written for the server that was to start
     assert read_files(data) | conf == before | conf
 
@@ -345,7 +346,8 @@ def test_refused_start_does_not_block_the_next(tmp_path):
     manifest.rename(aside)
     (data / "server.log").unlink()
     result = sturdis("up", *FREE, "--data", str(data), "--", "true")
-    assert (result.returncode, error_code(result)) == (11, "data.manifest")
+    assert result.returncode == 11
+    assert error_code(result) == "data.manifest"
     aside.rename(manifest)
     with run_local_server("--data", str(data), "--server", "embedded") as up:
         assert up.cli("get", "k") == "v"

@@ -89,7 +89,8 @@ def test_aof_cannot_disable_the_password(file, data, tmp_path):
     with path.open("ab") as opened:
         opened.write(command(b"config", b"set", b"requirepass", b""))
     result = sturdis("up", *FREE, "--data", str(data), "--", "true", env=elsewhere)
-    assert (result.returncode, error_code(result)) == (11, "data.corrupt")
+    assert result.returncode == 11
+    assert error_code(result) == "data.corrupt"
 
 
 @pytest.mark.slow
@@ -104,14 +105,16 @@ def test_a_link_in_a_hostile_folder_is_not_followed(name, data, tmp_path):
             pass
     else:
         result = sturdis("up", *FREE, "--data", str(data))
-        assert (result.returncode, error_code(result)) == (11, "data.not_writable")
+        assert result.returncode == 11
+        assert error_code(result) == "data.not_writable"
     assert precious.read_text() == "mine"
 
 
 def test_server_does_not_write_through_a_planted_symlink(data, tmp_path):
     (data / "appendonlydir/appendonly.aof.2.incr.aof").symlink_to(tmp_path / "authorized_keys")
     result = sturdis("up", *FREE, "--data", str(data), "--", "true")
-    assert (result.returncode, error_code(result)) == (11, "data.foreign")
+    assert result.returncode == 11
+    assert error_code(result) == "data.foreign"
 
 
 def test_truncated_tail_is_not_saved_through_a_symlink(data, tmp_path):
@@ -121,7 +124,8 @@ def test_truncated_tail_is_not_saved_through_a_symlink(data, tmp_path):
     with next(data.glob("appendonlydir/*.incr.aof")).open("ab") as file:
         file.write(b"*1\r\n$9\r\nto")
     result = sturdis("up", *FREE, "--data", str(data), "--", "true")
-    assert (result.returncode, error_code(result)) == (11, "data.foreign")
+    assert result.returncode == 11
+    assert error_code(result) == "data.foreign"
     assert not list(outside.iterdir())
 
 
@@ -192,7 +196,8 @@ def test_copy_rejects_folder_owned_by_another_user(other_user_folders):
     give_away(prepared)
     with run_local_server("--ephemeral", "--server", "embedded") as up:
         result = sturdis("copy", str(prepared), "--target", up.url)
-    assert (result.returncode, error_code(result)) == (11, "data.not_writable")
+    assert result.returncode == 11
+    assert error_code(result) == "data.not_writable"
     assert list(prepared.iterdir()) == []
 
 
@@ -215,7 +220,8 @@ def test_root_reads_only_what_the_folder_owner_can(other_user_folders):
     (hostile / "appendonlydir/appendonly.aof.7.incr.aof").symlink_to(increment)
     give_away(hostile)
     result = sturdis("repair", "--yes", str(hostile))
-    assert (result.returncode, error_code(result)) == (11, "data.not_readable")
+    assert result.returncode == 11
+    assert error_code(result) == "data.not_readable"
 
 
 @ROOT

@@ -34,7 +34,8 @@ def password_file(tmp_path):
 
 def test_listening_beyond_this_machine_needs_a_password(tmp_path):
     result = sturdis("up", "--data", str(tmp_path / "data"), "--bind", "0.0.0.0")
-    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert result.returncode == 2
+    assert error_code(result) == "usage"
     assert "\n    sturdis up --bind 0.0.0.0 --password-file FILE" in result.stderr
     assert not (tmp_path / "data").exists()
 
@@ -44,7 +45,8 @@ def test_listens_externally_with_a_password(password_file):
     options = ("--ephemeral", "--server", "embedded", "--bind", "0.0.0.0")
     with run_local_server(*options, "--password-file", password_file) as up:
         rejected = sturdis("cli", "ping")
-        assert (rejected.returncode, error_code(rejected)) == (14, "access.denied")
+        assert rejected.returncode == 14
+        assert error_code(rejected) == "access.denied"
         knows = {**os.environ, "REDISCLI_AUTH": PASSWORD}
         assert sturdis("cli", "ping", env=knows).stdout == "PONG\n"
         assert get_non_passing(env=knows)[1] == {}, "metrics too are read with the password"
@@ -101,13 +103,15 @@ def test_a_file_without_a_password_is_refused(content, tmp_path):
     if content is not None:
         path.write_text(content)
     result = sturdis("up", "--ephemeral", "--password-file", str(path))
-    assert (result.returncode, error_code(result)) == (14, "access.unreadable")
+    assert result.returncode == 14
+    assert error_code(result) == "access.unreadable"
 
 
 def test_an_address_of_another_machine_is_refused(password_file):
     options = ("--bind", "203.0.113.1", "--password-file", password_file)
     result = sturdis("up", "--ephemeral", *options)
-    assert (result.returncode, error_code(result)) == (12, "port.refused")
+    assert result.returncode == 12
+    assert error_code(result) == "port.refused"
     assert "cannot listen on 203.0.113.1" in result.stderr
 
 
@@ -120,7 +124,8 @@ def test_reports_too_little_memory_to_start(tmp_path):
     )
     free = ("--port", "0", "--metrics-port", "0")
     result = sturdis("up", "--data", str(tmp_path / "data"), "--server", server, *free)
-    assert (result.returncode, error_code(result)) == (10, "server.exited")
+    assert result.returncode == 10
+    assert error_code(result) == "server.exited"
 
 
 def test_password_is_not_sent_to_a_process_that_took_the_port(password_file, tmp_path):

@@ -46,7 +46,8 @@ def test_port_in_use_suggests_the_port_option(option, listener, tmp_path):
         option,
         str(listener),
     )
-    assert (result.returncode, error_code(result)) == (12, "port.taken")
+    assert result.returncode == 12
+    assert error_code(result) == "port.taken"
     assert f"port {listener} is already in use" in result.stderr
     assert f"choose another port with {option}" in result.stderr
 
@@ -54,7 +55,8 @@ def test_port_in_use_suggests_the_port_option(option, listener, tmp_path):
 def test_reports_port_used_by_another_redis(tmp_path):
     with run_local_server("--ephemeral", "--server", "embedded") as up:
         result = sturdis("up", "--ephemeral", "--port", str(up.ready["port"]))
-    assert (result.returncode, error_code(result)) == (12, "port.taken")
+    assert result.returncode == 12
+    assert error_code(result) == "port.taken"
     assert "a Redis or Valkey server is listening on" in result.stderr
 
 
@@ -78,7 +80,8 @@ def test_handles_any_reply_from_a_port_in_use(reply):
 @pytest.mark.skipif(not FIRST_FREE_PORT, reason="this system lets everyone listen on every port")
 def test_rejects_privileged_port():
     result = run_unprivileged("up", "--ephemeral", "--port", "1")
-    assert (result.returncode, error_code(result)) == (12, "port.refused")
+    assert result.returncode == 12
+    assert error_code(result) == "port.refused"
 
 
 @pytest.mark.slow
@@ -87,7 +90,8 @@ def test_rejects_privileged_port():
 def test_reports_loopback_interface_down(port):
     command = ["unshare", "--map-root-user", "--net", *STURDIS, "up", "--ephemeral", "--port", port]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (result.returncode, error_code(result)) == (12, "port.refused")
+    assert result.returncode == 12
+    assert error_code(result) == "port.refused"
     assert "ip link set lo up" in result.stderr
 
 
@@ -96,7 +100,8 @@ def test_rejects_folder_in_use_without_stopping_its_server(tmp_path):
     with run_local_server("--data", str(data), "--server", "embedded") as up:
         up.cli("set", "k", "v")
         result = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
-        assert (result.returncode, error_code(result)) == (11, "data.locked")
+        assert result.returncode == 11
+        assert error_code(result) == "data.locked"
         assert f"process {up.process.pid} {up.url}" in result.stderr
         assert up.cli("get", "k") == "v"
 
@@ -105,7 +110,8 @@ def test_rejects_unwritable_folder(tmp_path):
     data = tmp_path / "data"
     data.mkdir(mode=0o500)
     result = run_unprivileged("up", "--data", str(data))
-    assert (result.returncode, error_code(result)) == (11, "data.not_writable")
+    assert result.returncode == 11
+    assert error_code(result) == "data.not_writable"
     assert stat.S_IMODE(data.stat().st_mode) == 0o500
 
 
@@ -114,7 +120,8 @@ def test_a_path_that_cannot_be_a_folder_is_refused(below, tmp_path):
     (tmp_path / "file").write_text("mine")
     data = Path(below) if below.startswith("/") else tmp_path / below
     result = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
-    assert (result.returncode, error_code(result)) == (11, "data.not_writable")
+    assert result.returncode == 11
+    assert error_code(result) == "data.not_writable"
     assert (tmp_path / "file").read_text() == "mine"
 
 
@@ -123,7 +130,8 @@ def test_a_folder_with_other_files_is_left_as_it_is(tmp_path):
     (tmp_path / "dump.rdb").write_bytes(b"REDIS0010")
     before = read_files(tmp_path)
     result = sturdis("up", "--data", str(tmp_path), "--port", "0", "--metrics-port", "0")
-    assert (result.returncode, error_code(result)) == (11, "data.foreign")
+    assert result.returncode == 11
+    assert error_code(result) == "data.foreign"
     assert "found letters.\n" in result.stderr
     assert read_files(tmp_path) == before
 
@@ -132,7 +140,8 @@ def test_a_folder_with_other_files_is_left_as_it_is(tmp_path):
 def test_a_users_own_file_of_the_same_name_is_not_overwritten(name, tmp_path):
     (tmp_path / name).write_text("mine")
     result = sturdis("up", "--data", str(tmp_path), "--port", "0", "--metrics-port", "0")
-    assert (result.returncode, error_code(result)) == (11, "data.foreign")
+    assert result.returncode == 11
+    assert error_code(result) == "data.foreign"
     assert read_files(tmp_path) == {name: b"mine"}
 
 
@@ -152,7 +161,8 @@ def test_failed_first_start_does_not_pin_the_server(tmp_path):
     result = sturdis(
         "up", "--data", str(data), "--server", bad, "--port", "0", "--metrics-port", "0"
     )
-    assert (result.returncode, error_code(result)) == (10, "server.exited")
+    assert result.returncode == 10
+    assert error_code(result) == "server.exited"
     with run_local_server("--data", str(data)) as up:
         assert up.ready["server_path"] != bad
 
@@ -160,7 +170,8 @@ def test_failed_first_start_does_not_pin_the_server(tmp_path):
 def test_rejects_same_port_for_server_and_metrics(listener):
     free = str(ports.free_port())
     result = sturdis("up", "--ephemeral", "--port", free, "--metrics-port", free)
-    assert (result.returncode, error_code(result)) == (12, "port.taken")
+    assert result.returncode == 12
+    assert error_code(result) == "port.taken"
 
 
 def test_data_of_an_unknown_server_needs_the_server_named(tmp_path):
@@ -170,7 +181,8 @@ def test_data_of_an_unknown_server_needs_the_server_named(tmp_path):
     (data / "server.json").write_text("{")
     before = read_files(data / "appendonlydir")
     result = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
-    assert (result.returncode, error_code(result)) == (11, "data.unknown_server")
+    assert result.returncode == 11
+    assert error_code(result) == "data.unknown_server"
     assert read_files(data / "appendonlydir") == before
     with run_local_server("--data", str(data), "--server", "embedded") as up:
         assert up.cli("get", "k") == "v"
@@ -185,7 +197,8 @@ def test_rejects_newer_data_before_starting_the_server(tmp_path):
     result = sturdis(
         "up", "--data", str(data), "--server", "redis-server", "--port", "0", "--metrics-port", "0"
     )
-    assert (result.returncode, error_code(result)) == (11, "data.newer_server")
+    assert result.returncode == 11
+    assert error_code(result) == "data.newer_server"
     assert "or a newer version of valkey" in result.stderr
     assert read_files(data) == before
 
@@ -210,13 +223,15 @@ def test_data_of_redis_seven_moves_to_the_embedded_server(tmp_path):
 )
 def test_rejects_program_that_is_not_a_server(server, status, code):
     result = sturdis("up", "--ephemeral", "--server", server)
-    assert (result.returncode, error_code(result)) == (status, code)
+    assert result.returncode == status
+    assert error_code(result) == code
 
 
 def test_a_server_that_is_too_old_is_refused(tmp_path):
     old = write_executable(tmp_path / "redis-server", "echo 'Redis server v=6.2.14 sha=00000000:0'")
     result = sturdis("up", "--ephemeral", "--server", old)
-    assert (result.returncode, error_code(result)) == (10, "server.too_old")
+    assert result.returncode == 10
+    assert error_code(result) == "server.too_old"
 
 
 def test_failed_start_shows_the_server_log(tmp_path):
@@ -229,7 +244,8 @@ def test_failed_start_shows_the_server_log(tmp_path):
         f'[ "$1" = --version ] && exec {embedded} --version\nexec {broken} "$@"',
     )
     result = sturdis("up", "--ephemeral", "--server", version)
-    assert (result.returncode, error_code(result)) == (10, "server.exited")
+    assert result.returncode == 10
+    assert error_code(result) == "server.exited"
     assert "no-such-setting" in result.stderr
 
 
@@ -242,7 +258,8 @@ def test_names_the_missing_server_that_the_data_needs(tmp_path):
     Path(server).unlink()
     before = read_files(data)
     result = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
-    assert (result.returncode, error_code(result)) == (10, "server.missing")
+    assert result.returncode == 10
+    assert error_code(result) == "server.missing"
     assert "last used with this data directory" in result.stderr
     assert read_files(data) == before
 
@@ -251,7 +268,8 @@ def test_a_misspelt_key_of_the_spec_is_refused_with_a_suggestion(tmp_path):
     spec = tmp_path / "x.yaml"
     spec.write_text("persistance: {}\n")
     result = sturdis("up", "--spec", str(spec))
-    assert (result.returncode, error_code(result)) == (2, "spec.invalid")
+    assert result.returncode == 2
+    assert error_code(result) == "spec.invalid"
     assert 'line 1: unknown key "persistance"; did you mean "persistence"?' in result.stderr
 
 
@@ -261,7 +279,8 @@ def test_rejects_unreadable_spec(content, tmp_path):
     if content is not None:
         spec.write_bytes(content)
     result = sturdis("spec", "show", "--spec", str(spec))
-    assert (result.returncode, error_code(result)) == (2, "spec.unreadable")
+    assert result.returncode == 2
+    assert error_code(result) == "spec.unreadable"
 
 
 @pytest.mark.parametrize(
@@ -282,12 +301,14 @@ def test_rejects_unreadable_spec(content, tmp_path):
 )
 def test_rejects_invalid_command_line(arguments):
     result = sturdis(*arguments)
-    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert result.returncode == 2
+    assert error_code(result) == "usage"
 
 
 def test_missing_command_starts_no_server(tmp_path):
     result = sturdis("up", "--data", str(tmp_path / "data"), "--", "no-such-command")
-    assert (result.returncode, error_code(result)) == (127, "command.not_found")
+    assert result.returncode == 127
+    assert error_code(result) == "command.not_found"
     assert not (tmp_path / "data").exists()
 
 

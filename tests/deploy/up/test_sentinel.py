@@ -86,7 +86,8 @@ def test_continues_with_the_promoted_master(tmp_path):
         name = deployed.sentinels.master_name
         assert deployed.up.stop() == 0
     with deployment(data) as restarted:
-        assert (restarted.master.port, restarted.sentinels.master_name) == (promoted, name)
+        assert restarted.master.port == promoted
+        assert restarted.sentinels.master_name == name
         assert restarted.call("GET", "k") == "new"
 
 
@@ -259,7 +260,8 @@ def test_advised_commands_recover_from_a_lost_deployment_record(tmp_path):
     assert [shell(copy_alone).returncode for _time in range(2)] == [0, 1], "it overwrote a copy"
     assert shell(copy).returncode == 0
     with deployment(tmp_path / "a folder-new", "--server", "embedded") as restarted:
-        assert (restarted.call("GET", "k"), restarted.password) == ("v", deployed.password)
+        assert restarted.call("GET", "k") == "v"
+        assert restarted.password == deployed.password
 
 
 @pytest.mark.slow
@@ -291,7 +293,9 @@ def test_other_commands_find_master_and_sentinels(tmp_path):
     assert result.returncode == 7, result.stderr
     ok, printed_line = result.stdout.splitlines()
     sentinels, name = printed_line.split(" ")
-    assert (ok, sentinels.count("127.0.0.1:"), name[:6]) == ("OK", 3, "redis-")
+    assert ok == "OK"
+    assert sentinels.count("127.0.0.1:") == 3
+    assert name[:6] == "redis-"
 
 
 @pytest.mark.parametrize(
@@ -332,7 +336,8 @@ def test_archive_status_and_down_follow_a_failover(tmp_path):
             stop.set()
         archiver.result()
         (status,) = background.list_statuses()
-        assert (status.trouble, status.at.first_url) == ("", first.at.url)
+        assert status.trouble == ""
+        assert status.at.first_url == first.at.url
         assert status.at.port != first.at.port
         assert background.stop(first.at.url).port == status.at.port
     assert restore.preview_restore(RestoreRequest(store, Latest())).keys == 1

@@ -38,7 +38,9 @@ def test_killed_server_restarts_with_its_data_and_a_notice(server, tmp_path):
         for _round in range(3):
             os.kill(up.server_pid, signal.SIGKILL)
             ended = up.next_event("ended")
-            assert (ended["event"], ended["status"], ended["wait"]) == ("ended", -9, 0)
+            assert ended["event"] == "ended"
+            assert ended["status"] == -9
+            assert ended["wait"] == 0
             started_in = up.next_event("serving")["seconds"]
             assert started_in > 0
             assert up.cli("get", "k") == "v"
@@ -89,7 +91,9 @@ def test_failed_restarts_back_off(tmp_path):
         os.kill(up.server_pid, signal.SIGKILL)
         assert up.next_event("ended")["status"] == -9
         second = up.next_event("ended")
-        assert (second["event"], second["status"], second["wait"]) == ("ended", 3, 1)
+        assert second["event"] == "ended"
+        assert second["status"] == 3
+        assert second["wait"] == 1
         assert second["last_words"].endswith("mend me")
         broken.unlink()
         assert up.next_event("serving")

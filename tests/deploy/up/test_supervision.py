@@ -65,7 +65,8 @@ def test_server_is_announced_only_after_pong():
     assert state.phase is RunPhase.STARTING
     assert actions == [SendNotice(supervisor.PingReplyChanged("-NOAUTH Authentication required."))]
     state, actions = play(PONG)
-    assert (state.phase, drop_timers(actions)) == (RunPhase.SERVING, [AnnounceReady()])
+    assert state.phase == RunPhase.SERVING
+    assert drop_timers(actions) == [AnnounceReady()]
 
 
 def test_loading_progress_is_reported_only_during_startup():
@@ -107,7 +108,9 @@ def test_stop_waits_for_graceful_shutdown():
     assert actions[-2:] == [StopServer(), ScheduleEvent(30, StopTimedOut(1))]
     assert not state.is_finished
     state, actions = play(ServerExited(1, 0), state=state)
-    assert (state.is_finished, state.reason, state.server_status) == (True, EndReason.ASKED, 0)
+    assert state.is_finished is True
+    assert state.reason == EndReason.ASKED
+    assert state.server_status == 0
     assert actions == []
 
 
@@ -123,13 +126,16 @@ def test_a_server_that_does_not_stop_in_time_is_killed():
 
 def test_startup_timeout_stops_server_and_run():
     state, actions = play(LOADING, StartTimedOut(1), ServerExited(1, 0))
-    assert (state.is_finished, state.reason) == (True, EndReason.NOT_READY)
+    assert state.is_finished is True
+    assert state.reason == EndReason.NOT_READY
     assert drop_timers(actions) == [StopServer()]
 
 
 def test_exit_before_ready_ends_the_run():
     state, _actions = play(ServerExited(1, 1))
-    assert (state.is_finished, state.reason, state.status) == (True, EndReason.SERVER_EXITED, 1)
+    assert state.is_finished is True
+    assert state.reason == EndReason.SERVER_EXITED
+    assert state.status == 1
 
 
 def test_exit_after_ready_restarts_at_once():
@@ -203,13 +209,15 @@ def test_stop_during_backoff_ends_the_run():
     state, _actions = play(PONG, ServerExited(1, 1), ProbeReply(2, "+PONG"), ServerExited(2, 1))
     assert state.phase is RunPhase.WAITING
     state, actions = play(StopRequested(2), state=state)
-    assert (state.is_finished, actions) == (True, [])
+    assert state.is_finished is True
+    assert actions == []
 
 
 def test_stop_during_replacement_starts_no_new_server():
     state, _actions = play(PONG, ProbeTimedOut(1), ProbeTimedOut(1), StopRequested(2))
     state, actions = play(ServerExited(1, -15), state=state)
-    assert (state.is_finished, actions) == (True, [])
+    assert state.is_finished is True
+    assert actions == []
 
 
 def test_child_command_handles_signals_and_sets_the_status():
@@ -223,12 +231,16 @@ def test_child_command_handles_signals_and_sets_the_status():
         StopServer(),
     ]
     state, _actions = play(ServerExited(1, 0), state=state)
-    assert (state.is_finished, state.reason, state.status) == (True, EndReason.COMMAND_ENDED, 3)
+    assert state.is_finished is True
+    assert state.reason == EndReason.COMMAND_ENDED
+    assert state.status == 3
 
 
 def test_a_command_that_never_ran_counts_as_ended_by_the_signal():
     state, actions = play(LOADING, StopRequested(2), ServerExited(1, 0), command=True)
-    assert (state.is_finished, state.reason, state.status) == (True, EndReason.ASKED, -2)
+    assert state.is_finished is True
+    assert state.reason == EndReason.ASKED
+    assert state.status == -2
     assert drop_timers(actions) == [StopServer()]
 
 
@@ -237,13 +249,16 @@ def test_child_command_keeps_running_during_a_restart():
     assert actions.count(StartUserCommand()) == 1
     assert state.command_running
     state, actions = play(CommandExited(0), ServerExited(2, 0), state=state)
-    assert (state.is_finished, state.reason, state.status) == (True, EndReason.COMMAND_ENDED, 0)
+    assert state.is_finished is True
+    assert state.reason == EndReason.COMMAND_ENDED
+    assert state.status == 0
 
 
 def test_child_exit_during_downtime_ends_the_run():
     events = PONG, ServerExited(1, 1), ProbeReply(2, "+PONG"), ServerExited(2, 1), CommandExited(4)
     state, _actions = play(*events, command=True)
-    assert (state.is_finished, state.status) == (True, 4)
+    assert state.is_finished is True
+    assert state.status == 4
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,10 @@ def test_removed_jobs_count_as_finished():
     first = make_sample(0, 1000, {"waiting": 50, "active": 5, "completed": 7})
     last = make_sample(10, 1200, {"waiting": 70, "active": 5, "completed": 7})
     load = compute_workload(first, last)
-    assert (load.added, load.finished, load.waiting, load.kept) == (20, 18, 70, 0)
+    assert load.added == 20
+    assert load.finished == 18
+    assert load.waiting == 70
+    assert load.kept == 0
 
 
 @given(st.integers(0, 10**6), st.integers(0, 10**6), st.integers(0, 10**4), st.integers(0, 10**4))

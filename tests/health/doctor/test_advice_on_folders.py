@@ -342,7 +342,8 @@ def test_older_aof_is_used_only_if_chosen(tmp_path):
         copied = tmp_path / f"of {keys}"
         shutil.copytree(data, copied, ignore=shutil.ignore_patterns("server.log"))
         result = sturdis("up", "--data", str(copied), *UP, "--", "true")
-        assert (result.returncode, error_code(result)) == (11, "data.newer_snapshot")
+        assert result.returncode == 11
+        assert error_code(result) == "data.newer_snapshot"
         (line,) = re.findall(rf"{choice} .*:\n(.*)", result.stderr)
         run_printed_command(line)
         with run_local_server("--data", str(copied), "--server", program) as up:

@@ -59,8 +59,12 @@ def diagnose_paused_queue(waited: float, *events: HistoryEvent) -> Diagnoses:
 @pytest.mark.parametrize(("waited", "severity"), [(30, MINOR), (DAY, CRITICAL)])
 def test_a_paused_queue_ranks_above_settings_and_says_since_when(waited, severity):
     first, _setting = diagnose_paused_queue(waited).found
-    assert (first.id, first.severity, first.since) == ("queue.paused", severity, NOW - waited)
-    assert (first.prefix, first.queue, first.is_active_problem) == ("bull", "mails", True)
+    assert first.id == "queue.paused"
+    assert first.severity == severity
+    assert first.since == NOW - waited
+    assert first.prefix == "bull"
+    assert first.queue == "mails"
+    assert first.is_active_problem is True
 
 
 @pytest.mark.pure
@@ -90,7 +94,8 @@ def test_only_present_trouble_sets_the_status_with_now(seen, jobs_now, status, c
     output = Output()
     output.json = True
     assert diagnoses.print_result(output, result, verbose=False, now=True) == status
-    assert (json.loads(capsys.readouterr().out)["jobs_now"], result.exit_status) == (jobs_now, 1)
+    assert json.loads(capsys.readouterr().out)["jobs_now"] == jobs_now
+    assert result.exit_status == 1
 
 
 @pytest.mark.pure
@@ -114,7 +119,8 @@ def test_a_rule_accepts_only_what_it_names(rule, left):
     )
     result = apply_ignore_rules(report, ignore.parse([rule]))
     assert [finding.place for finding in result.found] == left
-    assert (len(result.accepted), result.exit_status) == (3 - len(left), int(bool(left)))
+    assert len(result.accepted) == 3 - len(left)
+    assert result.exit_status == int(bool(left))
 
 
 @pytest.mark.pure
@@ -156,7 +162,8 @@ def test_accepted_unknowns_do_not_affect_the_status():
         "unseen.queues.memory",
     ]
     half = apply_ignore_rules(report, ignore.parse(["unseen.clients.list"]))
-    assert (half.exit_status, half.unseen[0].ids) == (3, ("queues.memory",))
+    assert half.exit_status == 3
+    assert half.unseen[0].ids == ("queues.memory",)
     assert apply_ignore_rules(half, ignore.parse(["queues.memory"])).exit_status == 0
 
 
@@ -164,13 +171,15 @@ def test_accepted_unknowns_do_not_affect_the_status():
 def test_unknown_and_failed_checks_are_accepted_separately():
     unknown = checks.check(Spec(), replace(healthy.HEALTHY, queues=Unavailable("SCAN is refused")))
     rules = ignore.parse(["unseen.*"])
-    assert (unknown.exit_status, unknown.apply_ignore_rules(rules).exit_status) == (3, 0)
+    assert unknown.exit_status == 3
+    assert unknown.apply_ignore_rules(rules).exit_status == 0
     info = {**healthy.INFO, "role": "slave", "master_host": "h", "master_port": "0"}
     failed = checks.check(Spec(), replace(healthy.HEALTHY, info=info))
     assert failed.apply_ignore_rules(rules).exit_status == 1
     accepted = failed.apply_ignore_rules(ignore.parse(["role"]))
     (suite,) = ET.fromstring(junit.render_report(accepted))  # noqa: S314  our own
-    assert (accepted.exit_status, suite.get("failures")) == (0, "0")
+    assert accepted.exit_status == 0
+    assert suite.get("failures") == "0"
     assert accepted.counts.endswith(", 1 accepted")
 
 
@@ -193,10 +202,8 @@ def test_checks_are_accepted_per_queue_across_masters():
     ):
         half = report.apply_ignore_rules(ignore.parse(["bullmq.retention:audit"]))
         (left,) = (finding for finding in half.findings if finding.check == "bullmq.retention")
-        assert (left.seen, half.verdict) == (
-            "queue bull:mails keeps 20,000 completed jobs",
-            Verdict.WARN,
-        )
+        assert left.seen == "queue bull:mails keeps 20,000 completed jobs"
+        assert half.verdict == Verdict.WARN
         assert "audit" not in left.do
         assert (
             report.apply_ignore_rules(ignore.parse(["*:audit", "*:mails"])).verdict is Verdict.PASS
@@ -235,16 +242,17 @@ def test_one_spec_accepts_a_dead_letter_queue_for_all_three_commands(tmp_path):
         check = sturdis("queues", "check", url, cwd=tmp_path, env=environ)
         verify = sturdis("verify", url, "--spec", "sturdis.yaml", "--json", cwd=tmp_path)
         doctor = sturdis("doctor", url, "--json", "--ignore", "workers.nome", cwd=tmp_path)
-    assert (check.returncode, check.stdout.endswith(" 1 finding was ignored.\n")) == (0, True), (
-        check
-    )
+    assert check.returncode == 0, check
+    assert check.stdout.endswith(" 1 finding was ignored.\n") is True, check
     assert check.stderr == (
         "Note: REDIS_URL is ignored because the command line specifies another server.\n"
     )
     by_id = {entry["id"]: entry for entry in json.loads(verify.stdout)["checks"]}
-    assert (verify.returncode, by_id["configuration"]["verdict"]) == (0, "n/a"), verify
+    assert verify.returncode == 0, verify
+    assert by_id["configuration"]["verdict"] == "n/a", verify
     assert by_id["persistence.appendonly"]["accepted"]
     report = json.loads(doctor.stdout)
-    assert (doctor.returncode, report["findings"]) == (0, []), doctor
+    assert doctor.returncode == 0, doctor
+    assert report["findings"] == [], doctor
     assert [finding["queue"] for finding in report["accepted"][:2]] == ["dead", "dead"]
     assert 'workers.nome does not match any finding. Did you mean "workers.none"?' in doctor.stderr

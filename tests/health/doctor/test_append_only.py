@@ -84,7 +84,8 @@ def test_skips_folder_that_the_server_sees_differently(tmp_path):
     before = ("unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh")
     with start_server(data, before=before) as server:
         result = sturdis("doctor", url_of(server), "--append-only", "--yes")
-        assert (result.returncode, error_code(result)) == (13, "target.files_elsewhere")
+        assert result.returncode == 13
+        assert error_code(result) == "target.files_elsewhere"
         assert get_persistence_field(server, "aof_enabled") == "0"
 
 

@@ -113,10 +113,8 @@ def test_worker_running_stall_checks_is_not_disconnected(checked, is_silent):
 def test_workers_without_any_producer_are_a_note(writers, added, count):
     samples = queue(EMPTY, history=RecentQueueHistory([HistoryEvent(added, "added", "5")]))
     facts = make_running_server(queues=samples, clients=[WORKER, *[SCRIPTS] * writers])
-    assert (
-        get_diagnosis_ids(facts),
-        sum("no separate producer" in note for note in get_notes(facts)),
-    ) == ([], count)
+    assert get_diagnosis_ids(facts) == []
+    assert sum("no separate producer" in note for note in get_notes(facts)) == count
 
 
 @pytest.mark.parametrize(
@@ -214,12 +212,14 @@ def test_a_costly_command_names_its_feature_and_the_longest_queue():
 def test_slowlog_identifies_the_queue():
     slow = [SlowCommand(age=1, seconds=0.02, command="lrem", key="bull:mails:wait", host="")]
     finding = get_only_diagnosis(make_loaded_server(0.9, slow, lrem=(80, 1_600_000)))
-    assert (finding.queue, "probably" in finding.seen) == ("mails", False)
+    assert finding.queue == "mails"
+    assert "probably" not in finding.seen
 
 
 def test_commands_delayed_by_a_busy_host_are_not_load():
     facts = make_loaded_server(0.05, lrem=(80, 1_600_000))
-    assert (get_diagnosis_ids(facts), get_notes(facts)) == ([], ())
+    assert get_diagnosis_ids(facts) == []
+    assert get_notes(facts) == ()
 
 
 def test_high_job_volume_is_a_note_on_its_queue():

@@ -212,8 +212,6 @@ def test_blocking_script_is_attributed_to_its_queue(server):
     server.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")
     server.call("EVAL", BLOCK, 1, "bull:mails:completed", "a job's secret")
     finding = get_finding(diagnose_target(server), "load.costly")
-    assert (finding.queue, "clean()" in finding.why, "secret" in str(finding)) == (
-        "mails",
-        True,
-        False,
-    )
+    assert finding.queue == "mails"
+    assert "clean()" in finding.why
+    assert "secret" not in str(finding)

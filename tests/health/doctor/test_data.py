@@ -45,17 +45,16 @@ def create_rewritten_aof(folder: Path, server: str) -> Path:
 def test_detects_flipped_base_bit_and_up_suggests_repair(server, tmp_path):
     data = create_rewritten_aof(tmp_path / "data", server)
     intact_report = run_doctor(data)
-    assert (intact_report.exit_status, intact_report.notes[0]) == (
-        0,
-        "the base file's checksum is correct",
-    )
+    assert intact_report.exit_status == 0
+    assert intact_report.notes[0] == "the base file's checksum is correct"
     (base,) = (data / "appendonlydir").glob("*.base.rdb")
     flip(base, base.stat().st_size // 2)
     (finding,) = run_doctor(data).found
     assert finding.id == "aof.damaged"
     assert str(base) in finding.seen
     result = sturdis("up", "--data", str(data), "--server", server, *FREE)
-    assert (result.returncode, error_code(result)) == (11, "data.corrupt")
+    assert result.returncode == 11
+    assert error_code(result) == "data.corrupt"
     assert f"\n    sturdis repair {data}\n" in result.stderr
 
 
@@ -70,7 +69,8 @@ def test_detects_flipped_base_bit_and_up_suggests_repair(server, tmp_path):
 def test_other_data_format_is_not_damage_by_itself(name, content, tmp_path):
     (tmp_path / name).write_bytes(content)
     report = run_doctor(tmp_path)
-    assert (report.exit_status, report.found) == (0, ())
+    assert report.exit_status == 0
+    assert report.found == ()
     assert report.notes[-1].startswith(f"{name} is a")
     (tmp_path / name).write_bytes(content.replace(b"\x01k", b"\x07k").replace(b"*3", b"*x"))
     (damaged,) = run_doctor(tmp_path).found
@@ -88,5 +88,6 @@ def test_empty_folder_is_not_called_healthy(tmp_path):
         (Path("/etc"), "contains no Redis or Valkey data"),
     ):
         report = run_doctor(folder)
-        assert (report.exit_status, report.found) == (3, ())
+        assert report.exit_status == 3
+        assert report.found == ()
         assert expected in report.unseen[0].reason

@@ -54,9 +54,8 @@ def test_healthy_deployment_under_load_has_no_findings(tmp_path):
             wait_for_events(tmp_path, JobProcessed, 50)
             report = diagnose_target(up.url)
             # On a busy machine the workers really fall behind.
-            assert (list_finding_ids(report) - {"queue.backlog"}, report.unseen) == (set(), ()), (
-                report.found
-            )
+            assert list_finding_ids(report) - {"queue.backlog"} == set(), report.found
+            assert report.unseen == (), report.found
             data = Path(up.ready["data"])
             for _ in range(10):  # its end is mid-write at any moment
                 files = observe_files.inspect_aof(data, is_live=True)
@@ -71,10 +70,12 @@ def test_uses_the_password_without_printing_it(tmp_path):
     secret.chmod(0o600)
     with run_local_server("--ephemeral", "--password-file", str(secret)) as up:
         outside = sturdis("doctor", up.url)
-        assert (outside.returncode, error_code(outside)) == (14, "access.denied")
+        assert outside.returncode == 14
+        assert error_code(outside) == "access.denied"
         asyncio.run(add(up.url.replace("//", "//:not%20to%20be%20shown@"), 2))
         inside = sturdis("doctor", up.url, "--password-file", str(secret), "--json")
-        assert (inside.returncode, inside.stderr) == (1, ""), inside
+        assert inside.returncode == 1, inside
+        assert inside.stderr == "", inside
         (finding,) = (x for x in json.loads(inside.stdout)["findings"] if x["id"] == "workers.none")
         assert f"sturdis cli {up.url} --password-file {secret} client list" in finding["do"]
         assert "not to be" not in inside.stdout
@@ -254,7 +255,9 @@ def test_checks_stopped_folder_for_startup_problems(tmp_path):
     damage(path)
     result = sturdis("doctor", "--data", str(data), "--json")
     first = json.loads(result.stdout)["findings"][0]
-    assert (result.returncode, first["id"], first["severity"]) == (1, "aof.damaged", "critical")
+    assert result.returncode == 1
+    assert first["id"] == "aof.damaged"
+    assert first["severity"] == "critical"
     assert advised_commands(first["do"]) == [f"sturdis repair {data} --dry-run"]
     path.unlink()
     assert "aof.damaged" in get_finding_ids()
@@ -272,7 +275,8 @@ def test_checks_stopped_folder_for_startup_problems(tmp_path):
 )
 def test_rejects_conflicting_options(words, why):
     result = sturdis("doctor", *words)
-    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert result.returncode == 2
+    assert error_code(result) == "usage"
     assert why in result.stderr
 
 

@@ -39,8 +39,11 @@ def make_diagnosis(name: str, severity: Severity) -> Diagnosis:
 
 def test_healthy_deployment_has_no_findings():
     report = run.diagnose_deployment(SPEC, HEALTHY)
-    assert (report.found, report.unseen, report.exit_status) == ((), (), 0)
-    assert (report.verdict, report.counts) == ("well", "no problems")
+    assert report.found == ()
+    assert report.unseen == ()
+    assert report.exit_status == 0
+    assert report.verdict == "well"
+    assert report.counts == "no problems"
 
 
 @given(st.lists(st.builds(make_diagnosis, st.sampled_from("abcd"), st.sampled_from(Severity))))
@@ -68,7 +71,8 @@ def test_problem_outranks_unknown_in_the_status(found, unseen, status, verdict):
     report = Diagnoses(
         "x", [make_diagnosis("a", Severity.MINOR)] * found, [Unavailable("b")] * unseen
     )
-    assert (report.exit_status, report.verdict) == (status, verdict)
+    assert report.exit_status == status
+    assert report.verdict == verdict
 
 
 def test_refusals_with_one_cause_are_reported_once():
@@ -88,7 +92,8 @@ def test_maxclients_error_is_a_critical_finding():
             server=replace(IN_CLUSTER, ping=unavailable, config=unavailable, info=unavailable)
         )
     )
-    assert (finding.id, finding.severity) == ("clients", Severity.CRITICAL)
+    assert finding.id == "clients"
+    assert finding.severity == Severity.CRITICAL
 
 
 @pytest.mark.parametrize(
@@ -161,7 +166,8 @@ def make_kill_event(
 
 def test_kills_by_a_liveness_probe_are_counted():
     finding = get_only_diagnosis(with_state(events=[make_kill_event("liveness")]))
-    assert (finding.id, finding.seen[:14]) == ("probe.liveness", "killed 2 times")
+    assert finding.id == "probe.liveness"
+    assert finding.seen[:14] == "killed 2 times"
     assert (
         get_diagnosis_ids(with_state(events=[make_kill_event("liveness", "2026-11-25T10:00:00Z")]))
         == []
@@ -173,7 +179,8 @@ def test_a_killed_sidecar_is_not_blamed_on_the_server():
     message = "Container redis-exporter failed liveness probe, will be restarted"
     event = make_kill_event("liveness") | {"involvedObject": about, "message": message}
     finding = get_only_diagnosis(with_state(events=[event]))
-    assert (finding.id, finding.severity) == ("probe.liveness", Severity.MINOR)
+    assert finding.id == "probe.liveness"
+    assert finding.severity == Severity.MINOR
     assert "-c redis-exporter --previous" in finding.do
 
 
@@ -190,7 +197,8 @@ def test_exporter_crash_is_minor_and_server_crash_critical():
         finding = get_only_diagnosis(
             with_state(pod=make_running_pod(container(name, ready=False, lastState=last)))
         )
-        assert (finding.id, finding.severity) == ("pod.crash", severity)
+        assert finding.id == "pod.crash"
+        assert finding.severity == severity
 
 
 def test_a_pod_that_starts_says_what_it_waits_for():
@@ -218,10 +226,8 @@ def test_reports_scaled_down_and_missing_statefulsets():
 
 def test_unreadable_node_does_not_block_other_checks():
     report = run.diagnose_deployment(SPEC, make_facts(node=Unavailable("may not get node/node1")))
-    assert (report.exit_status, [gap.reason for gap in report.unseen]) == (
-        3,
-        ["may not get node/node1"],
-    )
+    assert report.exit_status == 3
+    assert [gap.reason for gap in report.unseen] == ["may not get node/node1"]
 
 
 def test_ignores_stale_pod_status_on_a_silent_node():

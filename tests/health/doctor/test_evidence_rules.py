@@ -138,7 +138,8 @@ def test_failures_are_history_once_newer_jobs_succeed(completed, is_present):
             clients=[WORKER],
         )
     )
-    assert (finding.id, finding.is_active_problem) == ("jobs.failing", is_present)
+    assert finding.id == "jobs.failing"
+    assert finding.is_active_problem == is_present
 
 
 @pytest.mark.parametrize(("ages", "is_present"), [([9], True), ([300], False), ([150, 450], True)])
@@ -161,7 +162,8 @@ def test_evictions_under_an_earlier_policy_rank_below_a_pause():
     server = make_running_server(queues=queue(replace(IDLE, is_paused=True)))
     info = healthy.INFO | {"evicted_keys": "7", "maxmemory_policy": "noeviction"}
     paused, evicted = get_diagnoses(replace(server, server=replace(server.server, info=info)))
-    assert (paused.id, evicted.id) == ("queue.paused", "keys.evicted")
+    assert paused.id == "queue.paused"
+    assert evicted.id == "keys.evicted"
     assert "config set" not in evicted.do
 
 

@@ -40,7 +40,8 @@ def test_damage_needs_a_rewrite_if_running_and_repair_if_stopped():
     files = DataFiles("/my data", is_live=True, problems=[CORRUPT])
     seen = InspectedServer("x", FACTS, NOT_SAMPLED, files)
     (live,) = run.diagnose_server(Spec(), seen).found
-    assert (live.id, live.severity) == ("aof.damaged", Severity.SERIOUS)
+    assert live.id == "aof.damaged"
+    assert live.severity == Severity.SERIOUS
     assert live.do.startswith("rewrite the append-only file from memory now, before any restart")
     assert advised_commands(live.do)[0] == "sturdis cli bgrewriteaof"
     report = run.diagnose_files(

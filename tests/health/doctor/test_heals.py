@@ -117,7 +117,8 @@ def test_changes_nothing_unless_requested(tmp_path):
         os.truncate(tmp_path / "data/server.log", 0)
         server.call("CONFIG", "SET", "min-replicas-to-write", "1")
         other = sturdis("doctor", "--heal", "--yes", url_of(server))
-        assert (other.returncode, error_code(other)) == (13, "target.not_healed")
+        assert other.returncode == 13
+        assert error_code(other) == "target.not_healed"
         assert "NOREPLICAS" in other.stderr
         assert "rewrite" not in (tmp_path / "data/server.log").read_text()
 
@@ -134,12 +135,14 @@ def test_plan_requires_confirmation(tmp_path):
         )
         assert write["do"].endswith(f"sturdis doctor {url} --heal")
         result = sturdis("doctor", "--heal", url)
-        assert (result.returncode, extract_error_code(result.stderr)) == (2, "usage.not_agreed")
+        assert result.returncode == 2
+        assert extract_error_code(result.stderr) == "usage.not_agreed"
         assert "BGREWRITEAOF" in result.stderr
         assert result.stderr.endswith(f":\n    sturdis doctor {url} --heal --yes\n")
         assert faulty.misconf()
         healed = sturdis("doctor", "--heal", "--yes", url)
-        assert (healed.returncode, healed.stdout[:8]) == (0, "Repaired"), healed.stderr
+        assert healed.returncode == 0, healed.stderr
+        assert healed.stdout[:8] == "Repaired", healed.stderr
 
 
 def extract_error_code(stderr: str) -> str:
@@ -176,14 +179,16 @@ def test_earlier_rewrite_does_not_count_as_healing(tmp_path):
         assert server.info("persistence")["aof_rewrite_in_progress"] == "1"
         assert HealTarget(Address(LOOPBACK, server.port), "it").rewrite() == ""
         info = server.info("persistence")
-        assert (info["aof_rewrites"], info["aof_rewrite_in_progress"]) == ("2", "0")
+        assert info["aof_rewrites"] == "2"
+        assert info["aof_rewrite_in_progress"] == "0"
 
 
 def test_names_the_permissions_that_healing_needs(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes") as server:
         server.call("ACL", "SETUSER", "default", "-info")
         result = sturdis("doctor", "--heal", url_of(server))
-        assert (result.returncode, error_code(result)) == (13, "target.not_allowed")
+        assert result.returncode == 13
+        assert error_code(result) == "target.not_allowed"
 
 
 @pytest.mark.tier("embedded")

@@ -146,11 +146,15 @@ def test_only_redundant_copies_of_the_running_deployment_are_removed(tmp_path):
         result = sturdis(*advice[1:], "--dry-run", "--yes")
         status = result.returncode
         printed = result.stdout
-        assert (status, same.exists()) == (1, True)
+        assert status == 1
+        assert same.exists() is True
         assert "has 1 job that the master does not have" in " ".join(printed.split())
         assert ["bull:mails", "2", "waiting"] in map(str.split, printed.splitlines())
         assert "This copy will not be deleted" in printed
-        assert (doctor(fetched, "--yes")[0], fetched.exists()) == (0, True)
+        assert doctor(fetched, "--yes")[0] == 0
+        assert fetched.exists() is True
         status, printed = doctor(data, "--yes", "--json")
     assert [entry["removed"] for entry in json.loads(printed)["copies"]] == [True, False]
-    assert (status, [*same.parent.iterdir()], more.exists()) == (1, [], True)
+    assert status == 1
+    assert [*same.parent.iterdir()] == []
+    assert more.exists() is True

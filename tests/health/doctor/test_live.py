@@ -53,14 +53,17 @@ def test_healthy_busy_server_has_no_findings():
     report = run.diagnose_server(
         Spec(), make_running_server(queues=queue(HEALTHY_SAMPLE), clients=[WORKER])
     )
-    assert (report.found, report.unseen, report.exit_status) == ((), (), 0)
+    assert report.found == ()
+    assert report.unseen == ()
+    assert report.exit_status == 0
 
 
 @pytest.mark.parametrize("word", ["OOM", "READONLY", "NOREPLICAS", "MISCONF"])
 def test_error_counts_only_while_increasing(word):
     field = f"errorstat_{word}"
     finding = get_only_diagnosis(make_running_server(**make_info_change(**{field: "count=20000"})))
-    assert (finding.id, finding.severity) == ("errors.rising", Severity.CRITICAL)
+    assert finding.id == "errors.rising"
+    assert finding.severity == Severity.CRITICAL
     assert "(10,000/s), so clients are retrying without a delay" in finding.seen
     same = healthy.INFO | {field: "count=20000"}
     assert get_diagnosis_ids(make_running_server(before=same, after=same)) == []
@@ -81,7 +84,8 @@ def test_reports_paused_queue_only_with_waiting_jobs():
     paused = get_only_diagnosis(
         make_running_server(queues=queue(replace(IDLE, is_paused=True)), clients=[WORKER])
     )
-    assert (paused.id, paused.severity) == ("queue.paused", Severity.MINOR)
+    assert paused.id == "queue.paused"
+    assert paused.severity == Severity.MINOR
     older = replace(IDLE, is_paused=True, counts={"paused": 7})
     assert (
         "bull:mails: 7 jobs are waiting"
@@ -127,11 +131,13 @@ def test_busy_workers_are_healthy_until_stuck_on_the_same_jobs():
         queues=queue(computing, standstill=StuckQueueTimes(busy=50)),
         clients=[client(NAME, flags="N")],
     )
-    assert (get_diagnosis_ids(facts), len(get_notes(facts))) == (["jobs.stalled"], 1)
+    assert get_diagnosis_ids(facts) == ["jobs.stalled"]
+    assert len(get_notes(facts)) == 1
     long = make_running_server(
         queues=queue(HEALTHY_SAMPLE, standstill=StuckQueueTimes(busy=3000)), clients=[WORKER]
     )
-    assert (get_only_diagnosis(long).id, get_notes(long)) == ("workers.busy", ())
+    assert get_only_diagnosis(long).id == "workers.busy"
+    assert get_notes(long) == ()
 
 
 def test_detects_worker_that_runs_stall_checks_but_does_not_fetch():
@@ -170,7 +176,8 @@ def test_killed_workers_marker_is_not_a_sign_of_life(waited, events):
     restarted = make_running_server(
         queues=killed, clients=[client()], **make_info_change(uptime_in_seconds="3")
     )
-    assert (get_diagnosis_ids(restarted), len(get_notes(restarted))) == ([], 1)
+    assert get_diagnosis_ids(restarted) == []
+    assert len(get_notes(restarted)) == 1
 
 
 def test_sentinel_defect_is_reported_only_with_sentinels():
@@ -240,7 +247,8 @@ def test_unserved_jobs_are_reported_with_connected_clients():
         == "workers.none"
     )
     finding = get_only_diagnosis(make_running_server(queues=stuck, clients=[WORKER, client()]))
-    assert (finding.id, finding.severity) == ("workers.idle", Severity.CRITICAL)
+    assert finding.id == "workers.idle"
+    assert finding.severity == Severity.CRITICAL
     assert "1 worker connection: 10.0.0.7:4000 blocked in BZPOPMIN for 1s" in finding.seen
     assert "client kill addr 10.0.0.7:4000" in finding.do
 
@@ -312,7 +320,8 @@ def test_misplaced_job_is_reported_with_a_fix(change, name, do):
     finding = get_only_diagnosis(
         make_running_server(queues=queue(replace(HEALTHY_SAMPLE, **change)), clients=[WORKER])
     )
-    assert (finding.id, do in finding.do) == (name, True), finding
+    assert finding.id == name, finding
+    assert do in finding.do, finding
 
 
 @pytest.mark.parametrize("field", ["missing", "twice", "unlocked"])
@@ -330,7 +339,8 @@ def test_only_a_worker_can_recover_a_stalled_job():
         is Severity.MINOR
     )
     alone = get_only_diagnosis(make_running_server(queues=queue(stalled)))
-    assert (alone.id, alone.severity) == ("jobs.stalled", Severity.CRITICAL)
+    assert alone.id == "jobs.stalled"
+    assert alone.severity == Severity.CRITICAL
     assert "no lock on 1 of 1 active job (IDs: 4)" in alone.seen
 
 
@@ -453,7 +463,8 @@ def test_reports_denied_reads_and_judges_the_rest():
     report = run.diagnose_server(
         Spec(), make_running_server(clients=hidden, queues=queue(HEALTHY_SAMPLE))
     )
-    assert (report.unseen, report.exit_status) == ((hidden,), 3)
+    assert report.unseen == (hidden,)
+    assert report.exit_status == 3
     lost = Unavailable("LOADING")
     report = run.diagnose_server(Spec(), replace(make_running_server(), activity=lost))
     assert report.unseen == (lost,)

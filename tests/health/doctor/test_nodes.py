@@ -42,7 +42,8 @@ def get_node_off_error(named: RequestedNode, sight=LOST) -> ClusterError:
 
 def test_silent_node_shows_pod_time_and_volume():
     finding = get_only_diagnosis(LOST)
-    assert (finding.id, finding.severity) == ("node.silent", Severity.CRITICAL)
+    assert finding.id == "node.silent"
+    assert finding.severity == Severity.CRITICAL
     assert finding.what == "node node1 has stopped reporting, and pod redis-0 is stuck on it"
     for phrase in (
         "for 7m (since 2026-11-25T11:53:00Z)",
@@ -81,7 +82,8 @@ def make_moved_pod_facts(last_job=450, checked=None, clients=(), uptime=300, *, 
 @pytest.mark.parametrize("clients", [(), (client(NAME, command="client|setname"),)])
 def test_workers_stuck_on_a_lost_node_are_critical_even_when_idle(clients):
     finding = get_only_diagnosis(make_moved_pod_facts(clients=clients))
-    assert (finding.id, finding.severity) == ("clients.hung", Severity.CRITICAL)
+    assert finding.id == "clients.hung"
+    assert finding.severity == Severity.CRITICAL
     assert finding.do.startswith("restart the workers and the producers")
     assert (
         get_only_diagnosis(make_moved_pod_facts(clients=clients, uptime=5)).severity
@@ -150,7 +152,9 @@ def test_rejects_unrelated_node_and_warns_if_it_has_the_volume():
 
 def test_plan_lists_every_step():
     plan = nodes.plan_node_off(NAMED, LOST, 240)
-    assert (plan.pod_uid, plan.is_declared, plan.warnings) == ("uid-of-pod", False, ())
+    assert plan.pod_uid == "uid-of-pod"
+    assert plan.is_declared is False
+    assert plan.warnings == ()
     plan_text = str(plan)
     for phrase in (
         "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute to node node1",
@@ -232,5 +236,6 @@ def test_unprobed_pod_is_not_called_silent():
 
 def test_reports_replica_on_a_silent_node():
     finding = get_only_diagnosis(make_facts(stranded=[LOST, LOST]))
-    assert (finding.id, finding.severity) == ("node.silent", Severity.SERIOUS)
+    assert finding.id == "node.silent"
+    assert finding.severity == Severity.SERIOUS
     assert "--node-is-off node1" in finding.do

@@ -108,7 +108,8 @@ def test_retries_refused_connection(shell, tmp_path):
 )
 def test_smallest_limit_wins_and_names_its_source(shown, asked, limit, by):
     machine = make_pod_view(limit=shown, asked=asked).machine
-    assert (machine.memory_limit, machine.limited_by) == (limit, by)
+    assert machine.memory_limit == limit
+    assert machine.limited_by == by
 
 
 def test_reports_facts_that_the_container_hides():

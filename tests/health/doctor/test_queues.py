@@ -70,7 +70,8 @@ def test_a_few_seconds_of_work_are_no_backlog():
     facts = make_backlog_facts(
         [n / 20 for n in range(2000)], [n / 10 for n in range(1000)], waiting=100
     )
-    assert (get_diagnosis_ids(facts), get_notes(facts)) == ([], ())
+    assert get_diagnosis_ids(facts) == []
+    assert get_notes(facts) == ()
 
 
 def test_without_events_the_two_samples_give_the_rates():
@@ -188,10 +189,8 @@ def test_workers_of_a_similar_active_queue_are_not_misdirected():
     finding = get_only_diagnosis(
         make_running_server(queues=(*queue(IDLE), *queue(staging)), clients=[worker])
     )
-    assert (finding.what.endswith("no worker is connected"), "staging:mails" in finding.seen) == (
-        True,
-        True,
-    )
+    assert finding.what.endswith("no worker is connected") is True
+    assert "staging:mails" in finding.seen
 
 
 OVERDUE = replace(IDLE, counts={"delayed": 2}, due=2, next_jobs=())
@@ -269,7 +268,8 @@ def test_the_stalls_of_one_restart_are_a_note(age, names):
     facts = make_running_server(
         queues=queue(HEALTHY_SAMPLE, history=history), clients=[replace(BUSY, age=age)]
     )
-    assert (get_diagnosis_ids(facts), len(get_notes(facts))) == (names, 1 - len(names))
+    assert get_diagnosis_ids(facts) == names
+    assert len(get_notes(facts)) == 1 - len(names)
     assert all("killed" not in finding.why for finding in get_diagnoses(facts))
 
 
@@ -415,10 +415,8 @@ def test_an_option_without_effect_is_a_note(job, option, words):
         completed=[SampledJob(job, options=frozenset({option, "attempts"}))]
     )
     facts = make_running_server(queues=queue(HEALTHY_SAMPLE, history=history), clients=[BUSY])
-    assert (get_diagnosis_ids(facts), [words in note for note in get_notes(facts)]) == (
-        [],
-        [True] if words else [],
-    )
+    assert get_diagnosis_ids(facts) == []
+    assert [words in note for note in get_notes(facts)] == ([True] if words else [])
 
 
 @pytest.mark.parametrize(("stalls", "started"), [(1, 5), (0, 5000)])
@@ -528,7 +526,8 @@ def test_a_worker_that_was_restarted_at_once_may_have_crashed():
 def test_wrong_key_type_ranks_above_the_workers_it_stopped():
     check = KeyCheck([QueueProblem(ProblemKind.KEY_TYPE, MAILS, 1, ("stalled",))])
     cause, symptom = get_diagnoses(make_running_server(queues=queue(IDLE), check=check))
-    assert (cause.id, symptom.caused_by) == ("keys.type", "keys.type")
+    assert cause.id == "keys.type"
+    assert symptom.caused_by == "keys.type"
     assert symptom.do.startswith("fix the key with the wrong type first")
 
 
@@ -539,10 +538,8 @@ def test_wrong_key_type_ranks_above_the_workers_it_stopped():
 def test_later_second_worker_on_a_host_is_a_note(address, age, count):
     pair = [replace(WORKER, age=60), replace(WORKER, address=address, age=age)]
     facts = make_running_server(queues=queue(HEALTHY_SAMPLE), clients=pair)
-    assert (get_diagnosis_ids(facts), sum("two workers" in note for note in get_notes(facts))) == (
-        [],
-        count,
-    )
+    assert get_diagnosis_ids(facts) == []
+    assert sum("two workers" in note for note in get_notes(facts)) == count
 
 
 @pytest.mark.parametrize(("address", "names"), [("10.0.0.7:1", []), ("b:1", ["clients.contract"])])

@@ -322,7 +322,8 @@ def test_eviction_is_stopped_before_jobs_are_restored():
     result = with_flush_in_backup(diagnose_evicting_server(), kind="del")
     assert len(problems.group_by_cause(result.found)) == 1
     first, second, *_others = re.findall(r"(?m)^ +(sturdis .*)", render_output(result))
-    assert (first.endswith("noeviction"), second) == (True, RESTORE)
+    assert first.endswith("noeviction") is True
+    assert second == RESTORE
 
 
 def make_mixed_queue_report():

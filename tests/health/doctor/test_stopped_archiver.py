@@ -85,10 +85,8 @@ def test_doctor_names_the_image_whether_or_not_a_pod_waits_for_it(
     cluster_objects += [owner, make_server_pod(restore), make_archiver_pod(NO_IMAGE)]
     findings = {finding.id: finding for finding in run.doctor(THERE, SPEC).found}
     assert "pod.restoring" not in findings
-    assert (findings["pod.archiver"].severity, findings["pod.archiver"].seen) == (
-        severity,
-        "manifest unknown",
-    )
+    assert findings["pod.archiver"].severity == severity
+    assert findings["pod.archiver"].seen == "manifest unknown"
 
 
 def make_rejection(name):

@@ -38,15 +38,15 @@ def test_changes_to_redis_url_server_are_announced_and_logged(tmp_path):
         assert "usage.not_agreed" in declined.stderr
         freed = json.loads(sturdis("doctor", "--free-memory", "--yes", "--json", env=env).stdout)
         deleted = COMPLETED - server.call("ZCARD", "bull:mails:completed")
-    assert (freed["origin"], freed["jobs"], freed["coverage"]["complete"]) == (
-        "REDIS_URL",
-        deleted,
-        True,
-    )
+    assert freed["origin"] == "REDIS_URL"
+    assert freed["jobs"] == deleted
+    assert freed["coverage"]["complete"] is True
     entries = [json.loads(line) for line in log.get_log_path().read_text().splitlines()]
     *_of_earlier_tests, switched, cleaned = (entry for entry in entries if entry["target"] == url)
-    assert (switched["task"], switched["origin"]) == ("append-only", "REDIS_URL")
-    assert (cleaned["task"], cleaned["jobs"]) == ("clean", deleted)
+    assert switched["task"] == "append-only"
+    assert switched["origin"] == "REDIS_URL"
+    assert cleaned["task"] == "clean"
+    assert cleaned["jobs"] == deleted
 
 
 @pytest.mark.slow
@@ -63,7 +63,8 @@ def test_second_run_reports_no_settings_change(tmp_path, row):
     assert verdicts["persistence.lasting"] is verdicts["bullmq.job"] is Verdict.PASS
     assert verdicts["settings.lasting"] is not Verdict.WARN
     assert Verdict.UNKNOWN not in verdicts.values()
-    assert (list_finding_ids(examination), examination.unseen) == (set(), ())
+    assert list_finding_ids(examination) == set()
+    assert examination.unseen == ()
 
 
 @pytest.mark.slow

@@ -127,7 +127,8 @@ def restart_empty(folder, scene):
 def test_empty_restart_under_idle_workers_is_reported_as_possible_loss(tmp_path):
     with restart_empty(tmp_path, "scheduled") as server:
         result = diagnose_target(server)
-    assert (list_finding_ids(result), result.job_health) == ({"server.emptied"}, "trouble")
+    assert list_finding_ids(result) == {"server.emptied"}
+    assert result.job_health == "trouble"
     first_step, *later_steps = get_finding(result, "server.emptied").do.split("\n")
     assert "restore" in first_step
     assert any("restart the application" in step for step in later_steps)

@@ -54,7 +54,8 @@ def diagnose_stalled_job(error, age=30, completed=0):
 @pytest.mark.parametrize("error", [STALLED_ERROR, LOST_LOCK, "Lock mismatch for job 1"])
 def test_a_stall_is_found_whichever_error_it_left(error):
     finding = diagnose_stalled_job(error)
-    assert (finding.id, finding.is_active_problem) == ("jobs.stalling", True)
+    assert finding.id == "jobs.stalling"
+    assert finding.is_active_problem is True
     assert f"--reason '{error.partition(' 1')[0]}'" in finding.summarize().do
 
 
@@ -140,7 +141,8 @@ def test_a_standstill_is_ok_only_if_its_worker_runs_and_jobs_take_that_long(work
         Spec(), make_running_server(queues=samples, clients=[producer, *workers])
     )
     is_usual = bool(workers) and busy <= 2 * (longest or 0)
-    assert (result.job_health, result.found) == ("ok" if is_usual else "unknown", ())
+    assert result.job_health == ("ok" if is_usual else "unknown")
+    assert result.found == ()
 
 
 @pytest.mark.pure

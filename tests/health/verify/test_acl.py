@@ -145,9 +145,12 @@ def test_user_without_permissions_connects_and_sees_nothing(tmp_path, program):
         url = f"redis://nobody@127.0.0.1:{server.port}"
         environ = {**os.environ, "REDISCLI_AUTH": "pw"}
         result = sturdis("verify", "-v", url, env=environ)
-        assert (result.returncode, result.stderr) == (3, "")
+        assert result.returncode == 3
+        assert result.stderr == ""
         assert "pass[bullmq.job]" not in result.stdout
         ping_result = sturdis("cli", "--target", url, "ping", env=environ)
-        assert (ping_result.returncode, ping_result.stdout.split()[0]) == (1, "NOPERM")
+        assert ping_result.returncode == 1
+        assert ping_result.stdout.split()[0] == "NOPERM"
         other = sturdis("verify", f"{url}/3", env=environ)
-        assert (other.returncode, error_code(other)) == (13, "target.refused")
+        assert other.returncode == 13
+        assert error_code(other) == "target.refused"

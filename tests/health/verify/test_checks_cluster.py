@@ -303,7 +303,8 @@ def test_open_port_warns_with_a_fix():
 )
 def test_detects_deployment_faults(facts, check, verdict, told):
     result = get_check_finding(facts, check)
-    assert (result.verdict, told in result.seen) == (verdict, True), result.seen
+    assert result.verdict == verdict, result.seen
+    assert told in result.seen, result.seen
     assert result.do
 
 
@@ -317,7 +318,8 @@ def test_any_reply_proves_the_address_reachable(reply):
 def test_larger_claim_warns_and_smaller_claim_fails():
     larger = get_check_finding(IN_CLUSTER, "cluster.claim", Spec(storage=Storage(size="5Gi")))
     smaller = get_check_finding(IN_CLUSTER, "cluster.claim", Spec(storage=Storage(size="20Gi")))
-    assert (larger.verdict, smaller.verdict) == (Verdict.WARN, Verdict.FAIL)
+    assert larger.verdict == Verdict.WARN
+    assert smaller.verdict == Verdict.FAIL
     assert "storage.size: 10Gi" in larger.do
     assert extract_commands(smaller.do) == ["sturdis grow --context test"]
 
@@ -375,7 +377,8 @@ def test_drift_includes_the_network_policy():
     spec = Spec(access=Access(network_policy=True))
     desired = objects.build_cluster_deployment(spec).wanted
     result = get_check_finding(with_cluster(wanted=desired), "cluster.drift", spec)
-    assert (result.verdict, result.seen) == (Verdict.FAIL, "networkpolicy/redis does not exist")
+    assert result.verdict == Verdict.FAIL
+    assert result.seen == "networkpolicy/redis does not exist"
 
 
 def test_reports_claim_without_a_status():

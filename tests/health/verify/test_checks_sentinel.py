@@ -57,7 +57,8 @@ AWAY = ReplicaView("redis://r:1", "it is down")
 def test_judges_sentinel_replies(seen, check, verdict, evidence):
     findings = checks.check(Spec(), replace(HEALTHY, sentinels=seen)).findings
     (result,) = (finding for finding in findings if finding.check == check)
-    assert (result.verdict, evidence in result.seen) == (verdict, True), result.seen
+    assert result.verdict == verdict, result.seen
+    assert evidence in result.seen, result.seen
 
 
 @pytest.mark.parametrize(("closed", "verdict"), [(True, Verdict.PASS), (False, Verdict.WARN)])

@@ -28,7 +28,8 @@ def test_checks_visible_only_elsewhere_do_not_change_the_status():
     here_alone = {"persistence.disk", "memory.room", "memory.overcommit", "memory.hugepages"}
     assert get_non_passing(facts) == dict.fromkeys(here_alone, Verdict.NOT_APPLICABLE)
     report = checks.check(Spec(), facts)
-    assert (report.verdict, report.exit_status) == (Verdict.PASS, 0)
+    assert report.verdict == Verdict.PASS
+    assert report.exit_status == 0
     assert report.counts == f"{USUAL_CHECKS - 4} checks passed, 4 n/a"
 
 

@@ -136,17 +136,20 @@ def test_reports_fault_of_another_master_with_its_node(tmp_path):
         assert all(
             f"sturdis cli {get_url(master)} config set" in advice for master in (named, other)
         )
-        assert (report["coverage"]["nodes_searched"], report["coverage"]["complete"]) == (2, True)
+        assert report["coverage"]["nodes_searched"] == 2
+        assert report["coverage"]["complete"] is True
 
         _diagnosis, ids = run_doctor("--target", get_url(named))
         assert {("bullmq.release", node), ("slots.served", None)} <= ids
 
         other.kill()
         _status, verdicts = get_non_passing(get_url(named))
-        assert (verdicts["slots.reached"], verdicts["ping"]) == ("fail", "unknown")
+        assert verdicts["slots.reached"] == "fail"
+        assert verdicts["ping"] == "unknown"
         diagnosis, ids = run_doctor(get_url(named))
         assert ("slots.reached", None) in ids
-        assert (diagnosis["coverage"]["nodes"], diagnosis["coverage"]["nodes_searched"]) == (2, 1)
+        assert diagnosis["coverage"]["nodes"] == 2
+        assert diagnosis["coverage"]["nodes_searched"] == 1
         result = sturdis("doctor", "--free-memory", "--yes", get_url(named))
         assert error_code(result) == "target.cluster"
 

@@ -109,7 +109,8 @@ def test_first_step_after_a_failed_write_has_its_warning_and_the_repair():
 )
 def test_variant_is_the_error_code(reply, variant):
     (diagnosis,) = diagnose_facts(Spec(), replace(HEALTHY, ping=replace(HEALTHY.ping, text=reply)))
-    assert (diagnosis.id, diagnosis.variant) == ("ping", variant)
+    assert diagnosis.id == "ping"
+    assert diagnosis.variant == variant
 
 
 def test_results_can_still_be_built_from_text():
@@ -118,4 +119,5 @@ def test_results_can_still_be_built_from_text():
         Finding("ping", "it answers", "no reply", Verdict.FAIL, "Jobs wait.", advice),
         CheckResult(Verdict.FAIL, "no reply", advice),
     ):
-        assert (result.explanation.summary, result.explanation.do) == ("no reply", advice)
+        assert result.explanation.summary == "no reply"
+        assert result.explanation.do == advice

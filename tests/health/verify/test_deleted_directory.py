@@ -39,7 +39,8 @@ def test_jobs_survive_the_advice_for_a_deleted_data_directory(tmp_path, program)
 
         result = sturdis("verify", url)
         first_line, finding, *_rest = result.stdout.split("\n\n")
-        assert (result.returncode, first_line) == (1, "This server can lose jobs: 1 check failed")
+        assert result.returncode == 1
+        assert first_line == "This server can lose jobs: 1 check failed"
         assert finding.startswith("fail[persistence.folder] ")
         in_order = "do not restart.*queues export.*and restart the server.*queues restore"
         assert re.search(in_order, finding, re.DOTALL)

@@ -104,7 +104,8 @@ def test_full_memory_and_a_failed_snapshot_are_found_without_a_write(tmp_path):
         verdicts = get_non_passing(url)[1]
         findings = json.loads(sturdis("doctor", "--json", url).stdout)["findings"]
         assert backend.info("persistence")["rdb_changes_since_last_save"] == "0"
-    assert (verdicts["memory.used"], verdicts["persistence.snapshots"]) == ("fail", "fail")
+    assert verdicts["memory.used"] == "fail"
+    assert verdicts["persistence.snapshots"] == "fail"
     seen = {finding["id"]: finding["seen"] for finding in findings}
     assert "memory.used" in seen
     assert "Not a directory" in seen["persistence.snapshots"]

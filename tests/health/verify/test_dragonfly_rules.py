@@ -55,7 +55,8 @@ def test_advises_bind_only_when_known_to_be_missing(listening, verdict, advises_
     machine = replace(HEALTHY.machine, listening=listening)
     report = checks.check(Spec(), replace(make_facts(), machine=machine, password_required=False))
     (access,) = (finding for finding in report.findings if finding.check == "access")
-    assert (access.verdict, "--bind" in access.do) == (verdict, advises_bind)
+    assert access.verdict == verdict
+    assert ("--bind" in access.do) == advises_bind
 
 
 def compute_load(seconds=1, **later):

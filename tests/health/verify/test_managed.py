@@ -74,9 +74,9 @@ def test_finds_policy_for_any_config_get_error(server, way, shown):
     with run_provider_proxy(server.port, DECLINED[way], shown) as url:
         findings = {finding.check: finding for finding in verify(url).findings}
     policy = findings["memory.policy"]
-    assert (policy.verdict, policy.seen) == (
-        Verdict.FAIL,
-        "with maxmemory-policy volatile-lru, the server can delete keys when it reaches maxmemory",
+    assert policy.verdict == Verdict.FAIL
+    assert policy.seen == (
+        "with maxmemory-policy volatile-lru, the server can delete keys when it reaches maxmemory"
     )
     for check in ("memory.maxmemory", "persistence.appendonly", "clients"):
         assert findings[check].verdict is Verdict.PASS

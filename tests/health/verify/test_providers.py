@@ -237,8 +237,11 @@ def test_a_used_up_quota_is_a_critical_finding(server, left):
         (finding,) = doctor(url).found
         (check,) = verify(url).findings
         listed = sturdis("queues", url)
-    assert (finding.id, finding.severity, finding.seen) == ("quota", Severity.CRITICAL, NO_QUOTA)
-    assert (check.check, check.verdict) == ("quota", Verdict.FAIL)
+    assert finding.id == "quota"
+    assert finding.severity == Severity.CRITICAL
+    assert finding.seen == NO_QUOTA
+    assert check.check == "quota"
+    assert check.verdict == Verdict.FAIL
     assert error_code(listed) == "target.quota"
 
 

@@ -66,13 +66,15 @@ def test_the_tables_name_only_known_lines():
 @pytest.mark.parametrize("release", ["redis 5.0.14", "redis 6.0.20", "redis 7.1.0", "valkey 8.2.0"])
 def test_an_older_line_outside_the_tables_is_unknown(release):
     version, defects = check_version(servers.parse_product_version(*release.split()))
-    assert (version.verdict, defects.verdict) == (Verdict.WARN, Verdict.UNKNOWN)
+    assert version.verdict == Verdict.WARN
+    assert defects.verdict == Verdict.UNKNOWN
 
 
 @pytest.mark.parametrize("release", ["redis 8.12.0", "redis 99.0.1", "valkey 9.2.0"])
 def test_a_version_newer_than_the_tables_passes_and_says_so(release):
     version, defects = check_version(servers.parse_server_version(release))
-    assert (version.verdict, defects.verdict) == (Verdict.PASS, Verdict.PASS)
+    assert version.verdict == Verdict.PASS
+    assert defects.verdict == Verdict.PASS
     assert version.do == defects.do == ""
     assert defects.seen.startswith(f"{release} is newer than the list of known bugs")
 
@@ -106,7 +108,8 @@ def test_every_recommended_release_that_sturdis_can_start_passes():
 def test_default_image_passes_and_is_labelled_tested_correctly(image):
     release = servers.parse_server_image(image).release
     version, defects = check_version(release)
-    assert (version.verdict, defects.verdict) == (Verdict.PASS, Verdict.PASS)
+    assert version.verdict == Verdict.PASS
+    assert defects.verdict == Verdict.PASS
     assert ("is not tested with it" in version.seen) == (not release.is_tested)
 
 
@@ -144,6 +147,7 @@ def test_cure_for_a_torn_write_comes_first_and_reads_the_data(version, cure, gua
     assert first.text.startswith(cure)
     assert f"`sturdis render` with {guarded_release}" in first.text
     export, restore = first.precautions
-    assert (export.when, restore.when) == ("before", "after")
+    assert export.when == "before"
+    assert restore.when == "after"
     assert export.commands[0].startswith("sturdis queues export")
     assert restore.commands[0].startswith("sturdis queues restore")

@@ -36,7 +36,8 @@ def test_up_keeps_data_across_a_restart(server):
         assert "down for" in get_restart_check(result)["seen"]
         assert "SHUTDOWN" in result.stderr, "the plan"
         assert up.info("server")["run_id"] != before
-        assert (up.cli("keys", "*"), up.cli("get", "mine")) == ("mine", "1")
+        assert up.cli("keys", "*") == "mine"
+        assert up.cli("get", "mine") == "1"
 
 
 @pytest.mark.tier("embedded")
@@ -67,7 +68,8 @@ def test_restart_requires_confirmation():
     with run_local_server("--ephemeral", "--server", "embedded") as up:
         before = up.info("server")["run_id"]
         result = sturdis("verify", "--restart")
-        assert (result.returncode, result.stdout) == (2, "")
+        assert result.returncode == 2
+        assert result.stdout == ""
         error_text = result.stderr[result.stderr.index("error[") :]
         assert error_code(subprocess.CompletedProcess([], 2, "", error_text)) == "usage.not_agreed"
         assert up.info("server")["run_id"] == before

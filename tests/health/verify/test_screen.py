@@ -94,7 +94,8 @@ LOSES_JOBS = "This server can lose jobs: 1 check failed"
 )  # fmt: skip
 def test_first_line_claims_only_what_the_checks_show(facts, answer, exit_code):
     report = build_report(facts)
-    assert (render_lines(report)[0], report.exit_status) == (answer, exit_code)
+    assert render_lines(report)[0] == answer
+    assert report.exit_status == exit_code
 
 
 def test_failures_precede_unknown_checks_and_warnings():
@@ -124,7 +125,8 @@ def test_checks_with_the_same_cause_are_listed_under_it():
 def test_checks_whose_cause_is_ignored_are_shown_themselves():
     report = build_report(FULL, "memory.used")
     lines = render_lines(report)
-    assert (lines[0], report.exit_status) == ("2 checks failed (not counting 1 ignored finding)", 1)
+    assert lines[0] == "2 checks failed (not counting 1 ignored finding)"
+    assert report.exit_status == 1
     assert extract_labels(lines) == [
         "fail[roundtrip]",
         "fail[bullmq.job]",

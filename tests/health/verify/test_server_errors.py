@@ -121,7 +121,8 @@ def test_a_script_that_only_reads_is_killed(server):
     with run_endless_script(server, ""):
         report = diagnose_target(server)
         output = sturdis("verify", url_of(server), "--write").stdout
-        assert (len(report.found), report.unseen) == (1, ())
+        assert len(report.found) == 1
+        assert report.unseen == ()
         assert re.findall(r"(?m)^\w+\[(.*)\]", output) == ["ping"]
         type_command(get_only_critical(report).do, "script kill")
     wait_until(lambda: server.call("PING") == b"PONG", "PONG")
@@ -181,7 +182,8 @@ def test_jobs_are_moved_off_a_server_whose_folder_was_deleted(tmp_path):
             [finding for finding in critical if finding.id not in OF_THE_SETUP]
         )
         deleted, ping_finding = problem.findings
-        assert (deleted.id, ping_finding.id) == ("persistence.folder", "ping")
+        assert deleted.id == "persistence.folder"
+        assert ping_finding.id == "ping"
         assert "no longer exists" in ping_finding.seen
         type_command(ping_finding.do, "stop-writes")
         type_command(ping_finding.do.replace("ADDRESS", f"{url_of(new)} --yes"), "migrate")
@@ -226,7 +228,9 @@ def test_maxclients_is_a_critical_finding(server):
         assert "its connection limit (maxclients)" in sturdis("verify", url_of(server)).stderr
         application.call("CONFIG", "SET", "maxclients", 100)
     (finding,) = json.loads(result.stdout)["findings"]
-    assert (result.returncode, finding["id"], finding["severity"]) == (1, "clients", "critical")
+    assert result.returncode == 1
+    assert finding["id"] == "clients"
+    assert finding["severity"] == "critical"
     assert_jobs_flow(url_of(server))
 
 

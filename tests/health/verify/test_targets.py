@@ -83,7 +83,8 @@ def test_foreign_server_is_not_written_to_or_compared_with_a_spec(tmp_path):
 
 def test_rejects_write_together_with_read_only():
     result = sturdis("verify", "redis://127.0.0.1:1", "--write", "--read-only")
-    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert result.returncode == 2
+    assert error_code(result) == "usage"
 
 
 @pytest.mark.tier("embedded")
@@ -101,7 +102,8 @@ def test_managed_server_falls_back_to_info(tmp_path):
     with start_server(tmp_path / "well", *managed, "--appendonly", "yes") as server:
         status, results = get_non_passing(f"redis://127.0.0.1:{server.port}")
         hidden = {check for check, verdict in results.items() if verdict != "n/a"}
-        assert (status, hidden) == (3, {"access", "persistence.appendfsync"})
+        assert status == 3
+        assert hidden == {"access", "persistence.appendfsync"}
     evicting = ("--maxmemory-policy", "volatile-lru")
     with start_server(tmp_path / "ill", *managed, *evicting) as server:
         result = sturdis("doctor", f"redis://127.0.0.1:{server.port}", "--json")
@@ -150,7 +152,8 @@ def test_metrics_of_another_endpoint_count(plain, tmp_path):
 )
 def test_rejects_invalid_metrics_address(url):
     result = sturdis("verify", "redis://127.0.0.1:1", "--metrics", url)
-    assert (result.returncode, error_code(result)) == (2, "usage.address")
+    assert result.returncode == 2
+    assert error_code(result) == "usage.address"
     assert "s3cr3t" not in result.stdout + result.stderr
 
 
@@ -166,7 +169,8 @@ def test_password_from_the_environment_is_never_shown(tmp_path):
             sturdis("cli", "--target", url, "ping"),
         ]
         for result in wrong:
-            assert (result.returncode, error_code(result)) == (14, "access.denied")
+            assert result.returncode == 14
+            assert error_code(result) == "access.denied"
             assert "wr0ng" not in result.stdout + result.stderr
         right = sturdis(
             "verify", "-v", "--write", url, env={**os.environ, "REDISCLI_AUTH": "s3cr3t"}
@@ -190,7 +194,8 @@ def test_reads_password_of_a_running_up_from_the_environment():
         up.cli("config", "set", "requirepass", "s3cr3t")
         assert sturdis("verify").returncode == 14
         status, results = get_non_passing(env={**os.environ, "REDISCLI_AUTH": "s3cr3t"})
-        assert (status, results) == (1, {"metrics": "fail"}), "whose scrape knows no password"
+        assert status == 1, "whose scrape knows no password"
+        assert results == {"metrics": "fail"}, "whose scrape knows no password"
 
 
 @pytest.mark.tier("embedded")
@@ -247,19 +252,22 @@ def test_an_address_where_nothing_listens_is_unreachable():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     result = sturdis("verify", f"redis://127.0.0.1:{port}")
-    assert (result.returncode, error_code(result)) == (13, "target.unreachable")
+    assert result.returncode == 13
+    assert error_code(result) == "target.unreachable"
 
 
 def test_a_host_that_does_not_exist_is_unreachable():
     result = sturdis("verify", "redis://no-such-host.invalid")
-    assert (result.returncode, error_code(result)) == (13, "target.unreachable")
+    assert result.returncode == 13
+    assert error_code(result) == "target.unreachable"
 
 
 @pytest.mark.slow
 def test_endpoint_without_replies_is_silent():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         result = sturdis("verify", f"redis://127.0.0.1:{listener.getsockname()[1]}")
-    assert (result.returncode, error_code(result)) == (13, "target.silent")
+    assert result.returncode == 13
+    assert error_code(result) == "target.silent"
 
 
 @pytest.mark.parametrize(
@@ -278,7 +286,8 @@ def test_non_redis_endpoint_is_silent(says):
 def test_trickling_server_times_out(words):
     with serve_endless_reply() as port:
         result = sturdis(*words.replace("ADDRESS", f"redis://127.0.0.1:{port}").split())
-    assert (result.returncode, error_code(result)) == (13, "target.silent")
+    assert result.returncode == 13
+    assert error_code(result) == "target.silent"
     assert "within 5s" in result.stderr
 
 
@@ -375,12 +384,14 @@ def test_a_stopped_server_is_silent(tmp_path):
             result = sturdis("verify", f"redis://127.0.0.1:{address.port}")
         finally:
             os.kill(address.process.pid, signal.SIGCONT)
-    assert (result.returncode, error_code(result)) == (13, "target.silent")
+    assert result.returncode == 13
+    assert error_code(result) == "target.silent"
 
 
 def test_missing_target_gets_a_hint():
     result = sturdis("verify")
-    assert (result.returncode, error_code(result)) == (13, "target.none")
+    assert result.returncode == 13
+    assert error_code(result) == "target.none"
     assert "set REDIS_URL" in result.stderr
     assert "\n    sturdis verify redis://localhost:6379\n" in result.stderr
 
@@ -394,7 +405,8 @@ def test_prefers_the_persistent_up_or_requires_a_target(tmp_path):
         run_local_server("--ephemeral", "--server", "embedded") as second,
     ):
         result = sturdis("verify")
-        assert (result.returncode, error_code(result)) == (13, "target.ambiguous")
+        assert result.returncode == 13
+        assert error_code(result) == "target.ambiguous"
         assert first.url in result.stderr
         assert second.url in result.stderr
         assert get_verdicts(second.url)[0] == 0
@@ -405,7 +417,9 @@ def test_prefers_the_persistent_up_or_requires_a_target(tmp_path):
 def test_json_carries_errors_as_well():
     result = sturdis("verify", "--json")
     error = json.loads(result.stdout)["error"]
-    assert (result.returncode, error["exit"], error["code"]) == (13, 13, "target.none")
+    assert result.returncode == 13
+    assert error["exit"] == 13
+    assert error["code"] == "target.none"
     assert error["what"]
     assert error["why"]
     assert error["do"]

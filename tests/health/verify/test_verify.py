@@ -24,7 +24,8 @@ from tests.support.verdicts import UNAVAILABLE_CHECKS, get_non_passing, get_verd
 def test_running_up_is_found_and_passes(server):
     with run_local_server("--ephemeral", "--server", server) as up:
         status, results = get_verdicts()
-    assert (status, len(results)) == (0, USUAL_CHECKS)
+    assert status == 0
+    assert len(results) == USUAL_CHECKS
     release = binaries.inspect(up.ready["server_path"]).release
     assert (results.pop("server.defects") == "warn") == bool(servers.find_vulnerabilities(release))
     visible_verdicts = {
@@ -79,7 +80,8 @@ def test_full_memory_fails_write_checks_and_leaves_nothing():
         status, results = get_non_passing()
         write_verdicts = {"roundtrip": "fail", "bullmq.job": "fail", "bullmq.features": "unknown"}
         memory_verdicts = {"memory.used": "fail", "configuration": "warn"}
-        assert (status, results) == (1, write_verdicts | memory_verdicts)
+        assert status == 1
+        assert results == write_verdicts | memory_verdicts
         report = json.loads(sturdis("verify", "--json").stdout)
         seen = {entry["id"]: entry["seen"] for entry in report["checks"]}
         assert seen["roundtrip"].startswith("OOM command not allowed")
@@ -94,7 +96,8 @@ def test_read_only_server_fails_write_checks():
         up.cli("replicaof", "127.0.0.1", "1")
         status, results = get_non_passing()
         write_verdicts = {"roundtrip": "fail", "bullmq.job": "fail", "bullmq.features": "unknown"}
-        assert (status, results) == (1, write_verdicts | {"role": "fail"})
+        assert status == 1
+        assert results == write_verdicts | {"role": "fail"}
 
 
 @pytest.mark.slow
@@ -152,11 +155,9 @@ def test_distinguishes_loading_from_broken(tmp_path):
     with start_server(tmp_path, *slowly, ready="-LOADING") as server:
         status, results = get_non_passing(f"redis://127.0.0.1:{server.port}", "--write")
     assert status == 1
-    assert (results["ping"], results["roundtrip"], results["bullmq.job"]) == (
-        "fail",
-        "fail",
-        "unknown",
-    )
+    assert results["ping"] == "fail"
+    assert results["roundtrip"] == "fail"
+    assert results["bullmq.job"] == "unknown"
     assert "persistence.appendonly" not in results
 
 

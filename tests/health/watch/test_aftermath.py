@@ -66,10 +66,8 @@ def test_failed_jobs_are_counted_with_a_retry_command():
     (end,) = collect_resolutions(
         "jobs.failing", *outage, {"kept": 247, "completed": 300}, {"kept": 247}
     ).values()
-    assert (end.effective_outcome, end.note) == (
-        OUTCOME_FAILED_JOBS_REMAIN,
-        "The queue has 247 failed jobs.",
-    )
+    assert end.effective_outcome == OUTCOME_FAILED_JOBS_REMAIN
+    assert end.note == "The queue has 247 failed jobs."
     assert end.to_dict()["retry"].startswith(
         "sturdis queues retry bull:mails --signature bug --failed-after 1970-01-01T00:00:29Z "
         "--failed-before 1970-01-01T00:02:01Z    "
@@ -94,13 +92,16 @@ def test_old_failures_do_not_affect_another_resolution():
     (end,) = collect_resolutions(
         "queue.backlog", FOUND | quiet, FOUND | quiet, quiet, quiet
     ).values()
-    assert (end.effective_outcome, end.note, end.retry) == ("Resolved", "", "")
+    assert end.effective_outcome == "Resolved"
+    assert end.note == ""
+    assert end.retry == ""
 
 
 def test_jobs_that_were_retried_are_not_called_dropped():
     outage = [FOUND | {"kept": 40, "failed": 40}, FOUND | {"kept": 40}]
     (end,) = collect_resolutions("jobs.failing", *outage, {"completed": 40}, {}).values()
-    assert (end.effective_outcome, end.note) == ("Resolved", "")
+    assert end.effective_outcome == "Resolved"
+    assert end.note == ""
 
 
 @pytest.mark.parametrize(
@@ -115,7 +116,8 @@ def test_jobs_retried_between_rounds_are_not_called_dropped(retried, note):
 def test_removed_failures_are_reported_as_dropped():
     outage = [FOUND | {"failed": 40}, FOUND | {"failed": 2}]
     (end,) = collect_resolutions("jobs.failing", *outage, {"completed": 9}, {}).values()
-    assert (end.effective_outcome, end.retry) == (OUTCOME_POSSIBLE_LOSS, "")
+    assert end.effective_outcome == OUTCOME_POSSIBLE_LOSS
+    assert end.retry == ""
     assert end.note.startswith("At least 42 failed jobs are not in the queue.")
 
 
@@ -133,10 +135,8 @@ def test_a_backlog_that_was_mostly_removed_is_not_called_resolved(removed, endin
     (end,) = collect_resolutions(
         "queue.backlog", FOUND, FOUND, {"removed": removed, "completed": 50}, {}
     ).values()
-    assert (end.effective_outcome, end.note) == (
-        ending,
-        f"A client removed {removed} unfinished jobs during the incident.",
-    )
+    assert end.effective_outcome == ending
+    assert end.note == f"A client removed {removed} unfinished jobs during the incident."
 
 
 @pytest.mark.parametrize(

@@ -20,12 +20,15 @@ def test_cron_rounds_respect_silence_and_report_failed_heartbeat(tmp_path):
         urls = ("--notify", team.url, "--heartbeat", team.url, "--link", "https://watch.example/")
         once = ("watch", url_of(server), "--once", "--name", "shop", *urls, *accepted)
         first = sturdis(*once)
-        assert (first.returncode, first.stdout, first.stderr) == (0, "", "")
+        assert first.returncode == 0
+        assert first.stdout == ""
+        assert first.stderr == ""
         assert sturdis("watch", url_of(server), "--silence", "1h").returncode == 0
         team.answer = b"OK (not found)"
         assert sturdis(*once).returncode == 1
         sturdis(*once)
-        assert (team.bodies, team.beats) == ([], 3)
+        assert team.bodies == []
+        assert team.beats == 3
         sturdis("watch", url_of(server), "--silence", "0s")
         last = sturdis(*once, "--ignore", "jobs.lots")
     (message,) = map(json.loads, team.bodies)

@@ -88,7 +88,8 @@ def test_a_round_leaves_no_opener_behind(link, tmp_path):
             settings = WatchSettings(heartbeat=receiver.url, state=tmp_path / "state")
             with Watcher(TargetRequest(str(link.address)), None, settings) as watcher:
                 watcher.run(stop, lambda _view: stop.set())
-        assert (receiver.beats, openers()) == (1, before)
+        assert receiver.beats == 1
+        assert openers() == before
     finally:
         gc.enable()
 

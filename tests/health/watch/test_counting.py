@@ -84,12 +84,11 @@ def test_counts_survive_a_restart_and_gaps_are_not_zero(link, tmp_path):
     run_jobs(conn=link, queue="mails", jobs=2, name="reset", end="failed")
     with make_watcher(link, tmp_path) as watcher:
         activity = watcher.run_check().activity["bull:mails"]
-        assert (activity.names["mail"].completed, activity.names["reset"].failed) == (5, 2)
-        assert (activity.recent.completed, activity.recent.failed, activity.is_complete) == (
-            0,
-            2,
-            True,
-        )
+        assert activity.names["mail"].completed == 5
+        assert activity.names["reset"].failed == 2
+        assert activity.recent.completed == 0
+        assert activity.recent.failed == 2
+        assert activity.is_complete is True
         run_jobs(link, "mails", 4000)
         view = watcher.run_check()
     assert not view.activity["bull:mails"].is_complete
@@ -159,7 +158,8 @@ def test_failures_during_a_restart_are_told_once_with_their_end(link, tmp_path):
     assert problem.finding.seen.endswith(
         "60 jobs in a row failed after all attempts (9 jobs have completed since)"
     )
-    assert (problem.kind, end.effective_outcome) == ("problem", "Over, but jobs may be lost")
+    assert problem.kind == "problem"
+    assert end.effective_outcome == "Over, but jobs may be lost"
 
 
 @pytest.mark.slow

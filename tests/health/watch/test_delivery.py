@@ -48,7 +48,8 @@ def test_a_refusal_or_a_redirect_is_no_delivery(scheme, status):
     with hook() as receiver:
         receiver.status = status
         result = sturdis("watch", "--test", "--notify", f"{scheme}://{receiver.place}/s3cret")
-    assert (result.returncode, receiver.beats) == (1, 0)
+    assert result.returncode == 1
+    assert receiver.beats == 0
     assert f"failed: HTTP status {status}" in result.stdout
     assert "s3cret" not in result.stdout + result.stderr
 
@@ -107,7 +108,8 @@ def test_ntfy_gets_a_priority_and_the_link(kind, severity, query, priority):
         )
     (headers,) = ntfy.headers
     posted = json.loads(ntfy.bodies[0])
-    assert (headers["X-Priority"], headers["X-Click"]) == (priority, "https://watch.example/")
+    assert headers["X-Priority"] == priority
+    assert headers["X-Click"] == "https://watch.example/"
     assert posted["title"].startswith("[shop] ")
     assert "stuck" not in posted["message"]
 
@@ -197,7 +199,8 @@ def test_test_message_also_tries_the_heartbeat(answer, status):
     with hook() as check:
         check.answer = answer
         result = sturdis("watch", "--test", "--heartbeat", check.url)
-    assert (result.returncode, check.beats) == (status, 1)
+    assert result.returncode == status
+    assert check.beats == 1
     assert ("did not record the ping" in result.stdout) is bool(status)
 
 

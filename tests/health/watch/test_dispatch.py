@@ -103,7 +103,8 @@ def test_watcher_without_state_continues_and_resolves_old_incidents(tmp_path):
         rounds(2, MAILS, HOOKS, RISK)
     with start_dispatcher(tmp_path / "new", pager, start=100) as rounds:
         rounds(WARMUP_CHECKS, HOOKS, RISK)
-        assert (sorted(pager.open.values()), pager.opened) == (["", "hooks"], 3)
+        assert sorted(pager.open.values()) == ["", "hooks"]
+        assert pager.opened == 3
         rounds(2)
     assert not pager.open
 
@@ -134,10 +135,12 @@ def test_worsening_problem_pages_again_even_after_failed_delivery(tmp_path):
         rounds(2, replace(MAILS, severity=Severity.MINOR))
         pager.refuses = True
         rounds(3, MAILS)
-        assert (len(pager.open), pager.opened) == (1, 1)
+        assert len(pager.open) == 1
+        assert pager.opened == 1
         pager.refuses = False
         rounds(1, MAILS)
-    assert (len(pager.open), pager.opened) == (1, 2)
+    assert len(pager.open) == 1
+    assert pager.opened == 2
 
 
 def test_incident_from_older_state_stays_open_until_resolved(tmp_path):
@@ -161,7 +164,9 @@ def test_pagerduty_is_addressed_with_the_key_and_the_action():
     pager = AlertDestination("pagerduty://key@token?region=eu", "URL")
     plugin = pager.create_incident_client("abc", "resolve")[0]
     assert pager.is_pager
-    assert (plugin.region_name, plugin.dedup, plugin.action) == ("eu", "abc", "resolve")
+    assert plugin.region_name == "eu"
+    assert plugin.dedup == "abc"
+    assert plugin.action == "resolve"
 
 
 def test_only_open_problems_are_sent_after_a_silence(tmp_path):
@@ -170,7 +175,8 @@ def test_only_open_problems_are_sent_after_a_silence(tmp_path):
         silence.request_silence(tmp_path, 60 * 5.5)
         assert rounds(2, MAILS, HOOKS) + rounds(2, HOOKS) == []
     with start_dispatcher(tmp_path, pager, start=4) as rounds:
-        assert (rounds(1, HOOKS), pager.opened) == ([], 0)
+        assert rounds(1, HOOKS) == []
+        assert pager.opened == 0
         assert rounds(3, HOOKS) == [("problem", "hooks")]
 
 

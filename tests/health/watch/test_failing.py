@@ -194,10 +194,8 @@ def test_retries_in_vain_are_told_and_their_end_counts_the_jobs_in_backoff(minut
     story.steadily(3)
     assert [(notice.kind, notice.finding.id) for notice in story.told] == told
     for end in story.told[1:]:
-        assert (end.effective_outcome, end.note) == (
-            OUTCOME_IN_BACKOFF,
-            "460 jobs are still waiting for another attempt.",
-        )
+        assert end.effective_outcome == OUTCOME_IN_BACKOFF
+        assert end.note == "460 jobs are still waiting for another attempt."
 
 
 @pytest.mark.parametrize(
@@ -317,7 +315,8 @@ def test_a_broken_name_is_one_incident_until_it_succeeds(batch, pause, has_run_b
         story.steadily(pause)
         story.restart()
     (alert,) = story.told
-    assert (alert.kind, alert.finding.job_names) == ("problem", ("invoice",))
+    assert alert.kind == "problem"
+    assert alert.finding.job_names == ("invoice",)
     assert "invoice" in alert.finding.what
     for _job in range(10):
         story.run("invoice")

@@ -37,7 +37,9 @@ def test_point_keeps_its_worst_round_and_gaps_are_preserved(tmp_path):
     assert first == RoundMetrics(
         waiting=5, oldest=20, completed=60, failed=6, seconds=120, workers=2
     )
-    assert (first.throughput, first.failures_per_minute, last.throughput) == (30, 3, None)
+    assert first.throughput == 30
+    assert first.failures_per_minute == 3
+    assert last.throughput is None
     assert gap == (WEEK + 300, None)
     assert [point for _at, point in history.get_memory_series(DAY, WEEK + 900)] == [
         (4, 9),
@@ -83,7 +85,8 @@ def test_foreign_state_is_rejected_and_kept(tmp_path, state, code):
         before = (tmp_path / "state.json").read_bytes()
         with pytest.raises(SturdisError) as exc_info:
             folder.load("server")
-    assert (exc_info.value.code, (tmp_path / "state.json").read_bytes()) == (code, before)
+    assert exc_info.value.code == code
+    assert (tmp_path / "state.json").read_bytes() == before
 
 
 def test_a_folder_serves_one_watcher_at_a_time(tmp_path):

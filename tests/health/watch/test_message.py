@@ -272,9 +272,11 @@ def test_a_digest_is_short_quiet_and_pages_nobody():
         for n in range(50)
     ]
     message = AlertMessage("s", notices)
-    assert (message.title, message.priority) == ("[s] Daily digest", Priority.LOW)
+    assert message.title == "[s] Daily digest"
+    assert message.priority == Priority.LOW
     *_first, likewise, other_kind = lines = message.summary().splitlines()
-    assert (len(lines), likewise.endswith("and 29 more")) == (12, True)
+    assert len(lines) == 12
+    assert likewise.endswith("and 29 more") is True
     assert other_kind.startswith("q49: ")
     assert not any(map(incidents.get_incident_name, notices))
 

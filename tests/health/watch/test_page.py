@@ -146,7 +146,8 @@ def test_metrics_list_each_queue_and_finding_once(watcher):
     names = {name for name, *_labels in values}
     assert names >= {metric.name for metric in QUEUE_METRICS}
     assert not [name for name in names if name.startswith("sturdis_archive")]
-    assert (values["redis_up",], values["redis_aof_enabled",]) == (1, 1)
+    assert values["redis_up",] == 1
+    assert values["redis_aof_enabled",] == 1
     assert values["bullmq_job_count", "bull", "mails", "waiting"] == 3
     assert values["bullmq_job_count", HOSTILE, "bull", "waiting"] == 2
     assert values["bullmq_oldest_waiting_job_age_seconds", "bull", "mails"] >= HOUR

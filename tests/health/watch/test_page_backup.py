@@ -83,7 +83,8 @@ def test_is_as_fresh_as_the_last_check(tmp_path, mode):
             cached_at = watcher.run_check().archive.at
             assert sturdis("archive", "test", env.url, env.address).returncode == 0
             archive = watcher.run_check().archive
-            assert (archive.at, archive.proof.jobs) == (cached_at, 3)
+            assert archive.at == cached_at
+            assert archive.proof.jobs == 3
         with env.backup():
             wait_until(lambda: lease.read(env.store).auto_restore is False, "it has taken over")
             assert not backup.may_restore_automatically(advice, ())

@@ -129,7 +129,8 @@ def test_running_out_of_connections_is_reported_each_time(server, tmp_path):
                 for _connection in range(40):
                     leaked.enter_context(socket.create_connection((LOOPBACK, server.port)))
                 alert = wait_for_notice(watching).finding
-            assert (alert.id, alert.severity) == ("clients", Severity.CRITICAL)
+            assert alert.id == "clients"
+            assert alert.severity == Severity.CRITICAL
             assert "3 unfinished jobs in 1 queue (mails)" in alert.seen
             if outage == 0:
                 assert wait_for_notice(watching).recovery == "Redis has free connections again"
@@ -157,7 +158,8 @@ def test_a_critical_finding_without_an_alert_reaches_the_dashboard(
             assert not watching.run_check().unalerted
         run_jobs(server, "mails", 4, end="failed")
         by_doctor = doctor(TargetRequest(url_of(server)), None).found[0]
-        assert (by_doctor.id, by_doctor.severity) == ("jobs.failing", Severity.CRITICAL)
+        assert by_doctor.id == "jobs.failing"
+        assert by_doctor.severity == Severity.CRITICAL
         for _round in range(3):
             assert [finding.id for finding in watching.run_check().unalerted] == ["jobs.failing"]
         run_jobs(server, "mails", 20)

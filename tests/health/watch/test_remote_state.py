@@ -53,7 +53,8 @@ def test_another_server_gets_the_lease_only_as_a_replacement(target, may_adopt, 
     for now in range(30):
         production.advance(now)
         other.advance(now)
-    assert (production.confirm(), other.other_target) == (True, "redis")
+    assert production.confirm() is True
+    assert other.other_target == "redis"
     if not is_killed:
         production.release()
     for now in range(30, 60):
@@ -112,7 +113,8 @@ def test_newer_complete_state_wins(tmp_path, local_time, is_partial, winner):
         "../outside": "",
     }
     state = install_snapshot(tmp_path, "redis", StateSnapshot(files), None)
-    assert (state.confirmed_backup, state.is_partial) == (winner, False)
+    assert state.confirmed_backup == winner
+    assert state.is_partial is False
     assert (tmp_path / "activity.json").read_text() == winner
     assert not (tmp_path.parent / "outside").exists()
 

@@ -71,7 +71,8 @@ def test_missed_events_are_not_a_quiet_producer():
     story.steadily(60)
     story.now += HOUR
     story.tally.mark_events_missed(story.now)
-    assert (story.round(), story.unusual) == ([], {})
+    assert story.round() == []
+    assert story.unusual == {}
 
 
 def test_a_required_job_is_missed_although_others_run():
@@ -106,7 +107,8 @@ def test_names_with_ids_are_capped_and_evict_no_real_name():
         story.run("".join(chr(97 + int(digit)) for digit in str(number)))
     story.round()
     names = story.activity.names
-    assert (names["invoice-*"].completed, names["digest"].completed) == (300, 2)
+    assert names["invoice-*"].completed == 300
+    assert names["digest"].completed == 2
     assert len(names) <= MAX_NAMES + 1
     assert story.activity.total.completed == 602
     stored = formats.encode(story.tally.record)
@@ -121,4 +123,5 @@ def test_only_jobs_of_the_last_round_count_as_settled():
     story.work()
     story.work()
     story.round()
-    assert (story.activity.recent.completed, story.activity.settled) == (2, 1)
+    assert story.activity.recent.completed == 2
+    assert story.activity.settled == 1

@@ -43,7 +43,8 @@ def test_a_draining_backlog_belongs_to_its_outage(minutes, fetched):
     problem, easing, end = story.told
     assert easing.resolution_headline == "Partly resolved: workers are back"
     assert easing.note.startswith("Still open: ")
-    assert (end.effective_outcome, end.key) == ("Resolved", problem.key)
+    assert end.effective_outcome == "Resolved"
+    assert end.key == problem.key
 
 
 @pytest.mark.parametrize("is_fetched", [False, True])

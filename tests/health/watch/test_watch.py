@@ -62,13 +62,18 @@ def test_message_is_delivered_once_despite_refusal_and_restart(server, tmp_path)
         flaky.status = 503
         with make_watcher(server, tmp_path, ["workers.none:dead"], **urls) as watching:
             assert poll_notices(watching, 2) == [("problem", "workers.none", "mails")]
-        assert (len(flaky.bodies), len(steady.bodies), steady.beats) == (0, 1, 1)
+        assert len(flaky.bodies) == 0
+        assert len(steady.bodies) == 1
+        assert steady.beats == 1
         flaky.status = 200
         with make_watcher(server, tmp_path, ["workers.none:dead"], **urls) as watching:
             assert poll_notices(watching) == []
             figures = watching.history.queue("bull:mails", HOUR, watching.view.at)[-1][1]
-        assert (flaky.bodies, steady.beats) == (steady.bodies, 2)
-    assert (figures.waiting, figures.workers, figures.throughput) == (3, 0, 0)
+        assert flaky.bodies == steady.bodies
+        assert steady.beats == 2
+    assert figures.waiting == 3
+    assert figures.workers == 0
+    assert figures.throughput == 0
     assert figures.oldest >= HOUR
     assert not [path for path in (tmp_path / "state").iterdir() if b"s3cret" in path.read_bytes()]
 
@@ -287,10 +292,8 @@ def test_failing_resolves_on_new_completions_and_lists_leftovers(server, tmp_pat
     assert end.effective_outcome == "Over, but failed jobs are left"
     assert "The queue has 20 failed jobs." in end.note
     run_printed_command(end.to_dict()["retry"].partition("    ")[0] + " --yes")
-    assert (server.call("ZCARD", "bull:mails:failed"), server.call("LLEN", "bull:mails:wait")) == (
-        0,
-        20,
-    )
+    assert server.call("ZCARD", "bull:mails:failed") == 0
+    assert server.call("LLEN", "bull:mails:wait") == 20
 
 
 @pytest.mark.slow

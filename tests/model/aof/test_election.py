@@ -45,7 +45,8 @@ def test_new_master_increases_the_term_despite_a_slow_clock():
     first = stamps.advance(None, "a" * 40, now=1000)
     second = stamps.advance(first, "a" * 40, now=2000)
     third = stamps.advance(second, "b" * 40, now=5)
-    assert (second.term, second.sequence) == (1000, 2)
+    assert second.term == 1000
+    assert second.sequence == 2
     assert third == PositionStamp(
         term=1001, sequence=3, history=f"{first.lineage}.{'b' * 12}", parent=first.history, branch=2
     )

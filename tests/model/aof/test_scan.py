@@ -70,7 +70,8 @@ def test_trailing_zeros_are_reported_and_truncated(units, count, data):
 def test_locates_invalid_bytes(before, behind, odd):
     content = b"".join(before)
     result = scan([content, odd, b"".join(behind), b"."])
-    assert (result.safe_end, result.tail) == (len(content), TailKind.CORRUPT)
+    assert result.safe_end == len(content)
+    assert result.tail == TailKind.CORRUPT
     assert len(content) <= result.fault < len(content) + len(odd)
 
 
@@ -138,11 +139,9 @@ def test_corrupt_length_is_not_mistaken_for_a_torn_write():
     damaged = SET + SET.replace(b"$1\r\nk", b"$991\r\nk")
     assert scan([damaged]).tail is TailKind.TORN_COMMAND
     result = scan([damaged, SET])
-    assert (result.safe_end, result.tail, result.fault) == (
-        len(SET),
-        TailKind.CORRUPT,
-        len(damaged),
-    )
+    assert result.safe_end == len(SET)
+    assert result.tail == TailKind.CORRUPT
+    assert result.fault == len(damaged)
 
 
 def test_long_argument_is_buffered_once():
@@ -150,5 +149,6 @@ def test_long_argument_is_buffered_once():
     many = 512  # 32 MiB; joined at every chunk, 8 GiB would be copied
     head = b"*2\r\n$3\r\nSET\r\n$%d\r\n" % (many * len(chunk))
     result = scan(itertools.chain([head], itertools.repeat(chunk, many), [b"\r\n"]))
-    assert (result.tail, result.safe_end) == (TailKind.NONE, result.size)
+    assert result.tail == TailKind.NONE
+    assert result.safe_end == result.size
     assert resp.CRLF == b"\r\n"

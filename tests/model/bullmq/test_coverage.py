@@ -59,7 +59,8 @@ def test_every_gap_makes_a_coverage_incomplete_and_is_named():
         "database 1: refused": SearchCoverage(failures=("database 1: refused",)),
     }
     for gap, coverage in gaps.items():
-        assert (str(coverage), coverage.is_complete) == (gap, False)
+        assert str(coverage) == gap
+        assert coverage.is_complete is False
         assert not merge_node_coverage(
             [SearchCoverage(), SearchCoverage(failures=coverage.gaps)]
         ).is_complete

@@ -61,7 +61,9 @@ def test_runnable_or_unknown_keys_are_not_leaks(job):
 )
 def test_a_legacy_repeatable_is_read_from_its_key(member, shown, end_ms):
     scheduler = Scheduler.from_hash(member, 1, {})
-    assert (str(scheduler), scheduler.end_ms, scheduler.has_template) == (shown, end_ms, False)
+    assert str(scheduler) == shown
+    assert scheduler.end_ms == end_ms
+    assert scheduler.has_template is False
 
 
 def test_the_limit_of_a_legacy_repeatable_is_read_from_its_last_job():

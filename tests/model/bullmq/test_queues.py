@@ -94,9 +94,11 @@ def test_a_key_of_another_type_is_not_counted():
 
 def test_marker_is_not_a_job():
     idle = make_snapshot(waiting=1, wait_end=(b"0:1797508162983",))
-    assert (idle.counts["waiting"], idle.next_jobs) == (0, ())
+    assert idle.counts["waiting"] == 0
+    assert idle.next_jobs == ()
     busy = make_snapshot(waiting=3, wait_end=(b"7", b"0:0"), first=(b"9",))
-    assert (busy.counts["waiting"], busy.next_jobs) == (2, ("7", "9"))
+    assert busy.counts["waiting"] == 2
+    assert busy.next_jobs == ("7", "9")
 
 
 def test_reports_leftovers_of_older_versions():
@@ -113,7 +115,8 @@ def test_a_name_with_a_colon_names_its_own_queue_and_workers():
     """Bull and BullMQ 1 to 4 allow one; nothing in the keys says where the prefix ends."""
     queue = queues.queue_from_key(b"bull:a:b:meta")
     assert queue is not None
-    assert (queue.short_name, MAILS.short_name) == ("bull:a:b", "mails")
+    assert queue.short_name == "bull:a:b"
+    assert MAILS.short_name == "mails"
     assert queues.parse_queue_name(queue.short_name).base == queue.base
     assert f"bull:{b64encode(b'a:b').decode()}" in queue.worker_names
     assert f"bull:a:{b64encode(b'b').decode()}" in queue.worker_names

@@ -20,7 +20,8 @@ def test_server_written_rdb_is_intact(server):
     data = bases.write(server).data
     verdict = verify(data)
     assert verdict.intact
-    assert (verdict.checksum, verdict.end) == (ChecksumStatus.RIGHT, len(data))
+    assert verdict.checksum == ChecksumStatus.RIGHT
+    assert verdict.end == len(data)
     assert verdict.format is not None
     assert data.startswith(str(verdict.format).encode())
 
@@ -51,7 +52,8 @@ def test_without_a_checksum_the_records_are_read(server):
     for commands in (b"", COMMANDS):
         verdict = verify(data[:-8] + bytes(8) + commands)
         assert verdict.intact
-        assert (verdict.checksum, verdict.end) == (ChecksumStatus.ABSENT, len(data))
+        assert verdict.checksum == ChecksumStatus.ABSENT
+        assert verdict.end == len(data)
     damaged = data[:9000] + bytes(5000) + data[14000:-8] + bytes(8)  # more than a value
     assert verify(damaged).problem.startswith("byte ")
 

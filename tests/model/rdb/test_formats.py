@@ -48,11 +48,13 @@ def test_a_record_is_read_and_survives_damage_elsewhere(name):
     header, head, content, expected = RECORDS[name]
     data = rdb(header, head, SELECT_0, jobs(range(100)), content, jobs(range(100, 110)))
     verdict = verify(data, by_records=True)
-    assert (verdict.intact, detect_newer_format(data, verdict)) == (True, "")
+    assert verdict.intact is True
+    assert detect_newer_format(data, verdict) == ""
     assert not salvage(data).losses
     damaged = zero_sector(data)
     result = salvage(damaged)
-    assert (len(result.losses), result.newer) == (1, "")
+    assert len(result.losses) == 1
+    assert result.newer == ""
     written = b"".join(writer.write(damaged, result))
     assert written.startswith(header + head)
     assert content in written
@@ -84,7 +86,8 @@ def test_a_real_server_loads_the_handmade_record(name, server):
 def test_a_hash_whose_template_is_lost_is_a_loss():
     data = rdb(b"REDIS0015", SELECT_0, jobs(range(9)), RECORDS["32"][2], jobs(range(10, 20)))
     (loss,) = salvage(data).losses
-    assert (loss.keys[-1], loss.why) == (b"k", "the hash's template is missing")
+    assert loss.keys[-1] == b"k"
+    assert loss.why == "the hash's template is missing"
 
 
 @pytest.mark.parametrize("version", [1, 2, 3, 4])
@@ -92,11 +95,9 @@ def test_a_hash_whose_template_is_lost_is_a_loss():
 def test_formats_below_5_end_without_a_checksum(version, commands):
     data = b"REDIS%04d" % version + SELECT_0 + record(0, b"key", string(b"value")) + b"\xff"
     verdict = verify(data + commands, by_records=True)
-    assert (verdict.problem, verdict.checksum, verdict.end) == (
-        "",
-        ChecksumStatus.ABSENT,
-        len(data),
-    )
+    assert verdict.problem == ""
+    assert verdict.checksum == ChecksumStatus.ABSENT
+    assert verdict.end == len(data)
     assert checksum.passes_checksum(data)
     assert not verify(data[:-3]).intact
 
@@ -127,7 +128,8 @@ def test_unknown_record_means_a_newer_server(name, has_checksum):
     data = build_rdb_with_unknown(name, checksum=has_checksum)
     for content in (data, data + COMMANDS):
         verdict = verify(content, by_records=True)
-        assert (verdict.problem, verdict.end) == ("", len(data))
+        assert verdict.problem == ""
+        assert verdict.end == len(data)
         assert "unknown type" in detect_newer_format(content, verdict)
     assert "unknown type" in salvage(zero_sector(data)).newer
 

@@ -191,7 +191,8 @@ def test_lost_keys_are_named_where_their_names_are_readable(server):
     damaged = data[:value] + b"\xff" * 9 + data[value + 9 :]
     salvaged = salvage(damaged)
     (loss,) = salvaged.losses
-    assert (loss.database, loss.keys[-1]) == (database, key)
+    assert loss.database == database
+    assert loss.keys[-1] == key
     missing = truth.keys() - records(damaged).keys()
     places = sorted(truth, key=lambda db_key: truth[db_key][0])
     index = places.index((database, key))
@@ -321,7 +322,8 @@ def test_truncated_checksum_or_trailing_bytes_lose_no_key(server):
     truth = records(data).keys()
     for cut in (1, 7, 8, 9):
         salvaged = salvage(data[:-cut])
-        assert (salvaged.kept_key_counts, salvaged.losses) == (salvaged.announced, ()), cut
+        assert salvaged.kept_key_counts == salvaged.announced, cut
+        assert salvaged.losses == (), cut
     assert records(data + b"stale bytes").keys() == truth
     assert bases.load(server, b"".join(writer.write(data[:-8], salvage(data[:-8])))) == bases.load(
         server, data

@@ -58,7 +58,8 @@ def test_panels_are_unique_and_do_not_overlap():
 def test_panels_query_the_chosen_source_and_deployment():
     model = dashboard.build_dashboard_json(SPEC)
     (variable,) = model["templating"]["list"]
-    assert (variable["type"], variable["query"]) == ("datasource", "prometheus")
+    assert variable["type"] == "datasource"
+    assert variable["query"] == "prometheus"
     graphs = [panel for panel in model["panels"] if panel["type"] != "row"]
     assert len(graphs) == len([*dashboard.iter_panels(SPEC)])
     for panel in graphs:

@@ -30,7 +30,8 @@ def sh(shell_name, tmp_path):
         script = tmp_path / "script.sh"
         script.write_text("\n".join((functions, *commands)))
         result = shell.run(script, environ={"ADDRESSES": "127.0.0.1"})
-        assert (result.returncode, result.stderr) == (0, "")
+        assert result.returncode == 0
+        assert result.stderr == ""
         return result.stdout.splitlines()
 
     return run

@@ -144,7 +144,8 @@ def test_environment_can_reset_storage_class_and_drop_a_label():
         source="sturdis.yaml",
     )
     prod = file.get_deployment("prod").spec
-    assert (prod.storage.storage_class, prod.labels) == (None, {"c": "d"})
+    assert prod.storage.storage_class is None
+    assert prod.labels == {"c": "d"}
     assert file.base.spec.storage.storage_class == "longhorn-replicated"
     written = tree.render_tree(file, None)[
         "apps/infrastructure/redis/overlays/prod/statefulset.patch.yaml"

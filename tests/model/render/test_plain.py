@@ -311,7 +311,8 @@ def test_only_a_torn_file_is_loaded_twice_and_damage_is_left_alone(server, shell
             wait_until_written(conn)
         return capfd.readouterr().out.count("DB loaded from append only file")
 
-    assert (loads(), loads()) == (0, 1)
+    assert loads() == 0
+    assert loads() == 1
     increment = max(tmp_path.glob("appendonlydir/*.incr.aof"), key=os.path.getmtime)
     os.truncate(increment, increment.stat().st_size - 20)
     assert loads() == 2

@@ -203,5 +203,6 @@ def test_rejects_unknown_probe_kind(server, shell, tmp_path):
     script.write_text(render_probe_script())
     for args in ((), ("live",), ("", "alive")):
         result = shell.run(script, *args)
-        assert (result.returncode, result.stdout) == (2, "")
+        assert result.returncode == 2
+        assert result.stdout == ""
         assert "alive|ready" in result.stderr

@@ -36,7 +36,8 @@ def test_render_is_idempotent(spec):
     assert f"\nnew     {APPLICATION}\n" in first.stdout
     before = read_files(spec / "out")
     second = sturdis("render", "-o", "out")
-    assert (second.returncode, second.stdout) == (0, "out is up to date\n")
+    assert second.returncode == 0
+    assert second.stdout == "out is up to date\n"
     assert read_files(spec / "out") == before
 
 
@@ -115,7 +116,8 @@ def test_files_beside_the_tree_are_left_alone(spec):
 
 def test_requires_a_repository_that_argo_cd_can_read(home):
     result = sturdis("render", "-o", "out")
-    assert (error_code(result), result.returncode) == ("spec.no_repository", 2)
+    assert error_code(result) == "spec.no_repository"
+    assert result.returncode == 2
     assert not (home / "out").exists()
     assert sturdis("render", "--stdout").returncode == 0
 
@@ -152,7 +154,8 @@ def test_stdout_prints_the_objects_of_one_environment(spec):
 
 def test_unknown_environment_gets_a_suggestion(spec):
     result = sturdis("render", "-o", "out", "--env", "prd")
-    assert (error_code(result), result.returncode) == ("usage", 2)
+    assert error_code(result) == "usage"
+    assert result.returncode == 2
     assert "if you meant prod, pass --env prod" in result.stderr
     assert not (spec / "out").exists()
 
@@ -239,7 +242,8 @@ def test_does_not_follow_symlinks(part, spec):
     link.symlink_to(spec / ("token" if part == APPLICATION else "."))
     for options in (["--check"], ["--yes"]):
         result = sturdis("render", "-o", "out", *options)
-        assert (result.returncode, error_code(result)) == (15, "output.file")
+        assert result.returncode == 15
+        assert error_code(result) == "output.file"
         assert "s3cret" not in result.stdout + result.stderr
     assert (spec / "token").read_text() == "s3cret"
 
@@ -257,4 +261,5 @@ def test_reports_work_tree_that_git_cannot_read(spec):
 def test_empty_storage_class_means_default(spec):
     (spec / "sturdis.yaml").write_text('storage: {class: ""}\n')
     printed = sturdis("render", "--stdout")
-    assert (printed.returncode, "storageClassName" in printed.stdout) == (0, False)
+    assert printed.returncode == 0
+    assert "storageClassName" not in printed.stdout

@@ -49,7 +49,8 @@ def test_the_defaults_are_the_deployment_of_the_readme():
         "redis-exporter",
     ]
     (port,) = manifests["service.yaml"]["spec"]["ports"]
-    assert (manifests["service.yaml"]["metadata"]["name"], port["port"]) == ("redis", 6379)
+    assert manifests["service.yaml"]["metadata"]["name"] == "redis"
+    assert port["port"] == 6379
     (template,) = workload["spec"]["volumeClaimTemplates"]
     assert template["spec"]["storageClassName"] == "longhorn-replicated"
     assert template["spec"]["resources"] == {"requests": {"storage": "10Gi"}}
@@ -136,7 +137,9 @@ def test_the_pod_is_confined_and_has_no_token():
     pod = render_pod_spec(Spec())
     assert pod["automountServiceAccountToken"] is False
     user = pod["securityContext"]
-    assert (user["runAsUser"], user["runAsGroup"], user["fsGroup"]) == (999, 999, 999)
+    assert user["runAsUser"] == 999
+    assert user["runAsGroup"] == 999
+    assert user["fsGroup"] == 999
     for container_spec in pod["containers"]:
         assert container_spec["securityContext"]["readOnlyRootFilesystem"] is True
         assert container_spec["securityContext"]["capabilities"] == {"drop": ["ALL"]}
@@ -245,7 +248,8 @@ def test_shared_namespace_is_unchanged():
 def test_claim_template_causes_no_argo_cd_drift():
     (template,) = objects.deployment(Spec())["statefulset.yaml"]["spec"]["volumeClaimTemplates"]
     # Kubernetes fills in the first two, and Argo CD does not.
-    assert (template["apiVersion"], template["kind"]) == ("v1", "PersistentVolumeClaim")
+    assert template["apiVersion"] == "v1"
+    assert template["kind"] == "PersistentVolumeClaim"
     assert "status" not in template
 
 

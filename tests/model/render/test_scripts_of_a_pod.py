@@ -206,4 +206,6 @@ def test_signal_during_the_scan_aborts_the_start(shell, tmp_path):
         process.send_signal(signal.SIGTERM)
         go.write_text("go\n")
         out, err = process.communicate()
-    assert (process.returncode, out, err) == (128 + signal.SIGTERM, "", "")
+    assert process.returncode == 128 + signal.SIGTERM
+    assert out == ""
+    assert err == ""

@@ -16,7 +16,8 @@ def test_busy_master_stays_and_dead_master_is_replaced(tmp_path):
         epoch = master.sentinel_view()["config-epoch"]
         assert master.call("EVAL", LONG_SCRIPT, 1, "runs", "3.5") == 1
         wait_until(lambda: all(pod.call("GET", "runs") == b"1" for pod in pods), "the replicas")
-        assert (wait_until_settled(pods), master.sentinel_view()["config-epoch"]) == (master, epoch)
+        assert wait_until_settled(pods) == master
+        assert master.sentinel_view()["config-epoch"] == epoch
         master.delete()
         others = [pod for pod in pods if pod is not master]
         wait_until(lambda: "master" in [pod.info().get("role") for pod in others], "a failover")

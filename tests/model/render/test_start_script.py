@@ -58,11 +58,13 @@ def check_case(case: Case, shell: Shell, data: Path) -> None:
     write(data, case.files)
     result = run(shell, data)
     expected = case.files if case.after is None else case.after
-    assert (get_error_code(result), read_files(data)) == (case.code, expected)
+    assert get_error_code(result) == case.code
+    assert read_files(data) == expected
     assert ("mended: " in result.stdout) == (expected != case.files)
     if expected != case.files:
         second_result = run(shell, data)
-        assert (get_error_code(second_result), read_files(data)) == ("", expected)
+        assert get_error_code(second_result) == ""
+        assert read_files(data) == expected
         assert "mended" not in second_result.stdout
 
 

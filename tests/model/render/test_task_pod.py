@@ -38,11 +38,10 @@ def test_archiver_and_task_get_service_account_and_only_the_ca_certificate():
     for pod in (manifests["archive.yaml"]["spec"]["template"]["spec"], task["spec"]):
         (container,) = pod["containers"]
         environ = {entry["name"]: entry.get("value") for entry in container["env"]}
-        assert (pod["serviceAccountName"], pod["securityContext"]["fsGroup"]) == ("backup", 65532)
-        assert (environ["AWS_REGION"], environ["AWS_ENDPOINT_URL"]) == (
-            "eu-west-1",
-            "https://s3.corp",
-        )
+        assert pod["serviceAccountName"] == "backup"
+        assert pod["securityContext"]["fsGroup"] == 65532
+        assert environ["AWS_REGION"] == "eu-west-1"
+        assert environ["AWS_ENDPOINT_URL"] == "https://s3.corp"
         (volume,) = (entry for entry in pod["volumes"] if "secret" in entry)
         (item,) = volume["secret"]["items"]
         (mount,) = (entry for entry in container["volumeMounts"] if entry["name"] == volume["name"])

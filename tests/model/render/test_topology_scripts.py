@@ -92,7 +92,8 @@ def test_member_keeps_its_volume_with_or_without_the_first_pod(is_up, tmp_path):
     with member if is_up else contextlib.nullcontext():
         process = start_retirement(data, port, ports.free_port())
         process.communicate()
-    assert (process.returncode, read_files(data)) == (0, before)
+    assert process.returncode == 0
+    assert read_files(data) == before
 
 
 @pytest.mark.tier("redis-server")

@@ -50,7 +50,8 @@ def test_json_is_itself_a_spec(spec):
 @pytest.mark.parametrize("verb", [("spec", "show"), ("up", "--ephemeral"), ("verify",)])
 def test_rejects_unknown_environment_before_running(verb, spec):
     result = sturdis(*verb, "--spec", str(spec), "--env", "prdo")
-    assert (result.returncode, error_code(result)) == (2, "usage")
+    assert result.returncode == 2
+    assert error_code(result) == "usage"
     assert "if you meant prod, pass --env prod" in result.stderr
     default_result = sturdis(*verb, "--env", "pord", cwd=spec.parent)
     assert "if you meant prod, pass --env prod" in default_result.stderr
@@ -78,7 +79,8 @@ def test_reports_unreadable_file(content, told, tmp_path):
     path = tmp_path / "x.yaml"
     path.write_bytes(content)
     result = sturdis("spec", "show", "--spec", str(path))
-    assert (result.returncode, error_code(result)) == (2, "spec.unreadable")
+    assert result.returncode == 2
+    assert error_code(result) == "spec.unreadable"
     assert f"  Reason: {told}\n" in result.stderr
 
 
@@ -86,7 +88,8 @@ def test_ignores_byte_order_mark(tmp_path):
     path = tmp_path / "x.yaml"
     path.write_bytes(b"\xef\xbb\xbfname: mine\r\nmemory: {limit: 256Mi}\r\n")
     values = json.loads(sturdis("spec", "show", "--spec", str(path), "--json").stdout)
-    assert (values["name"], values["memory"]["limit"]) == ("mine", "256Mi")
+    assert values["name"] == "mine"
+    assert values["memory"]["limit"] == "256Mi"
 
 
 def show_spec(**environ: str):
@@ -123,7 +126,8 @@ def test_conflicting_default_specs_require_a_choice():
     Path("sturdis.yaml").write_text("name: long\n")
     Path("sturdis.yml").write_text("name: short\n")
     result = sturdis("spec", "show")
-    assert (result.returncode, error_code(result)) == (2, "spec.invalid")
+    assert result.returncode == 2
+    assert error_code(result) == "spec.invalid"
     assert "both sturdis.yaml and sturdis.yml" in result.stderr
     assert json.loads(show_spec(STURDIS_SPEC="sturdis.yml").stdout)["name"] == "short"
 
@@ -135,4 +139,5 @@ def test_equal_default_specs_warn_unless_linked():
     assert "and an identical sturdis.yml" in sturdis("spec", "show").stderr
     Path("sturdis.yaml").unlink()
     Path("sturdis.yaml").symlink_to("sturdis.yml")
-    assert (load.load_spec().name, load.get_duplicate_file_warning()) == ("same", "")
+    assert load.load_spec().name == "same"
+    assert load.get_duplicate_file_warning() == ""

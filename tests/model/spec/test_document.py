@@ -101,7 +101,8 @@ def test_editors_accept_the_version_and_durations():
 )
 def test_the_spec_takes_durations(keep, passed_on):
     spec = specfile.parse(f"archive: {{keep: {keep}, maxLoss: 1m30s}}", source="x.yaml")
-    assert (specs.format_backup_retention(spec), specs.max_loss_seconds(spec)) == (passed_on, 90)
+    assert specs.format_backup_retention(spec) == passed_on
+    assert specs.max_loss_seconds(spec) == 90
 
 
 @pytest.mark.parametrize(

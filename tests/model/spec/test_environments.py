@@ -71,10 +71,13 @@ environments:
 """)
     base = file.base.spec
     prod = file.get_deployment("prod").spec
-    assert (prod.memory.limit, prod.memory.maxmemory) == ("4Gi", "1Gi")
-    assert (prod.monitoring.queues, prod.monitoring.exporter.port) == (("c",), 9122)
+    assert prod.memory.limit == "4Gi"
+    assert prod.memory.maxmemory == "1Gi"
+    assert prod.monitoring.queues == ("c",)
+    assert prod.monitoring.exporter.port == 9122
     assert prod.monitoring.thresholds.connections == 500
-    assert (base.memory.limit, base.monitoring.queues) == ("2Gi", ("a", "b"))
+    assert base.memory.limit == "2Gi"
+    assert base.monitoring.queues == ("a", "b")
     assert base.monitoring.thresholds.connections == 100
 
 
@@ -92,7 +95,8 @@ environments:
   prod: {persistence: {fsync: null}, access: {passwordSecret: null}}
 """)
     prod = file.get_deployment("prod").spec
-    assert (prod.persistence.fsync, prod.access.password_secret) == ("everysec", None)
+    assert prod.persistence.fsync == "everysec"
+    assert prod.access.password_secret is None
     assert file.base.spec.access.password_secret == "redis-password"
 
 

@@ -33,8 +33,10 @@ persistence: {fsync: always}
 monitoring: {exporter: {port: 9122}}
 """
     spec = file.parse(text, source="x.yaml")
-    assert (spec.name, spec.persistence.fsync) == ("queues", "always")
-    assert (specs.memory_limit(spec), specs.maxmemory(spec)) == (2 << 30, 1 << 30)
+    assert spec.name == "queues"
+    assert spec.persistence.fsync == "always"
+    assert specs.memory_limit(spec) == 2 << 30
+    assert specs.maxmemory(spec) == 1 << 30
     assert spec.monitoring.exporter.port == 9122
 
 

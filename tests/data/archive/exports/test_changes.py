@@ -228,9 +228,11 @@ def test_a_change_without_an_event_waits_for_the_next_full_export(backup_env):
     seed_jobs(backup_env.server, "mails", 2)
     first = backup_env.export()
     backup_env.server.call("HSET", "bull:mails:1", "data", '{"new":1}')
-    assert (export_job_data(), backup_env.last.full_ms) == ("{}", first.time_ms)
+    assert export_job_data() == "{}"
+    assert backup_env.last.full_ms == first.time_ms
     backup_env.baseline.full_every_ms = 1
-    assert (export_job_data(), backup_env.last.full_ms) == ('{"new":1}', None)
+    assert export_job_data() == '{"new":1}'
+    assert backup_env.last.full_ms is None
 
 
 @pytest.mark.slow
@@ -260,4 +262,5 @@ def test_includes_child_added_to_an_idle_queue_during_export(backup_env):
             seed_jobs(backup_env.server, "parts", 1)
 
     _mails, parts = backup_env.export(add_child).queues
-    assert (parts.jobs, parts.progress.last_id) == (2, 2)
+    assert parts.jobs == 2
+    assert parts.progress.last_id == 2

@@ -139,7 +139,8 @@ def test_the_advice_resumes_a_queue_of_another_database(backup_env):
         backup_env.try_restore("--queue", "mails").stdout.partition("workers continue, run:\n")[2]
     )
     backup_env.server.call("SWAPDB", 0, 3)
-    assert (get_waiting_ids(backup_env.server), is_paused(backup_env.server)) == (["1", "2"], False)
+    assert get_waiting_ids(backup_env.server) == ["1", "2"]
+    assert is_paused(backup_env.server) is False
 
 
 @pytest.mark.slow
@@ -241,7 +242,8 @@ def test_bull_jobs_missing_after_a_gap_are_listed_and_restorable(backup_env, whi
     assert json.loads(restore("--dry-run", "--json", "--include-removed"))["jobs"] == 5
     summary = json.loads(restore("--json"))
     assert sorted(job["id"] for job in summary["vanished"]) == ["1", "2", "3", "4"]
-    assert (summary["exports_ms"], get_waiting_ids(backup_env.server)) == ([last.time_ms], ["5"])
+    assert summary["exports_ms"] == [last.time_ms]
+    assert get_waiting_ids(backup_env.server) == ["5"]
     for _again in range(2):
         restore("--include-removed")
         assert sorted(get_waiting_ids(backup_env.server)) == ["1", "2", "3", "4", "5"]
@@ -382,7 +384,8 @@ def test_a_parent_gets_the_result_of_a_child_that_ran_since(backup_env):
         app(build_finish_script(1) + "await queue('mails').drain();")
 
         summary = backup_env.restore()
-        assert (summary["jobs"], summary["stuck_parents"]) == (2, 0)
+        assert summary["jobs"] == 2
+        assert summary["stuck_parents"] == 0
         app(build_finish_script(1))
         assert get_waiting_ids(backup_env.server) == [parent]
         values = app(f"return (await queue('mails').getJob('{parent}')).getChildrenValues()")
@@ -504,7 +507,8 @@ def test_a_cluster_is_exported_whole_or_not_at_all(tmp_path):
             homes[name] = find_key_owner(servers, name)
             seed_jobs(homes[name], name, 10)
         record = backup_env.export()
-        assert (record.masters, record.jobs) == (2, 40)
+        assert record.masters == 2
+        assert record.jobs == 40
         assert ExportBackupEnv(servers[1], backup_env.address).archive("test")["jobs"] == 40
 
         far = next(name for name in names if homes[name] is servers[1])

@@ -143,7 +143,8 @@ def test_restores_flows_schedulers_and_new_queues(server, backup_env, app):
     after = app(
         "return [await queue('mails').getJobCounts(), await queue('mails').getJobSchedulers()]"
     )
-    assert (after, summary["stuck_parents"]) == (before, 0)
+    assert after == before
+    assert summary["stuck_parents"] == 0
     assert sturdis("queues", "check", backup_env.url).returncode == 0
 
 
@@ -205,7 +206,8 @@ def test_removal_by_the_application_is_not_a_loss(server, backup_env, app):
         app("await queue('mails').clean(0, 0, 'wait');")
         assert backup_env.status().problems == ()
     with backup_env.running():
-        assert (backup_env.status().held, len(backup_env.status().quiet)) == ((), 1)
+        assert backup_env.status().held == ()
+        assert len(backup_env.status().quiet) == 1
     assert backup_env.restore("--queue", "mails", "--to", "before:clean")["jobs"] == 3
 
 
@@ -236,7 +238,8 @@ def test_lists_jobs_that_may_have_run_during_archiver_downtime(server, backup_en
         assert "gap in mails" in backup_env.status().notes[0]
     summary = backup_env.restore("--all-queues")
     assert [job["id"] for job in summary["may_have_run"]] == ["1", "2"]
-    assert (summary["jobs"], summary["since_export"][0]["paused"]) == (3, True)
+    assert summary["jobs"] == 3
+    assert summary["since_export"][0]["paused"] is True
 
 
 def test_writes_a_missing_marker_again_despite_the_change_log(backup_env, app):
@@ -255,7 +258,8 @@ def test_a_new_archiver_continues_where_the_last_ended(server, backup_env, app):
         pass
     app(finish(3) + "await queue('mails').drain();")
     with backup_env.running():
-        assert (backup_env.losses(), backup_env.status().notes) == ([("drain", 1)], ())
+        assert backup_env.losses() == [("drain", 1)]
+        assert backup_env.status().notes == ()
     backup_env.restore("--all-queues")
     assert get_job_numbers(app) == [4]
 
@@ -440,10 +444,8 @@ def test_a_server_without_replication_gets_exports_only_in_a_new_store(
     app(add(1))
     for _start in range(2):
         status, events = run_until_stored(backup_env.url, backup_env.address)
-        assert (status, [event["event"] for event in events]) == (
-            0,
-            ["archive-kind", "archive-exported"],
-        )
+        assert status == 0
+        assert [event["event"] for event in events] == ["archive-kind", "archive-exported"]
     assert len(storage.list_objects(backup_env.store).times) == 2
 
     stream = tmp_path / "stream"

@@ -60,11 +60,9 @@ def test_a_drain_is_found_although_the_events_are_trimmed(backup_env):
     backup_env.server.call("XTRIM", "bull:mails:events", "MAXLEN", 1)
     backup_env.export()
     summary = restore_as_old(backup_env, "--all-queues", "--to", format_time_ms(before.time_ms))
-    assert (summary["jobs"], backup_env.unfinished("mails"), summary["may_have_run"]) == (
-        12,
-        12,
-        [],
-    )
+    assert summary["jobs"] == 12
+    assert backup_env.unfinished("mails") == 12
+    assert summary["may_have_run"] == []
 
 
 @pytest.mark.slow

@@ -116,7 +116,8 @@ def test_a_read_that_meets_a_flush_never_replaces_a_good_copy(server, app, tmp_p
         jobs = {line.id: line for line in mails if line.kind == "job"}
         children = {*jobs["parent"].dependencies, *jobs["parent"].failed[::2]}
         assert children == {"bull:parts:a", "bull:parts:b"}, requests
-        assert (jobs["once"].state, jobs["once"].deduplication[0]) == ("delayed", "once"), requests
+        assert jobs["once"].state == "delayed", requests
+        assert jobs["once"].deduplication[0] == "once", requests
         (scheduler,) = (line for line in mails if line.kind == "scheduler")
         assert f"repeat:tick:{scheduler.next}" in jobs, requests
         assert mails[-1].settings["concurrency"] == "4", requests
@@ -382,7 +383,8 @@ def test_a_job_that_has_run_without_its_data_is_offered(
         "await worker.close();"
     )
     (loss,) = backup_env.status().held
-    assert (loss.kind, loss.jobs) == ("eviction" if is_certain else "", len(restored))
+    assert loss.kind == ("eviction" if is_certain else "")
+    assert loss.jobs == len(restored)
     summary = backup_env.restore("--queue", "mails", "--to", "1h ago")
     waiting = "(await queue('mails').getWaiting()).map((job) => job.data.number)"
     assert app(f"return {waiting}") == restored
@@ -419,7 +421,8 @@ def test_without_psubscribe_the_backup_of_bull_says_what_it_can_lose(server, app
     with backup_env.running():
         assert "until the next export, every 60s" in backup_env.next(EventsMissedNotice).what
     record = backup_env.newest()
-    assert (record.is_journaled, record.every_ms) == (False, 60_000)
+    assert record.is_journaled is False
+    assert record.every_ms == 60_000
 
 
 @pytest.mark.parametrize(("kept", "gap"), [(10_000, ""), (1, "trimmed")])

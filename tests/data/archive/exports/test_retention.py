@@ -70,7 +70,8 @@ def test_slow_export_extends_loss_window_and_deadline():
         sha256="",
         queues=(),
     )
-    assert (record.next_ms, record.window_ms) == (100_000, 150_000)
+    assert record.next_ms == 100_000
+    assert record.window_ms == 150_000
     assert not inventory.is_overdue(record, 200_000)
     assert inventory.is_overdue(record, 220_000)
 

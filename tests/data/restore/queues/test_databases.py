@@ -75,19 +75,20 @@ def test_flush_is_undone_only_in_its_database(
         before = count_jobs(backup_env)
         intact = f"{url}/{1 - flushed}"
         result = restore(backup_env, intact)
-        assert (error_code(result), count_jobs(backup_env)) == ("archive.moment", before)
+        assert error_code(result) == "archive.moment"
+        assert count_jobs(backup_env) == before
         assert f"(database {flushed})" in result.stderr
         listed = json.loads(
             sturdis("restore", backup_env.address, "--into", intact, "--json").stdout
         )
         (loss,) = listed["losses"]
-        assert ([queue["db"] for queue in loss["queues"]], listed["problems"]) == ([flushed], [])
+        assert [queue["db"] for queue in loss["queues"]] == [flushed]
+        assert listed["problems"] == []
         planned = json.loads(restore(backup_env, url + database, "--dry-run", "--json").stdout)
-        assert (len(planned["queues"]), count_jobs(backup_env)) == (1, before)
-        assert (restore(backup_env, url + database).returncode, count_jobs(backup_env)) == (
-            0,
-            [3, 2, 0],
-        )
+        assert len(planned["queues"]) == 1
+        assert count_jobs(backup_env) == before
+        assert restore(backup_env, url + database).returncode == 0
+        assert count_jobs(backup_env) == [3, 2, 0]
 
 
 def test_recorded_loss_is_not_copied_into_another_database(backup_env):
@@ -113,10 +114,8 @@ def test_backup_of_one_database_moves_only_lost_jobs(backup_env):
 
 def test_databases_are_not_merged_on_another_server(backup_env, other):
     backup_env.export()
-    assert (error_code(restore(backup_env, f"{other.url}/2")), count_jobs(other)) == (
-        "usage",
-        [0, 0, 0],
-    )
+    assert error_code(restore(backup_env, f"{other.url}/2")) == "usage"
+    assert count_jobs(other) == [0, 0, 0]
     assert "bull:mails (database 0)" in restore(backup_env, f"{other.url}/1").stderr
     assert count_jobs(other) == [0, 2, 0]
 
@@ -127,7 +126,8 @@ def test_restores_onto_a_server_without_select(backup_env, other, exported, expe
     export(backup_env, backup_env.url + exported)
     other.server.call("ACL", "SETUSER", "default", "-select")
     result = restore(backup_env, f"{other.url}/0")
-    assert (result.returncode, other.unfinished("mails")) == (0, expected), result.stderr
+    assert result.returncode == 0, result.stderr
+    assert other.unfinished("mails") == expected, result.stderr
 
 
 def test_exporter_accepts_another_host_name_but_no_other_scope(backup_env):

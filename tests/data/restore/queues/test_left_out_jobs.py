@@ -54,7 +54,8 @@ def test_restore_into_one_database_names_the_command_for_the_others(kind, tmp_pa
             in sturdis("restore", backup_env.address, "--into", url).stdout
         )
         result = sturdis(*advised.replace(backup_env.url, url).split()[1:], "--yes", "--no-pause")
-        assert (result.returncode, count_waiting(backup_env)) == (0, [0, 20, 0]), result.stderr
+        assert result.returncode == 0, result.stderr
+        assert count_waiting(backup_env) == [0, 20, 0], result.stderr
         assert "bull:mails (database 0), bull:mails (database 5)" in result.stderr
         assert "Some lost jobs were not restored" in result.stdout
         run_printed_command(f"{restore_command(result.stderr)} --yes")
@@ -100,10 +101,8 @@ def test_exports_of_one_database_restore_only_that_one(database, tmp_path, stack
     result = sturdis(
         *advised.replace(url, backup_env.url + database).split()[1:], "--yes", "--json"
     )
-    assert (json.loads(result.stdout)["other_databases"], count_waiting(backup_env)) == (
-        [],
-        [0, 20, 0],
-    )
+    assert json.loads(result.stdout)["other_databases"] == []
+    assert count_waiting(backup_env) == [0, 20, 0]
 
 
 @pytest.mark.slow

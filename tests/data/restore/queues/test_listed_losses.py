@@ -109,11 +109,13 @@ def test_prints_a_command_for_each_loss_without_a_terminal(backup_env):
     assert count_unfinished(backup_env) == [30, 0, 2]
 
     (loss,) = json.loads(restore(backup_env, "--json").stdout)["losses"]
-    assert (loss["jobs"], loss["certain"]) == (5, True)
+    assert loss["jobs"] == 5
+    assert loss["certain"] is True
     assert loss["queues"] == [{"prefix": "bull", "queue": "mails", "db": 0}]
     backup_env.accept("--to", loss["to"])
     settled = restore(backup_env, "--json")
-    assert (json.loads(settled.stdout)["losses"], settled.returncode) == ([], refusal.exit_status)
+    assert json.loads(settled.stdout)["losses"] == []
+    assert settled.returncode == refusal.exit_status
 
 
 @pytest.mark.slow
@@ -122,7 +124,8 @@ def test_prints_a_command_for_each_loss_without_a_terminal(backup_env):
 def test_dry_run_lists_the_losses_and_succeeds(backup_env, options):
     lose_twice(backup_env)
     result = restore(backup_env, "--dry-run", *options)
-    assert (result.returncode, "error" in result.stderr) == (0, False), result.stderr
+    assert result.returncode == 0, result.stderr
+    assert "error" not in result.stderr, result.stderr
     assert parse_losses(result.stdout) == [
         ("30", "orders"),
         ("5", "mails"),
@@ -158,7 +161,8 @@ def test_dry_run_has_the_json_fields_of_the_losses_and_of_the_point(backup_env, 
         for field in ("jobs", "keys", "place", "position", "store", "target"):
             assert dry_run[field] == point[field]
     else:
-        assert (dry_run.keys(), result.stderr) == (real.keys(), rejected.stderr)
+        assert dry_run.keys() == real.keys()
+        assert result.stderr == rejected.stderr
     assert count_unfinished(backup_env) == [0, 0, 0 if is_server_empty else 2]
 
 
@@ -195,7 +199,8 @@ def test_dry_run_fails_if_the_server_is_down(backup_env):
     lose_twice(backup_env)
     backup_env.server.kill()
     result = restore(backup_env, "--dry-run")
-    assert (result.returncode, result.stdout) == (TargetError.exit_status, "")
+    assert result.returncode == TargetError.exit_status
+    assert result.stdout == ""
 
 
 @pytest.mark.slow
@@ -205,7 +210,8 @@ def test_dry_run_on_a_terminal_shows_each_plan(backup_env):
     with backup_env.backed_up():
         status, screen = restore_on_terminal(backup_env, [], "--dry-run")
     assert re.findall(r"(\d+) jobs will be restored", screen) == ["5", "30"]
-    assert (status, count_unfinished(backup_env)) == (0, [0, 0, 2]), screen
+    assert status == 0, screen
+    assert count_unfinished(backup_env) == [0, 0, 2], screen
 
 
 @pytest.mark.slow
@@ -214,9 +220,11 @@ def test_terminal_undoes_only_the_chosen_loss(backup_env):
     lose_twice(backup_env)
     with backup_env.backed_up():
         status, screen = restore_on_terminal(backup_env, [(CONFIRM, "n"), (CONFIRM, "")])
-        assert (status, count_unfinished(backup_env)) == (2, [0, 0, 2]), screen
+        assert status == 2, screen
+        assert count_unfinished(backup_env) == [0, 0, 2], screen
         status, screen = restore_on_terminal(backup_env, [(CONFIRM, "n"), (CONFIRM, "y")])
-    assert (status, count_unfinished(backup_env)) == (2, [30, 0, 2]), screen
+    assert status == 2, screen
+    assert count_unfinished(backup_env) == [30, 0, 2], screen
 
 
 @pytest.mark.slow
@@ -228,11 +236,13 @@ def test_terminal_asks_which_of_many_losses(backup_env):
         backup_env.plant("newer", 2)
     with backup_env.backed_up():
         status, screen = restore_on_terminal(backup_env, [(WHICH, "9"), (WHICH, "none")])
-        assert (status, "[all]" in screen) == (2, True), screen
+        assert status == 2, screen
+        assert "[all]" in screen, screen
         status, screen = restore_on_terminal(backup_env, [(WHICH, "none")], "--dry-run")
         assert status == 0, screen
         status, screen = restore_on_terminal(backup_env, [(WHICH, "1"), (CONFIRM, "y")])
-    assert (status, [backup_env.unfinished(f"queue{n}") for n in range(2)]) == (0, [3, 0]), screen
+    assert status == 0, screen
+    assert [backup_env.unfinished(f"queue{n}") for n in range(2)] == [3, 0], screen
 
 
 @pytest.mark.slow
@@ -246,9 +256,8 @@ def test_terminal_undoes_a_loss_in_all_its_databases(tmp_path):
             backup_env.server.call("FLUSHALL")
             backup_env.url += "/3"
             status, screen = restore_on_terminal(backup_env, [(CONFIRM, "y")])
-        assert (status, [backup_env.unfinished("orders", db) for db in (3, 5)]) == (0, [3, 5]), (
-            screen
-        )
+        assert status == 0, screen
+        assert [backup_env.unfinished("orders", db) for db in (3, 5)] == [3, 5], screen
 
 
 @pytest.mark.slow
@@ -258,7 +267,8 @@ def test_terminal_undoes_all_losses_with_the_typed_options(backup_env):
     with backup_env.backed_up():
         dialogue = [(CONFIRM, "y"), (CONFIRM, "y")]
         status, screen = restore_on_terminal(backup_env, dialogue, "--rerun-active", "--no-pause")
-    assert (status, count_unfinished(backup_env)) == (0, [30, 5, 2]), screen
+    assert status == 0, screen
+    assert count_unfinished(backup_env) == [30, 5, 2], screen
     assert not backup_env.server.call("HEXISTS", "bull:orders:meta", "paused")
 
 
@@ -269,7 +279,8 @@ def test_offers_the_loss_when_a_flush_has_left_the_server_empty(backup_env):
     with backup_env.backed_up():
         assert parse_losses(restore(backup_env).stdout) == [("30", "orders")]
         status, screen = restore_on_terminal(backup_env, [(CONFIRM, "y")])
-    assert (status, backup_env.unfinished("orders")) == (0, 30), screen
+    assert status == 0, screen
+    assert backup_env.unfinished("orders") == 30, screen
 
 
 @pytest.mark.slow
@@ -296,9 +307,11 @@ def test_pauses_only_with_named_jobs_that_may_have_run(backup_env):
     doubtful = [job["id"] for job in result["may_have_run"]]
     is_paused = bool(backup_env.server.call("HEXISTS", "bull:orders:meta", "paused"))
     if isinstance(backup_env, StreamEnv):
-        assert (doubtful, is_paused) == ([], False)
+        assert doubtful == []
+        assert is_paused is False
     else:  # the flush took the events that would tell
-        assert (sorted(doubtful), is_paused) == (["1", "2", "3"], True)
+        assert sorted(doubtful) == ["1", "2", "3"]
+        assert is_paused is True
         assert f"(IDs {', '.join(doubtful)}) in orders may have run already" in plan
 
 

@@ -214,7 +214,9 @@ def test_only_an_active_job_with_a_stored_successor_holds_one_back():
     assert rules.extract_deferred_job(job) is None
     job.deduplication = ["page", "-1", "name", "sync", "data", "{}", "opts", "{}", "jid", "2"]
     held = rules.extract_deferred_job(job)
-    assert (held.id, held.state, held.fields["name"]) == ("2", "waiting", "sync")
+    assert held.id == "2"
+    assert held.state == "waiting"
+    assert held.fields["name"] == "sync"
     assert held.deduplication == ["page", "-1"]
 
 

@@ -309,10 +309,8 @@ def test_restores_queues_of_the_last_flush_once_and_no_others(newest, tmp_path, 
         newest.live.call("FLUSHALL")
         newest.run(build_add_script(23))
         result = json.loads(backup.restore("--all-queues", "--json").stdout)
-        assert (list_waiting(newest.live, mails), list_waiting(newest.live, reports)) == (
-            [21, 23],
-            [22],
-        )
+        assert list_waiting(newest.live, mails) == [21, 23]
+        assert list_waiting(newest.live, reports) == [22]
         assert json.loads(backup.restore("--all-queues", "--json").stdout)["jobs"] == 0
         (earlier,) = result["other_accidents"]
         backup.restore("--all-queues", "--to", earlier["to"], "--only")

@@ -113,7 +113,8 @@ def test_each_accident_is_found_by_its_effects_and_undone(tmp_path, package):
         assert backup_env.content("other") == other
         backup_env.server.call("FLUSHDB")
         backup_env.restore("--to", "before:flushdb", "--queue", "other")
-        assert (backup_env.content(), backup_env.content("other")) == (before, other)
+        assert backup_env.content() == before
+        assert backup_env.content("other") == other
         wait_until_stored(backup_env.server)
         listed = sturdis(
             "archive", "log", backup_env.store, "--losses", "--json"
@@ -142,7 +143,9 @@ def test_undoes_obliterate_under_load_without_loss_or_duplicates(backup_env):
     assert [job["id"] for job in plan["reused"]] == ["order-7"]
     first = backup_env.restore("--to", "before:obliterate")
     second = backup_env.restore("--to", since, "--new-ids")
-    assert (first["schedulers"], second["schedulers"], second["conflicts"]) == (1, 0, [])
+    assert first["schedulers"] == 1
+    assert second["schedulers"] == 0
+    assert second["conflicts"] == []
     backup_env.app("await stopProducing(); for (let n = 0; n < 4; n++) work('mails')")
 
     def has_run_all():
@@ -229,7 +232,8 @@ def test_readded_deduplicated_job_is_restored_only_on_request(backup_env):
     backup_env.app(add % "again" + add % "once" + "await queue('mails').drain();" + add % "again")
     for restored in (1, 0):
         summary = backup_env.restore()
-        assert (summary["jobs"], [job["id"] for job in summary["reused"]]) == (restored, ["1"])
+        assert summary["jobs"] == restored
+        assert [job["id"] for job in summary["reused"]] == ["1"]
     assert sorted(backup_env.content()[1]) == [b"2", b"3"]
     assert backup_env.restore("--new-ids")["jobs"] == 1
 
@@ -250,7 +254,8 @@ def test_a_deletion_that_the_archive_may_have_missed_is_unknown(tmp_path):
             archiver.next(InSync)
             in_gap = backup_env.try_restore(*undo)
     for result, why in ((after_end, "the backup ends at"), (in_gap, "nothing was backed up")):
-        assert (result.returncode, result.stdout) == (19, "")
+        assert result.returncode == 19
+        assert result.stdout == ""
         assert "cannot tell whether anything was deleted" in result.stderr
         assert why in result.stderr
 
@@ -289,7 +294,8 @@ def test_ambiguous_accidents_are_listed_and_none_is_chosen(backup_env):
     full_plan = sturdis("restore", backup_env.store, "--to", "before:flushall", "--dry-run").stdout
     assert "QUEUE WAITING bull:mails 1 " in " ".join(full_plan.split())
     result = sturdis("restore", backup_env.store, "--to", "before:flushdb", "--dry-run")
-    assert (result.returncode, result.stderr.count("FLUSHDB of database 1")) == (2, 2)
+    assert result.returncode == 2
+    assert result.stderr.count("FLUSHDB of database 1") == 2
 
 
 def test_restore_points_to_a_much_larger_earlier_chain(tmp_path):
@@ -304,7 +310,8 @@ def test_restore_points_to_a_much_larger_earlier_chain(tmp_path):
     position = json.loads(result.stdout)["earlier"]["position"]
     assert f"--to {position}" in result.stderr
     earlier = sturdis("restore", str(store), "--dry-run", "--json", "--to", position)
-    assert (json.loads(earlier.stdout)["keys"], earlier.stderr) == (50, "")
+    assert json.loads(earlier.stdout)["keys"] == 50
+    assert earlier.stderr == ""
 
 
 @pytest.mark.slow
@@ -347,7 +354,8 @@ def test_a_queue_is_found_in_its_database_under_its_prefix(backup_env):
     wait_until_stored(backup_env.server)
     args = ("restore", backup_env.store, "--queue", "{app}:mails", "--json")
     alone = json.loads(sturdis(*args, "--to", "1h ago", "--dry-run").stdout)
-    assert (alone["target"], [queue["db"] for queue in alone["queues"]]) == (None, [1, 2])
+    assert alone["target"] is None
+    assert [queue["db"] for queue in alone["queues"]] == [1, 2]
     assert sturdis(*args, "--to", "before:drain", f"{backup_env.url}/2", "-y").returncode == 0
     lengths = [(("SELECT", db), ("LLEN", "{app}:mails:wait")) for db in (1, 2)]
     assert [backup_env.server.call_all(commands)[1] for commands in lengths] == [0, 1]

@@ -64,5 +64,6 @@ def test_a_program_that_does_not_come_back_is_shown_in_its_shortest_form():
     without_backup = Trial("control", "flush")
     (failure,), _jobs = round_trip.run(without_backup, [Program(1, (0, 1, 2))])
     shortest = round_trip.shrink_failure(without_backup, failure)
-    assert (shortest.program.steps, shortest.calls) == ((), [])
+    assert shortest.program.steps == ()
+    assert shortest.calls == []
     assert "job 1" in str(shortest)

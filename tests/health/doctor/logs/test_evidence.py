@@ -82,7 +82,8 @@ NOT_OVER = {
 @pytest.mark.parametrize("case", OVER)
 def test_error_is_over_with_evidence(case):
     (finding,) = get_findings(*OVER[case])
-    assert (finding.is_over, finding.is_active_problem) == (True, False)
+    assert finding.is_over is True
+    assert finding.is_active_problem is False
 
 
 @pytest.mark.parametrize("case", NOT_OVER)

@@ -134,7 +134,8 @@ def test_exports_give_the_same_result_in_either_order(form, step):
     }
     assert findings.UNATTRIBUTED_NOTE not in result.found[0].why
     (error,) = result.other_errors
-    assert (error.signature, error.count) == ('TypeError: no "price", in order *', 2)
+    assert error.signature == 'TypeError: no "price", in order *'
+    assert error.count == 2
 
 
 def test_positions_refer_to_the_original_file():

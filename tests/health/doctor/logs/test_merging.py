@@ -66,7 +66,8 @@ def test_an_error_that_the_server_explains_is_not_a_second_problem(name):
         logged = diagnose_kind(name, cause)
         likely, *others = logged.explanation.causes
         assert logged.caused_by == cause.id
-        assert (likely.text, likely.likelihood) == (cause.title, Likelihood.LIKELY)
+        assert likely.text == cause.title
+        assert likely.likelihood == Likelihood.LIKELY
         assert all(other.likelihood is Likelihood.UNLIKELY for other in others)
         assert cause.id in logged.steps[0].text
         assert "rediss://" not in logged.summarize().do

@@ -97,7 +97,8 @@ def test_most_frequent_errors_come_first():
 )  # fmt: skip
 def test_masks_secrets(secret):
     result = diagnose_log(f"Error: rejected {secret}\nError: odd {secret}\n    at {WORKER}")
-    assert (len(result.found), len(result.other_errors)) == (1, 1)
+    assert len(result.found) == 1
+    assert len(result.other_errors) == 1
     assert "hunter" not in repr(result)
 
 

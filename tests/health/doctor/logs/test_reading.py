@@ -195,7 +195,8 @@ def test_finds_errors_across_block_boundaries(offset, gap, size):
     log = ("x" * offset + gap + error + "y\n" * 9000).encode()
     result = scan_log(log[start : start + size] for start in range(0, len(log), size))
     tally = result.certain["reset"]
-    assert (tally.count, tally.first.number) == (1, 1 + (gap == "\n"))
+    assert tally.count == 1
+    assert tally.first.number == 1 + (gap == "\n")
     assert result.lines == log.count(b"\n")
 
 
