@@ -156,7 +156,7 @@ def weeks(_path: str, seeds: int = SEEDS) -> bool:
         kept &= check_at_most("false alerts in the first week", figures.first_week, 1, "", limit=2)
         kept &= check_at_most("false alerts in a later week", figures.later_weeks, 1, "")
         kept &= check_at_least(
-            "reported, of those that affect 20 jobs", figures.told_percent, 95, "%"
+            "reported, of those that affect 20 jobs", figures.reported_percent, 95, "%"
         )
         kept &= check_at_most(
             "median delay where all stops or fails", figures.total_delay, 5, "min", limit=7

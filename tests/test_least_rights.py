@@ -61,7 +61,7 @@ def run_doctor(url):
 
 
 @pytest.mark.slow
-def test_doctor_and_watch_see_all_with_the_documented_rights(server):
+def test_doctor_and_watch_see_all_with_the_documented_permissions(server):
     with_all_rights = run_doctor(create_user_url(server, "~*", "&*", "+@all"))
     url = create_user_url(server, *read_documented_rules("`doctor` and `watch`"))
     assert run_doctor(url) == with_all_rights
@@ -73,7 +73,7 @@ def test_doctor_and_watch_see_all_with_the_documented_rights(server):
     ("purpose", "words"),
     [("Backup in export mode", ["--exports"]), ("Backup in replication mode", [])],
 )
-def test_a_backup_with_the_documented_rights_undoes_a_flush(server, purpose, words, home):
+def test_backup_with_the_documented_permissions_undoes_a_flush(server, purpose, words, home):
     target_env = TargetEnv(
         [create_user_url(server, *read_documented_rules(purpose))], {}, os.environ, home
     )
@@ -92,7 +92,7 @@ def test_a_backup_with_the_documented_rights_undoes_a_flush(server, purpose, wor
 
 
 @pytest.mark.slow
-def test_what_sturdis_was_refused_is_no_finding(server):
+def test_own_acl_denials_are_not_reported_as_findings(server):
     url = create_user_url(server, "~*", "+@all", "-@scripting", "-xread", "-bzpopmin", "-client")
     for args in (("watch", "--once"), ("verify", "--write"), ("queues", "pause", "mails")):
         sturdis(*args, "--target", url)

@@ -208,7 +208,7 @@ def iter_live_seed_params():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "row"), [*iter_live_seed_params()])
-def test_a_backup_and_two_commands_at_once_harm_no_running_application(seed, row, home):
+def test_concurrent_backup_and_commands_do_not_disturb_application(seed, row, home):
     rng = random.Random(seed)  # noqa: S311
     free = rng.randrange(3_000_000, 9_000_000)
     mode = [*BACKLOGS][seed % len(BACKLOGS)]

@@ -91,7 +91,7 @@ def assert_marker_is_no_command(output):
 
 
 @pytest.mark.slow
-def test_no_marker_is_a_command_in_the_advice_of_doctor(url):
+def test_user_text_never_becomes_command_in_doctor_advice(url):
     output = sturdis("doctor", url, "--verbose").stdout
     findings = re.findall(r"(?m)^ *(?:critical|serious|minor)\[(\S+)\](.*(?:\n.+)*)", output)
     assert len({finding_id for finding_id, _text in findings}) > 20
@@ -109,7 +109,7 @@ def test_no_marker_is_a_command_in_the_advice_of_doctor(url):
         ("queues", "repair", "--dry-run"),
     ],
 )
-def test_no_marker_starts_a_line(url, words):
+def test_user_text_never_starts_a_line(url, words):
     result = sturdis(*words, "--target", url)
     assert "touch" in result.stdout + result.stderr
     assert not re.findall(r"(?m)^\s*(?:touch|npm x).*", result.stdout + result.stderr)

@@ -107,7 +107,7 @@ def test_rendered_files_match_linux(tmp_path):
 
 
 @pytest.mark.slow
-def test_every_other_verb_loads_or_says_what_it_needs(tmp_path):
+def test_other_commands_load_or_report_missing_requirement(tmp_path):
     used = ("apply", "cli", "connect", "doctor", "probe", "queues", "render", "verify", "watch")
     for verb in SUBCOMMANDS.keys() - {*POSIX_ONLY_COMMANDS, *used}:
         assert "Usage:" in run_on_windows(tmp_path, verb, "--help")

@@ -104,7 +104,7 @@ def describe_probe_result(probe: Probe, words: str, exit_code: int) -> str:
     """Describe how the probe interprets the reply and exit code."""
     match probe:
         case Probe.REPLY:
-            return f"alive, and {words} is told" if words != "PONG" else "sees nothing"
+            return f"alive, and {words} is reported" if words != "PONG" else "sees nothing"
         case Probe.PONG_OR_LOADING:
             alive = words in {"PONG", "LOADING"}
             return "sees nothing" if alive else "dead: started again, unsaved writes are lost"

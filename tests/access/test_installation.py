@@ -31,7 +31,7 @@ def make_environ(folder=SCRIPTS, **variables):
         ("venv", "", "sturdis", "uv pip install --python"),
     ],
 )
-def test_each_installer_is_recognised_by_its_folder(place, mark, command, install, tmp_path):
+def test_each_installer_is_recognized_by_its_directory(place, mark, command, install, tmp_path):
     # Folders that stand in for the installers' own; .ci/newcomer runs the real uvx.
     prefix = tmp_path / place
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", prefix], check=True)

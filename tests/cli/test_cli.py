@@ -23,7 +23,7 @@ def cli(up, *args: str, options: tuple[str, ...] = ()) -> subprocess.CompletedPr
     return sturdis("cli", "--target", up.url, *options, *args)
 
 
-def test_pipe_gets_only_the_reply(up):
+def test_piped_output_contains_only_reply(up):
     assert cli(up, "set", "k", "v").stdout == "OK\n"
     assert cli(up, "get", "k").stdout == "v\n"
     assert cli(up, "rpush", "l", "a", "b").stdout == "2\n"
@@ -120,7 +120,7 @@ def test_a_database_is_chosen_by_the_address(up):
 
 
 @pytest.mark.slow
-def test_a_closed_pipe_is_no_error(up):
+def test_closed_pipe_is_not_an_error(up):
     line = f"set -o pipefail; {' '.join(STURDIS)} cli --target {up.url} command | head -1"
     result = subprocess.run(["bash", "-c", line], capture_output=True, text=True, check=False)
     assert result.returncode == 0
@@ -182,14 +182,14 @@ def test_installed_command_and_python_m_share_an_entry_point():
 
 
 @pytest.mark.parametrize("words", [("verify", ""), ("cli", "--target", "", "ping")])
-def test_empty_target_does_not_fall_back_to_up(up, words):
+def test_empty_address_does_not_fall_back_to_local_server(up, words):
     result = sturdis(*words)
     assert result.returncode == 2
     assert error_code(result) == "usage.address"
 
 
 @pytest.mark.slow
-def test_ambiguous_up_suggests_the_same_verb_with_a_target():
+def test_ambiguous_local_server_suggests_command_with_address():
     ephemeral = ("--ephemeral", "--server", "embedded")
     with run_local_server(*ephemeral), run_local_server(*ephemeral):
         result = sturdis("cli", "ping")

@@ -11,7 +11,7 @@ NOWHERE = {"KUBECONFIG": "/nonexistent/config"}
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("words", "expected"),
     [
         (("verify", "redis://127.0.0.1:1", "--context", "c"), "both an address and --context"),
         (("cli", "--target", "redis://127.0.0.1:1", "--context", "c", "ping"), "both an address"),
@@ -30,11 +30,11 @@ NOWHERE = {"KUBECONFIG": "/nonexistent/config"}
         (("grow", "--context="), "--context is empty"),
     ],
 )
-def test_rejects_conflicting_options_before_connecting(words, told):
+def test_rejects_conflicting_options_before_connecting(words, expected):
     result = sturdis(*words, env=os.environ | NOWHERE)
     assert result.returncode == 2
     assert error_code(result).startswith("usage")
-    assert told in result.stderr
+    assert expected in result.stderr
 
 
 @pytest.mark.parametrize("verb", ["verify", "cli"])
@@ -47,7 +47,7 @@ def test_rejects_unknown_environment_first(verb, tmp_path):
 
 
 @pytest.mark.parametrize("verb", ["verify", "cli"])
-def test_without_a_kubeconfig_the_error_names_it(verb):
+def test_reports_missing_kubeconfig(verb):
     args = ("--context", "c", *(["ping"] if verb == "cli" else []))
     result = sturdis(verb, *args, env=os.environ | NOWHERE)
     assert result.returncode == 18
@@ -84,20 +84,20 @@ def test_a_kubeconfig_may_come_through_a_pipe(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         (GONE + "current-context: 5\n", "current-context is not a string"),
         (GONE + "current-context: [gone]\n", "current-context is not a string"),
     ],
 )
 @pytest.mark.parametrize("words", [("apply", "--dry-run"), ("verify", "--context", "gone")])
-def test_reports_invalid_current_context(tmp_path, words, text, told):
+def test_reports_invalid_current_context(tmp_path, words, text, expected):
     config = tmp_path / "config"
     config.write_text(text)
     result = sturdis(*words, env=os.environ | {"KUBECONFIG": str(config)})
     assert result.returncode == 18
     assert error_code(result) == "cluster.kubeconfig"
-    assert told in result.stderr
+    assert expected in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_reports_login_helper_that_cannot_run(tmp_path):
     assert "cannot log in: " in result.stderr
 
 
-def test_reports_kubeconfig_that_is_a_folder(tmp_path):
+def test_reports_kubeconfig_that_is_a_directory(tmp_path):
     result = sturdis("apply", "--dry-run", env=os.environ | {"KUBECONFIG": str(tmp_path)})
     assert result.returncode == 18
     assert error_code(result) == "cluster.kubeconfig"

@@ -64,7 +64,7 @@ def parse_command(command: str) -> dict[str, object]:
     "verb", ["cli", "copy", "doctor", "probe", "queues", "render", "repair", "up", "verify"]
 )
 @given(commands=SERVERS)
-def test_verbs_accept_suggested_server_options(verb, commands):
+def test_commands_accept_suggested_server_options(verb, commands):
     params = parse_command(commands.sturdis(verb, *REST.get(verb, ())))
     if verb in {"cli", "copy", "doctor", "probe", "verify"}:
         assert params["target"] == commands.address
@@ -75,7 +75,7 @@ def test_verbs_accept_suggested_server_options(verb, commands):
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", ["apply", "cli", "connect", "doctor", "grow", "render", "verify"])
 @given(commands=CLUSTERS)
-def test_verbs_accept_suggested_deployment_options(verb, commands):
+def test_commands_accept_suggested_deployment_options(verb, commands):
     params = parse_command(commands.sturdis(verb, *REST.get(verb, ())))
     assert params["environment"] == commands.environment
     if verb != "render":
@@ -84,7 +84,7 @@ def test_verbs_accept_suggested_deployment_options(verb, commands):
         assert params["namespace"] == commands.namespace
 
 
-def test_a_namespace_is_named_only_if_it_differs_from_the_spec():
+def test_namespace_is_named_only_if_it_differs_from_the_config():
     elsewhere = replace(IN_A_CLUSTER, namespace="other")
     for verb in ("apply", "grow"):
         assert IN_A_CLUSTER.sturdis(verb) == f"sturdis {verb} {SPEC_WORDS}"
@@ -164,7 +164,7 @@ def test_each_fix_names_only_its_queue_and_job(name):
 
 
 @pytest.mark.parametrize("name", ODD)
-def test_a_suggested_name_stays_a_name(name):
+def test_suggested_name_is_not_parsed_as_option(name):
     queue = Queue("-p", "mails")
     show, promote, find, resume, clean, probe, delete = parse_via_shell(
         [
@@ -190,7 +190,7 @@ def test_a_suggested_name_stays_a_name(name):
 
 
 @pytest.mark.parametrize("path", ODD)
-def test_a_suggested_path_stays_a_path(path):
+def test_suggested_path_is_not_parsed_as_option(path):
     restore, repair, undo, up = parse_via_shell(
         [
             HERE.sturdis("queues restore", path) + " --new-ids",

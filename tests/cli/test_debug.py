@@ -65,7 +65,7 @@ def capture_debug_log(*args, **environ):
         ("--debug queues pause --debug", "true"),
     ],
 )
-def test_the_log_is_the_only_difference(url, line, variable):
+def test_debug_option_changes_only_the_log(url, line, variable):
     arguments = (url, "missing", "--json")
     plain = sturdis("queues", "pause", *arguments, env=os.environ | {"STURDIS_DEBUG": "0"})
     result = sturdis(*line.split(), *arguments, env=os.environ | {"STURDIS_DEBUG": variable})
@@ -149,7 +149,7 @@ def test_watch_logs_why_an_alert_is_held_back_and_then_sent(server, url):
     ],
     ids=["replication", "exports"],
 )
-def test_a_loss_and_its_restore_are_explained(server, url, mode, reason, tmp_path):
+def test_debug_log_explains_loss_and_restore(server, url, mode, reason, tmp_path):
     store = f"s3://{buckets.BUCKET}/debug"
     output = tmp_path / "backup.log"
     with (
@@ -210,7 +210,7 @@ def python(program, *arguments, **environ):
 
 
 @pytest.mark.slow
-def test_the_library_configures_nothing(url):
+def test_library_does_not_configure_logging(url):
     program = (
         "import logging, sys; from sturdis.api import call; call(['ping'], sys.argv[1]);"
         "logger = logging.getLogger('sturdis');"

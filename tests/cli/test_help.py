@@ -73,14 +73,14 @@ def test_every_help_has_a_description_examples_options_and_a_guide():
         assert re.search(".*".join(map(re.escape, parts)), text, re.DOTALL), path
 
 
-def test_usual_options_come_first():
+def test_help_lists_common_options_first():
     for path, usage in USAGE.items():
         section = COMMANDS[f"sturdis {path}"].get_help().partition("\nOptions:\n")[2]
         listed = re.findall(r"(?m)^  (?:-\w, )?(--[\w-]+)", section)
         assert listed[: len(usage.usual.split())] == usage.usual.split(), path
 
 
-def test_usual_and_changing_options_exist():
+def test_options_listed_in_usage_file_exist():
     for path, usage in USAGE.items():
         listed = {*usage.usual.split(), *usage.changing.split()}
         assert listed <= get_option_names(COMMANDS[f"sturdis {path}"]), path
@@ -107,7 +107,7 @@ def test_a_command_that_asks_for_confirmation_is_marked():
         ("help up true", "up --help"),  # as arguments of `up`, these would start a server
     ],
 )
-def test_an_alias_prints_the_same(capsys, word, flag):
+def test_alias_prints_same_help(capsys, word, flag):
     assert run_cli(capsys, *word.split()) == run_cli(capsys, *flag.split())
 
 

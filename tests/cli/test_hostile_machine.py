@@ -50,7 +50,7 @@ def test_thread_limit_gives_a_clean_error_and_no_leftovers(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_recognises_a_sentinel(tmp_path):
+def test_recognizes_a_sentinel(tmp_path):
     (tmp_path / "sentinel.conf").touch()
     as_sentinel = f'exec "$0" {tmp_path}/sentinel.conf "$@" --sentinel'
     with start_server(tmp_path / "data", before=("sh", "-c", as_sentinel)) as server:
@@ -61,7 +61,7 @@ def test_recognises_a_sentinel(tmp_path):
     assert f"{address} is a Sentinel that does not monitor any master" in result.stderr
 
 
-def test_rejects_folder_name_with_a_newline(tmp_path):
+def test_rejects_directory_name_with_a_newline(tmp_path):
     result = sturdis("up", "--data", str(tmp_path / "two\nlines"))
     assert result.returncode == 11
     assert error_code(result) == "data.not_writable"
@@ -70,7 +70,7 @@ def test_rejects_folder_name_with_a_newline(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("mounts")
-def test_user_without_a_home_can_inspect_and_copy_but_must_name_a_folder(tmp_path):
+def test_user_without_home_must_specify_data_directory(tmp_path):
     homeless = ("unshare", "--user", "--map-user=12345", "env", "-u", "HOME")
 
     def run(*args: str) -> subprocess.CompletedProcess[str]:

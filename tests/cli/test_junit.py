@@ -22,7 +22,7 @@ def read_cases(path) -> dict[str, list[str]]:
     return {case.attrib["name"]: [child.tag for child in case] for case in root.iter("testcase")}
 
 
-def test_the_file_holds_every_check_beside_the_json(tmp_path):
+def test_writes_junit_file_in_addition_to_json(tmp_path):
     path = tmp_path / "v.xml"
     with start_server(tmp_path / "server") as server:
         result = sturdis("verify", f"redis://127.0.0.1:{server.port}", "--json", "--junit", path)
@@ -86,7 +86,7 @@ def test_unwritable_file_keeps_the_verdict(tmp_path, name):
 
 
 @pytest.mark.slow
-def test_reports_unwritable_folder(tmp_path):
+def test_reports_unwritable_directory(tmp_path):
     tmp_path.chmod(0o500)
     result = run_unprivileged("verify", NOWHERE, "--junit", str(tmp_path / "v.xml"))
     assert result.returncode == 13

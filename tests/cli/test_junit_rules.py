@@ -112,7 +112,7 @@ def test_replaces_characters_invalid_in_xml():
 
 @pytest.mark.slow
 @given(TEXT, TEXT, TEXT)
-def test_an_error_is_a_case_of_its_own(what, why, do):
+def test_error_becomes_separate_test_case(what, why, do):
     suite = parse_suite(junit.render_error(TargetError("target.silent", what, why=why, do=do)))
     error = suite.find("testcase/error")
     assert error is not None

@@ -28,7 +28,7 @@ from tests.support.terminals import read_until_closed
         ("get author", False),
     ],
 )
-def test_recognises_commands_that_may_hold_a_password(line, secret):
+def test_recognizes_commands_that_may_hold_a_password(line, secret):
     assert prompt.has_secret(line) is secret
 
 
@@ -90,7 +90,7 @@ def test_keeps_the_database_after_reconnecting_through_a_sentinel(tmp_path, path
 
 
 @pytest.mark.tier("embedded")
-def test_a_prompt_answers_and_remembers_no_password(tmp_path):
+def test_prompt_runs_commands_and_keeps_passwords_out_of_history(tmp_path):
     lines = ["set k 'a b'", "config set requirepass s3cr3t", "get 'k", "select 2", "subscribe x"]
     with start_server(tmp_path / "data") as server:
         url = f"redis://127.0.0.1:{server.port}"

@@ -38,7 +38,7 @@ def render_another(directory, *args):
 
 
 @pytest.mark.slow
-def test_advice_repeats_the_recorded_spec_and_the_deployed_environment(clone):
+def test_advice_repeats_the_recorded_config_and_the_deployed_environment(clone):
     """tests/cluster/test_seed_as_typed.py runs `verify` and `doctor` on the real deployment."""
     prod = load_spec(clone / "apps/sturdis.yaml", "prod")
     stateful_set = objects.deployment(prod)["statefulset.yaml"]
@@ -64,7 +64,7 @@ def test_advice_repeats_the_recorded_spec_and_the_deployed_environment(clone):
         "restore --context c",
     ],
 )
-def test_commands_with_a_context_say_once_which_spec_they_use(line, clone):
+def test_commands_with_a_context_say_once_which_config_they_use(line, clone):
     result = run(clone, *line.split())
     assert result.stderr.startswith(NOTICE)
     assert result.stderr.count(NOTICE) == 1
@@ -72,7 +72,7 @@ def test_commands_with_a_context_say_once_which_spec_they_use(line, clone):
 
 
 @pytest.mark.parametrize("line", ["apply", "apply --prepare --context c", "grow --yes"])
-def test_commands_that_deploy_ask_for_the_spec(line, clone):
+def test_commands_that_deploy_ask_for_the_config(line, clone):
     result = run(clone, *line.split())
     assert result.returncode == 2
     assert error_code(result) == "usage"
@@ -83,7 +83,7 @@ def test_commands_that_deploy_ask_for_the_spec(line, clone):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", [(), ("--helm",)])
-def test_several_specs_are_listed(form, clone):
+def test_several_config_files_are_listed(form, clone):
     render_another(clone, *form)
     result = run(clone, "verify", "--context", "c")
     assert result.returncode == 2
@@ -93,7 +93,7 @@ def test_several_specs_are_listed(form, clone):
 
 @pytest.mark.parametrize("command", ["verify", "apply"])
 @pytest.mark.parametrize("source", ["sturdis.yaml", "sturdis.yml", "STURDIS_SPEC"])
-def test_the_usual_places_come_first(source, command, clone):
+def test_default_config_path_takes_precedence(source, command, clone):
     (clone / source).write_text("name: Not A Name\n")
     environ = {source: source} if source == "STURDIS_SPEC" else {}
     result = run(clone, command, "--context", "c", **environ)
@@ -109,7 +109,7 @@ def test_a_chart_rendered_from_the_defaults_keeps_the_defaults(clone):
 
 
 @pytest.mark.slow
-def test_commands_without_a_cluster_ignore_the_recorded_spec(clone):
+def test_commands_without_a_cluster_ignore_the_recorded_config(clone):
     (clone / "apps/sturdis.yaml").write_text("name: Not A Name\n")
     script = "sturdis verify $REDIS_URL; sturdis doctor $REDIS_URL"
     path = with_sturdis()["PATH"]
@@ -122,7 +122,7 @@ def test_commands_without_a_cluster_ignore_the_recorded_spec(clone):
 @pytest.mark.parametrize(
     "content", [b"", b"\xff\xfe", b"# spec: gone.yaml\n", b"# spec: a\0b\n", b"# spec: apps\n"]
 )
-def test_a_record_that_leads_to_no_file_is_ignored(content, clone):
+def test_ignores_recorded_config_path_that_does_not_exist(content, clone):
     assert find_recorded_specs(clone) == [clone / "apps/sturdis.yaml"]
     (clone / "apps/infrastructure/redis/rendered.sha256").write_bytes(content)
     assert find_recorded_specs(clone) == []

@@ -55,7 +55,7 @@ def test_a_queue_after_queues_suggests_show_without_the_password(capsys):
 
 
 @pytest.mark.pure
-def test_a_lone_word_that_is_no_host_keeps_its_code_and_gets_a_suggestion(capsys):
+def test_unresolvable_host_keeps_error_code_and_gets_suggestion(capsys):
     # Names under .invalid are reserved, and never resolve.
     error = get_error(capsys, "queues mails.invalid")
     assert error["code"] == "target.unreachable"

@@ -29,7 +29,7 @@ def parse_args(verb, line):
 
 
 @pytest.mark.parametrize("verb", WITH_TARGET)
-def test_every_verb_takes_its_target_as_an_argument_and_as_an_option(verb):
+def test_every_command_takes_its_target_as_an_argument_and_as_an_option(verb):
     assert isinstance(COMMANDS[verb], TargetCommand)
     rest = " ".join(
         __file__ for param in COMMANDS[verb].params if isinstance(param, click.Argument)

@@ -166,5 +166,5 @@ def test_a_cell_cannot_add_a_row():
         ("check 'then sturdis down' again", "Fix: check 'then sturdis down' again."),
     ],
 )
-def test_a_command_in_advice_stands_alone(fix, expected):
+def test_suggested_command_is_printed_on_its_own_line(fix, expected):
     assert terminal.strip_styles(screen.format_advice(fix, "Fix:")) == expected

@@ -26,7 +26,7 @@ def render_with_name(folder, name):
 @pytest.mark.parametrize(
     "name", ["Shop (EU)", "Büro", "本番・注文", "магазин", "नया", "می‌خانه", "🛒 shop"]
 )
-def test_accepts_any_script(tmp_path, name):
+def test_accepts_name_in_any_alphabet(tmp_path, name):
     result, fits_schema = render_with_name(tmp_path, name)
     assert result.returncode == 0, result.stderr
     assert fits_schema is True, result.stderr

@@ -62,7 +62,7 @@ class Cluster:
         """Run kubectl and return its output.
 
         Raises:
-            AssertionError: It failed; its words are told.
+            AssertionError: It failed; the message has its output.
         """
         result = self.try_kubectl(*args, given=given)
         assert result.returncode == 0, f"kubectl {' '.join(args)}: {result.stderr.strip()}"

@@ -28,7 +28,7 @@ class DoctorResult:
     status: int
     findings: tuple[dict[str, str], ...]
     unseen: tuple[str, ...]
-    told: str
+    output: str
     """The combined stdout and stderr."""
 
     @property
@@ -40,7 +40,7 @@ class DoctorResult:
     def find(self, name: str) -> dict[str, str]:
         """Return the finding with the given ID, asserting that it exists."""
         matches = [finding for finding in self.findings if finding["id"] == name]
-        assert matches, f"no {name} in {self.told}"
+        assert matches, f"no {name} in {self.output}"
         return matches[0]
 
 

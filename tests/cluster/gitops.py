@@ -110,7 +110,7 @@ class Application:
         """Yield the current status and each update until the watch times out.
 
         Raises:
-            AssertionError: The watch ended; the last status is told.
+            AssertionError: The watch ended; the message has the last status.
         """
         last: Status = {}
         with self._watch() as lines:

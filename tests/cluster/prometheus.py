@@ -65,7 +65,7 @@ def run_prometheus(
         namespace: Of what it watches, and of the resource that asks the operator for it.
         folder: Of the configuration and the data.
         waits: How long a condition must hold until its alert fires, in the copy of our rules that
-            this server reads. Ours are minutes; that they are is told by promtool's tests.
+            this server reads. The real ones are minutes long, which promtool's tests check.
     """
     kubelets = monitoring.KUBELETS[0]
     with _create_reader_account(cluster, namespace, kubelets, folder / "token") as token:

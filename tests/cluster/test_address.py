@@ -194,7 +194,7 @@ def crash(machine, client, node):
 
 @pytest.mark.thorough
 @pytest.mark.alone
-def test_each_node_crashes_in_turn(cluster, machine, namespace, tmp_path, report_metrics):
+def test_survives_crash_of_each_node(cluster, machine, namespace, tmp_path, report_metrics):
     allow_all_nodes(cluster, namespace)
     deployed = deploy(cluster, namespace, tmp_path)
     nodes = get_pod_nodes(deployed)
@@ -218,7 +218,7 @@ def test_each_node_crashes_in_turn(cluster, machine, namespace, tmp_path, report
 
 @pytest.mark.thorough
 @pytest.mark.alone
-def test_a_drained_node_hands_over(cluster, namespace, tmp_path, report_metrics):
+def test_draining_node_triggers_planned_failover(cluster, namespace, tmp_path, report_metrics):
     allow_all_nodes(cluster, namespace)
     deployed = deploy(cluster, namespace, tmp_path)
     nodes = get_pod_nodes(deployed)

@@ -143,7 +143,7 @@ def test_headless_service_gets_a_cluster_ip(applying):
 
 
 @pytest.mark.thorough
-def test_it_is_not_ready_while_a_service_has_lost_its_endpoint(applying):
+def test_apply_waits_while_service_has_no_endpoint(applying):
     deploy_manually(applying, size="2Gi")
     second = make_service() | {"metadata": {"name": "second"}}
     applying.cluster.apply(second, namespace=applying.namespace)
@@ -183,7 +183,7 @@ def test_ctrl_c_names_the_step_and_how_to_resume(applying):
     assert applying.redis("get", "kept") == "yes"
 
 
-def test_claim_of_another_name_must_be_in_the_spec(applying):
+def test_claim_of_another_name_must_be_in_the_config(applying):
     deploy_manually(applying, volume="redis-data")
     error = applying.refused("--adopt")
     assert error["code"] == "cluster.claim"

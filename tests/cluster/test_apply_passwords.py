@@ -54,7 +54,7 @@ def test_second_apply_reuses_the_secret(applying):
     assert password(applying) == before
 
 
-def test_verify_finds_the_secret_without_the_spec(applying):
+def test_verify_finds_the_secret_without_the_config(applying):
     where = ("--context", applying.cluster.context, "--spec", str(applying.folder / "sturdis.yaml"))
     result = applying.sturdis("verify", *where, "--json")
     checks = {check["id"]: check for check in json.loads(result.stdout)["checks"]}

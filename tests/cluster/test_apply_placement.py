@@ -49,7 +49,7 @@ def applying(cluster, tmp_path):
 
 
 @pytest.mark.thorough
-def test_a_placed_pod_serves_tls_and_takes_an_existing_claim(applying):
+def test_pod_with_placement_serves_tls_and_uses_existing_claim(applying):
     access = {"open": True, "tlsSecret": "certificate"}
     same = {"access": access, "pod": POD, "labels": {"a": "b"}, "annotations": {"c": "d"}}
     applying.spec(**same)

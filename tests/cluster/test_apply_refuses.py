@@ -254,7 +254,7 @@ def test_quotes_policy_denial_before_any_change(applying, policy):
         (("--env", "nowhere"), {}),
     ],
 )
-def test_invalid_spec_never_reaches_the_cluster(applying, words, keys):
+def test_invalid_config_never_reaches_the_cluster(applying, words, keys):
     applying.spec(**keys)
     assert applying.refused(*words)["exit"] == 2
     assert is_empty(applying)

@@ -33,9 +33,9 @@ UNTIL_REFUSED = "until redis-cli append big $(printf %09999d 0) | grep -q MISCON
 IDLE = """
 for _ in $(seq 22); do redis-cli blpop none 0 > /dev/null 2>&1 & done
 while :; do
-  told=$(redis-cli client list 2>&1)
-  case $told in *'max number of clients'*) break ;; esac
-  [ "$(printf '%s' "$told" | grep -c cmd=blpop)" -lt 22 ] || break
+  clients=$(redis-cli client list 2>&1)
+  case $clients in *'max number of clients'*) break ;; esac
+  [ "$(printf '%s' "$clients" | grep -c cmd=blpop)" -lt 22 ] || break
 done
 """
 """Holds connections, and ends when they are there, or one more is turned away."""
@@ -68,8 +68,8 @@ def fill_keys(deployed: RunningDeployment, count: int, size: int) -> None:
 
 def test_nothing_is_wrong_with_a_healthy_deployment(running):
     report = doctor(running)
-    assert report.ids == set(), report.told
-    assert report.unseen == (), report.told
+    assert report.ids == set(), report.output
+    assert report.unseen == (), report.output
     output = " ".join(running.sturdis("doctor").stdout.split())
     assert output.startswith("No BullMQ queues found on this server")
     assert f"pod/{POD} in namespace {running.namespace} of " in output
@@ -88,7 +88,7 @@ def test_manual_setting_is_reported_with_an_undo_command(changed, tmp_path):
         ("persistence.appendonly", "yes"),
     ):
         assert report.find(name)["do"].endswith(what)
-    # What is told to be typed mends it.
+    # The suggested command fixes it.
     for finding in report.findings:
         if finding["id"] != "persistence.fsync":
             for command in extract_commands(finding["do"]):
@@ -124,19 +124,19 @@ def test_reports_full_memory_before_an_oom_kill(changed):
     assert "%" in finding["seen"]
 
 
-@pytest.mark.parametrize(("limit", "told"), [(25, "of 25 connections"), (20, "max number of")])
+@pytest.mark.parametrize(("limit", "expected"), [(25, "of 25 connections"), (20, "max number of")])
 @pytest.mark.thorough
-def test_reports_maxclients_even_when_locked_out(changed, limit, told):
+def test_reports_maxclients_even_when_locked_out(changed, limit, expected):
     redis(changed, "config", "set", "maxclients", str(limit))
     changed.kubectl("exec", POD, "-c", "redis", "--", "sh", "-c", IDLE)
     report = doctor(changed)
     assert report.status == 1
-    assert told in report.find("clients")["seen"]
+    assert expected in report.find("clients")["seen"]
     assert report.find("clients")["severity"] == "critical"
 
 
 @pytest.mark.thorough
-def test_manual_edit_is_drift_and_broken_routing_is_worse(changed):
+def test_broken_routing_is_more_severe_than_manual_edit(changed):
     patch = '{"spec": {"selector": {"app.kubernetes.io/name": "other"}}}'
     changed.kubectl("patch", "service/redis", "--type=merge", "-p", patch)
     report = doctor(changed)
@@ -158,7 +158,7 @@ def test_reports_changed_password_without_showing_it(cluster, tmp_path):
         assert "password, sturdis-password" in finding["seen"]
         assert "exporter-password" not in finding["seen"]
         assert not [
-            password for password in (*deployment.passwords, word) if password in report.told
+            password for password in (*deployment.passwords, word) if password in report.output
         ]
         assert "sturdis apply" in finding["do"]
         assert deployment.sturdis("apply", "--yes").returncode == 0

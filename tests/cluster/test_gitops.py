@@ -118,7 +118,7 @@ def test_apply_refuses_argo_cd_deployment(base):
     assert "Application redis" in error["what"] + error["why"]
 
 
-def test_a_changed_spec_rolls_out_and_keeps_the_data(base):
+def test_changed_config_rolls_out_and_keeps_the_data(base):
     base.write("before")
     base.change("memory: {limit: 160Mi}\n")
     assert base.redis("config", "get", "maxmemory").split()[1] == str(96 << 20)
@@ -180,7 +180,7 @@ def test_removed_object_is_pruned_and_data_stays(base):
 
 
 @pytest.mark.thorough
-def test_a_namespace_that_left_git_is_not_pruned(base):
+def test_namespace_removed_from_git_is_not_pruned(base):
     kustomization = base.repository.folder / "apps/infrastructure/redis/base/kustomization.yaml"
     text = kustomization.read_text()
     kustomization.write_text(re.sub(r"(?m)^.*namespace\.yaml\n", "", text))
@@ -198,7 +198,7 @@ def test_a_namespace_that_left_git_is_not_pruned(base):
         base.application.settled(base.repository.git("rev-parse", "HEAD"))
 
 
-def test_deleting_the_application_leaves_all_that_it_deployed(base):
+def test_deleting_application_keeps_its_resources(base):
     base.write("orphaned")
     pod = base.get("pod", base.pod)["metadata"]["uid"]
     base.application.kubectl("delete", "application", "redis", WAIT)

@@ -77,7 +77,7 @@ def test_changes_nothing_without_confirmation(growing):
     assert growing.sizes() == ("1Gi", "1Gi", "1Gi")
 
 
-def test_other_spec_changes_wait_for_apply(growing):
+def test_other_config_changes_wait_for_apply(growing):
     pod = growing.pod()
     growing.sized("2Gi", memory={"limit": "192Mi"})
     report = growing.grow()
@@ -140,7 +140,7 @@ class Cut:
         self.place.admit(new)
 
     def delete(self, ref: Ref, uid: str, *, orphan: bool) -> None:
-        if self.behind == "the set is told to go":
+        if self.behind == "the deletion is requested":
             self.place.cluster.delete(ref, orphan=orphan, uid=uid)
             raise CutOffError
         self.place.delete(ref, uid, orphan=orphan)
@@ -168,7 +168,7 @@ def cut_off(growing: GrowRunner, behind: str) -> None:
     ("behind", "rest"),
     [
         ("the claim is asked", ["re-create"]),
-        ("the set is told to go", None),
+        ("the deletion is requested", None),
         ("the set is gone", ["create"]),
         ("the set is made", []),
     ],
@@ -210,7 +210,7 @@ def test_argo_cd_objects_are_untouched_and_the_commit_is_described(growing):
     assert [after[key] for key in same] == [before[key] for key in same]
     assert "apps/infrastructure/redis/base/statefulset.yaml" in result.stderr
     (orphaning,) = (line for line in result.stderr.splitlines() if "--cascade=orphan" in line)
-    # What is told, done as a person and Argo CD would: the set deleted, the commit synced.
+    # Follow the printed steps: delete the StatefulSet, and sync the commit.
     growing.cluster.kubectl(*orphaning.split()[1:])
     (rendered,) = (
         manifest

@@ -43,8 +43,8 @@ def test_doctor_finds_nothing_from_outside_or_inside(cluster, namespace, tmp_pat
     deployed.kubectl("rollout", "status", WATCH, "--timeout=180s")
 
     outside = doctor(deployed)
-    assert outside.ids == set(), outside.told
-    assert outside.unseen == (), outside.told
+    assert outside.ids == set(), outside.output
+    assert outside.unseen == (), outside.output
 
     (container,) = deployed.get(WATCH)["spec"]["template"]["spec"]["containers"]
     _verb, target, *_options = container["args"]
@@ -58,7 +58,7 @@ def test_doctor_finds_nothing_from_outside_or_inside(cluster, namespace, tmp_pat
 @pytest.mark.tier("s3")
 @pytest.mark.xdist_group("archive")
 @pytest.mark.thorough
-def test_apply_proves_a_new_archive_once(cluster, bucket, namespace, tmp_path):
+def test_apply_runs_one_restore_test_for_new_backup(cluster, bucket, namespace, tmp_path):
     applying = ApplyRunner(cluster, namespace, tmp_path)
     store = f"s3://{BUCKET}/{namespace}"
     create_secret(applying, "bucket", bucket.environ())

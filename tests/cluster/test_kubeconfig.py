@@ -103,14 +103,14 @@ def test_reports_invalid_kubeconfig_without_its_contents(tmp_path, text):
     assert "a-secret" not in output
 
 
-def test_without_a_current_context_none_is_guessed(cluster, parts, tmp_path):
+def test_fails_without_current_context(cluster, parts, tmp_path):
     parts.pop("current-context", None)
     file = write(tmp_path / "config", parts)
     assert query_cluster(file).startswith("cluster.none")
     assert query_cluster(file, context=cluster.context) == "there"
 
 
-def test_an_impersonated_user_has_only_their_own_rights(cluster, parts, tmp_path):
+def test_impersonated_user_has_only_their_own_permissions(cluster, parts, tmp_path):
     (context,) = (
         entry["context"] for entry in parts["contexts"] if entry["name"] == cluster.context
     )

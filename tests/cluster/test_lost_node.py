@@ -140,7 +140,7 @@ def uptime(deployed):
 
 @pytest.mark.thorough
 @pytest.mark.tier("s3")
-def test_the_archiver_leaves_a_lost_node(
+def test_backup_pod_is_evicted_from_failed_node(
     cluster, machine, bucket, namespace, tmp_path, *, report_metrics
 ):
     allow_all_nodes(cluster, namespace)

@@ -159,7 +159,7 @@ def test_missing_image_is_reported_at_once(cluster, namespace):
     )
 
 
-def test_restricted_refuses_a_pod_of_root(cluster, namespace):
+def test_restricted_pod_security_rejects_root_pod(cluster, namespace):
     enforce = "pod-security.kubernetes.io/enforce=restricted"
     cluster.kubectl("label", "namespace", namespace, enforce)
     rooted = pods.client()
@@ -194,7 +194,7 @@ def test_limited_user_has_only_granted_permissions(cluster, namespace):
     assert cluster.try_kubectl(*args, context=LIMITED).returncode == 0
 
 
-def test_cluster_spec_names_an_available_image():
+def test_cluster_config_names_an_available_image():
     spec = load.load_spec(ROOT / "tests/cluster/sturdis.yaml")
     assert f"docker.io/library/{spec.engine.image}" == REDIS
 

@@ -23,7 +23,7 @@ def test_a_pod_moves_with_its_data_once_its_crashed_node_is_tainted(cluster, nam
     node = start_redis_with_key(cluster, namespace)
     machine.crash(node)
     cluster.kubectl("wait", f"node/{node}", "--for=condition=Ready=Unknown", GONE)
-    # Nothing moves by itself: the pod is still told to be on the dead node.
+    # Nothing moves by itself: the pod is still reported on the dead node.
     assert get_node(cluster, namespace) == node
     cluster.kubectl("taint", "node", node, OUT_OF_SERVICE)
     cluster.kubectl("wait", "-n", namespace, "pod/redis-0", "--for=delete", GONE)

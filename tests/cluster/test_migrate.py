@@ -346,7 +346,7 @@ def test_clients_are_redirected_to_a_sentinel_deployment(applying, tmp_path, rep
 
 
 @pytest.mark.thorough
-def test_the_default_of_valkey_helm_is_taken_over(applying, tmp_path, report_metrics):
+def test_migrates_from_default_valkey_helm_chart(applying, tmp_path, report_metrics):
     applying.cluster.apply(*charts.valkey_helm(), namespace=applying.namespace)
     applying.spec(engine={"kind": "valkey", "image": charts.VALKEY})
     applying.apply()
@@ -360,7 +360,7 @@ def test_the_default_of_valkey_helm_is_taken_over(applying, tmp_path, report_met
 
 
 @pytest.mark.thorough
-def test_bitnamis_chart_with_password_and_tls_is_taken_over(applying, tmp_path, report_metrics):
+def test_migrates_from_bitnami_chart_with_password_and_tls(applying, tmp_path, report_metrics):
     authority = Authority(tmp_path / "authority")
     host = f"queue-redis-master.{applying.namespace}.svc"
     cert, key = authority.certificate("server", host)

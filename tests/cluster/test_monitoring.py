@@ -105,7 +105,7 @@ def test_healthy_deployment_fires_no_alert(server):
     processes.wait("no other alert", lambda: set(server.alerts()) <= mine, seconds=SCRAPES_SECONDS)
 
 
-def test_the_jobs_that_wait_are_counted_by_queue(deployed, server):
+def test_counts_waiting_jobs_by_queue(deployed, server):
     counted = server.query(f'redis_script_values{{namespace="{deployed.namespace}"}}')
     values = {sample["metric"]["key"]: sample["value"][1] for sample in counted}
     every = {f"{kind} bull:{QUEUE}": "1" for kind in ("waiting", "untaken")}

@@ -110,7 +110,7 @@ def test_two_servers_on_one_volume_lose_acknowledged_writes(
 
 
 def assert_needs_confirmation(deployed: RunningDeployment, node: str) -> None:
-    """What is told of a node that may be off or cut off, and what is not done about it."""
+    """A node that may be off or partitioned is reported, but not changed."""
     finding = doctor(deployed).find("node.silent")
     assert finding["what"] == f"node {node} has stopped reporting, and pod {POD} is stuck on it"
     volume = deployed.get("pvc", f"data-{POD}")["spec"]["volumeName"]

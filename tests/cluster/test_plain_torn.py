@@ -62,7 +62,7 @@ def deploy_as_old_version(applying):
 
 
 @pytest.mark.parametrize("profile", [pytest.param("plain", marks=pytest.mark.thorough), "full"])
-def test_apply_rewrites_what_an_earlier_release_left_open(cluster, namespace, tmp_path, profile):
+def test_apply_rewrites_aof_with_open_transaction(cluster, namespace, tmp_path, profile):
     applying = ApplyRunner(cluster, namespace, tmp_path)
     deployed = RunningDeployment(cluster, namespace, applying.spec(profile="plain"))
     deploy_as_old_version(applying)
@@ -88,7 +88,7 @@ def test_apply_restarts_nothing_if_the_rewrite_fails(cluster, namespace, tmp_pat
     assert applying.get("pod", POD)["metadata"]["uid"] == uid
 
 
-def test_an_exporter_that_does_not_start_stops_no_job(cluster, namespace, tmp_path):
+def test_failing_exporter_does_not_block_jobs(cluster, namespace, tmp_path):
     applying = ApplyRunner(cluster, namespace, tmp_path)
     absent = {"exporter": {"image": "cluster.test/absent:1"}}
     deployed = RunningDeployment(

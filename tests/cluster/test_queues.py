@@ -71,7 +71,7 @@ def run(deployed: RunningDeployment, *args: str, cwd: Path) -> dict[str, Any]:
     return output
 
 
-def test_every_task_works_on_a_deployment(deployed, tmp_path):
+def test_queue_subcommands_work_on_kubernetes(deployed, tmp_path):
     def queues(*args: str) -> dict[str, Any]:
         return run(deployed, *args, cwd=tmp_path)
 

@@ -76,7 +76,7 @@ def test_documented_repair_of_a_claim_works(cluster, tmp_path, report_metrics, p
         redis.deployed.kubectl("delete", "pod", NAME)
         wait_until(lambda: logged in get_server_log(redis), "the start is refused", seconds=90)
         wait_until(lambda: has_exited(redis), "the exit to appear in the pod's status")
-        assert "sturdis repair" in doctor(redis.deployed).told
+        assert "sturdis repair" in doctor(redis.deployed).output
         for block in read_doc_blocks():
             run_block(block, tmp_path, redis)
         cluster.wait_ready(redis.deployed.namespace, NAME)
@@ -97,7 +97,7 @@ def has_exited(redis: FaultyDeployment) -> bool:
 
 
 def get_server_log(redis: FaultyDeployment) -> str:
-    """Give what the server's container said when it refused to start; empty: not yet."""
+    """Return the log of the server's refusal to start, or an empty string so far."""
     logs = ("logs", NAME, "-c", "redis")
     result = redis.deployed.cluster.try_kubectl("-n", redis.deployed.namespace, *logs)
     return result.stdout

@@ -80,7 +80,7 @@ def run_piped(words):
     return result.stdout
 
 
-def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bucket, tmp_path):
+def test_runbook_restores_queue_and_server_and_undoes_restore(cluster, bucket, tmp_path):
     # The image of Sturdis has no server that reads the data of the deployment's Redis 8.0.
     with deploy_with_backup(cluster, bucket, folder=tmp_path, more="", pods=PODS[:1]) as deployed:
         status, log, one_queue, timed, plan, full_restore, resume = runbook(deployed)
@@ -121,7 +121,7 @@ def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bu
 
 @pytest.mark.sentinels
 @pytest.mark.thorough
-def test_a_group_is_archived_across_a_failover_and_restores_all_volumes(cluster, bucket, tmp_path):
+def test_sentinel_backup_survives_failover_and_restores_all_volumes(cluster, bucket, tmp_path):
     lines = "topology: sentinel\nproxy: {image: null}\n"
     with deploy_with_backup(cluster, bucket, folder=tmp_path, more=lines, pods=PODS) as deployed:
         store = open_store(deployed.spec.archive.store)

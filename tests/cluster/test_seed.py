@@ -52,7 +52,7 @@ def test_writes_can_be_read_back(shell):
 @pytest.mark.parametrize(
     ("name", "value"), [("appendonly", "yes"), ("maxmemory-policy", "noeviction")]
 )
-def test_the_settings_are_as_promised(name, value, shell):
+def test_server_has_documented_settings(name, value, shell):
     assert shell(f"{REDIS_CLI} CONFIG GET {name}").split() == [name, value]
 
 

@@ -255,7 +255,7 @@ class Takeover:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_it_is_taken_over_or_refused_with_advice_that_works(
+def test_takeover_succeeds_or_fails_with_working_advice(
     case, cluster, namespace, home, report_metrics
 ):
     if case.old.is_host_path and not cluster.node_faults:

@@ -78,7 +78,7 @@ def has_failed(status):
     return "updates to statefulset spec" in status.get("operationState", {}).get("message", "")
 
 
-def test_the_printed_steps_restart_it_once_and_lose_no_job(cluster, tmp_path, report_metrics):
+def test_takeover_steps_restart_server_once_and_lose_no_job(cluster, tmp_path, report_metrics):
     repository = gitops.create_repository(tmp_path)
     folder = repository.folder
     deployed = RunningDeployment(cluster, NAMESPACE, repository.spec)

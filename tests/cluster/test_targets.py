@@ -35,7 +35,7 @@ ELSEWHERE = {"migrate", "restore", "archive status", "archive test", "archive mi
     "verb", [param for param in targets.parameters() if ELSEWHERE.isdisjoint(param.values)]
 )
 @pytest.mark.thorough
-def test_a_verb_covers_the_pod_or_refuses_it(pod, verb, tmp_path):
+def test_command_supports_kubernetes_or_fails_clearly(pod, verb, tmp_path):
     deployed, address = pod
     args = ("--context", deployed.cluster.context, "--spec", str(deployed.file))
     target_env = targets.TargetEnv(

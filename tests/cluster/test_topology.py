@@ -85,7 +85,7 @@ def follow_advice(applying: ApplyRunner, printed: str) -> None:
 
 
 @pytest.mark.thorough
-def test_one_server_becomes_three_and_one_again(cluster, namespace, tmp_path, report_metrics):
+def test_changes_topology_to_sentinel_and_back(cluster, namespace, tmp_path, report_metrics):
     applying = ApplyRunner(cluster, namespace, tmp_path)
     deployed = RunningDeployment(cluster, namespace, applying.spec(access=CLOSED))
 

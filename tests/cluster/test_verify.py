@@ -107,7 +107,7 @@ def test_password_clears_all_warnings_and_is_never_shown(guarded):
 
 
 @pytest.mark.parametrize(
-    ("what", "patch", "told"),
+    ("what", "patch", "expected"),
     [
         (
             "service/redis",
@@ -151,18 +151,18 @@ def test_password_clears_all_warnings_and_is_never_shown(guarded):
     ],
 )
 @pytest.mark.thorough
-def test_detects_manual_changes(changed, what, patch, told):
+def test_detects_manual_changes(changed, what, patch, expected):
     changed.kubectl("patch", what, "--type=merge", "-p", patch)
     report = changed.verify()
     assert report.status == 1
-    assert {check: report.verdict(check) for check in told} == dict.fromkeys(told, "fail")
-    assert {check: part in report.seen(check) for check, part in told.items()} == (
-        dict.fromkeys(told, True)
+    assert {check: report.verdict(check) for check in expected} == dict.fromkeys(expected, "fail")
+    assert {check: part in report.seen(check) for check, part in expected.items()} == (
+        dict.fromkeys(expected, True)
     ), report.checks
     assert "sturdis apply --context" in report.checks["cluster.drift"]["do"]
 
 
-def test_another_start_script_leaves_a_known_defect_open(changed):
+def test_custom_start_script_reports_known_bug(changed):
     script = '{"data": {"start.sh": "exec redis-server /etc/redis/redis.conf"}}'
     changed.kubectl("patch", "configmap/redis-config", "--type=merge", "-p", script)
     assert "interrupts a transaction" in changed.verify().seen("server.defects")
@@ -188,7 +188,7 @@ def test_detects_deleted_objects(changed, what):
     ],
 )
 @pytest.mark.thorough
-def test_detects_drift_from_the_spec(running, line, verdicts):
+def test_detects_drift_from_the_config(running, line, verdicts):
     report = running.verify(spec=running.with_spec(**line))
     assert {check: report.verdict(check) for check in verdicts} == verdicts
     assert report.status == 1
@@ -207,7 +207,7 @@ def test_shows_new_size_of_a_grown_claim(cluster, tmp_path):
         assert deployment.verify(spec=larger).verdict("cluster.claim") == "pass"
 
 
-def test_pod_that_cannot_start_is_a_verdict_and_not_an_error(cluster, tmp_path):
+def test_pod_that_cannot_start_fails_check_without_error(cluster, tmp_path):
     engine = 'engine: {image: "redis:8.0.99"}\n'
     with deployments.temporary_deployment(
         cluster, tmp_path, lines=engine, ready=False
@@ -277,7 +277,7 @@ def test_pod_quota_leaves_the_address_unknown(running):
     assert "exceeded quota" in seen.reason
 
 
-def test_another_namespace_can_be_named(running, tmp_path):
+def test_accepts_another_namespace(running, tmp_path):
     elsewhere = tmp_path / "elsewhere.yaml"
     elsewhere.write_text(running.file.read_text().replace(running.namespace, "elsewhere"))
     not_found = running.sturdis("cli", "ping", spec=elsewhere)

@@ -67,7 +67,7 @@ def test_rejection_blames_the_given_password(guarded, tmp_path):
     assert guarded.sturdis("cli", "--password-file", str(file), "ping").stdout == "PONG\n"
 
 
-def test_finds_secret_not_named_in_the_spec(guarded):
+def test_finds_secret_not_named_in_the_config(guarded):
     lines = guarded.file.read_text().splitlines(keepends=True)
     other = guarded.file.with_name("open.yaml")
     other.write_text("".join(line for line in lines if not line.startswith("access:")))

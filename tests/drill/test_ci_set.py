@@ -121,7 +121,7 @@ def has_process_in(folder: Path) -> bool:
     return False
 
 
-def test_each_server_has_ten_drills_or_more_and_each_drill_a_server():
+def test_ci_drills_are_distributed_across_servers():
     cases = Counter(row for drill in DRILLS for row in select_rows(drill))
     assert {*cases} == {*matrix.ROWS}
     assert min(cases.values()) >= 10

@@ -19,7 +19,7 @@ def test_finds_jobs_in_data_of_both_languages():
     assert rig_fault.extract_job_uuids(content + content) == (UUID, OTHER)
 
 
-def test_a_workers_token_is_no_job():
+def test_lock_token_is_not_counted_as_job():
     assert rig_fault.extract_job_uuids(f"bull:q:1:lock {UUID}:3".encode()) == ()
 
 
@@ -36,7 +36,7 @@ UNITS = (INCR, MULTI + INCR + EXEC)
 
 
 @given(st.lists(st.sampled_from(UNITS), max_size=5), st.data())
-def test_the_last_whole_unit_ends_where_the_guard_would_cut(units, data):
+def test_last_complete_command_matches_startup_truncation_point(units, data):
     content = b"".join(units)
     left = content[: data.draw(st.integers(0, len(content)))]
     assert rig_fault.find_last_complete_offset(left) == scan([left]).safe_end

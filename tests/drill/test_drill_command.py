@@ -93,7 +93,7 @@ def test_several_drills_print_a_table_and_exit_with_the_worst_status(tmp_path):
     assert "fails" in rigs[0]
 
 
-def test_unknown_alone_gives_its_own_exit_status_also_as_json(tmp_path):
+def test_unknown_result_has_its_own_exit_code(tmp_path):
     result = drill(
         "run", write_scenario(tmp_path, QUICK.replace("[kill, restart]", "[node]")), "--json"
     )
@@ -246,7 +246,7 @@ def test_reports_line_of_an_error_in_the_drill_file(tmp_path):
     assert 'line 8: unknown key "ronds"; did you mean "rounds"?' in result.stderr
 
 
-def test_unmarked_up_is_refused_and_keeps_running(tmp_path):
+def test_rejects_local_server_without_drills_enabled(tmp_path):
     with run_local_server("--ephemeral", "--server", "embedded") as up:
         before = up.server_pid
         result = drill("run", "kill-9", "--target", up.url)

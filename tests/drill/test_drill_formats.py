@@ -68,7 +68,7 @@ def test_a_newer_run_is_never_pruned():
     assert [*map(read_files, newer)] == before
 
 
-def test_a_newer_journal_is_left_alone_and_the_others_are_undone(tmp_path):
+def test_newer_journal_is_not_modified_and_the_others_are_undone(tmp_path):
     paths = [tmp_path / name for name in "abc"]
     folders = [store.create_run_dir("left", seed) for seed in range(3)]
     for folder, path, tail in zip(folders, paths, (NEWER + b'{"torn', NEWER, b""), strict=True):

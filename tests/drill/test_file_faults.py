@@ -65,7 +65,7 @@ def test_only_jobs_in_the_missing_bytes_are_lost(options, server, tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_fault_on_an_empty_file_is_unmet(tmp_path):
+def test_fault_on_empty_file_is_reported_as_ineffective(tmp_path):
     for name, options in (("torn", TornTail()), ("flip", BitFlip())):
         with faulty(tmp_path / name, options, "embedded") as fault:
             fault.rig.find_last_incremental_aof().write_bytes(b"")
@@ -74,7 +74,7 @@ def test_fault_on_an_empty_file_is_unmet(tmp_path):
 
 
 @pytest.mark.tier("redis-server")
-def test_without_the_guard_a_torn_tail_stays_in_the_file(tmp_path):
+def test_without_startup_check_a_torn_tail_stays_in_the_file(tmp_path):
     with faulty(tmp_path, TornTail(most=60), REDIS_7, guarded=False) as fault:
         add(fault.rig)
         inject_and_undo(fault)
@@ -82,7 +82,7 @@ def test_without_the_guard_a_torn_tail_stays_in_the_file(tmp_path):
 
 
 @pytest.mark.tier("redis-server")
-def test_without_the_guard_no_server_starts_on_zero_bytes(tmp_path):
+def test_without_startup_check_no_server_starts_on_zero_bytes(tmp_path):
     with faulty(tmp_path, NulTail(over=1), REDIS_7, guarded=False) as fault:
         add(fault.rig)
         fault.inject(1)
@@ -158,7 +158,7 @@ def test_on_an_empty_volume_a_server_starts_empty(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("redis-server")
-def test_the_command_reproduces_the_loss_that_the_guard_prevents():
+def test_no_guard_option_reproduces_data_loss():
     args = ("drill", "run", "torn-multi", "--server", REDIS_7, "--no-guard")
     ended = sturdis(*args, timeout=300)  # 200 starts; with the guard: test_ci_set.py
     assert ended.stdout.startswith("fail"), ended.stderr

@@ -18,20 +18,20 @@ def increment(tmp_path):
 
 
 @pytest.mark.parametrize("left", [WHOLE, WHOLE + TORN[:5], WHOLE + TORN + WHOLE])
-def test_guard_may_remove_torn_data(increment, left):
+def test_startup_check_may_remove_torn_data(increment, left):
     before = rig.read_intact_aof_data(increment.parent)
     increment.write_bytes(left)
     rig.require_aof_preserved(before)
 
 
-def test_guard_may_remove_a_useless_file(increment):
+def test_startup_check_may_remove_a_useless_file(increment):
     before = rig.read_intact_aof_data(increment.parent)
     increment.unlink()
     rig.require_aof_preserved(before)
 
 
 @pytest.mark.parametrize("left", [WHOLE[:-1], WHOLE[: -len(EXEC)], b"", b"+" + WHOLE[1:]])
-def test_guard_may_not_remove_intact_data(increment, left):
+def test_startup_check_may_not_remove_intact_data(increment, left):
     before = rig.read_intact_aof_data(increment.parent)
     increment.write_bytes(left)
     with pytest.raises(DrillError) as exc_info:

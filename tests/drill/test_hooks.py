@@ -56,7 +56,7 @@ def test_placeholders_are_not_expanded_twice():
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         ("kil: [a]", 'unknown field `kil`; did you mean "kill"'),
         ("kill: reboot now", "Expected `array`"),
@@ -71,11 +71,11 @@ def test_placeholders_are_not_expanded_twice():
         ("images: {ruby: x}", "unknown field `ruby`"),
     ],
 )
-def test_rejects_invalid_hooks_with_a_reason(text, told):
+def test_rejects_invalid_hooks_with_a_reason(text, expected):
     with pytest.raises(DrillError) as refusal:
         hooks.parse_hooks(text, "hooks.yaml")
     assert refusal.value.code == "drill.invalid", refusal.value.why
-    assert told in refusal.value.why, refusal.value.why
+    assert expected in refusal.value.why, refusal.value.why
 
 
 def test_empty_file_provides_no_abilities():

@@ -141,7 +141,7 @@ def test_second_drill_counts_only_its_own_jobs(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_unmarked_up_is_not_killed(tmp_path):
+def test_does_not_kill_local_server_without_drills_enabled(tmp_path):
     with run_local_server("--server", "embedded", "--data", str(tmp_path / "data")) as up:
         with pytest.raises(DrillError) as exc_info:
             run_kill_drill(up.url, 1)
@@ -150,7 +150,7 @@ def test_unmarked_up_is_not_killed(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_server_outside_up_is_not_killed(tmp_path):
+def test_does_not_kill_server_that_sturdis_did_not_start(tmp_path):
     with start_server(tmp_path / "data") as server:
         with pytest.raises(DrillError) as exc_info:
             run_kill_drill(f"redis://{LOOPBACK}:{server.port}", 1)

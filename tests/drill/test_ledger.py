@@ -45,7 +45,7 @@ def collect_uuids(
 
 @pytest.mark.slow
 @given(drills)
-def test_every_acknowledged_job_has_exactly_one_fate(left):
+def test_every_acknowledged_job_has_exactly_one_outcome(left):
     entries = account(left).entries
     assert Counter(entry.uuid for entry in entries) == Counter(collect_uuids(left, AddAcknowledged))
     assert {entry.fate for entry in entries} == account(left).outcome_counts.keys()
@@ -118,7 +118,7 @@ def test_done_event_marks_a_job_processed(left):
         (JobState.ORPHAN, "", JobOutcome.ORPHAN, ""),
     ],
 )
-def test_redis_state_decides_the_fate_of_an_unprocessed_job(state, reason, fate, detail):
+def test_outcome_of_unprocessed_job_comes_from_redis_state(state, reason, fate, detail):
     left = make_drill(*acknowledged("a"), ScannedJob("a", "1", state, reason))
     (entry,) = account(left).entries
     assert entry.fate == fate

@@ -188,7 +188,7 @@ def test_jobs_out_of_order_fail():
     assert judge(early, started("early", 20)).verdict is Verdict.FAIL
 
 
-def test_a_drill_without_acknowledged_jobs_proves_nothing():
+def test_drill_without_acknowledged_jobs_is_inconclusive():
     left = make_drill(*killed(1, 10))
     accounting = ledger.build_ledger(left.events, left.survey)
     assert evaluate_account(accounting).verdict is Verdict.UNKNOWN

@@ -59,7 +59,7 @@ pairs = pytest.mark.parametrize(
 
 
 @pytest.mark.slow
-def test_imports_nothing_from_the_current_folder(tmp_path):
+def test_imports_nothing_from_the_current_directory(tmp_path):
     for name in ("msgspec", "redis", "sturdis", "uuid"):
         (tmp_path / f"{name}.py").write_text("open('ran', 'w').close()")
     ended = subprocess.run(load_process.PYTHON_LOAD_COMMAND, cwd=tmp_path, input=b"", check=False)

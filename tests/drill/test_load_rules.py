@@ -65,5 +65,5 @@ def test_each_job_kind_has_its_options():
         ("", False),
     ],
 )
-def test_only_a_refusal_at_the_first_write_is_definite(reason, definite):
+def test_add_counts_as_rejected_only_if_first_write_fails(reason, definite):
     assert load_plan.is_definite_rejection(reason) is definite

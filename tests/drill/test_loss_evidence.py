@@ -130,8 +130,8 @@ def test_power_cut_does_not_excuse_jobs_older_than_the_window():
     assert judge(*make_lost_job(4_999), *kill(), cut("lost", longest=4_000)).verdict is Verdict.FAIL
 
 
-@pytest.mark.parametrize(("took", "told"), [(("lost",), Verdict.PASS), ((), Verdict.FAIL)])
-def test_job_with_destroyed_bytes_is_lost_even_if_a_worker_starts_it(took, told):
+@pytest.mark.parametrize(("took", "expected"), [(("lost",), Verdict.PASS), ((), Verdict.FAIL)])
+def test_job_with_destroyed_bytes_is_lost_even_if_a_worker_starts_it(took, expected):
     parts = (
         *make_lost_job(9_600),
         *kill(),
@@ -143,7 +143,7 @@ def test_job_with_destroyed_bytes_is_lost_even_if_a_worker_starts_it(took, told)
     seen = make_drill(*parts)
     (loss,) = ledger.find_lost_jobs(build_ledger(seen.events, seen.survey))
     assert (loss.kill is not None and loss.kill.round == 1) is bool(took)
-    assert judge(*parts).verdict is told
+    assert judge(*parts).verdict is expected
 
 
 def test_unwritten_job_is_lost_to_the_kill_even_if_a_worker_continues():

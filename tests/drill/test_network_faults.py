@@ -153,7 +153,7 @@ def test_partition_is_injected_and_cleaned_up(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("sent", "ends", "told"),
+    ("sent", "ends", "expected"),
     [
         (b"+PONG\r\n", False, ConnectionOutcome.ACCEPTED),
         (b"-ERR max number of clients reached\r\n", True, ConnectionOutcome.REFUSED),
@@ -161,14 +161,14 @@ def test_partition_is_injected_and_cleaned_up(tmp_path):
         (b"", False, ConnectionOutcome.SILENT),
     ],
 )
-def test_timeout_is_not_counted_as_a_refusal(sent, ends, told):
+def test_timeout_is_not_counted_as_a_refusal(sent, ends, expected):
     client, server = socket.socketpair()
     with client, server:
         client.settimeout(0.05)
         server.sendall(sent)
         if ends:
             server.shutdown(socket.SHUT_WR)
-        assert probe_connection(client) is told
+        assert probe_connection(client) is expected
 
 
 def list_nft_tables():

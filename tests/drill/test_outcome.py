@@ -91,12 +91,12 @@ def test_expected_figures_affect_the_verdict(figures, verdict):
     assert conclude_drill(expected=expected, figures=figures).verdict is verdict
 
 
-def test_a_fault_that_hit_nothing_proves_nothing():
+def test_ineffective_fault_is_inconclusive():
     expected = PassCriteria(figures={"unmet": MetricExpectation(equals=0)})
     assert conclude_drill(expected=expected, figures={"unmet": 1.0}).verdict is Verdict.UNKNOWN
 
 
-def test_the_ledgers_own_figures_can_be_expected():
+def test_drill_can_assert_ledger_counts():
     expected = PassCriteria(figures={"processed": MetricExpectation(equals=1)})
     assert conclude_drill(expected=expected).verdict is Verdict.PASS
 

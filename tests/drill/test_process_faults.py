@@ -103,7 +103,7 @@ def test_kill_on_a_fast_disk_loses_nothing(moment, tmp_path):
         assert fault.undo(1, PATIENCE) == ()  # nothing is broken any more
 
 
-def test_guard_removes_rewrite_leftovers_and_keeps_the_chain(tmp_path):
+def test_startup_check_removes_rewrite_leftovers_and_keeps_the_chain(tmp_path):
     with faulty(
         tmp_path, fault_options.KillOptions(moment=KillTiming.REWRITE), "embedded"
     ) as fault:
@@ -117,7 +117,7 @@ def test_guard_removes_rewrite_leftovers_and_keeps_the_chain(tmp_path):
         assert figures["broken_chains"] == 0
 
 
-def test_rewrite_leftovers_stay_without_the_guard(tmp_path):
+def test_rewrite_leftovers_stay_without_startup_check(tmp_path):
     options = fault_options.KillOptions(moment=KillTiming.REWRITE)
     with faulty(tmp_path, options, "embedded", guarded=False) as fault:
         with RedisConnection(fault.rig.address) as conn:

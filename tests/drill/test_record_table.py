@@ -20,7 +20,7 @@ def split_cells(row: str) -> list[str]:
     return [cell.strip() for cell in row.strip("|").split("|")]
 
 
-def test_the_batches_of_a_drill_are_one_row():
+def test_merges_batches_of_one_drill_into_one_row():
     batches = [msgspec.structs.replace(KILLS, seed=seed) for seed in range(20)]
     head, line, row = tables.summary_rows(batches, tables.RECORD_COLUMNS)
     by_column = dict(zip(split_cells(head), split_cells(row), strict=True))
@@ -141,7 +141,7 @@ def test_ignores_invalid_batches():
 
 
 @pytest.mark.parametrize("server", ["redis 7.0.15", "redis 8.0.2", "valkey 8.1.8", "valkey 9.1.2"])
-def test_a_server_is_known_by_its_release(server):
+def test_identifies_server_by_version(server):
     assert re.fullmatch(r"(redis|valkey)-\d\.\d", tables.to_server_id(server))
 
 

@@ -68,14 +68,14 @@ def build_sample_report() -> DrillReport:
     )
 
 
-def test_each_lost_and_each_doubled_job_is_listed_with_its_cause():
+def test_lists_lost_and_duplicated_jobs_with_cause():
     report = build_sample_report()
     assert [job.uuid for job in report.lost] == ["lost"]
     assert report.lost[0].what.startswith("fail: lost before kill 1, although no fsync")
     assert [(job.uuid, job.what) for job in report.doubled] == [("twice", "1 caused by redelivery")]
 
 
-def test_the_time_line_counts_in_steps_of_100_ms():
+def test_timeline_uses_100_ms_buckets():
     report = build_sample_report()
     assert [bucket.acknowledged for bucket in report.buckets[:10]] == [1, 1, 0, 0, 0, 0, 0, 0, 0, 1]
     assert report.buckets[9].in_doubt == 1

@@ -33,7 +33,7 @@ for (const word of ["pass", "fail", "unknown"]) {
   const shown = Object.assign(document.createElement("b"), {className: word, textContent: word});
   document.body.append(shown);
 }
-const told = {
+const report = {
   title: document.title, scripts: document.scripts.length, fetched: performance.getEntries()
     .filter((one) => one.entryType === "resource").length,
   seen: root.clientWidth, wide: root.scrollWidth, texts: texts.map((one) => one.textContent),
@@ -49,8 +49,8 @@ const told = {
   dark: paper < 0.5,
 };
 const kept = document.createElement("pre");
-kept.id = "told";
-kept.textContent = btoa(unescape(encodeURIComponent(JSON.stringify(told))));
+kept.id = "report";
+kept.textContent = btoa(unescape(encodeURIComponent(JSON.stringify(report))));
 parent.document.body.append(kept);
 </script>"""
 """A script that measures the layout and contrast of the rendered page."""
@@ -88,7 +88,7 @@ def measure_page(page, tmp_path, width: int, *, dark: bool) -> Any:
     looked_at.write_text(FRAME.format(width=width, page=framed))
     scheme = f"--blink-settings=preferredColorScheme={0 if dark else 1}"
     dom = browser.take_screenshot(looked_at.as_uri(), tmp_path / "picture.png", tmp_path, scheme)
-    (encoded,) = re.findall(r'<pre id="told">([A-Za-z0-9+/=]+)</pre>', dom)
+    (encoded,) = re.findall(r'<pre id="report">([A-Za-z0-9+/=]+)</pre>', dom)
     return json.loads(base64.b64decode(encoded))
 
 

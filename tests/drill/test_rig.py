@@ -54,7 +54,7 @@ def test_uses_deployment_settings_with_overrides(tmp_path):
 
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize("guarded", [True, False])
-def test_guard_truncates_before_start_unless_disabled(guarded, tmp_path):
+def test_startup_check_truncates_before_start_unless_disabled(guarded, tmp_path):
     with start_rig(tmp_path, RigConfig(server="embedded", guarded=guarded)) as rig:
         rig.call("SET", "a", "b")
         rig.kill(1)
@@ -67,7 +67,7 @@ def test_guard_truncates_before_start_unless_disabled(guarded, tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_does_not_start_when_the_guard_refuses(tmp_path):
+def test_does_not_start_when_startup_check_refuses(tmp_path):
     with start_rig(tmp_path, EMBEDDED) as rig:
         rig.call("SET", "a", "b")
         rig.kill(1)
@@ -121,7 +121,7 @@ def test_rejects_server_that_cannot_read_the_data(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_journal_stops_an_abandoned_rig(tmp_path):
+def test_undo_journal_stops_abandoned_test_server(tmp_path):
     run = tmp_path / "run"
     run.mkdir()
     journal = Journal(run)
@@ -141,7 +141,7 @@ def test_journal_stops_an_abandoned_rig(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_two_rigs_run_concurrently(tmp_path):
+def test_two_test_servers_run_concurrently(tmp_path):
     with (
         start_rig(tmp_path / "one", EMBEDDED) as first,
         start_rig(tmp_path / "two", EMBEDDED) as second,
@@ -177,7 +177,7 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root mounts and lim
 
 @pytest.mark.tier("embedded")
 @as_root
-def test_small_disk_lives_as_long_as_the_rig(tmp_path):
+def test_small_disk_is_removed_with_test_server(tmp_path):
     with start_rig(tmp_path, RigConfig(server="embedded", small_disk=8)) as rig:
         assert os.path.ismount(rig.data)
         size = os.statvfs(rig.data)

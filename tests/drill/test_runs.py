@@ -17,7 +17,7 @@ ONE = VerifyRun(str(UUID(int=1)), client=7, began=1000)
 
 
 @given(RUNS)
-def test_register_entries_round_trip(run):
+def test_run_registry_entries_round_trip(run):
     assert own_keys.parse_runs([(run.uuid, run.entry)]) == (run,)
 
 

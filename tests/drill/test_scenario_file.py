@@ -39,7 +39,7 @@ def test_file_overrides_defaults():
     assert drill.expect.lost is AllowedLoss.NONE
 
 
-def test_a_drill_without_load_expects_figures():
+def test_drill_without_load_requires_expected_counts():
     text = f"{KILL}load: null\n"
     assert "must list the expected figures" in get_parse_errors(text)
     drill = scenario.parse_scenario(

@@ -115,7 +115,7 @@ def test_pid_reported_by_the_server_is_not_trusted(tmp_path):
         victim.kill()
 
 
-def test_up_server_is_owned_only_while_it_allows_drills():
+def test_local_server_can_be_killed_only_while_drills_are_enabled():
     for options, allowed in (((), False), (("--drills",), True)):
         with run_local_server("--ephemeral", "--server", "embedded", *options) as up:
             pid = local_server.find_drill_server_pid(addresses.parse(up.url))

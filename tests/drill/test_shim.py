@@ -86,7 +86,7 @@ def test_emptied_file_has_no_synced_bytes(preloaded):
     assert preloaded.covered() == 0
 
 
-def test_ignores_files_in_other_folders(preloaded, tmp_path):
+def test_ignores_files_in_other_directories(preloaded, tmp_path):
     preloaded.shim.fail_next_fsyncs(1)
     preloaded.run(f"name = {str(tmp_path / 'x.incr.aof')!r}" + WRITE)
     assert not preloaded.shim.read_fsync_records()
@@ -172,7 +172,7 @@ os.unlink(name + ".new")
 """
 
 
-def test_renames_are_revertible_until_the_folder_is_synced(preloaded):
+def test_renames_are_revertible_until_the_directory_is_synced(preloaded):
     (preloaded.data / INCREMENT).write_text("first")
     preloaded.run(RENAME)
     changes = preloaded.shim.read_unsynced_changes()

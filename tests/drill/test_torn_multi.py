@@ -62,7 +62,7 @@ def make_truncations(recording):
 
 
 @pytest.mark.slow
-def test_torn_multi_with_the_guard_no_later_write_is_lost(server, written, report_metrics):
+def test_startup_check_keeps_writes_after_torn_transaction(server, written, report_metrics):
     recording, home = written(server)
     intact = recording.increment[: last_transaction_offsets(recording).start - 1]
     cuts = make_truncations(recording)
@@ -88,7 +88,7 @@ def find_lossy_cuts(cuts, trial):
 @pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.tier("dash")
-def test_torn_multi_with_the_start_script_no_later_write_is_lost(
+def test_start_script_keeps_writes_after_torn_transaction(
     server, written, report_metrics, tmp_path
 ):
     recording, home = written(server)
@@ -109,7 +109,9 @@ def test_torn_multi_with_the_start_script_no_later_write_is_lost(
 
 
 @pytest.mark.slow
-def test_torn_multi_without_the_guard_later_writes_are_lost(server, written, report_metrics):
+def test_writes_after_torn_transaction_are_lost_without_startup_check(
+    server, written, report_metrics
+):
     recording, home = written(server)
     cuts = make_truncations(recording)[:88:11]
     lost = find_lossy_cuts(
@@ -124,7 +126,7 @@ def test_torn_multi_without_the_guard_later_writes_are_lost(server, written, rep
 
 @pytest.mark.slow
 @pytest.mark.in_turns
-def test_torn_multi_every_cut_of_the_file_ends_at_a_whole_unit(server, written, report_metrics):
+def test_truncation_at_any_byte_leaves_only_complete_transactions(server, written, report_metrics):
     recording, home = written(server)
     intact = recording.increment
     ends = find_unit_ends(recording.increment)

@@ -88,7 +88,7 @@ def test_counts_changes_by_an_unguarded_server(tmp_path):
     [(ServerUpgrade(to=VALKEY_9), REDIS_8), (ServerDowngrade(to=REDIS_8), REDIS_7)],
     ids=["up", "down"],
 )
-def test_reports_missing_server_release(options, server, tmp_path):
+def test_reports_missing_server_version(options, server, tmp_path):
     with pytest.raises(DrillError) as exc_info, faulty(tmp_path, options, server):
         pass
     assert exc_info.value.code == "drill.lacking"

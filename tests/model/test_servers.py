@@ -66,7 +66,7 @@ def test_first_tested_server_on_path_wins():
 
 
 @pytest.mark.parametrize("origin", [CandidateOrigin.ASKED, CandidateOrigin.RECORDED])
-def test_a_server_before_seven_is_refused(origin):
+def test_rejects_server_older_than_redis_7(origin):
     with pytest.raises(ServerError) as exc_info:
         servers.choose_server([ServerCandidate(origin, redis(6, 2, 14))])
     assert exc_info.value.code == "server.too_old"
@@ -136,7 +136,7 @@ def test_a_server_reads_bases_up_to_its_own_format(product, version, magic, newe
     assert not servers.can_read_rdb(server, RdbFormat(magic, newest + 1))
 
 
-def test_unknown_release_is_allowed_to_load():
+def test_unknown_version_is_allowed_to_load():
     assert servers.can_read_rdb(ServerBinary("redis", (9, 0, 0), "/server"), RdbFormat("REDIS", 16))
     assert servers.can_read_rdb(
         ServerBinary("valkey", (10, 0, 0), "/server"), RdbFormat("VALKEY", 81)

@@ -27,7 +27,7 @@ def test_slots_match_the_specification(key, slot):
     ("key", "tag"),
     [("bull:{mails}:wait", "mails"), ("{b}:mails:1", "b"), ("a{}{b}", ""), ("a{b", ""), ("a", "")],
 )
-def test_the_first_braces_make_the_tag(key, tag):
+def test_hash_tag_is_first_pair_of_braces(key, tag):
     assert extract_hash_tag(key) == tag
 
 

@@ -103,7 +103,7 @@ def test_npm_test_runs_vitest_on_a_server_of_its_own(project):
     assert result.stdout.endswith("none left\n")
 
 
-def test_advice_runs_as_printed_and_users_text_stays(project):
+def test_advice_runs_as_printed_and_user_text_is_unchanged(project):
     inside = (
         f"{STURDIS} cli config set maxmemory-policy allkeys-lru; {STURDIS} verify --json; "
         f"{STURDIS} cli echo 'run sturdis doctor'; "
@@ -149,13 +149,13 @@ def test_tls_trusts_only_system_cas(project, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("processor", "said"), [("s390x", "no build for linux s390x"), ("arm64", "is missing")]
+    ("processor", "expected"), [("s390x", "no build for linux s390x"), ("arm64", "is missing")]
 )
-def test_unsupported_platform_gets_alternatives(project, processor, said):
+def test_unsupported_platform_gets_alternatives(project, processor, expected):
     other = f"Object.defineProperty(process, 'arch', {{value: '{processor}'}})"
     result = run_launcher(project, other)
     assert result.returncode == 2
-    assert said in result.stdout
+    assert expected in result.stdout
 
 
 def test_alpine_gets_alternatives(project):

@@ -89,7 +89,7 @@ def test_a_former_submodule_does_not_hide_a_function_of_the_same_name():
         assert callable(pkgutil.resolve_name("sturdis.verify.checks:check"))
 
 
-def test_a_directory_that_git_pull_left_behind_hides_nothing(tmp_path):
+def test_leftover_directory_does_not_shadow_moved_module(tmp_path):
     without_caches = shutil.ignore_patterns("__pycache__")
     shutil.copytree(ROOT / "src/sturdis", tmp_path / "sturdis", ignore=without_caches)
     (tmp_path / "sturdis/spec/__pycache__").mkdir(parents=True)

@@ -131,7 +131,7 @@ def test_unknown_names_are_not_found():
 
 
 @quiet
-def test_a_server_is_reached_with_the_former_request(tmp_path):
+def test_legacy_request_object_connects_to_server(tmp_path):
     Path(tmp_path, "password").write_text("sample-password")
     options = ("--ephemeral", *EMBEDDED, "--password-file", "password")
     with CurrentBuild(tmp_path).up(*options) as variables:
@@ -145,7 +145,7 @@ def test_a_server_is_reached_with_the_former_request(tmp_path):
 
 
 @quiet
-def test_a_spec_is_read_rendered_and_sized(tmp_path):
+def test_config_is_read_rendered_and_sized(tmp_path):
     file = tmp_path / "app.yaml"
     file.write_text("name: jobs\ngitops: {repoURL: 'https://git.example/app.git'}\n")
     assert isinstance(wiring.load_spec(file), resolve_old_name("core.spec:Spec"))

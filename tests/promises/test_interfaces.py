@@ -91,7 +91,7 @@ def test_new_record_has_only_documented_names():
     assert not [*python_api.find_broken_entries(recorded)]
 
 
-def test_a_lost_verb_option_or_argument_is_noticed():
+def test_detects_removed_command_option_or_argument():
     gone = [
         "verb sturdis fly",
         "option sturdis up --wings VALUE",
@@ -106,7 +106,7 @@ def test_a_lost_verb_option_or_argument_is_noticed():
     assert [line.partition(":")[0] for line in lost] == gone
 
 
-def test_a_lost_json_field_is_noticed():
+def test_lost_json_field_is_detected():
     before = tour.fields("verb", {"a": 1, "b": [{"c": 1}], "d": None, "e": [1], "f": 1})
     now = tour.fields("verb", {"a": "1", "b": [{}], "d": 1, "e": [], "f": None, "g": 1})
     assert list(tour.find_broken_entries(before, now)) == [
@@ -115,7 +115,7 @@ def test_a_lost_json_field_is_noticed():
     ]
 
 
-def test_a_lost_python_name_is_noticed():
+def test_lost_python_name_is_detected():
     gone = ["sturdis.wings:fly", "sturdis.errors:FLY", "sturdis.report:Verdict.FLY"]
     assert list(python_api.find_broken_entries(gone)) == [f"{entry}: gone" for entry in gone]
 

@@ -52,7 +52,7 @@ def test_the_warnings_are_in_the_json_until_the_policy_is_replaced(build):
     assert build.json(*RENDER)["warnings"] == []
 
 
-def test_a_policy_of_one_environment_is_noticed(build):
+def test_policy_of_one_environment_is_detected(build):
     root = build.folder / "tree" / ROOT
     (root / "base/networkpolicy.yaml").rename(root / "overlays/prod/networkpolicy.yaml")
     spec = build.folder / "spec.yaml"

@@ -20,7 +20,7 @@ def get_losses(stored, store):
 
 @for_releases_with("encrypted")
 @pytest.mark.parametrize("keys", [KEYS, ("--key-file", "keys/safe")], ids=["rotated", "safe"])
-def test_an_encrypted_archive_restores_all_its_keys(stored, keys):
+def test_encrypted_backup_restores_all_its_keys(stored, keys):
     stored.run("archive", "verify", "encrypted", *keys)
     chains = stored.json("archive", "list", "encrypted", *keys)
     stored.hold(find_differences(stored.expected("encrypted-list"), chains, "chains"))
@@ -33,7 +33,7 @@ def test_an_encrypted_archive_restores_all_its_keys(stored, keys):
 
 
 @for_releases_with("encrypted")
-def test_an_encrypted_archive_is_continued(stored):
+def test_encrypted_backup_is_continued(stored):
     recipient = (stored.folder / "keys/safe").read_text().split()[3]
     stored.run("restore", "encrypted", "--into", "restored", *EMBEDDED, *KEYS)
     archive = ("--archive", "encrypted", *KEYS, "--recipient", recipient)
@@ -46,7 +46,7 @@ def test_an_encrypted_archive_is_continued(stored):
 
 
 @for_releases_with("accidents")
-def test_the_index_of_accidents_is_read(stored):
+def test_index_of_losses_is_read(stored):
     """An unreadable index would go unnoticed elsewhere, since the stream is read in its place."""
     store = FolderStore(stored.folder / "accidents")
     ((name,),) = deletion_index.list_index_objects(store).values()
@@ -56,7 +56,7 @@ def test_the_index_of_accidents_is_read(stored):
 
 
 @for_releases_with("accidents")
-def test_the_accidents_in_an_archive_are_undone(stored):
+def test_restores_losses_from_old_backup(stored):
     with stored.up("--ephemeral", *EMBEDDED) as variables:
         url = variables["REDIS_URL"]
         first_position = stored.expected("accidents-log").split()[1]

@@ -34,7 +34,7 @@ def test_the_samples_are_what_the_release_wrote(release):
 
 
 @for_releases_with("migrate-marker.json")
-def test_a_sample_that_lost_a_field_is_noticed(stored):
+def test_sample_that_lost_a_field_is_detected(stored):
     (stored.folder / "migrate-marker.json").write_text("{}")
     (stored.folder / "single/server.json").unlink()
     assert list(frozen.differences(stored.folder, releases.read(stored.release, "samples"))) == [
@@ -44,13 +44,13 @@ def test_a_sample_that_lost_a_field_is_noticed(stored):
 
 
 @for_releases_with("single")
-def test_a_data_folder_is_healthy_and_serves_all_its_keys(stored):
+def test_data_directory_is_healthy_and_serves_all_its_keys(stored):
     stored.run("doctor", "--data", "single")
     stored.hold_contents("single", "--data", "single")
 
 
 @for_releases_with("sentinel")
-def test_a_sentinel_folder_serves_all_its_keys(stored):
+def test_sentinel_directory_serves_all_its_keys(stored):
     parts = json.loads((stored.folder / "sentinel/sentinel.json").read_text())
     ports = [*parts["servers"], *(sentinel["port"] for sentinel in parts["sentinels"])]
     wait_until(lambda: all(map(is_free, ports)), "the ports that the folder names are free")
@@ -71,7 +71,7 @@ def test_a_paused_queue_keeps_its_note(stored):
 
 
 @for_releases_with("repaired")
-def test_a_repaired_folder_serves_all_its_keys(stored):
+def test_repaired_directory_serves_all_its_keys(stored):
     stored.hold_contents("repaired", "--data", "repaired", *EMBEDDED)
 
 
@@ -165,7 +165,7 @@ def test_a_compose_volume_serves_all_its_keys_under_the_new_file(stored):
 
 
 @for_releases_with("archive")
-def test_an_archive_restores_all_its_keys(stored):
+def test_backup_restores_all_its_keys(stored):
     store = (stored.folder / "archive").as_uri()
     stored.run("archive", "verify", store)
     stored.run("restore", store, "--into", "restored", *EMBEDDED)
@@ -192,7 +192,7 @@ def test_the_marker_of_a_migration_is_respected(stored):
 
 
 @for_releases_with("spec.yaml")
-def test_old_spec_keeps_its_meaning(stored):
+def test_old_config_keeps_its_meaning(stored):
     expected = stored.expected("spec")
     stored.hold(
         find_differences(expected, stored.json("spec", "show", "--spec", "shown.yaml"), "shown")

@@ -184,7 +184,7 @@ class Named(Struct):
         ),
     ],
 )
-def test_a_changed_shape_is_noticed_unless_the_version_rises(before, now, paths):
+def test_changed_shape_is_detected_unless_the_version_rises(before, now, paths):
     assert changed_paths(before, now) == paths
     assert changed_paths(before, now, version=2) == []
 
@@ -199,7 +199,7 @@ def test_class_names_and_the_order_of_fields_are_no_change():
     )
 
 
-def test_a_removed_format_or_a_lower_version_is_noticed():
+def test_removed_format_or_a_lower_version_is_detected():
     for entries_now in ([], ["file version 1"]):
         (change,) = shapes.unversioned_changes(["file version 2"], entries_now)
         assert change.format == "file"

@@ -75,7 +75,7 @@ def test_the_history_of_watch_keeps_every_point_and_notice(stored):
 
 
 @for_releases_with("silenced")
-def test_a_silence_its_messages_and_the_counts_of_jobs_are_read(stored):
+def test_reads_stored_silence_messages_and_job_counts(stored):
     """`watch` itself takes an unreadable file for none."""
     folder = stored.folder / "silenced"
     state = (folder / "state.json").read_bytes()

@@ -82,7 +82,7 @@ def test_removing_a_job_named_like_a_marker_is_undone(link, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_backup_with_jobs_named_like_markers_is_proven(link, tmp_path):
+def test_backup_with_jobs_named_like_markers_passes_restore_test(link, tmp_path):
     add(link, LIKE_MARKERS)
     store = open_store(str(tmp_path / "store"))
     export_creation.create_export(at_address(str(link.address)), store, 3_600_000)

@@ -50,7 +50,7 @@ def damage(link):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("package", ["bullmq", "bullmq-5", "bullmq-4", "bull"])
-def test_damage_is_found_fixed_and_undone_and_then_each_job_runs_once(link, package, tmp_path):
+def test_check_repair_and_undo_run_each_job_once(link, package, tmp_path):
     node(link, package, "fill")
     assert count_problems(link) == {}
     damage(link)
@@ -254,7 +254,7 @@ def test_a_damaged_fix_is_not_undone(link, tmp_path, damage):
     assert restore.read_summary(path).fixes == 1
 
 
-def test_a_job_that_moves_after_the_check_is_left_alone(link, tmp_path):
+def test_job_that_moves_after_the_check_is_not_modified(link, tmp_path):
     add(link, "retried", state="", finishedOn=5)
     add(link, "found", state="")
     link.call("LPUSH", "bull:q:wait", "added")
@@ -340,7 +340,7 @@ def test_faults_of_a_whole_queue_are_found(link):
     assert count_problems(link) == {(kind, "q"): 1 for kind in kinds}
 
 
-def test_abandoned_queues_and_remains_are_deleted_only_when_named(link, tmp_path):
+def test_deletes_abandoned_queues_only_if_specified(link, tmp_path):
     add(link, 1, base="bull:old", timestamp=1)
     link.call("RPUSH", "bull:old:of:another", "program")
     link.call("HSET", "bull:removed:7", "timestamp", 1, "opts", "{}", "finishedOn", 2)
@@ -361,7 +361,7 @@ def test_abandoned_queues_and_remains_are_deleted_only_when_named(link, tmp_path
     assert dump_exported_keys(link) == before | {b"bull:removed:id": b"7"}
 
 
-def test_the_commands_show_a_plan_attribute_leaks_and_print_a_working_undo(link, tmp_path):
+def test_repair_shows_plan_leak_sources_and_working_undo_command(link, tmp_path):
     add(link, "lost", state="")
     link.call_all([("RPUSH", f"bull:q:{n}:logs", f"{n}{'x' * 20_000}") for n in range(1, 301)])
     link.call_all([("RPUSH", "bull:q:wait:added", *range(10_000))] * 20)
@@ -392,7 +392,7 @@ def test_table_shows_age_of_the_oldest_active_job(link):
 
 
 @pytest.mark.slow
-def test_busy_healthy_queues_raise_no_alarm(link, tmp_path):
+def test_busy_healthy_queues_have_no_findings(link, tmp_path):
     assert collect_false_alarms(link, runs=4, folder=tmp_path) == []
 
 

@@ -127,7 +127,7 @@ def test_where_selects_exactly_the_jobs_with_the_value(samples):
     ],
     ids=["no JSON", "type", "order", "pattern", "stand-in", "depth"],
 )
-def test_where_does_not_guess(expression, data):
+def test_where_skips_jobs_it_cannot_evaluate(expression, data):
     condition = where.compile_condition(expression)
     with pytest.raises(FilterEvaluationError):
         matches_filters(make_job(data), where=condition)
@@ -170,7 +170,7 @@ def test_rejects_malformed_data_filter(typed):
         ("1.1.0", VersionHints(), 0, 0),
     ],
 )
-def test_the_release_follows_from_version_and_keys(version, traces, for_jobs, for_pausing):
+def test_infers_bullmq_version_from_meta_and_keys(version, traces, for_jobs, for_pausing):
     possible = dialects.infer_major_versions(version, traces)
     assert dialects.select_job_layout_version(possible, is_paused=False) == for_jobs
     assert dialects.select_pause_version(possible) == for_pausing

@@ -72,14 +72,14 @@ def test_nothing_is_restored_from_an_export_with_a_newer_line(server, export):
     assert server.call("EXISTS", WAIT) == 0
 
 
-def test_nothing_is_restored_beside_a_newer_record_of_removed_jobs(server, export):
+def test_nothing_is_restored_next_to_a_newer_record_of_removed_jobs(server, export):
     server.call("HSET", HISTORY, "format", 2)
     assert "error[format.newer]" in run_queues(server, "restore", str(export), "--yes").stderr
     assert server.call("EXISTS", WAIT) == 0
     assert server.call("HGET", HISTORY, "format") == b"2"
 
 
-def test_nothing_is_removed_beside_a_newer_record_of_removed_jobs(server, tmp_path):
+def test_nothing_is_removed_next_to_a_newer_record_of_removed_jobs(server, tmp_path):
     server.call("HSET", HISTORY, "format", 2)
     assert "error[format.newer]" in remove(server, tmp_path / "jobs.jsonl").stderr
     assert server.call("LLEN", WAIT) == 2
@@ -107,7 +107,7 @@ def test_a_newer_pause_note_is_shown_as_newer():
     assert "newer version of Sturdis" in describe_pause(NEWER.encode())
 
 
-def test_releases_share_the_log_of_changes():
+def test_change_log_is_compatible_across_versions():
     earlier = ['{"task": "clean"}', NEWER]
     log.get_log_path().parent.mkdir(parents=True, exist_ok=True)
     log.get_log_path().write_text("\n".join(earlier) + "\n")

@@ -125,7 +125,7 @@ def test_the_plan_and_the_result_say_which_jobs_stay_and_why(link, run):
     assert "awaited by a parent  2" in named.stdout
 
 
-def test_jobs_that_change_after_the_plan_are_named(link):
+def test_jobs_that_change_after_the_plan_are_reported(link):
     for job in "123":
         add(link, job, "wait", "{}", "parentKey", "bull:orders:1")
     plan = change_rules.plan_change(link, QUEUE, "remove", JobSearch(["waiting"]))
@@ -224,7 +224,7 @@ def list_waiting(link):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("share", [0.02, 0.3, 1])
-def test_the_list_is_whole_and_in_order_after_every_step(link, share):
+def test_list_stays_complete_and_ordered_after_every_step(link, share):
     """Between steps, jobs leave at the tail and come at both ends."""
     rng = random.Random(share)  # noqa: S311
     link.call("EVAL", FILL, 0, 12_000 if share < 0.1 else 3_000)
@@ -349,7 +349,7 @@ def test_failure_age_falls_back_to_its_score(link, run):
         assert link.call("EXISTS", QUEUE.key("7")) == stays, result.stderr
 
 
-def test_a_task_that_finds_nothing_says_where_it_searched(link, run):
+def test_empty_result_reports_what_was_searched(link, run):
     add(link, "1", "wait", '{"to": "ann"}')
     ann = ("mails", "--data", "to=ann", "--yes")
     assert (

@@ -70,14 +70,14 @@ def test_a_repeatable_that_reached_its_limit_is_not_dead(link, package, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("events", "kind", "said"),
+    ("events", "kind", "expected"),
     [
         ((), ProblemKind.SCHEDULER_STOPPED, "would lose the limit"),
         (("delayed", "active", "completed"), ProblemKind.SCHEDULER_STOPPED, "would lose the limit"),
         (("delayed",), ProblemKind.SCHEDULER_DEAD, "`limit` is lost"),
     ],
 )
-def test_events_tell_whether_a_scheduler_without_a_stored_limit_died(link, events, kind, said):
+def test_events_tell_whether_a_scheduler_without_a_stored_limit_died(link, events, kind, expected):
     add(link, 1)
     link.call("HSET", "bull:q:meta", "version", "bullmq:5.40.2")
     link.call("ZADD", "bull:q:repeat", 1_000, "tick")
@@ -86,10 +86,10 @@ def test_events_tell_whether_a_scheduler_without_a_stored_limit_died(link, event
         link.call("XADD", "bull:q:events", "*", "event", event, "jobId", "repeat:tick:1000")
     link.call_all([("XADD", "bull:q:events", "*", "event", "drained")] * 600)
     assert count_problems(link) == {(kind, "q"): 1}
-    assert said in queues(link, "repair", "--dead-schedulers", "restart", "--dry-run").stdout
+    assert expected in queues(link, "repair", "--dead-schedulers", "restart", "--dry-run").stdout
 
 
-def test_failed_jobs_in_no_state_are_the_users_choice(link, tmp_path):
+def test_orphaned_failed_jobs_require_explicit_option(link, tmp_path):
     add(link, "broken", state="", finishedOn=5, failedReason="down")
     add(link, "recovered", state="", finishedOn=5, failedReason="down", returnvalue="null")
     assert fix(link, tmp_path / "default") == {ProblemKind.FINISHED_ORPHAN: 1}
@@ -121,7 +121,7 @@ def test_failing_a_parent_reports_the_grandparent_that_is_stuck_now(link, tmp_pa
 @pytest.mark.slow
 @pytest.mark.parametrize("choice", ["requeue", "drop"])
 @pytest.mark.parametrize("others", [600, 3_000])
-def test_lost_job_that_moved_deep_into_a_list_is_left_alone(link, tmp_path, choice, others):
+def test_lost_job_that_moved_deep_into_a_list_is_not_modified(link, tmp_path, choice, others):
     add(link, "lost", state="")
 
     def bury():

@@ -85,7 +85,7 @@ def test_application_keys_are_noted_and_kept(link, tmp_path):
     assert dump_exported_keys(link) == before
 
 
-def test_events_the_counter_and_schedulers_prove_a_leak(link, tmp_path):
+def test_leak_is_confirmed_by_events_counter_or_schedulers(link, tmp_path):
     add(link, 1)
     link.call("SET", "bull:q:id", 3)
     add_event(link, "added", "order-1")  # it raised the counter to 3, which so was never an id
@@ -183,7 +183,7 @@ def test_advice_on_a_job_names_its_database(link):
     assert link.call("EXISTS", f"bull:q:{job}") == 1
 
 
-def test_the_error_of_a_worker_proves_the_remnant_that_it_names(link, tmp_path):
+def test_worker_error_confirms_leaked_key(link, tmp_path):
     add(link, 1)
     for job, named in (("order-1", "order-1 finished"), ("order", "order-1 finished")):
         link.call("HSET", f"bull:q:{job}", "failedReason", f"Missing key for job {named}")

@@ -55,7 +55,7 @@ def simulate_removal(link, file, ids):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("removed", REMOVED)
-def test_the_list_is_whole_and_in_order_after_every_step(link, tmp_path, removed):
+def test_list_stays_complete_and_ordered_after_every_step(link, tmp_path, removed):
     file = simulate_removal(link, tmp_path / "jobs", REMOVED[removed])
     lengths = [SIZE - len(REMOVED[removed])]
 

@@ -28,7 +28,7 @@ def search(server: Server, user: str | None = None, **options):
 
 
 @pytest.mark.slow
-def test_small_queues_beside_a_cache_are_found_in_every_database(server):
+def test_small_queues_next_to_a_cache_are_found_in_every_database(server):
     add_cache(server)
     for db in (0, 3, 15):
         add_queue(server, "mails", db)
@@ -85,7 +85,7 @@ def test_inaccessible_database_is_a_gap(server, right, gap):
     assert not coverage.to_dict()["complete"]
 
 
-def test_names_unread_at_timeout_are_a_gap(server):
+def test_unread_names_at_timeout_make_search_incomplete(server):
     add_queue(server, "mails")
     names, coverage = search(server, look_seconds=0)
     assert names == []

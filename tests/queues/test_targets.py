@@ -183,7 +183,7 @@ class FarProxy(TcpProxy):
 
 
 @pytest.mark.slow
-def test_clean_finds_all_queues_beside_a_cache_in_few_round_trips(tmp_path):
+def test_clean_finds_all_queues_next_to_a_cache_in_few_round_trips(tmp_path):
     with start_server(tmp_path / "data") as server, FarProxy(server.port) as proxy:
         add_cache(server, 200_000)
         for name in ("a", "b", "c"):

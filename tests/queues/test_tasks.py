@@ -82,7 +82,7 @@ async def add(server: Server, queue: str, jobs: int = 1) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("program", SERVERS)
-def test_a_full_server_takes_jobs_again_once_it_is_cleaned(program, tmp_path):
+def test_full_server_accepts_jobs_after_clean(program, tmp_path):
     with start_server(tmp_path / "data", server=program) as server:
         clean_full(server, tmp_path)
 

@@ -138,7 +138,7 @@ def test_a_command_is_not_wrapped_after_its_first_word():
 
 
 @pytest.mark.pure
-def test_a_program_that_imports_sturdis_gets_the_plain_name():
+def test_library_uses_plain_command_name():
     script = (
         "from sturdis.model.commands import DEFAULT_COMMANDS;"
         "print(DEFAULT_COMMANDS.sturdis('doctor'))"

@@ -73,7 +73,7 @@ def test_rejects_invalid_quantities(written):
 
 
 @pytest.mark.parametrize(
-    ("written", "told"),
+    ("written", "expected"),
     [
         ("100m", "'100m' is not a valid size: m stands for thousandths of a byte"),
         ("-1Gi", "'-1Gi' is not a valid size: it is negative"),
@@ -85,8 +85,8 @@ def test_rejects_invalid_quantities(written):
         ("8Ei", "'8Ei' is more than 2^63 - 1 bytes"),
     ],
 )
-def test_invalid_quantity_gets_a_suggestion(written, told):
-    with pytest.raises(ValueError, match=f"^{re.escape(told)}$"):
+def test_invalid_quantity_gets_a_suggestion(written, expected):
+    with pytest.raises(ValueError, match=f"^{re.escape(expected)}$"):
         units.parse_bytes(written)
 
 
@@ -115,7 +115,7 @@ def test_the_schema_pattern_and_the_parser_agree(text):
 
 
 @given(st.integers(min_value=0, max_value=2**62))
-def test_the_human_form_is_within_a_tenth_of_its_unit(count):
+def test_formatted_size_is_accurate_to_a_tenth_of_its_unit(count):
     formatted = units.format_quantity(count)
     unit = re.sub(r"[\d.]", "", formatted)
     step = {"B": 1, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40, "Pi": 2**50}[unit]
@@ -125,12 +125,12 @@ def test_the_human_form_is_within_a_tenth_of_its_unit(count):
 @pytest.mark.parametrize(
     ("count", "shown"), [(0, "0B"), (1023, "1023B"), (1024, "1Ki"), (1536, "1.5Ki"), (2**30, "1Gi")]
 )
-def test_the_human_form_takes_the_largest_unit_that_fits(count, shown):
+def test_formatted_size_uses_largest_fitting_unit(count, shown):
     assert units.format_quantity(count) == shown
 
 
 @pytest.mark.parametrize(
-    ("seconds", "told"),
+    ("seconds", "expected"),
     [
         (-1, "0s"),
         (59, "59s"),
@@ -141,8 +141,8 @@ def test_the_human_form_takes_the_largest_unit_that_fits(count, shown):
         (900_000, "10 days"),
     ],
 )
-def test_formats_durations(seconds, told):
-    assert units.format_duration(seconds) == told
+def test_formats_durations(seconds, expected):
+    assert units.format_duration(seconds) == expected
 
 
 @pytest.mark.parametrize(
@@ -195,7 +195,7 @@ def test_durations_round_trip(seconds):
 
 @seed(1)
 @given(st.lists(st.integers(0, 999), min_size=5, max_size=5), st.sampled_from(["", " ", ", "]))
-def test_the_terms_of_a_duration_add_up(counts, separator):
+def test_parses_compound_durations(counts, separator):
     names = ("weeks", "days", "hours", "minutes", "seconds")
     terms = dict(zip(names, counts, strict=True))
     text = separator.join(f"{count}{name[0]}" for name, count in terms.items())

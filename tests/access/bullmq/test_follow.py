@@ -83,7 +83,7 @@ def test_a_gap_is_reported_once_with_its_cause(server, masters, gap, is_idle):
     assert read(follower, masters) == []
 
 
-def test_a_key_of_another_type_hides_no_queue(server, masters):
+def test_key_of_wrong_type_does_not_hide_other_queues(server, masters):
     follower = EventFollower()
     follower.follow(MAILS)
     follower.follow(Queue("bull", "other"))
@@ -125,10 +125,10 @@ def test_a_cluster_is_read_slot_by_slot(tmp_path):
         (b"failed", b'{"jobId":"a"b", "val": "x"}', ("failed", b'a"b', b"job stalled more")),
     ],
 )
-def test_messages_of_bull_become_events(channel, message, expected):
+def test_converts_bull_messages_to_events(channel, message, expected):
     event = parse_published("1-0", channel, message)
     assert (event.kind, event.job, event.detail[:16]) == expected
 
 
-def test_previous_id_is_adjacent():
+def test_computes_previous_stream_id():
     assert [*map(previous_stream_id, ("5-1", "5-0", ""))] == ["5-0", f"4-{2**64 - 1}", "0-0"]

@@ -19,6 +19,6 @@ pytestmark = pytest.mark.pure
         ({"why": "any wording", "by_restore": True}, True),
     ],
 )
-def test_reason_decides_only_in_old_notes(fields, expected):
+def test_uses_pause_reason_only_for_legacy_notes(fields, expected):
     queue = SimpleNamespace(pause_note=json.encode({"by": "me", "at": "now", **fields}))
     assert is_paused_by_restore(queue) is expected

@@ -74,7 +74,7 @@ def test_orphan_hash_is_restored_after_each_loss(link, tmp_path):
     assert link.call("ZRANGE", "bull:mails:completed", 0, -1, "WITHSCORES") == (b"1", b"8")
 
 
-def test_two_restores_place_a_hash_once(link, tmp_path):
+def test_two_restores_enqueue_orphaned_job_once(link, tmp_path):
     add(link, 1, 2)
     file = export_to_file(link, tmp_path)
     others = []
@@ -157,7 +157,7 @@ def add_child(link, job, parent):
     link.call("ZADD", "bull:reports:waiting-children", 1, parent)
 
 
-def test_parents_wait_again_and_the_plan_names_those_that_ran(link, tmp_path):
+def test_plan_lists_parents_that_already_ran_and_others_wait_again(link, tmp_path):
     for job, parent in enumerate(("kept", "released", "ran"), start=1):
         add_child(link, job, parent)
     file = export_to_file(link, tmp_path, only=[QUEUE])
@@ -178,7 +178,7 @@ def test_parents_wait_again_and_the_plan_names_those_that_ran(link, tmp_path):
     assert b"bull:reports:wait" not in keys
 
 
-def test_a_child_on_the_server_reports_to_the_new_id_of_its_parent(link, tmp_path):
+def test_existing_child_is_linked_to_renamed_parent(link, tmp_path):
     add_child(link, 1, "5")
     file = export_to_file(link, tmp_path)
     link.call("DEL", *link.call("KEYS", "bull:reports:*"))
@@ -189,7 +189,7 @@ def test_a_child_on_the_server_reports_to_the_new_id_of_its_parent(link, tmp_pat
     assert json.loads(parent)["id"] == "5-1"
 
 
-def test_an_undo_finds_the_jobs_that_its_file_wrongly_calls_unchanged(link, tmp_path):
+def test_undo_restores_jobs_wrongly_marked_as_unchanged(link, tmp_path):
     """Earlier releases wrote such a file when the script of `remove` failed halfway."""
     names = (b"dangling", b"marked", b"waited", b"unplaced", b"ran", b"unknown", b"there")
     with UndoFile(tmp_path / "jobs", db=0, reason="remove") as saved:

@@ -23,13 +23,13 @@ KNOWN = [MissingJobFacts(*fields) for fields in product(EXPLANATIONS, *[(False, 
 POLICIES = [RestorePolicy(*flags) for flags in product((False, True), repeat=3)]
 
 
-def test_never_restores_existing_jobs_or_those_of_another_accident():
+def test_never_restores_existing_jobs_or_jobs_from_another_loss():
     for knowledge, policy in product(KNOWN, POLICIES):
         if knowledge.explained in ("present", "back", "later", "restored_before"):
             assert classify_missing_job(knowledge, policy) == knowledge.explained
 
 
-def test_default_restores_only_jobs_without_doubt_unchanged():
+def test_default_restores_only_certainly_lost_jobs_as_they_were():
     plain = [
         knowledge
         for knowledge in KNOWN

@@ -94,14 +94,14 @@ def test_rejects_invalid_addresses(text):
         ("sturdis.yaml", "file"),
     ],
 )
-def test_a_refusal_names_the_cause_and_the_origin(text, cause):
+def test_invalid_address_error_shows_cause_and_source(text, cause):
     with pytest.raises(UsageError) as exc_info:
         addresses.parse(text, origin="REDIS_URL")
     assert exc_info.value.what.startswith("REDIS_URL ")
     assert cause in exc_info.value.why
 
 
-def test_lone_userinfo_is_masked_until_known_to_be_the_user():
+def test_masks_userinfo_without_colon_unless_it_is_a_username():
     address = addresses.parse("redis://word@h")
     assert address.username == "word"
     assert address.lone_user is True
@@ -263,7 +263,7 @@ def test_a_suggested_command_keeps_its_user():
 
 @seed(1)
 @given(st.text(max_size=8), PASSWORDS, st.sampled_from(["@h", "@h:6379/0", "@/r.sock"]))
-def test_a_typed_word_is_masked_whatever_precedes_its_password(before, password, place):
+def test_masks_password_in_argument_with_any_prefix(before, password, place):
     word = before + password + place
     output = addresses.redact_passwords(f"argument ({word}), command {word!r}", typed=[word])
     assert "Zq" not in output

@@ -101,7 +101,7 @@ def test_every_command_with_a_target_is_classified():
 @pytest.mark.tier("embedded")
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("line", READING)
-def test_reading_command_says_once_that_it_uses_the_file(project, line):
+def test_read_only_command_reports_dotenv_use_once(project, line):
     result = sturdis(*line.split(), cwd=project.folder)
     assert result.stderr.count(f":{project.server.port} from REDIS_URL in .env") == 1
     assert "hunter22" not in result.stdout + result.stderr
@@ -111,7 +111,7 @@ def test_reading_command_says_once_that_it_uses_the_file(project, line):
 @pytest.mark.tier("embedded")
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("line", CHANGING)
-def test_changing_command_only_mentions_the_file(project, line):
+def test_write_command_mentions_dotenv_but_does_not_use_it(project, line):
     result = sturdis(*line.split(), cwd=project.folder)
     assert "does not use the address in .env" in result.stderr
 
@@ -126,7 +126,7 @@ def test_library_ignores_the_file_and_variables_win(project):
 
 
 @pytest.mark.tier("embedded")
-def test_host_comes_with_its_login_and_database(tmp_path):
+def test_reads_login_and_database_with_host_from_dotenv(tmp_path):
     with start_server(tmp_path) as server:
         server.call("ACL", "SETUSER", "app", "on", ">hunter22", "~*", "&*", "+@all")
         (tmp_path / ".env").write_text(
@@ -140,7 +140,7 @@ def test_host_comes_with_its_login_and_database(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_only_a_named_server_is_evidence_about_a_log(tmp_path):
+def test_log_is_compared_only_with_an_explicit_server(tmp_path):
     def examine(log, **variables):
         (tmp_path / "log").write_text(log)
         result = sturdis(

@@ -61,7 +61,7 @@ def test_options_override_variables_and_dotenv_ignores_them():
             resolve_target(TargetRequest(), environ | mistake, ())
 
 
-def test_local_server_comes_second_only_on_request():
+def test_falls_back_to_local_server_only_on_request():
     info = LocalServerInfo(
         LOOPBACK, 1, "", "", ephemeral=False, server="", server_path="", chosen="", tested=True
     )

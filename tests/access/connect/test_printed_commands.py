@@ -143,7 +143,7 @@ def run_suggested_command(target, command):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ARCHIVED)
-def test_the_undo_of_watch_doctor_and_status_restores_the_jobs(kind, tmp_path):
+def test_restore_commands_from_watch_doctor_and_status_work(kind, tmp_path):
     store = str(tmp_path / "store")
     with kind(tmp_path) as target, target.started("archive run", store) as archiver:
         add_jobs(target)
@@ -175,7 +175,7 @@ def test_the_undo_of_watch_doctor_and_status_restores_the_jobs(kind, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [*ARCHIVED, with_redis_cluster])
-def test_commands_of_findings_results_and_errors_run(kind, tmp_path):
+def test_suggested_commands_run_successfully(kind, tmp_path):
     with kind(tmp_path) as target:
         add_jobs(target)
         target.call(QUEUE, "HSET", f"bull:{QUEUE}:meta", "paused", 1)
@@ -200,7 +200,7 @@ def test_commands_of_findings_results_and_errors_run(kind, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ARCHIVED)
-def test_the_command_of_an_error_examines_the_same_server(kind, tmp_path):
+def test_command_suggested_by_error_targets_same_server(kind, tmp_path):
     with kind(tmp_path) as target:
         target.call(QUEUE, "CONFIG", "SET", "appendonly", "no")
         refusal = run(target, "copy", "--target", *target.words, "copy")

@@ -40,7 +40,7 @@ def other(tmp_path):
         yield started
 
 
-def test_lone_userinfo_is_the_password_unless_another_is_given(server):
+def test_userinfo_without_colon_is_the_default_password(server):
     server.call("ACL", "SETUSER", "app", "on", ">its", "~*", "+@all")
     server.call("ACL", "SETUSER", "open", "on", "nopass", "~*", "+@all")
     server.call("CONFIG", "SET", "requirepass", SECRET)
@@ -205,9 +205,7 @@ def test_follows_moved_slot_and_reports_lost_master(tmp_path):
         assert list(at_address(url(second)).unreached) == [url(third)]
 
 
-def test_advice_names_the_sentinel_and_the_archiver_follows_a_master_that_stays_up(
-    server, other, tmp_path
-):
+def test_advice_uses_sentinel_url_and_backup_follows_failover(server, other, tmp_path):
     for node in (server, other):
         node.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)
     other.call("REPLICAOF", LOOPBACK, server.port)

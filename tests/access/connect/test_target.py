@@ -32,7 +32,7 @@ def up(port: int, *, ephemeral: bool = False) -> RunningLocalServer:
     return RunningLocalServer(serving, Spec())
 
 
-def test_precedence_is_argument_then_variable_then_up():
+def test_precedence_is_argument_then_variable_then_local_server():
     environ = {"STURDIS_TARGET": "redis://b"}
     assert target.resolve_target(TargetRequest("redis://a"), environ, [up(1)]).address.host == "a"
     assert target.resolve_target(TargetRequest(), environ, [up(1)]).address.host == "b"
@@ -50,7 +50,7 @@ def test_application_password_is_used_only_for_its_server():
 @pytest.mark.parametrize(
     ("request_", "environ"), [(TargetRequest(""), {}), (TargetRequest(), {"STURDIS_TARGET": ""})]
 )
-def test_empty_target_does_not_fall_back_to_up(request_, environ):
+def test_empty_address_does_not_fall_back_to_local_server(request_, environ):
     with pytest.raises(UsageError) as exc_info:
         target.resolve_target(request_, environ, [up(1)])
     assert exc_info.value.code == "usage.address"
@@ -95,7 +95,7 @@ def test_explains_why_the_application_server_is_not_used(request_, environ, ups,
     assert "secret" not in message
 
 
-def test_read_only_verbs_use_host_port_and_password_variables():
+def test_read_only_commands_use_host_port_and_password_variables():
     environ = {"REDIS_HOST": "app", "REDIS_PORT": "tcp://10.0.0.1:7000", "REDIS_PASSWORD": "its"}
     reading = TargetRequest(fallbacks=target.APPLICATION_ENV_VARS)
     chosen = target.resolve_target(reading, environ, [])
@@ -116,7 +116,7 @@ def test_an_invalid_address_names_its_variable(variable):
     assert exc_info.value.what == f"{variable} is not a valid Redis address"
 
 
-def test_child_of_sentinel_up_follows_failover_unless_retargeted():
+def test_child_process_follows_failover_unless_given_another_address():
     sentinels = Sentinels("jobs", (Address("127.0.0.1", 9),))
     server = structs.replace(up(2).at, sentinels=sentinels, first_url="redis://127.0.0.1:1")
     local_servers = [RunningLocalServer(server, Spec()), up(3)]
@@ -134,14 +134,14 @@ def test_child_of_sentinel_up_follows_failover_unless_retargeted():
     )
 
 
-def test_finds_the_up_for_an_address():
+def test_finds_local_server_by_address():
     assert target.resolve_target(
         TargetRequest("redis://localhost:2"), {}, [up(1), up(2)]
     ).running == up(2)
     assert target.resolve_target(TargetRequest("unix:///r.sock"), {}, [up(6379)]).running is None
 
 
-def test_ambiguous_target_error_names_the_verb():
+def test_ambiguous_target_error_names_the_command():
     several = [up(1, ephemeral=True), up(2, ephemeral=True)]
     with pytest.raises(TargetError) as exc_info:
         target.resolve_target(TargetRequest(verb=("copy", "my dir")), {}, several)
@@ -236,7 +236,7 @@ def test_advice_has_the_options_of_a_target_but_never_its_password():
     assert "s3cr3t" not in repr(secret)
 
 
-def test_user_tls_and_database_are_read_beside_the_host():
+def test_reads_user_tls_and_database_variables_with_host():
     environ = {"REDIS_HOST": "app", "REDIS_USERNAME": "jobs", "REDIS_TLS": "True", "REDIS_DB": "2"}
     reading = TargetRequest(fallbacks=target.APPLICATION_ENV_VARS)
     chosen = target.resolve_target(reading, environ, [])
@@ -249,7 +249,7 @@ def test_user_tls_and_database_are_read_beside_the_host():
 
 
 @pytest.mark.parametrize("name", ["REDIS_TLS", "REDIS_DB", "STURDIS_PROVIDER"])
-def test_a_variable_with_a_wrong_value_is_named(name):
+def test_error_identifies_invalid_variable(name):
     reading = TargetRequest(fallbacks=target.APPLICATION_ENV_VARS)
     with pytest.raises(UsageError, match=f"{name} is not valid"):
         target.resolve_target(reading, {"REDIS_HOST": "app", name: "maybe"}, [])

@@ -84,7 +84,7 @@ def servers(request, tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", targets.parameters())
-def test_a_verb_covers_the_whole_target_or_refuses_it(servers, verb, tmp_path):
+def test_command_covers_all_nodes_or_fails(servers, verb, tmp_path):
     kind, address, homes, default = servers
     default.call("CONFIG", "RESETSTAT")
     environ = os.environ | dict.fromkeys(("STURDIS_TARGET", "REDIS_URL"), str(get_address(default)))
@@ -97,7 +97,7 @@ def test_a_verb_covers_the_whole_target_or_refuses_it(servers, verb, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_cluster_refuses_the_stream_of_another_server(tmp_path):
+def test_restoring_replication_backup_into_redis_cluster_fails(tmp_path):
     with cluster(tmp_path) as (address, homes):
         target_env = TargetEnv([str(address)], homes, os.environ, tmp_path)
         with targets.second_server(target_env) as other, targets.archived(other) as store:
@@ -113,7 +113,7 @@ def test_a_cluster_refuses_the_stream_of_another_server(tmp_path):
                 assert exc_info.value.args[0] == "target.cluster", (verb, args)
 
 
-def test_the_table_has_every_verb_that_takes_a_target():
+def test_support_table_lists_every_server_command():
     verbs = {name for name, command in COMMANDS.items() if isinstance(command, TargetCommand)}
     only_our_own = {"down", "drill list", "drill run"}
     assert verbs - only_our_own <= targets.SUBCOMMAND_CHECKS.keys()

@@ -57,7 +57,7 @@ def test_tls_without_a_password_works_repeatedly(tls_server, authority):
     assert {ping(tls_server.url, "--tls-ca", authority.ca).stdout for _ in range(10)} == {"PONG\n"}
 
 
-def test_the_target_variable_names_a_target_with_tls(tls_server, authority):
+def test_target_variable_accepts_tls_url(tls_server, authority):
     environ = {**os.environ, "STURDIS_TARGET": tls_server.url}
     assert sturdis("cli", "--tls-ca", authority.ca, "ping", env=environ).stdout == "PONG\n"
 
@@ -175,7 +175,7 @@ def test_rejects_unusable_tls_files_before_connecting(tmp_path, authority):
         assert error_code(result) == "usage.tls", options
 
 
-def test_a_socket_in_an_odd_folder_is_checked_as_well(tmp_path):
+def test_verifies_unix_socket_with_special_characters_in_path(tmp_path):
     with (
         socket_path("a b?#%/redis.sock") as socket,
         start_server(tmp_path / "server", "--unixsocket", str(socket)),

@@ -99,7 +99,7 @@ def test_retries_busy_api_server_after_a_short_delay(environ, ask, busy, printed
     assert result.stdout == f"{printed}\n"
 
 
-def test_interrupt_during_imports_stays_an_interrupt(tmp_path):
+def test_ctrl_c_during_import_is_not_reported_as_error(tmp_path):
     (tmp_path / "hiredis.py").write_text(
         "import signal\n"
         "class Interrupted:\n"
@@ -124,7 +124,7 @@ def test_interrupt_during_imports_stays_an_interrupt(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("manager", ["sturdis", "argocd-controller"])
-def test_connection_names_the_deployed_secret(environ, manager):
+def test_connect_uses_name_of_deployed_secret(environ, manager):
     spec = Spec(access=Access(password_secret="of-the-team"))
     objects_of_spec = objects.deployment(spec).values()
     (running,) = (manifest for manifest in objects_of_spec if manifest["kind"] == "StatefulSet")

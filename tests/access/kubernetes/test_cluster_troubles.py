@@ -65,7 +65,7 @@ def test_reports_missing_storage_class():
     assert "kubectl --context test get storageclass" in problem.do
 
 
-def test_silent_provisioner_names_the_storage_class():
+def test_reports_storage_class_of_unresponsive_provisioner():
     problem = get_only_problem(make_deployment_state(claim=PENDING))
     assert "longhorn-replicated" in problem.why
 
@@ -176,7 +176,7 @@ def test_quotes_the_start_scripts_refusal():
 
 @pytest.mark.parametrize("error", ["Bad file format", "Unexpected end of file"])
 @pytest.mark.parametrize("profile", ["plain", "full"])
-def test_bad_end_of_file_suggests_the_full_profile_only_to_a_plain_pod(profile, error):
+def test_truncated_aof_suggests_full_profile_only_for_plain_pod(profile, error):
     state = make_crashed_state(
         f"1:M # {error} reading the append only file appendonly.aof.1.incr.aof\n"
     )
@@ -242,7 +242,7 @@ def test_unready_server_shows_probe_output():
     assert get_only_problem(make_deployment_state(running, events=[probe_event])).why == message
 
 
-def test_loading_is_a_stage_and_not_a_problem():
+def test_loading_is_reported_as_progress():
     loading = container(started=False, state={"running": {}})
     message = "Startup probe failed: LOADING Redis is loading"
     state = make_deployment_state(

@@ -169,7 +169,7 @@ def test_requests_watches_and_streams_impersonate(api, configure):
 
 
 @pytest.mark.parametrize("scheme", ["http", "socks5"])
-def test_requests_watches_and_streams_take_the_proxy(api, configure, scheme):
+def test_requests_watches_and_streams_use_proxy(api, configure, scheme):
     with serving(socketserver.ThreadingTCPServer(("127.0.0.1", 0), Tunnel)) as proxy:
         proxy.api = api.server_address
         url = f"{scheme}://127.0.0.1:{proxy.server_address[1]}"
@@ -179,7 +179,7 @@ def test_requests_watches_and_streams_take_the_proxy(api, configure, scheme):
     assert len(api.seen) == 4
 
 
-def test_a_proxy_that_is_down_is_named_and_not_bypassed(api, configure):
+def test_unreachable_proxy_is_reported_and_not_bypassed(api, configure):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"
@@ -286,7 +286,7 @@ def test_a_plugin_reads_from_a_terminal_and_never_from_a_pipe(api, configure, tm
         (r"""answer '{"token":"s3cr3t\nx"}'""", "line break"),
     ],
 )
-def test_the_failure_of_a_plugin_is_named(configure, tmp_path, script, cause):
+def test_reports_exec_plugin_failure(configure, tmp_path, script, cause):
     configure(write_plugin(tmp_path, script))
     message = get_error_message("cluster.kubeconfig")
     assert cause in message

@@ -31,7 +31,7 @@ def test_keeps_the_backup_record_when_a_new_one_cannot_be_written(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["dump.rdb", "appendonly.aof"])
-def test_finds_a_data_file_beside_a_directory_with_the_same_stem(tmp_path, name):
+def test_finds_a_data_file_next_to_a_directory_with_the_same_stem(tmp_path, name):
     (tmp_path / name).touch()
     (tmp_path / name).with_suffix("").mkdir()
     assert [data.name for data in folder_scan.list_data_files(tmp_path)] == [name]

@@ -130,7 +130,7 @@ def test_different_process_or_uptime_means_a_remote_server(fake_root, pid, age):
     assert isinstance(inspect_host(fake_root, pid, age), NotVisible)
 
 
-def test_missing_facts_are_unseen_and_the_rest_is_read(fake_root):
+def test_unreadable_facts_are_unknown_and_others_are_read(fake_root):
     (fake_root / "proc/meminfo").write_text("MemTotal: 1 kB\n")
     (fake_root / "proc/sys/vm/overcommit_memory").unlink()
     (fake_root / "sys/kernel/mm/transparent_hugepage/enabled").write_text("nothing")

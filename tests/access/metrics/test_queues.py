@@ -284,7 +284,7 @@ def test_queues_beyond_the_limit_are_counted_and_not_hidden(tmp_path):
     assert len(ours.get_label_sets("bullmq_queue_paused")) == samples.MAX_QUEUES
 
 
-def test_keys_that_the_search_does_not_cover_are_counted(tmp_path):
+def test_reports_number_of_unscanned_keys(tmp_path):
     with (
         start_server(tmp_path / "data") as server,
         closing(MetricsSource(Address(LOOPBACK, server.port))) as source,

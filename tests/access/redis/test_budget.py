@@ -72,7 +72,7 @@ def test_a_server_that_can_evict_locks_always_has_a_limit(free, purpose):
         ({"maxmemory-clients": "70", "client-output-buffer-limit": "normal 60 0 0 slave 1"}, 60),
     ],
 )
-def test_the_lowest_limit_on_client_buffers_counts(settings, limit):
+def test_uses_lowest_client_buffer_limit(settings, limit):
     assert reply_limits.parse_client_limit(settings, maxmemory=1000) == limit
 
 
@@ -141,7 +141,7 @@ def test_pages_add_up_to_the_whole_key(row, tmp_path):
                 assert sorted(outcomes[1::2]) == sorted(values)
 
 
-def test_an_event_that_does_not_fit_is_cut(server):
+def test_truncates_oversized_event(server):
     server.call_all([completed(QUEUE, 1, LARGE), completed(QUEUE, 2, "2")])
     leave_free(server, 2 << 20)
     with connect_as_reader(server) as conn:
@@ -149,7 +149,7 @@ def test_an_event_that_does_not_fit_is_cut(server):
     assert seen[-2:] == [(b"1", True, b"null"), (b"2", False, b"2")]
 
 
-def test_without_scripts_a_large_stream_waits_for_room_and_others_go_on(server):
+def test_large_stream_without_scripts_does_not_block_other_streams(server):
     server.call_all([completed(QUEUE, 1, LARGE), completed(OTHER, 1, "1")])
     leave_free(server, 2 << 20)
     with EventFollower() as follower:
@@ -214,7 +214,7 @@ def test_a_job_that_does_not_fit_is_unknown_and_can_still_be_removed(server, tmp
     assert server.call("EXISTS", QUEUE.key("2")) == 0
 
 
-def test_only_a_server_that_is_full_now_is_exported_whole(server):
+def test_exports_without_size_limit_only_if_server_is_already_full(server):
     server.call("HSET", QUEUE.key("2"), "data", LARGE)
     leave_free(server, 2 << 20)
     assert server.call("HSET", QUEUE.key("4"), "data", LARGE).text.startswith("OOM")
@@ -229,7 +229,7 @@ def test_only_a_server_that_is_full_now_is_exported_whole(server):
 
 @pytest.mark.parametrize("rules", [(), ("-memory",)], ids=["all commands", "no MEMORY"])
 @pytest.mark.parametrize("field", ["name", "deid", "parentKey"])
-def test_names_are_measured_like_data(server, field, rules):
+def test_job_names_count_toward_reply_size(server, field, rules):
     server.call("HSET", QUEUE.key("2"), field, LARGE)
     leave_free(server, 2 << 20)
     with connect_as_reader(server, *rules) as conn:
@@ -238,7 +238,7 @@ def test_names_are_measured_like_data(server, field, rules):
                 execute_pipeline(conn, [command])
 
 
-def test_a_large_scheduler_hides_no_other_job(server):
+def test_large_scheduler_does_not_hide_other_jobs(server):
     server.call("ZADD", QUEUE.key("repeat"), 1 << 42, "nightly")
     server.call("HSET", QUEUE.key("repeat:nightly"), "name", "a", "every", 1000, "data", LARGE)
     leave_free(server, 2 << 20)
@@ -249,7 +249,7 @@ def test_a_large_scheduler_hides_no_other_job(server):
 
 
 @pytest.mark.slow
-def test_a_backup_that_lacks_a_job_goes_on_and_its_status_fails(server, home):
+def test_backup_continues_but_status_fails_if_job_is_skipped(server, home):
     target_env = TargetEnv([f"redis://{LOOPBACK}:{server.port}"], {}, os.environ, home)
     args = ("archive run", "store", "--exports", "--no-snapshots", "--every", "1s")
 

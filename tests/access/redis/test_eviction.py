@@ -52,7 +52,7 @@ def run(server, *args, user=""):
         for name in ("valkey-9.1", "redis-7.2")
     ],
 )
-def test_reads_do_not_count_as_use_but_changes_do(name, home):
+def test_only_writes_update_lru_idle_time(name, home):
     with start_lfu_server(home / "data", name) as server:
         server.call_all(build_waiting_queue("mails", 5))
         leave_free(server, 300_000)
@@ -81,7 +81,7 @@ def test_an_older_server_gets_a_warning_only_if_it_is_about_to_evict(home):
 
 
 @pytest.mark.tier("embedded")
-def test_a_user_without_the_permission_is_told_which_it_needs(home):
+def test_reports_missing_no_touch_permission(home):
     with start_lfu_server(home / "data", "valkey-9.1") as server:
         server.call_all(build_waiting_queue("mails", 5))
         server.call("ACL", "SETUSER", "reader", "on", ">secret", "~*", "+@all", "-client")
@@ -104,7 +104,7 @@ def test_the_write_checks_of_verify_do_not_crash_the_server(home):
 
 
 @pytest.mark.tier(matrix.BY_NAME[CRASHING].tier)
-def test_any_order_of_reads_and_writes_wakes_workers_and_touches_no_job(home):
+def test_reads_and_writes_wake_workers_without_updating_idle_time(home):
     wake = (b"ZADD", b"marker", 0, 0)
     writes = (
         lambda conn: conn.call("zadd", "marker", 0, 0),

@@ -56,7 +56,7 @@ def test_nested_tasks_get_their_own_replies_in_order(conn):
         assert echo(plan) == plan
 
 
-def test_round_trips_follow_the_longest_task(conn):
+def test_round_trip_count_equals_that_of_longest_task(conn):
     trips = map_interleaved(
         conn, lambda _: [conn.call("PING") and conn.round_trips for _ in range(3)], range(100)
     )
@@ -127,7 +127,7 @@ def test_results_are_freed_without_the_garbage_collector(conn):
         gc.enable()
 
 
-def test_a_long_pipeline_passes_a_peer_that_stops_reading_while_its_replies_are_unread():
+def test_long_pipeline_does_not_deadlock():
     pipeline = random.Random(1).randbytes(8 << 20)  # noqa: S311
     client, peer = socket.socketpair()
 

@@ -87,7 +87,7 @@ def test_events_are_read_under_a_limit_on_client_buffers(server, setting, user):
         assert count_closed_connections(server) == 1
 
 
-def test_an_event_above_a_hidden_limit_is_cut(server):
+def test_truncates_event_above_hidden_limit(server):
     server.call_all([completed(MAILS, 1, "x" * 5_000_000), completed(MAILS, 2, "sent")])
     server.call(*HARD_LIMIT)
     with connect(server.port) as conn:
@@ -172,7 +172,7 @@ class Breaking(TcpProxy):
 
 
 @pytest.mark.slow
-def test_doctor_does_not_take_a_broken_connection_for_a_server_without_queues(server):
+def test_doctor_does_not_report_no_queues_after_connection_error(server):
     with Breaking(server.port) as proxy:
         url = f"redis://{LOOPBACK}:{proxy.port}"
         result = json.loads(sturdis("doctor", url, "--json").stdout)

@@ -107,7 +107,7 @@ def test_no_script_uses_a_newer_command_or_option(redis_60, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", targets.parameters())
-def test_each_command_does_its_main_job(redis_60, verb, tmp_path):
+def test_main_use_case_of_each_command_works(redis_60, verb, tmp_path):
     address = Address(LOOPBACK, redis_60.port)
     homes = dict.fromkeys(targets.QUEUES, address)
     target_env = targets.TargetEnv([str(address)], homes, os.environ, tmp_path)
@@ -222,7 +222,7 @@ def test_resume_puts_paused_jobs_ahead_of_waiting_ones(link, paused, waiting):
     assert link.call("EXISTS", QUEUE.key("paused")) == 0
 
 
-def test_reason_of_an_ended_pause_is_not_shown(link):
+def test_hides_pause_reason_after_resume(link):
     add(link, 1)
     link.call("XADD", QUEUE.key("events"), "*", "event", "resumed")  # before the pause
     pausing.pause(link, QUEUE, 6, PauseRecord("me", "the printer is broken", "2026-01-01 10:00"))

@@ -108,7 +108,7 @@ def test_the_table_has_the_rdb_version_that_a_release_writes(row, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", matrix.params())
-def test_dump_and_replication_work_wherever_the_tables_say_so(source, tmp_path):
+def test_dump_and_replication_match_compatibility_tables(source, tmp_path):
     with start_server(tmp_path / "source", *NO_SYNC_DELAY, server=source.server) as leader:
         leader.call_all(WRITES)
         payload = leader.call("DUMP", "bull:mails:events")
@@ -152,7 +152,7 @@ def test_embedded_server_suffices_to_restore_into_the_same_release(row, tmp_path
         ("redis 99.0.0", "redis 7.0.15", True),
     ],
 )
-def test_archiving_warns_if_no_server_is_known_to_load_the_archive(archived, installed, is_warned):
+def test_warns_if_no_installed_server_can_load_the_backup(archived, installed, is_warned):
     warnings = limits.iter_restore_limits(
         servers.parse_server_version(archived), [servers.parse_server_version(installed)]
     )
@@ -194,7 +194,7 @@ def test_rejected_copy_by_value_leaves_the_target_empty(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
-def test_the_archive_of_bullmq_is_proven_before_and_after_a_new_snapshot(row, tmp_path):
+def test_restore_test_passes_before_and_after_new_snapshot(row, tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     log = tmp_path / "log"
     program = row.server if row.can_run_up else None
@@ -255,7 +255,7 @@ def test_keys_are_copied_to_valkey_and_back(row, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(row for row in matrix.EXTRA_ROWS if row.can_run_up))
-def test_up_passes_verify_and_starts_again_on_its_copy(row, tmp_path):
+def test_local_server_passes_verify_and_starts_from_its_copy(row, tmp_path):
     with run_local_server("--data", str(tmp_path / "data"), "--server", row.server) as up:
         assert up.ready["tested"]
         up.cli("set", "kept", "1")

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.pure
 
 
 @pytest.mark.parametrize(("majority", "minority"), [("", "it is down"), ("it is down", "")])
-def test_follows_the_majority_in_any_order(majority, minority):
+def test_selects_majority_master_in_any_reply_order(majority, minority):
     expected = [ReplicaView("a:1", majority), ReplicaView("b:1", "")]
     for views in permutations([*expected, expected[0], ReplicaView("a:1", minority)]):
         assert set(merge_replica_views(list(views))) == set(expected)

@@ -87,7 +87,7 @@ def test_reports_every_broken_part_at_once(server, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("binary", SERVERS)
-def test_finds_the_mode_without_a_fork(tmp_path, binary):
+def test_detects_backup_mode_without_forking_server(tmp_path, binary):
     with start_server(tmp_path / "redis", "--save", "3600 1", server=binary) as server:
         arguments = (
             at_address(url_of(server)),
@@ -101,7 +101,7 @@ def test_finds_the_mode_without_a_fork(tmp_path, binary):
 
 
 @pytest.mark.slow
-def test_read_only_user_is_exported_but_cannot_restore(server, tmp_path):
+def test_read_only_user_gets_export_mode_but_cannot_restore(server, tmp_path):
     server.call("ACL", "SETUSER", "default", "-psync", "-@write")
     rows = check(server, tmp_path, STURDIS_AUTO_RESTORE="true")
     assert list_failures(rows) == {"Auto-restore"}
@@ -146,7 +146,7 @@ def test_refuses_a_location_that_is_taken(server, tmp_path, content):
         ("STURDIS_KEEP", "3m"),
     ],
 )
-def test_invalid_variable_is_named_before_anything_starts(tmp_path, name, value):
+def test_reports_invalid_variable_before_starting(tmp_path, name, value):
     variables = {
         "REDIS_URL": f"redis://{LOOPBACK}:{ports.free_port()}",
         "STURDIS_BACKUP": str(tmp_path / "backup"),

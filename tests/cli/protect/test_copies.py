@@ -94,7 +94,7 @@ def test_production_reclaims_the_backup_from_an_unrecognized_copy(create, store,
 
 
 @pytest.mark.parametrize("exports", MODES)
-def test_environment_id_tells_a_preview_from_a_renamed_replacement(create, store):
+def test_environment_id_distinguishes_preview_from_replacement(create, store):
     old = create("production", RAILWAY_ENVIRONMENT_ID="1", STURDIS_NAME="shop")
     jobs = start_with_jobs(old, store)
     new = create("production", RAILWAY_ENVIRONMENT_ID="1", STURDIS_NAME="store")
@@ -142,7 +142,7 @@ def test_refuses_a_copy_that_first_starts_while_production_is_redeployed(create,
     assert copy.list_jobs() == []
 
 
-def test_tells_a_copy_from_a_replacement_if_the_servers_hide_their_ids(store):
+def test_distinguishes_copy_from_replacement_without_run_id(store):
     variables = {
         "STURDIS_BACKUP": str(store),
         "STURDIS_EXPORTS": "true",

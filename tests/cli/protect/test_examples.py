@@ -109,7 +109,7 @@ def test_project_loads_without_the_clone_and_the_env_files(project):
 @pytest.mark.tier("podman")
 @pytest.mark.tier("s3")
 @pytest.mark.timeout(600)
-def test_compose_steps_lead_to_the_first_message(project):
+def test_compose_guide_sends_first_notification(project):
     write_script(project / "docker", f'shift; exec {tiers.compose()} "$@"')
     (project / "s3" / buckets.BUCKET).mkdir(parents=True)
     with podman.engine(project, {REDIS_IMAGE, STURDIS_IMAGE}) as host:

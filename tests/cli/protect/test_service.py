@@ -192,7 +192,9 @@ def test_exits_with_an_error_if_the_last_upload_fails(tmp_path, server, variable
 
 
 @pytest.mark.slow
-def test_state_follows_a_promoted_replica_but_not_staging(tmp_path, server, receiver, variables):
+def test_alert_state_moves_to_promoted_replica_but_not_to_staging(
+    tmp_path, server, receiver, variables
+):
     variables |= {"STURDIS_EXPORTS": "true"}
     with (
         start_server(

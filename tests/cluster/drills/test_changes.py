@@ -14,7 +14,7 @@ VALKEY = 'engine: {kind: valkey, image: "valkey/valkey:9.1.2"}\n'
 
 @pytest.mark.parametrize("to", [REDIS_8, VALKEY], ids=["redis-8.0", "valkey-9.1"])
 @pytest.mark.thorough
-def test_an_upgrade_of_the_server_costs_no_acknowledged_job(to, cluster, tmp_path, report_metrics):
+def test_upgrade_of_the_server_loses_no_acknowledged_job(to, cluster, tmp_path, report_metrics):
     with deploy_for_faults(cluster, tmp_path, REDIS_7) as redis:
         before = redis.uid()
         outcome = run_under_load(redis, tmp_path, make_fault(lambda: redis.apply(to)))
@@ -33,7 +33,7 @@ def redis(cluster, tmp_path_factory):
 
 
 @pytest.mark.thorough
-def test_a_volume_that_grows_costs_no_acknowledged_job(redis, tmp_path, report_metrics):
+def test_volume_that_grows_loses_no_acknowledged_job(redis, tmp_path, report_metrics):
     before = redis.uid(), redis.status()["containerID"]
 
     def grow() -> None:

@@ -40,7 +40,7 @@ def test_list_shows_drills_unsupported_on_kubernetes(redis):
 
 
 @pytest.mark.thorough
-def test_a_deleted_pod_costs_no_acknowledged_job(redis, report_metrics):
+def test_deleted_pod_loses_no_acknowledged_job(redis, report_metrics):
     before = redis.uid()
     drilled = drill(redis, "pod-delete")
     assert_passed(drilled)
@@ -51,7 +51,7 @@ def test_a_deleted_pod_costs_no_acknowledged_job(redis, report_metrics):
 
 @pytest.mark.usefixtures("machine")
 @pytest.mark.thorough
-def test_a_killed_server_costs_no_acknowledged_job(redis, report_metrics):
+def test_killed_server_loses_no_acknowledged_job(redis, report_metrics):
     before = redis.status()["restartCount"]
     drilled = drill(redis, "kill-9", "--rounds", "1")
     assert_passed(drilled)
@@ -62,7 +62,7 @@ def test_a_killed_server_costs_no_acknowledged_job(redis, report_metrics):
 
 @pytest.mark.usefixtures("machine")
 @pytest.mark.thorough
-def test_a_partition_costs_no_acknowledged_job_and_replaces_nothing(redis, report_metrics):
+def test_partition_loses_no_job_and_restarts_no_pod(redis, report_metrics):
     before = redis.uid(), redis.status()["containerID"]
     drilled = drill(redis, "partition")
     assert_passed(drilled)

@@ -45,7 +45,7 @@ def redis(cluster, tmp_path_factory):
 
 @pytest.mark.usefixtures("machine")
 @pytest.mark.thorough
-def test_kill_9_under_a_torn_transaction_costs_no_acknowledged_job(redis, tmp_path, report_metrics):
+def test_kill_9_under_a_torn_transaction_loses_no_acknowledged_job(redis, tmp_path, report_metrics):
     twice = msgspec.structs.replace(SCENARIO, rounds=2, observe=0.0)
     before = redis.status()["restartCount"]
     repairs = []
@@ -63,7 +63,7 @@ def test_kill_9_under_a_torn_transaction_costs_no_acknowledged_job(redis, tmp_pa
 
 
 @pytest.mark.thorough
-def test_a_changed_configuration_costs_no_acknowledged_job(redis, tmp_path, report_metrics):
+def test_changed_configuration_loses_no_acknowledged_job(redis, tmp_path, report_metrics):
     before = redis.uid()
     always = "persistence: {fsync: always}\n"
     outcome = run_under_load(redis, tmp_path, make_fault(lambda: redis.apply(always)))

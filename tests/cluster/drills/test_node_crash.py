@@ -29,7 +29,7 @@ def redis(cluster, tmp_path_factory):
         yield instance
 
 
-def test_a_crashed_node_costs_no_acknowledged_job(redis, machine, report_metrics):
+def test_crashed_node_loses_no_acknowledged_job(redis, machine, report_metrics):
     before = redis.uid()
     with marked_node(redis) as node:
         machine.watch(node)

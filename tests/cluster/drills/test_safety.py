@@ -108,7 +108,7 @@ def test_unmarked_node_is_not_powered_off(redis, drill_files, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("hook", "told"),
+    ("hook", "expected"),
     [
         (["false", "{pod}"], "the hook false failed: it exited with code 1"),
         (["no-such-program", "{pod}"], "the hook no-such-program failed: "),
@@ -116,12 +116,12 @@ def test_unmarked_node_is_not_powered_off(redis, drill_files, tmp_path):
     ],
 )
 @pytest.mark.thorough
-def test_reports_failing_or_ineffective_hook(hook, told, redis, drill_files):
+def test_reports_failing_or_ineffective_hook(hook, expected, redis, drill_files):
     before = redis.status()["containerID"]
     drilled = drill_files.drill({"kill": hook}, **KILL)
     assert drilled.status == 3
     assert drilled.run["verdict"] == "unknown"
-    assert told in str(drilled.run["reasons"])
+    assert expected in str(drilled.run["reasons"])
     assert redis.status()["containerID"] == before
 
 

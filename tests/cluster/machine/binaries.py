@@ -248,7 +248,7 @@ def _download_module(module: str) -> Path:
     named = f"{module}@{_version(module)}"
     output = processes.run("go", "mod", "download", "-json", named, cwd=CLUSTER.module)
     match = re.search(r'"Dir": "([^"]+)"', output)
-    assert match is not None, f"go told no folder for {module}"
+    assert match is not None, f"go printed no directory for {module}"
     return Path(match[1])
 
 

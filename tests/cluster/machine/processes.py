@@ -29,7 +29,7 @@ def run(*command: str | Path, given: str | None = None, cwd: Path | None = None)
     """Run a command and return its output.
 
     Raises:
-        MachineError: It failed; its last lines are told.
+        MachineError: It failed; the message has its last lines.
     """
     result = subprocess.run(
         command, input=given, capture_output=True, text=True, check=False, cwd=cwd

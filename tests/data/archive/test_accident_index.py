@@ -94,7 +94,7 @@ def parse_deletions(store, *bases):
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
-def test_index_finds_accidents_without_reading_the_stream(backup_env):
+def test_index_finds_losses_without_reading_the_stream(backup_env):
     with application(backup_env) as app:
         app("for (let n = 0; n < 150; n++) await add('mails');")
         with archiving(backup_env.server, backup_env.store) as archiver:
@@ -158,7 +158,7 @@ def test_builds_missing_index_and_finds_unusual_prefixes(backup_env):
         assert [event.jobs for event in search(backup_env.store, Queue("app", name))] == [jobs]
 
 
-def test_states_of_a_snapshot_are_counted(backup_env):
+def test_counts_jobs_by_state_in_snapshot(backup_env):
     for size in (3, 300):  # packed, and not
         members = [word for job in range(size) for word in (job, f"job-{job}")]
         backup_env.server.call("ZADD", f"bull:q{size}:failed", *members)
@@ -172,7 +172,7 @@ def test_states_of_a_snapshot_are_counted(backup_env):
 
 
 @pytest.mark.slow
-def test_state_keys_follow_a_server(backup_env):
+def test_replayed_state_keys_match_real_server(backup_env):
     rng, model = random.Random(1), StateKeys()  # noqa: S311  no secret
     wait, active, failed = (f"bull:q:{state}" for state in ("wait", "active", "failed"))
     for _step in range(1500):
@@ -248,7 +248,7 @@ def test_large_store_is_listed_rarely_except_after_a_flush(backup_env, tmp_path)
 
 @pytest.mark.slow
 @pytest.mark.pure
-def test_merged_objects_are_merged_again_and_hold_every_segment(tmp_path):
+def test_repeated_merges_keep_every_segment(tmp_path):
     store = open_store(str(tmp_path))
     name = "20260101T000000.000Z-aaaaaaaa"
     merging = SegmentMerger(store, at_once=2, kept_seconds=0)

@@ -149,7 +149,7 @@ def test_older_libraries_report_the_same_losses(backup_env, package):
 @pytest.mark.slow
 @pytest.mark.parametrize("backup_env", KINDS, indirect=True)
 @pytest.mark.parametrize(("call", "lost"), [(drain, 5), (remove, 0), (clean, 0)])
-def test_detects_losses_while_the_archiver_was_stopped(backup_env, call, lost):
+def test_detects_losses_while_the_backup_process_was_stopped(backup_env, call, lost):
     with backup_env.backed_up():
         backup_env.app(add_unfinished_jobs("mails"))
     backup_env.app(build_finish_script("mails", 1) + call("mails") + build_add_script("mails", 1))
@@ -163,7 +163,7 @@ def test_detects_losses_while_the_archiver_was_stopped(backup_env, call, lost):
 
 
 @pytest.mark.slow
-def test_a_running_archiver_reports_a_drain_and_its_undo(backup_env):
+def test_running_backup_process_reports_a_drain_and_its_undo(backup_env):
     with backup_env.backed_up():
         backup_env.app(add_unfinished_jobs("mails") + drain("mails"))
         notice = backup_env.archiver.next(DataLossDetected)
@@ -178,7 +178,7 @@ def test_a_running_archiver_reports_a_drain_and_its_undo(backup_env):
 
 
 @pytest.mark.slow
-def test_obliterate_reviewed_halfway_is_one_loss(backup_env):
+def test_obliterate_in_progress_is_reported_as_one_loss(backup_env):
     step = "await queue('mails').scripts.obliterate({ force: false, count: 4 });"
     with backup_env.backed_up():
         backup_env.app(
@@ -246,7 +246,7 @@ def test_one_command_accepts_every_drain_of_a_queue(backup_env):
 
 
 @pytest.mark.slow
-def test_an_earlier_release_cannot_forget_a_drain(backup_env):
+def test_drain_is_still_reported_after_older_version_ran(backup_env):
     with backup_env.backed_up():
         backup_env.app(add_unfinished_jobs("mails") + drain("mails"))
         backup_env.archiver.next(DataLossDetected)
@@ -282,7 +282,7 @@ await q.removeJobScheduler('tick');
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backup_env", KINDS, indirect=True)
-def test_ordinary_work_is_no_loss(backup_env):
+def test_normal_traffic_is_not_reported_as_loss(backup_env):
     with backup_env.backed_up():
         backup_env.app(f"{{ {WORK} {WORK_OFF} }} {{ {WORK} }}")
     backup_env.app(WORK + WORK_OFF)  # in a gap

@@ -102,7 +102,7 @@ def test_restores_any_point_in_time_exactly(program, store, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("language", [loads.PYTHON, loads.NODE])
-def test_no_stored_job_is_lost_when_server_and_archiver_are_killed(language, store, tmp_path):
+def test_no_stored_job_is_lost_when_server_and_backup_process_are_killed(language, store, tmp_path):
     log = tmp_path / "log"
     with start_server(tmp_path / "live", *SETTINGS) as server:
         command = (*STURDIS, "archive", "run", get_url(server), str(store), "--json")
@@ -128,7 +128,7 @@ def test_no_stored_job_is_lost_when_server_and_archiver_are_killed(language, sto
 
 
 @pytest.mark.slow
-def test_a_restart_begins_a_chain_and_both_are_kept(store, tmp_path):
+def test_server_restart_starts_new_chain_and_keeps_old_one(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         write(server, 1)
         with archiving(server, store) as archiver:
@@ -162,7 +162,7 @@ def test_a_restart_begins_a_chain_and_both_are_kept(store, tmp_path):
         assert digest(restored_server) == before
 
 
-def test_archiver_resumes_at_its_last_offset(store, tmp_path):
+def test_backup_process_resumes_at_its_last_offset(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         with archiving(server, store) as archiver:
             assert archiver.next(SnapshotStarted, InSync) == SnapshotStarted(
@@ -208,7 +208,7 @@ def test_restores_flushed_data(store, tmp_path):
 
 
 @pytest.mark.slow
-def test_unarchived_flush_is_not_ignored(store, tmp_path):
+def test_unsaved_flush_is_not_ignored(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         with archiving(server, store) as archiver:
             archiver.next(InSync)
@@ -246,7 +246,7 @@ def assert_refused_as_second_writer(server, store, **options):
         run.run(get_url(server), str(store), lambda _notice: None, Event(), **options)
 
 
-def test_second_archiver_never_stops_the_first(store, tmp_path):
+def test_second_backup_process_never_stops_the_first(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         with archiving(server, store, every=0.01) as first:
             first.next(InSync)
@@ -294,7 +294,7 @@ def test_another_server_is_refused_unless_it_has_replaced_the_first(store, tmp_p
 
 
 @pytest.mark.slow
-def test_cloned_server_does_not_continue_the_archive(store, tmp_path):
+def test_cloned_server_does_not_continue_the_backup(store, tmp_path):
     live, copy = (start_server(tmp_path / name, *SETTINGS) for name in ("live", "copy"))
     with live as server, copy as stage, archiving(server, store) as archiver:
         archiver.next(InSync)
@@ -310,7 +310,7 @@ def test_cloned_server_does_not_continue_the_archive(store, tmp_path):
 
 
 @pytest.mark.slow
-def test_moved_server_continues_its_archive(store, tmp_path):
+def test_moved_server_continues_its_backup(store, tmp_path):
     with start_server(tmp_path / "old", *SETTINGS) as old:
         with archiving(old, store) as archiver:
             archiver.next(InSync)
@@ -393,7 +393,7 @@ def test_interrupted_first_snapshot_is_retried(store, tmp_path):
 
 
 @pytest.mark.slow
-def test_an_idle_server_costs_nothing_and_stops_at_once(store, tmp_path):
+def test_backup_of_idle_server_uploads_nothing_and_stops_quickly(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS, "--repl-ping-replica-period", "1")
     with live as server, archiving(server, store) as archiver:
         archiver.next(InSync)
@@ -441,7 +441,7 @@ STORED = (
 
 @pytest.mark.slow
 @pytest.mark.parametrize("example", STORED)
-def test_example_detects_whether_its_job_is_archived(example, store, tmp_path):
+def test_example_detects_whether_its_job_is_backed_up(example, store, tmp_path):
     def run_example() -> subprocess.CompletedProcess[str]:
         environ = {**os.environ, "REDIS_URL": get_url(server)}
         return subprocess.run(
@@ -466,7 +466,7 @@ def test_example_detects_whether_its_job_is_archived(example, store, tmp_path):
     assert "not in the archive within 10 s" in result.stderr
 
 
-def test_archiver_continues_after_its_replica_is_promoted(store, tmp_path):
+def test_backup_process_continues_after_its_replica_is_promoted(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         replica_args = ("--replicaof", f"{LOOPBACK} {server.port}")
         with start_server(tmp_path / "replica", *SETTINGS, *replica_args) as replica:
@@ -490,7 +490,7 @@ def test_archiver_continues_after_its_replica_is_promoted(store, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("redis-server")
-def test_a_server_is_followed_over_tls(store, tmp_path):
+def test_replicates_over_tls(store, tmp_path):
     authority = Authority(tmp_path / "authority")
     files = authority.certificate("server", LOOPBACK)
     notices: SimpleQueue[Notice] = SimpleQueue()
@@ -541,7 +541,7 @@ def test_stores_a_command_larger_than_the_buffer(store, tmp_path):
         assert archiver.next(SegmentStored).position.offset > MAX_PENDING_BYTES
 
 
-def test_deleted_archive_is_reported_and_not_recreated(tmp_path):
+def test_deleted_backup_is_reported_and_not_recreated(tmp_path):
     folder = tmp_path / "mounted"
     store = open_store(folder.as_uri())
     with start_server(tmp_path / "live", *SETTINGS) as server, archiving(server, store) as archiver:

@@ -72,7 +72,7 @@ def test_reports_server_that_would_not_refuse_writes(tmp_path):
 
 
 @pytest.mark.slow
-def test_up_accepts_writes_once_archived(tmp_path):
+def test_up_accepts_writes_once_backed_up(tmp_path):
     spec = tmp_path / "sturdis.yaml"
     store = (tmp_path / "archive").as_uri()
     spec.write_text("archive: {maxLoss: 5s}\n")

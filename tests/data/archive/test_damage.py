@@ -54,7 +54,7 @@ def verify(backup_env):
 
 
 @pytest.mark.slow
-def test_failed_proof_is_recorded_and_restart_takes_a_snapshot(backup_env):
+def test_failed_restore_test_is_recorded_and_restart_takes_a_snapshot(backup_env):
     with archiving(backup_env.server, backup_env.store) as archiver:
         archiver.next(InSync)
         write(backup_env, "a", "b")
@@ -78,7 +78,7 @@ def test_failed_proof_is_recorded_and_restart_takes_a_snapshot(backup_env):
 @pytest.mark.parametrize(
     "kind", [layout.SEGMENT_SUFFIX, layout.SNAPSHOT_SUFFIX, layout.RECORD_SUFFIX]
 )
-def test_a_running_archiver_replaces_the_chain_that_verify_found_damaged(
+def test_running_backup_process_replaces_the_chain_that_verify_found_damaged(
     backup_env, kind, tmp_path
 ):
     with archiving(backup_env.server, backup_env.store, watch=0.05) as archiver:
@@ -100,7 +100,7 @@ def test_a_running_archiver_replaces_the_chain_that_verify_found_damaged(
 
 
 @pytest.mark.slow
-def test_damage_counts_only_while_the_latest_point_needs_the_object(backup_env):
+def test_damage_is_reported_only_if_it_affects_latest_restore_point(backup_env):
     with archiving(backup_env.server, backup_env.store) as archiver:
         archiver.next(InSync)
         write(backup_env, "a", "b")
@@ -131,7 +131,7 @@ class Limited(FolderStore):
         raise unavailable_error(str(self), "no answer")
 
 
-def test_a_store_that_refuses_or_is_silent_gives_no_pass(backup_env):
+def test_status_does_not_pass_if_storage_is_unavailable(backup_env):
     with archiving(backup_env.server, backup_env.store) as archiver:
         archiver.next(InSync)
         write(backup_env, "a")
@@ -173,7 +173,7 @@ UP = ("up", "--port", "0", "--metrics-port", "0")
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("archive", "is_pruned"), [("keep: 30d", True), ("prove: true", False)])
-def test_up_applies_a_retention_that_the_spec_sets(archive, is_pruned, tmp_path):
+def test_up_applies_a_retention_that_the_config_sets(archive, is_pruned, tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text(f"archive:\n  {archive}\n")
     path_args = ("--data", str(tmp_path / "data"), "--archive", str(tmp_path / "archive"))

@@ -49,7 +49,7 @@ def generate_candidates(rng):
     return candidates
 
 
-def test_the_command_of_a_listed_loss_undoes_only_that_and_names_the_other_losses():
+def test_restore_command_selects_one_loss_and_lists_the_others():
     for seed in SEEDS:
         candidates = generate_candidates(random.Random(seed))  # noqa: S311
         for listed_loss in (loss for loss in candidates if loss.is_deletion or loss.is_quiet):
@@ -62,7 +62,7 @@ def test_the_command_of_a_listed_loss_undoes_only_that_and_names_the_other_losse
             assert {loss for loss in candidates if loss.is_open} <= {listed_loss, *selected.left}
 
 
-def test_ordinary_use_never_displaces_a_loss_as_the_default():
+def test_routine_deletion_is_never_selected_over_a_loss():
     for seed in SEEDS:
         candidates = generate_candidates(random.Random(seed))  # noqa: S311
         alarms = [loss for loss in candidates if loss.is_major and loss.is_open]
@@ -76,7 +76,7 @@ def test_before_flushdb_selects_a_flush():
     assert selection.select_single([flush, drain], "flushdb", names_queues=False).chosen == [flush]
 
 
-def test_the_default_of_the_list_is_every_certain_loss_and_never_a_quiet_one():
+def test_default_selection_has_only_confirmed_losses():
     obstacle = TargetError("target.in_use", "it is in use", why="it has keys", do="empty it")
     for seed in SEEDS:
         sorts = random.Random(seed).choices(("certain", "unknown", "quiet"), k=seed % 9)  # noqa: S311
@@ -113,7 +113,7 @@ def test_the_default_of_the_list_is_every_certain_loss_and_never_a_quiet_one():
         assert planned.refusal.code == obstacle.code
 
 
-def test_looking_ahead_leaves_each_job_in_its_last_state():
+def test_lookahead_yields_final_state_of_each_job():
     for seed in SEEDS:
         rng, events, pending = random.Random(seed), [], {}  # noqa: S311
         for number in range(1, 120):

@@ -59,7 +59,7 @@ def run_doctor(backup_env, *options):
 
 
 @pytest.mark.slow
-def test_both_kinds_report_the_same_loss(backup_env):
+def test_both_backup_modes_report_same_loss(backup_env):
     flush(backup_env)
     with backup_env.backed_up():
         backup = open_backup(backup_env.address)
@@ -74,7 +74,7 @@ def test_both_kinds_report_the_same_loss(backup_env):
 
 
 @pytest.mark.slow
-def test_doctor_names_the_one_restore_first(backup_env):
+def test_doctor_suggests_restore_as_first_step(backup_env):
     flush(backup_env)
     with backup_env.backed_up():
         findings = run_doctor(backup_env, "--archive", backup_env.address)["findings"]
@@ -123,7 +123,7 @@ def test_status_from_a_pod_gets_commands_for_the_deployment(backup_env):
         assert isinstance(deployed.parse_status(content, advice), Unavailable)
 
 
-def test_deployed_backup_is_unseen_without_exec(tmp_path):
+def test_deployed_backup_is_unknown_without_exec(tmp_path):
     """The API server is a stand-in, which runs no programs."""
     spec = Spec(archive=Archive(store="s3://jobs/redis"))
     healthy = Diagnoses("there", (), ())
@@ -172,7 +172,7 @@ def test_reports_a_backup_without_a_ready_pod_once(has_pod, is_reported, tmp_pat
         ),
     ],
 )
-def test_the_note_on_backups_fits_the_tool_that_deploys(annotations, step, tmp_path):
+def test_backup_advice_matches_deployment_tool(annotations, step, tmp_path):
     healthy = Diagnoses("there", (), ())
     stateful_set = {"metadata": {"annotations": annotations}}
     commands = Commands(spec_file="redis.yaml", environment="stage")

@@ -95,7 +95,7 @@ def test_failed_source_stores_nothing_and_closed_reader_stops_its_thread(store):
     assert "age" not in [thread.name for thread in threading.enumerate()]
 
 
-def test_a_repeated_create_is_recognised_although_its_bytes_differ(store):
+def test_retried_encrypted_create_is_idempotent(store):
     store.create(EARLY, b"one")
     store.create(EARLY, b"one")
     with pytest.raises(ExistsError):
@@ -135,7 +135,7 @@ def test_a_missing_or_wrong_key_is_never_damage(store, folder, tmp_path, has_mar
             assert catch_error_code(lambda: segments.open_for_writing(other)) == "archive.key"  # noqa: B023
 
 
-def test_archiver_keeps_its_keys_when_the_marker_changes(store, folder, key):
+def test_backup_process_keeps_its_keys_when_the_marker_changes(store, folder, key):
     assert not encryption.needs_new_chain(store, ())
     (folder / layout.MARKER_FILENAME).write_bytes(segments.pack_marker())
     segments.require_readable(store)

@@ -169,7 +169,7 @@ def test_missing_key_causes_no_damage_report_or_write(backup_env, is_wrong):
 
 
 @pytest.mark.slow
-def test_a_plain_archive_is_continued_and_its_plain_objects_are_pruned(backup_env):
+def test_plain_backup_is_continued_and_its_plain_objects_are_pruned(backup_env):
     _anew, plain_point = archive_a_job(backup_env)
     key = backup_env.key.option
     assert "not encrypted" in sturdis("archive", "status", backup_env.store, *key).stdout
@@ -377,7 +377,7 @@ def test_advice_keeps_the_offline_key_as_a_recipient(backup_env):
     assert all(b"".join(store.read(name)) for name, size in store.objects() if size)
 
 
-def test_the_archiver_of_another_server_does_not_change_the_keys(backup_env, tmp_path):
+def test_backup_process_of_another_server_does_not_change_the_keys(backup_env, tmp_path):
     archive_a_job(backup_env)
     with start_server(tmp_path / "other", *SETTINGS) as other:
         url = f"redis://{LOOPBACK}:{other.port}"
@@ -475,7 +475,7 @@ def test_accepting_a_loss_stores_no_hash_of_the_queue_name(backup_env):
 
 
 @pytest.mark.slow
-def test_up_shares_its_key_and_restores_a_lost_folder(tmp_path):
+def test_up_shares_its_key_and_restores_a_lost_directory(tmp_path):
     key = Key(tmp_path / "key")
     data = tmp_path / "data"
     store = str(tmp_path / "store")

@@ -76,16 +76,14 @@ def test_stale_store_fails_despite_matching_counts(server, store, tmp_path):
     assert server.info("stats")["sync_full"] == "1", "no check made the server fork"
 
 
-def test_messages_alone_do_not_pile_up_in_the_archiver(server, store):
+def test_pubsub_messages_do_not_accumulate_in_backup_buffer(server, store):
     with archiving(server, store) as archiver:
         archiver.next(InSync)
         server.call("PUBLISH", "channel", "x" * MAX_NON_WRITE_BYTES)
         assert archiver.next(SegmentStored).position.offset > MAX_NON_WRITE_BYTES
 
 
-def test_a_replica_is_archived_in_its_database_and_fails_without_its_master(
-    server, store, tmp_path
-):
+def test_replica_is_backed_up_in_its_database_and_fails_without_its_master(server, store, tmp_path):
     replica_args = ("--replicaof", f"{LOOPBACK} {server.port}")
     with (
         start_server(tmp_path / "replica", *SETTINGS, *replica_args) as replica,
@@ -111,7 +109,7 @@ def test_a_replica_is_archived_in_its_database_and_fails_without_its_master(
 
 
 @pytest.mark.slow
-def test_a_silent_link_is_replaced_and_an_idle_one_is_kept(server, store):
+def test_reconnects_dead_link_but_keeps_idle_link(server, store):
     with FaultyProxy(server.port) as conn, archiving(conn.port, store, quiet=0.2) as archiver:
         archiver.next(InSync)
         wait_until(lambda: conn.connections > 3, "the idle link was checked twice")
@@ -244,7 +242,7 @@ def test_restoring_the_keys_clears_the_problem(server, store):
         (250, 500, False),
     ],
 )
-def test_shrinkage_means_empty_or_under_half(after, before, expected):
+def test_detects_key_count_dropping_below_half(after, before, expected):
     assert loss_detection.is_large_drop(after, before) is expected
 
 

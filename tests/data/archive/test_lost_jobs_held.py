@@ -36,7 +36,7 @@ only_exports = pytest.mark.parametrize("backup_env", [ExportsEnv], indirect=True
 
 
 @pytest.mark.slow
-def test_advised_restore_clears_the_alarm_even_after_jobs_ran(backup_env):
+def test_advised_restore_clears_the_alert_even_after_jobs_ran(backup_env):
     with backup_env.backed_up():
         backup_env.app(
             build_add_script("mails", 30) + build_add_script("small", 1) + "await fill('mixed');"
@@ -67,7 +67,7 @@ def test_advised_restore_clears_the_alarm_even_after_jobs_ran(backup_env):
 
 
 @pytest.mark.slow
-def test_each_queue_and_loss_is_decided_separately(backup_env):
+def test_tracks_each_queue_and_loss_separately(backup_env):
     with backup_env.backed_up():
         backup_env.plant("large", 300)
         backup_env.plant("small", 2)
@@ -226,7 +226,7 @@ def test_keeps_the_snapshot_from_before_a_flush(backup_env):
 
 
 @only_stream
-def test_full_restore_clears_the_alarm(backup_env):
+def test_full_restore_clears_the_alert(backup_env):
     with backup_env.backed_up():
         backup_env.plant("mails", 5)
         backup_env.server.call("FLUSHALL")
@@ -241,7 +241,7 @@ def test_full_restore_clears_the_alarm(backup_env):
 
 @pytest.mark.slow
 @only_stream
-def test_bull_jobs_that_may_have_run_are_kept_without_alarm(backup_env):
+def test_bull_jobs_that_may_have_run_are_kept_without_alert(backup_env):
     with backup_env.backed_up():
         backup_env.app(build_add_script("mails", 3), "bull")
     backup_env.restart(backup_env.save())
@@ -270,7 +270,7 @@ def test_deleting_one_queue_is_a_loss(backup_env):
 @pytest.mark.slow
 @only_stream
 @pytest.mark.parametrize(("added", "left"), [(100, [({"mails": 50}, False)]), (0, [])])
-def test_loss_auto_accepted_by_an_earlier_release_still_counts(backup_env, added, left):
+def test_loss_auto_accepted_by_an_earlier_version_still_counts(backup_env, added, left):
     """Older versions wrote the same marker for manual and automatic acknowledgments."""
     backup_env.plant("mails", 50)
     with backup_env.backed_up():
@@ -297,7 +297,7 @@ def test_loss_auto_accepted_by_an_earlier_release_still_counts(backup_env, added
 
 
 @only_stream
-def test_damaged_review_is_rebuilt(backup_env):
+def test_rebuilds_damaged_loss_record(backup_env):
     with backup_env.backed_up():
         backup_env.plant("mails", 5)
         backup_env.server.call("FLUSHDB")
@@ -307,7 +307,7 @@ def test_damaged_review_is_rebuilt(backup_env):
 
 
 @only_exports
-def test_loss_dismissed_by_an_earlier_release_raises_the_alarm(backup_env):
+def test_loss_dismissed_by_an_earlier_version_raises_the_alert(backup_env):
     backup_env.plant("mails", 20)
     with backup_env.backed_up():
         backup_env.server.call("FLUSHALL")

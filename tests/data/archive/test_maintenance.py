@@ -58,7 +58,7 @@ def server(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_running_archiver_proves_snapshots_and_prunes(server, store, tmp_path):
+def test_backup_process_runs_restore_test_snapshot_and_pruning(server, store, tmp_path):
     with maintained(
         f"redis://{LOOPBACK}:{server.port}", store, MaintenancePolicy(keep=0.1, every=0.5)
     ) as next_notice:
@@ -74,7 +74,7 @@ def test_a_running_archiver_proves_snapshots_and_prunes(server, store, tmp_path)
         assert digest(restored_server) == expected
 
 
-def test_round_lists_the_store_once_each_for_proof_and_pruning(server, store):
+def test_maintenance_lists_backup_once_for_test_and_once_for_pruning(server, store):
     request = MaintenanceRequest(
         str(store), Address(LOOPBACK, server.port), MaintenancePolicy(keep=0.001)
     )
@@ -92,7 +92,7 @@ def test_round_lists_the_store_once_each_for_proof_and_pruning(server, store):
 
 
 @pytest.mark.slow
-def test_nothing_is_pruned_without_a_retention_or_after_a_failed_proof(server, store):
+def test_nothing_is_pruned_without_a_retention_or_after_failed_restore_test(server, store):
     def run_round(keep):
         before = set(store.objects())
         outcome = run_maintenance(
@@ -114,7 +114,7 @@ def test_nothing_is_pruned_without_a_retention_or_after_a_failed_proof(server, s
     assert outcome.renewed is None
 
 
-def test_failed_proof_fails_status_and_requests_a_new_chain(server, store, tmp_path):
+def test_failed_restore_test_fails_status_and_requests_a_new_chain(server, store, tmp_path):
     with archiving(server, store) as archiver:
         archiver.next(InSync)
         (snapshot,) = (tmp_path / "archive").glob("*/*.rdb.zst")
@@ -128,7 +128,7 @@ def test_failed_proof_fails_status_and_requests_a_new_chain(server, store, tmp_p
     assert "is damaged" in run.status(str(store), None).problems[0]
 
 
-def test_names_the_permissions_that_a_proof_needs(server, store):
+def test_names_the_permissions_that_a_restore_test_needs(server, store):
     permissions = ("+psync", "+replconf", "+ping", "+info")
     server.call("ACL", "SETUSER", "backup", "on", ">secret", *permissions)
     with archiving(server, store) as archiver:
@@ -146,7 +146,7 @@ def test_names_the_permissions_that_a_proof_needs(server, store):
     assert outcome.proven.proof.keys == 1
 
 
-def test_rounds_are_daily_or_follow_the_retention_and_the_stream():
+def test_maintenance_interval_depends_on_retention_and_write_volume():
     assert (
         MaintenancePolicy().interval
         == MaintenancePolicy(keep=30 * DAY_SECONDS).interval
@@ -199,7 +199,7 @@ def test_an_option_without_effect_is_refused(options, store):
 
 
 @pytest.mark.slow
-def test_up_maintains_its_archive_and_doctor_and_metrics_see_the_store(store, tmp_path):
+def test_local_server_maintains_backup_and_reports_its_status(store, tmp_path):
     with run_local_server(
         "--data", str(tmp_path / "data"), "--archive", str(store), "--keep", "1s"
     ) as up:

@@ -94,7 +94,7 @@ def test_each_request_survives_a_broken_connection(fault, link, store):
 @pytest.mark.parametrize(
     ("fault", "size"), [*((fault, len(LARGE)) for fault in FAULTS), ("dropping", PART_SIZE + 1)]
 )
-def test_an_upload_is_stored_whole(fault, size, link, store):
+def test_upload_is_complete_despite_network_faults(fault, size, link, store):
     content = (LARGE * 3)[:size]
     link.fault = fault
     link.after = 1_000_000
@@ -112,7 +112,7 @@ def test_slow_upload_gets_more_time(link, tmp_path):
     assert b"".join(open_store(str(impatient)).read("slow")) == LARGE[:200_000]
 
 
-def test_a_store_that_stays_silent_is_an_error(link, tmp_path):
+def test_unresponsive_storage_times_out(link, tmp_path):
     link.fault = "silent"
     link.times = 1000
     with pytest.raises(ArchiveError) as exc_info:
@@ -122,7 +122,7 @@ def test_a_store_that_stays_silent_is_an_error(link, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_backup_proof_and_restore_survive_dropped_connections(link, store, tmp_path):
+def test_backup_test_and_restore_survive_dropped_connections(link, store, tmp_path):
     link.fault = "dropping"
     link.after = 1_000_000
     with start_server(tmp_path / "live", *SETTINGS) as server:

@@ -57,7 +57,7 @@ def build_batch_script(name, rng):
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_temporary_queues_raise_no_alarm(backup_env, seed):
+def test_temporary_queues_do_not_alert(backup_env, seed):
     rng = random.Random(seed)  # noqa: S311
     backup_env.app(
         build_add_script("batch", 1) + "await queue('batch').drain();"
@@ -70,7 +70,7 @@ def test_temporary_queues_raise_no_alarm(backup_env, seed):
     assert backup_env.prune() == 0
 
 
-def test_obliterating_a_busy_queue_with_a_backlog_raises_an_alarm(backup_env):
+def test_obliterating_a_busy_queue_with_a_backlog_raises_an_alert(backup_env):
     backup_env.app(build_add_script("mails", 100))
     with backup_env.backed_up():
         backup_env.app(
@@ -80,7 +80,7 @@ def test_obliterating_a_busy_queue_with_a_backlog_raises_an_alarm(backup_env):
         assert list_alerts(backup_env) == [("obliterate", ["mails"])]
 
 
-def test_trimming_all_events_raises_no_alarm(backup_env):
+def test_trimming_all_events_does_not_alert(backup_env):
     backup_env.app(build_add_script("idle", 3, DELAYED) + build_add_script("mails", 200))
     with backup_env.backed_up():
         backup_env.app(
@@ -101,7 +101,7 @@ def test_trimming_all_events_raises_no_alarm(backup_env):
         ("empty()", [("drain", ["mails"])]),
     ],
 )
-def test_only_the_empty_of_bull_raises_an_alarm(backup_env, call, expected):
+def test_alerts_on_bull_empty_but_not_on_routine_calls(backup_env, call, expected):
     backup_env.app(build_add_script("mails", 20, DELAYED if "delayed" in call else "{}"), "bull")
     with backup_env.backed_up():
         backup_env.app(f"await queue('mails').{call};", "bull")
@@ -134,7 +134,7 @@ def test_a_flush_of_bull_is_one_loss(backup_env, seed):
 
 @both_kinds
 @pytest.mark.parametrize("kind", ["flush", "obliterate", "clean"])
-def test_failed_jobs_are_offered_without_an_alarm(backup_env, kind):
+def test_failed_jobs_are_offered_without_an_alert(backup_env, kind):
     calls = {"obliterate": "obliterate()", "clean": "clean(0, 0, 'failed')"}
     backup_env.app(FAIL)
     with backup_env.backed_up():
@@ -153,7 +153,7 @@ def test_failed_jobs_are_offered_without_an_alarm(backup_env, kind):
 
 
 @both_kinds
-def test_a_queue_that_is_drained_on_purpose_raises_only_the_alarm_of_a_flush(backup_env):
+def test_allowed_drain_does_not_alert_but_flush_does(backup_env):
     backup_env.expect = ["night*:drained=on-purpose"]
     backup_env.app(build_add_script("nightly", 3) + build_add_script("mails", 2))
     with backup_env.backed_up():
@@ -190,7 +190,7 @@ def test_a_dry_run_lists_the_same_losses(backup_env):
 
 
 @both_kinds
-def test_missing_lists_and_saves_the_lost_jobs(backup_env):
+def test_archive_missing_lists_and_exports_lost_jobs(backup_env):
     backup_env.app(build_add_script("mails", 3))
     with backup_env.backed_up():
         backup_env.server.call("FLUSHALL")
@@ -212,7 +212,7 @@ def test_missing_lists_and_saves_the_lost_jobs(backup_env):
         assert sturdis("archive", "missing", backup_env.url, backup_env.address).returncode == 0
 
 
-def test_a_deployment_with_two_archivers_invents_no_loss(backup_env):
+def test_overlapping_backup_processes_report_no_false_loss(backup_env):
     backup_env.app(build_add_script("mails", 1))
     old = JournalBackup(backup_env.server.port, backup_env.address)
     with node_application(backup_env.server.port) as app, backup_env.backed_up():

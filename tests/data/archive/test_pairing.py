@@ -15,7 +15,7 @@ any_pair = given(SERVERS, st.sets(NUMBERS), SERVERS)
 
 
 @any_pair
-def test_source_is_compared_where_it_was_stored_from(stored, databases, server):
+def test_compares_backup_with_its_source_database(stored, databases, server):
     pairing = pair_databases(stored, databases, server)
     assert pairing.is_source == bool(stored.names & server.names)
     if pairing.is_source or server.db is None:
@@ -40,7 +40,7 @@ def test_databases_are_never_merged(stored, databases, server):
 
 
 @given(NUMBERS, NUMBERS)
-def test_only_database_moves_onto_another_server(old, new):
+def test_single_database_can_be_restored_to_another_server(old, new):
     pairing = pair_databases(
         ServerIdentity(frozenset({"old"})), {old}, ServerIdentity(frozenset({"new"}), new)
     )

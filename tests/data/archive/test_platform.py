@@ -76,7 +76,7 @@ def start_sturdis(*args, **options):
 
 @embedded
 @pytest.mark.slow
-def test_a_second_archiver_takes_over_when_the_first_ends(backup_env):
+def test_second_backup_process_takes_over_when_the_first_ends(backup_env):
     notices = SimpleQueue()
     stop = threading.Event()
     arguments = (backup_env.url, backup_env.address, notices.put, stop)
@@ -99,7 +99,7 @@ def test_a_second_archiver_takes_over_when_the_first_ends(backup_env):
 
 @embedded
 @pytest.mark.slow
-def test_a_second_archiver_ends_when_its_patience_does(backup_env):
+def test_second_backup_process_exits_after_timeout(backup_env):
     with archiving(backup_env.server, backup_env.store) as first:
         first.next(InSync)
         with pytest.raises(ArchiveError) as exc_info:
@@ -147,7 +147,7 @@ def test_thrifty_mode_announces_far_fewer_uploads(backup_env, kind):
 
 @embedded
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_an_unexpected_error_in_the_journal_ends_the_archiver(backup_env):
+def test_unexpected_error_in_the_journal_ends_the_backup_process(backup_env):
     class StoreWithABug(FolderStore):
         is_broken = False
 
@@ -210,7 +210,7 @@ def test_the_documented_rule_reports_each_loss_but_no_intended_drain(backup_env,
 
 
 @pytest.mark.pure
-def test_the_table_of_costs_is_what_the_archiver_estimates():
+def test_documented_costs_match_estimates():
     started = QueueCounters(last_event="1-0")
     queues = tuple(
         ExportQueueState(

@@ -284,7 +284,7 @@ def test_reports_invalid_settings(environ, why, tmp_path):
     assert not server.objects
 
 
-def test_a_web_identity_gets_a_role_behind_a_private_ca(tmp_path):
+def test_assumes_role_with_web_identity_and_private_ca(tmp_path):
     authority = Authority(tmp_path / "authority")
     (tmp_path / "token").write_text("of-the-pod")
     with serve_fake_s3(certificate=authority.certificate("s3", LOOPBACK)) as server:

@@ -63,7 +63,7 @@ def test_prunes_nothing_if_the_remaining_snapshot_is_damaged(archive_dir, tmp_pa
     assert dict(store.objects()) == before
 
 
-def test_snapshot_from_the_archive_keeps_keys_that_did_not_expire(archive_dir, tmp_path):
+def test_snapshot_from_the_backup_keeps_keys_that_did_not_expire(archive_dir, tmp_path):
     store = open_store(archive_dir.as_uri())
     with start_server(tmp_path / "data", *SETTINGS) as server:
         with archiving(server, store) as archiver:

@@ -63,7 +63,7 @@ def test_one_read_returns_many_tls_records(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_the_guard_dates_writes_that_are_still_in_the_servers_buffer(tmp_path):
+def test_max_loss_counts_writes_in_server_buffer(tmp_path):
     with (
         start_server(tmp_path / "live", *SETTINGS) as server,
         ReplicationConnection(Address(LOOPBACK, server.port), Event()) as link,

@@ -21,7 +21,7 @@ def store(tmp_path):
     return open_store((tmp_path / "archive").as_uri())
 
 
-def test_proof_compares_at_one_offset_under_load(store, tmp_path):
+def test_restore_test_compares_at_same_offset_under_load(store, tmp_path):
     log = tmp_path / "log"
     with start_server(tmp_path / "live", *SETTINGS) as server:
         command = ("archive", "test", f"redis://{LOOPBACK}:{server.port}", str(store), "--json")
@@ -38,7 +38,7 @@ def test_proof_compares_at_one_offset_under_load(store, tmp_path):
     assert status["problems"] == []
 
 
-def test_incomplete_archive_is_unhealthy(store, tmp_path):
+def test_incomplete_backup_is_unhealthy(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
         archiver.next(InSync)
@@ -57,7 +57,7 @@ def test_incomplete_archive_is_unhealthy(store, tmp_path):
     assert "the last restore test did not match the server" in result.stdout
 
 
-def test_snapshot_from_the_archive_allows_pruning(store, tmp_path):
+def test_snapshot_from_the_backup_allows_pruning(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store) as archiver:
         archiver.next(InSync)

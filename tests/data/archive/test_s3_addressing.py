@@ -32,14 +32,14 @@ VIRTUAL = {"AWS_S3_URL_STYLE": "virtual-host"}
         ({"AWS_S3_URL_STYLE": "path"}, "storage.railway.app", "jobs", ""),
     ],
 )
-def test_the_style_follows_the_variables_and_then_the_provider(environ, host, bucket, expected):
+def test_addressing_style_comes_from_variables_then_provider(environ, host, bucket, expected):
     endpoint = find_bucket_endpoint(environ, f"https://{host}", bucket)
     assert endpoint == (expected and f"https://{expected}")
 
 
 @pytest.mark.pure
 @pytest.mark.parametrize("value", ["true", "maybe", ""])
-def test_an_unusable_style_is_an_error(value):
+def test_rejects_invalid_addressing_style(value):
     with pytest.raises(SettingsError):
         find_bucket_endpoint(dict.fromkeys(ON, value), "http://127.0.0.1:9000", "jobs")
 

@@ -42,7 +42,7 @@ def await_stored(pod: Pod, word: bytes) -> None:
 @pytest.mark.in_turns
 @pytest.mark.parametrize("spec", [Spec(), WITH_PASSWORDS], ids=["open", "passwords"])
 @pytest.mark.parametrize(("server", "shell_name"), IMAGES)
-def test_a_lost_volume_gets_its_jobs_back(server, shell_name, spec, tmp_path):
+def test_restores_jobs_after_volume_loss(server, shell_name, spec, tmp_path):
     shell = shells.shell(shell_name, server, tmp_path / "image", client=True)
     pod = Pod(shell, tmp_path, spec)
     with pod.archived() as notices:
@@ -98,7 +98,7 @@ def test_lost_volume_is_restored_despite_dropped_connections(pod, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("redis-server")
-def test_queues_are_paused_if_the_archive_lags(pod):
+def test_queues_are_paused_if_the_backup_lags(pod):
     with pod.archived() as notices:
         pod.restore()
         with pod.running() as conn:
@@ -122,7 +122,7 @@ UNSEEN = "redis.set_repl(redis.REPL_NONE) return redis.call('SET', 'unseen', 1)"
 
 @pytest.mark.slow
 @pytest.mark.tier("redis-server")
-def test_trial_restore_proves_the_archive_or_fails(pod):
+def test_restore_test_passes_only_for_valid_backup(pod):
     with pod.archived() as notices:
         pod.restore()
         with pod.running() as conn:
@@ -143,7 +143,7 @@ def test_trial_restore_proves_the_archive_or_fails(pod):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("server", "shell_name"), IMAGES[::3])
-def test_proof_creates_a_snapshot_and_prunes_older_data(server, shell_name, tmp_path):
+def test_restore_test_creates_a_snapshot_and_prunes_older_data(server, shell_name, tmp_path):
     shell = shells.shell(shell_name, server, tmp_path / "image", client=True)
     pod = Pod(shell, tmp_path, Spec(archive=Archive(store="s3://any/place")))
     store = open_store(pod.store)
@@ -176,7 +176,7 @@ def test_proof_creates_a_snapshot_and_prunes_older_data(server, shell_name, tmp_
 
 
 @pytest.mark.tier("redis-server")
-def test_an_empty_volume_waits_for_an_archive_that_does_not_answer(pod):
+def test_empty_volume_waits_for_a_backup_that_does_not_answer(pod):
     with pod.start_restoring() as process:
         assert process.stdout is not None
         assert "the volume is empty, and the archive does not" in process.stdout.readline()
@@ -185,7 +185,7 @@ def test_an_empty_volume_waits_for_an_archive_that_does_not_answer(pod):
             assert "this is a new server" in process.stdout.readline()
 
 
-def test_the_archive_of_another_cluster_is_left_alone(tmp_path):
+def test_backup_of_another_cluster_is_not_modified(tmp_path):
     ours = tmp_path / "ours.crt"
     other = tmp_path / "other.crt"
     ours.write_text("ours")

@@ -57,7 +57,7 @@ def read_events_until_stored(notices):
         ("7.0.0", "0", {}, None),
     ],
 )
-def test_settings_decide_before_the_version(version, aof_enabled, config, risk):
+def test_settings_take_precedence_over_version(version, aof_enabled, config, risk):
     assert assess_risk({"redis_version": version, "aof_enabled": aof_enabled}, config) == risk
 
 

@@ -68,7 +68,7 @@ def write(server, *args):
 
 
 @pytest.mark.pure
-def test_proof_is_overdue_after_two_intervals_despite_restarts():
+def test_restore_test_is_overdue_after_two_intervals_despite_restarts():
     first = schedule.update_schedule(None, 86_400, DAY_MS)
     resumed = schedule.update_schedule(first, 86_400, 3 * DAY_MS)
     proof = RestoreTestResult(
@@ -97,7 +97,7 @@ def test_proof_is_overdue_after_two_intervals_despite_restarts():
 
 @pytest.mark.slow
 @embedded
-def test_status_fails_until_the_user_has_the_documented_rights(server, store):
+def test_status_fails_until_the_user_has_the_documented_permissions(server, store):
     manual = (Path(__file__).parents[3] / "docs/security.md").read_text()
     documented = re.search(r"Backup in replication mode \| `([^`]+)`", manual)[1].split()
     permissions = [rule for rule in documented if rule not in REQUIRED_ACL_RULES]
@@ -119,7 +119,7 @@ def test_status_fails_until_the_user_has_the_documented_rights(server, store):
 
 @pytest.mark.slow
 @embedded
-def test_status_fails_without_a_scratch_server_and_its_advice_runs(server, store, tmp_path):
+def test_status_fails_without_a_temporary_server_and_its_advice_runs(server, store, tmp_path):
     (tmp_path / "password").write_text("secret")
     server.call("ACL", "SETUSER", "backup", "on", ">secret", "+@all", "~*")
     args = (get_url(server, "backup@"), str(store), "--password-file", str(tmp_path / "password"))
@@ -141,7 +141,7 @@ def test_status_fails_without_a_scratch_server_and_its_advice_runs(server, store
 
 @pytest.mark.slow
 @embedded
-def test_status_allows_for_the_archivers_write_delay(server, store):
+def test_status_allows_for_the_backup_write_delay(server, store):
     every = status.MAX_STORE_DELAY_SECONDS + 2
     with archiving(server, store, every=every) as archiver:
         archiver.next(InSync)
@@ -153,7 +153,7 @@ def test_status_allows_for_the_archivers_write_delay(server, store):
 
 @pytest.mark.slow
 @embedded
-def test_a_snapshot_inside_the_last_merged_object_hides_no_writes(server, store):
+def test_counts_writes_after_snapshot_within_merged_object(server, store):
     with archiving(server, store) as archiver:
         archiver.next(InSync)
         for number in range(4):
@@ -242,7 +242,7 @@ def test_with_exports_only_a_queue_with_unfinished_jobs_is_lost(state, is_loss, 
 
 @pytest.mark.slow
 @embedded
-def test_status_of_exports_fails_until_one_is_proven(server, store, tmp_path):
+def test_export_status_fails_until_restore_test_passes(server, store, tmp_path):
     stop = Event()
     policy = MaintenancePolicy(server=str(tmp_path / "missing"))
 
@@ -276,7 +276,7 @@ def test_damaged_export_fails_status_until_the_next_export(server, store, tmp_pa
 @embedded
 @pytest.mark.slow
 @pytest.mark.xdist_group("waits three minutes")
-def test_encrypted_archiver_does_not_stop_a_plain_one(server, store, tmp_path):
+def test_encrypted_backup_process_does_not_stop_a_plain_one(server, store, tmp_path):
     (tmp_path / "key").write_text(f"{x25519.Identity.generate()}\n")
     with archiving(server, store) as first:
         first.next(InSync)

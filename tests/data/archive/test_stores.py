@@ -163,7 +163,7 @@ def test_lists_objects_in_order_under_any_prefix(store):
 
 
 @pytest.mark.tier("s3")
-def test_backup_can_start_in_a_folder_created_in_the_s3_console(bucket):
+def test_backup_can_start_in_a_directory_created_in_the_s3_console(bucket):
     bucket.request(tiers.program("curl"), "PUT", f"{buckets.BUCKET}/folder/", "--data", "")
     os.environ.update(bucket.environ())
     assert segments.open_for_writing(open_store(f"s3://{buckets.BUCKET}/folder")) == ()
@@ -243,7 +243,7 @@ def test_explains_unusable_container(place, key, why, container):
 
 
 @pytest.mark.tier("s3")
-def test_a_google_bucket_that_breaks_the_contract_gets_no_data(bucket):
+def test_writes_nothing_to_gcs_bucket_that_fails_self_test(bucket):
     # MinIO stands in for it: it speaks the same XML, but ignores x-goog-if-generation-match.
     curl = tiers.program("curl")
     everybody = {
@@ -307,13 +307,13 @@ def test_object_lock_bucket_works_and_retains_deleted_objects(bucket, tmp_path):
     assert all(f"<Version><Key>prefix/{name}</Key>" in versions for name in names)
 
 
-def test_a_plain_path_is_a_folder(tmp_path):
+def test_plain_path_is_a_directory(tmp_path):
     with contextlib.chdir(tmp_path):
         for path in ("a #b", "./a #b/", str(tmp_path / "a #b")):
             assert str(open_store(path)) == (tmp_path / "a #b").as_uri()
 
 
-def test_explains_unusable_folder(tmp_path):
+def test_explains_unusable_directory(tmp_path):
     (tmp_path / "file").write_text("")
     store = open_store((tmp_path / "file").as_uri())
     for use in (lambda: store.create("a", b""), store.objects):

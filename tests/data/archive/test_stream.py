@@ -39,7 +39,7 @@ def test_takes_only_complete_units_for_any_chunking(units, cuts, end):
 
 @pytest.mark.slow
 @given(UNITS, CUTS)
-def test_taking_between_chunks_loses_nothing(units, cuts):
+def test_reading_between_chunks_loses_no_data(units, cuts):
     data = b"".join(units)
     pending = ReplicationBuffer(0, 0)
     taken = b""

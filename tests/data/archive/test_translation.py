@@ -55,7 +55,7 @@ def translate(translator, *lines):
         (["XDELEX a NEW-FORM"], ["a (written by XDELEX)"]),
     ],
 )
-def test_tracks_what_only_a_newer_server_can_hold(lines, left_out):
+def test_tracks_keys_that_require_newer_server(lines, left_out):
     translator = Translator()
     translate(translator, *lines)
     assert list(translator.list_omitted()) == left_out

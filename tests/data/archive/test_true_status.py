@@ -194,7 +194,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("kind", "package", "seed"), CASES)
-def test_a_flush_loses_no_more_than_status_has_said(kind, package, seed, tmp_path):
+def test_flush_loses_no_more_than_status_reported(kind, package, seed, tmp_path):
     rng = random.Random(seed)  # noqa: S311
     last_fault = FAULTS[seed % len(FAULTS)]
     earlier = [rng.choice(WORK), rng.choice(FAULTS), rng.choice(WORK), Site.start_archiver]

@@ -160,14 +160,14 @@ def test_copies_into_the_root_of_a_volume(tmp_path):
     assert result.stdout.split()[-3:] == ["appendonlydir", "lost+found", "server.json"]
 
 
-def test_keeps_aof_auto_gc_disabled_if_it_was(tmp_path):
+def test_preserves_disabled_aof_auto_gc(tmp_path):
     with start_server(tmp_path / "data", *AOF, "--aof-disable-auto-gc", "yes") as server:
         assert copy(url(server), tmp_path / "copy").returncode == 0
         assert get_disable_auto_gc(server) == "yes"
 
 
 @pytest.mark.slow
-def test_concurrent_copies_to_one_folder_do_not_collide(tmp_path):
+def test_concurrent_copies_to_one_directory_do_not_collide(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
         result = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
         assert result.returncode == 11

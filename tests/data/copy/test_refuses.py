@@ -65,7 +65,7 @@ def test_reports_unwritable_destination(tmp_path):
     assert error_code(result) == "data.not_writable"
 
 
-def test_reports_unwritable_state_folder_before_any_change(tmp_path):
+def test_reports_unwritable_state_directory_before_any_change(tmp_path):
     (tmp_path / "file").write_text("mine")
     environ = {**os.environ, "XDG_STATE_HOME": str(tmp_path / "file/state")}
     with start_server(tmp_path / "data", *AOF) as server:

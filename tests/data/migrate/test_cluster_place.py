@@ -7,7 +7,7 @@ from tests.support.in_cluster import DEPLOYMENT, LIVE, LIVE_POD, copy_and_modify
 pytestmark = pytest.mark.pure
 
 
-def test_detects_the_guard_by_the_start_script():
+def test_detects_startup_aof_check_from_start_script():
     config = LIVE[DEPLOYMENT.config]
     other = copy_and_modify(config, put("data", "start.sh", value="exec redis-server\n"))
     bare = copy_and_modify(

@@ -113,14 +113,14 @@ class TestTheWayBackToAnOlderRelease:
             assert "once clients use commands that redis 7.0" in migrate(old, new).stderr
             yield old, new
 
-    def test_replicates_what_both_know(self, moved):
+    def test_replicates_data_that_both_servers_support(self, moved):
         old, new = moved
         new.call_all([("HSET", "h", "b", 2), ("HGETDEL", "h", "FIELDS", 1, "a")])
         back = migrate(old, new, "--abort")
         assert back.returncode == 0, back.stderr
         assert old.call("HGETALL", "h") == (b"b", b"2")
 
-    def test_is_refused_for_data_that_it_cannot_hold_and_then_copies(self, moved):
+    def test_rejects_unsupported_data_and_succeeds_with_copy(self, moved):
         old, new = moved
         new.call("HSETEX", "h", "EX", 9000, "FIELDS", 1, "token", "v")
         for options in ((), ("--copy",)):
@@ -167,9 +167,7 @@ class TestTheWayBackToAnOlderRelease:
         (dragonfly.EMULATED, "{mails}", ""),
     ],
 )
-def test_a_move_into_the_dragonfly_stand_in_needs_flags_that_suit_the_queues(
-    mode, queue, refusal, tmp_path
-):
+def test_migration_to_dragonfly_requires_compatible_flags(mode, queue, refusal, tmp_path):
     with (
         start_server(tmp_path / "old", *NO_SYNC_DELAY) as old,
         dragonfly.with_backend(tmp_path / "new", mode) as (address, new),
@@ -215,7 +213,7 @@ class TestDragonflyByItsStandIn:
 
             yield old, new, move
 
-    def test_keys_are_copied_there_and_back(self, servers):
+    def test_copies_keys_in_both_directions(self, servers):
         old, new, move = servers
         old.call_all(EXPIRING_FIELD)
         there = move()
@@ -235,7 +233,7 @@ class TestDragonflyByItsStandIn:
         old.call("FUNCTION", "LOAD", library)
         assert "function libraries (mails), which dragonfly" in move().stderr
 
-    def test_a_promotion_by_its_operator_is_no_success(self, servers):
+    def test_fails_if_operator_promotes_destination(self, servers):
         old, new, move = servers
         old.call("CONFIG", "SET", "repl-diskless-sync-delay", 600)
         with ThreadPoolExecutor() as background:

@@ -195,7 +195,7 @@ def test_a_managed_server_is_copied_on_request(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("redis-server")
-def test_rollback_from_an_older_release_keeps_old_data_until_done(tmp_path):
+def test_rollback_from_an_older_version_keeps_old_data_until_done(tmp_path):
     older = ROWS["redis-7.0"].server
     with two_servers(tmp_path, target=older) as (old, new), ThreadPoolExecutor() as background:
         add_job(old)
@@ -356,7 +356,7 @@ def write_server_wrapper(folder: Path) -> str:
 
 
 @pytest.mark.slow
-def test_a_closed_server_stays_closed_when_it_is_restarted(tmp_path):
+def test_old_server_stays_read_only_after_restart(tmp_path):
     program = write_server_wrapper(tmp_path)
     with start_server(tmp_path / "target", *DURABLE) as new:
         with start_server(tmp_path / "source", *NO_SYNC_DELAY, *DURABLE, server=program) as old:
@@ -368,7 +368,7 @@ def test_a_closed_server_stays_closed_when_it_is_restarted(tmp_path):
 
 
 @pytest.mark.slow
-def test_reports_jobs_accepted_by_a_server_that_forgot_the_migration(tmp_path):
+def test_reports_jobs_added_to_old_server_after_its_restart(tmp_path):
     with start_server(tmp_path / "target", *DURABLE) as new:
         with start_server(tmp_path / "source", *NO_SYNC_DELAY, *DURABLE) as old:
             add_job(old)

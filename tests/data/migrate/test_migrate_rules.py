@@ -47,7 +47,7 @@ def require_kept(world: SimulatedMigration) -> None:
     assert {*world.source.writes, *world.target.writes} >= {*world.acknowledged}
 
 
-def test_a_move_closes_the_source_before_the_target_accepts_writes():
+def test_source_becomes_read_only_before_target_accepts_writes():
     world = SimulatedMigration()
     assert world.run(MigrationGoal.MOVE)
     require_reached(world, MigrationGoal.MOVE)
@@ -153,7 +153,7 @@ def test_server_restarts_lose_no_job(goal, then, restarted):
         require_kept(world)
 
 
-def test_a_target_with_data_is_left_alone():
+def test_target_with_data_is_not_modified():
     world = SimulatedMigration(target=Server([7]))
     with pytest.raises(MigrateError, match="the new server is not empty"):
         world.run(MigrationGoal.MOVE)
@@ -206,7 +206,7 @@ def test_old_data_is_kept_until_rollback_has_loaded():
 
 
 @pytest.mark.parametrize("goal", GOALS)
-def test_only_copy_is_never_called_redundant(goal):
+def test_last_copy_of_data_is_never_reported_as_redundant(goal):
     """The old server was emptied as advised, and then got a job or kept a function."""
     moved = replace(NOTE, turn=1, writer=Side.TARGET)
     full = MigrationServerStatus(MigrationRole.PRIMARY, moved)

@@ -111,7 +111,7 @@ def test_rejects_same_server_under_another_name(source):
         ("replica-serve-stale-data", "no", "would reject reads"),
     ],
 )
-def test_rejects_worse_or_too_small_target(setting, value, words, source, target):
+def test_rejects_less_durable_or_too_small_destination(setting, value, words, source, target):
     before = target.call("CONFIG", "GET", setting)
     target.call("CONFIG", "SET", setting, value)
     try:

@@ -13,7 +13,7 @@ ROW = matrix.ROWS[0]
 
 @pytest.mark.slow
 @pytest.mark.tier(ROW.tier)
-def test_case_reports_what_each_tool_keeps_and_leaves_its_folders(tmp_path):
+def test_damage_case_reports_jobs_kept_by_each_tool(tmp_path):
     command = [sys.executable, "-m", "tests.data.repair.case", "20:garbage:1", "--server", str(ROW)]
     result = subprocess.run(
         command,

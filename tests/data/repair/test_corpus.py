@@ -48,7 +48,7 @@ def select_cases(row):
         for row in matrix.ROWS
     ],
 )
-def test_repair_keeps_all_that_fix_keeps_and_what_follows_the_damage(row, report_metrics):
+def test_repair_keeps_at_least_as_much_as_redis_check_aof(row, report_metrics):
     cases = select_cases(row)
     sources = running.generate_sources(row.server, SEED, {case.shape for case in cases})
     outcomes = [running.run_case(case, sources) for case in cases]
@@ -72,7 +72,7 @@ BY_RELEASE = ("base-bit", "base-garbage", "base-nuls", "base-cut", "garbage", "c
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("row", matrix.params(row for row in matrix.EXTRA_ROWS if row.can_run_up))
-def test_repair_keeps_its_rules_on_the_other_releases(row):
+def test_repair_invariants_hold_on_other_server_versions(row):
     cases = running.cases(SEED, ONCE, BY_RELEASE)
     sources = running.generate_sources(row.server, SEED, {case.shape for case in cases})
     outcomes = [running.run_case(case, sources) for case in cases]

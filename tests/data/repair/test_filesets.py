@@ -99,7 +99,7 @@ def test_keeps_increments_the_base_may_lack_despite_a_gap():
         assert file_set[0].rank < file_set[-1].rank
 
 
-def test_missing_base_is_lost():
+def test_reports_missing_base_file_as_lost():
     file_set = find(MANIFEST, SECOND, THIRD)
     assert get_loaded_names(file_set) == [SECOND, THIRD]
     assert file_set.base_lost is True
@@ -122,7 +122,7 @@ def test_legacy_aof_adopted_by_redis_7_is_the_first_base():
     assert get_loaded_names(find(None, "appendonly.aof", FIRST)) == ["appendonly.aof", FIRST]
 
 
-def test_unrelated_folder_has_no_file_set():
+def test_unrelated_directory_has_no_file_set():
     assert filesets.find_file_sets(None, [make_file("notes.txt"), make_file("dump.rdb")]) == ()
 
 

@@ -49,7 +49,7 @@ def write_large_base(data, program):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(MULTI_PART))
-def test_a_bad_sector_in_one_value_costs_no_other_key(row, tmp_path):
+def test_bad_sector_in_one_value_affects_no_other_key(row, tmp_path):
     data = tmp_path / "data"
     base = write_large_base(data, row.server)
     content = base.read_bytes()
@@ -141,7 +141,7 @@ def test_a_base_of_format_4_is_not_damaged(tmp_path):
 
 
 @embedded
-def test_an_empty_base_is_lost(tmp_path):
+def test_reports_empty_base_file_as_lost(tmp_path):
     repaired = damaged.repair(write_folder(tmp_path / "data", b""), EMBEDDED)
     assert repaired.done is True
     assert repaired.plan.base == BaseState.LOST
@@ -253,7 +253,7 @@ NOT_REPAIRED = (
 @pytest.mark.slow
 @embedded
 @pytest.mark.parametrize("case", REFUSED_BY_UP, ids=str)
-def test_repair_never_suggests_an_up_that_would_refuse(case, tmp_path):
+def test_repair_never_suggests_a_start_command_that_would_fail(case, tmp_path):
     data = tmp_path / "data"
     write(data, case.files)
     refusal = ""

@@ -33,7 +33,7 @@ def test_corrects_most_single_frame_bytes_and_none_wrongly():
 
 
 @pytest.mark.parametrize("size", [2, 40])
-def test_more_wrong_bytes_are_a_gap(size):
+def test_multiple_wrong_bytes_are_treated_as_gap(size):
     offset = TEXT.index(b"$3\r\nkey")
     result, after = split_regions(TEXT[:offset] + b"\xff" * size + TEXT[offset + size :])
     assert result.corrections == ()

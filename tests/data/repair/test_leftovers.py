@@ -53,6 +53,6 @@ def test_keeps_increments_after_one_newer_than_the_base():
     assert select_increments(NEW, UNKNOWN, UNKNOWN) == (NAMES, ())
 
 
-def test_the_newest_increment_and_those_of_the_first_base_always_count():
+def test_always_keeps_newest_increment_and_increments_of_first_base():
     assert select_increments(OLD) == (NAMES[:1], ())
     assert select_increments(UNKNOWN, UNKNOWN, base="appendonly.aof.1.base.rdb") == (NAMES[:2], ())

@@ -32,7 +32,7 @@ def test_without_damage_nothing_is_changed():
     assert not mend(HEAD + LOST + REST).damaged
 
 
-def test_pop_after_a_gap_takes_the_job_named_in_its_unit():
+def test_pop_after_gap_uses_job_id_from_its_transaction():
     text = flip_bit(HEAD + LOST + REST, len(HEAD) + 5)
     mended = mend(text)
     after = join_output(mended, text)

@@ -58,7 +58,7 @@ def test_ignores_command_of_unknown_database():
     assert find_missing({b"gone"}, command(b"DEL", b"a", b"b", b"old"), gap=True) == []
 
 
-def test_a_finished_job_that_would_run_again_is_named():
+def test_reports_finished_job_that_would_run_again():
     text = SELECT + add(1) + fetch(1) + complete(1)
     contents = ExpectedState()
     contents.read(text, [Span(0, len(text))])

@@ -49,7 +49,7 @@ def link() -> Iterator[RedisConnection]:
 @pytest.mark.slow
 @settings(max_examples=400)
 @given(written=st.lists(st.sampled_from(COMMANDS), max_size=12))
-def test_real_server_state_raises_no_false_alarm(link, written):
+def test_real_server_state_is_not_reported_as_damaged(link, written):
     link.call("FLUSHALL")
     accepted = [
         args

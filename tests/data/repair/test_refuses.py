@@ -41,16 +41,16 @@ def run_rejected_repair(path: Path, *options: str) -> str:
     return error_code(result)
 
 
-def test_rejects_missing_folder(tmp_path):
+def test_rejects_missing_directory(tmp_path):
     assert run_rejected_repair(tmp_path / "nowhere") == "data.no_folder"
 
 
-def test_rejects_file_as_folder(tmp_path):
+def test_rejects_file_as_directory(tmp_path):
     (tmp_path / "file").write_text("mine")
     assert run_rejected_repair(tmp_path / "file") == "data.no_folder"
 
 
-def test_rejects_folder_of_another_program(tmp_path):
+def test_rejects_directory_of_another_program(tmp_path):
     (tmp_path / "data").mkdir()
     (tmp_path / "data/postgresql.conf").write_text("mine")
     assert run_rejected_repair(tmp_path / "data") == "data.no_aof"
@@ -59,13 +59,13 @@ def test_rejects_folder_of_another_program(tmp_path):
     assert run_rejected_repair(tmp_path / "data") == "data.no_aof"
 
 
-def test_appendonlydir_points_to_the_data_folder(data):
+def test_appendonlydir_points_to_the_data_directory(data):
     result = sturdis("repair", str(data / PARTS))
     assert error_code(result) == "data.no_aof"
     assert f"sturdis repair {data}\n" in result.stderr
 
 
-def test_sentinel_folder_requires_choosing_a_server(data, tmp_path):
+def test_sentinel_directory_requires_choosing_a_server(data, tmp_path):
     group = tmp_path / "group"
     (group / "sentinel-1").mkdir(parents=True)
     data.rename(group / "server-1")
@@ -76,7 +76,7 @@ def test_sentinel_folder_requires_choosing_a_server(data, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_advice_keeps_the_server_and_the_backup_that_were_named(data, tmp_path):
+def test_advice_keeps_server_and_backup_options(data, tmp_path):
     options = ("--server", "embedded", "--keep", str(tmp_path / "backup"))
     unconfirmed = sturdis("repair", str(data), *options)
     assert f"sturdis repair {data} {' '.join(options)} --yes" in unconfirmed.stderr
@@ -98,7 +98,7 @@ def test_rejects_custom_file_names(data):
     assert run_rejected_repair(data) == "data.manifest"
 
 
-def test_rejects_folder_used_by_up(tmp_path):
+def test_rejects_directory_used_by_up(tmp_path):
     with run_local_server("--data", str(tmp_path / "data")):
         result = sturdis("repair", str(tmp_path / "data"), "--yes")
     assert result.returncode == 11
@@ -106,7 +106,7 @@ def test_rejects_folder_used_by_up(tmp_path):
 
 
 @pytest.mark.tier("proc")
-def test_rejects_folder_used_by_another_server(tmp_path):
+def test_rejects_directory_used_by_another_server(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes"):
         result = sturdis("repair", str(tmp_path / "data"), "--yes")
     assert result.returncode == 11
@@ -114,7 +114,7 @@ def test_rejects_folder_used_by_another_server(tmp_path):
     assert "Reason: a server (process " in result.stderr
 
 
-def test_rejects_unreadable_folder(data):
+def test_rejects_unreadable_directory(data):
     (data / INCREMENT).chmod(0)
     result = run_unprivileged("repair", str(data), "--yes")
     assert result.returncode == 11
@@ -122,7 +122,7 @@ def test_rejects_unreadable_folder(data):
 
 
 @pytest.mark.slow
-def test_read_only_folder_still_shows_the_plan(data):
+def test_read_only_directory_still_shows_the_plan(data):
     (data / PARTS).chmod(0o500)
     result = run_unprivileged("repair", str(data), "--yes")
     assert result.returncode == 11
@@ -176,7 +176,7 @@ def test_rejects_disk_too_full_for_the_backup(data, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("mounts")
-def test_rejects_disk_too_full_for_the_proof(data, tmp_path):
+def test_rejects_disk_too_full_for_the_verification(data, tmp_path):
     disk = tmp_path / "disk"
     disk.mkdir()
     increment = data / INCREMENT

@@ -217,7 +217,7 @@ def test_increments_after_a_damaged_one_stay_separate_files(server, tmp_path):
 
 
 @pytest.mark.parametrize("server", ONE)
-def test_intact_folder_is_untouched(server, tmp_path):
+def test_intact_directory_is_untouched(server, tmp_path):
     data = damaged.make_data_dir(tmp_path / "data", server)
     before = {path: path.stat() for path in data.rglob("*") if path.is_file()}
     result = sturdis("repair", str(data))

@@ -115,7 +115,7 @@ def test_implausible_id_is_reported_and_ignored():
     assert resolution.undecided == ()
 
 
-def test_job_in_two_states_follows_its_last_unit():
+def test_job_in_two_states_gets_state_of_last_transaction():
     resolution = resolve_queue(make_queue(wait="a", active="a"), {"a": InferredJobState(b"wait")})
     assert format_commands(resolution)[:-1] == ["LREM active 1 a"]
 
@@ -128,10 +128,10 @@ def test_job_in_two_states_defaults_to_the_later_state():
 
 @pytest.mark.parametrize("finished", ["completed", "failed"])
 @pytest.mark.parametrize("pending", ["wait", "active", "delayed"])
-@pytest.mark.parametrize("told", [b"wait", b"active", b"delayed"])
-def test_finished_job_stays_finished(finished, pending, told):
+@pytest.mark.parametrize("last_state", [b"wait", b"active", b"delayed"])
+def test_finished_job_stays_finished(finished, pending, last_state):
     resolution = resolve_queue(
-        make_queue(**{finished: "a", pending: "a"}), {"a": InferredJobState(told, b"7")}
+        make_queue(**{finished: "a", pending: "a"}), {"a": InferredJobState(last_state, b"7")}
     )
     removal = "ZREM delayed a" if pending == "delayed" else f"LREM {pending} 1 a"
     assert format_commands(resolution)[:-1] == [removal]

@@ -79,7 +79,7 @@ def test_user_can_specify_the_database():
     assert count_kept_keys(build_damaged_rdb(others="bull:mails"), {}, stated=5)[5, "B"] > 20
 
 
-def test_a_database_with_the_same_keys_does_not_complete_the_one_before():
+def test_does_not_merge_databases_with_same_keys():
     names = [f"bull:orders:{n}" for n in range(20)]
     first = (
         encode_database(0, "of A", *names[:-1])

@@ -46,7 +46,7 @@ def test_undo_restores_every_byte_and_is_idempotent(has_manifest, tmp_path):
 
 
 @pytest.mark.slow
-def test_later_writes_are_set_aside(tmp_path):
+def test_undo_saves_writes_made_after_repair(tmp_path):
     data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     before = read_server_files(data)
     damaged.repair(data, EMBEDDED)

@@ -31,7 +31,7 @@ def write_module_folder(path: Path, server: str) -> Path:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
-def test_unknown_command_is_kept_but_unproven(server, tmp_path):
+def test_unknown_command_is_kept_but_untested(server, tmp_path):
     data = write_module_folder(tmp_path / "data", server)
     before = damaged.read_files(tmp_path)
     result = sturdis("repair", str(data), "--yes", "--server", server)
@@ -68,7 +68,7 @@ AFTER_ONE_MORE_WRITE = f"last=$(grep -ls {scratch_server.TEST_KEY} appendonlydir
         ),
     ],
 )
-def test_proof_fails_if_the_server_loads_different_data(tmp_path, options, before, why):
+def test_verification_fails_if_the_server_loads_different_data(tmp_path, options, before, why):
     data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     server = write_server_wrapper(tmp_path / "server", options, before)
     all_before = damaged.read_files(tmp_path)
@@ -90,7 +90,7 @@ def test_a_command_of_a_module_is_kept_by_a_server_that_has_it(tmp_path):
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_a_server_is_asked_which_commands_it_has(server):
+def test_queries_server_for_supported_commands(server):
     with scratch_server.TemporaryWorkspace(binaries.inspect(server)) as scratch:
         commands = scratch.read_command_arities()
     assert commands[b"HSET"] == -4
@@ -99,7 +99,7 @@ def test_a_server_is_asked_which_commands_it_has(server):
 
 
 @pytest.mark.tier("embedded")
-def test_a_folder_that_changes_between_plan_and_repair_is_left_alone(tmp_path):
+def test_directory_that_changes_between_plan_and_repair_is_not_modified(tmp_path):
     data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
 
     def agree(_plan: object) -> bool:
@@ -114,7 +114,7 @@ def test_a_folder_that_changes_between_plan_and_repair_is_left_alone(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_a_folder_that_changes_while_it_is_copied_is_left_alone(tmp_path):
+def test_directory_that_changes_while_it_is_copied_is_not_modified(tmp_path):
     data = damaged.make_damaged_dir(tmp_path / "data", EMBEDDED)
     seen: list[bytes] = []
 

@@ -84,7 +84,7 @@ ORDINARY = {
 
 
 @pytest.mark.parametrize("name", ORDINARY)
-def test_acts_after_every_ordinary_restart(name):
+def test_restores_after_every_ordinary_restart(name):
     facts, cause = ORDINARY[name]
     record = decide(**facts)
     assert record.state == "started", record
@@ -93,11 +93,11 @@ def test_acts_after_every_ordinary_restart(name):
 
 
 @pytest.mark.parametrize("doubt", DOUBTS)
-def test_each_doubt_is_named(doubt):
+def test_reports_each_reason_for_not_restoring(doubt):
     assert doubt in decide(**DOUBTS[doubt]).reason
 
 
-def test_no_doubt_cancels_another_whatever_the_limit():
+def test_reasons_for_not_restoring_are_independent():
     rng = random.Random(1)  # noqa: S311  a seed
     for _ in range(500):
         facts = {}
@@ -130,7 +130,7 @@ def test_accepts_a_snapshot_of_other_keys_only_if_no_client_can_have_deleted_the
         assert decide(**facts | doubt).state == "skipped", doubt
 
 
-def test_an_interrupted_restore_passes_on_its_points_and_doubts():
+def test_resumed_restore_keeps_its_restore_points_and_warnings():
     interrupted = replace(EARLIER, state="started", points=("q",), doubtful_until_ms=5)
     record = decide(records=[interrupted])
     assert record.points == ("p", "q")

@@ -74,7 +74,7 @@ def test_an_untraced_job_is_withheld_however_short_the_outage():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_cutoff_never_puts_a_job_on_the_wrong_side_of_a_snapshot(seed):
+def test_cutoff_time_never_misclassifies_job_near_snapshot(seed):
     """Simulate a rollback, after which workers run some jobs and producers reuse some IDs."""
     rng = random.Random(seed)  # noqa: S311  a seed
     for _ in range(30):
@@ -97,7 +97,7 @@ def test_the_cutoff_never_puts_a_job_on_the_wrong_side_of_a_snapshot(seed):
             assert side == "lost" or job.number <= counter
 
 
-def test_after_an_empty_restart_no_message_of_bull_is_about_an_older_job():
+def test_bull_events_after_empty_restart_do_not_match_older_jobs():
     job = build_job("running", "17", "waiting")
     completion = JobChange("17", f"{UNTIL_MS}-0", "completed")
     assert identity.is_different_job(completion, job, identity.ServerRestart(1, is_empty=True))

@@ -24,7 +24,7 @@ def assert_asks_for_store(url):
 
 
 @pytest.mark.slow
-def test_another_server_needs_its_store(tmp_path):
+def test_another_server_requires_backup_location(tmp_path):
     store = str(tmp_path / "backup")
     with start_server(tmp_path / "other") as other:
         url = f"redis://{LOOPBACK}:{other.port}"
@@ -39,7 +39,7 @@ def test_another_server_needs_its_store(tmp_path):
 
 
 @pytest.mark.slow
-def test_plans_name_their_store(tmp_path):
+def test_plan_shows_backup_location(tmp_path):
     store = str(tmp_path / "backup")
     with run_local_server("--data", str(tmp_path / "data"), "--archive", store) as up:
         up.next_event("archive-following")

@@ -65,7 +65,7 @@ def test_the_flush_that_deleted_the_jobs_is_undone(history, waiting, others, tmp
         ("1 FLUSHDB, 0 SWAPDB 0 1, 1 FLUSHDB", []),
     ],
 )
-def test_the_stream_alone_clears_a_flush_only_if_no_job_can_have_arrived(writes, empty):
+def test_flush_is_harmless_only_if_no_job_can_have_been_added(writes, empty):
     commands = [write.encode().split() for write in writes.split(",")]
     units = [WriteUnit("h", at, 0, [(int(db), w[0], w)]) for at, (db, *w) in enumerate(commands)]
     assert [offset for _history, offset, _db in flushes.find_empty_flushes(units)] == empty

@@ -114,7 +114,7 @@ def test_server_starts_once_the_download_will_finish_in_time():
 
 
 @pytest.mark.slow
-def test_server_that_outruns_the_download_loads_again(archived, tmp_path):
+def test_server_reloads_if_it_catches_up_with_download(archived, tmp_path):
     store, _place, expected = archived
     restoring = Restoring(store, tmp_path / "back")
 

@@ -115,7 +115,7 @@ def restore_into(store, target):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(NEWER))
-def test_a_whole_restore_equals_the_archived_server(row, tmp_path):
+def test_full_restore_matches_original_server(row, tmp_path):
     with start_archived_server(row, tmp_path, lambda live: write(live, row, "snapshot:")) as (
         live,
         store,
@@ -138,7 +138,7 @@ def test_a_whole_restore_equals_the_archived_server(row, tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("row", matrix.params(NEWER))
-def test_a_flush_of_queues_is_undone_beside_keys_of_any_type(row, tmp_path):
+def test_flush_of_queues_is_undone_next_to_keys_of_any_type(row, tmp_path):
     node = shutil.which(tiers.program("node"))
 
     def fill(server, name):
@@ -186,7 +186,7 @@ def test_a_whole_restore_names_the_keys_that_need_a_newer_server(tmp_path):
 
 
 @needs_redis_88
-def test_the_next_step_names_the_server_that_was_typed(tmp_path):
+def test_next_step_keeps_server_option(tmp_path):
     with start_archived_server(REDIS_88, tmp_path) as (live, store):
         live.call("ARSET", "seats", 0, "a")
         wait_until_stored(live)
@@ -235,7 +235,7 @@ def test_only_the_queues_are_tested_while_a_key_needs_a_newer_server(tmp_path):
 
 @pytest.mark.slow
 @needs_redis_88
-def test_the_archiver_proves_and_gets_its_next_snapshot_from_the_server(tmp_path):
+def test_backup_takes_snapshot_from_server_after_restore_test(tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     with start_server(tmp_path / "live", *SETTINGS, server=REDIS_88.server) as live:
         os.environ["PATH"] = ""

@@ -60,7 +60,7 @@ def restore_all(backup_env):
     assert result.returncode == 0, result.stderr
 
 
-def test_a_stack_restart_restores_what_cannot_have_run_and_leaves_the_rest_open(backup_env):
+def test_stack_restart_restores_only_jobs_that_cannot_have_run(backup_env):
     paused = "await queue('held').pause();" + build_add_script("held", 3)
     backup_env.app(
         build_add_script("mails", 4)
@@ -147,7 +147,7 @@ def test_leaves_the_snapshot_of_another_server_alone(backup_env):
 
 
 @pytest.mark.parametrize("is_empty", [True, False])
-def test_a_young_server_that_takes_over_the_address_must_be_empty(backup_env, is_empty):
+def test_restores_into_replacement_server_only_if_empty(backup_env, is_empty):
     backup_env.plant("mails", 9)
     with start_server(backup_env.folder / "new", *SETTINGS) as new, patient_backup(backup_env):
         if not is_empty:
@@ -198,7 +198,7 @@ def test_bull_reruns_no_job_of_the_snapshot_although_its_counter_has_caught_up(b
 
 
 @pytest.mark.parametrize("settings", [(), ("--appendonly", "yes")], ids=["snapshot", "aof"])
-def test_cancelling_a_job_of_bull_after_a_clean_restart_is_no_rollback(backup_env, settings):
+def test_cancelling_a_job_of_bull_after_a_clean_restart_is_not_a_rollback(backup_env, settings):
     backup_env.come_back(*settings)
     backup_env.app(build_add_script("mails", 3, LATER) + build_add_script("mails", 2), "bull")
     with backup_env.backup():
@@ -231,7 +231,7 @@ def test_a_cancelled_job_of_bull_does_not_bring_back_a_deleted_queue(backup_env)
         assert {loss.came_back for loss in backup.status().losses} == {""}
 
 
-def test_the_application_comes_back_first(backup_env):
+def test_restores_if_application_reconnects_first(backup_env):
     """It registers its schedulers again, and takes a paused queue's counter past its old value."""
     yearly = "await queue('cron').upsertJobScheduler('yearly', { pattern: '0 3 1 6 *' });"
     hourly = "{ every: 3600000, startDate: Date.now() + 3600000 }"

@@ -208,7 +208,7 @@ def test_restores_a_held_job_once_if_its_owner_was_lost(env, options):
     assert [env.server.call("HGET", key, "data") for key in keys].count(b'"third"') == 1
 
 
-def test_never_takes_a_change_after_the_restart_for_an_older_one():
+def test_change_after_restart_is_never_reported_as_outdated():
     rng = random.Random(105)  # noqa: S311
     for _ in range(5_000):
         end_ms = 1_000_000

@@ -143,7 +143,7 @@ def test_rejects_invalid_restore_points(text):
     assert exc_info.value.code == "usage.moment"
 
 
-def test_a_merged_object_serves_all_moments_in_it():
+def test_restores_any_time_within_merged_object():
     places = [StreamPosition(n, 10 * n, 100 * n) for n in range(1, 8)]
     segments = (SegmentObject(places[0], 5), SegmentObject(places[5]))
     backup_chain = Chain("a", (places[0], places[2]), segments)
@@ -153,7 +153,7 @@ def test_a_merged_object_serves_all_moments_in_it():
 
 
 @pytest.mark.parametrize("text", ["1h30m", "90 min ago", "-1.5h", "1h 30m ago"])
-def test_an_age_is_counted_back_from_now(text):
+def test_parses_relative_time(text):
     assert plan.parse_moment(text, 10**7) == plan.AtTime(10**7 - 5_400_000)
 
 
@@ -175,7 +175,7 @@ def test_rejects_invalid_time_or_age(text):
         ("valkey 8.1.8", "redis 7.2.11", "valkey 9.1.2"),
     ],
 )
-def test_scratch_server_is_compatible_with_archive_and_target(archived, target, chosen):
+def test_temporary_server_is_compatible_with_backup_and_target(archived, target, chosen):
     names = ("redis 8.0.2", "valkey 9.1.2", "redis 7.2.4", "redis 7.0.15")
     able = [
         ServerBinary(release.product, release.version, "/server")
@@ -245,7 +245,7 @@ def test_a_region_is_an_unknown_time_zone():
     assert exc_info.value.why == "the time zone America/Argentina is unknown"
 
 
-def test_number_is_an_offset_if_archived_and_otherwise_a_time():
+def test_number_is_an_offset_if_backed_up_and_otherwise_a_time():
     time_ms = 1_800_000_000_000
     covered = range(time_ms - 1, time_ms + 1)
     earlier = range(time_ms - 9, time_ms)

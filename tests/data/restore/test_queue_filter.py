@@ -171,7 +171,7 @@ def test_detects_damage_in_an_omitted_key(tmp_path, damaged):
         load_keys(store, QueueFetcher(must_filter=True))
 
 
-def test_keeps_no_cached_strings_because_of_a_counter():
+def test_cache_counter_does_not_make_cache_keys_look_like_a_queue():
     keys = QueueFilter()
     assert keys.keeps_key(b"app:page:id", is_string=True)
     assert not keys.keeps_key(b"app:page:1", is_string=True)

@@ -139,7 +139,7 @@ def test_an_interrupt_while_staging_changes_nothing(store, tmp_path):
         assert digest(server) == before
 
 
-def test_data_that_the_archive_lacks_is_never_replaced(store, tmp_path):
+def test_data_that_the_backup_lacks_is_never_replaced(store, tmp_path):
     with run_server(tmp_path / "live") as (server, conn):
         with run_archiver(server, store):
             conn.call("SET", "a", 1)
@@ -189,7 +189,7 @@ class Lingering(TcpProxy):
             threading.Event().wait(0.3)
 
 
-def test_own_lingering_connections_are_not_clients(store, tmp_path):
+def test_does_not_count_own_connections_as_clients(store, tmp_path):
     with run_server(tmp_path / "live") as (server, conn), run_archiver(server, store):
         conn.call("SET", "a", 1)
         wait_until_stored(server)
@@ -217,7 +217,7 @@ def test_a_read_only_root_is_an_error_that_names_tmpdir(verb, store, tmp_path):
     assert "TMPDIR" in result.stderr
 
 
-def test_a_key_that_scan_repeats_is_no_conflict(tmp_path):
+def test_duplicate_scan_result_is_not_a_conflict(tmp_path):
     with (
         run_server(tmp_path / "source") as (_server, source),
         run_server(tmp_path / "target") as (_server, target),

@@ -234,7 +234,7 @@ def test_every_change_survives_a_restart_of_the_pod(server, shell_name, tmp_path
 @pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize(("server", "shell_name"), IMAGES)
-def test_loads_aof_and_archive_with_a_restore_by_release_0_1(server, shell_name, tmp_path):
+def test_loads_aof_and_backup_with_a_restore_by_version_0_1(server, shell_name, tmp_path):
     pod = make_pod(server, shell_name, tmp_path)
     with pod.archived() as notices:
         with run_pod(pod) as conn:
@@ -377,7 +377,7 @@ def test_doctor_finds_a_reverted_restore_and_advice_recovers_jobs(has_address, t
 @pytest.mark.slow
 @pytest.mark.tier(CHECKING.tier)
 @pytest.mark.parametrize("shell_name", shells.SHELLS)
-def test_pod_that_ran_without_the_restore_keeps_its_state(shell_name, tmp_path):
+def test_pod_keeps_writes_made_after_skipped_restore(shell_name, tmp_path):
     def as_in_0_1():
         return run_custom_server(tmp_path / "data", APPLICATION, "--aof-timestamp-enabled", "yes")
 

@@ -157,7 +157,7 @@ def test_refused_restore_changes_nothing(store, tmp_path):
 
 
 @pytest.mark.slow
-def test_up_restores_lost_data_from_its_archive(store, tmp_path):
+def test_up_restores_lost_data_from_its_backup(store, tmp_path):
     arguments = ("--data", str(tmp_path / "data"), "--archive", str(store))
     with run_local_server(*arguments) as up:
         assert up.next_event("archive-following")["anew"]
@@ -188,7 +188,7 @@ def test_up_restores_lost_data_from_its_archive(store, tmp_path):
 
 
 @pytest.mark.slow
-def test_up_does_not_start_empty_where_data_and_archive_are_gone(store, tmp_path):
+def test_up_does_not_start_empty_where_data_and_backup_are_gone(store, tmp_path):
     arguments = ("--data", str(tmp_path / "data"), "--archive", str(store))
     with run_local_server(*arguments) as up:
         up.next_event("archive-following")
@@ -202,7 +202,7 @@ def test_up_does_not_start_empty_where_data_and_archive_are_gone(store, tmp_path
         assert up.before[0]["event"] == "restored"
 
 
-def test_a_server_with_its_data_never_depends_on_the_archive(tmp_path):
+def test_server_with_its_data_never_depends_on_the_backup(tmp_path):
     (tmp_path / "file").write_text("")
     away = (tmp_path / "file/archive").as_uri()
     result = sturdis("up", "--data", str(tmp_path / "data"), "--archive", away)
@@ -216,7 +216,7 @@ def test_a_server_with_its_data_never_depends_on_the_archive(tmp_path):
         assert up.next_event("archive-following")
 
 
-def test_cli_shows_archive_contents(store, tmp_path):
+def test_cli_shows_backup_contents(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         target = f"redis://{LOOPBACK}:{server.port}"
         assert error_code(sturdis("archive", "status", str(store))) == "archive.none"
@@ -358,7 +358,7 @@ def test_an_older_server_gets_the_keys_by_value(store, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("s3")
-def test_writes_are_archived_after_a_bucket_outage(tmp_path):
+def test_writes_are_backed_up_after_a_bucket_outage(tmp_path):
     with (
         buckets.s3_server(tmp_path / "s3") as bucket,
         start_server(tmp_path / "live", *SETTINGS) as server,
@@ -394,7 +394,7 @@ def test_a_server_that_allows_no_replicas_is_refused(store, tmp_path):
 
 
 @pytest.mark.slow
-def test_an_archiver_needs_four_commands(store, tmp_path):
+def test_backup_works_with_four_acl_permissions(store, tmp_path):
     rights = ("user", "archiver", "on", ">secret", "+psync", "+replconf", "+ping", "+info")
     with start_server(tmp_path / "live", *SETTINGS) as server:
         server.call("ACL", "SETUSER", *rights[1:])

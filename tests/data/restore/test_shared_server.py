@@ -69,7 +69,7 @@ def check_in_container(live, store):
 @pytest.mark.slow
 @pytest.mark.tier("pid-namespaces")
 @pytest.mark.parametrize("is_in_snapshot", [True, False])
-def test_restores_jobs_beside_a_cache_that_does_not_fit(live, store, tmp_path, is_in_snapshot):
+def test_restores_jobs_next_to_a_cache_that_does_not_fit(live, store, tmp_path, is_in_snapshot):
     live.call_all(CACHE if is_in_snapshot else [])
     with archiving(live, store) as archiver:
         archiver.next(InSync)

@@ -44,7 +44,7 @@ def test_the_commands_leave_exactly_the_restored_keys(live, restored):
 
 
 @given(strategies.integers(0, 1023), strategies.integers(0, 1023))
-def test_spare_mark_applies_only_to_its_database(spare, db):
+def test_staging_marker_applies_only_to_its_database(spare, db):
     assert swap.is_spare(db, swap.encode_marker(spare, b"0123")) is (db == spare)
 
 
@@ -63,14 +63,14 @@ def test_the_server_is_emptied_first_only_if_both_do_not_fit(live, maxmemory, em
 
 
 @pytest.mark.parametrize(
-    ("restored", "databases", "said"),
+    ("restored", "databases", "expected"),
     [
         (make_contents({0}), 1, "0 unused"),
         (make_contents({20}), 16, "20"),
         (make_contents({0}, 101), 16, "100"),
     ],
 )
-def test_rejects_data_that_does_not_fit(restored, databases, said):
+def test_rejects_data_that_does_not_fit(restored, databases, expected):
     with pytest.raises(TargetError) as exc_info:
         swap.plan_swap(
             live=make_contents({0}),
@@ -79,4 +79,4 @@ def test_rejects_data_that_does_not_fit(restored, databases, said):
             maxmemory=100,
             name="server",
         )
-    assert said in exc_info.value.why
+    assert expected in exc_info.value.why

@@ -49,7 +49,7 @@ def test_reports_rejected_store_until_it_works(format_log, health_events):
         assert (result.trouble is None) == isinstance(later, BackupRecovered)
 
 
-def test_archiver_waiting_for_its_server_is_healthy(format_log):
+def test_backup_process_waiting_for_its_server_is_healthy(format_log):
     waits = BackupInterrupted("nothing accepts connections at redis://redis-0:6379", "refused")
     result = evaluate_archiver(SPEC, make_pod(SPEC), format_log(waits), COMMANDS)
     assert result.is_known is True

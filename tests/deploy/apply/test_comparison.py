@@ -70,7 +70,7 @@ def test_an_ordinary_deployment_is_not_refused():
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_one_refusal_names_every_difference_and_its_lines_keep_what_can_be_kept(seed):
+def test_takeover_error_lists_all_differences_with_suggested_config(seed):
     rng = random.Random(seed)  # noqa: S311
     changes = KEEPABLE | NOT_KEEPABLE
     chosen = rng.sample(sorted(changes), rng.randint(1, 12))
@@ -140,7 +140,7 @@ def test_a_service_must_not_select_the_other_pods_of_the_deployment():
 
 
 @pytest.mark.parametrize("field", ["admission", "all_pods", "nodes", "volume", "policy_violations"])
-def test_what_cannot_be_read_is_unchecked(field):
+def test_unreadable_settings_are_reported_as_unchecked(field):
     old = OldDeployment()
     old.inventory[field] = Unavailable("forbidden")
     (unchecked,) = old.compare(read_spec()).unchecked

@@ -36,7 +36,7 @@ def get_error_codes(spec, facts):
 
 @pytest.mark.slow
 @given(st.integers(1 << 20, 1 << 34), st.sampled_from([None, "100Mi"]))
-def test_the_data_fits_or_the_advised_limit_makes_it_fit(used, maxmemory):
+def test_suggested_memory_limit_fits_data(used, maxmemory):
     spec = Spec(memory=Memory(maxmemory=maxmemory))
     server = PodServerInfo(used)
     errors = [*pod_compatibility.check_compatibility(spec, make_takeover_facts(spec, server))]
@@ -107,7 +107,7 @@ def test_files_matter_only_if_the_volume_ignores_fs_group(owner, group, mode, ad
     assert [error.do.endswith(advice) for error in errors] == ([True] if advice else [])
 
 
-def test_what_could_not_be_checked_is_listed():
+def test_lists_checks_that_could_not_run():
     root = PodServerInfo(1, user=0, files=make_files(0, 0, 0o644))
     assert not [*pod_compatibility.describe_skipped_checks(SPEC, make_takeover_facts(SPEC, root))]
     (doubt,) = pod_compatibility.describe_skipped_checks(
@@ -147,7 +147,7 @@ def test_what_could_not_be_checked_is_listed():
         ({"csi": {"fsType": "ext4"}}, "None", False),
     ],
 )
-def test_support_for_fs_group(source, policy, is_supported):
+def test_detects_fs_group_support(source, policy, is_supported):
     volume = {"spec": {"accessModes": ["ReadWriteOnce"], **source}}
     driver = {"spec": {"fsGroupPolicy": policy}} if policy else None
     assert running_server.supports_fs_group(volume, driver) == is_supported
@@ -161,7 +161,7 @@ def test_a_pod_that_lost_its_labels_gets_them_again_under_our_statefulset():
     assert plan.plan_label_step(SPEC, make_running_facts(SPEC, pod=old)) is None
 
 
-def test_a_server_that_is_down_does_not_become_three():
+def test_rejects_change_to_sentinel_while_server_is_down():
     single = Spec(access=Access(password_secret="redis-passwords"))
     group = structs.replace(single, topology="sentinel")
     facts = make_running_facts(single, pod=make_pod(single, ready=False))

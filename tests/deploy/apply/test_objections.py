@@ -75,7 +75,7 @@ def test_rejects_api_server_that_would_drop_fields(version, taken):
     assert "1.27" in exc_info.value.do
 
 
-def test_every_missing_right_is_named_with_verb_and_kind():
+def test_lists_every_missing_rbac_permission():
     missing = [Permission("patch", STATEFUL_SET, "redis"), Permission("create", NAMESPACE, "")]
     with pytest.raises(
         ClusterError, match=r"do not have permission to patch statefulsets\.apps in"
@@ -166,7 +166,7 @@ def test_smaller_claim_suggests_grow():
     assert '"storage":"20Gi"' in of_others.do
 
 
-def test_larger_claim_suggests_a_spec_change():
+def test_larger_claim_suggests_a_config_change():
     error = catch_error(SPEC, make_running_facts(SPEC, claim=make_claim(size="20Gi")))
     assert error.code == "cluster.claim"
     assert "size: 20Gi" in error.do
@@ -250,7 +250,7 @@ def test_accepts_complete_or_unreadable_secret():
         )
 
 
-def test_rejects_page_without_its_password_early():
+def test_rejects_dashboard_without_password():
     spec = Spec(monitoring=Monitoring(board=Board(image="board:1", password_secret="page")))
     error = catch_error(spec, make_empty_facts(spec))
     assert error.code == "cluster.secret"
@@ -323,7 +323,7 @@ def _rename_volume(found: Manifest, name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected"),
     [
         (lambda manifest: _rename_volume(manifest, "redis-data"), "redis-data-redis-0"),
         (lambda manifest: manifest["spec"].update(volumeClaimTemplates=[]), "not in a PVC"),
@@ -340,10 +340,10 @@ def _rename_volume(found: Manifest, name: str) -> None:
         ),
     ],
 )
-def test_does_not_adopt_statefulset_with_data_elsewhere(change, said):
+def test_does_not_adopt_statefulset_with_data_elsewhere(change, expected):
     error = catch_error(SPEC, foreign_set(change), adopt=True)
     assert error.code == "cluster.claim"
-    assert said in error.why
+    assert expected in error.why
 
 
 @pytest.mark.parametrize(
@@ -382,7 +382,7 @@ def test_lost_secret_is_recovered_from_the_running_server():
     assert "openssl rand" in catch_error(SECURED, broken).do
 
 
-def test_pod_that_restores_from_an_archive_requires_it():
+def test_pod_that_restores_from_a_backup_requires_it():
     waiting = make_pod(SPEC, ready=False)
     waiting["status"]["initContainerStatuses"] = [{"name": "restore", "state": {"running": {}}}]
     error = catch_error(SPEC, make_running_facts(SPEC, pod=waiting))

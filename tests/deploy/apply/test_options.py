@@ -20,7 +20,7 @@ def test_rejects_invalid_wait_time(verb, seconds):
 
 
 @pytest.mark.parametrize("verb", ["apply", "grow"])
-def test_suggestions_include_spec_and_context(verb, tmp_path):
+def test_suggestions_include_config_and_context(verb, tmp_path):
     """An API server that is not there refuses at once."""
     config = tmp_path / "config"
     config.write_text(

@@ -58,7 +58,7 @@ def test_adopts_server_with_intact_aof_without_warning():
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "said", "do"),
+    ("before", "after", "expected", "do"),
     [
         ("aof_enabled:1", "aof_enabled:0", "appendonly no", "config set appendonly yes"),
         ("in_progress:0", "in_progress:1", "still rewriting", "aof_rewrite_in_progress:0"),
@@ -75,28 +75,28 @@ def test_adopts_server_with_intact_aof_without_warning():
         ("databases:16", "databases:32", "32 databases", "restart the server with databases 16"),
     ],
 )
-def test_does_not_adopt_unloadable_data(before, after, said, do):
+def test_does_not_adopt_unloadable_data(before, after, expected, do):
     assert WHOLE.count(before) == 1
     settings = parse_persistence(WHOLE.replace(before, after))
     for cluster_facts in (make_facts(settings), make_facts(settings, "--appendonly", "yes")):
         error = catch_error(cluster_facts)
         assert error.code == "cluster.claim"
-        assert said in error.why
+        assert expected in error.why
         assert do in error.do
     if "config set" in do:
         assert f"{KUBECTL} exec redis-0 -c redis -- redis-cli config set" in error.do
 
 
-@pytest.mark.parametrize("told", [Unavailable("you may not create pods/exec"), None])
+@pytest.mark.parametrize("persistence", [Unavailable("you may not create pods/exec"), None])
 @pytest.mark.parametrize(
     "words",
     [(), ("--appendonly", "no"), ("--appendonly", "yes", "--appendonly", "no"), ("a.conf",)],
 )
-def test_does_not_adopt_server_of_unknown_persistence(told, words):
-    error = catch_error(make_facts(told, *words))
+def test_does_not_adopt_server_of_unknown_persistence(persistence, words):
+    error = catch_error(make_facts(persistence, *words))
     assert error.code == "cluster.claim"
     assert "REDISCLI_AUTH" in error.do
-    assert "pods/exec" in error.why or told is None
+    assert "pods/exec" in error.why or persistence is None
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,7 @@ def test_legacy_aof_must_be_converted_first(is_asked):
     assert "set image statefulset/redis redis=redis:7.0" in error.do
 
 
-def test_authentication_error_is_not_an_answer():
+def test_authentication_error_leaves_persistence_unknown():
     settings = parse_persistence("NOAUTH Authentication required.\n\nconfig-dir:\n")
     assert isinstance(settings, Unavailable)
     assert "NOAUTH" in settings.reason
@@ -188,7 +188,7 @@ def test_scaled_down_foreign_statefulset_is_not_adopted_unchecked():
     assert catch_error(replace(cluster_facts, live=live)).code == "cluster.claim"
 
 
-def test_our_own_server_need_not_be_asked():
+def test_skips_persistence_check_for_own_deployment():
     """Neither our own set's nor one that was cut short of it, or came by kubectl."""
     assert takeover.find_unmanaged_container(None, make_pod(SPEC)) is None
     assert takeover.find_unmanaged_container(None, make_unmanaged_pod()) == "redis"
@@ -201,14 +201,14 @@ def test_our_own_server_need_not_be_asked():
 
 @pytest.mark.parametrize("adopt", [True, False])
 @pytest.mark.parametrize(
-    ("volumes", "said"),
+    ("volumes", "expected"),
     [
         ([], "not in a PVC"),
         ([{"name": "data", "emptyDir": {}}], "not in a PVC"),
         ([{"name": "data", "persistentVolumeClaim": {"claimName": "mine"}}], "in PVC mine"),
     ],
 )
-def test_bare_pod_without_a_claim_is_not_offered_for_adoption(adopt, volumes, said):
+def test_bare_pod_without_a_claim_is_not_offered_for_adoption(adopt, volumes, expected):
     bare = make_unmanaged_pod()
     bare["metadata"]["labels"] = {"run": "redis"}
     bare["spec"]["volumes"] = volumes
@@ -216,7 +216,7 @@ def test_bare_pod_without_a_claim_is_not_offered_for_adoption(adopt, volumes, sa
         make_empty_facts(SPEC, pod=bare, persistence=parse_persistence(WHOLE)), adopt=adopt
     )
     assert error.code == "cluster.claim"
-    assert said in error.why
+    assert expected in error.why
     assert "--adopt" not in error.do
     assert "delete pod redis-0" in error.do
 
@@ -230,16 +230,16 @@ def _modify_service(found: ApplyFacts, change: Callable[[Manifest], Any]) -> App
 
 
 @pytest.mark.parametrize(
-    ("others", "said"),
+    ("others", "expected"),
     [
         (("redis-6d4cf-x2x7k",), "redis-6d4cf-x2x7k"),
         (Unavailable("you may not list pods"), "list pods"),
     ],
 )
-def test_does_not_adopt_service_of_other_pods(others, said):
+def test_does_not_adopt_service_of_other_pods(others, expected):
     error = catch_error(make_facts(parse_persistence(WHOLE), service_pods={CLIENTS: others}))
     assert error.code == "cluster.foreign"
-    assert said in error.why
+    assert expected in error.why
 
 
 def test_does_not_adopt_service_with_manual_endpoints():

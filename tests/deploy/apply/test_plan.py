@@ -51,7 +51,7 @@ def test_matching_cluster_needs_no_change():
     assert {step.action for step in steps if step.ref.kind != NAMESPACE} == {Action.UNCHANGED}
 
 
-def test_spec_change_touches_only_affected_objects():
+def test_config_change_touches_only_affected_objects():
     desired = Spec(memory=Memory(limit="2Gi"))
     steps = plan_steps(desired, make_running_facts(SPEC))
     changed = {str(step.ref) for step in steps if step.action is Action.CHANGE}

@@ -85,7 +85,7 @@ def test_another_workload_of_the_replaced_application_is_only_pruned_if_accepted
     assert old.list_blocking("takeover: {accept: [prune/others]}") == set()
 
 
-def test_an_annotation_that_argo_cd_would_revert_is_no_protection():
+def test_annotation_that_argo_cd_would_revert_is_not_protection():
     old = deploy_with(make_application())
     in_git = {"metadata": {"annotations": {SYNC_OPTIONS: "Validate=false"}}}
     annotations = track(old.facts["claim"], "redis")["metadata"]["annotations"]
@@ -226,7 +226,7 @@ def test_prometheus_selects_the_new_objects_once_the_lines_are_pasted(seed):
         assert matches_selector(selector, rendered[name]["metadata"]["labels"])
 
 
-def test_an_alert_that_would_be_overwritten_is_named():
+def test_alert_that_would_be_overwritten_is_reported():
     old = OldDeployment()
     rules = make_object("PrometheusRule", "redis", groups=[{"rules": [{"alert": "OurOwnAlert"}]}])
     old.live[Ref(PROMETHEUS_RULE, "redis", "redis")] = rules
@@ -245,7 +245,7 @@ def test_the_suggested_lines_fit_the_existing_volume(size, limit):
     assert [error.what for error in preflight.check_new_pod(spec, old.build_facts(spec))] == []
 
 
-def test_a_problem_that_the_suggested_lines_cause_is_solved_in_the_same_lines():
+def test_suggested_config_causes_no_new_problem():
     old = OldDeployment()
     old.add_taint()  # hides that the node is too small
     old.node["status"]["allocatable"]["memory"] = "600Mi"
@@ -275,7 +275,7 @@ def test_an_unreadable_config_map_is_not_taken_for_an_empty_one():
         {"to": [{"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "redis"}}}]},
     ],
 )
-def test_a_policy_outside_the_namespace_requires_the_old_labels(rule):
+def test_network_policy_in_another_namespace_requires_old_labels(rule):
     old = OldDeployment()
     old.inventory["outside_objects"] = [make_object("NetworkPolicy", "workers", egress=[rule])]
     assert old.list_blocking() == {"pod/labels"}

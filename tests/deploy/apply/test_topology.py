@@ -146,7 +146,7 @@ def test_keeps_foreign_objects_with_our_names():
     assert not format_changes(build_steps(ONE, facts))
 
 
-def test_handover_is_not_repeated_and_the_old_spec_reverts_it():
+def test_handover_is_not_repeated_and_the_old_config_reverts_it():
     done = make_group(0, suspended=True)
     assert not list(topology.plan_server_steps(ONE, make_facts(THREE, ONE, members=done)))
     assert format_changes(build_steps(THREE, make_facts(THREE, THREE, members=done))) == [
@@ -217,7 +217,7 @@ LARGER = Memory(limit="2Gi")
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("has", "wanted", "other", "told"),
+    ("has", "wanted", "other", "expected"),
     [
         (ONE, Spec(access=ACCESS, memory=LARGER), {}, "while redis-0 restarts"),
         (
@@ -231,9 +231,9 @@ LARGER = Memory(limit="2Gi")
         (ONE, ONE, {"pod": make_pod(ONE, ready=False, revision="older")}, "restarts"),
     ],
 )
-def test_plan_with_a_restart_shows_downtime(has, wanted, other, told):
+def test_plan_with_a_restart_shows_downtime(has, wanted, other, expected):
     facts = make_facts(has, wanted, **other)
-    assert told in topology.describe_downtime(wanted, facts, build_steps(wanted, facts))
+    assert expected in topology.describe_downtime(wanted, facts, build_steps(wanted, facts))
 
 
 @pytest.mark.parametrize("facts", [make_empty_facts(ONE), make_running_facts(ONE)])
@@ -243,7 +243,7 @@ def test_plan_without_a_restart_shows_no_downtime(facts):
     assert not topology.describe_downtime(ONE, facts, steps)
 
 
-def test_standalone_first_pod_needs_no_other():
+def test_standalone_first_pod_starts_without_other_pods():
     alone = SentinelPodState("redis-0", "master", ADDRESSES[0], is_alone=True)
     assert (
         members.plan_next_step(

@@ -75,12 +75,12 @@ asyncio.run(main())
 
 
 class Program:
-    """A running producer and worker, and what it told so far."""
+    """A running producer and worker, and the events that it has printed."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
         self._numbers = itertools.count(1)
-        self._told: list[list[str]] = []
+        self._events: list[list[str]] = []
         self._listening = threading.Thread(target=self._listen)
         self._listening.start()
 
@@ -91,16 +91,16 @@ class Program:
             self._process.stdin.write(f"{number} {delay}\n")
         self._process.stdin.flush()
 
-    def told(self, event: str) -> list[str]:
+    def get_events(self, event: str) -> list[str]:
         """Give the rest of every line that tells of `event`."""
-        return [rest for name, rest in list(self._told) if name == event]
+        return [rest for name, rest in list(self._events) if name == event]
 
     def wait(self, event: str, times: int) -> None:
-        """Wait until `event` was told at least so many times."""
+        """Wait until `event` has been printed at least that many times."""
 
         def holds() -> bool:
             ended = self._process.poll()
-            if len(self.told(event)) >= times:
+            if len(self.get_events(event)) >= times:
                 return True
             assert ended is None, f"it ended with status {ended}"
             return False
@@ -123,7 +123,7 @@ class Program:
     def _listen(self) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
-            self._told.append(line.strip().split(" ", maxsplit=1))
+            self._events.append(line.strip().split(" ", maxsplit=1))
 
 
 @contextlib.contextmanager
@@ -229,8 +229,8 @@ def test_jobs_continue_after_a_failover_behind_a_service(language, tmp_path):
         program.wait("done", 150)
         wait_until_idle(new)
         assert program.end() == 0
-        acknowledged = program.told("acknowledged")
-        done = program.told("done")
+        acknowledged = program.get_events("acknowledged")
+        done = program.get_events("done")
         assert int(old.info("errorstats")["errorstat_READONLY"].removeprefix("count=")) > 0
     assert len(set(acknowledged)) == 150
     assert Counter(done) == Counter(acknowledged)
@@ -249,7 +249,7 @@ def test_producer_without_reconnect_stays_on_the_read_only_server(language, tmp_
             for refused in range(1, 4):  # in turn, for redis-py would open more connections
                 program.add(1)
                 program.wait("refused", refused)
-    assert all("read only replica" in refused for refused in program.told("refused"))
+    assert all("read only replica" in refused for refused in program.get_events("refused"))
 
 
 def strip_readonly_handling(snippet: str) -> str:
@@ -285,7 +285,7 @@ def test_job_added_during_an_outage_is_processed_afterwards(language, tmp_path):
         killed.kill()
         program.add(3)
         program.wait("asked", 4)
-        assert len(program.told("acknowledged")) == 3
+        assert len(program.get_events("acknowledged")) == 3
         before = service.opened
         # two connections of the worker and one of the queue; BullMQ's own pauses would take minutes
         wait_until(lambda: service.opened >= before + 30, "attempts to reconnect", seconds=60)
@@ -293,8 +293,8 @@ def test_job_added_during_an_outage_is_processed_afterwards(language, tmp_path):
             program.wait("done", 6)
             wait_until_idle(restarted)
             assert program.end() == 0
-    assert len(set(program.told("acknowledged"))) == 6
-    assert Counter(program.told("done")) == Counter(program.told("acknowledged"))
+    assert len(set(program.get_events("acknowledged"))) == 6
+    assert Counter(program.get_events("done")) == Counter(program.get_events("acknowledged"))
 
 
 @pytest.mark.slow

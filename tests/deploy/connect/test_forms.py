@@ -110,7 +110,7 @@ def test_connects_through_open_sentinel_to_master_with_password(folder):
     assert "could not check whether the master requires a password" in result.stderr
 
 
-def test_an_unreachable_server_is_unknown_and_a_lone_word_stays_secret():
+def test_unreachable_server_is_unknown_and_argument_is_not_printed():
     with socket.socket() as closed:
         closed.bind((LOOPBACK, 0))
         url = f"redis://s3cr3t@{LOOPBACK}:{closed.getsockname()[1]}"
@@ -124,7 +124,7 @@ def test_an_unreachable_server_is_unknown_and_a_lone_word_stays_secret():
 
 
 @pytest.mark.slow
-def test_every_form_is_strict_typescript(folder):
+def test_every_snippet_compiles_as_strict_typescript(folder):
     address = Address("h", username="app", tls=Tls(ca="ca.pem"), family=0)
     logins = {
         "single": AppConnectionInfo(address, needs_password=True),

@@ -78,7 +78,7 @@ def test_passwords_are_required_variables_and_allow_publishing(tmp_path):
     assert "s3cret" not in json.dumps(model) + (tmp_path / "compose.yaml").read_text()
 
 
-def test_watch_gets_its_name_and_its_links(tmp_path):
+def test_watch_service_gets_name_and_dashboard_url(tmp_path):
     watch = {"secret": "env", "name": "shop (prod)", "url": "https://watch.example/$a"}
     spec = ARCHIVED | {"monitoring": {"watch": watch}}
     render(tmp_path, spec, **VARIABLES, STURDIS_NOTIFY="s3cret", STURDIS_WATCH_PASSWORD="s3cret")
@@ -101,7 +101,7 @@ def test_watch_reads_urls_and_password_from_the_environment(tmp_path):
 
 
 @pytest.mark.slow
-def test_changed_file_elsewhere_replaces_server_and_keeps_volume(tmp_path):
+def test_changed_compose_file_recreates_server_and_keeps_volume(tmp_path):
     render(tmp_path / "one", {})
     render(tmp_path / "two", {"persistence": {"fsync": "always"}})
     before = load_project(tmp_path / "one")
@@ -111,23 +111,23 @@ def test_changed_file_elsewhere_replaces_server_and_keeps_volume(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected"),
     [
         ({"name": "jobs"}, "new, empty volume"),
         ({"engine": {"image": "redis:7.0.15"}}, "cannot read"),
     ],
 )
-def test_stranding_data_requires_confirmation(change, said, tmp_path):
+def test_orphaning_a_volume_requires_confirmation(change, expected, tmp_path):
     render(tmp_path, {})
     assert render(tmp_path, {}, "--check").returncode == 0
     before = (tmp_path / "compose.yaml").read_text()
     result = render(tmp_path, change)
     assert result.returncode == 2
-    assert said in result.stderr
+    assert expected in result.stderr
     assert (tmp_path / "compose.yaml").read_text() == before
 
 
-def test_the_environment_and_the_archiver_are_not_dropped_silently(tmp_path):
+def test_environment_and_the_backup_process_are_not_dropped_silently(tmp_path):
     spec = {"environments": {"prod": ARCHIVED}}
     assert render(tmp_path, spec, "--env", "prod").returncode == 0
     result = render(tmp_path, spec)
@@ -139,7 +139,7 @@ def test_the_environment_and_the_archiver_are_not_dropped_silently(tmp_path):
     assert "this change removes the backup process" in agreed.stderr
 
 
-def test_a_shadowed_file_is_named(tmp_path):
+def test_warns_if_another_compose_file_takes_precedence(tmp_path):
     (tmp_path / "docker-compose.yml").write_text("services: {app: {image: app}}\n")
     assert "instead of docker-compose.yml" in render(tmp_path, {}).stderr
 

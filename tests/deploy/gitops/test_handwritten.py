@@ -24,7 +24,7 @@ def write(folder, path, *documents):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-def test_any_layout_is_refused_with_steps_that_name_what_a_sync_would_delete(tmp_path, seed):
+def test_rejects_handwritten_manifests_and_lists_what_sync_would_delete(tmp_path, seed):
     rng = random.Random(seed)  # noqa: S311
     paths = ["base/statefulset.yaml", "base/all.yml", "redis.yaml", "overlays/live/extra.yaml"]
     extras = rng.sample([("PersistentVolumeClaim", "jobs"), ("Secret", "auth")], seed % 3)
@@ -43,7 +43,7 @@ def test_any_layout_is_refused_with_steps_that_name_what_a_sync_would_delete(tmp
     assert (command in problem, "annotate" in problem) == (bool(extras),) * 2
 
 
-def test_an_application_alone_needs_consent_and_a_stray_file_does_not(home):
+def test_existing_application_needs_confirmation_but_other_files_do_not(home):
     (home / "sturdis.yaml").write_text(SPEC)
     write(home, f"{ROOT}/secret.yaml", make_manifest("SealedSecret"))
     assert render(home).problems == ()

@@ -142,7 +142,7 @@ def render_manifests(base, given):
     )
 
 
-def test_every_value_is_tried():
+def test_every_chart_value_has_a_test_case():
     assert set(CHOICES) == set(values.VALUE_KEYS)
 
 
@@ -201,7 +201,7 @@ def test_values_on_the_command_line_take_effect(charts):
         ("single", {"annotations": {"sturdis/config-digest": "0"}}),
     ],
 )
-def test_the_chart_refuses_what_the_spec_refuses(name, given, charts):
+def test_chart_refuses_what_the_config_refuses(name, given, charts):
     with pytest.raises(SpecError):
         read(SPECS[name], given)
     result = template(charts[name], given)
@@ -229,7 +229,7 @@ def test_no_value_is_accepted_and_ignored(given, charts):
 
 
 @pytest.mark.slow
-def test_charts_of_two_specs_are_dependencies_of_one_parent(tmp_path):
+def test_charts_of_two_config_files_are_dependencies_of_one_parent(tmp_path):
     parent = tmp_path / "shop"
     for name in ("sentinel", "everything"):
         write(chart.render_chart(read(SPECS[name])), parent)
@@ -242,7 +242,7 @@ def test_charts_of_two_specs_are_dependencies_of_one_parent(tmp_path):
 
 
 @pytest.mark.slow
-def test_reads_spec_back_from_an_installed_release(tmp_path):
+def test_reads_config_back_from_an_installed_release(tmp_path):
     file = specfile.read("environments: {prod: {persistence: {fsync: always}}}", source="spec")
     write(chart.render_chart(file), tmp_path)
     given = {"memory.limit": 4 << 30, "storage.class": "", "labels": {"team": "mail"}}

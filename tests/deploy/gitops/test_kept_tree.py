@@ -31,7 +31,7 @@ def read_repo_url(root):
     return yaml.safe_load((root / APPLICATION).read_text())["spec"]["source"]["repoURL"]
 
 
-def test_it_is_what_its_spec_renders():
+def test_committed_manifests_match_rendered_output():
     deployment = runpy.run_path(str(ROOT / "scripts/reference.py"))["render_deployment"]
     assert rendered_files(ROOT) == deployment(read_repo_url(ROOT)), "run `make docs`"
 

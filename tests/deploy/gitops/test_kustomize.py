@@ -53,7 +53,7 @@ def test_kustomize_matches_render(text, tmp_path):
 @pytest.mark.slow
 @given(file=valid_specs.files())
 @settings(max_examples=15, suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_kustomize_matches_render_for_any_spec(file, tmp_path_factory):
+def test_kustomize_matches_render_for_any_config(file, tmp_path_factory):
     check(file, tmp_path_factory.mktemp("tree"))
 
 

@@ -28,7 +28,7 @@ def read_output_files():
 
 
 @pytest.mark.slow
-def test_stranding_data_requires_confirmation(render):
+def test_orphaning_a_volume_requires_confirmation(render):
     assert render({}).returncode == 0
     before = read_output_files()
     for change, expected in [
@@ -48,7 +48,7 @@ def test_stranding_data_requires_confirmation(render):
 
 
 @pytest.mark.slow
-def test_second_spec_is_not_a_rename_and_moved_spec_is_not_a_change(render):
+def test_second_config_is_not_a_rename_and_moved_config_is_not_a_change(render):
     assert render({}).returncode == 0
     assert render({"name": "two"}, file="two.yaml").returncode == 0
     assert render({}, "--check", file="moved.yaml").returncode == 0
@@ -65,7 +65,7 @@ def test_rendering_over_a_copied_tree_keeps_the_original(render):
 
 
 @pytest.mark.slow
-def test_another_spec_replaces_a_tree_only_with_consent(render):
+def test_another_config_replaces_a_tree_only_after_confirmation(render):
     assert render({"labels": {"team": "jobs"}}, file="kept.yaml").returncode == 0
     before = read_output_files()
     result = render({})
@@ -85,7 +85,7 @@ def test_dropping_an_existing_claim_requires_confirmation(render):
 
 
 @pytest.mark.slow
-def test_warns_of_dropped_archiver_other_environment_and_old_server(render):
+def test_warns_of_dropped_backup_process_other_environment_and_old_server(render):
     old = {"engine": {"image": "redis:6.2.14"}}
     assert "is too old and will not start" in render(old | ARCHIVED, "--env", "stage").stderr
     result = render({})
@@ -108,7 +108,7 @@ def test_a_chart_warns_of_a_narrower_network_policy(home):
 
 
 @pytest.mark.slow
-def test_the_plain_profile_is_guarded_and_changes_apart_from_the_topology(render):
+def test_profile_change_needs_confirmation_and_excludes_topology_change(render):
     plain = {"profile": "plain"}
     assert render({"topology": "sentinel"}).returncode == 0
     result = render(plain)
@@ -121,7 +121,7 @@ def test_the_plain_profile_is_guarded_and_changes_apart_from_the_topology(render
 
 
 @pytest.mark.slow
-def test_a_plain_server_without_the_first_load_is_prepared_before_its_restart(render):
+def test_old_plain_server_needs_prepare_before_restart(render):
     plain = {"profile": "plain"}
     render(plain)
     for path, text in read_output_files().items():
@@ -132,7 +132,7 @@ def test_a_plain_server_without_the_first_load_is_prepared_before_its_restart(re
 
 @pytest.mark.slow
 @pytest.mark.parametrize("listed", [(), ("prod",), ("prod", "test"), ("prod", "stage", "test")])
-def test_no_environment_is_removed_without_consent(render, listed):
+def test_no_environment_is_removed_without_confirmation(render, listed):
     render({})
     before = read_output_files()
     spec = {"environments": {name: {} for name in listed}}

@@ -126,7 +126,7 @@ def test_statefulset_is_untouched_until_the_volume_has_grown():
     assert "deletionTimestamp" not in world.stateful_set["metadata"]
 
 
-def test_other_spec_changes_are_reported_and_left_to_apply():
+def test_other_config_changes_are_reported_and_left_to_apply():
     world = SimulatedCluster(SMALL, "10Gi")
     growth = plan_growth(MORE, world.facts)
     assert growth.stateful_set is not None
@@ -163,7 +163,7 @@ def test_recreated_statefulset_omits_server_managed_fields():
     assert template["spec"]["resources"]["requests"]["storage"] == "20Gi"
 
 
-def test_missing_template_falls_back_to_the_spec_with_a_note():
+def test_missing_template_falls_back_to_the_config_with_a_note():
     world = SimulatedCluster(SMALL, "10Gi")
     gone = replace(world.facts, live={**world.facts.live, SET: None})
     growth = plan_growth(DESIRED_SPEC, gone, Unavailable("forbidden"))

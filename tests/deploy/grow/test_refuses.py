@@ -71,9 +71,9 @@ def test_a_claim_without_a_volume_is_refused(phase):
     assert phase in error.what
 
 
-@pytest.mark.parametrize("said", [{}, {"allowVolumeExpansion": False}])
-def test_rejects_class_without_expansion_and_gives_advice(said):
-    stiff = {"metadata": {"name": "longhorn-replicated"}, "provisioner": "driver.x", **said}
+@pytest.mark.parametrize("fields", [{}, {"allowVolumeExpansion": False}])
+def test_rejects_class_without_expansion_and_gives_advice(fields):
+    stiff = {"metadata": {"name": "longhorn-replicated"}, "provisioner": "driver.x", **fields}
     facts = replace(SimulatedCluster(SMALL, "10Gi").facts, storage_class=stiff)
     error = catch_error(DESIRED_SPEC, facts)
     assert error.code == "cluster.not_grown"

@@ -46,7 +46,7 @@ def test_process_has_not_exited_until_its_last_thread_has():
 
 @pytest.mark.tier("setpriv")
 @pytest.mark.tier("embedded")
-def test_killing_up_stops_its_server_and_allows_a_new_start(tmp_path):
+def test_killing_supervisor_stops_its_server_and_allows_a_new_start(tmp_path):
     data = tmp_path / "data"
     with run_local_server("--data", str(data), "--server", "embedded") as up:
         up.cli("set", "k", "v")
@@ -74,7 +74,7 @@ def left_behind(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_orphaned_server_keeps_its_folder_and_can_be_adopted(left_behind, tmp_path):
+def test_orphaned_server_keeps_its_directory_and_can_be_adopted(left_behind, tmp_path):
     up, pid = left_behind
     result = sturdis("up", "--data", str(tmp_path / "data"), "--port", "0", "--metrics-port", "0")
     assert result.returncode == 11
@@ -87,7 +87,7 @@ def test_orphaned_server_keeps_its_folder_and_can_be_adopted(left_behind, tmp_pa
 
 
 @pytest.mark.tier("embedded")
-def test_lock_detects_dead_up_despite_pid_reuse(left_behind, tmp_path):
+def test_lock_detects_dead_supervisor_despite_pid_reuse(left_behind, tmp_path):
     _up, pid = left_behind
     lock = tmp_path / "data" / "sturdis.lock"
     lock.write_text(json.dumps(json.loads(lock.read_text()) | {"up": os.getpid()}))
@@ -118,7 +118,7 @@ def test_adopted_server_keeps_running_under_supervision(left_behind, tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_an_adopted_server_is_stopped_by_its_new_up(left_behind, tmp_path):
+def test_adopting_process_stops_adopted_server(left_behind, tmp_path):
     _up, pid = left_behind
     with run_local_server("--data", str(tmp_path / "data"), "--adopt") as adopter:
         assert adopter.stop() == 0
@@ -148,7 +148,7 @@ def test_a_server_that_does_not_answer_is_not_adopted(left_behind, tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_without_a_server_to_adopt_up_starts_one(tmp_path):
+def test_adopt_starts_new_server_if_none_is_running(tmp_path):
     with run_local_server(
         "--data", str(tmp_path / "data"), "--server", "embedded", "--adopt"
     ) as up:

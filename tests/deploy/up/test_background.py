@@ -16,7 +16,7 @@ FREE = ("--port", "0", "--metrics-port", "0")
 pytestmark = pytest.mark.tier("embedded")
 
 
-def test_background_up_is_found_and_stopped(tmp_path):
+def test_background_server_is_found_and_stopped(tmp_path):
     environ = {**os.environ, "HOME": str(tmp_path), "XDG_STATE_HOME": str(tmp_path / "state")}
     none = sturdis("status", env=environ)
     assert none.returncode == 1

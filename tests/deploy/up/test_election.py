@@ -127,7 +127,7 @@ def test_replaced_base_invalidates_the_election(data):
 
 
 @pytest.mark.slow
-def test_undecidable_election_waits_for_the_users_choice(data):
+def test_ambiguous_election_requires_manual_promotion(data):
     corrupt(find_last_increment(data, "server-1"))
     shutil.rmtree(data / "server-2")
     os.truncate(file := find_last_increment(data, "server-3"), file.read_bytes().index(b"job-25"))
@@ -161,7 +161,7 @@ def put_back_as_the_manual_says(copy, folder):
 
 
 @pytest.mark.slow
-def test_foreign_files_do_not_win_by_a_later_term(data, tmp_path):
+def test_files_of_another_deployment_do_not_win_election(data, tmp_path):
     with deployment(tmp_path / "other", "--server", "embedded") as other:
         fill(other, [99])
         jobs.add(f"redis://:{other.password}@{LOOPBACK}:{other.master.port}")

@@ -59,7 +59,7 @@ def make_case(wrote, on_path, runs):
         make_case("redis-7.4", "redis-7.2", None),
     ],
 )
-def test_a_folder_of_the_first_release_gets_a_server_that_reads_it(wrote, on_path, runs, tmp_path):
+def test_selects_compatible_server_for_directory_of_first_release(wrote, on_path, runs, tmp_path):
     data = make_legacy_folder(wrote, tmp_path)
     write_executable(tmp_path / "redis-server", f'exec {on_path.server} "$@"')
     os.environ["PATH"] = str(tmp_path)
@@ -84,7 +84,7 @@ def test_copy_names_its_server_even_if_not_installed(tmp_path):
     assert "--server PATH" in as_text.stdout
 
 
-def test_every_record_of_up_has_a_format_version(tmp_path):
+def test_every_local_server_record_has_format_version(tmp_path):
     data = tmp_path / "data"
     with run_local_server("--data", str(data)):
         pass
@@ -140,7 +140,7 @@ def test_reads_both_copy_note_formats_and_rejects_newer():
     assert note.path.read_bytes() == NEWER
 
 
-def test_newer_archive_is_recognised_with_any_marker_content(tmp_path):
+def test_newer_backup_is_recognized_with_any_marker_content(tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     store.create(layout.MARKER_FILENAME, NEWER)
     for opening in (segments.load_chains, segments.open_for_writing):

@@ -149,7 +149,7 @@ def corrupt_in_the_middle(data: Path) -> None:
     (data / INCREMENT).write_bytes(content.replace(b"$2\r\nk5", b"$9\r\nk5"))
 
 
-def torn_for_long(data: Path) -> None:
+def append_long_torn_write(data: Path) -> None:
     append(data / INCREMENT, bytes(MAX_TRUNCATE_BYTES + 1))
 
 
@@ -196,7 +196,7 @@ def single_file(data: Path) -> None:
 
 REFUSED = [
     (corrupt_in_the_middle, "data.corrupt"),
-    (torn_for_long, "data.long_tail"),
+    (append_long_torn_write, "data.long_tail"),
     (torn_before_the_last, "data.torn_earlier"),
     (without_the_increment, "data.missing_file"),
     (without_the_base, "data.missing_file"),
@@ -228,7 +228,7 @@ def test_unfixable_damage_is_refused_and_untouched(damage, code, remembered, dat
 
 def test_advised_truncation_works(data):
     data = data.rename(data.with_name("a folder; with 'signs'"))
-    torn_for_long(data)
+    append_long_torn_write(data)
     with pytest.raises(DataError) as exc_info:
         run_aof_check(data)
     pasted = extract_commands(exc_info.value.do)[1]
@@ -243,7 +243,7 @@ def test_advised_truncation_works(data):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
-def test_a_first_start_that_was_killed_is_no_damage(server, tmp_path):
+def test_killed_first_start_is_not_reported_as_damage(server, tmp_path):
     data = tmp_path / "data"
     with run_local_server("--data", str(data), "--server", server):
         pass
@@ -252,7 +252,7 @@ def test_a_first_start_that_was_killed_is_no_damage(server, tmp_path):
         assert up.cli("dbsize") == "0"
 
 
-def test_production_folder_runs_once_its_server_is_named(data):
+def test_production_data_directory_starts_with_server_option(data):
     shutil.copy(data / BASE, data / "dump.rdb")
     free = ("--port", "0", "--metrics-port", "0")
     assert error_code(sturdis("up", "--data", str(data), *free)) == "data.unknown_server"
@@ -320,7 +320,7 @@ def test_wrong_separator_byte_does_not_prevent_loading(right, wrong, server, tmp
 
 
 @pytest.mark.parametrize("name", ["lost+found", ".DS_Store", ".snapshot", ".Trash-1000"])
-def test_ignores_system_files_in_the_folder(name, data):
+def test_ignores_system_files_in_the_directory(name, data):
     (data / name).mkdir()
     assert run_aof_check(data) is None
 

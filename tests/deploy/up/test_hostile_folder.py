@@ -40,7 +40,7 @@ def data(tmp_path):
 @pytest.mark.parametrize(
     "command", [("repair", "--dry-run", "--yes"), ("doctor", "--data"), ("up", *FREE, "--data")]
 )
-def test_never_runs_a_program_named_by_the_folder(command, trap, data):
+def test_never_runs_a_program_named_by_the_directory(command, trap, data):
     path, marker = trap
     record = json.loads((data / "server.json").read_text())
     record["server"]["path"] = path
@@ -95,7 +95,7 @@ def test_aof_cannot_disable_the_password(file, data, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LINKS)
-def test_a_link_in_a_hostile_folder_is_not_followed(name, data, tmp_path):
+def test_link_in_a_hostile_directory_is_not_followed(name, data, tmp_path):
     precious = tmp_path / "precious"
     precious.write_text("mine")
     (data / name).unlink(missing_ok=True)
@@ -139,7 +139,7 @@ def test_log_is_not_created_through_a_dangling_symlink(data, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["server.json", "sturdis.lock"])
-def test_fifo_in_the_folder_does_not_block(name, data):
+def test_fifo_in_the_directory_does_not_block(name, data):
     (data / name).unlink()
     os.mkfifo(data / name)
     assert sturdis("repair", "--dry-run", str(data)).returncode == 0
@@ -190,7 +190,7 @@ OTHER = 12345
 
 
 @ROOT
-def test_copy_rejects_folder_owned_by_another_user(other_user_folders):
+def test_copy_rejects_directory_owned_by_another_user(other_user_folders):
     prepared = other_user_folders[0].parent / "prepared"
     prepared.mkdir()
     give_away(prepared)
@@ -202,7 +202,7 @@ def test_copy_rejects_folder_owned_by_another_user(other_user_folders):
 
 
 @ROOT
-def test_does_not_restore_a_backup_named_by_a_hostile_folder(other_user_folders):
+def test_does_not_restore_a_backup_named_by_a_hostile_directory(other_user_folders):
     hostile, secret = other_user_folders
     manifest = (hostile / "appendonlydir/appendonly.aof.manifest").read_text()
     marker = {"keep": str(secret), "manifest": manifest, "new": [], "old": []}
@@ -214,7 +214,7 @@ def test_does_not_restore_a_backup_named_by_a_hostile_folder(other_user_folders)
 
 
 @ROOT
-def test_root_reads_only_what_the_folder_owner_can(other_user_folders):
+def test_root_reads_only_what_the_directory_owner_can(other_user_folders):
     hostile, secret = other_user_folders
     (increment,) = secret.glob("appendonlydir/*.incr.aof")
     (hostile / "appendonlydir/appendonly.aof.7.incr.aof").symlink_to(increment)
@@ -225,7 +225,7 @@ def test_root_reads_only_what_the_folder_owner_can(other_user_folders):
 
 
 @ROOT
-def test_root_repairs_foreign_folder_without_running_a_server_on_it(other_user_folders):
+def test_root_repairs_foreign_directory_without_running_a_server_on_it(other_user_folders):
     hostile, _secret = other_user_folders
     with next(hostile.glob("appendonlydir/*.incr.aof")).open("ab") as file:
         file.write(b"*1\r\n$3\r\nodd")
@@ -240,7 +240,7 @@ def test_root_repairs_foreign_folder_without_running_a_server_on_it(other_user_f
     assert f"chown -R 0 {hostile}" in rejected.stderr
 
 
-def test_data_stays_private_in_a_world_readable_folder(tmp_path):
+def test_data_stays_private_in_a_world_readable_directory(tmp_path):
     data = tmp_path / "data"
     data.mkdir(mode=0o755)
     with run_local_server("--data", str(data), "--server", "embedded") as up:

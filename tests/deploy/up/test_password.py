@@ -157,7 +157,7 @@ def test_password_is_not_sent_to_a_process_that_took_the_port(password_file, tmp
         assert scrape(up.ready["metrics"]).value("redis_up") == 1
 
 
-def test_password_socket_is_in_a_private_folder(tmp_path):
+def test_password_socket_is_in_a_private_directory(tmp_path):
     short = f"/tmp/sturdis-{os.geteuid()}/7.sock"  # noqa: S108  its name is the point
     assert ports.choose_socket_path(tmp_path / ("a long home" * 10), 7) == short
     open_to_all = tmp_path / "open"

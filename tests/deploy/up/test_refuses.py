@@ -95,7 +95,7 @@ def test_reports_loopback_interface_down(port):
     assert "ip link set lo up" in result.stderr
 
 
-def test_rejects_folder_in_use_without_stopping_its_server(tmp_path):
+def test_rejects_directory_in_use_without_stopping_its_server(tmp_path):
     data = tmp_path / "data"
     with run_local_server("--data", str(data), "--server", "embedded") as up:
         up.cli("set", "k", "v")
@@ -106,7 +106,7 @@ def test_rejects_folder_in_use_without_stopping_its_server(tmp_path):
         assert up.cli("get", "k") == "v"
 
 
-def test_rejects_unwritable_folder(tmp_path):
+def test_rejects_unwritable_directory(tmp_path):
     data = tmp_path / "data"
     data.mkdir(mode=0o500)
     result = run_unprivileged("up", "--data", str(data))
@@ -116,7 +116,7 @@ def test_rejects_unwritable_folder(tmp_path):
 
 
 @pytest.mark.parametrize("below", ["file", "file/deeper", "/proc/nothing/here"])
-def test_a_path_that_cannot_be_a_folder_is_refused(below, tmp_path):
+def test_path_that_cannot_be_a_directory_is_refused(below, tmp_path):
     (tmp_path / "file").write_text("mine")
     data = Path(below) if below.startswith("/") else tmp_path / below
     result = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
@@ -125,7 +125,7 @@ def test_a_path_that_cannot_be_a_folder_is_refused(below, tmp_path):
     assert (tmp_path / "file").read_text() == "mine"
 
 
-def test_a_folder_with_other_files_is_left_as_it_is(tmp_path):
+def test_does_not_modify_directory_with_unrelated_files(tmp_path):
     (tmp_path / "letters").mkdir()
     (tmp_path / "dump.rdb").write_bytes(b"REDIS0010")
     before = read_files(tmp_path)
@@ -174,7 +174,7 @@ def test_rejects_same_port_for_server_and_metrics(listener):
     assert error_code(result) == "port.taken"
 
 
-def test_data_of_an_unknown_server_needs_the_server_named(tmp_path):
+def test_data_from_unknown_server_requires_server_option(tmp_path):
     data = tmp_path / "data"
     with run_local_server("--data", str(data), "--server", "embedded") as up:
         up.cli("set", "k", "v")
@@ -264,7 +264,7 @@ def test_names_the_missing_server_that_the_data_needs(tmp_path):
     assert read_files(data) == before
 
 
-def test_a_misspelt_key_of_the_spec_is_refused_with_a_suggestion(tmp_path):
+def test_misspelt_key_of_the_config_is_refused_with_a_suggestion(tmp_path):
     spec = tmp_path / "x.yaml"
     spec.write_text("persistance: {}\n")
     result = sturdis("up", "--spec", str(spec))
@@ -274,7 +274,7 @@ def test_a_misspelt_key_of_the_spec_is_refused_with_a_suggestion(tmp_path):
 
 
 @pytest.mark.parametrize("content", [None, b"name: \xff", b"#" * (1 << 20) + b"##"])
-def test_rejects_unreadable_spec(content, tmp_path):
+def test_rejects_unreadable_config(content, tmp_path):
     spec = tmp_path / "x.yaml"
     if content is not None:
         spec.write_bytes(content)
@@ -313,7 +313,7 @@ def test_missing_command_starts_no_server(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_users_spec_in_the_folder_is_used(tmp_path):
+def test_uses_config_file_in_current_directory(tmp_path):
     (tmp_path / "sturdis.yaml").write_text("memory: {maxmemory: 100Mi}\n")
     script = "sturdis cli config get maxmemory"
     result = subprocess.run(

@@ -148,7 +148,7 @@ def test_crashed_empty_master_does_not_wipe_its_replicas(tmp_path):
 @pytest.mark.slow
 @embedded
 @pytest.mark.thorough
-def test_long_busy_master_is_replaced_and_the_spec_key_is_named(tmp_path):
+def test_failover_of_busy_master_suggests_config_key(tmp_path):
     with deployment(
         tmp_path / "data", "--server", "embedded", more_spec=format_script_limit(1)
     ) as deployed:
@@ -266,7 +266,7 @@ def test_advised_commands_recover_from_a_lost_deployment_record(tmp_path):
 
 @pytest.mark.slow
 @embedded
-def test_next_up_stops_leftovers_of_a_killed_one(tmp_path):
+def test_next_start_stops_orphaned_processes(tmp_path):
     """As where no parent-death signal is, or by a replica that ignored it."""
     data = tmp_path / "data"
     script = f'{EXEC_OUTLIVING_PARENT} {binaries.find_embedded()} "$@" <&-'

@@ -48,7 +48,7 @@ def find_archived_replica(group):
 
 
 @pytest.mark.slow
-def test_archive_survives_failover_and_total_data_loss(tmp_path):
+def test_backup_survives_failover_and_total_data_loss(tmp_path):
     data = tmp_path / "data"
     store = (tmp_path / "archive").as_uri()
     with deployment(data, "--archive", store) as group:

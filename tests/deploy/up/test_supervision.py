@@ -89,7 +89,7 @@ def test_loading_progress_is_reported_only_during_startup():
         ("HTTP/1.1 400", False),
     ],
 )
-def test_a_server_is_ready_when_its_reply_says_so(reply, ready):
+def test_readiness_depends_on_server_reply(reply, ready):
     assert liveness.is_ready_reply(reply) is ready
     assert (play(ProbeReply(1, reply))[0].phase is RunPhase.SERVING) is ready
 
@@ -236,7 +236,7 @@ def test_child_command_handles_signals_and_sets_the_status():
     assert state.status == 3
 
 
-def test_a_command_that_never_ran_counts_as_ended_by_the_signal():
+def test_exits_with_signal_code_if_child_command_never_started():
     state, actions = play(LOADING, StopRequested(2), ServerExited(1, 0), command=True)
     assert state.is_finished is True
     assert state.reason == EndReason.ASKED

@@ -114,7 +114,7 @@ def test_invariants_hold_for_every_event_order(command):
 
 
 @pytest.mark.parametrize("command", [False, True])
-def test_from_every_state_a_run_can_be_ended(command):
+def test_supervisor_can_stop_from_every_state(command):
     for state, alive in explore_states(command=command):
         ending = state
         if ending.command_running:

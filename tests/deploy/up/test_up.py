@@ -73,7 +73,7 @@ def test_warns_when_data_leaves_no_room_for_jobs(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_new_data_folder_is_private(tmp_path):
+def test_new_data_directory_is_private(tmp_path):
     data = tmp_path / "deep" / "data"
     with run_local_server("--data", str(data), "--server", "embedded"):
         assert stat.S_IMODE(data.stat().st_mode) == 0o700
@@ -81,14 +81,14 @@ def test_new_data_folder_is_private(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_default_data_folder_is_per_user(home):
+def test_default_data_directory_is_per_user(home):
     with run_local_server("--server", "embedded") as up:
         assert Path(up.ready["data"]).is_relative_to(home)
         assert Path(up.ready["data"]).name == "redis"
 
 
 @pytest.mark.tier("embedded")
-def test_an_ephemeral_folder_is_gone_afterwards():
+def test_ephemeral_directory_is_gone_afterwards():
     with run_local_server("--ephemeral", "--server", "embedded") as up:
         data = Path(up.ready["data"])
         assert data.is_dir()
@@ -96,7 +96,7 @@ def test_an_ephemeral_folder_is_gone_afterwards():
 
 
 @pytest.mark.tier("embedded")
-def test_a_command_gets_the_address_and_its_status_is_passed_on():
+def test_child_command_gets_address_and_sets_exit_code():
     script = "import os, sys; print(os.environ['REDIS_URL']); sys.exit(7)"
     result = sturdis(
         "up", "--ephemeral", "--server", "embedded", "--", sys.executable, "-c", script
@@ -126,7 +126,7 @@ def test_killed_child_gives_the_shell_exit_status():
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_signal_is_forwarded_to_the_child(tmp_path):
-    script = "trap 'echo told; exit 5' TERM; echo started; while :; do sleep 0.1; done"
+    script = "trap 'echo stopped; exit 5' TERM; echo started; while :; do sleep 0.1; done"
     with subprocess.Popen(
         [*STURDIS, "up", "--ephemeral", "--server", "embedded", "--", "sh", "-c", script],
         stdout=subprocess.PIPE,
@@ -135,12 +135,12 @@ def test_signal_is_forwarded_to_the_child(tmp_path):
         assert process.stdout is not None
         assert process.stdout.readline() == "started\n"
         process.terminate()
-        assert process.stdout.read() == "told\n"
+        assert process.stdout.read() == "stopped\n"
         assert process.wait() == 5
 
 
 @pytest.mark.tier("embedded")
-def test_the_banner_shows_address_metrics_and_what_to_type():
+def test_banner_shows_address_metrics_and_next_commands():
     command = [*STURDIS, "up", "--ephemeral", "--server", "embedded"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -160,7 +160,7 @@ def test_the_banner_shows_address_metrics_and_what_to_type():
 
 
 @pytest.mark.tier("embedded")
-def test_both_ports_can_be_named(home):
+def test_server_and_metrics_ports_are_configurable(home):
     with run_local_server("--ephemeral", "--server", "embedded") as first:
         free = first.ready["port"], first.ready["metrics"].split(":")[2].split("/")[0]
     named = ("--port", str(free[0]), "--metrics-port", free[1])
@@ -197,7 +197,7 @@ def test_reports_forced_kill(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_signal_before_startup_leaves_no_folder(tmp_path):
+def test_signal_before_startup_leaves_no_directory(tmp_path):
     slow = tmp_path / "slow-server"
     slow.write_text("#!/bin/sh\ntouch asked; exec sleep 30\n")
     slow.chmod(0o755)

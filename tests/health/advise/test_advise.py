@@ -64,7 +64,7 @@ def test_jobs_between_the_samples_are_counted(tmp_path, program):
 
 
 @pytest.mark.tier("embedded")
-def test_only_reads_the_target_and_benchmarks_a_scratch_server(tmp_path):
+def test_only_reads_the_target_and_benchmarks_a_temporary_server(tmp_path):
     with start_server(tmp_path / "data", *WELL) as server:
         asyncio.run(add(server, 1))
         keys = server.call("DBSIZE")
@@ -97,7 +97,7 @@ def test_names_the_missing_acl_permissions(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_restart_between_samples_gives_no_load_figures(tmp_path):
+def test_reports_no_load_if_server_restarts_between_samples(tmp_path):
     with contextlib.ExitStack() as running:
         server = running.enter_context(start_server(tmp_path))
 

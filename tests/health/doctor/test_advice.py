@@ -298,7 +298,7 @@ def test_unwritable_config_file_is_left_to_the_user(tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 @pytest.mark.tier("proc")
-def test_advice_is_safe_for_two_servers_in_one_folder(tmp_path):
+def test_advice_is_safe_for_two_servers_in_one_directory(tmp_path):
     shared = tmp_path / "shared"
     own = tmp_path / "own"
     shared.mkdir()
@@ -353,7 +353,7 @@ def test_shared_config_file_is_not_rewritten(tmp_path, how):
 @pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 @pytest.mark.tier("proc")
-def test_shared_folder_with_separate_files_is_healthy(tmp_path):
+def test_shared_directory_with_separate_files_is_healthy(tmp_path):
     named = Kind(("--dbfilename", "other.rdb", "--appendfilename", "other.aof"))
     with (
         run_server(KINDS["stock"], tmp_path, ports.free_port()) as server,
@@ -436,7 +436,7 @@ def test_full_cache_accepts_writes_after_advice_in_any_order(is_reversed, tmp_pa
 
 
 @pytest.mark.slow
-def test_advice_for_up_loses_nothing(tmp_path):
+def test_advice_for_local_server_loses_no_data(tmp_path):
     data = ("--data", str(tmp_path / "data"))
     with run_local_server(*data) as up:
         for number in range(KEYS):

@@ -264,7 +264,7 @@ def test_replaced_file_is_always_backed_up(tmp_path, is_link):
 
 @pytest.mark.slow
 @pytest.mark.tier("proc")
-def test_unreadable_folder_is_not_empty(tmp_path):
+def test_unreadable_directory_is_not_empty(tmp_path):
     data = tmp_path / "data"
     create_leftover_aof(data)
     with start_server(data) as server:
@@ -283,7 +283,7 @@ def test_unreadable_folder_is_not_empty(tmp_path):
 
 
 @pytest.mark.slow
-def test_unreadable_snapshot_is_not_called_loaded(tmp_path):
+def test_unreadable_snapshot_is_not_reported_as_loaded(tmp_path):
     data = tmp_path / "data"
     with start_server(data) as server:
         fill(server, "key", 30)

@@ -88,7 +88,7 @@ def test_pause_is_dated_from_its_event():
         ({"queues": ()}, "unknown", 3),
     ],
 )
-def test_only_present_trouble_sets_the_status_with_now(seen, jobs_now, status, capsys):
+def test_now_option_fails_only_for_current_problems(seen, jobs_now, status, capsys):
     result = run.diagnose_server(Spec(), make_running_server(**seen))
     result = replace(result, found=[*result.found, make_diagnosis("memory.maxmemory", SERIOUS)])
     output = Output()
@@ -112,7 +112,7 @@ def test_only_present_trouble_sets_the_status_with_now(seen, jobs_now, status, c
         ("unseen.workers.none", ["bull:dead", "{a}:dead", "bull:mails[1]"]),
     ],
 )
-def test_a_rule_accepts_only_what_it_names(rule, left):
+def test_ignore_rule_applies_only_to_matching_findings(rule, left):
     queues = Queue("bull", "dead"), Queue("{a}", "dead"), Queue("bull", "mails[1]")
     report = Diagnoses(
         "x", [make_diagnosis("workers.none").with_queue(queue) for queue in queues], ()
@@ -145,7 +145,7 @@ def test_rejects_invalid_rule_without_printing_it(text):
 
 @pytest.mark.pure
 @pytest.mark.parametrize("text", ["workers.none:", "redis://h"])
-def test_reports_invalid_spec_rule_with_line_number(text):
+def test_reports_invalid_config_rule_with_line_number(text):
     with pytest.raises(SpecError) as exc_info:
         specfile.read(f"ignore:\n  - ping\n  - '{text}'\n", source="x")
     assert "line 3" in exc_info.value.why
@@ -212,7 +212,7 @@ def test_checks_are_accepted_per_queue_across_masters():
 
 @pytest.mark.slow
 @pytest.mark.pure
-def test_risk_of_1000_queues_is_folded():
+def test_same_warning_for_1000_queues_is_grouped():
     names = [f"q{number}" for number in range(1_000)]
     report = run.diagnose_server(
         Spec(), replace(make_running_server(), server=make_retention_facts(*names))
@@ -227,7 +227,7 @@ def test_risk_of_1000_queues_is_folded():
 
 
 @pytest.mark.slow
-def test_one_spec_accepts_a_dead_letter_queue_for_all_three_commands(tmp_path):
+def test_one_ignore_rule_applies_to_verify_doctor_and_watch(tmp_path):
     added = int(time.time()) - 3_600
     with start_server(tmp_path / "data", "--appendonly", "no", "--maxmemory", "200mb") as server:
         for job in (1, 2):  # the second is in no state

@@ -75,7 +75,7 @@ def test_unwritable_aof_is_disabled_again(tmp_path):
 
 
 @pytest.mark.tier("mounts")
-def test_skips_folder_that_the_server_sees_differently(tmp_path):
+def test_skips_directory_that_the_server_sees_differently(tmp_path):
     """With mounts of its own, as in a container, its folder only has the same name."""
     data = tmp_path / "data"
     data.mkdir()

@@ -42,7 +42,7 @@ def test_disk_must_fit_the_copy_and_two_rewrites():
 
 
 @pytest.mark.parametrize("files", [None, ("/data/dump.rdb",)])
-def test_a_folder_that_another_server_writes_to_is_left_alone(files):
+def test_directory_that_another_server_writes_to_is_not_modified(files):
     others = (ColocatedServer(1, "", ()), ColocatedServer(2, "", files))
     assert get_error_code(replace(SEEN, neighbours=others)) == "data.locked"
     assert plan_enable_aof(replace(SEEN, neighbours=others[:1]), COMMANDS)

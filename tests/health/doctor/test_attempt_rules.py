@@ -58,7 +58,7 @@ def diagnose_backlog(history):
 
 
 @seeds
-def test_a_busy_slot_accounts_for_the_whole_window_wherever_the_events_were_trimmed(seed):
+def test_busy_time_is_correct_wherever_events_were_trimmed(seed):
     history = simulate_worker(seed, failure_seconds=10, success_seconds=0.05)
     for first in range(100, len(history.events) - 10, 37):
         summary = summarize_attempts(replace(history, events=history.events[first:]))
@@ -67,7 +67,7 @@ def test_a_busy_slot_accounts_for_the_whole_window_wherever_the_events_were_trim
 
 
 @seeds
-def test_timeouts_that_take_the_time_explain_the_backlog(seed):
+def test_blames_backlog_on_timeouts_that_use_most_worker_time(seed):
     finding = diagnose_backlog(simulate_worker(seed, failure_seconds=10, success_seconds=0.05))
     assert "timed out" in finding.seen
     assert "ttempts that fail take most" in finding.why
@@ -82,7 +82,7 @@ def test_quick_failures_do_not_explain_the_backlog(seed):
 
 
 @seeds
-def test_idle_workers_are_not_too_few(seed):
+def test_does_not_advise_more_workers_if_they_are_idle(seed):
     history = simulate_worker(seed, failure_seconds=0.1, success_seconds=0.1, pause=1)
     finding = diagnose_backlog(history)
     assert "none was active" in finding.seen
@@ -90,7 +90,7 @@ def test_idle_workers_are_not_too_few(seed):
 
 
 @seeds
-def test_steps_of_a_job_are_not_lost_time(seed):
+def test_multi_step_job_is_not_counted_as_wasted_time(seed):
     history = simulate_worker(seed, failure_seconds=10, success_seconds=0.05)
     steps = [replace(job, error="", attempts=0) for job in history.requeued]
     finding = diagnose_backlog(replace(history, requeued=steps))
@@ -121,7 +121,7 @@ def test_hung_jobs_that_hold_the_slots_explain_the_backlog(seed):
     assert "too few workers" not in finding.why
 
 
-def test_without_its_hash_a_job_is_neither_called_retried_nor_postponed():
+def test_attempt_outcome_is_ambiguous_without_job_hash():
     history = simulate_worker(1, failure_seconds=10, success_seconds=0.05)
     summary = summarize_attempts(replace(history, requeued=()))
     assert len(summary.select(AttemptOutcome.REQUEUED)) == len(history.requeued)

@@ -72,7 +72,7 @@ def test_no_id_in_the_source_is_misspelled():
     assert not {name for name in unknown if not name.startswith("logs.")}
 
 
-def test_a_misspelled_id_is_noticed():
+def test_misspelled_id_is_detected():
     source = 'Diagnosis("wokers.none"); finding.id == "job.failing"; TABLE = {"jobs.stalld": 1}'
     assert find_used_ids(ast.parse(source)) == {"wokers.none", "job.failing", "jobs.stalld"}
     assert find_used_ids(ast.parse('Diagnosis(id="wokers.none")')) == {"wokers.none"}

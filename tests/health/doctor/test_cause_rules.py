@@ -61,7 +61,7 @@ def test_notes_commands_that_wait_behind_a_blocking_read(command, queued, is_rep
     assert (f"{command.upper()} from {shared.address}" in str(get_notes(server))) == is_reported
 
 
-def test_a_burst_that_has_ended_is_no_growing_backlog():
+def test_finished_burst_is_not_a_growing_backlog():
     events = [HistoryEvent(n / 100, "waiting", str(n)) for n in range(200, 900)]
     events += [HistoryEvent(n, "active", f"old-{n}") for n in range(9)]
     history = RecentQueueHistory(
@@ -110,7 +110,7 @@ def test_worker_running_stall_checks_is_not_disconnected(checked, is_silent):
 
 
 @pytest.mark.parametrize(("writers", "added", "count"), [(1, 60, 1), (2, 60, 0), (1, 3, 0)])
-def test_workers_without_any_producer_are_a_note(writers, added, count):
+def test_notes_workers_without_producer(writers, added, count):
     samples = queue(EMPTY, history=RecentQueueHistory([HistoryEvent(added, "added", "5")]))
     facts = make_running_server(queues=samples, clients=[WORKER, *[SCRIPTS] * writers])
     assert get_diagnosis_ids(facts) == []
@@ -121,7 +121,7 @@ def test_workers_without_any_producer_are_a_note(writers, added, count):
     ("durations", "workers", "count"),
     [((0.001, 0.9), 2, 1), ((0.001, 0.9), 1, 0), ((0.001, 0.05, 0.9), 2, 0)],
 )
-def test_jobs_that_one_worker_completes_at_once_are_a_note(durations, workers, count):
+def test_notes_worker_that_completes_jobs_instantly(durations, workers, count):
     jobs = [
         SampledJob(str(n), "mail", started=9 + took, finished=9)
         for n, took in enumerate(durations * 4)
@@ -163,19 +163,19 @@ FAILS_PARENT = RecentQueueHistory(failed=[SampledJob("2", options=frozenset({"fp
         (ProblemKind.CHILD_FAILED, "5.40.2", RecentQueueHistory(failed=[SampledJob("2")]), ""),
     ],
 )
-def test_a_defect_is_named_if_release_and_symptom_fit(kind, release, history, reference):
+def test_reports_known_bug_if_version_and_symptom_match(kind, release, history, reference):
     finding = diagnose_problem(kind, release, history)
     assert reference in finding.why
     assert ("Known bug" in finding.why) == ("Upgrade BullMQ to" in finding.do) == bool(reference)
 
 
-def test_bull_defect_is_not_blamed_without_a_known_release():
+def test_bull_bug_is_not_blamed_without_a_known_version():
     finding = diagnose_problem(ProblemKind.SCHEDULER_STRAY, "", has_settings=False)
     assert not re.search(r"(?i)bug|upgrade|\d\.\d+\.\d", finding.why + finding.do)
 
 
 @pytest.mark.parametrize("defect", bullmq_versions.KNOWN_BUGS, ids=lambda defect: defect.reference)
-def test_the_advised_release_has_no_defect_with_that_symptom(defect):
+def test_advised_version_has_no_bug_with_that_symptom(defect):
     assert defect in bullmq_versions.find_bugs_by_symptom(
         ".".join(map(str, defect.first)), defect.symptom
     )

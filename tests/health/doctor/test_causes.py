@@ -148,7 +148,7 @@ def test_detects_worker_stuck_on_the_former_master(app, server, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_ids_of_kept_jobs_are_freed(app, server, tmp_path):
+def test_advice_frees_ids_of_retained_jobs(app, server, tmp_path):
     app.do("same-ids", server)
     wait_until(lambda: server.call("ZCARD", "bull:ids:completed") == 30, "the first jobs")
     app.do("same-ids", server)
@@ -192,7 +192,7 @@ def test_freed_memory_does_not_fill_again(app, server, tmp_path):
 
 
 @pytest.mark.slow
-def test_bursts_and_restarts_of_the_only_worker_raise_nothing(app, server):
+def test_bursts_and_worker_restarts_cause_no_findings(app, server):
     app.do("rolling", server)
     wait_until(lambda: server.call("ZCARD", "bull:bursty:completed"), "a job")
     assert [list_finding_ids(diagnose_target(server)) for _run in range(4)] == [set()] * 4

@@ -77,7 +77,7 @@ def test_other_data_format_is_not_damage_by_itself(name, content, tmp_path):
     assert advised_commands(damaged.do)[0].startswith("mkdir "), "repair takes it in the other form"
 
 
-def test_empty_folder_is_not_called_healthy(tmp_path):
+def test_empty_directory_is_not_reported_as_healthy(tmp_path):
     data = create_rewritten_aof(tmp_path / "data", str(binaries.find_embedded()))
     shutil.copytree(data / "appendonlydir", tmp_path / "other/aof")
     (tmp_path / "empty/lost+found").mkdir(parents=True)

@@ -54,7 +54,7 @@ def list_faults(result):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("queue_count", "latency_ms"), [(25, 100), (150, 40)])
-def test_faults_in_any_queue_are_found_from_a_distance(server, conn, queue_count, latency_ms):
+def test_finds_faults_in_all_queues_with_latency(server, conn, queue_count, latency_ms):
     rng = random.Random(queue_count)  # noqa: S311
     names = [f"queue-{number}" for number in range(queue_count)]
     for name in names:

@@ -196,7 +196,7 @@ def test_reports_currently_slow_disk(tmp_path):
 
 
 @pytest.mark.tier("proc")
-def test_any_server_that_runs_on_a_folder_is_noticed(server, tmp_path):
+def test_any_server_that_runs_on_a_directory_is_detected(server, tmp_path):
     detected_server, _hidden = find_server(tmp_path / "data")
     assert detected_server == FolderServer(
         server.process.pid, url_of(server), has_file=True, keys=0
@@ -236,7 +236,7 @@ def damage(path: Path) -> None:
         file.write(b"!")
 
 
-def test_checks_stopped_folder_for_startup_problems(tmp_path):
+def test_checks_stopped_directory_for_startup_problems(tmp_path):
     data = tmp_path / "data"
     with run_local_server("--data", str(data)) as up:
         for number in range(100):

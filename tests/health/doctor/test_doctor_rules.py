@@ -97,12 +97,12 @@ def test_maxclients_error_is_a_critical_finding():
 
 
 @pytest.mark.parametrize(
-    ("free", "told"), [(2, None), (1.9, Severity.SERIOUS), (0.4, Severity.CRITICAL)]
+    ("free", "expected"), [(2, None), (1.9, Severity.SERIOUS), (0.4, Severity.CRITICAL)]
 )
-def test_reports_volume_with_under_20_percent_free(free, told):
+def test_reports_volume_with_under_20_percent_free(free, expected):
     inside = ContainerFacts(Filesystem(int(free * GIB), 10 * GIB), frozenset())
     findings = run.diagnose_deployment(SPEC, make_facts(inside=inside)).found
-    assert [finding.severity for finding in findings] == ([told] if told else [])
+    assert [finding.severity for finding in findings] == ([expected] if expected else [])
 
 
 def test_changed_password_shows_key_time_and_fix():
@@ -201,7 +201,7 @@ def test_exporter_crash_is_minor_and_server_crash_critical():
         assert finding.severity == severity
 
 
-def test_a_pod_that_starts_says_what_it_waits_for():
+def test_reports_what_starting_pod_is_waiting_for():
     ending = make_running_pod()
     ending["metadata"]["deletionTimestamp"] = "2026-11-25T11:59:59Z"
     finding = get_only_diagnosis(with_state(pod=ending))
@@ -230,7 +230,7 @@ def test_unreadable_node_does_not_block_other_checks():
     assert [gap.reason for gap in report.unseen] == ["may not get node/node1"]
 
 
-def test_ignores_stale_pod_status_on_a_silent_node():
+def test_ignores_stale_pod_status_on_unresponsive_node():
     last = {"terminated": {"reason": "Error", "exitCode": 1, "finishedAt": "x"}}
     stale = make_state(pod=make_running_pod(container(ready=False, lastState=last)))
     assert get_diagnosis_ids(make_facts(state=stale, node=node(ready="Unknown"))) == ["node.silent"]

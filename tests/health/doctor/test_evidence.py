@@ -55,7 +55,7 @@ def test_advice_on_abandoned_queues_deletes_only_the_named_one(server, tmp_path)
 
 
 @pytest.mark.slow
-def test_missing_user_is_not_called_a_wrong_password(server):
+def test_missing_user_is_not_reported_as_a_wrong_password(server):
     address = Address(LOOPBACK, server.port, username="shop", password="secret")
     for _attempt in range(3):
         with pytest.raises(AccessError), RedisConnection(address) as conn:

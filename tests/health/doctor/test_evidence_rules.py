@@ -125,7 +125,7 @@ def test_backlog_of_half_a_minute_is_a_note_until_it_lasts(waited, expected):
 
 
 @pytest.mark.parametrize(("completed", "is_present"), [(2, True), (12, False)])
-def test_failures_are_history_once_newer_jobs_succeed(completed, is_present):
+def test_failures_are_resolved_once_newer_jobs_succeed(completed, is_present):
     failures = [HistoryEvent(300, "failed", f"old-{number}", "down") for number in range(30)]
     runs = [
         HistoryEvent(9, kind, str(job))
@@ -143,7 +143,7 @@ def test_failures_are_history_once_newer_jobs_succeed(completed, is_present):
 
 
 @pytest.mark.parametrize(("ages", "is_present"), [([9], True), ([300], False), ([150, 450], True)])
-def test_slow_command_is_history_unless_recent_or_recurring(ages, is_present):
+def test_ignores_slow_command_unless_recent_or_recurring(ages, is_present):
     load = ServerLoadSample(
         2,
         {},
@@ -188,7 +188,7 @@ def make_login_denials(age):
 
 
 @pytest.mark.parametrize(("age", "is_present"), [(5, True), (50, False)])
-def test_refused_logins_are_history_once_they_stop(age, is_present):
+def test_failed_logins_are_resolved_once_they_stop(age, is_present):
     assert (
         get_only_diagnosis(
             make_running_server(clients=[WORKER], denials=make_login_denials(age))
@@ -214,7 +214,7 @@ def test_many_empty_queues_are_healthy_while_they_have_workers():
     assert get_diagnosis_ids(make_running_server(queues=queues)) == ["queues.abandoned"]
 
 
-def test_outcomes_are_unknown_beside_old_failed_jobs_and_a_high_counter():
+def test_outcomes_are_unknown_if_recent_jobs_were_removed():
     sample = replace(BULL, counts={"active": 1, "failed": 1}, counter=5_000_000)
     samples = queue(
         sample, history=RecentQueueHistory(active=[SampledJob("6", drops_failure=True)])

@@ -20,7 +20,7 @@ from tests.support.watching import build_waiting_queue
 
 
 @pytest.mark.pure
-def test_later_statements_win_and_names_may_have_colons():
+def test_later_queue_rule_wins_and_names_may_contain_colons():
     rules = [
         "*:maxWait=1h",
         "shop:mails:maxWait=5m",
@@ -46,7 +46,7 @@ def test_later_statements_win_and_names_may_have_colons():
         "redis://:s3cret=@a",
     ],
 )
-def test_rejects_a_malformed_statement(text):
+def test_rejects_malformed_queue_rule(text):
     with pytest.raises(UsageError) as exc_info:
         expectations.parse([text])
     assert "s3cret" not in exc_info.value.why
@@ -126,7 +126,7 @@ def test_watch_obeys_expectations_and_warns_of_misspellings(url, tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_combines_local_spec_with_flags(url, tmp_path):
+def test_combines_local_config_with_flags(url, tmp_path):
     (tmp_path / "sturdis.yaml").write_text('expect: ["dead:workers=none", "unstatd:workers=none"]')
     result = sturdis("doctor", url, "--json", "--expect", "*sleep*:workers=none", cwd=tmp_path)
     queues = {finding["queue"] for finding in json.loads(result.stdout)["findings"]}

@@ -71,7 +71,7 @@ def read_failed_ids(server):
 
 @pytest.mark.slow
 @both_libraries
-def test_each_printed_retry_takes_exactly_its_group(app, server, tmp_path):
+def test_each_suggested_retry_selects_exactly_its_error_group(app, server, tmp_path):
     prisma = "\nInvalid `prisma.user.create()` invocation:\n\n\n"
     errors = [
         *(f"User {uuid.uuid4()} not found" for _ in range(7)),

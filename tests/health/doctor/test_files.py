@@ -52,7 +52,7 @@ def test_damage_needs_a_rewrite_if_running_and_repair_if_stopped():
     assert report.exit_status == 1
 
 
-def test_harmless_oddities_are_minor_and_unread_files_are_noted():
+def test_harmless_anomalies_are_minor_and_unread_files_are_noted():
     files = DataFiles(
         "/d", is_live=False, torn="9 bytes", unread=7, stale=["/d/temp-x"], stale_bytes=1
     )
@@ -105,7 +105,7 @@ def test_writes_are_paused_for_as_long_as_the_plan_says(rewrite):
     assert heal.compute_pause_limit(rewrite) == max(10, 2 * rewrite)
 
 
-def test_the_releases_that_need_more_than_a_rewrite_are_known():
+def test_identifies_versions_that_need_appendonly_toggled():
     versions = [
         ("redis", (7, 0, 15)),
         ("redis", (8, 0, 2)),
@@ -125,7 +125,7 @@ SERVES = "9:M * Ready to accept connections"
 
 
 @pytest.mark.parametrize(
-    ("lines", "told"),
+    ("lines", "expected"),
     [
         ((SERVES, STARTED, WRITTEN), LoggedWriteFailures()),
         ((SHORT,), LoggedWriteFailures(line=SHORT)),
@@ -138,8 +138,8 @@ SERVES = "9:M * Ready to accept connections"
         ((SHORT, SOLVED, STARTED, WRITTEN, SHORT), LoggedWriteFailures(line=SHORT)),
     ],
 )
-def test_short_write_is_reported_until_a_later_rewrite_or_restart(lines, told):
-    assert server.parse_write_failures("\n".join(lines)) == told
+def test_short_write_is_reported_until_a_later_rewrite_or_restart(lines, expected):
+    assert server.parse_write_failures("\n".join(lines)) == expected
 
 
 REFUSED = {"errorstat_MISCONF": "count=3", "aof_rewrites": "1"}

@@ -43,7 +43,7 @@ def test_commands_that_need_each_other_stay_on_one_line():
         assert command in wrap_line(f"{command}    just before the next restart", 40)[0]
 
 
-def test_the_released_report_function_ends_with_its_worst_problem_in_80_columns():
+def test_public_report_function_wraps_and_ends_with_worst_problem():
     long = "Without it a crash loses every job since the last snapshot, or all of them. " * 2
     passed = Entry("pass", "ping", "PING is answered with PONG", "PONG after 1.0ms")
     worst = Entry(

@@ -165,7 +165,7 @@ def test_healthy_busy_queue_has_no_findings(scene):
 
 
 @pytest.mark.slow
-def test_a_deduplication_key_that_the_release_replaces_is_no_problem(scene):
+def test_ignores_stale_deduplication_key_that_bullmq_replaces(scene):
     assert get_queue_findings(scene.found, "heals-itself") == []
     scene.tell("heals-itself")
     await_each_job_once(scene, "heals-itself")

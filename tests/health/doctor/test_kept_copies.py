@@ -109,7 +109,7 @@ def test_partly_read_copy_is_not_redundant(name, why, tmp_path):
         (PodMember(MemberDataState("unseen")), "no server that responds is the master"),
     ],
 )
-def test_does_not_rule_out_a_silent_pod_as_the_master(third, title):
+def test_does_not_rule_out_unresponsive_pod_as_master(third, title):
     replica = PodMember(MemberDataState("whole"), "slave")
     pods = {"redis-0": replica, "redis-1": replica, "redis-2": third}
     (finding,) = add_member_findings(Diagnoses("", (), ()), pods, Commands()).found

@@ -23,7 +23,7 @@ VERSIONS = st.tuples(st.integers(6, 11), st.integers(0, 4), st.integers(0, 20))
         ("redis", (8, 8, 0), {"valkey#4342"}),
     ],
 )
-def test_defect_table_matches_measured_releases(product, version, references):
+def test_bug_table_matches_measured_versions(product, version, references):
     assert {defect.reference for defect in servers.find_known_bugs(product, version)} == references
 
 
@@ -46,7 +46,7 @@ def test_defect_table_matches_measured_releases(product, version, references):
         ("valkey", (9, 1, 2), set()),
     ],
 )
-def test_release_has_its_unpatched_vulnerabilities(product, version, names):
+def test_version_has_its_unpatched_vulnerabilities(product, version, names):
     release = servers.ServerVersion(product, version)
     assert {item.name for item in servers.find_vulnerabilities(release)} == names
 
@@ -61,7 +61,7 @@ def test_no_default_image_has_a_known_vulnerability(image):
 
 
 @given(product=st.sampled_from(["redis", "valkey"]), version=VERSIONS)
-def test_defect_applies_from_first_release_until_fixed(product, version):
+def test_bug_applies_from_first_version_until_fixed(product, version):
     defects = servers.find_known_bugs(product, version)
     for defect in servers.KNOWN_BUGS:
         before = version < defect.first or defect.product != product
@@ -84,7 +84,7 @@ def test_defect_applies_from_first_release_until_fixed(product, version):
         ("9" * 9000, None),
     ],
 )
-def test_recognises_bullmq_releases_that_stall_workers(release, reference):
+def test_recognizes_bullmq_versions_that_stall_workers(release, reference):
     defects = bullmq_versions.find_worker_hang_bugs(release)
     assert [defect.reference for defect in defects] == ([reference] if reference else [])
     assert not any(bullmq_versions.find_worker_hang_bugs(defect.better) for defect in defects)

@@ -103,7 +103,7 @@ def test_reports_paused_queue_only_with_waiting_jobs():
         (StuckQueueTimes(limited=4000), "queue.limited"),
     ],
 )
-def test_a_rate_limit_is_a_note_unless_it_lasts(still, name):
+def test_rate_limit_is_a_problem_only_if_it_persists(still, name):
     facts = make_running_server(queues=queue(IDLE, standstill=still), clients=[WORKER])
     assert get_diagnosis_ids(facts) == ([name] if name else [])
     assert len(get_notes(facts)) == (not name)
@@ -112,7 +112,7 @@ def test_a_rate_limit_is_a_note_unless_it_lasts(still, name):
     ]
 
 
-def test_a_limiter_without_expiry_holds_nothing_back():
+def test_limiter_key_without_ttl_does_not_block_jobs():
     """BullMQ only waits for a positive PTTL."""
     facts = make_running_server(
         queues=queue(IDLE, standstill=StuckQueueTimes(limited=math.inf)), clients=[WORKER]
@@ -180,7 +180,7 @@ def test_killed_workers_marker_is_not_a_sign_of_life(waited, events):
     assert len(get_notes(restarted)) == 1
 
 
-def test_sentinel_defect_is_reported_only_with_sentinels():
+def test_sentinel_bug_is_reported_only_with_sentinels():
     stuck = queue(replace(IDLE, release="5.56.5"))
     assert (
         "Sentinel"
@@ -218,7 +218,7 @@ def test_reports_unknown_worker_state():
         (FailureStats(50, 50, 9_000_000), []),
     ],
 )
-def test_a_queue_fails_if_many_of_its_last_jobs_did(failures, severities):
+def test_reports_queue_if_many_recent_jobs_failed(failures, severities):
     findings = get_diagnoses(
         make_running_server(queues=queue(HEALTHY_SAMPLE, failures=failures), clients=[WORKER])
     )
@@ -301,7 +301,7 @@ def test_commands_for_another_database_name_it():
         ("bull:eA==", False),
     ],
 )
-def test_a_worker_is_known_by_its_name(name, own):
+def test_identifies_worker_by_connection_name(name, own):
     live = make_running_server(clients=[client(name)]).activity
     assert isinstance(live, ServerActivity)
     assert bool(live.get_workers(MAILS)) is own
@@ -355,7 +355,7 @@ def test_only_a_worker_can_recover_a_stalled_job():
         ),
     ],
 )
-def test_a_slow_disk_shows_in_three_ways(live, sign):
+def test_detects_slow_disk_from_each_of_three_signals(live, sign):
     findings = get_diagnoses(make_running_server(**live))
     assert findings[0].id == "disk.slow"
     assert sign in findings[0].seen

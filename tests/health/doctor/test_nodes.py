@@ -40,7 +40,7 @@ def get_node_off_error(named: RequestedNode, sight=LOST) -> ClusterError:
     return exc_info.value
 
 
-def test_silent_node_shows_pod_time_and_volume():
+def test_unresponsive_node_shows_pod_time_and_volume():
     finding = get_only_diagnosis(LOST)
     assert finding.id == "node.silent"
     assert finding.severity == Severity.CRITICAL
@@ -94,7 +94,7 @@ def test_workers_stuck_on_a_lost_node_are_critical_even_when_idle(clients):
 @pytest.mark.parametrize(
     "signs", [{"clients": (WORKER,)}, {"checked": 10}, {"last_job": 60}, {"last_job": 3600}]
 )
-def test_recovered_or_unrelated_workers_are_not_called_hung(signs):
+def test_recovered_or_unrelated_workers_are_not_reported_as_hung(signs):
     assert get_diagnosis_ids(make_moved_pod_facts(**signs)) == []
 
 
@@ -220,12 +220,12 @@ NOT_ASKED = Unavailable("no pod was started")
         (Unavailable("may not list them"), SILENCE, None),
     ],
 )
-def test_silence_counts_only_on_a_known_open_path(policies, ping, expected):
+def test_pod_is_unresponsive_only_if_network_path_is_known_to_work(policies, ping, expected):
     result = reachability.evaluate_probes(Spec(), policies, ping, direct=False)
     assert (None if isinstance(result, Unavailable) else result) is expected
 
 
-def test_unprobed_pod_is_not_called_silent():
+def test_unprobed_pod_is_not_reported_as_silent():
     sight = make_facts(node=SILENT, answers=Unavailable("a policy is in the way"))
     assert (
         "whether the pod still responds: a policy is in the way" in get_only_diagnosis(sight).seen
@@ -234,7 +234,7 @@ def test_unprobed_pod_is_not_called_silent():
     assert "may still be running" in warning
 
 
-def test_reports_replica_on_a_silent_node():
+def test_reports_replica_on_unresponsive_node():
     finding = get_only_diagnosis(make_facts(stranded=[LOST, LOST]))
     assert finding.id == "node.silent"
     assert finding.severity == Severity.SERIOUS

@@ -120,7 +120,7 @@ def test_reports_facts_that_the_container_hides():
     assert odd == Unavailable("stat -f: stat: unrecognized option: f")
 
 
-def test_failed_container_read_is_unseen_with_its_error():
+def test_failed_container_read_is_unknown_with_its_error():
     view = kubernetes_pod.parse_inspect_output(
         ExecResult(127, b"", b"sh: not found\n"), make_pod(), "redis"
     )
@@ -128,12 +128,12 @@ def test_failed_container_read_is_unseen_with_its_error():
 
 
 @pytest.mark.parametrize(
-    ("told", "reply"),
+    ("output", "reply"),
     [
         ({"reply": "PONG"}, "PONG"),
         ({"reply": ""}, "no reply within 12s"),
         ({}, "no reply within 12s"),
     ],
 )
-def test_reports_reply_timeout(told, reply):
-    assert kubernetes_pod.parse_ping_output(told).reply == reply
+def test_reports_reply_timeout(output, reply):
+    assert kubernetes_pod.parse_ping_output(output).reply == reply

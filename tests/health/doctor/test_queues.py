@@ -60,13 +60,13 @@ def test_growing_backlog_estimates_time_until_memory_is_full():
     assert "will reach maxmemory in 60m" in finding.seen
 
 
-def test_one_burst_is_a_backlog_that_drains():
+def test_single_burst_is_reported_as_draining_backlog():
     facts = make_backlog_facts([100] * 700, range(1, 101))
     assert get_diagnosis_ids(facts) == []
     assert "will clear in about 10m" in get_notes(facts)[0]
 
 
-def test_a_few_seconds_of_work_are_no_backlog():
+def test_few_seconds_of_work_is_not_a_backlog():
     facts = make_backlog_facts(
         [n / 20 for n in range(2000)], [n / 10 for n in range(1000)], waiting=100
     )
@@ -85,7 +85,7 @@ def test_without_events_the_two_samples_give_the_rates():
     assert "arrived at 20/s and were picked up at 5/s" in finding.seen
 
 
-def test_a_limiter_beside_busy_workers_is_only_a_possible_cause():
+def test_limiter_next_to_busy_workers_is_only_a_possible_cause():
     before = replace(
         HEALTHY_SAMPLE, counts={"waiting": 600, "active": 4}, counter=1000, is_limited=True
     )
@@ -256,13 +256,13 @@ def test_retry_covers_only_the_most_common_error():
     assert f"retry bull:mails --signature {signature_id('no route')}" in advice
 
 
-def test_bull_repeatable_is_not_called_legacy():
+def test_bull_repeatable_is_not_reported_as_legacy():
     of_bull = replace(HEALTHY_SAMPLE, has_settings=False, legacy=("a::::0 1 * * *",))
     assert get_diagnosis_ids(make_running_server(queues=queue(of_bull), clients=[BUSY])) == []
 
 
 @pytest.mark.parametrize(("age", "names"), [(20, []), (5000, ["jobs.stalling"])])
-def test_the_stalls_of_one_restart_are_a_note(age, names):
+def test_stalls_from_one_restart_are_only_a_note(age, names):
     fetched = [HistoryEvent(80, "active", job) for job in "123"]
     history = RecentQueueHistory([*fetched, *(HistoryEvent(10, "stalled", job) for job in "123")])
     facts = make_running_server(
@@ -354,7 +354,7 @@ def test_partial_key_check_is_noted():
 
 
 @pytest.mark.parametrize("kind", ProblemKind)
-def test_every_problem_that_harms_jobs_or_memory_is_a_diagnosis(kind):
+def test_every_harmful_queue_problem_becomes_a_finding(kind):
     problem = QueueProblem(kind, MAILS, 2, ("1",))
     is_note = isinstance(integrity.report(problem, Commands()), Note)
     assert is_note == (problem.severity.value == "note")
@@ -500,7 +500,7 @@ def test_missing_workers_may_be_on_a_replica(port, is_suspect):
     assert (f"a replica (10.0.0.9:{port})" in finding.why) == is_suspect
 
 
-def test_a_stray_job_may_come_from_a_retry():
+def test_lists_retry_as_cause_of_misplaced_job():
     check = KeyCheck([QueueProblem(ProblemKind.SCHEDULER_STRAY, MAILS, 1, ("repeat:a:1",))])
     assert (
         "retried or stalled"
@@ -592,7 +592,7 @@ def test_named_bull_connection_counts_as_a_worker_at_full_memory():
 
 @pytest.mark.parametrize("kind", [ProblemKind.SCHEDULER_SIMILAR, ProblemKind.SCHEDULER_DUPLICATE])
 @pytest.mark.parametrize("is_bullmq", [True, False])
-def test_bull_is_offered_only_its_own_way_to_remove_a_repeatable(kind, is_bullmq):
+def test_bull_advice_uses_bull_api_to_remove_repeatable_job(kind, is_bullmq):
     check = KeyCheck([QueueProblem(kind, MAILS, 2, ("a", "b"))])
     mails = queue(replace(HEALTHY_SAMPLE, has_settings=is_bullmq))
     activity = make_running_server(queues=mails, clients=[BUSY], check=check)

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.pure
 
 @pytest.mark.parametrize("uptime", [10, 300, 3000])
 @pytest.mark.parametrize("release", ["", "bullmq:5.79.0"])
-def test_the_advice_is_among_the_visible_sentences(uptime, release):
+def test_restart_advice_is_not_truncated(uptime, release):
     info = {
         **healthy_facts.INFO,
         "uptime_in_seconds": str(uptime),

@@ -99,7 +99,7 @@ def generate_report(seed):
 
 
 @pytest.mark.parametrize("seed", range(0, 40, 4))
-def test_generated_results_have_the_properties(seed):
+def test_report_invariants_hold_for_generated_results(seed):
     result = generate_report(seed)
     require_properties(result)
     assert "hidden cause" not in render_output(result)
@@ -110,7 +110,7 @@ def test_generated_results_have_the_properties(seed):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_verbose_only_adds(seed):
+def test_verbose_output_includes_all_normal_output(seed):
     result = generate_report(seed)
     commands = re.findall(r"(?m)^ +(sturdis fix .*)", render_output(result))
     verbose = render_output(result, verbose=True)
@@ -119,7 +119,7 @@ def test_verbose_only_adds(seed):
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_only_problems_are_explained_while_there_is_one(seed):
+def test_explains_warnings_only_if_there_is_no_problem(seed):
     result = generate_report(seed)
     screen = render_output(result)
     for problem in problems.group_by_cause(result.found):
@@ -240,13 +240,13 @@ UNWELL = {
 
 
 @pytest.mark.parametrize("incident", UNWELL)
-def test_first_line_and_table_do_not_call_such_a_queue_healthy(incident):
+def test_headline_and_table_do_not_report_doubtful_queue_as_healthy(incident):
     screen = render_output(diagnose_queues(UNWELL[incident]))
     assert re.search("1 of 1 queue (has a problem|needs attention)", screen.split("\n")[0])
     assert not re.search(r"(?m)^mails +ok", screen)
 
 
-def test_healthy_queue_gets_plain_good_news():
+def test_healthy_queue_gets_positive_headline():
     assert render_output(diagnose_queues(make_active_queue())).split("\n")[0] == GOOD_NEWS[0]
 
 

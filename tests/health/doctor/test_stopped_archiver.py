@@ -57,9 +57,7 @@ def cluster_objects(tmp_path):
         (RUNNING, "is waiting for data from the backup", "-c restore"),
     ],
 )
-def test_the_newest_archiver_explains_what_an_empty_volume_waits_for(
-    state, what, do, cluster_objects
-):
+def test_newest_backup_pod_explains_why_empty_volume_waits(state, what, do, cluster_objects):
     cluster_objects += [
         make_server_pod(RUNNING),
         make_archiver_pod(NO_IMAGE, "2026-01-01T00:00:00Z"),

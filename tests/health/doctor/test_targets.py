@@ -69,7 +69,7 @@ def test_second_run_reports_no_settings_change(tmp_path, row):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(matrix.EXTRA_ROWS))
-def test_fixes_work_on_each_release(tmp_path, row):
+def test_fixes_work_on_each_version(tmp_path, row):
     with start_server(tmp_path, server=row.server) as server:
         url = url_of(server)
         server.call("SET", "key", 1)

@@ -85,7 +85,7 @@ def crash_at_start(server, log):
 
 
 @pytest.mark.parametrize("crash_loop", [crash_in_jobs, crash_at_start])
-def test_crash_loop_is_not_answered_with_start_the_workers(tmp_path, crash_loop):
+def test_does_not_advise_starting_workers_in_crash_loop(tmp_path, crash_loop):
     log = tmp_path / "worker.log"
     log.touch()
     with start_server(tmp_path / "data", *SETTINGS) as server:

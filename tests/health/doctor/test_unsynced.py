@@ -70,5 +70,5 @@ def test_later_fsync_clears_the_finding(grew, later):
         ([make_disk_sample(tick, None, tick) for tick in range(21)], "everysec", {}),
     ],
 )
-def test_no_finding_if_fsync_is_not_due_running_or_unseen(seen, fsync, info):
+def test_no_finding_if_fsync_is_not_due_running_or_unknown(seen, fsync, info):
     assert get_finding_ids(seen, fsync, **info) == []

@@ -73,7 +73,7 @@ def test_advises_a_check_and_then_a_longer_lock_if_workers_outlive_a_stall():
 @pytest.mark.parametrize(
     ("age", "completed", "is_wrong_now"), [(1200, 100, False), (1200, 3, True), (60, 100, True)]
 )
-def test_a_cure_shows_in_the_jobs_that_completed_since(age, completed, is_wrong_now):
+def test_later_completions_show_that_problem_is_fixed(age, completed, is_wrong_now):
     finding = diagnose_stalled_job(STALLED_ERROR, age, completed)
     assert f" {completed} jobs have completed since" in finding.seen
     assert finding.is_active_problem == is_wrong_now
@@ -81,7 +81,7 @@ def test_a_cure_shows_in_the_jobs_that_completed_since(age, completed, is_wrong_
 
 @pytest.mark.pure
 @pytest.mark.parametrize("age", [30, 1200])
-def test_a_log_is_evidence_only_for_a_present_finding(age):
+def test_log_supports_only_current_findings(age):
     logged = findings.diagnose_logs(
         "log", scan_log([f"Error: {LOST_LOCK}\nError: {STALLED_ERROR}\n".encode()])
     ).found
@@ -94,7 +94,7 @@ def test_a_log_is_evidence_only_for_a_present_finding(age):
 @pytest.mark.pure
 @pytest.mark.parametrize("word", ["MOVED", "CROSSSLOT", "TRYAGAIN", "NEVERHEARDOF"])
 @pytest.mark.parametrize("command", ["evalsha", "get"])
-def test_any_rising_error_is_a_fact_and_trouble_if_it_hits_queues(word, command):
+def test_rising_error_is_shown_and_is_a_problem_if_it_affects_queues(word, command):
     after = {f"errorstat_{word}": "count=20", f"cmdstat_{command}": "calls=0,rejected_calls=20"}
     server = make_running_server(
         queues=queue(DRAINED), clients=[WORKER], load=ServerLoadSample(2, {}, after)
@@ -109,7 +109,7 @@ def test_any_rising_error_is_a_fact_and_trouble_if_it_hits_queues(word, command)
 
 @pytest.mark.pure
 @pytest.mark.parametrize("seed", range(20))
-def test_a_scheduler_is_unusual_if_its_rate_or_its_pending_jobs_are(seed):
+def test_flags_scheduler_with_unusual_rate_or_pending_jobs(seed):
     rng = random.Random(seed)  # noqa: S311
     planned = rng.choice([1, 60, 86_400])
     pending = rng.choice([1, 1, 3])
@@ -129,7 +129,7 @@ def test_a_scheduler_is_unusual_if_its_rate_or_its_pending_jobs_are(seed):
 @pytest.mark.parametrize("workers", [[], [WORKER]])
 @pytest.mark.parametrize("longest", [None, 1, 30, 300])
 @pytest.mark.parametrize("busy", [3, 50])
-def test_a_standstill_is_ok_only_if_its_worker_runs_and_jobs_take_that_long(workers, longest, busy):
+def test_no_progress_is_ok_only_with_live_worker_and_long_jobs(workers, longest, busy):
     completed = [SampledJob("0", started=99 + longest, finished=99)] if longest else []
     samples = queue(
         HEALTHY_SAMPLE,
@@ -146,7 +146,7 @@ def test_a_standstill_is_ok_only_if_its_worker_runs_and_jobs_take_that_long(work
 
 
 @pytest.mark.pure
-def test_workers_that_came_after_the_last_stall_decide_no_cause():
+def test_workers_started_after_last_stall_are_not_evidence():
     history = RecentQueueHistory(
         failed=[SampledJob("1", started=70, finished=70, stalls=2, error=STALLED_ERROR)]
     )

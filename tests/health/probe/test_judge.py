@@ -50,7 +50,7 @@ def test_no_worker_restart_while_the_server_refuses_writes():
         ("", "Restart the workers"),
     ],
 )
-def test_a_release_that_is_known_to_hang_is_named(release, advice):
+def test_version_that_is_known_to_hang_is_reported(release, advice):
     verdict = evaluation.evaluate_stuck_queue(
         "bull:mails", make_waiting_sample(release=release), {}, 30
     )

@@ -140,7 +140,7 @@ def test_renamed_command_makes_its_checks_unknown(tmp_path, program, command):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("program", SERVERS)
-def test_user_without_permissions_connects_and_sees_nothing(tmp_path, program):
+def test_all_checks_are_unknown_for_user_without_permissions(tmp_path, program):
     with start_server(tmp_path, "--user", "nobody", "on", ">pw", "-@all", server=program) as server:
         url = f"redis://nobody@127.0.0.1:{server.port}"
         environ = {**os.environ, "REDISCLI_AUTH": "pw"}

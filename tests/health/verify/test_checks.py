@@ -44,7 +44,7 @@ def test_a_healthy_server_passes_every_check():
     assert report.counts == f"{USUAL_CHECKS} checks passed"
 
 
-def test_redis_defects_do_not_apply_to_compatible_servers():
+def test_redis_bugs_do_not_apply_to_compatible_servers():
     facts = replace(HEALTHY, info=INFO | {"keydb_version": "6.3.4"})
     assert get_non_passing(facts) == {
         "server.version": Verdict.WARN,
@@ -52,7 +52,7 @@ def test_redis_defects_do_not_apply_to_compatible_servers():
     }
 
 
-def test_findings_have_unique_ids_promise_evidence_and_reason():
+def test_findings_have_unique_id_description_evidence_and_reason():
     report = checks.check(Spec(), HEALTHY)
     assert {entry.check for entry in report.findings} == {
         entry.id
@@ -178,12 +178,12 @@ def test_harmless_differences_pass(facts):
         (NotVisible("not a running up"), Verdict.NOT_APPLICABLE),
     ],
 )
-def test_a_restart_is_judged_when_it_was_asked_for(restarted, verdict):
+def test_restart_check_runs_only_on_request(restarted, verdict):
     facts = replace(HEALTHY, restarted=restarted)
     assert get_check_finding(facts, "persistence.restart").verdict is verdict
 
 
-def test_a_setting_of_the_spec_is_no_drift():
+def test_configured_setting_is_not_reported_as_drift():
     spec = Spec(memory=Memory(limit="2Gi"))
     assert get_non_passing(HEALTHY, spec) == {"configuration": Verdict.WARN}
     advice = get_check_finding(HEALTHY, "configuration", spec).do
@@ -232,7 +232,7 @@ def test_full_host_gets_advice_to_add_memory():
     )
 
 
-def test_a_spec_that_asks_for_always_is_not_met_by_everysec():
+def test_everysec_fails_if_config_requires_always():
     spec = Spec(persistence=Persistence(fsync="always"))
     assert get_non_passing(HEALTHY, spec) == {"persistence.appendfsync": Verdict.FAIL}
     assert get_non_passing(with_config(appendfsync="always"), spec) == {}

@@ -86,7 +86,7 @@ def test_open_port_warns_with_a_fix():
 
 
 @pytest.mark.parametrize(
-    ("facts", "check", "verdict", "told"),
+    ("facts", "check", "verdict", "expected"),
     [
         (
             with_pod(
@@ -301,10 +301,10 @@ def test_open_port_warns_with_a_fix():
         ),
     ],
 )
-def test_detects_deployment_faults(facts, check, verdict, told):
+def test_detects_deployment_faults(facts, check, verdict, expected):
     result = get_check_finding(facts, check)
     assert result.verdict == verdict, result.seen
-    assert told in result.seen, result.seen
+    assert expected in result.seen, result.seen
     assert result.do
 
 
@@ -324,7 +324,7 @@ def test_larger_claim_warns_and_smaller_claim_fails():
     assert extract_commands(smaller.do) == ["sturdis grow --context test"]
 
 
-def test_skips_monitor_when_the_spec_disables_it():
+def test_skips_monitor_when_the_config_disables_it():
     spec = Spec(monitoring=Monitoring(service_monitor=False))
     assert get_check_finding(IN_CLUSTER, "cluster.monitor", spec).verdict is Verdict.NOT_APPLICABLE
 
@@ -395,7 +395,7 @@ def test_advice_under_argo_cd_points_to_git():
     assert do.endswith("\nThen commit the rendered files")
 
 
-def test_a_headless_service_is_not_said_to_miss_its_pod():
+def test_headless_service_is_not_reported_as_missing_its_pod():
     facts = with_live(SERVICE, put("spec", "clusterIP", value="None"))
     finding = get_check_finding(facts, "cluster.service")
     assert finding.title == "the Service has no stable IP address"

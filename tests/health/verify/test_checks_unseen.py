@@ -119,7 +119,7 @@ def test_skips_dependent_checks_without_maxmemory():
         (replace(HEALTHY, password_required=Unavailable("max clients")), {"access"}),
     ],
 )
-def test_unseen_facts_are_unknown(facts, unknown):
+def test_unreadable_facts_make_checks_unknown(facts, unknown):
     assert get_non_passing(facts) == dict.fromkeys(unknown, Verdict.UNKNOWN)
     assert checks.check(Spec(), facts).exit_status == 3
 
@@ -181,7 +181,7 @@ def test_a_sample_of_keys_passes_only_if_it_accounts_for_the_data(explained, ver
     assert get_check_finding(facts, "keys.expiry").verdict is verdict
 
 
-def test_unknown_library_release_does_not_pass():
+def test_unknown_library_version_does_not_pass():
     assert get_non_passing(with_queue(release="")) == {"bullmq.release": Verdict.NOT_APPLICABLE}
 
 

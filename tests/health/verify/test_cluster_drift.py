@@ -10,7 +10,7 @@ pytestmark = pytest.mark.pure
 
 
 @pytest.mark.parametrize(
-    ("wanted", "live", "told"),
+    ("wanted", "live", "expected"),
     [
         ({"a": 1}, {"a": 1, "filled": "in"}, []),
         ({"a": {}}, {}, []),
@@ -46,8 +46,8 @@ pytestmark = pytest.mark.pure
         ({"a": "# new\nx 1\n"}, {"a": "# old\nx 1\n"}, ["a # old, not # new"]),
     ],
 )
-def test_a_difference_names_the_field_and_both_values(wanted, live, told):
-    assert [str(difference) for difference in find_drift(wanted, live)] == told
+def test_a_difference_names_the_field_and_both_values(wanted, live, expected):
+    assert [str(difference) for difference in find_drift(wanted, live)] == expected
 
 
 JSON = st.recursive(

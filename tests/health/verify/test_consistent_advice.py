@@ -107,7 +107,7 @@ def test_first_step_after_a_failed_write_has_its_warning_and_the_repair():
         ("MISCONF Redis is configured to save RDB snapshots", "MISCONF RDB"),
     ],
 )
-def test_variant_is_the_error_code(reply, variant):
+def test_finding_variant_equals_redis_error_code(reply, variant):
     (diagnosis,) = diagnose_facts(Spec(), replace(HEALTHY, ping=replace(HEALTHY.ping, text=reply)))
     assert diagnosis.id == "ping"
     assert diagnosis.variant == variant

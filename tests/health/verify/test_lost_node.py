@@ -61,7 +61,7 @@ def test_policy_does_not_apply_to_other_drivers():
     assert check_lost_node(make_setting(BOTH), driver="ebs.csi.aws.com").verdict is Verdict.UNKNOWN
 
 
-def test_is_not_listed_unless_the_spec_asks_for_it():
+def test_lost_node_check_is_listed_only_if_configured():
     assert check_lost_node(make_setting("do-nothing"), spec=Spec()) is None
 
 

@@ -29,7 +29,7 @@ def test_settings_last_only_if_the_pod_has_the_rendered_arguments(check):
     assert get_verdict(check, LIVE_POD) is Verdict.UNKNOWN
 
 
-def test_does_not_claim_that_a_guard_checked_the_volume():
+def test_does_not_claim_that_the_aof_was_checked_at_startup():
     assert get_verdict("persistence.loaded", PLAIN_POD) is Verdict.NOT_APPLICABLE
 
 

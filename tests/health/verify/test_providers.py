@@ -46,7 +46,7 @@ with_server = pytest.mark.tier("embedded")
 
 
 @pytest.mark.pure
-def test_a_provider_is_recognised_by_its_host_names():
+def test_provider_is_recognized_by_its_host_names():
     assert {key: providers.detect_by_host(host).key for key, host in HOSTS.items()} == {
         provider.key: provider.key for provider in providers.PROVIDERS if provider.hosts
     }
@@ -57,7 +57,7 @@ def test_a_provider_is_recognised_by_its_host_names():
 
 
 @pytest.mark.pure
-def test_a_provider_is_recognised_by_info_unless_more_is_known():
+def test_provider_is_recognized_by_info_unless_more_is_known():
     here = Address(LOOPBACK)
     info = {"os": "Amazon ElastiCache"}
     assert providers.detect_provider(here, info).key == "elasticache"
@@ -166,7 +166,7 @@ def test_fields_that_upstash_usually_omits_are_used_if_present(server):
 
 @pytest.mark.slow
 @with_server
-def test_doctor_exits_0_when_unseen_checks_are_accepted(server):
+def test_doctor_exits_0_when_unknown_checks_are_accepted(server):
     def run_doctor(key):
         with fake_provider(key, server.port) as proxy:
             # The other four runs on this server look like clients that reconnect.
@@ -220,7 +220,7 @@ def test_provider_container_keeps_settings_in_its_start_command(tmp_path):
 
 
 @with_server
-def test_elasticache_is_recognised_through_a_tunnel_and_keeps_its_release(server):
+def test_elasticache_is_recognized_through_a_tunnel_and_keeps_its_version(server):
     with fake_provider("elasticache", server.port) as proxy:
         report = verify(proxy.url)
     version = next(finding for finding in report.findings if finding.check == "server.version")
@@ -247,7 +247,7 @@ def test_a_used_up_quota_is_a_critical_finding(server, left):
 
 @with_server
 @pytest.mark.parametrize(("stored", "verdict"), [("90", Verdict.WARN), ("100", Verdict.FAIL)])
-def test_the_quota_of_storage_is_judged(server, stored, verdict):
+def test_checks_storage_quota(server, stored, verdict):
     with fake_provider("upstash", server.port) as proxy:
         proxy.info |= {"total_data_size": stored, "max_data_size": "100"}
         assert run_checks(proxy, "upstash")["quota"].verdict is verdict
@@ -277,7 +277,7 @@ def test_billed_run_announces_its_cost_and_stays_below_it(tmp_path):
 
 @pytest.mark.slow
 @with_server
-def test_verbs_work_without_memory_client_or_keyless_scripts(tmp_path):
+def test_commands_work_without_memory_client_or_keyless_scripts(tmp_path):
     with (
         start_server(tmp_path / "old") as old,
         start_server(tmp_path / "new") as new,

@@ -50,7 +50,7 @@ def test_the_tested_releases_are_exactly_those_of_the_matrix():
     assert tested == {(row.product, row.release) for row in matrix.ALL_ROWS}
 
 
-def test_the_tables_name_only_known_lines():
+def test_version_tables_contain_only_known_series():
     named = [(item.product, line) for item in servers.VULNERABILITIES for line in item.fixed]
     named += [
         (product, version[:2])
@@ -64,7 +64,7 @@ def test_the_tables_name_only_known_lines():
 
 
 @pytest.mark.parametrize("release", ["redis 5.0.14", "redis 6.0.20", "redis 7.1.0", "valkey 8.2.0"])
-def test_an_older_line_outside_the_tables_is_unknown(release):
+def test_unlisted_older_version_series_is_unknown(release):
     version, defects = check_version(servers.parse_product_version(*release.split()))
     assert version.verdict == Verdict.WARN
     assert defects.verdict == Verdict.UNKNOWN
@@ -122,7 +122,7 @@ def test_default_image_passes_and_is_labelled_tested_correctly(image):
         ({"dragonfly_version": "df-v1.30.0"}, False, "a known bug that breaks QueueEvents"),
     ],
 )
-def test_defect_headline_matches_its_evidence(fields, guarded, harm):
+def test_bug_headline_matches_its_evidence(fields, guarded, harm):
     info = {name: value for name, value in INFO.items() if name != "valkey_version"}
     defects = get_check_finding(
         replace(HEALTHY, info=info | fields, guarded=guarded), "server.defects"
@@ -140,7 +140,9 @@ def test_defect_headline_matches_its_evidence(fields, guarded, harm):
         ("8.2.11", "use the Compose file ", "redis 8.2.11"),
     ],
 )
-def test_cure_for_a_torn_write_comes_first_and_reads_the_data(version, cure, guarded_release):
+def test_upgrade_advice_prefers_compatible_version_with_torn_write_fix(
+    version, cure, guarded_release
+):
     info = {name: value for name, value in INFO.items() if name != "valkey_version"}
     facts = replace(HEALTHY, info=info | {"redis_version": version}, guarded=False)
     (first,) = get_check_finding(facts, "server.defects").steps

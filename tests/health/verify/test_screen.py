@@ -143,7 +143,7 @@ def test_groups_unknown_checks_whose_cause_is_ignored():
     assert "Could not be checked for this reason" in "".join(lines)
 
 
-def test_an_ignored_failure_is_neither_the_answer_nor_hidden():
+def test_ignored_failure_is_listed_but_not_in_headline():
     lines = render_lines(build_report(make_evicting_facts("allkeys-lru"), "memory.policy"))
     assert lines[0] == "No problems found (not counting 1 ignored finding)"
     assert extract_labels(lines) == ["ignored[memory.policy]"]

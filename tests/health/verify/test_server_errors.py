@@ -117,7 +117,7 @@ def run_endless_script(server: Server, script: str) -> Iterator[None]:
 
 
 @pytest.mark.slow
-def test_a_script_that_only_reads_is_killed(server):
+def test_advice_kills_read_only_script(server):
     with run_endless_script(server, ""):
         report = diagnose_target(server)
         output = sturdis("verify", url_of(server), "--write").stdout
@@ -168,7 +168,7 @@ def test_advice_fixes_a_failed_snapshot(server, tmp_path, cure):
 
 
 @pytest.mark.slow
-def test_jobs_are_moved_off_a_server_whose_folder_was_deleted(tmp_path):
+def test_jobs_are_moved_off_a_server_whose_directory_was_deleted(tmp_path):
     with (
         start_server(tmp_path / "old", "--maxmemory", "200mb") as old,
         start_server(tmp_path / "new", *SETTINGS) as new,
@@ -281,7 +281,7 @@ def test_reports_wrong_password_without_showing_it(server):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rules", [("~*", "-evalsha"), ("~other:*",), ("~*", "-xadd")])
-def test_a_missing_permission_is_granted(server, rules):
+def test_advice_grants_missing_permission(server, rules):
     server.call("ACL", "SETUSER", "app", "on", ">word", "+@all", *rules)
     url = f"redis://app:word@{LOOPBACK}:{server.port}"
     with pytest.raises(Exception, match=r"(?i)permission|ACL"):

@@ -41,7 +41,7 @@ def plain(tmp_path: Path) -> Iterator[str]:
 
 
 @pytest.mark.tier("embedded")
-def test_an_address_is_checked_as_it_is(plain):
+def test_verifies_server_by_address(plain):
     status, results = get_non_passing(plain, "--metrics", "http://127.0.0.1:1/metrics")
     assert status == 1
     expected = NOT_ASKED | {
@@ -64,7 +64,7 @@ def test_an_address_is_checked_as_it_is(plain):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_foreign_server_is_not_written_to_or_compared_with_a_spec(tmp_path):
+def test_foreign_server_is_not_written_to_or_compared_with_a_config(tmp_path):
     (tmp_path / "sturdis.yaml").write_text("persistence: {fsync: always}\n")
     with start_server(tmp_path / "data", "--appendonly", "yes", "--maxmemory", "100mb") as server:
         url = f"redis://127.0.0.1:{server.port}"
@@ -117,7 +117,7 @@ CACHE = ("--save", "", "--maxmemory", "8mb", "--maxmemory-policy", "allkeys-lru"
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_a_full_cache_is_left_alone_until_it_has_a_queue(tmp_path):
+def test_full_cache_is_not_modified_until_it_has_a_queue(tmp_path):
     with start_server(tmp_path / "data", *CACHE) as server:
         url = url_of(server)
         with RedisConnection(Address(LOOPBACK, server.port)) as conn:
@@ -140,7 +140,7 @@ def test_a_full_cache_is_left_alone_until_it_has_a_queue(tmp_path):
 
 
 @pytest.mark.tier("embedded")
-def test_metrics_of_another_endpoint_count(plain, tmp_path):
+def test_uses_metrics_from_given_endpoint(plain, tmp_path):
     with run_local_server("--ephemeral", "--server", "embedded") as up:
         _status, results = get_verdicts(plain, "--metrics", up.ready["metrics"])
     assert results["metrics"] == "pass"
@@ -189,7 +189,7 @@ def test_password_from_the_environment_is_never_shown(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_reads_password_of_a_running_up_from_the_environment():
+def test_reads_password_of_running_local_server_from_the_environment():
     with run_local_server("--ephemeral", "--server", "embedded") as up:
         up.cli("config", "set", "requirepass", "s3cr3t")
         assert sturdis("verify").returncode == 14
@@ -199,7 +199,7 @@ def test_reads_password_of_a_running_up_from_the_environment():
 
 
 @pytest.mark.tier("embedded")
-def test_recognises_up_by_any_local_host_name():
+def test_recognizes_up_by_any_local_host_name():
     with run_local_server("--ephemeral", "--server", "embedded") as up:
         aim = server_registry.resolve(up.url.replace("127.0.0.1", "localhost"))
         assert aim.running is not None
@@ -263,7 +263,7 @@ def test_a_host_that_does_not_exist_is_unreachable():
 
 
 @pytest.mark.slow
-def test_endpoint_without_replies_is_silent():
+def test_endpoint_without_replies_is_unresponsive():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         result = sturdis("verify", f"redis://127.0.0.1:{listener.getsockname()[1]}")
     assert result.returncode == 13
@@ -275,7 +275,7 @@ def test_endpoint_without_replies_is_silent():
     [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\x00\x00\x00", b"%1\r\n+a\r\n+b\r\n" * 9],
     ids=["HTTP", "zeros", "RESP3"],
 )
-def test_non_redis_endpoint_is_silent(says):
+def test_non_redis_endpoint_is_unresponsive(says):
     with serve_fixed_reply(says) as port:
         result = sturdis("cli", "--target", f"redis://127.0.0.1:{port}", "ping")
     assert (result.returncode, error_code(result)) in {(13, "target.silent"), (13, "target.lost")}
@@ -377,7 +377,7 @@ def serve_fixed_reply(says: bytes) -> Iterator[int]:
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_a_stopped_server_is_silent(tmp_path):
+def test_suspended_server_is_unresponsive(tmp_path):
     with start_server(tmp_path) as address:
         os.kill(address.process.pid, signal.SIGSTOP)
         try:
@@ -398,7 +398,7 @@ def test_missing_target_gets_a_hint():
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_prefers_the_persistent_up_or_requires_a_target(tmp_path):
+def test_prefers_persistent_local_server_or_requires_address(tmp_path):
     lasting = ("--data", str(tmp_path / "lasting"), "--server", "embedded")
     with (
         run_local_server("--ephemeral", "--server", "embedded") as first,
@@ -414,7 +414,7 @@ def test_prefers_the_persistent_up_or_requires_a_target(tmp_path):
             assert json.loads(sturdis("verify", "--json").stdout)["target"] == meant.url
 
 
-def test_json_carries_errors_as_well():
+def test_json_output_includes_errors():
     result = sturdis("verify", "--json")
     error = json.loads(result.stdout)["error"]
     assert result.returncode == 13

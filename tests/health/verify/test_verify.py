@@ -21,7 +21,7 @@ from tests.support.verdicts import UNAVAILABLE_CHECKS, get_non_passing, get_verd
 
 
 @pytest.mark.parametrize("server", SERVERS)
-def test_running_up_is_found_and_passes(server):
+def test_running_local_server_is_found_and_passes(server):
     with run_local_server("--ephemeral", "--server", server) as up:
         status, results = get_verdicts()
     assert status == 0
@@ -102,7 +102,7 @@ def test_read_only_server_fails_write_checks():
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_uses_the_spec_of_the_running_up(tmp_path):
+def test_uses_the_config_of_the_running_local_server(tmp_path):
     spec = tmp_path / "always.yaml"
     spec.write_text("persistence: {fsync: always}\n")
     with run_local_server("--ephemeral", "--server", "embedded", "--spec", str(spec)) as up:

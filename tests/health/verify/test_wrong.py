@@ -108,7 +108,7 @@ def test_wrong_startup_option_affects_only_its_check(tmp_path, settings, expecte
 
 @pytest.mark.slow
 @pytest.mark.parametrize("program", SERVERS)
-def test_known_defect_warns_without_a_guard(tmp_path, program):
+def test_known_bug_warns_without_startup_check(tmp_path, program):
     torn = binaries.inspect(program).version < (9, 1, 2)
     with start_server(tmp_path, *WELL, server=program) as server:
         assert find_problems(server.port, spec=SPEC) == ({"server.defects": "warn"} if torn else {})

@@ -37,7 +37,7 @@ SEVERITIES = {
 
 
 class Story:
-    """A queue whose jobs run in order. `told` collects its notices, and `unusual` its digest."""
+    """A queue whose jobs run in order. `notices` collects its alerts, and `unusual` its digest."""
 
     def __init__(self, *statements, every=MINUTE):
         self.now = START
@@ -50,7 +50,7 @@ class Story:
         self.failed = 0
         self.worker_age = HOUR
         self.tracked = {}
-        self.told = []
+        self.notices = []
         self.unusual = {}
         self.errors = {}
         self.limited_seconds = 0
@@ -171,7 +171,7 @@ class Story:
         alerts = [finding for finding in seen.diagnoses.found if finding.id not in self.ignored_ids]
         self.tracked, notices = tracking.update_tracked_findings(self.tracked, seen, alerts, 1e9)
         self.activity = seen.activity[str(MAILS)]
-        self.told += notices
+        self.notices += notices
         self.unusual |= {finding.id: finding for finding in seen.unusual}
         return [(notice.kind, notice.finding.id) for notice in notices]
 

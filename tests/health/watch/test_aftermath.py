@@ -97,7 +97,7 @@ def test_old_failures_do_not_affect_another_resolution():
     assert end.retry == ""
 
 
-def test_jobs_that_were_retried_are_not_called_dropped():
+def test_jobs_that_were_retried_are_not_reported_as_dropped():
     outage = [FOUND | {"kept": 40, "failed": 40}, FOUND | {"kept": 40}]
     (end,) = collect_resolutions("jobs.failing", *outage, {"completed": 40}, {}).values()
     assert end.effective_outcome == "Resolved"
@@ -107,7 +107,7 @@ def test_jobs_that_were_retried_are_not_called_dropped():
 @pytest.mark.parametrize(
     ("retried", "note"), [(10, ""), (6, "At least 4 failed jobs are not in the queue")]
 )
-def test_jobs_retried_between_rounds_are_not_called_dropped(retried, note):
+def test_jobs_retried_between_checks_are_not_reported_as_dropped(retried, note):
     outage = [FOUND | {"failed": 10, "retried": retried}, FOUND]
     (end,) = collect_resolutions("jobs.failed", *outage, {"completed": 9}, {}).values()
     assert end.note.partition(".")[0] == note
@@ -131,7 +131,7 @@ def test_stalled_jobs_must_be_seen_to_complete(completed, ending):
 
 
 @pytest.mark.parametrize(("removed", "ending"), [(900, OUTCOME_JOBS_REMOVED), (3, "Resolved")])
-def test_a_backlog_that_was_mostly_removed_is_not_called_resolved(removed, ending):
+def test_backlog_that_was_mostly_removed_is_not_reported_as_resolved(removed, ending):
     (end,) = collect_resolutions(
         "queue.backlog", FOUND, FOUND, {"removed": removed, "completed": 50}, {}
     ).values()

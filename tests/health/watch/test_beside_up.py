@@ -15,7 +15,7 @@ pytestmark = pytest.mark.tier("embedded")
 
 
 @pytest.mark.slow
-def test_up_reports_stuck_queue_and_killed_server_and_serves_a_page(tmp_path):
+def test_up_reports_stuck_queue_and_killed_server_and_serves_a_dashboard(tmp_path):
     spec = tmp_path / "sturdis.yaml"
     spec.write_text(json.dumps({"monitoring": {"watch": {"every": "1s"}}}))
     options = ("--ephemeral", "--watch", "--spec", str(spec))

@@ -13,7 +13,7 @@ from tests.support.watching import build_waiting_queue, hook
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_cron_rounds_respect_silence_and_report_failed_heartbeat(tmp_path):
+def test_cron_checks_respect_silence_and_report_failed_heartbeat(tmp_path):
     with start_server(tmp_path / "data", *SETTINGS) as server, hook() as team:
         server.call_all(build_waiting_queue("mails", 3))
         accepted = (f"--ignore={name}" for name in HOST_FINDING_IDS)

@@ -61,7 +61,7 @@ def test_short_lists_are_read_fully_and_long_ones_cheaply(link):
 
 
 @pytest.mark.parametrize("life_seconds", [None, 600])
-def test_a_closed_link_is_freed_without_the_collector(link, life_seconds):
+def test_closed_connection_is_freed_without_garbage_collection(link, life_seconds):
     """The command seldom collects, and a round opens eight links with a buffer each."""
     gc.disable()
     try:
@@ -73,7 +73,7 @@ def test_a_closed_link_is_freed_without_the_collector(link, life_seconds):
         gc.enable()
 
 
-def test_a_round_leaves_no_opener_behind(link, tmp_path):
+def test_check_does_not_leak_connection_factories(link, tmp_path):
     """With HTTPS each holds 0.8 MB of certificates, in a cycle with its handlers."""
 
     def openers() -> int:
@@ -95,7 +95,7 @@ def test_a_round_leaves_no_opener_behind(link, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_healthy_round_takes_30_commands_and_10_for_each_queue(link, tmp_path):
+def test_healthy_check_takes_30_commands_and_10_for_each_queue(link, tmp_path):
     names = [f"queue-{number}" for number in range(4)]
     for name in names:
         make_idle_queue(link, name, 500)

@@ -70,7 +70,7 @@ def test_reports_failing_job_name_when_finished_jobs_are_removed(link, tmp_path)
             watcher.run(stop, note)
             return len(findings) == len(queues)
 
-        wait_until(are_both_reported, "both queues were told")
+        wait_until(are_both_reported, "both queues were reported")
     assert {finding.id for finding in findings.values()} == {"jobs.name_failing"}
     assert all("job password-reset: " in finding.seen for finding in findings.values())
 
@@ -146,7 +146,7 @@ def test_counts_the_queues_of_every_slot_of_a_cluster(tmp_path):
 
 
 @pytest.mark.slow
-def test_failures_during_a_restart_are_told_once_with_their_end(link, tmp_path):
+def test_failures_during_restart_are_reported_and_resolved_once(link, tmp_path):
     make_idle_queue(link, "mails", 1)
     with make_watcher(link, tmp_path) as watcher:
         watcher.run_check()
@@ -186,7 +186,7 @@ def test_a_digest_is_sent_once_a_day_unless_it_is_empty_or_off(
 
 
 @pytest.mark.slow
-def test_evictions_end_and_are_news_when_they_return(link, tmp_path):
+def test_eviction_alert_resolves_and_fires_again(link, tmp_path):
     def evict():
         link.call("SET", "key", "value")
         link.call("CONFIG", "SET", "maxmemory-policy", "allkeys-random", "maxmemory", 1)

@@ -19,7 +19,7 @@ def pile_up(story, rounds, delayed, completed=0):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("delayed", "completed", "rounds"), [(1, 0, 20), (50, 0, 13), (4, 10, 60)])
-def test_a_growing_pile_is_reported_each_time(delayed, completed, rounds):
+def test_alerts_each_time_delayed_jobs_pile_up(delayed, completed, rounds):
     story = Story()
     story.steadily(30)
     for _time in range(2):
@@ -30,14 +30,14 @@ def test_a_growing_pile_is_reported_each_time(delayed, completed, rounds):
         assert story.steadily(20) == [("resolved", DELAYED_PILEUP_ID)]
 
 
-def test_a_campaign_that_is_scheduled_at_once_goes_into_the_digest():
+def test_bulk_scheduled_jobs_appear_only_in_digest():
     story = Story()
     story.steadily(30)
     assert pile_up(story, 2, 1000) + story.steadily(200, 1) == []
     assert DELAYED_PILEUP_ID in story.unusual
 
 
-def test_a_queue_of_reminders_may_fill_up_from_empty_and_have_a_busy_day():
+def test_normal_growth_of_reminder_queue_does_not_alert():
     story = Story()
     story.round()
     for jobs in (1, 5):
@@ -46,9 +46,9 @@ def test_a_queue_of_reminders_may_fill_up_from_empty_and_have_a_busy_day():
         story.round(after=DAY)
 
 
-def test_a_level_that_stays_for_days_becomes_the_usual_one():
+def test_sustained_delayed_count_becomes_baseline():
     story = Story()
     story.steadily(30)
     pile_up(story, 30, 10)
     assert story.round(after=3 * DAY) + pile_up(story, 20, 1) == [("resolved", DELAYED_PILEUP_ID)]
-    assert story.told[-1].resolution_headline.startswith("Alert closed: ")
+    assert story.notices[-1].resolution_headline.startswith("Alert closed: ")

@@ -44,7 +44,7 @@ def test_each_destination_gets_one_message_from_options_files_and_variables(tmp_
 
 
 @pytest.mark.parametrize(("scheme", "status"), [("http", 500), ("http", 302), ("json", 500)])
-def test_a_refusal_or_a_redirect_is_no_delivery(scheme, status):
+def test_error_or_redirect_does_not_count_as_delivered(scheme, status):
     with hook() as receiver:
         receiver.status = status
         result = sturdis("watch", "--test", "--notify", f"{scheme}://{receiver.place}/s3cret")
@@ -76,7 +76,7 @@ LOADS_APPRISE = pytest.mark.filterwarnings("ignore:.imghdr. is deprecated:Deprec
 
 @pytest.mark.slow
 @LOADS_APPRISE
-def test_a_chat_gets_a_few_posts_with_the_commands_as_code():
+def test_chat_message_is_split_and_formats_commands_as_code():
     risks = [replace(STUCK, id="metrics", what=f"risk {n}") for n in range(20)]
     stuck = STUCK.revise(steps=make_step("resume it", "sturdis queues resume a_b"))
     notices = [*(Notice("risk", 1, risk) for risk in risks), Notice("problem", 2, stuck)]
@@ -115,7 +115,7 @@ def test_ntfy_gets_a_priority_and_the_link(kind, severity, query, priority):
 
 
 @LOADS_APPRISE
-def test_ntfy_gets_no_more_bytes_than_it_takes():
+def test_ntfy_message_fits_size_limit():
     notices = [
         Notice("problem", 2, replace(STUCK, id=f"id.{n}").revise(summary="é" * 150))
         for n in range(99)
@@ -304,7 +304,7 @@ def test_a_code_block_parses_to_the_arguments_of_its_command(service, seed):
 @pytest.mark.parametrize(
     "name", ["@everyone", "<!channel>", "<@123>", "[a](https://b.example)", "*a*", "~~a~~", "```"]
 )
-def test_a_chat_neither_styles_nor_pings_a_name(service, name):
+def test_chat_message_escapes_markup_and_mentions_in_names(service, name):
     finding = STUCK.revise(summary=f"job {name} of ann@example.com and @42 failed")
     payload = post_to_chat(service, Notice("problem", 2, finding))
     outside_code = re.sub("`[^`]+`", "", read_card(payload)[1])

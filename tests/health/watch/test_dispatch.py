@@ -221,7 +221,7 @@ def test_silence_drops_a_partial_resolution_once_the_incident_is_over():
     assert silence.build_catch_up_notices(withheld, {}, 4) == []
 
 
-def test_a_damaged_file_silences_nothing(tmp_path):
+def test_damaged_silence_file_mutes_no_alerts(tmp_path):
     (tmp_path / silence.SILENCE_FILENAME).write_text("{")
     assert silence.read_silence_end(tmp_path, 0) is None
 

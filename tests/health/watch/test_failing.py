@@ -34,14 +34,14 @@ def make_outcome_picker(share, seed=1):
 @pytest.mark.slow
 @pytest.mark.parametrize("share", [0.01, 0.03, 0.1, 0.3])
 @pytest.mark.parametrize("seed", range(2))
-def test_a_usual_share_of_failures_raises_no_alarm(share, seed):
+def test_baseline_failure_rate_does_not_alert(share, seed):
     assert Story().steadily(150, 20, make_outcome_picker(share, seed)) == []
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("error", ["timed out", "a bug"])
 @pytest.mark.parametrize(("share", "jobs"), [(0.2, 4), (0.3, 10), (0.25, 60), (1, 2)])
-def test_each_rise_is_told_once_and_ends_only_when_it_is_over(share, jobs, error):
+def test_failure_spike_alerts_once_and_resolves_only_after_recovery(share, jobs, error):
     story = Story()
     story.steadily(300 // jobs, jobs, make_outcome_picker(0.01))
     for seed in range(2):  # the first incident must not become the baseline of the second
@@ -49,31 +49,31 @@ def test_each_rise_is_told_once_and_ends_only_when_it_is_over(share, jobs, error
             "problem"
         ]
         assert get_kinds(story.steadily(60, jobs)) == ["resolved"]
-        assert story.told[-1].key == story.told[-2].key
+        assert story.notices[-1].key == story.notices[-2].key
 
 
-def test_the_end_counts_the_failures_before_the_alarm_too():
+def test_resolution_counts_failures_from_before_alert():
     story = Story()
     story.steadily(50)
     story.steadily(60, 4, make_outcome_picker(0.3))
     story.steadily(30)
-    assert story.told[-1].note == f"The queue has {story.failed} failed jobs."
+    assert story.notices[-1].note == f"The queue has {story.failed} failed jobs."
 
 
 @pytest.mark.parametrize("is_away", [False, True])
-@pytest.mark.parametrize(("jobs", "told"), [(3, []), (40, []), (60, ["problem", "resolved"])])
-def test_failures_between_two_rounds_are_told_if_they_are_enough(jobs, told, is_away):
+@pytest.mark.parametrize(("jobs", "expected"), [(3, []), (40, []), (60, ["problem", "resolved"])])
+def test_alerts_on_enough_failures_between_two_checks(jobs, expected, is_away):
     story = Story()
     story.steadily(50, 4, make_outcome_picker(0.02))
     if is_away:
         story.restart()
     for end in ["failed"] * jobs + ["completed"] * 10:
         story.run(end=end)
-    assert get_kinds(story.steadily(20)) == told
-    assert not told or story.told[-1].effective_outcome == OUTCOME_FAILED_JOBS_REMAIN
+    assert get_kinds(story.steadily(20)) == expected
+    assert not expected or story.notices[-1].effective_outcome == OUTCOME_FAILED_JOBS_REMAIN
 
 
-def test_a_user_who_repeats_a_bad_job_raises_no_alarm():
+def test_repeating_one_bad_job_does_not_alert():
     story = Story()
     story.steadily(10)
     for _upload in range(4):
@@ -82,50 +82,50 @@ def test_a_user_who_repeats_a_bad_job_raises_no_alarm():
     assert story.quietly(60, ALL_FAIL) == []
 
 
-def test_a_streak_of_a_new_error_is_told_in_its_second_round():
+def test_alerts_on_new_error_at_second_check():
     story = Story(every=1)
     for end in ["completed"] * 30 + ["failed"] * 12:
         story.run("charge", end)
     assert [story.round(), story.round()] == [[], [("problem", ALL_FAIL)]]
-    assert "charge" in story.told[0].finding.seen
+    assert "charge" in story.notices[0].finding.seen
 
 
 @pytest.mark.parametrize(("name", "job_names"), [("crm", ("crm",)), ("crm-1042", ())])
-def test_a_failing_name_is_told_with_a_retry_that_selects_it(name, job_names):
+def test_alert_for_failing_job_name_has_matching_retry_command(name, job_names):
     story = Story()
     for end in ["completed"] * 30 + ["failed"] * 8 + ["completed"] * 8:
         story.run(name, end)
         story.steadily(1, 20)
-    assert [(notice.kind, notice.finding.id) for notice in story.told] == expect_one_incident(
+    assert [(notice.kind, notice.finding.id) for notice in story.notices] == expect_one_incident(
         NAME_FAILS
     )
-    assert story.told[0].finding.job_names == job_names
+    assert story.notices[0].finding.job_names == job_names
 
 
-def test_an_outage_of_all_names_is_one_incident_that_no_rare_name_prolongs():
+def test_total_outage_is_one_incident_despite_rare_job_names():
     story = Story()
     story.steadily(20)
     for number in range(60):
         story.run("ab"[number % 4 == 0], "failed")
         story.round(ALL_FAIL)
     story.steadily(4)
-    assert [(notice.kind, notice.finding.id) for notice in story.told] == expect_one_incident(
+    assert [(notice.kind, notice.finding.id) for notice in story.notices] == expect_one_incident(
         ALL_FAIL
     )
 
 
-def test_the_first_failure_of_a_rare_scheduler_is_told_at_once_and_ends_with_its_retry():
+def test_rare_scheduler_alerts_at_first_failure_and_resolves_on_retry():
     story = Story()
     story.schedulers("billing", period=30 * DAY)
     story.run("billing", "failed", "repeat:billing:1")
     assert story.round() == [("problem", NAME_FAILS)]
-    assert "scheduler billing" in story.told[0].finding.seen
+    assert "scheduler billing" in story.notices[0].finding.seen
     assert story.steadily(10) == []
     story.retry(["repeat:billing:1"])
     assert story.quietly(2) == [("resolved", NAME_FAILS)]
 
 
-def test_a_frequent_scheduler_is_told_at_its_third_failure():
+def test_frequent_scheduler_alerts_at_third_failure():
     story = Story()
     alerted_runs = []
     for run, end in enumerate(["completed"] * 50 + ["failed", "completed"] + ["failed"] * 30):
@@ -135,7 +135,7 @@ def test_a_frequent_scheduler_is_told_at_its_third_failure():
     assert alerted_runs == [54]
 
 
-def test_an_open_incident_hides_no_other_name():
+def test_open_incident_does_not_hide_other_failing_job_names():
     story = Story()
     story.schedulers("billing", period=30 * DAY)
     story.steadily(20)
@@ -144,17 +144,17 @@ def test_an_open_incident_hides_no_other_name():
     assert get_kinds(story.steadily(30, 10, make_outcome_picker(0.3))) == ["problem"]
 
 
-def test_an_open_incident_hides_no_failure_that_is_not_expected():
+def test_open_incident_does_not_hide_unexpected_failures():
     story = Story("mails:failures=none")
     story.schedulers("billing", period=30 * DAY)
     story.run("billing", "failed", "repeat:billing:1")
     story.round()
     story.run("charge", "failed")
     assert get_kinds(story.round()) == ["problem"]
-    assert "charge" in story.told[-1].note
+    assert "charge" in story.notices[-1].note
 
 
-def test_an_outage_that_0_3_0_has_told_goes_on_without_a_new_message():
+def test_alert_sent_by_0_3_0_is_not_repeated():
     story = Story()
     story.steadily(20)
     story.steadily(10, 4, lambda: "failed")
@@ -165,12 +165,12 @@ def test_an_outage_that_0_3_0_has_told_goes_on_without_a_new_message():
     assert story.steadily(3, 4, lambda: "failed") + story.steadily(4) == [("resolved", ALL_FAIL)]
 
 
-def test_a_name_that_no_longer_runs_lapses():
+def test_alert_expires_if_job_name_no_longer_runs():
     story = Story()
     story.steadily(20)
     story.steadily(10, 1, lambda: "failed")
     assert get_kinds(story.round(after=3 * DAY) + story.round()) == ["resolved"]
-    assert story.told[-1].effective_outcome == "No longer watched"
+    assert story.notices[-1].effective_outcome == "No longer watched"
 
 
 def test_unnamed_successes_may_belong_to_a_failing_name():
@@ -182,8 +182,10 @@ def test_unnamed_successes_may_belong_to_a_failing_name():
     assert story.quietly(2) == []
 
 
-@pytest.mark.parametrize(("minutes", "told"), [(3, []), (20, expect_one_incident("jobs.retrying"))])
-def test_retries_in_vain_are_told_and_their_end_counts_the_jobs_in_backoff(minutes, told):
+@pytest.mark.parametrize(
+    ("minutes", "expected"), [(3, []), (20, expect_one_incident("jobs.retrying"))]
+)
+def test_alerts_when_retries_keep_failing_and_counts_jobs_in_backoff(minutes, expected):
     story = Story()
     story.steadily(10)
     for _minute in range(minutes):
@@ -192,14 +194,14 @@ def test_retries_in_vain_are_told_and_their_end_counts_the_jobs_in_backoff(minut
         story.round("jobs.retrying")
     story.restart()
     story.steadily(3)
-    assert [(notice.kind, notice.finding.id) for notice in story.told] == told
-    for end in story.told[1:]:
+    assert [(notice.kind, notice.finding.id) for notice in story.notices] == expected
+    for end in story.notices[1:]:
         assert end.effective_outcome == OUTCOME_IN_BACKOFF
         assert end.note == "460 jobs are still waiting for another attempt."
 
 
 @pytest.mark.parametrize(
-    ("stalls", "age", "told"),
+    ("stalls", "age", "expected"),
     [
         (2, 20, []),
         (12, 20, expect_one_incident("workers.crashing")),
@@ -207,7 +209,7 @@ def test_retries_in_vain_are_told_and_their_end_counts_the_jobs_in_backoff(minut
     ],
     ids=["deployment", "crash loop", "blocked event loop"],
 )
-def test_jobs_that_keep_stalling_are_told(stalls, age, told):
+def test_alerts_on_jobs_that_keep_stalling(stalls, age, expected):
     story = Story()
     story.worker_age = age
     for job in range(stalls):
@@ -215,10 +217,10 @@ def test_jobs_that_keep_stalling_are_told(stalls, age, told):
         story.run()
         story.round("jobs.stalling")
     story.steadily(15)
-    assert [(notice.kind, notice.finding.id) for notice in story.told] == told
+    assert [(notice.kind, notice.finding.id) for notice in story.notices] == expected
 
 
-def test_any_failure_is_told_on_request_until_a_job_completes():
+def test_strict_rule_alerts_on_any_failure_until_job_completes():
     story = Story("mails:failures=none")
     story.run(end="failed")
     assert story.quietly(5) == [("problem", "jobs.failed")]
@@ -226,7 +228,7 @@ def test_any_failure_is_told_on_request_until_a_job_completes():
 
 
 @pytest.mark.parametrize("jobs", [1, 41, MAX_EXTRA_JOBS + 10])
-def test_retried_failures_are_not_told(jobs):
+def test_retried_failures_do_not_alert(jobs):
     story = Story("mails:failures=none")
     for _job in range(jobs):
         story.run(end="failed")
@@ -241,10 +243,10 @@ def test_the_retry_of_another_job_cancels_no_failure():
     story.run(end="failed")
     story.retry([1, 77, 78])
     assert story.round() == [("problem", "jobs.failed")]
-    assert "1 job failed" in story.told[0].finding.seen
+    assert "1 job failed" in story.notices[0].finding.seen
 
 
-def test_doctor_decides_where_events_were_missed():
+def test_falls_back_to_doctor_if_events_were_missed():
     story = Story()
     for _round in range(2):
         story.tally.mark_events_missed(story.now)
@@ -303,7 +305,7 @@ def test_a_new_error_that_grows_is_reported_where_many_jobs_always_fail(usual, s
 @pytest.mark.parametrize("end", ["failed", "delayed"])
 @pytest.mark.parametrize("has_run_before", [False, True])
 @pytest.mark.parametrize(("batch", "pause"), [(2, 1), (25, 15), (200, 60)])
-def test_a_broken_name_is_one_incident_until_it_succeeds(batch, pause, has_run_before, end):
+def test_failing_job_name_is_one_incident_until_it_succeeds(batch, pause, has_run_before, end):
     story = Story()
     for _job in range(30 if has_run_before else 0):
         story.run("invoice")
@@ -314,14 +316,14 @@ def test_a_broken_name_is_one_incident_until_it_succeeds(batch, pause, has_run_b
         story.quietly(2)
         story.steadily(pause)
         story.restart()
-    (alert,) = story.told
+    (alert,) = story.notices
     assert alert.kind == "problem"
     assert alert.finding.job_names == ("invoice",)
     assert "invoice" in alert.finding.what
     for _job in range(10):
         story.run("invoice")
     assert get_kinds(story.steadily(3)) == ["resolved"]
-    assert story.told[-1].recovery == "invoice jobs are succeeding again"
+    assert story.notices[-1].recovery == "invoice jobs are succeeding again"
 
 
 @pytest.mark.parametrize("end", ["failed", "delayed"])
@@ -333,7 +335,7 @@ def test_the_first_success_of_another_name_resolves_nothing(end):
     assert "resolved" not in get_kinds(story.steadily(30))
 
 
-def test_jobs_that_their_processor_postpones_are_not_failing_until_a_later_step_throws():
+def test_postponed_jobs_do_not_count_as_failures_until_they_throw():
     story = Story()
     story.steadily(20)
     for _job in range(100):
@@ -348,7 +350,7 @@ def test_jobs_that_their_processor_postpones_are_not_failing_until_a_later_step_
 
 @pytest.mark.parametrize("end", ["failed", "delayed"])
 @pytest.mark.parametrize("others", ["a", "ab"])
-def test_a_broken_name_outlasts_an_outage_of_the_others(others, end):
+def test_failing_job_name_stays_open_after_other_names_recover(others, end):
     story = Story()
     story.steadily(20)
     for _job in range(30):
@@ -358,7 +360,7 @@ def test_a_broken_name_outlasts_an_outage_of_the_others(others, end):
         for name in others:
             story.run(name, outcome)
         story.round(*(["jobs.retrying"] if outcome == "delayed" else []))
-    assert {notice.kind for notice in story.told} == {"problem"}
+    assert {notice.kind for notice in story.notices} == {"problem"}
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
@@ -373,13 +375,13 @@ def test_retrying_an_old_job_does_not_hide_a_new_failure(is_restarted):
     assert story.round() == [("problem", "jobs.failed")]
 
 
-@pytest.mark.parametrize(("jobs", "told"), [(1, []), (8, [("problem", "jobs.failed")])])
-def test_alerts_if_a_killed_worker_fails_several_jobs(jobs, told):
+@pytest.mark.parametrize(("jobs", "expected"), [(1, []), (8, [("problem", "jobs.failed")])])
+def test_alerts_if_a_killed_worker_fails_several_jobs(jobs, expected):
     story = Story()
     story.steadily(30)
     for _job in range(jobs):
         story.run(end="failed", error=STALLED_ERROR)
-    assert story.steadily(1) == told
+    assert story.steadily(1) == expected
 
 
 def test_suggests_no_retry_that_cannot_be_limited_to_the_failing_names():
@@ -388,6 +390,6 @@ def test_suggests_no_retry_that_cannot_be_limited_to_the_failing_names():
     for number in range(1000, 1030):
         story.run(f"invoice-{number}", "failed", error="a bug")
         story.steadily(1, jobs=20)
-    (alert,) = story.told
+    (alert,) = story.notices
     assert "queues find" in alert.finding.do
     assert "queues retry" not in alert.finding.do

@@ -16,7 +16,7 @@ from sturdis.health.watch.state import StateFolder, WatchState
 pytestmark = pytest.mark.pure
 
 
-def test_point_keeps_its_worst_round_and_gaps_are_preserved(tmp_path):
+def test_downsampling_keeps_worst_check_and_gaps(tmp_path):
     history = HistoryDatabase(tmp_path / "history.db", 60)
     history.record(
         WEEK,
@@ -49,7 +49,7 @@ def test_point_keeps_its_worst_round_and_gaps_are_preserved(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_file_stops_growing(tmp_path):
+def test_history_file_size_is_bounded(tmp_path):
     path = tmp_path / "history.db"
     sizes = []
     history = HistoryDatabase(path, 6 * HOUR)
@@ -89,7 +89,7 @@ def test_foreign_state_is_rejected_and_kept(tmp_path, state, code):
     assert (tmp_path / "state.json").read_bytes() == before
 
 
-def test_a_folder_serves_one_watcher_at_a_time(tmp_path):
+def test_directory_serves_one_watcher_at_a_time(tmp_path):
     with StateFolder(tmp_path), pytest.raises(SturdisError, match="another `sturdis watch`"):
         StateFolder(tmp_path)
     with StateFolder(tmp_path) as folder:

@@ -89,7 +89,7 @@ def site(tmp_path, mode):
 
 
 @in_both_modes
-def test_a_flush_has_only_the_count_of_the_backup_and_its_command_restores_the_jobs(site):
+def test_flush_alert_uses_backup_count_and_has_working_restore_command(site):
     site.plant("mails", 37)
     site.await_current()
     site.server.call("FLUSHALL")
@@ -106,7 +106,7 @@ def test_a_flush_has_only_the_count_of_the_backup_and_its_command_restores_the_j
 
 @in_both_modes
 @pytest.mark.parametrize("checks_before_restore", [0, 1])
-def test_a_repaired_restart_is_one_message(site, checks_before_restore):
+def test_restart_with_automatic_restore_sends_one_alert(site, checks_before_restore):
     with site.open_watcher() as watcher:
         with site.suspend_backup():
             site.come_back()
@@ -207,7 +207,7 @@ def test_a_new_watcher_merges_a_held_alert_with_its_restore(site):
     assert message["title"].endswith("] Redis restarted, and 100 lost jobs were restored")
 
 
-def test_a_single_check_holds_nothing_back(site):
+def test_single_check_does_not_delay_alerts(site):
     with site.suspend_backup(), site.open_watcher() as watcher:
         site.come_back()
         assert [notice.finding.id for notice in watcher.run_check().told] == ["server.restarted"]

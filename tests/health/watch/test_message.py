@@ -240,7 +240,7 @@ def test_a_thousand_queues_make_one_short_message():
 
 @pytest.mark.slow
 @given(st.integers(1, 12), st.integers(1, 4), st.one_of(st.just(inf), st.integers(100, 5000)))
-def test_advice_is_dropped_before_any_fact_and_that_before_any_headline(problems, queues, limit):
+def test_shortening_drops_advice_then_facts_then_headlines(problems, queues, limit):
     findings = [
         make_queue_finding(
             f"q{n}-{queue}",
@@ -266,7 +266,7 @@ def test_the_title_names_the_other_queues():
     assert message.title == "[s] mails: stuck (also: payments)"
 
 
-def test_a_digest_is_short_quiet_and_pages_nobody():
+def test_digest_is_short_and_low_priority():
     notices = [
         Notice("digest", 9, make_queue_finding(f"q{n}", replace(WORDY, id=f"id.{n // 49}")))
         for n in range(50)
@@ -281,7 +281,7 @@ def test_a_digest_is_short_quiet_and_pages_nobody():
     assert not any(map(incidents.get_incident_name, notices))
 
 
-def test_shortening_spares_commands_and_the_undo_of_a_loss():
+def test_shortening_keeps_commands_and_restore_advice():
     undo = f"sturdis restore /{'long' * 200} --only"
     loss = Notice(
         "event",
@@ -300,7 +300,7 @@ def test_shortening_spares_commands_and_the_undo_of_a_loss():
 @pytest.mark.parametrize(
     "name", ["@everyone", "<!channel>", "<@U1>", "<at>a</at>", "[a](b)", "\x1b["]
 )
-def test_a_name_stays_text(name):
+def test_escapes_markup_in_names(name):
     finding = make_queue_finding(name).revise(summary=name)
     values = AlertMessage("server", [Notice("problem", 9, finding)], name).to_dict()
     assert name not in values["title"] + values["text"]
@@ -328,7 +328,7 @@ def test_an_event_within_one_minute_has_one_time(at, period):
     assert message.summary().splitlines()[-1].startswith(f"Critical, {period} [")
 
 
-def test_a_shortened_message_points_to_no_page():
+def test_shortened_message_does_not_link_to_missing_dashboard():
     summary = AlertMessage("s", [Notice("problem", 9, WORDY)]).summary(limit=200)
     assert summary.endswith("The watcher's output has the full text.")
     assert "page" not in summary

@@ -117,7 +117,7 @@ def watcher(server, tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_names_stay_text_and_jobs_stay_private(watcher):
+def test_dashboard_escapes_names_and_hides_job_data(watcher):
     with DashboardServer(watcher, LOOPBACK, 0) as page:
         _status, overview, headers = get(page)
         links = [
@@ -238,7 +238,7 @@ def test_a_health_check_needs_no_password_and_gets_no_data(watcher):
 
 
 @pytest.mark.pure
-def test_the_page_counts_jobs_by_state_and_lists_the_unusual():
+def test_dashboard_counts_jobs_by_state_and_lists_the_unusual():
     view = WatchView(
         "t",
         60,
@@ -266,7 +266,7 @@ def test_the_page_counts_jobs_by_state_and_lists_the_unusual():
 
 
 @pytest.mark.tier("embedded")
-def test_doctor_writes_the_page_as_one_file(server, tmp_path):
+def test_doctor_writes_the_dashboard_as_one_file(server, tmp_path):
     result = sturdis("doctor", url_of(server), "--html", str(tmp_path / "ticket.html"))
     assert result.returncode == 1, result.stderr
     assert "workers.none" in result.stdout
@@ -307,7 +307,7 @@ def test_file_includes_charts_of_a_running_watcher(server, tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 @pytest.mark.tier("browser")
-def test_a_browser_draws_the_picture_within_the_policy(tmp_path):
+def test_browser_renders_picture_without_csp_violations(tmp_path):
     """`make picture` keeps what it draws."""
     picture = os.environ.get("WATCH_PICTURE") or tmp_path / "watch.png"
     with (
@@ -326,7 +326,7 @@ def test_a_browser_draws_the_picture_within_the_policy(tmp_path):
 
 
 @pytest.mark.pure
-def test_a_gap_breaks_the_line_and_marks_share_its_axis(tmp_path):
+def test_chart_shows_gaps_and_aligns_markers(tmp_path):
     history = HistoryDatabase(tmp_path / "history.db", 300)
     for hours in (18, 6):  # the watcher ran twice for three hours
         for timestamp in range(int(NOW) - hours * HOUR, int(NOW) - (hours - 3) * HOUR, 300):
@@ -418,7 +418,7 @@ def test_headline_claims_only_what_was_observed(view, headline):
         {},
     ],
 )
-def test_the_page_is_green_only_if_nothing_is_wrong_or_unseen(trouble):
+def test_dashboard_is_green_only_without_problems_or_unknowns(trouble):
     header = parse_page(
         content.render_dashboard(WatchView("t", 60, NOW, **trouble), None, NOW)
     ).find(".//header")
@@ -426,7 +426,7 @@ def test_the_page_is_green_only_if_nothing_is_wrong_or_unseen(trouble):
 
 
 @pytest.mark.pure
-def test_the_page_shows_a_scheduler_that_is_due_after_the_year_9999():
+def test_dashboard_shows_a_scheduler_that_is_due_after_the_year_9999():
     scheduler = SchedulerStats("daily", next_run=NOW + 20_000_000 * DAY)
     view = WatchView(
         "t",
@@ -441,7 +441,7 @@ def test_the_page_shows_a_scheduler_that_is_due_after_the_year_9999():
 
 
 @pytest.mark.pure
-def test_the_page_has_failed_jobs_names_schedulers_and_the_board():
+def test_dashboard_has_failed_jobs_names_schedulers_and_the_board():
     names = {
         "fine": JobStats(1200, wait=0.25, duration=3),
         HOSTILE: JobStats(1, 9, is_failing=True),
@@ -484,7 +484,7 @@ def test_unreadable_history_still_shows_findings(tmp_path):
 
 
 @pytest.mark.pure
-def test_the_archive_shows_ranges_gaps_and_the_proof():
+def test_dashboard_shows_backup_ranges_gaps_and_restore_test():
     ms = int(1000 * NOW)
     chains = [
         ArchivedChain(
@@ -520,7 +520,7 @@ def test_the_archive_shows_ranges_gaps_and_the_proof():
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_page_command_undoes_an_accident_between_rounds(tmp_path):
+def test_dashboard_command_restores_loss_between_checks(tmp_path):
     store = str(tmp_path / "store")
     file = tmp_path / "ticket.html"
     with start_server(tmp_path / "data", *SETTINGS, *archives.SETTINGS) as server:
@@ -555,7 +555,7 @@ def export_until(server, store: str, kind: type) -> None:
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_the_page_shows_exports_and_the_command_that_undoes_their_loss(tmp_path):
+def test_dashboard_shows_exports_and_restore_command(tmp_path):
     store = str(tmp_path / "store")
     with start_server(tmp_path / "data", *SETTINGS) as server:
         server.call_all(build_waiting_queue("mails", 20))

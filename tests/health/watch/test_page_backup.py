@@ -50,7 +50,7 @@ def read_summary(view):
         ),
     ],
 )
-def test_shows_each_state(overview, expected):
+def test_shows_each_backup_state(overview, expected):
     archive = backup.summarize_deployed_backup(Diagnoses("shop", [], [], backup=overview), NOW)
     assert read_summary(WatchView("shop", 60, NOW, archive=archive)) == expected
 
@@ -67,7 +67,7 @@ def test_says_that_there_is_no_backup_only_after_a_check():
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize("mode", [(), ("--exports",)], ids=["replication", "exports"])
-def test_is_as_fresh_as_the_last_check(tmp_path, mode):
+def test_backup_status_reflects_latest_check(tmp_path, mode):
     with ExitStack() as stack:
         env = AutoRestoreEnv(tmp_path, stack, mode)
         env.plant("mails", 3)

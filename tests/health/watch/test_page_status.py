@@ -50,7 +50,7 @@ def test_status_of_a_queue(changes, status):
     assert queue_table(render_page(replace(HEALTHY, **changes)))["bull:a"]["Status"] == status
 
 
-def test_a_queue_that_doctor_has_doubts_about_is_not_ok():
+def test_queue_with_doctor_note_is_not_shown_as_ok():
     root = parse_page(
         content.render_dashboard(HEALTHY, None, NOW, concerns={"bull:a": "may be stuck"})
     )
@@ -106,7 +106,7 @@ def test_outcomes_and_recent_events_are_shown(tmp_path):
         (scales.BYTES_SCALE, 2**28, ["0", "100 MiB", "200 MiB", "300 MiB"]),
     ],
 )
-def test_value_ticks_are_round_and_cover_the_data(scale, highest, labels):
+def test_axis_ticks_are_round_numbers_and_cover_the_data(scale, highest, labels):
     ticks = scale.compute_ticks(highest)
     assert list(ticks.values()) == labels
     assert max(ticks) >= highest

@@ -57,7 +57,7 @@ def build_jobs_script(jobs, name, error="", options="{}"):
 
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("package", ["bullmq-4", "bullmq"])
-def test_the_retry_in_a_resolution_spares_declined_cards(server, tmp_path, package):
+def test_suggested_retry_excludes_routine_failures(server, tmp_path, package):
     declined = build_jobs_script(1, "charge", "card declined")
     with (
         application(ExportBackupEnv(server, tmp_path / "store"), package) as app,

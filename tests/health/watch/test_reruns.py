@@ -36,7 +36,7 @@ def select_retried_jobs(advice, failures):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_retry_spares_other_failures_before_during_and_after_the_incident(seed):
+def test_suggested_retry_excludes_unrelated_failures(seed):
     random, story = Random(seed), Story()  # noqa: S311  no secret
     declined = random.choice([0.02, 0.05, 0.2, 0.35])
     share = random.choice([0.4, 1, 1])
@@ -63,7 +63,7 @@ def test_a_retry_spares_other_failures_before_during_and_after_the_incident(seed
     before = run(40, 0)
     during = run(40, share)
     after = run(60, 0)
-    *alerts, end = story.told
+    *alerts, end = story.notices
     next_incident = run(5, 1)
     of_the_bug = {job.id for job in during if job.fields[b"failedReason"] == b"a bug"}
     retried = [
@@ -86,7 +86,7 @@ def test_a_surge_of_an_everyday_error_gets_a_warning_with_its_retry(error, has_w
     story.steadily(40, 10, lambda: "failed" if random.random() < 0.1 else "completed", "declined")
     story.steadily(2, 100, lambda: "failed" if random.random() < 0.7 else "completed", error)
     story.steadily(20)
-    alert, end = story.told
+    alert, end = story.notices
     for advice in (alert.finding.do, end.retry):
         assert (CAUTIOUS_RETRY_ADVICE[1:] in advice) is has_warning
 
@@ -105,7 +105,7 @@ def test_after_missed_events_only_a_new_error_is_retried_without_a_warning(error
         story.tally.mark_events_missed(story.now)
         story.round("jobs.failing")
     story.steadily(20)
-    alert, end = story.told
+    alert, end = story.notices
     has_baseline = healthy_rounds > 0
     for advice in (alert.finding.do, end.retry):
         assert ("queues retry" in advice) is has_baseline

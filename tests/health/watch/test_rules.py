@@ -19,7 +19,7 @@ def run_with_schedulers(story, rounds, *ids, name=None):
     return notices
 
 
-def test_a_lasting_scheduler_is_missed_until_it_returns_but_not_during_a_deployment():
+def test_alerts_on_missing_scheduler_except_during_deployment():
     story = Story()
     for ids, rounds, expected in (
         (["a"], 2, []),
@@ -31,18 +31,18 @@ def test_a_lasting_scheduler_is_missed_until_it_returns_but_not_during_a_deploym
         assert run_with_schedulers(story, rounds, *ids) == expected
 
 
-@pytest.mark.parametrize(("age", "told"), [(HOUR, []), (2 * DAY, [("problem", GONE)])])
-def test_a_scheduler_that_has_come_may_go_again_on_its_first_day(age, told):
+@pytest.mark.parametrize(("age", "expected"), [(HOUR, []), (2 * DAY, [("problem", GONE)])])
+def test_removing_new_scheduler_on_first_day_does_not_alert(age, expected):
     story = Story()
     story.round()
     run_with_schedulers(story, 1, "a")
     story.now += age
-    assert run_with_schedulers(story, 1, "a") + run_with_schedulers(story, 4) == told
-    assert (GONE in story.unusual) != bool(told)
+    assert run_with_schedulers(story, 1, "a") + run_with_schedulers(story, 4) == expected
+    assert (GONE in story.unusual) != bool(expected)
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "name", "told"),
+    ("before", "after", "name", "expected"),
     [
         (["old"], ["new"], "sync", []),
         (["acme", "beta"], ["acme"], "report", []),
@@ -52,13 +52,13 @@ def test_a_scheduler_that_has_come_may_go_again_on_its_first_day(age, told):
     ],
     ids=["renamed", "customers", "numbered", "all customers", "another job"],
 )
-def test_a_removed_scheduler_is_no_alarm_if_its_job_is_still_added(before, after, name, told):
+def test_removed_scheduler_does_not_alert_if_its_job_is_still_added(before, after, name, expected):
     story = Story()
     run_with_schedulers(story, 2, *before, name=name)
-    assert run_with_schedulers(story, 5, *after, name=name) == told
+    assert run_with_schedulers(story, 5, *after, name=name) == expected
 
 
-def test_a_quiet_producer_is_only_unusual_and_not_even_that_the_next_night():
+def test_idle_producer_appears_in_digest_until_learned():
     story = Story(every=600)
     for is_unusual in (True, False):
         story.unusual = {}
@@ -75,7 +75,7 @@ def test_missed_events_are_not_a_quiet_producer():
     assert story.unusual == {}
 
 
-def test_a_required_job_is_missed_although_others_run():
+def test_alerts_on_missing_required_job_while_others_run():
     story = Story("mails:runsEvery.digest=10m")
     story.tally.record.last_completed["digest"] = 0
     assert story.steadily(11) == []
@@ -84,10 +84,10 @@ def test_a_required_job_is_missed_although_others_run():
     assert story.quietly(2) == [("resolved", "jobs.absent")]
 
 
-def test_each_missed_required_job_is_named():
+def test_lists_each_missing_required_job():
     story = Story("mails:runsEvery.digest=1m", "mails:runsEvery.report=1m")
     story.quietly(3)
-    assert story.told[0].finding.subjects == ("job named digest", "job named report")
+    assert story.notices[0].finding.subjects == ("job named digest", "job named report")
 
 
 @pytest.mark.parametrize(("name", "has_hint"), [("cleanpu", True), ("cleanup", False)])
@@ -95,7 +95,7 @@ def test_misspelled_job_name_gets_a_suggestion(name, has_hint):
     story = Story(f"mails:runsEvery.{name}=20s")
     story.run("cleanup")
     story.quietly(2)
-    assert ('Did you mean "cleanup"?' in story.told[0].finding.do) == has_hint
+    assert ('Did you mean "cleanup"?' in story.notices[0].finding.do) == has_hint
 
 
 def test_names_with_ids_are_capped_and_evict_no_real_name():
@@ -115,7 +115,7 @@ def test_names_with_ids_are_capped_and_evict_no_real_name():
     assert formats.decode(stored, QueueStatsRecord) == story.tally.record
 
 
-def test_only_jobs_of_the_last_round_count_as_settled():
+def test_only_jobs_of_the_last_check_count_as_settled():
     story = Story()
     story.add()
     story.round()

@@ -46,7 +46,7 @@ def fail_jobs(story):
 
 def recover_from_failures(story):
     fail_jobs(story)
-    story.told.clear()
+    story.notices.clear()
     story.steadily(20, jobs=20)
 
 
@@ -68,7 +68,7 @@ def test_alert_from_the_history_of_a_queue(name, incident):
     story = Story()
     story.steadily(60, jobs=20)
     incident(story)
-    require_snapshot(name, [add_details_command(story.told[0], DEFAULT_COMMANDS)], {})
+    require_snapshot(name, [add_details_command(story.notices[0], DEFAULT_COMMANDS)], {})
 
 
 def collect_notices(watcher, checks=2):
@@ -94,13 +94,13 @@ class TestOnStockServer:
             selected = [notice for notice in notices if notice.kind == kind]
             require_snapshot(name, selected, EXAMPLE_VALUES)
 
-    def test_unreachable(self, site):
+    def test_unreachable_server_alert(self, site):
         with make_watcher(site.server, site.folder, ["workers.none"]) as watcher:
             collect_notices(watcher)
             site.server.kill()
             require_snapshot("unreachable", collect_notices(watcher), EXAMPLE_VALUES)
 
-    def test_memory_full(self, site):
+    def test_full_memory_alert(self, site):
         site.server.call("CONFIG", "SET", "maxmemory", "64mb")
         with make_watcher(site.server, site.folder, ["workers.none"]) as watcher:
             collect_notices(watcher)
@@ -127,12 +127,12 @@ class TestOnStockServer:
         site.await_current()
         require_snapshot("restart-restored", collect_notices(watcher), EXAMPLE_VALUES)
 
-    def test_flush(self, site, watcher):
+    def test_flush_alert(self, site, watcher):
         site.server.call("FLUSHALL")
         wait_until(lambda: site.status()["problems"], "the backup has recorded the loss")
         require_snapshot("flush", collect_notices(watcher), EXAMPLE_VALUES)
 
-    def test_backup_stopped(self, backup_process, watcher):
+    def test_stopped_backup_alert(self, backup_process, watcher):
         backup_process.terminate()
         backup_process.wait()
         require_snapshot("backup-stopped", collect_notices(watcher), EXAMPLE_VALUES)

@@ -59,7 +59,7 @@ def simulate_rounds(pattern, step=60.0, *, has_store=False):
         ("rrr.rrr.", {}),
     ],
 )
-def test_only_previously_visible_facts_can_lose_visibility(pattern, news):
+def test_reports_lost_access_only_for_previously_readable_data(pattern, news):
     assert simulate_rounds(pattern) == news
 
 

@@ -116,7 +116,7 @@ def test_repeats_only_currently_critical_findings():
     }
 
 
-def test_standing_risk_resolves_and_alerts_again_on_return():
+def test_configuration_warning_resolves_and_alerts_again():
     assert simulate_rounds("xxxx....xxxx", RISK, 60) == {2: "risk", 6: "resolved", 10: "risk"}
     assert simulate_rounds("xxXxXXxx..", RISK) == {2: "risk", 6: "problem", 10: "resolved"}
 
@@ -153,7 +153,7 @@ def test_much_larger_loss_bypasses_the_rate_limit():
 
 
 @pytest.mark.parametrize(("now", "label"), [(True, "Restored or given up"), (False, "Resolved")])
-def test_possibly_accepted_loss_is_not_called_resolved(now, label):
+def test_possibly_accepted_loss_is_not_reported_as_resolved(now, label):
     tracked = {}
     finding = replace(RISK, id="archive", severity=Severity.CRITICAL, now=now or None)
     for timestamp, current in enumerate(([finding], [finding], [], [])):
@@ -199,7 +199,7 @@ def test_new_subject_of_an_open_finding_is_sent_once(rounds, news):
 
 @pytest.mark.parametrize("kind", [ProblemKind.SCHEDULER_DEAD, ProblemKind.SCHEDULER_OVERDUE])
 @pytest.mark.parametrize(("count", "subjects"), [(1, ("scheduler kpi",)), (90, ())])
-def test_stopped_schedulers_are_subjects_if_all_are_named(kind, count, subjects):
+def test_tracks_stopped_schedulers_individually_if_all_are_listed(kind, count, subjects):
     queue = QueueSamples(QueueSample(MAILS), QueueSample(MAILS))
     problem = QueueProblem(kind, MAILS, count, ("kpi",))
     assert diagnose_with_causes(problem, queue, MASTER, DEFAULT_COMMANDS).subjects == subjects
@@ -245,7 +245,7 @@ DOUBTFUL = ["Ended, perhaps without a cure"]
 
 
 @pytest.mark.parametrize(
-    ("name", "rounds", "told"),
+    ("name", "rounds", "expected"),
     [
         ("workers.none", ["", ""], DOUBTFUL),
         ("workers.none", ["waiting"] * 5, []),
@@ -260,8 +260,8 @@ DOUBTFUL = ["Ended, perhaps without a cure"]
         ("schedulers.dead", ["", ""], RESOLVED),
     ],
 )
-def test_resolution_requires_a_working_queue(name, rounds, told):
-    assert collect_endings(name, rounds) == told
+def test_resolution_requires_a_working_queue(name, rounds, expected):
+    assert collect_endings(name, rounds) == expected
 
 
 def test_resolution_mentions_open_problem_with_the_same_id():
@@ -299,7 +299,7 @@ def test_resolution_mentions_open_problem_with_the_same_id():
     ("pattern", "alerts"),
     [("XXxxXXxxXX", [2]), ("XXxxxxxXX", [2, 9]), ("XXxxxxx" * 4 + "xxxxxXX", [2, 9, 35])],
 )
-def test_a_server_problem_that_eases_and_relapses_is_sent_again_ever_more_rarely(pattern, alerts):
+def test_recurring_server_problem_alerts_with_backoff(pattern, alerts):
     crowded = Diagnosis(
         id="clients", severity=Severity.SERIOUS, what="few connections left", seen="", why="", do=""
     )

@@ -23,11 +23,11 @@ def work(story, rounds, arriving, fetched, *of_doctor, seconds=0.0):
 
 
 @pytest.mark.parametrize("every", [5, 60])
-@pytest.mark.parametrize(("seconds", "told"), [(120, []), (300, [("problem", "workers.none")])])
-def test_workers_may_be_away_for_a_deployment(every, seconds, told):
+@pytest.mark.parametrize(("seconds", "expected"), [(120, []), (300, [("problem", "workers.none")])])
+def test_worker_downtime_during_deployment_does_not_alert(every, seconds, expected):
     story = Story(every=every)
     story.steadily(10)
-    assert work(story, seconds // every, 4, 0, "workers.none") == told
+    assert work(story, seconds // every, 4, 0, "workers.none") == expected
 
 
 @pytest.mark.slow
@@ -40,7 +40,7 @@ def test_a_draining_backlog_belongs_to_its_outage(minutes, fetched):
     while len(story.waiting) > 3 * fetched:
         assert work(story, 1, 4, fetched, "queue.backlog") == []
     assert work(story, 30, 4, fetched) == [("resolved", "queue.backlog")]
-    problem, easing, end = story.told
+    problem, easing, end = story.notices
     assert easing.resolution_headline == "Partly resolved: workers are back"
     assert easing.note.startswith("Still open: ")
     assert end.effective_outcome == "Resolved"
@@ -66,7 +66,7 @@ def test_an_outage_ends_in_a_queue_that_is_never_empty():
     assert work(story, 40, 4, 4) == [("resolved", "workers.none"), ("resolved", "queue.backlog")]
 
 
-def test_a_burst_that_drains_is_only_unusual_and_not_even_that_the_next_night():
+def test_draining_burst_appears_in_digest_until_learned():
     story = Story()
     for is_unusual in (True, False):
         story.steadily(30)
@@ -76,14 +76,14 @@ def test_a_burst_that_drains_is_only_unusual_and_not_even_that_the_next_night():
         story.now += DAY
 
 
-@pytest.mark.parametrize(("days", "told"), [(10, []), (20, [("problem", "queue.backlog")])])
-def test_an_old_burst_raises_the_limit_for_only_15_days(days, told):
+@pytest.mark.parametrize(("days", "expected"), [(10, []), (20, [("problem", "queue.backlog")])])
+def test_an_old_burst_raises_the_limit_for_only_15_days(days, expected):
     story = Story()
     story.steadily(30)
     assert work(story, 1, 1500, 20) + work(story, 120, 4, 20) == []
     story.now += days * DAY
     work(story, 30, 4, 4)
-    assert work(story, 60, 12, 6) == told
+    assert work(story, 60, 12, 6) == expected
 
 
 @pytest.mark.slow
@@ -97,34 +97,34 @@ def test_an_old_burst_raises_the_limit_for_only_15_days(days, told):
     ],
     ids=["hangs", "fewer workers", "slow jobs", "overload"],
 )
-def test_a_queue_that_stays_behind_is_told_each_time(arriving, fetched, seconds, minutes, words):
+def test_alerts_each_time_queue_falls_behind(arriving, fetched, seconds, minutes, words):
     story = Story()
     for _time in range(2):
         work(story, 80, 4, 4, seconds=1)
         assert work(story, minutes, arriving, fetched, seconds=seconds) == [
             ("problem", "queue.backlog")
         ]
-        assert words in story.told[-1].finding.what
+        assert words in story.notices[-1].finding.what
         assert work(story, 60, arriving, fetched, seconds=seconds) == []
         assert work(story, 60, 4, 50, seconds=1) == [("resolved", "queue.backlog")]
 
 
-def test_doctor_explains_a_standstill_and_a_stop_makes_it_more_urgent():
+def test_slow_queue_alert_has_cause_and_escalates_when_queue_stops():
     story = Story()
     work(story, 30, 4, 4, seconds=1)
     assert work(story, 10, 4, 0, "workers.busy") == [("problem", "workers.busy")]
     assert work(story, 10, 4, 0, "workers.none") == [("problem", "workers.none")]
     assert work(story, 10, 4, 50) == [("resolved", "workers.none")]
-    assert len({notice.key for notice in story.told}) == 1
+    assert len({notice.key for notice in story.notices}) == 1
 
 
-def test_a_pause_is_told_once_jobs_are_late():
+def test_alerts_on_paused_queue_once_jobs_are_late():
     story = Story()
     assert work(story, 9, 4, 0, "queue.paused") == []
     assert work(story, 2, 4, 0, "queue.paused") == [("problem", "queue.paused")]
 
 
-def test_a_long_job_that_holds_up_few_others_is_no_alarm():
+def test_long_job_that_holds_up_few_others_does_not_alert():
     story = Story()
     work(story, 30, 1, 1, seconds=1)
     assert work(story, 3, 1, 0) + work(story, 30, 0, 0, "workers.busy", "jobs.overlong") == []
@@ -147,13 +147,15 @@ def test_the_backlog_of_failing_jobs_belongs_to_their_incident():
             story.add()
         story.work("failed", seconds=MINUTE)
         story.round("queue.backlog", after=0)
-    assert [notice.finding.id for notice in story.told] == ["jobs.failing"]
+    assert [notice.finding.id for notice in story.notices] == ["jobs.failing"]
 
 
-@pytest.mark.parametrize(("limit", "told"), [("2m", [("problem", "queue.backlog")]), ("1d", [])])
-def test_an_expected_wait_replaces_the_usual_one(limit, told):
+@pytest.mark.parametrize(
+    ("limit", "expected"), [("2m", [("problem", "queue.backlog")]), ("1d", [])]
+)
+def test_max_wait_rule_overrides_baseline(limit, expected):
     story = Story(f"mails:maxWait={limit}")
-    assert work(story, 60, 12, 6, "queue.backlog") == told
+    assert work(story, 60, 12, 6, "queue.backlog") == expected
 
 
 @pytest.mark.parametrize("arriving", [0, 4])
@@ -173,7 +175,7 @@ def test_a_short_rate_limit_is_reported_only_if_it_never_ends():
     story.limited_seconds = 5 * MINUTE
     assert work(story, 1, 50, 0) + work(story, 60, 0, 0) == []
     assert work(story, 15, 0, 0) == [("problem", "queue.backlog")]
-    assert "rate limit" in story.told[0].finding.do
+    assert "rate limit" in story.notices[0].finding.do
 
 
 @pytest.mark.slow
@@ -186,7 +188,7 @@ def test_a_daily_backlog_that_keeps_getting_longer_is_not_learned(growth, is_rep
         work(story, rush, 2, 1)
         work(story, 3, 1, rush)
         story.now += DAY
-    assert bool(story.told) is is_reported
+    assert bool(story.notices) is is_reported
 
 
 def test_a_gradual_slowdown_is_compared_with_the_time_before_it():
@@ -209,12 +211,12 @@ def test_an_incident_does_not_change_the_usual_wait_or_run_time(fetched, seconds
     story.restart()
     work(story, 30, 4, 20, seconds=1)
     kinds = ["problem", "resolved", "resolved"] if cause else ["problem", "resolved"]
-    assert [notice.kind for notice in story.told] == kinds
+    assert [notice.kind for notice in story.notices] == kinds
     assert story.activity.names["mail"].wait == pytest.approx(usual.wait, abs=1)
     assert story.activity.names["mail"].duration == pytest.approx(usual.duration, abs=0.1)
 
 
-def test_an_outage_ends_although_every_round_sees_a_job_that_was_just_added():
+def test_outage_ends_although_every_check_sees_a_job_that_was_just_added():
     story = Story()
     story.steadily(30)
     work(story, 10, 4, 0, "workers.none")
@@ -224,7 +226,7 @@ def test_an_outage_ends_although_every_round_sees_a_job_that_was_just_added():
         story.now += MINUTE
         story.add()
         story.round(after=0)
-    assert [notice.kind for notice in story.told] == ["problem", "resolved"]
+    assert [notice.kind for notice in story.notices] == ["problem", "resolved"]
 
 
 def test_batches_of_slow_jobs_are_one_incident_until_the_jobs_are_fast_again():
@@ -233,7 +235,7 @@ def test_batches_of_slow_jobs_are_one_incident_until_the_jobs_are_fast_again():
     for _batch in range(4):
         work(story, 1, 50, 0)
         work(story, 100, 0, 2, seconds=30)
-    assert [notice.kind for notice in story.told] == ["problem"]
+    assert [notice.kind for notice in story.notices] == ["problem"]
     assert work(story, 4, 4, 4, seconds=1) == [("resolved", "queue.backlog")]
 
 
@@ -256,7 +258,7 @@ def test_alerts_on_a_backlog_behind_lifo_jobs(fetched):
         for _job in range(fetched):
             story.work()
         story.round(after=1)
-    assert [notice.finding.id for notice in story.told] == ["queue.backlog"]
+    assert [notice.finding.id for notice in story.notices] == ["queue.backlog"]
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -269,7 +271,7 @@ def test_alerts_on_a_backlog_while_another_job_name_fails(seed):
         story.waiting.insert(0, story.waiting.pop())
         story.work("failed")
         work(story, 1, 8, 8 if minute < 20 else random.randint(2, 4), seconds=1)
-    assert [notice.finding.id for notice in story.told] == ["jobs.name_failing", "queue.backlog"]
+    assert [notice.finding.id for notice in story.notices] == ["jobs.name_failing", "queue.backlog"]
 
 
 @pytest.mark.parametrize(
@@ -286,4 +288,4 @@ def test_failures_replace_a_backlog_alert_only_if_they_are_reported(ignored_ids,
         for _job in range(3):
             story.work("failed")
         story.round()
-    assert [notice.finding.id for notice in story.told] == [expected]
+    assert [notice.finding.id for notice in story.notices] == [expected]

@@ -149,7 +149,7 @@ def test_failover_is_reported_without_a_loss(server, tmp_path):
         (("DEL", "bull:mails:wait"), ("event", "jobs.lost", "mails")),
     ],
 )
-def test_the_command_in_the_message_undoes_an_accident(server, tmp_path, accident, event):
+def test_command_in_alert_restores_deleted_jobs(server, tmp_path, accident, event):
     server.call_all(build_waiting_queue("mails", 20))
     store = str(tmp_path / "store")
     with (
@@ -169,14 +169,14 @@ def test_the_command_in_the_message_undoes_an_accident(server, tmp_path, acciden
         do = watching.view.told[0].finding.do
         assert watching.view.archive.chains
         assert re.search("sturdis restore (file://)?/", do.partition(" --")[0])
-        assert ("problem", "archive", "") not in poll_notices(watching, 2), "the loss is told once"
+        assert ("problem", "archive", "") not in poll_notices(watching, 2), "the loss is sent once"
         assert event[2] or "archive" in {finding.id for finding in watching.view.findings}
         run_printed_command(do.splitlines()[1] + " --yes")
     assert server.call("LLEN", "bull:mails:wait") == 21
 
 
 @pytest.mark.slow
-def test_undo_command_includes_the_archive_key(server, tmp_path):
+def test_undo_command_includes_the_backup_key(server, tmp_path):
     server.call_all(build_waiting_queue("mails", 20))
     key = Key(tmp_path / "key")
     store = str(tmp_path / "store")
@@ -200,7 +200,7 @@ def test_undo_command_includes_the_archive_key(server, tmp_path):
 
 
 @pytest.mark.slow
-def test_message_and_restore_say_to_start_a_stopped_archiver_first(server, tmp_path):
+def test_message_and_restore_say_to_start_a_stopped_backup_process_first(server, tmp_path):
     server.call_all(build_waiting_queue("mails", 20))
     store = str(tmp_path / "store")
     warnings = []
@@ -222,7 +222,7 @@ def test_message_and_restore_say_to_start_a_stopped_archiver_first(server, tmp_p
     assert server.call("LLEN", "bull:mails:wait") == 20
 
 
-def test_the_command_in_the_message_undoes_an_empty_restart(server, tmp_path):
+def test_command_in_alert_restores_jobs_after_empty_restart(server, tmp_path):
     server.call_all(build_waiting_queue("mails", 20))
     store = str(tmp_path / "store")
     with make_watcher(server, tmp_path, ["workers.none"], archive=store) as watching:
@@ -309,7 +309,7 @@ def test_ignores_failures_from_before_the_watch(server, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
-def test_the_end_counts_the_jobs_in_backoff_and_its_command_runs_them_all(server, tmp_path):
+def test_resolution_counts_jobs_in_backoff_and_promotes_them(server, tmp_path):
     in_backoff = "{ attempts: 3, backoff: 3600000 }"
     with (
         application(ExportBackupEnv(server, tmp_path / "store")) as app,
@@ -390,7 +390,7 @@ def test_short_lived_jobs_hide_no_drain_and_count_once(server, tmp_path, package
 @pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("by_exports", [False, True], ids=["stream", "exports"])
-def test_message_commands_undo_every_deletion_of_a_round(server, tmp_path, by_exports):
+def test_alert_commands_restore_every_deletion_in_one_check(server, tmp_path, by_exports):
     backup_env = ExportBackupEnv(server, tmp_path / "store")
     store = backup_env.export if by_exports else lambda: archives.wait_until_stored(server)
     with (
@@ -420,7 +420,7 @@ def test_message_commands_undo_every_deletion_of_a_round(server, tmp_path, by_ex
 
 
 @pytest.mark.slow
-def test_deleting_the_stuck_jobs_is_not_called_resolved(server, tmp_path):
+def test_deleting_the_stuck_jobs_is_not_reported_as_resolved(server, tmp_path):
     server.call_all(build_waiting_queue("mails", 3))
     with make_watcher(server, tmp_path) as watching:
         poll_notices(watching, 2)
@@ -441,7 +441,7 @@ def test_sampled_finding_resolves_only_after_a_full_check(server, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_round_scans_a_slice_and_still_finds_a_new_queue(server, tmp_path):
+def test_incremental_scan_finds_new_queue(server, tmp_path):
     keys = 5 * known_queues.SCAN_SLICE_SIZE
     server.call_all([("DEBUG", "POPULATE", keys), *build_waiting_queue("old", 1)])
 

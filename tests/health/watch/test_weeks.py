@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.pure, pytest.mark.slow]
 @pytest.mark.parametrize(
     ("application", "seed"), [("shop", 11), ("assistant", 11), ("bookings", 11)]
 )
-def test_a_first_week_is_quiet_and_its_incidents_are_told(application, seed):
+def test_first_week_reports_incidents_with_few_false_alerts(application, seed):
     score = trial(application, seed, weeks=1)
     assert len(score.false_alarms) <= 3, score.false_alarms  # the goal is for the mean of many
     assert figures([score], weeks=1).alarms_each <= 1.25
@@ -31,7 +31,7 @@ def test_reports_overlapping_incidents_with_lifo_and_priorities():
         assert not result.is_large or len(result.alarms) == 1, result
 
 
-def test_every_job_that_fails_for_good_is_counted_in_a_digest():
+def test_digest_counts_every_permanently_failed_job():
     worlds = {name: rest for name, *rest in generate("office", 13, 1)}
     _healthy, world, absences = worlds["webhooks"]
     end = START + WEEK

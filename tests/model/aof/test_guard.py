@@ -41,13 +41,13 @@ def test_truncates_only_interrupted_writes(scan):
 @pytest.mark.parametrize(
     "tail", [tail for tail in TailKind if tail not in {TailKind.NONE, TailKind.CORRUPT}]
 )
-def test_an_earlier_file_is_never_cut(tail):
+def test_truncates_only_the_last_file(tail):
     with pytest.raises(DataError) as exc_info:
         guard.plan_truncation("incr", AofScanResult(10, 5, tail, 10), last=False)
     assert exc_info.value.code == "data.torn_earlier"
 
 
-def test_recognises_temporary_files():
+def test_recognizes_temporary_files():
     temporary = {
         "temp-rewriteaof-12.aof",
         "temp-rewriteaof-bg-12.aof",

@@ -26,7 +26,7 @@ units = st.lists(commands | transactions, max_size=6)
 
 @pytest.mark.slow
 @given(units, st.booleans())
-def test_units_are_found_where_they_were_written(written, stamped):
+def test_finds_offsets_of_commands_and_transactions(written, stamped):
     stamp = b"#TS:1764000000\r\n" if stamped else b""
     spans = parse_layout(b"".join(stamp + unit for unit in written)).units
     content = b"".join(stamp + unit for unit in written)
@@ -51,7 +51,7 @@ def test_frame_is_all_bytes_except_arguments(words):
     ) == b"".join(words)
 
 
-def test_the_unit_of_a_byte_is_its_transaction():
+def test_maps_byte_offset_to_its_transaction():
     content = encode_command([b"SET", b"a", b"1"]) + MULTI + encode_command([b"INCR", b"n"]) + EXEC
     parsed = parse_layout(content)
     start = len(encode_command([b"SET", b"a", b"1"]))

@@ -23,7 +23,7 @@ SETTINGS = re.compile(
 @pytest.mark.parametrize(
     "copy", ["examples/bullmq/roundtrip.mjs", "src/sturdis/drill/load/load.mjs"]
 )
-def test_our_programs_use_the_printed_connection(copy):
+def test_bundled_programs_use_recommended_connection_options(copy):
     printed = SETTINGS.findall(
         connection.render_javascript(AppConnectionInfo(address.parse("redis://h")))
     )
@@ -84,7 +84,7 @@ def test_variables_name_the_secret_of_a_deployment_and_no_password():
 
 
 @pytest.mark.parametrize("sentinels", [None, SENTINELS])
-def test_recommends_only_releases_whose_workers_do_not_hang(sentinels):
+def test_recommends_only_versions_whose_workers_do_not_hang(sentinels):
     login = AppConnectionInfo(address.parse("redis://h"), sentinels=sentinels)
     first_line = connection.render_typescript(login).partition("\n")[0]
     recommended = set(re.findall(r"([0-9.]+)\+", first_line))

@@ -40,7 +40,7 @@ def find_uncovered_searches(path: Path) -> set[str]:
 
 
 @pytest.mark.slow
-def test_no_verb_searches_without_coverage():
+def test_every_queue_search_reports_coverage():
     searches = {
         str(path.relative_to(SOURCE)): names
         for path in SOURCE.rglob("*.py")
@@ -50,7 +50,7 @@ def test_no_verb_searches_without_coverage():
     assert searches.keys() == {"access/metrics/source.py", "former/searches.py"}
 
 
-def test_every_gap_makes_a_coverage_incomplete_and_is_named():
+def test_every_gap_is_reported_and_makes_coverage_incomplete():
     assert SearchCoverage(keys=7, keys_searched=7).is_complete
     gaps = {
         "only 1,000 of 2,000 keys were searched": SearchCoverage(keys=2000, keys_searched=1000),

@@ -111,7 +111,7 @@ def test_reports_leftovers_of_older_versions():
     )
 
 
-def test_a_name_with_a_colon_names_its_own_queue_and_workers():
+def test_queue_name_with_colon_matches_its_own_workers():
     """Bull and BullMQ 1 to 4 allow one; nothing in the keys says where the prefix ends."""
     queue = queues.queue_from_key(b"bull:a:b:meta")
     assert queue is not None

@@ -68,7 +68,7 @@ def test_errors_that_differ_only_in_values_have_one_signature(template, values):
         ('[\n  {{\n    "code": "{}"\n  }}\n]', ["invalid_type", "too_small"]),
     ],
 )
-def test_statuses_codes_and_names_stay(template, values):
+def test_signature_keeps_status_codes_and_names(template, values):
     for value in values:
         assert value in compute_signature(template.format(value))
     assert len({signature_id(template.format(value)) for value in values}) == len(values)

@@ -59,7 +59,7 @@ def test_without_a_checksum_the_records_are_read(server):
 
 
 @pytest.mark.parametrize("server", EMBEDDED_ONLY)
-def test_an_unknown_type_is_not_called_damaged(server):
+def test_unknown_type_is_not_reported_as_damaged(server):
     data = bases.write(server).jobs
     unknown = data[:-9] + b"\x40\x03key" + data[-9:-8] + bytes(8)
     verdict = verify(unknown)

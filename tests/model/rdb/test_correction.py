@@ -54,7 +54,7 @@ def test_up_to_three_bytes_are_restored(server, commands):
 @pytest.mark.slow
 @pytest.mark.parametrize("server", EMBEDDED_ONLY)
 @pytest.mark.parametrize("kind", KINDS)
-def test_other_damage_is_left_as_it_is(server, kind):
+def test_does_not_correct_larger_damage(server, kind):
     damaged = KINDS[kind](bases.write(server).jobs, make_rng(2))
     file = to_mmap(damaged)
     assert correct(file) is None

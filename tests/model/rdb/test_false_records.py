@@ -89,7 +89,7 @@ def test_the_name_of_a_lost_first_key_is_evidence_of_the_database(first_key, kep
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [5, 22])
-def test_a_stale_page_invents_no_key_and_mixes_no_jobs(seed):
+def test_stale_page_creates_no_false_keys_or_mixed_jobs(seed):
     """In these files, each mixed record leaves a trace: binary text, or a false record after it.
 
     With other seeds, two halves can form a valid job. docs/repair.md lists that as a limit.

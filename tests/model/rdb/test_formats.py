@@ -143,7 +143,7 @@ def test_unknown_records_are_found_where_reading_never_resumes():
 
 @pytest.mark.parametrize("header", [b"REDIS0016", b"VALKEY081"])
 @pytest.mark.parametrize("end", [b"", b"another checksum"])
-def test_newer_format_is_never_called_damaged(header, end):
+def test_newer_format_is_never_reported_as_damaged(header, end):
     data = rdb(header, SELECT_0, record(0, b"k", b"\xc4 a new compression")) + end
     verdict = verify(data, by_records=True)
     assert verdict.intact

@@ -354,7 +354,7 @@ def test_rdb_without_its_first_page_gets_a_loadable_version(server):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", EMBEDDED_ONLY)
-def test_a_page_of_an_older_rdb_is_recognised_by_its_keys(server):
+def test_page_of_an_older_rdb_is_recognized_by_its_keys(server):
     """A disk that lost a write returns what stood there before.
 
     One record may begin in the one RDB and end in the other so well that nothing shows it.

@@ -100,7 +100,7 @@ def format_series_value(value: float | None) -> str:
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server_path", SERVERS)
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_fault_fires_its_alert(server_path, fault, tmp_path):
+def test_each_fault_triggers_its_alert(server_path, fault, tmp_path):
     bring, expected = FAULTS[fault]
     with run_with_exporter(tmp_path / "data", server_path, *DEAF_TO_LIMITS) as (server, metrics):
         before = scrape(metrics)
@@ -112,7 +112,7 @@ def test_a_fault_fires_its_alert(server_path, fault, tmp_path):
 @pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.parametrize("server_path", SERVERS)
-def test_more_connections_than_the_threshold_fire(server_path, tmp_path):
+def test_alerts_above_connection_threshold(server_path, tmp_path):
     with (
         run_with_exporter(tmp_path / "data", server_path) as (server, metrics),
         contextlib.ExitStack() as on,
@@ -138,7 +138,7 @@ def test_restart_loop_fires_at_five_starts(server_path, tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier("compiler")
 @pytest.mark.tier("redis-server")
-def test_a_slow_disk_fires(tmp_path):
+def test_alerts_on_slow_disk(tmp_path):
     slow = slow_disk.library(tmp_path, "fdatasync", 2500)
     redis = str(shutil.which("redis-server"))
     with run_with_exporter(tmp_path / "data", redis, "env", f"LD_PRELOAD={slow}") as (

@@ -56,7 +56,7 @@ def test_reports_failing_case(tmp_path):
         assert_cases_fire([*CASES[:2], wrong], tmp_path)
 
 
-def test_thresholds_come_from_the_spec(tmp_path):
+def test_thresholds_come_from_the_config(tmp_path):
     thresholds = Thresholds(connections=7, memory_percent=57, waiting_jobs=4)
     spec = Spec(monitoring=Monitoring(queues=alert_cases.QUEUES, thresholds=thresholds))
     above = {"redis_memory_used_bytes": "571x200"}
@@ -123,7 +123,7 @@ ARCHIVED = Spec(archive=Archive(store="s3://jobs/redis"), tools=Tools(image="stu
 
 
 @pytest.mark.slow
-def test_alerts_on_archive_unproven_for_two_days(tmp_path):
+def test_alerts_on_backup_untested_for_two_days(tmp_path):
     (group,) = get_rule_groups(ARCHIVED)
     rules = [rule for rule in group["rules"] if rule["alert"] == "RedisArchiveUnproven"]
     created = {'kube_cronjob_created{cronjob="redis-proof"}': "0x6200"}
@@ -144,7 +144,7 @@ def test_alerts_on_archive_unproven_for_two_days(tmp_path):
     promtool.assert_fires([{**group, "rules": rules}], trials, tmp_path)
 
 
-def test_alerts_on_never_archived_server(tmp_path):
+def test_alerts_on_never_backed_up_server(tmp_path):
     spec = ARCHIVED
     behind = {"RedisArchiveBehind": get_alert_labels("RedisArchiveBehind", spec)}
     trials = [
@@ -207,7 +207,7 @@ def test_two_deployments_in_one_prometheus_do_not_mix(other, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", [Spec(), SPEC], ids=["defaults", "with-queues"])
-def test_promtool_finds_no_fault_with_the_rules(spec, tmp_path):
+def test_rules_pass_promtool_check(spec, tmp_path):
     rules = [alert.to_rule() for alert in monitoring.build_alerts(spec)]
     assert promtool.check(rules, tmp_path) == ""
     assert "parse error" in promtool.check([rules[0] | {"expr": "redis_up =="}], tmp_path)

@@ -106,7 +106,7 @@ def test_script_detects_files_changed_after_inspection(sh, tmp_path, change, is_
     assert sh(examine, change, compare) == [str(is_same)]
 
 
-def test_the_script_accepts_the_same_proofs(sh):
+def test_script_and_python_agree_when_data_can_be_replaced(sh):
     def command(source, member):
         stamp = source.code.rpartition("position 1 ")[2] if source else ""
         line = election_table.line(member.state, *member.position, int(member.is_exact))
@@ -188,7 +188,7 @@ def test_copy_kept_by_a_pod_opens_without_a_named_server(sh, tmp_path):
         assert up.cli("get", "job").strip() == "kept"
 
 
-def test_held_files_survive_replacement(sh, tmp_path):
+def test_hard_linked_files_survive_resync(sh, tmp_path):
     parts = tmp_path / "data" / guard.AOF_DIRNAME
     parts.mkdir(parents=True)
     (parts / "a.1.incr.aof").write_text("early")

@@ -101,7 +101,7 @@ def test_ignores_malformed_edited_files(text):
 @pytest.mark.slow
 @given(files())
 @settings(max_examples=25)
-def test_images_in_a_tree_match_the_specs(file):
+def test_images_in_a_tree_match_the_config_files(file):
     root = f"{trees.APPS_DIR}/{file.base.spec.name}"
     expected = {"base": engine_image(file.base.spec)}
     for name, deployment in file.environments.items():

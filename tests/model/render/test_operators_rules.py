@@ -142,7 +142,7 @@ def test_sentinels_monitor_only_their_own_master():
     ],
 )
 @pytest.mark.parametrize("form", operators.RENDERERS)
-def test_rejects_unsupported_spec_keys(form, spec, why):
+def test_rejects_unsupported_config_keys(form, spec, why):
     with pytest.raises(UsageError) as error:
         operators.RENDERERS[form](spec)
     assert why in error.value.why
@@ -190,7 +190,7 @@ def test_every_container_meets_pod_security_restricted():
             assert context["capabilities"] == {"drop": ["ALL"]}
 
 
-def test_pods_follow_spec_scheduling_and_fit_a_quota():
+def test_pods_follow_config_scheduling_and_fit_a_quota():
     for resource, containers in collect_pod_specs(Spec(pod=PLACED)):
         assert resource["nodeSelector"] == {"pool": "redis"}
         assert resource["tolerations"] == [{"key": "redis", "operator": "Exists"}]
@@ -216,7 +216,7 @@ def test_labels_reach_the_pods_unless_the_operator_selects_by_them():
 
 
 @pytest.mark.parametrize("form", operators.RENDERERS)
-def test_an_archive_that_is_not_rendered_is_named(form):
+def test_warns_if_backup_is_not_rendered(form):
     costs = operators.RENDERERS[form](Spec(archive=Archive(store="s3://bucket/jobs"))).costs
     assert any(cost.startswith("not rendered") and "archive" in cost for cost in costs)
 

@@ -22,7 +22,7 @@ def render_pod_spec(text: str) -> Any:
     return render_manifests(text)["statefulset.yaml"]["spec"]["template"]["spec"]
 
 
-def test_the_pod_runs_where_the_spec_says():
+def test_pod_runs_where_the_config_says():
     pod = render_pod_spec("""\
 pod:
   nodeSelector: {disk: ssd}
@@ -61,7 +61,7 @@ def test_lost_node_toleration_precedes_the_catch_all(profile):
 
 
 @pytest.mark.parametrize("file", ["archive.yaml", "watch.yaml"])
-def test_archiver_and_watch_leave_lost_nodes_and_avoid_servers(file):
+def test_backup_process_and_watch_leave_lost_nodes_and_avoid_servers(file):
     rendered = render_manifests("""\
 archive: {store: "s3://jobs/prod"}
 monitoring: {watch: {secret: urls}}
@@ -90,7 +90,7 @@ def test_server_cpu_limit_gives_every_container_one():
         assert container["resources"]["limits"]["cpu"]
 
 
-def test_spec_labels_and_annotations_reach_every_object():
+def test_config_labels_and_annotations_reach_every_object():
     manifests = render_manifests(
         "labels: {release: monitoring}\nannotations: {example.com/team: jobs}"
     )

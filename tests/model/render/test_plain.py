@@ -97,7 +97,7 @@ def test_comments_explain_the_probes_and_maxmemory_with_the_rendered_values(more
         ("environments: {prod: {topology: sentinel}}", "environments.prod.topology"),
     ],
 )
-def test_a_key_that_needs_more_names_the_profile(line, key):
+def test_unsupported_key_suggests_full_profile(line, key):
     with pytest.raises(SpecError) as exc_info:
         read(f"profile: plain\n{line}")
     assert f"line 2: {key}: profile: plain does not include" in exc_info.value.why
@@ -202,7 +202,7 @@ def test_any_password_works_and_is_on_no_command_line(server, shell, tmp_path, c
 @pytest.mark.slow
 @pytest.mark.tier("new-exporter")
 @pytest.mark.parametrize(("server", "shell"), shells.IMAGES)
-def test_a_new_exporter_is_refused_no_command(server, shell, tmp_path):
+def test_newer_exporter_has_all_required_permissions(server, shell, tmp_path):
     container = Container(server, shell, tmp_path, secret="auth")
     with container.running(), container.link(password=PASSWORDS["REDISCLI_AUTH"]) as admin:
         assert_new_exporter_is_never_refused(
@@ -288,7 +288,7 @@ def find_harmful_truncations(container, seed, count):
 @pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.parametrize(("server", "shell"), shells.IMAGES)
-def test_a_torn_write_costs_no_later_one(server, shell, tmp_path, request):
+def test_torn_write_loses_no_later_writes(server, shell, tmp_path, request):
     """The four servers share 100 cuts."""
     container = Container(server, shell, tmp_path, secret=None)
     assert find_harmful_truncations(container, request.node.name, 25) == []
@@ -296,7 +296,9 @@ def test_a_torn_write_costs_no_later_one(server, shell, tmp_path, request):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("server", "shell"), shells.IMAGES)
-def test_only_a_torn_file_is_loaded_twice_and_damage_is_left_alone(server, shell, tmp_path, capfd):
+def test_loads_only_torn_file_twice_and_does_not_modify_damaged_file(
+    server, shell, tmp_path, capfd
+):
     container = Container(server, shell, tmp_path, secret="auth")
     # The first load must not begin a rewrite, whose new file would make the torn one fatal.
     container.manifest["command"].append("--auto-aof-rewrite-min-size 1")

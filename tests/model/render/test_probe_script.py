@@ -39,14 +39,14 @@ class Probe:
         self._shell = shell
         self._script = folder / "probe.sh"
         self._script.write_text(render_probe_script(port))
-        self.told = ""
+        self.output = ""
 
     def ask(self, what: str, password: str | None = None) -> bool:
         """Ask once."""
         environ = {} if password is None else {"REDISCLI_AUTH": password}
         result = self._shell.run(self._script, what, environ=environ)
         assert result.returncode != 2
-        self.told = result.stdout
+        self.output = result.stdout
         return result.returncode == 0
 
     def both(self, password: str | None = None) -> tuple[bool, bool]:
@@ -55,7 +55,7 @@ class Probe:
 
     def wait_for(self, expected: tuple[bool, bool], password: str | None = None) -> None:
         """Return when both are as expected; a probe may run out of time on a busy machine."""
-        wait_until(lambda: self.both(password) == expected, f"{expected}, not {self.told}")
+        wait_until(lambda: self.both(password) == expected, f"{expected}, not {self.output}")
 
 
 @contextlib.contextmanager
@@ -71,7 +71,7 @@ def start_server_with_probe(
 def test_pong_is_alive_and_ready(server, shell, tmp_path):
     with start_server_with_probe(shell, tmp_path, server) as (_running, probe):
         probe.wait_for(ALIVE_AND_READY)
-        assert probe.told == "PONG\n"
+        assert probe.output == "PONG\n"
         probe.wait_for(ALIVE_AND_READY, "not asked for")
 
 
@@ -84,11 +84,11 @@ def test_a_password_is_read_from_the_environment(server, shell, tmp_path):
         probe,
     ):
         probe.wait_for(ALIVE)
-        assert probe.told.startswith("NOAUTH ")
+        assert probe.output.startswith("NOAUTH ")
         probe.wait_for(ALIVE, "a wrong one")
-        assert "WRONGPASS" in probe.told
+        assert "WRONGPASS" in probe.output
         probe.wait_for(ALIVE_AND_READY, "the right one")
-        assert probe.told == "PONG\n"
+        assert probe.output == "PONG\n"
 
 
 @pytest.mark.slow
@@ -106,7 +106,7 @@ def test_a_server_that_loads_is_alive_and_not_ready(server, shell, tmp_path):
         probe,
     ):
         probe.wait_for(ALIVE)
-        assert probe.told.startswith("LOADING ")
+        assert probe.output.startswith("LOADING ")
 
 
 @pytest.mark.slow
@@ -119,7 +119,7 @@ def test_a_server_that_refuses_writes_is_alive_and_ready(server, shell, tmp_path
         running.call("BGSAVE")
         wait_until(lambda: has_failed_snapshot(running), "the failed snapshot")
         probe.wait_for(ALIVE_AND_READY)
-        assert probe.told.startswith("MISCONF ")
+        assert probe.output.startswith("MISCONF ")
 
 
 def has_failed_snapshot(running: Server) -> bool:
@@ -139,7 +139,7 @@ def test_a_server_that_runs_a_script_is_alive_and_ready(server, shell, tmp_path)
         caller.sendall(b'EVAL "while true do end" 0\r\n')
         wait_until(lambda: isinstance(running.call("PING"), ErrorReply), "BUSY")
         probe.wait_for(ALIVE_AND_READY)
-        assert probe.told.startswith("BUSY ")
+        assert probe.output.startswith("BUSY ")
         running.call("SCRIPT", "KILL")
 
 
@@ -152,7 +152,7 @@ def test_a_replica_without_its_primary_is_alive_and_not_ready(server, shell, tmp
         probe,
     ):
         probe.wait_for(ALIVE)
-        assert probe.told.startswith("MASTERDOWN ")
+        assert probe.output.startswith("MASTERDOWN ")
 
 
 @pytest.mark.slow
@@ -161,7 +161,7 @@ def test_probe_works_without_ping_permission(server, shell, tmp_path):
     with start_server_with_probe(shell, tmp_path, server) as (running, probe):
         running.call("ACL", "SETUSER", "default", "-ping")
         probe.wait_for(ALIVE)
-        assert probe.told.startswith("NOPERM ")
+        assert probe.output.startswith("NOPERM ")
 
 
 @pytest.mark.slow
@@ -174,7 +174,7 @@ def test_server_at_maxclients_is_alive_and_not_ready(password, server, shell, tm
     ):
         conn.call("CONFIG", "SET", "maxclients", 1)
         probe.wait_for(ALIVE, password)
-        assert "max number of clients" in probe.told
+        assert "max number of clients" in probe.output
 
 
 @one_server
@@ -182,7 +182,7 @@ def test_stopped_server_fails_both_probes(server, shell, tmp_path):
     with start_server_with_probe(shell, tmp_path, server) as (running, probe):
         running.kill()
         assert probe.both() == NEITHER
-        assert "refused" in probe.told
+        assert "refused" in probe.output
         assert probe.both("any") == NEITHER
 
 
@@ -192,7 +192,7 @@ def test_frozen_server_fails_both_probes_in_time(server, shell, tmp_path):
     with start_server_with_probe(shell, tmp_path, server) as (running, probe):
         running.process.send_signal(signal.SIGSTOP)
         assert not probe.ask("alive")
-        assert probe.told == f"no reply within {round(liveness.PROBE_SECONDS) - 1} s\n"
+        assert probe.output == f"no reply within {round(liveness.PROBE_SECONDS) - 1} s\n"
         running.process.send_signal(signal.SIGCONT)
         assert probe.ask("alive")
 

@@ -106,7 +106,7 @@ def test_per_node_proxy_of_a_single_server_needs_no_secret(profile):
 
 
 @pytest.mark.parametrize(("ready", "verdict"), [(5, Verdict.PASS), (4, Verdict.WARN)])
-def test_verify_wants_a_proxy_on_each_node(ready, verdict):
+def test_verify_requires_proxy_on_each_node(ready, verdict):
     live = {get_ref(manifest): manifest for manifest in objects.deployment(EVERY_NODE).values()}
     status = {"numberReady": ready, "desiredNumberScheduled": 5}
     live[Ref(DAEMON_SET, "redis-proxy", "redis")]["status"] = status
@@ -114,7 +114,7 @@ def test_verify_wants_a_proxy_on_each_node(ready, verdict):
 
 
 @pytest.mark.parametrize(
-    ("nodes", "verdict", "told"),
+    ("nodes", "verdict", "expected"),
     [
         ("abc", Verdict.PASS, "redis-2 on c"),
         ("aba", Verdict.WARN, "redis-0 and redis-2 run on node a"),
@@ -122,9 +122,9 @@ def test_verify_wants_a_proxy_on_each_node(ready, verdict):
         ("ab", Verdict.UNKNOWN, "2 of 3"),
     ],
 )
-def test_verify_says_where_the_pods_are(nodes, verdict, told):
+def test_verify_says_where_the_pods_are(nodes, verdict, expected):
     live = {get_ref(manifest): manifest for manifest in objects.deployment(SENTINEL).values()}
     placed = {f"redis-{number}": node for number, node in enumerate(nodes)}
     finding = run_check(live, "cluster.placement", nodes=placed)
     assert finding.verdict is verdict
-    assert told in finding.seen
+    assert expected in finding.seen

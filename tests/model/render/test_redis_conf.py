@@ -39,7 +39,7 @@ def test_defaults_match_the_reference_deployment():
     }
 
 
-def test_spec_values_appear_in_the_file():
+def test_config_values_appear_in_the_file():
     spec = Spec(memory=Memory(limit="100M"), persistence=Persistence(fsync="always"))
     written = parse_settings(render_redis_conf(spec, ServerSetup("/d", "* -::*", 7000)))
     assert written["maxmemory"] == "60000000"
@@ -48,7 +48,7 @@ def test_spec_values_appear_in_the_file():
     assert written["port"] == "7000"
 
 
-def test_every_line_has_its_reason_and_source_above_it():
+def test_every_setting_has_comment_with_reason_and_source():
     blocks = render_redis_conf(Spec(), PLACE).split("\n\n")[1:]
     assert len(blocks) == len(list(rendering.iter_directives(Spec(), PLACE)))
     for block in blocks:

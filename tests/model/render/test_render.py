@@ -62,7 +62,7 @@ def test_check_shows_the_diff_and_writes_nothing(spec):
     assert read_files(spec / "out") == before
 
 
-def test_check_of_an_empty_folder_fails_and_makes_nothing(spec):
+def test_check_of_an_empty_directory_fails_and_makes_nothing(spec):
     result = sturdis("render", "-o", "none", "--check")
     assert result.returncode == 1
     assert f"+++ b/{APPLICATION}" in result.stdout
@@ -106,7 +106,7 @@ def test_overwriting_a_foreign_file_requires_confirmation(spec):
     assert read_files(spec / "out") == {APPLICATION: b"theirs\n"}
 
 
-def test_files_beside_the_tree_are_left_alone(spec):
+def test_files_next_to_the_tree_are_not_modified(spec):
     other = spec / "out" / BASE / "theirs.yaml"
     other.parent.mkdir(parents=True)
     other.write_text("theirs\n")
@@ -165,7 +165,7 @@ def test_json_reports_the_status_of_each_file(spec):
     assert {"path": APPLICATION, "change": "new", "edited": False} in report["changes"]
 
 
-def test_a_folder_that_cannot_be_written_is_an_error(spec):
+def test_directory_that_cannot_be_written_is_an_error(spec):
     (spec / "out").write_text("a file\n")
     result = sturdis("render", "-o", "out")
     assert error_code(result) == "output.file"
@@ -173,7 +173,7 @@ def test_a_folder_that_cannot_be_written_is_an_error(spec):
 
 
 @pytest.mark.parametrize("other", [("--check",), ("-o", "out"), ("--helm",)])
-def test_rejects_folder_options_with_stdout(other, spec):
+def test_rejects_directory_options_with_stdout(other, spec):
     assert error_code(sturdis("render", "--stdout", *other)) == "usage"
 
 

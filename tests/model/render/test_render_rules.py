@@ -58,7 +58,7 @@ def test_the_defaults_are_the_deployment_of_the_readme():
     assert manifests["servicemonitor.yaml"]["spec"]["endpoints"][0]["interval"] == "30s"
 
 
-def test_the_servers_services_do_not_select_the_archiver():
+def test_servers_services_do_not_select_the_backup_process():
     text = "archive: {store: 's3://jobs/redis'}\ntools: {image: 'sturdis:1'}"
     manifests = objects.deployment(specfile.parse(text, source="sturdis.yaml"))
     template = manifests["archive.yaml"]["spec"]["template"]
@@ -67,7 +67,7 @@ def test_the_servers_services_do_not_select_the_archiver():
     assert "repl-diskless-sync-delay 0" in manifests["configmap.yaml"]["data"]["redis.conf"]
 
 
-def test_max_loss_reaches_server_and_archiver():
+def test_max_loss_reaches_server_and_backup_process():
     text = "archive: {store: 's3://jobs/redis', maxLoss: 10s}\ntools: {image: 'sturdis:1'}"
     manifests = objects.deployment(specfile.parse(text, source="sturdis.yaml"))
     (archiver,) = manifests["archive.yaml"]["spec"]["template"]["spec"]["containers"]
@@ -194,7 +194,7 @@ def test_the_exporter_counts_the_queues_that_are_watched():
     assert scripts("monitoring: {queues: [mails]}") == ["every-queue.lua", "queues.lua"]
 
 
-def test_scanner_exemptions_are_dropped_when_the_spec_fixes_them():
+def test_scanner_exemptions_are_dropped_when_the_config_fixes_them():
     def left_out(text: str) -> set[str]:
         spec = specfile.parse(text, source="sturdis.yaml")
         annotations = objects.deployment(spec)["statefulset.yaml"]["metadata"]["annotations"]
@@ -276,7 +276,7 @@ def parses_identically(text: str) -> bool:
 @pytest.mark.slow
 @given(valid_specs.files())
 @settings(max_examples=25)
-def test_any_valid_spec_parses_as_both_yaml_versions(file):
+def test_any_valid_config_parses_as_both_yaml_versions(file):
     for path, text in tree.render_tree(file, SOURCE).items():
         assert parses_identically(text), path
     for deployment in (file.base, *file.environments.values()):

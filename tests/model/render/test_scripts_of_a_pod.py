@@ -109,7 +109,7 @@ def test_every_refusal_has_a_known_error_code():
 
 
 @pytest.mark.parametrize("name", TEXTS)
-def test_only_the_guard_truncates_files(name):
+def test_only_startup_check_truncates_files(name):
     assert "--fix" not in TEXTS[name]
     assert TEXTS[name].count("truncate -s") == ("start" in name)
 
@@ -150,7 +150,7 @@ def test_an_image_that_cannot_serve_is_refused(scripts, code, shell, tmp_path):
 
 @every_shell
 @pytest.mark.tier("embedded")
-def test_silent_checker_causes_no_truncation(shell, tmp_path):
+def test_does_not_truncate_if_redis_check_aof_prints_nothing(shell, tmp_path):
     data = tmp_path / "data"
     torn = start_corpus.make_files(start_corpus.WHOLE + start_corpus.SET[:-4])
     write(data, torn)

@@ -71,7 +71,7 @@ def check_case(case: Case, shell: Shell, data: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize("case", [*INCREMENTS, *FOLDERS], ids=str)
-def test_python_guard_matches_the_corpus(case, data):
+def test_python_startup_check_matches_the_corpus(case, data):
     write(data, case.files)
     assert run_python_guard(str(binaries.find_embedded()), data) == case.code
     assert read_files(data) == (case.files if case.after is None else case.after)
@@ -89,7 +89,7 @@ def test_script_matches_python_on_files(case, shell, data):
 @one_server
 @every_shell
 @pytest.mark.parametrize("case", FOLDERS, ids=str)
-def test_script_matches_python_on_folders(case, shell, data):
+def test_script_matches_python_on_directories(case, shell, data):
     check_case(case, shell, data)
 
 
@@ -113,7 +113,7 @@ def test_script_matches_python_on_base_compatibility(head, server, shell, data):
 @pytest.mark.slow
 @every_image
 @pytest.mark.parametrize("name", [start_corpus.BASE, start_corpus.REDIS_6_BASE])
-def test_an_unknown_type_in_the_base_is_not_called_damage(name, shell, data):
+def test_unknown_type_in_the_base_is_not_reported_as_damage(name, shell, data):
     base = start_corpus.WITH_TEXT[:-9] + b"\x28\x03new\x01\xff" + bytes(8)
     write(data, start_corpus.with_base(base, name))
     result = run(shell, data)

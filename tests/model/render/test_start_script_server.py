@@ -207,7 +207,7 @@ def test_the_real_exporter_scrapes_as_its_user(auth_server, tmp_path):
 @pytest.mark.slow
 @every_image
 @pytest.mark.tier("new-exporter")
-def test_a_new_exporter_is_refused_no_command(shell, tmp_path):
+def test_newer_exporter_has_all_required_permissions(shell, tmp_path):
     script = tmp_path / "every-queue.lua"
     script.write_text(load_all_queues_script())
     with (

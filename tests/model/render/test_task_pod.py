@@ -32,7 +32,7 @@ def render_manifests(keys="secret: bucket", more=""):
     return objects.deployment(specfile.parse(text, source="sturdis.yaml"))
 
 
-def test_archiver_and_task_get_service_account_and_only_the_ca_certificate():
+def test_backup_process_and_task_get_service_account_and_only_the_ca_certificate():
     manifests = render_manifests(OF_A_ROLE)
     task = task_pod.build_pod("task", manifests["archive.yaml"], manifests["statefulset.yaml"], {})
     for pod in (manifests["archive.yaml"]["spec"]["template"]["spec"], task["spec"]):
@@ -48,7 +48,7 @@ def test_archiver_and_task_get_service_account_and_only_the_ca_certificate():
         assert environ["AWS_CA_BUNDLE"] == f"{mount['mountPath']}/{item['path']}"
 
 
-def test_only_archiver_and_task_get_the_key_and_old_images_reject_it():
+def test_only_backup_process_and_task_get_the_key_and_old_images_reject_it():
     manifests = render_manifests(f"keySecret: sealed, recipients: [{SAFE}]")
     task = task_pod.build_pod("task", manifests["archive.yaml"], manifests["statefulset.yaml"], {})
     archiver = manifests["archive.yaml"]["spec"]["template"]["spec"]
@@ -69,7 +69,7 @@ def test_only_archiver_and_task_get_the_key_and_old_images_reject_it():
     assert "requires keySecret" in exc_info.value.why
 
 
-def test_task_is_a_server_client_and_not_an_archive_endpoint():
+def test_task_is_a_server_client_and_not_a_backup_endpoint():
     manifests = render_manifests(more="access: {networkPolicy: true}")
     task = task_pod.build_pod("task", manifests["archive.yaml"], None, {})
     labels = task["metadata"]["labels"].items()
@@ -79,7 +79,7 @@ def test_task_is_a_server_client_and_not_an_archive_endpoint():
     assert "initContainers" not in task["spec"]
 
 
-def test_group_is_reached_by_sentinels_and_keeps_the_archive_owner():
+def test_group_is_reached_by_sentinels_and_keeps_the_backup_owner():
     closed = "access: {passwordSecret: logins}"
     single, group = (
         render_manifests(more=extra_yaml)["archive.yaml"]

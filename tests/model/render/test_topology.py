@@ -29,7 +29,7 @@ def test_scale_down_requires_a_handover(tmp_path, helm):
     assert "no longer require a password" not in output
 
 
-def test_only_the_environment_that_changes_is_named(tmp_path):
+def test_only_the_environment_that_changes_is_reported(tmp_path):
     spec = CLOSED + "environments: {stage: {}, prod: {topology: %s}}\n"
     output = render_warnings(tmp_path, spec % "sentinel", spec % "single")
     assert "--prepare --env prod" in output

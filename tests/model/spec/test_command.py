@@ -68,20 +68,20 @@ def test_up_runs_an_environment(spec):
 
 
 @pytest.mark.parametrize(
-    ("content", "told"),
+    ("content", "expected"),
     [
         (b"name: a\nmemory: \xff\n", "line 2: invalid UTF-8: invalid start byte at byte 16"),
         ("name: a".encode("utf-16")[:-1], "line 1: invalid UTF-16: truncated data at byte 14"),
         (b"# x\n" * (10 << 18), "it is larger than 64 KiB."),
     ],
 )
-def test_reports_unreadable_file(content, told, tmp_path):
+def test_reports_unreadable_file(content, expected, tmp_path):
     path = tmp_path / "x.yaml"
     path.write_bytes(content)
     result = sturdis("spec", "show", "--spec", str(path))
     assert result.returncode == 2
     assert error_code(result) == "spec.unreadable"
-    assert f"  Reason: {told}\n" in result.stderr
+    assert f"  Reason: {expected}\n" in result.stderr
 
 
 def test_ignores_byte_order_mark(tmp_path):

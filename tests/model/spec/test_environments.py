@@ -114,7 +114,7 @@ environments:
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         (
             "environments:\n  prod:\n    storage:\n      size: 5Gx\n",
@@ -201,8 +201,8 @@ environments:
         ),
     ],
 )
-def test_a_problem_of_an_environment_names_it_and_its_line(text, told):
-    assert get_validation_errors(text) == told
+def test_a_problem_of_an_environment_names_it_and_its_line(text, expected):
+    assert get_validation_errors(text) == expected
 
 
 def test_base_error_is_reported_once():

@@ -15,7 +15,7 @@ NO_ENVIRONMENTS = "environments: {}\n"
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         (
             "memory:\n  maxmemoryPolicy: allkeys-lru\n",
@@ -162,8 +162,8 @@ NO_ENVIRONMENTS = "environments: {}\n"
         ("labels:\n  team: 1\n", 'line 2: labels.team: 1 is not of type "string"'),
     ],
 )
-def test_reports_broken_rule_with_line_and_reason(text, told):
-    assert get_validation_errors(text) == told
+def test_reports_broken_rule_with_line_and_reason(text, expected):
+    assert get_validation_errors(text) == expected
 
 
 def test_rejects_password_in_an_address_without_printing_it():

@@ -33,7 +33,7 @@ LINES = {
     st.text(" \t:-'\"[*#x", max_size=1),
     st.sampled_from(["\n", "\r\n"]),
 )
-def test_a_typo_costs_no_other_line(wrong, position, deleted, inserted, line_end):
+def test_typo_does_not_invalidate_other_lines(wrong, position, deleted, inserted, line_end):
     typo = wrong[:position] + inserted + wrong[position + deleted :]
     spec = salvage_rules(line_end.join(typo if line == wrong else line for line in LINES))
     others = {entry for line, entry in LINES.items() if line != wrong} - {None, "heading"}

@@ -58,7 +58,7 @@ def test_reports_all_errors_in_line_order():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         ("persistence: {fsync: no}", "put it in quotes"),
         ("name: Redis_1", "is not valid; expected up to 52 lowercase letters"),
@@ -107,8 +107,8 @@ def test_reports_all_errors_in_line_order():
         ),
     ],
 )
-def test_rejects_invalid_values_with_an_explanation(text, told):
-    assert told in get_validation_errors(text)
+def test_rejects_invalid_values_with_an_explanation(text, expected):
+    assert expected in get_validation_errors(text)
 
 
 @pytest.mark.slow

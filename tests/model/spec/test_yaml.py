@@ -19,7 +19,7 @@ NO_VALUE = "which is not allowed here; put it in quotes"
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         (
             "persistence:\n  fsync: no\n",
@@ -116,8 +116,8 @@ NO_VALUE = "which is not allowed here; put it in quotes"
         ),
     ],
 )
-def test_reports_yaml_pitfalls_with_line_number(text, told):
-    assert get_validation_errors(text) == told
+def test_reports_yaml_pitfalls_with_line_number(text, expected):
+    assert get_validation_errors(text) == expected
 
 
 def test_first_key_excludes_the_byte_order_mark():

@@ -151,7 +151,7 @@ def test_incremental_export_equals_full_export_after_every_step(backup_env, pack
 
 
 @node
-def test_a_restore_brings_back_the_same_jobs_and_their_flow_completes(backup_env):
+def test_restores_same_jobs_and_flow_completes(backup_env):
     with application(backup_env) as app:
         app(HELPERS.replace("\n", " "))
         app("await addFlow('mails', 'parts'); await schedule('clock', 3600000);")

@@ -122,7 +122,7 @@ def test_chains_are_limited_in_size(writer, queue):
 
 @pytest.mark.parametrize("position", range(3))
 @pytest.mark.parametrize("fault", ["missing", "truncated", "altered"])
-def test_damage_is_reported_for_all_dependents_and_ends_the_chain(writer, queue, position, fault):
+def test_damaged_delta_invalidates_dependents_and_starts_new_chain(writer, queue, position, fault):
     store = writer.store
     name = write_exports(writer, queue, 4)[-1].data_names[position]
     content = b"".join(store.read(name))

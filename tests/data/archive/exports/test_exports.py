@@ -120,7 +120,7 @@ def test_exports_work_with_a_read_only_user(backup_env):
 
 
 @pytest.mark.slow
-def test_a_signal_ends_the_wait_for_a_silent_bucket(backup_env):
+def test_signal_interrupts_wait_for_unresponsive_bucket(backup_env):
     with socket.create_server((LOOPBACK, 0)) as silent:
         endpoint = buckets.S3Server(silent.getsockname()[1], Path()).environ()
         command = [STURDIS, "archive", "run", "--exports", backup_env.url, "s3://jobs/backup"]
@@ -297,7 +297,7 @@ def test_jobs_lost_twice_are_restored_twice(backup_env):
 @pytest.mark.slow
 @node
 @pytest.mark.parametrize("package", ["bull", "bullmq-4", "bullmq"])
-def test_after_an_obliterate_the_queue_returns_paused(backup_env, package):
+def test_obliterated_queue_is_restored_paused(backup_env, package):
     with application(backup_env, package) as app:
         app("await fill('mails'); await add('other');")
         counts = app("return queue('mails').getJobCounts()")
@@ -532,7 +532,7 @@ def test_a_cluster_is_exported_whole_or_not_at_all(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("s3")
-def test_a_bucket_holds_exports(backup_env, tmp_path):
+def test_stores_exports_in_s3(backup_env, tmp_path):
     seed_jobs(backup_env.server, "mails", 3)
     with buckets.s3_server(tmp_path / "s3"):  # sets the credentials and a loopback endpoint
         bucket = ExportBackupEnv(backup_env.server, f"s3://{buckets.BUCKET}/backup")

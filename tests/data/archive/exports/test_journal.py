@@ -229,7 +229,7 @@ def test_burst_records_a_gap_and_triggers_an_export(server, backup_env, app):
 
 
 @pytest.mark.slow
-def test_lists_jobs_that_may_have_run_during_archiver_downtime(server, backup_env, app):
+def test_lists_jobs_that_may_have_run_during_backup_process_downtime(server, backup_env, app):
     app(add(2) + add(1, LATER))
     with backup_env.running():
         pass
@@ -252,7 +252,7 @@ def test_writes_a_missing_marker_again_despite_the_change_log(backup_env, app):
 
 
 @pytest.mark.slow
-def test_a_new_archiver_continues_where_the_last_ended(server, backup_env, app):
+def test_new_backup_process_continues_where_the_last_ended(server, backup_env, app):
     app(add(4))
     with backup_env.running():
         pass
@@ -265,7 +265,7 @@ def test_a_new_archiver_continues_where_the_last_ended(server, backup_env, app):
 
 
 @pytest.mark.slow
-def test_jobs_added_and_drained_during_archiver_downtime_are_a_gap(backup_env, app):
+def test_jobs_added_and_drained_during_backup_process_downtime_are_a_gap(backup_env, app):
     app(add(1))
     with backup_env.running():
         pass
@@ -324,7 +324,7 @@ def test_flush_after_a_restore_loses_only_unfinished_jobs(server, backup_env, ap
 
 
 @pytest.mark.slow
-def test_an_undone_loss_stays_undone_after_the_next_flush(server, backup_env, app):
+def test_restored_loss_stays_closed_after_next_flush(server, backup_env, app):
     app(add(2))
     with backup_env.running():
         server.call("FLUSHALL")
@@ -411,7 +411,7 @@ def test_a_user_without_xread_still_gets_exports(server, backup_env, app):
 
 
 @pytest.mark.slow
-def test_the_stand_in_for_dragonfly_is_followed(tmp_path):
+def test_change_log_works_with_dragonfly_stand_in(tmp_path):
     with dragonfly.with_backend(tmp_path / "live") as (address, backend):
         backup_env = JournalBackup(backend.port, tmp_path / "store", address)
         with node_application(backend.port) as app:

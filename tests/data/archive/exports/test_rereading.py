@@ -105,7 +105,7 @@ def flush_during_reread(
     ]
 
 
-def test_a_read_that_meets_a_flush_never_replaces_a_good_copy(server, app, tmp_path):
+def test_read_during_flush_never_overwrites_saved_job(server, app, tmp_path):
     for requests in range(1, 100):
         lines = flush_during_reread(
             server, app, open_store(str(tmp_path / str(requests))), requests
@@ -362,7 +362,7 @@ def evict(server, *keys):
 
 @pytest.mark.parametrize("retention", ["undefined", "{ count: 0 }"])
 @pytest.mark.parametrize("is_exported", [False, True])
-def test_a_job_that_has_run_without_its_data_is_offered(
+def test_offers_to_restore_job_that_ran_without_its_data(
     server, app, tmp_path, retention, is_exported
 ):
     is_certain = is_exported or retention == "undefined"  # otherwise no trace of it is left
@@ -412,7 +412,7 @@ def test_an_export_of_bull_reads_only_the_jobs_that_have_changed(server, app, tm
 
 @pytest.mark.tier("older-bullmq")
 @pytest.mark.parametrize("app", ["bull"], indirect=True)
-def test_without_psubscribe_the_backup_of_bull_says_what_it_can_lose(server, app, tmp_path):
+def test_bull_backup_warns_without_psubscribe_permission(server, app, tmp_path):
     app("await add('mails');")
     server.call("ACL", "SETUSER", "r", "on", ">pw", "~*", "+@all", "-psubscribe")
     backup_env = JournalBackup(

@@ -93,7 +93,7 @@ def test_slow_export_extends_loss_window_and_deadline():
         ("failed", 0, "completed", "cleaned", ("ran", "failed")),
     ],
 )
-def test_the_fate_of_a_job_follows_the_evidence(state, due, event, seen, expected):
+def test_classifies_missing_job_by_its_events(state, due, event, seen, expected):
     score = str(due * DELAY_SCORE_MULTIPLIER)
     job = JobLine(prefix="bull", queue="q", state=state, id="1", fields={}, place=score)
     evidence = EventCoverage(is_complete=seen != "part", was_cleaned=seen == "cleaned", now_ms=1000)

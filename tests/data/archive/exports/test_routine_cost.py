@@ -82,7 +82,7 @@ def test_deltas_need_no_download_and_restore_after_pruning(env, full_every_ms):
 
 @pytest.mark.slow
 @pytest.mark.tier("s3")
-def test_a_bucket_holds_deltas(env, tmp_path):
+def test_stores_deltas_in_s3(env, tmp_path):
     add_large_jobs(env.server, random.Random(1))
     with buckets.s3_server(tmp_path / "s3"):  # sets the credentials and a loopback endpoint
         bucket = DeltaEnv(env.server, f"s3://{buckets.BUCKET}/backup", env.baseline)
@@ -122,7 +122,7 @@ def test_a_missing_marker_is_written_again_with_the_delta_format(env):
 
 
 @pytest.mark.parametrize("ending", ["restore", "accept", "accept queue"])
-def test_an_open_loss_is_downloaded_once_and_its_end_is_noticed(env, ending):
+def test_open_loss_is_downloaded_once_and_its_end_is_detected(env, ending):
     seed_jobs(env.server, "mails", 5)
     env.export()
     env.server.call("FLUSHALL")

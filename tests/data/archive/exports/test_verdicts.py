@@ -35,7 +35,7 @@ TRIMMED = QueueEventGap("trimmed", 3, 0, is_blind=True)
         (AbsentJob(4, is_due=True), [TRIMMED, SEEN_RESET], ("reset", False)),
     ],
 )
-def test_only_gaps_after_its_last_event_put_a_job_in_doubt(job, gaps, expected):
+def test_outcome_is_unknown_only_for_gap_after_last_event(job, gaps, expected):
     assert diagnose_missing_job(job, gaps) == expected
 
 
@@ -67,7 +67,7 @@ def test_jobs_that_left_without_an_event_are_explained(signs, kind):
         )
     )
 )
-def test_folding_keeps_each_new_job_and_each_last_state(history):
+def test_merging_events_keeps_new_jobs_and_final_states(history):
     events = [Event(f"{n}-0", kind, job.encode(), {}) for n, (kind, job) in enumerate(history, 1)]
     changes = merge_events(events)
     assert sorted(change.added for change in changes if change.added) == sorted(

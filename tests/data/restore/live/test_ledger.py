@@ -50,7 +50,7 @@ def evaluate(events, **changes):
     return [*verdict.faults], [*verdict.excused]
 
 
-def test_a_job_that_ran_once_is_fine():
+def test_accepts_job_that_ran_once():
     assert evaluate(make_add_events(EARLY) + make_run_events(LATE)) == ([], [])
 
 
@@ -175,7 +175,7 @@ def test_a_held_job_may_be_lost_only_if_it_or_its_key_was_evicted():
         ({"failures": ["restore exited with 1"]}, "step failed"),
     ],
 )
-def test_faults_of_schedulers_queues_and_commands_are_found(changes, fault):
+def test_detects_scheduler_queue_and_command_failures(changes, fault):
     assert evaluate([], **changes) == ([fault], [])
 
 
@@ -200,7 +200,7 @@ def judge_restart(events, **changes):
     return evaluate(events, **facts | changes)
 
 
-def test_a_restart_excuses_nothing_that_the_backup_had_stored():
+def test_restart_does_not_excuse_loss_of_backed_up_jobs():
     assert judge_restart(make_add_events(RECENT)) == ([], [ledger.RECENT_LOST])
     assert judge_restart(make_add_events(RECENT - 1)) == (["never ran"], [])
     assert judge_restart(

@@ -164,7 +164,7 @@ def test_a_parent_waits_again_for_its_children(tmp_path):
 
 
 @pytest.mark.slow
-def test_jobs_finished_during_an_archive_gap_are_not_missing(tmp_path):
+def test_jobs_finished_during_a_backup_gap_are_not_missing(tmp_path):
     store = open_store((tmp_path / "archive").as_uri())
     live = tmp_path / "live"
     with start_server(live, *ON_DISK) as server:

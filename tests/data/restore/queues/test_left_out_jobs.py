@@ -42,7 +42,7 @@ def restore_command(text):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [StreamEnv, ExportsEnv])
-def test_restore_into_one_database_names_the_command_for_the_others(kind, tmp_path, stack):
+def test_restore_of_one_database_suggests_command_for_others(kind, tmp_path, stack):
     backup_env = kind(tmp_path, stack)
     flush_three_databases(backup_env)
     url = f"{backup_env.url}/3"
@@ -106,7 +106,7 @@ def test_exports_of_one_database_restore_only_that_one(database, tmp_path, stack
 
 
 @pytest.mark.slow
-def test_archiver_advises_with_its_login_and_a_proof_names_the_loss(tmp_path, stack):
+def test_advice_includes_login_and_restore_test_reports_loss(tmp_path, stack):
     backup_env = StreamEnv(tmp_path, stack)
     password = tmp_path / "password"
     password.write_text("secret")

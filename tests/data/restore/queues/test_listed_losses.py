@@ -216,7 +216,7 @@ def test_dry_run_on_a_terminal_shows_each_plan(backup_env):
 
 @pytest.mark.slow
 @embedded
-def test_terminal_undoes_only_the_chosen_loss(backup_env):
+def test_prompt_restores_only_chosen_loss(backup_env):
     lose_twice(backup_env)
     with backup_env.backed_up():
         status, screen = restore_on_terminal(backup_env, [(CONFIRM, "n"), (CONFIRM, "")])
@@ -229,7 +229,7 @@ def test_terminal_undoes_only_the_chosen_loss(backup_env):
 
 @pytest.mark.slow
 @embedded
-def test_terminal_asks_which_of_many_losses(backup_env):
+def test_prompts_to_choose_among_many_losses(backup_env):
     for number in range(6):
         lose(backup_env, f"queue{number}", 3)
     with backup_env.backed_up():
@@ -247,7 +247,7 @@ def test_terminal_asks_which_of_many_losses(backup_env):
 
 @pytest.mark.slow
 @embedded
-def test_terminal_undoes_a_loss_in_all_its_databases(tmp_path):
+def test_prompt_restores_loss_in_all_its_databases(tmp_path):
     with ExitStack() as stack:
         backup_env = StreamEnv(tmp_path, stack)
         with backup_env.backed_up():
@@ -262,7 +262,7 @@ def test_terminal_undoes_a_loss_in_all_its_databases(tmp_path):
 
 @pytest.mark.slow
 @embedded
-def test_terminal_undoes_all_losses_with_the_typed_options(backup_env):
+def test_prompt_restores_all_losses_with_given_options(backup_env):
     lose_twice(backup_env)
     with backup_env.backed_up():
         dialogue = [(CONFIRM, "y"), (CONFIRM, "y")]

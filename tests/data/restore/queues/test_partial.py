@@ -208,7 +208,7 @@ def test_a_held_job_does_not_overwrite_the_new_job_with_its_id(backup_env):
 
 
 @pytest.mark.pure
-def test_only_an_active_job_with_a_stored_successor_holds_one_back():
+def test_held_job_requires_active_job_with_stored_successor():
     fields = {"timestamp": "5", "processedOn": "7"}
     job = JobLine(prefix="bull", queue="q", state="active", id="1", place="", fields=fields)
     assert rules.extract_deferred_job(job) is None

@@ -194,7 +194,7 @@ def run_checked(*args, status=0):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("accident", "source"), TABLE)
-def test_restored_queues_match_a_server_without_the_accident(twins, tmp_path, accident, source):
+def test_restored_queues_match_a_server_without_the_loss(twins, tmp_path, accident, source):
     twins.begin()
     twins.run(BEFORE)
     twins.copy_to_twin()
@@ -250,7 +250,7 @@ each_store = pytest.mark.parametrize("source", ["stream", "exports"])
 
 @pytest.mark.slow
 @each_store
-def test_time_undoes_all_later_accidents_and_name_only_one(newest, tmp_path, source):
+def test_restore_by_time_covers_all_later_losses_and_by_kind_only_one(newest, tmp_path, source):
     newest.begin()
     mails = f"mails{newest.number}"
     newest.run(build_add_script(1))
@@ -274,7 +274,7 @@ def test_time_undoes_all_later_accidents_and_name_only_one(newest, tmp_path, sou
 
 @pytest.mark.slow
 @each_store
-def test_a_name_is_looked_up_in_the_store_whatever_its_prefix(newest, tmp_path, source):
+def test_finds_queue_in_backup_under_any_prefix(newest, tmp_path, source):
     newest.begin()
     for prefix, name in (("{app}", "billing"), ("one", "twice"), ("other", "twice")):
         opened = f"new library.Queue('{name}', {{ connection, prefix: '{prefix}' }})"
@@ -318,7 +318,7 @@ def test_restores_queues_of_the_last_flush_once_and_no_others(newest, tmp_path, 
 
 
 @pytest.mark.slow
-def test_restores_all_queues_after_server_and_archiver_crash(newest, tmp_path):
+def test_restores_all_queues_after_server_and_backup_process_crash(newest, tmp_path):
     newest.begin()
     newest.run(build_add_script(1, 2) + build_add_script(3, queue="reports"))
     with backed_up(newest, tmp_path, "stream") as backup:
@@ -389,7 +389,7 @@ def test_plan_notes_a_time_before_the_first_export(newest, tmp_path):
 
 
 @pytest.mark.slow
-def test_each_choice_among_several_accidents_in_exports_runs_as_printed(newest, tmp_path):
+def test_each_suggested_command_for_multiple_losses_works(newest, tmp_path):
     newest.begin()
     mails = ("--queue", f"mails{newest.number}")
     newest.run(build_add_script(1, 2))

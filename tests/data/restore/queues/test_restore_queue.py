@@ -96,7 +96,7 @@ def backup_env(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("package", PACKAGES)
-def test_each_accident_is_found_by_its_effects_and_undone(tmp_path, package):
+def test_detects_and_restores_each_kind_of_deletion(tmp_path, package):
     with start_backup_env(tmp_path, package) as backup_env:
         backup_env.app("await fill('mails'); await fill('other')")
         accidents = {
@@ -239,7 +239,7 @@ def test_readded_deduplicated_job_is_restored_only_on_request(backup_env):
 
 
 @pytest.mark.slow
-def test_a_deletion_that_the_archive_may_have_missed_is_unknown(tmp_path):
+def test_deletion_that_the_backup_may_have_missed_is_unknown(tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     with start_server(tmp_path / "live", *SETTINGS) as server:
         backup_env = Site(server, store, None, tmp_path)
@@ -286,7 +286,7 @@ def test_restores_active_job_as_failed_and_keeps_the_pause(backup_env):
 
 
 @pytest.mark.slow
-def test_ambiguous_accidents_are_listed_and_none_is_chosen(backup_env):
+def test_ambiguous_losses_are_listed_and_none_is_chosen(backup_env):
     backup_env.app("await add('mails')")
     backup_env.server.call("FLUSHALL")
     backup_env.server.call_all([("SELECT", 1), ("SET", "cache", 1), ("FLUSHDB",)] * 2)
@@ -362,7 +362,7 @@ def test_a_queue_is_found_in_its_database_under_its_prefix(backup_env):
 
 
 @pytest.mark.slow
-def test_old_damage_does_not_end_the_search_for_an_accident(backup_env):
+def test_old_damage_does_not_end_the_search_for_a_loss(backup_env):
     for code in ("await add('mails')", "await queue('mails').drain()", "await add('mails')"):
         backup_env.app(code)
         wait_until_stored(backup_env.server)

@@ -51,7 +51,7 @@ def make_cases(trials, *marks):
         *make_cases(OLDER, pytest.mark.slow, pytest.mark.tier("older-bullmq")),
     ],
 )
-def test_programs_come_back_as_they_were(trial):
+def test_generated_programs_restore_to_original_state(trial):
     first = PROGRAMS * [*MAIN, *OTHERS, *OLDER].index(trial)
     failures, jobs = round_trip.run(trial, [Program(first + seed) for seed in range(PROGRAMS)])
     if failures:
@@ -60,7 +60,7 @@ def test_programs_come_back_as_they_were(trial):
 
 
 @pytest.mark.slow
-def test_a_program_that_does_not_come_back_is_shown_in_its_shortest_form():
+def test_failing_program_is_shrunk_to_minimal_example():
     without_backup = Trial("control", "flush")
     (failure,), _jobs = round_trip.run(without_backup, [Program(1, (0, 1, 2))])
     shortest = round_trip.shrink_failure(without_backup, failure)

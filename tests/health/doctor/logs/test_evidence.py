@@ -80,7 +80,7 @@ NOT_OVER = {
 
 
 @pytest.mark.parametrize("case", OVER)
-def test_error_is_over_with_evidence(case):
+def test_error_is_resolved_if_log_shows_recovery(case):
     (finding,) = get_findings(*OVER[case])
     assert finding.is_over is True
     assert finding.is_active_problem is False
@@ -92,7 +92,7 @@ def test_error_stays_current_without_evidence(case):
     assert finding.is_active_problem
 
 
-def test_past_error_ranks_last_and_explains_nothing():
+def test_resolved_error_ranks_last_and_is_not_used_as_cause():
     log = (
         OLD
         + make_log_line(99, DONE)
@@ -108,7 +108,7 @@ def test_past_error_ranks_last_and_explains_nothing():
 
 
 @pytest.mark.parametrize(("name", "is_over"), [("api-out.log", True), ("mail-out.log", False)])
-def test_only_files_of_the_same_process_end_an_error(name, is_over):
+def test_only_logs_of_same_process_resolve_an_error(name, is_over):
     logs = [(name, [make_log_line(9, DONE).encode()]), ("api-error.log", [OLD.encode()])]
     assert findings.diagnose_logs("logs", scan_logs(logs)).found[0].is_over == is_over
 
@@ -147,12 +147,12 @@ def test_evidence_selects_cause_and_advice(error, target, listed, left_out):
         ("bull", "redis: { tls"),
     ],
 )
-def test_code_changes_name_the_clients_options(package, option):
+def test_advice_uses_option_names_of_client_library(package, option):
     (finding,) = get_findings(f"{RESET}\n    at x (/app/node_modules/{package}/a.js:1:1)")
     assert option in finding.do
 
 
-def test_n8n_gets_variables_and_no_code():
+def test_n8n_advice_uses_environment_variables_instead_of_code():
     (finding,) = get_findings(
         "Problem with execution 8: job stalled more than maxStalledCount. Aborting."
     )

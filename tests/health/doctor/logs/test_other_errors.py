@@ -42,7 +42,7 @@ def diagnose_log(log: str):
     return findings.diagnose_logs("log", scan_log([log.encode()]))
 
 
-def test_healthy_lines_raise_nothing():
+def test_healthy_log_has_no_findings():
     assert [line for line in HEALTHY.splitlines() if diagnose_log(line).exit_status] == []
 
 
@@ -114,13 +114,13 @@ def test_masks_secrets(secret):
         (f"new UnrecoverableError ({BULLMQ}/errors/a.js:1:1)\n    at /app/a.js:1:1", False),
     ],
 )
-def test_innermost_frame_decides_who_threw(frame, is_bullmq):
+def test_attributes_error_to_innermost_stack_frame(frame, is_bullmq):
     result = diagnose_log(f"Error: odd\n    at {frame}\n    at {WORKER}")
     assert [finding.id for finding in result.found] == (["logs.thrown"] if is_bullmq else [])
     assert len(result.other_errors) == (not is_bullmq)
 
 
-def test_python_traceback_ends_with_the_thrower():
+def test_attributes_python_error_to_last_frame():
     library = '  File "/lib/site-packages/bullmq/worker.py", line 1, in run\n    go()\n'
     own = '  File "/app/mail.py", line 1, in send\n    go()\n'
     assert diagnose_log(f"{own}{library}KeyError: 'a'").exit_status == 1

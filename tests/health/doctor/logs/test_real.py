@@ -275,7 +275,7 @@ def test_bull_ignores_rediss_and_the_advised_option_connects(tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier("node")
 @pytest.mark.tier("older-bullmq")
-def test_tells_errors_of_bullmq_from_those_of_processors(tmp_path):
+def test_distinguishes_bullmq_errors_from_processor_errors(tmp_path):
     with start_server(tmp_path) as server:
         log = run_node(f"""
             const {{ Queue, QueueEvents, Worker }} = require('bullmq-5');

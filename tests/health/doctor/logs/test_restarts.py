@@ -49,7 +49,7 @@ def test_only_three_close_starts_without_a_shutdown_are_a_loop(seed):
     assert get_finding_ids(lines) == (["logs.server_restarts"] if series >= 3 else [])
 
 
-def test_starts_of_different_servers_are_no_loop():
+def test_starts_of_different_servers_are_not_a_crash_loop():
     assert (
         get_finding_ids(make_server_line(NOW, START, f"redis-{number}  | ") for number in range(6))
         == []
@@ -79,7 +79,7 @@ def test_loop_is_over_once_the_server_stays_up(uptime, is_over):
         ("running on Node.js v22.1.0", False),
     ],
 )
-def test_process_that_keeps_exiting(line, is_crash):
+def test_detects_process_crash_loop(line, is_crash):
     assert get_finding_ids([f"{line}\n"] * 3) == (["logs.process_restarts"] if is_crash else [])
     assert get_finding_ids([f"{line}\n"] * 2) == []
 

@@ -21,7 +21,7 @@ MODULES = ROOT / "tests/bullmq/node_modules"
 
 
 @pytest.mark.slow
-def test_each_message_is_found_as_its_kind():
+def test_classifies_each_known_message():
     missed = [
         message.text
         for message in kinds.load_messages()
@@ -30,7 +30,7 @@ def test_each_message_is_found_as_its_kind():
     assert not missed
 
 
-def test_each_problem_has_a_cause_and_a_cure():
+def test_each_problem_has_cause_and_fix():
     for message in {message.kind.id: message for message in kinds.load_messages()}.values():
         for finding in findings.diagnose_logs("log", scan_log([build_log_entry(message)])).found:
             assert all((finding.what, finding.why, finding.do)), finding.id

@@ -126,7 +126,7 @@ def reported_by_kind(scores):
 class Figures(NamedTuple):
     first_week: float
     later_weeks: float
-    told_percent: float
+    reported_percent: float
     total_delay: float
     other_delay: float
     alarms_each: float
@@ -147,7 +147,7 @@ def figures(scores, weeks=WEEKS):
     return Figures(
         first_week=by_week[0] / len(scores),
         later_weeks=(by_week.total() - by_week[0]) / len(scores) / max(1, weeks - 1),
-        told_percent=100 * fmean(entry.delay is not None for entry in large),
+        reported_percent=100 * fmean(entry.delay is not None for entry in large),
         total_delay=median(delays[True] or [0]),
         other_delay=median(delays[False] or [0]),
         alarms_each=fmean(len(entry.alarms) for entry in outcome),
@@ -161,7 +161,7 @@ def trials(application, seeds):
 
 
 def explain(scores):
-    """Print each false alarm, each incident that was missed or told twice, and a row by kind."""
+    """Print each false alarm, each incident that was missed or sent twice, and a row by kind."""
     by_kind = defaultdict(list)
     for score in scores:
         for week, text in score.false_alarms:
