@@ -44,30 +44,31 @@ function checkYarn(env) {
 }
 
 // npm turns the options before `--` into variables. Most could also be settings of npm, but not this one.
-function checkNpm(env, words) {
+function checkNpm(env, words, sturdis) {
   if (!env.npm_config_ephemeral || words[0] !== "up" || words.includes("--ephemeral")) return null;
   return {
     what: "npm has dropped --ephemeral",
     why: "it forwards only the options that follow the first `--`, so the server would use your persistent data",
-    next: `npm ${env.npm_command === "exec" ? "exec -- sturdis up" : `run ${env.npm_lifecycle_event} --`} --ephemeral -- COMMAND`,
+    next: `${env.npm_command === "exec" ? `${sturdis} up` : `npm run ${env.npm_lifecycle_event} --`} --ephemeral -- COMMAND`,
   };
 }
 
 // Without --yes, the command still shows its plan and asks.
-function checkNpmDryRun(env, words) {
+function checkNpmDryRun(env, words, sturdis) {
   const isConfirmed = words.includes("--yes") || words.includes("-y");
   if (env.npm_config_dry_run !== "true" || !isConfirmed || words.includes("--dry-run")) return null;
   return {
     what: "npm has dropped --dry-run",
     why: "it forwards only the options that follow the first `--`, so this command would change your data",
-    next: env.npm_command === "exec" ? `npm exec -- sturdis ${words.map(quoted).join(" ")} --dry-run` : `npm run ${env.npm_lifecycle_event} -- --dry-run`,
+    next: env.npm_command === "exec" ? `${sturdis} ${words.map(quoted).join(" ")} --dry-run` : `npm run ${env.npm_lifecycle_event} -- --dry-run`,
   };
 }
 
 // Returns the error if the package manager has not passed on all that the user typed; else null.
-function droppedOptions(env, words) {
+// `sturdis` is the command that runs this installation.
+function droppedOptions(env, words, sturdis) {
   if (env.npm_config_user_agent?.startsWith("yarn/1.")) return checkYarn(env);
-  return checkNpm(env, words) ?? checkNpmDryRun(env, words);
+  return checkNpm(env, words, sturdis) ?? checkNpmDryRun(env, words, sturdis);
 }
 
 module.exports = { droppedOptions };

@@ -88,7 +88,7 @@ function commandToType() {
   return isWindows ? `node "${__filename}"` : `node '${__filename.replaceAll("'", "'\\''")}'`;
 }
 
-const dropped = droppedOptions(process.env, process.argv.slice(2));
+const dropped = droppedOptions(process.env, process.argv.slice(2), commandToType());
 if (dropped) fail(dropped.what, dropped.why, `run this command instead:\n    ${dropped.next}`, "usage");
 
 const python = path.join(findPackage(), isWindows ? "python/python.exe" : "python/bin/python3");

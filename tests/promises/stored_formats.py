@@ -175,6 +175,9 @@ FORMATS = {
     "local-server": Format(
         "access.local.server_registry model.target", "model.target:RunningLocalServer"
     ),
+    "stop-report": Format(
+        "access.local.server_registry", "access.local.server_registry:_StopFailure", FIRST
+    ),
     "known-backup": Format("access.local.archives", "access.local.archives:KnownArchive"),
     "server-binary": Format("access.local.binary_records", "access.local.binary_records:_Entry"),
     # Drills

@@ -186,13 +186,13 @@ def test_a_flush_is_a_loss(backup_env, flush, lost):
     assert backup_env.losses() == []
 
 
+@pytest.mark.slow
 @only_stream
-def test_reports_only_real_losses_with_an_event_stream_too_large_to_load(backup_env, monkeypatch):
-    monkeypatch.setattr(snapshot_keys, "MAX_KEY_BYTES", 1 << 16)
+def test_reports_only_real_losses_with_an_event_stream_too_large_to_load(backup_env):
     backup_env.plant("mails", 5)
     backup_env.plant("reports", 2)
     event = ("XADD", "bull:reports:events", "*", "event", "progress", "data")
-    backup_env.server.call(*event, os.urandom(4 << 20))
+    backup_env.server.call(*event, os.urandom(snapshot_keys.MAX_KEY_BYTES + (8 << 20)))
     with backup_env.backed_up():
         backup_env.plant("reports", 1)
     backup_env.server.call("DEBUG", "CHANGE-REPL-ID")

@@ -1,6 +1,6 @@
 """Backup maintenance: restore tests, new snapshots and retention-based pruning."""
 
-import sys
+import subprocess
 import urllib.request
 
 import pytest
@@ -163,29 +163,39 @@ def test_maintenance_interval_depends_on_retention_and_write_volume():
     assert not large.needs_new_snapshot(7 + REPLAY_THRESHOLD_BYTES)
 
 
-def test_bounded_loss_waits_an_hour_after_a_snapshot_that_cannot_be_written(store, monkeypatch):
+def test_bounded_loss_waits_an_hour_after_a_snapshot_that_cannot_be_written(store):
+    class SchedulerWithoutServer(MaintenanceScheduler):
+        def _run_child(self, _request):
+            return MaintenanceResult(
+                proven=RestoreTestFinished(RestoreTestResult(0, "", 1, 0, 0, ())),
+                failed=MaintenanceFailed("cannot write the snapshot", "no server is installed", ""),
+                needs_full_resync=True,
+            )
+
     archiver = Archiver(Address(LOOPBACK, 1), store, lambda _notice: None, max_loss=10)
-    scheduler = MaintenanceScheduler(archiver, MaintenancePolicy())
-    outcome = MaintenanceResult(
-        proven=RestoreTestFinished(RestoreTestResult(0, "", 1, 0, 0, ())),
-        failed=MaintenanceFailed("cannot write the snapshot", "no such server is installed", ""),
-        needs_full_resync=True,
-    )
-    monkeypatch.setattr(scheduler, "_run_child", lambda _request: outcome)
+    scheduler = SchedulerWithoutServer(archiver, MaintenancePolicy())
     baseline = MaintenanceBaseline(chain="", offset=0, size=1, maintained=0, proof=None)
     outgrown = ResumePosition("", "", 1, REPLAY_THRESHOLD_BYTES, 0, 0, "")
     pause = scheduler._run_if_due(baseline, outgrown)  # noqa: SLF001
     assert pause == maintenance.RETRY_SECONDS
 
 
-def test_the_child_gets_its_request_even_if_the_first_poll_times_out(store, monkeypatch):
-    child = "import signal, sys; signal.alarm(10); assert sys.stdin.buffer.read(); print('{}')"
-    monkeypatch.setattr(maintenance, "CHILD_COMMAND", (sys.executable, "-c", child))
-    monkeypatch.setattr(maintenance, "POLL_SECONDS", 1e-5)
-    address, policy = Address(LOOPBACK, 1), MaintenancePolicy()
-    scheduler = MaintenanceScheduler(Archiver(address, store, lambda _notice: None), policy)
-    outcome = scheduler._run_child(MaintenanceRequest(str(store), address, policy))  # noqa: SLF001
-    assert outcome.failed is None
+def test_the_child_gets_its_request_even_if_the_first_poll_times_out(store):
+    class StalledChild(subprocess.Popen):
+        """A stand-in for a stall: the first poll times out before it sends its input."""
+
+        has_stalled = False
+
+        def communicate(self, *args, **options):
+            if not self.has_stalled:
+                self.has_stalled = True
+                raise subprocess.TimeoutExpired(self.args, 0)
+            return super().communicate(*args, **options)
+
+    archiver = Archiver(Address(LOOPBACK, 1), store, lambda _notice: None)
+    scheduler = MaintenanceScheduler(archiver, MaintenancePolicy())
+    with StalledChild(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        assert scheduler._communicate(child, b"request") == b"request"  # noqa: SLF001
 
 
 @pytest.mark.parametrize(

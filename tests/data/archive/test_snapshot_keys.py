@@ -61,9 +61,8 @@ def test_skips_a_huge_key_unless_it_may_be_a_job():
         count_keys(b"bull:mails:7")
 
 
-def test_skips_a_huge_hash_with_too_many_fields_for_a_job(monkeypatch):
-    monkeypatch.setattr(snapshot_keys, "MAX_KEY_BYTES", 1000)
-    start = b"REDIS0011" + record(layouts.HASH, b"shop:cache:pages", encode_length(5000))
-    strings = repeat(encode_length(10) + bytes(10), 10_000)
+def test_skips_a_huge_hash_with_too_many_fields_for_a_job():
+    start = b"REDIS0011" + record(layouts.HASH, b"shop:cache:pages", encode_length(200))
+    strings = repeat(encode_length(1 << 18) + bytes(1 << 18), 400)
     rest = rdb(b"", jobs(range(3)), checksum=False)
     assert len([*snapshot_keys.iter_keys(chain([start], strings, [rest]))]) == 3

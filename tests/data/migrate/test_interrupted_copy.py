@@ -5,9 +5,12 @@ import pytest
 from sturdis.data.migrate import run
 from sturdis.data.migrate.clients import ManualClientSwitch
 from sturdis.data.migrate.handover import Handover
+from sturdis.data.migrate.plan import MigrationGoal, StepKind
+from sturdis.data.migrate.server import MigrationServer
 from sturdis.errors import ClusterError
+from sturdis.model.address import Address
 from tests.support.moves import two_servers, url
-from tests.support.servers import start_server
+from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.slow]
 
@@ -30,11 +33,15 @@ def test_old_server_stays_read_only_once_the_switch_is_recorded(tmp_path):
         assert old.info("replication")["role"] == "slave"
 
 
-def test_resumed_switch_reports_jobs_added_to_a_managed_server_since_the_copy(
-    tmp_path, monkeypatch
-):
-    def stop(_handover, _side):
-        raise InterruptedError
+def test_resumed_switch_reports_jobs_added_to_a_managed_server_since_the_copy(tmp_path):
+    class KilledHandover(Handover):
+        def do(self, step):
+            if step.act is StepKind.SETTLE:
+                raise InterruptedError
+            super().do(step)
+
+        def clean_up(self):
+            """A killed process does not clean up."""
 
     with (
         start_server(tmp_path / "old", "--rename-command", "REPLICAOF", "") as old,
@@ -42,11 +49,15 @@ def test_resumed_switch_reports_jobs_added_to_a_managed_server_since_the_copy(
     ):
         old.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10_000)
         old.call("RPUSH", "bull:mails:wait", old.call("INCR", "bull:mails:id"))
-        with monkeypatch.context() as killed:
-            killed.setattr(Handover, "_record_switch", stop)
-            killed.setattr(Handover, "clean_up", lambda _handover: None)
+        with (
+            MigrationServer(Address(LOOPBACK, old.port)) as source,
+            MigrationServer(Address(LOOPBACK, new.port)) as target,
+        ):
+            source.reject_concurrent_run()
+            target.reject_concurrent_run()
+            handover = KilledHandover(source, target, ManualClientSwitch(60, print), copies=True)
             with pytest.raises(InterruptedError):
-                run.migrate(url(old), url(new), agree=lambda _plan: True, copies=True)
+                run.run_handover(MigrationGoal.MOVE, handover)
         old.call("RPUSH", "bull:mails:wait", old.call("INCR", "bull:mails:id"))
 
         result = run.migrate(url(old), url(new), agree=lambda _plan: True, copies=True)

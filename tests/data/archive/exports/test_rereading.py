@@ -4,10 +4,10 @@ import threading
 from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 
 from sturdis.access.bullmq.follow import EventFollower
 from sturdis.access.connect.server import at_address
-from sturdis.access.local import clock
 from sturdis.access.redis.client import RedisConnection
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import export_creation, storage
@@ -298,13 +298,14 @@ def test_saves_every_job_of_a_large_read_in_which_an_id_is_reused(server, app, t
     assert loss.jobs == 14
 
 
-def test_saves_new_jobs_after_the_clock_was_set_back(server, app, tmp_path, monkeypatch):
+def test_saves_new_jobs_after_the_clock_was_set_back(server, app, tmp_path):
     store = open_store(str(tmp_path / "store"))
     direct = at_address(f"redis://{LOOPBACK}:{server.port}")
     app("await add('mails');")
-    with monkeypatch.context() as patch:
-        patch.setattr(clock, "now_ms", lambda now_ms=clock.now_ms: now_ms() + HOUR_MS)
-        export_creation.create_export(direct, store, HOUR_MS)
+    record = export_creation.create_export(direct, store, HOUR_MS)
+    future = replace(record, time_ms=record.time_ms + HOUR_MS)
+    storage.write_record(store, future)
+    store.upload(future.data_names[0], [*store.read(record.data_names[0])])
     with closing(
         JournalRecorder(direct, store, lambda _notice: None, DEFAULT_INTERVALS)
     ) as journal:

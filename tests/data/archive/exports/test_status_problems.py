@@ -1,11 +1,12 @@
 """The status of an export-mode backup keeps reporting a problem until it is fixed."""
 
+import logging
+from logging.handlers import BufferingHandler
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from sturdis.access.bullmq.export_file import ExportFile
 from sturdis.access.connect.server import at_address
 from sturdis.access.local import clock
 from sturdis.data.archive import blocked, restores, segments
@@ -75,23 +76,31 @@ def test_loss_stays_open_if_restored_jobs_are_flushed_during_the_export(
     assert export(backup).losses[0].is_made_up
 
 
-def test_reports_a_queue_that_is_deleted_during_the_last_attempt(server, backup, monkeypatch):
+def test_reports_a_queue_that_is_deleted_during_the_last_attempt(server, backup):
     names = [f"temporary{attempt}" for attempt in range(1, export_creation.MAX_ATTEMPTS)]
     for name in (*names, "idle"):
         server.call("HSET", f"bull:{name}:meta", "opts.maxLenEvents", 10000)
         server.call("SET", f"bull:{name}:id", 1)
         server.call("XADD", f"bull:{name}:events", "*", "event", "drained")
     doomed = [*names, "mails"]
-    finish = ExportFile.finish
+    log = BufferingHandler(capacity=10_000)  # only the debug log shows when an attempt starts
+    logger = logging.getLogger(export_creation.__name__)
 
-    def delete_and_finish(file):
-        server.call("DEL", *server.call("KEYS", f"bull:{doomed.pop(0)}:*"))
-        return finish(file)
+    def delete_one_queue_per_attempt():
+        attempts = sum(record.funcName == "_export" for record in log.buffer)
+        for name in doomed[:attempts]:
+            for key in server.call("KEYS", f"bull:{name}:*"):
+                server.call("DEL", key)
 
     export(backup)
-    with monkeypatch.context() as patch:
-        patch.setattr(ExportFile, "finish", delete_and_finish)
-        export(backup)
+    logger.setLevel(logging.DEBUG)
+    logger.addHandler(log)
+    try:
+        export(backup, checkpoint=delete_one_queue_per_attempt)
+    finally:
+        logger.removeHandler(log)
+        logger.setLevel(logging.NOTSET)
+    assert not server.call("EXISTS", "bull:mails:7")
     assert [(loss.kind, loss.jobs) for loss in export(backup).losses] == [("obliterate", 1)]
 
 
