@@ -53,14 +53,16 @@ function checkNpm(env, words, sturdis) {
   };
 }
 
-// Without --yes, the command still shows its plan and asks.
+// Without --yes, a command still shows its plan and asks. In a script, `apply` may not.
 function checkNpmDryRun(env, words, sturdis) {
-  const isConfirmed = words.includes("--yes") || words.includes("-y");
-  if (env.npm_config_dry_run !== "true" || !isConfirmed || words.includes("--dry-run")) return null;
+  const own = words.includes("--") ? words.slice(0, words.indexOf("--")) : words;
+  const isConfirmed = own.includes("--yes") || own.includes("-y") || own[0] === "apply";
+  if (env.npm_config_dry_run !== "true" || !isConfirmed || own.includes("--dry-run")) return null;
+  const retyped = [...own, "--dry-run", ...words.slice(own.length)];
   return {
     what: "npm has dropped --dry-run",
     why: "it forwards only the options that follow the first `--`, so this command would change your data",
-    next: env.npm_command === "exec" ? `${sturdis} ${words.map(quoted).join(" ")} --dry-run` : `npm run ${env.npm_lifecycle_event} -- --dry-run`,
+    next: env.npm_command === "exec" ? `${sturdis} ${retyped.map(quoted).join(" ")}` : `npm run ${env.npm_lifecycle_event} -- --dry-run`,
   };
 }
 

@@ -231,3 +231,21 @@ def test_refuses_a_confirmed_change_when_npm_drops_dry_run(project):
     result = project.run("npm exec --dry-run -- sturdis restore --yes")
     assert "started as" not in result.stdout
     assert " with restore --yes --dry-run\n" in project.run(extract_advice(result)).stdout
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+def test_refuses_apply_without_yes_when_npm_drops_dry_run(project):
+    project.install()
+    result = project.run("npm exec --dry-run -- sturdis apply")
+    assert "started as" not in result.stdout
+    assert " with apply --dry-run\n" in project.run(extract_advice(result)).stdout
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+def test_yes_option_of_a_child_command_is_not_a_confirmation(project):
+    project.install()
+    # The scripts that `npm publish --dry-run` runs inherit this variable.
+    result = project.run("npm_config_dry_run=true npm test -- -y")
+    assert " with up --ephemeral -- jest -y\n" in result.stdout
