@@ -1,6 +1,7 @@
 """The status of an export-mode backup keeps reporting a problem until it is fixed."""
 
 import logging
+from collections import Counter
 from logging.handlers import BufferingHandler
 from pathlib import Path
 
@@ -83,11 +84,15 @@ def test_reports_a_queue_that_is_deleted_during_the_last_attempt(server, backup)
         server.call("SET", f"bull:{name}:id", 1)
         server.call("XADD", f"bull:{name}:events", "*", "event", "drained")
     doomed = [*names, "mails"]
+    checkpoints = Counter()
     log = BufferingHandler(capacity=10_000)  # only the debug log shows when an attempt starts
     logger = logging.getLogger(export_creation.__name__)
 
     def delete_one_queue_per_attempt():
         attempts = sum(record.funcName == "_export" for record in log.buffer)
+        checkpoints[attempts] += 1
+        if checkpoints[attempts] == 1:  # the keys have been scanned, but no job has been written
+            return
         for name in doomed[:attempts]:
             for key in server.call("KEYS", f"bull:{name}:*"):
                 server.call("DEL", key)
