@@ -7,7 +7,7 @@ from sturdis.data.migrate.clients import ManualClientSwitch
 from sturdis.data.migrate.handover import Handover
 from sturdis.data.migrate.plan import MigrationGoal, StepKind
 from sturdis.data.migrate.server import MigrationServer
-from sturdis.errors import ClusterError
+from sturdis.errors import ClusterError, MigrateError
 from sturdis.model.address import Address
 from tests.support.moves import two_servers, url
 from tests.support.servers import LOOPBACK, start_server
@@ -33,7 +33,10 @@ def test_old_server_stays_read_only_once_the_switch_is_recorded(tmp_path):
         assert old.info("replication")["role"] == "slave"
 
 
-def test_resumed_switch_reports_jobs_added_to_a_managed_server_since_the_copy(tmp_path):
+@pytest.fixture
+def killed_after_copy(tmp_path):
+    """A managed old server and a new one that has all keys, before the switch is recorded."""
+
     class KilledHandover(Handover):
         def do(self, step):
             if step.act is StepKind.SETTLE:
@@ -58,8 +61,30 @@ def test_resumed_switch_reports_jobs_added_to_a_managed_server_since_the_copy(tm
             handover = KilledHandover(source, target, ManualClientSwitch(60, print), copies=True)
             with pytest.raises(InterruptedError):
                 run.run_handover(MigrationGoal.MOVE, handover)
-        old.call("RPUSH", "bull:mails:wait", old.call("INCR", "bull:mails:id"))
+        yield old, new
 
-        result = run.migrate(url(old), url(new), agree=lambda _plan: True, copies=True)
 
-    assert result.strays == 1
+def migrate_by_copy(old, new, goal=MigrationGoal.MOVE):
+    return run.migrate(url(old), url(new), goal, agree=lambda _plan: True, copies=True)
+
+
+def test_switch_is_resumed_if_a_managed_server_is_unchanged(killed_after_copy):
+    assert migrate_by_copy(*killed_after_copy).done
+
+
+def test_resumed_switch_reports_jobs_added_to_a_managed_server_since_the_copy(killed_after_copy):
+    old, new = killed_after_copy
+    old.call("RPUSH", "bull:mails:wait", old.call("INCR", "bull:mails:id"))
+
+    with pytest.raises(MigrateError, match="does not have the same jobs"):
+        migrate_by_copy(old, new)
+
+
+def test_switch_is_not_resumed_if_a_managed_server_has_processed_jobs(killed_after_copy):
+    old, new = killed_after_copy
+    old.call("ZADD", "bull:mails:completed", 1, old.call("RPOP", "bull:mails:wait"))
+
+    with pytest.raises(MigrateError, match="does not have the same jobs"):
+        migrate_by_copy(old, new)
+
+    assert migrate_by_copy(old, new, MigrationGoal.ABORT).done

@@ -27,6 +27,7 @@ from sturdis.data.migrate import (
 )
 from sturdis.data.migrate.clients import WAIT_SECONDS, ManualClientSwitch
 from sturdis.data.migrate.plan import (
+    FLUSH_COMMANDS_TEXT,
     MigrationGoal,
     MigrationMarker,
     MigrationRole,
@@ -455,6 +456,8 @@ class Handover:
         server, other = self._get_servers(side)
         self._added_job_count = None
         marker = _read_marker(server)
+        if self._paused_side is None:
+            _require_current_copy(server, other)
         if side is Side.TARGET and not self._force_copy:  # --copy must work without CONFIG SET
             size = backlog.clamp_backlog_size(MAX_BACKLOG_BYTES, server.inspect().info)
             server.configure(MIGRATION_SETTINGS | {"repl-backlog-size": str(size)})
@@ -559,6 +562,29 @@ def _require_intact_replica(follower: MigrationServer, leader: MigrationServer) 
             f"server's log. {leader} still has all the data",
             do=f"empty {follower} (REPLICAOF NO ONE, FLUSHALL, FUNCTION FLUSH), then run the "
             "command again with --copy",
+        )
+
+
+def _require_current_copy(server: MigrationServer, former_master: MigrationServer) -> None:
+    """Compare the jobs again after an interruption, if the former master has stayed writable.
+
+    Raises:
+        MigrateError: `migrate.differs`.
+    """
+    observation = former_master.inspect()
+    if not (observation.is_master and observation.note is not None and observation.note.is_left):
+        return
+    queries = contents.build_digest_queries(contents.list_queue_names(former_master.link))
+    if difference := contents.find_difference(former_master.link, server.link, queries):
+        raise MigrateError(
+            "migrate.differs",
+            f"{server} does not have the same jobs as {former_master}, so clients were not "
+            "switched",
+            why=f"one of them was written to after the keys were copied: {difference}",
+            do=f"if clients have used {server}, first add their jobs to {former_master}.\n"
+            "Make that server the active one again, by running the same command "
+            f"{'without' if observation.note.writer is Side.TARGET else 'with'} --abort.\n"
+            f"Then empty {server} by running {FLUSH_COMMANDS_TEXT}, and start again",
         )
 
 
