@@ -93,3 +93,29 @@ def test_dry_run_does_not_promote_an_old_server_that_lost_its_marker(tmp_path):
         new.call("SET", MARKER_KEY, marker)
         run.migrate(url(old), url(new), agree=lambda _plan: False)
         assert old.info("replication")["role"] == "slave"
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+@pytest.mark.parametrize("options", [(), ("--rename-command", "REPLICAOF", "")])
+def test_confirms_after_the_old_server_came_back_empty(options, tmp_path):
+    with start_server(tmp_path / "old", *options) as old, start_server(tmp_path / "new") as new:
+        old.call("SET", "moved", 1)
+        migrate(old, new, "--copy")
+        old.call("REPLICAOF", "NO", "ONE")
+        old.call("FLUSHALL")
+
+        result = migrate(old, new, "--confirm")
+
+        assert result.returncode == 0, result.stderr
+        assert new.call("KEYS", "*") == (b"moved",)
+
+
+@pytest.mark.tier("embedded")
+def test_confirmation_leaves_an_unrelated_empty_server_writable(tmp_path):
+    with two_servers(tmp_path) as (unrelated, new):
+        marker = MigrationMarker("move", "old", url(new), 0, turn=1, writer=Side.TARGET)
+        new.call("SET", MARKER_KEY, msgspec.json.encode(marker))
+
+        assert "was migrated from old" in migrate(unrelated, new, "--confirm").stderr
+        assert unrelated.info("replication")["role"] == "master"

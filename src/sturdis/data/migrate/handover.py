@@ -175,6 +175,7 @@ class Handover:
         """Execute a migration step."""
         handlers = {
             StepKind.NOTE: self._create_marker,
+            StepKind.RESTORE_NOTE: self._restore_marker,
             StepKind.FOLLOW: self._start_replication,
             StepKind.SYNC: self._wait_for_sync,
             StepKind.RECEIVE: self._prepare_for_copy,
@@ -256,6 +257,19 @@ class Handover:
                 uuid.uuid4().hex, str(source), str(target), now, settings=original_settings
             )
         )
+
+    def _restore_marker(self, side: Side) -> None:
+        """Give an emptied server the other one's marker, if that marker names it as the source."""
+        server, other = self._get_servers(side)
+        marker = _read_marker(other)
+        if marker.source != str(server):
+            raise MigrateError(
+                "migrate.not_moved",
+                f"there is no migration from {server} to confirm",
+                why=f"the data on {other} was migrated from {marker.source}",
+                do=f"confirm that migration:\n  {marker.format_command('--confirm')}",
+            )
+        server.write_marker(marker)
 
     def _start_replication(self, side: Side) -> None:
         server, other = self._get_servers(side)

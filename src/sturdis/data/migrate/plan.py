@@ -226,6 +226,7 @@ class StepKind(Enum):
     """Migration step types."""
 
     NOTE = "note the move"
+    RESTORE_NOTE = "restore the lost note"
     FOLLOW = "replicate"
     RECEIVE = "note that keys will be copied to it"
     COPY = "copy all keys"
@@ -362,11 +363,7 @@ def _plan_confirmation(pair: MigrationState) -> MigrationStep | None:
         if target.is_empty and not source.is_empty:
             raise _target_emptied_error()
         return None
-    if not (
-        (pair.is_same_migration or source.role is MigrationRole.CLOSED)
-        and pair.writer is Side.TARGET
-        and target.role is MigrationRole.PRIMARY
-    ):
+    if not (pair.writer is Side.TARGET and target.role is MigrationRole.PRIMARY):
         raise MigrateError(
             "migrate.not_moved",
             "there is no completed migration to confirm",
@@ -374,6 +371,9 @@ def _plan_confirmation(pair: MigrationState) -> MigrationStep | None:
             "rolled back",
             do=f"start or resume the migration first:\n  {suggestions.suggest_start()}",
         )
+    if source.role is MigrationRole.PRIMARY and source.note is None:
+        # The source came back empty. Closing a managed server needs a marker.
+        return MigrationStep(StepKind.RESTORE_NOTE, Side.SOURCE)
     if source.role is not MigrationRole.CLOSED:
         return MigrationStep(StepKind.CLOSE, Side.SOURCE)
     return MigrationStep(StepKind.FORGET, Side.TARGET)
