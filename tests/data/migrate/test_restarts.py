@@ -11,6 +11,7 @@ from sturdis.data.migrate import run
 from sturdis.data.migrate.plan import MigrationMarker, Side
 from sturdis.data.migrate.server import MARKER_KEY
 from sturdis.data.migrate.server_state import UNREACHABLE_MASTER
+from sturdis.errors import MigrateError
 from sturdis.model.facts import Unavailable
 from sturdis.model.modules import is_config_rewrite_safe
 from sturdis.model.replies import as_text
@@ -119,3 +120,20 @@ def test_confirmation_leaves_an_unrelated_empty_server_writable(tmp_path):
 
         assert "was migrated from old" in migrate(unrelated, new, "--confirm").stderr
         assert unrelated.info("replication")["role"] == "master"
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_advice_after_an_unexpected_promotion_empties_the_new_server(tmp_path):
+    with two_servers(tmp_path) as (old, new):
+        old.call("CONFIG", "SET", "repl-diskless-sync-delay", 600)
+
+        def promote_during_sync(stage):
+            if not stage.startswith("starting"):
+                new.call("REPLICAOF", "NO", "ONE")
+
+        with pytest.raises(MigrateError, match="stopped replicating") as raised:
+            run.migrate(url(old), url(new), agree=lambda _plan: True, tell=promote_during_sync)
+
+        for command in re.findall(r"REPLICAOF NO ONE|FLUSHALL", raised.value.do):
+            assert as_text(new.call(*command.split())) == "OK"

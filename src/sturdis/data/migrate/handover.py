@@ -607,8 +607,8 @@ def _unexpected_promotion_error(follower: MigrationServer, leader: MigrationServ
         "migrate.not_synced",
         f"{follower} stopped replicating from {leader}, so clients were not switched",
         why="it was restarted, or something else promoted it, such as a Kubernetes operator",
-        do=f"empty {follower} (FLUSHALL), then run the command again with --copy, which does not "
-        "change that server's role",
+        do=f"empty {follower} by running {FLUSH_COMMANDS_TEXT}. Then run the command again with "
+        "--copy, which does not change that server's role",
     )
 
 
