@@ -137,3 +137,16 @@ def test_advice_after_an_unexpected_promotion_empties_the_new_server(tmp_path):
 
         for command in re.findall(r"REPLICAOF NO ONE|FLUSHALL", raised.value.do):
             assert as_text(new.call(*command.split())) == "OK"
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_an_empty_read_only_new_server_is_checked_before_a_migration(tmp_path):
+    with two_servers(tmp_path) as (old, new):
+        old.call("SET", "moved", 1)
+        new.call("REPLICAOF", *UNREACHABLE_MASTER)  # as after a sync that failed or was aborted
+        assert migrate(old, new, "--dry-run").returncode == 0
+        assert new.info("replication")["role"] == "slave"
+        new.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+
+        assert "would evict jobs" in migrate(old, new).stderr

@@ -30,6 +30,7 @@ from sturdis.data.migrate.plan import (
     MigrationGoal,
     MigrationMarker,
     MigrationRole,
+    MigrationServerStatus,
     MigrationState,
     Side,
     StepKind,
@@ -404,16 +405,18 @@ def _build_plan(
         _reject_other_migration(marker, str(old), str(new))
     facts = _collect_preflight_facts(old, new, asked_to_copy=copies)
     # A target that was emptied or replaced since the last attempt must be checked again.
-    is_new = (
+    needs_checks = (
         goal is MigrationGoal.MOVE
         and (marker is None or pair.target.note is None)
         and pair.source.role is MigrationRole.PRIMARY  # The permission check would promote it.
-        and pair.target.role is MigrationRole.PRIMARY
+        and _awaits_data(pair.target)
     )
+    # The other checks write to the target, which a failed or aborted sync leaves read-only.
+    is_new = needs_checks and pair.target.role is MigrationRole.PRIMARY
     warnings = (
         rollback_preflight.check_rollback(old, new, pair) if goal is MigrationGoal.ABORT else ()
     )
-    if is_new:
+    if needs_checks:
         facts = structs.replace(facts, inventory=old.take_inventory())
         preflight.validate_migration(facts)
         warnings = tuple(preflight.iter_warnings(facts))
@@ -442,6 +445,12 @@ def _build_plan(
     )
 
 
+def _awaits_data(target: MigrationServerStatus) -> bool:
+    """Return whether the target is writable, or read-only and empty."""
+    is_closed = target.role is MigrationRole.CLOSED
+    return target.role is MigrationRole.PRIMARY or (is_closed and target.is_empty)
+
+
 def _take_inventory(
     goal: MigrationGoal,
     environment: MigrationEnvironment,
@@ -449,11 +458,7 @@ def _take_inventory(
     on_progress: Callable[[str], None],
 ) -> None:
     """Scan the sending server's keys, to choose between replication and copying."""
-    if (
-        goal is MigrationGoal.MOVE
-        and pair.writer is Side.SOURCE
-        and pair.target.role is MigrationRole.PRIMARY
-    ):
+    if goal is MigrationGoal.MOVE and pair.writer is Side.SOURCE and _awaits_data(pair.target):
         environment.old.take_inventory(on_progress)
     if goal is MigrationGoal.ABORT and pair.writer is Side.TARGET:
         environment.new.take_inventory(on_progress)
