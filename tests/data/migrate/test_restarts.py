@@ -8,7 +8,9 @@ import msgspec
 import pytest
 
 from sturdis.data.migrate import run
+from sturdis.data.migrate.handover import Handover
 from sturdis.data.migrate.plan import MigrationMarker, Side
+from sturdis.data.migrate.restarts import READ_ONLY_LINE
 from sturdis.data.migrate.server import MARKER_KEY
 from sturdis.data.migrate.server_state import UNREACHABLE_MASTER
 from sturdis.errors import MigrateError
@@ -150,3 +152,25 @@ def test_an_empty_read_only_new_server_is_checked_before_a_migration(tmp_path):
         new.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
 
         assert "would evict jobs" in migrate(old, new).stderr
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_confirmation_saves_the_role_that_a_killed_run_did_not(tmp_path, monkeypatch):
+    def stop(_handover, _side):
+        raise InterruptedError
+
+    config = tmp_path / "old.conf"
+    config.touch()
+    wrapper = ("sh", "-c", f'exec "$0" "{config}" "$@"')
+    with (
+        start_server(tmp_path / "old", before=wrapper) as old,
+        start_server(tmp_path / "new") as new,
+    ):
+        monkeypatch.setattr(Handover, "_redirect_clients", stop)
+        with pytest.raises(InterruptedError):
+            run.migrate(url(old), url(new), agree=lambda _plan: True, copies=True)
+
+        assert migrate(old, new, "--confirm").returncode == 0
+
+    assert READ_ONLY_LINE in config.read_text()

@@ -535,6 +535,9 @@ class Handover:
             target = self._servers[Side.TARGET]
             target.configure(marker.settings)
             target.persist_role()
+        source = self._servers[Side.SOURCE]
+        if not source.inspect().is_master:  # An interrupted run may not have saved this role.
+            source.persist_role()
         server.write_marker(None)
 
 
