@@ -121,7 +121,8 @@ class ClusterLink(RedisConnection):
 
     def _get_node_connection(self, redirect: Redirect) -> RedisConnection:
         host = redirect.host or self._address.host
-        if (host, redirect.port) not in self._nodes:
+        node = self._nodes.get((host, redirect.port))
+        if node is None or node.fileno() < 0:  # a connection closes itself when it fails
             self._nodes[host, redirect.port] = RedisConnection(
                 replace(self._address, host=host, port=redirect.port, path=""),
                 reply_seconds=self._reply_seconds,
