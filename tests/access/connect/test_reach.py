@@ -147,8 +147,22 @@ def test_peers_without_myid_are_trusted_only_if_they_share_a_peer(
                 ),
                 "a connected peer",
             )
-            master = at_address(url(stale)).address
-    assert master.port == (other.port if is_same_group else server.port)
+            connected = at_address(url(stale))
+            later_master = failover.current_address(connected)
+    expected_port = other.port if is_same_group else server.port
+    assert connected.address.port == expected_port
+    assert later_master.port == expected_port
+
+
+def test_follows_the_sentinels_if_their_master_was_just_demoted(server, other, tmp_path):
+    server.call("REPLICAOF", LOOPBACK, other.port)
+    with sentinel(tmp_path / "sentinel", jobs=server.port) as watching:
+        connected = at_address(url(watching))
+        watching.call("SENTINEL", "REMOVE", "jobs")
+        watching.call("SENTINEL", "MONITOR", "jobs", LOOPBACK, other.port, 1)
+        assert connected.kind == "replica"
+        assert failover.can_fail_over(connected)
+        assert failover.current_address(connected).port == other.port
 
 
 def test_sentinel_commands_are_not_sent_to_the_master(server, tmp_path):

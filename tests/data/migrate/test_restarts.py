@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from sturdis.data.migrate import run
-from sturdis.data.migrate.handover import Handover
+from sturdis.data.migrate.clients import ManualClientSwitch
 from sturdis.data.migrate.plan import MigrationMarker, Side
 from sturdis.data.migrate.restarts import READ_ONLY_LINE
 from sturdis.data.migrate.server import MARKER_KEY
@@ -156,9 +156,11 @@ def test_an_empty_read_only_new_server_is_checked_before_a_migration(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
-def test_confirmation_saves_the_role_that_a_killed_run_did_not(tmp_path, monkeypatch):
-    def stop(_handover, _side):
-        raise InterruptedError
+def test_confirmation_saves_the_role_that_a_killed_run_did_not(tmp_path):
+    class FailingSwitch(ManualClientSwitch):
+        def send_to(self, server):
+            if server.port == new.port:
+                raise InterruptedError
 
     config = tmp_path / "old.conf"
     config.touch()
@@ -167,9 +169,12 @@ def test_confirmation_saves_the_role_that_a_killed_run_did_not(tmp_path, monkeyp
         start_server(tmp_path / "old", before=wrapper) as old,
         start_server(tmp_path / "new") as new,
     ):
-        monkeypatch.setattr(Handover, "_redirect_clients", stop)
+        clients = FailingSwitch(60, print)
         with pytest.raises(InterruptedError):
-            run.migrate(url(old), url(new), agree=lambda _plan: True, copies=True)
+            run.migrate(
+                url(old), url(new), agree=lambda _plan: True, clients_of=clients, copies=True
+            )
+        assert READ_ONLY_LINE not in config.read_text()
 
         assert migrate(old, new, "--confirm").returncode == 0
 

@@ -49,6 +49,10 @@ class ConnectedServer:
     """The `sturdis up` process that manages this server, if any."""
     container: "Container | None" = None
     """The server's container, if it runs in a pod."""
+    is_discovered: bool = False
+    """Whether a sentinel reported this server as the master. It may have just been demoted."""
+    foreign_sentinels: tuple[Address, ...] = ()
+    """Addresses in `sentinels` that lead to another group, as they can through a tunnel."""
 
     def __iter__(self) -> Iterator[Any]:
         """Unpack as (address, name, commands) for compatibility with `verify.run.reach`."""
@@ -66,6 +70,11 @@ class ConnectedServer:
             ),
             masters=tuple(master.without_db() for master in self.masters),
         )
+
+    @property
+    def follows_sentinels(self) -> bool:
+        """Whether a long-running command moves to the master that the sentinels report."""
+        return self.kind == "sentinel" or self.is_discovered
 
     @property
     def provider(self) -> providers.RedisProvider | None:

@@ -11,14 +11,16 @@ from sturdis.model.address import Address
 
 def can_fail_over(server: ConnectedServer) -> bool:
     """Return whether another server takes over when this one fails."""
-    return server.kind in ("sentinel", "cluster")
+    return server.follows_sentinels or server.kind == "cluster"
 
 
 def sentinel_addresses(server: ConnectedServer) -> list[Address]:
     """Return the reachable sentinels, each with the credentials that it accepts."""
     candidates = server.sentinels.addresses if server.sentinels else ()
     addresses = (
-        _log_in(sentinels.add_credentials(address, server.address)) for address in candidates
+        _log_in(sentinels.add_credentials(address, server.address))
+        for address in candidates
+        if address.without_login() not in server.foreign_sentinels
     )
     return [address for address in addresses if address]
 
@@ -31,7 +33,7 @@ def current_address(server: ConnectedServer) -> Address:
     if server.kind == "cluster":
         nodes = map(_log_in, (server.address, *server.masters))
         return next(filter(None, nodes), server.address)
-    if server.kind != "sentinel" or server.sentinels is None:
+    if not server.follows_sentinels or server.sentinels is None:
         return server.address
     name = server.sentinels.master_name
     views = (

@@ -26,6 +26,8 @@ class MonitoredMaster(NamedTuple):
     group: Sentinels
     master: Fields
     sentinel_ids: Collection[str]
+    foreign_peers: tuple[Address, ...] = ()
+    """Addresses in `group` at which this machine reaches a sentinel of another group."""
 
 
 def discover_master(found: ResolvedTarget, sentinel: Address) -> MonitoredMaster:
@@ -49,20 +51,26 @@ def discover_master(found: ResolvedTarget, sentinel: Address) -> MonitoredMaster
             replies.as_text(link.call("SENTINEL", "MYID")),
             *(peer["runid"] for peer in peer_fields),
         }
-    peers = (
+    peers = [
         Address(peer.get("ip", ""), replies.get_int_field(peer, "port")) for peer in peer_fields
-    )
+    ]
     group = Sentinels(master["name"], (sentinel.without_login(), *peers))
     # This sentinel may have missed a failover. Unreachable ones cost one timeout, not one each.
     with ThreadPoolExecutor() as pool:
         views = list(pool.map(partial(_query_peer, sentinel, group.master_name, ids), peer_fields))
-    return MonitoredMaster(group, sentinels.choose_master([master, *views]), ids)
+    foreign_peers = tuple(peer for peer, view in zip(peers, views, strict=True) if view is None)
+    master = sentinels.choose_master([master, *filter(None, views)])
+    return MonitoredMaster(group, master, ids, foreign_peers)
 
 
 def _query_peer(
     credentials: Address, master_name: str, group_ids: Collection[str], peer: Fields
-) -> Fields:
-    """Return another sentinel's view of the master, or an empty dict if it is unreachable."""
+) -> Fields | None:
+    """Return another sentinel's view of the master.
+
+    The result is empty if the sentinel cannot be reached or identified, and None if it belongs to
+    another group.
+    """
     if {"s_down", "disconnected"} & set(peer.get("flags", "").split(",")):
         return {}
     peer_address = replace(
@@ -74,17 +82,21 @@ def _query_peer(
     ):
         # Through a tunnel or a mapped port, its address may be another sentinel's.
         own_id = link.call("SENTINEL", "MYID")
-        if isinstance(own_id, ErrorReply):  # Redis 6.0, or a user without that permission
-            its_peers = _parse_entries(link.call("SENTINEL", "SENTINELS", master_name))
-            is_member = any(other["runid"] in group_ids for other in its_peers)
-        else:
-            is_member = replies.as_text(own_id) == peer["runid"]
-        if is_member:
+        if replies.as_text(own_id) == peer["runid"]:
             return sentinels.query_master(link.call, master_name)
+        # Redis 6.0 has no MYID, and a sentinel that lost its config file has a new ID.
+        its_peers = _parse_entries(link.call("SENTINEL", "SENTINELS", master_name))
+        if any(other["runid"] in group_ids for other in its_peers):
+            return sentinels.query_master(link.call, master_name)
+        has_third_member = len(group_ids) > 2  # noqa: PLR2004
+        if has_third_member or not isinstance(own_id, ErrorReply):
+            return None
     return {}
 
 
-def connect_to_master(found: ResolvedTarget, sentinel: Address) -> tuple[LoginResult, Sentinels]:
+def connect_to_master(
+    found: ResolvedTarget, sentinel: Address
+) -> tuple[LoginResult, MonitoredMaster]:
     """Log in to the master reported by a sentinel. `sentinel` includes valid credentials.
 
     Raises:
@@ -94,7 +106,8 @@ def connect_to_master(found: ResolvedTarget, sentinel: Address) -> tuple[LoginRe
         AccessError: The master rejects the credentials.
     """
     name = str(sentinel.without_login())
-    group, master, ids = discover_master(found, sentinel)
+    monitored = discover_master(found, sentinel)
+    group, master, ids, _foreign_peers = monitored
     host = master.get("ip", "")
     port = replies.get_int_field(master, "port")
     # The password may apply only to the sentinel.
@@ -113,7 +126,7 @@ def connect_to_master(found: ResolvedTarget, sentinel: Address) -> tuple[LoginRe
     if sentinel.password and not identity.address.password:
         addresses = (replace(member, password=sentinel.password) for member in group.addresses)
         group = replace(group, addresses=tuple(addresses))
-    return identity, group
+    return identity, monitored._replace(group=group)
 
 
 def _parse_entries(reply: Reply) -> list[Fields]:

@@ -115,8 +115,10 @@ def connect_resolved(found: ResolvedTarget, identity: LoginResult | None = None)
     commands = found.commands
     running = found.running
     group = running.at.sentinels if running else None
+    monitored = None
     if identity.mode == "sentinel":
-        identity, group = sentinel.connect_to_master(found, identity.address)
+        identity, monitored = sentinel.connect_to_master(found, identity.address)
+        group = monitored.group
     address = identity.address
     provider = providers.detect_provider(address)
     if found.on_billed and provider and provider.bills_commands:
@@ -152,6 +154,8 @@ def connect_resolved(found: ResolvedTarget, identity: LoginResult | None = None)
         replica_of=identity.master,
         sentinels=group,
         running=running,
+        is_discovered=monitored is not None,
+        foreign_sentinels=monitored.foreign_peers if monitored else (),
     )
     logger.debug(
         "using %s (%s, %s), database %d", address.without_login(), identity.mode, kind, address.db

@@ -144,7 +144,7 @@ def run(
     if refuse_unrestorable and maintenance:
         _reject_unrestorable_new_backup(server.address, store, maintenance.server)
     find_master = _make_master_finder(server)
-    can_move = server.kind == "sentinel"
+    can_move = server.follows_sentinels
     source = None if max_loss else SourceSelector(find_master, has_sentinels=can_move)
     notify = add_limit_notices(notify)
     if max_loss is not None:

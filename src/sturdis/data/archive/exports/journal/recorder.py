@@ -519,7 +519,7 @@ class JournalRecorder:
     def _poll(self, masters: Masters, *, had_events: bool) -> bool:
         """Poll for changes that emit no event. Return whether the events must be read next."""
         census = self._census
-        if self._server.kind == "sentinel" and _is_replica(masters):
+        if self._server.follows_sentinels and _is_replica(masters):
             raise RefusedError("the server is no longer the master")
         has_changed = census.has_changed(masters, had_events=had_events)
         if self._census.has_new_replication_id:  # record it before that replica is promoted
